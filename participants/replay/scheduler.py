@@ -10,6 +10,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import itertools
+import os
 import weakref
 from collections.abc import Callable, Iterator
 from contextvars import Context
@@ -36,6 +37,7 @@ from quiesce.participants.replay.collector import GC_SCHEDULER
 from quiesce.participants.replay.context import CURRENT, JOB
 from quiesce.participants.replay.run_clock import RunClock
 from quiesce.participants.replay.seeding import SeededGenerators
+from quiesce.participants.replay.temporary_files import TemporaryFiles
 from quiesce.participants.replay.thread_jobs import ThreadJobs, run_now
 from quiesce.participants.replay.unordered import LAST_CALL, UnorderedReplay, is_due
 from quiesce.participants.replay.work_time import HoldTimes
@@ -253,6 +255,10 @@ class Scheduler(RunState):
         self._clocks_and_random: dict[str, ClockAndRandom] = {}
         self._main = self.new_clock_and_random(MAIN)
         self.jobs = ThreadJobs(self)
+        self.pid = os.getpid()
+        # In a history with a single stream, `tempfile` has drawn from that stream.
+        repeats_names = self.seeded is not None and not self.seeded.is_single_stream
+        self.temporary_files = TemporaryFiles(journal.beginning.seed if repeats_names else "")
         _UNFINISHED.add(self)
         if is_fresh:
             self._finish_replay()
@@ -655,6 +661,11 @@ class Scheduler(RunState):
         for pending_event in self._pending:
             pending_event.deliver()
         self._pending = []
+
+    def fail_open_calls(self, error: Exception) -> None:
+        """Raise this error in whatever still waits for a call of a run that is over."""
+        for number in list(self._replies):
+            self.enqueue_outcome(number, error)
 
     def release(self) -> None:
         """Break a finished run's reference cycles, to free it without the collector (H20).

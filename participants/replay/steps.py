@@ -23,6 +23,7 @@ from quiesce.participants.replay.blocking import call_blocking
 from quiesce.participants.replay.context import (
     CURRENT,
     STEP_GENERATORS,
+    STEP_OF,
     current_run,
 )
 from quiesce.participants.replay.seeding import SeededGenerators
@@ -144,6 +145,7 @@ def context_outside_runs() -> Context:
 def context_of_step(seeded: SeededGenerators | None, number: int) -> Context:
     """Return the context of a step, which shares only the seeded generators with its run."""
     context = context_outside_runs()
+    context.run(STEP_OF.set, CURRENT.get())
     if seeded is not None and not seeded.is_single_stream:
         context.run(STEP_GENERATORS.set, (seeded, f"step {number}"))
     return context

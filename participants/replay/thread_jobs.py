@@ -18,6 +18,7 @@ import threading
 import traceback
 from collections import Counter, defaultdict
 from collections.abc import Callable, Mapping
+from concurrent.futures import Future
 from contextvars import Context, copy_context
 from types import CodeType, FrameType
 from typing import Any, Protocol
@@ -44,6 +45,10 @@ _NO_FALL_THROUGH = (
 )
 
 
+class ThreadCancelled(BaseException):
+    """Unwinds a thread whose run is over. An SDK would retry its call after an `Exception`."""
+
+
 @define(eq=False)
 class ThreadJob:
     """One function call that runs in a thread.
@@ -56,6 +61,8 @@ class ThreadJob:
         thread: The id of its thread, once it has one.
         future: For work that the run only waits for, its future.
         is_background: Whether it is a plain thread, which may never end. Only its calls count.
+        is_executing: Whether a thread is in the function. `done` only says that nothing awaits it.
+        is_withdrawn: Whether its run was cancelled while it waited for a thread.
     """
 
     name: str
@@ -67,6 +74,8 @@ class ThreadJob:
     thread: int = 0
     future: asyncio.Future[Any] | None = None
     is_background: bool = False
+    is_executing: bool = False
+    is_withdrawn: bool = False
 
     @property
     def working(self) -> bool:
@@ -117,6 +126,7 @@ class ThreadJobs:
         self._open: dict[int, ThreadJob] = {}  # jobs that are not yet known to be done
         self._names = Counter[str]()
         self.waits_for_loop: dict[Any, None] = {}  # The collector would track an empty set.
+        self._of_steps: dict[Future[Any], None] = {}
 
     def note_wait_for_loop(self, future: Any) -> None:
         """Note that a thread needs the event loop until this future is done (H28)."""
@@ -134,6 +144,21 @@ class ThreadJobs:
     def are_busy(self) -> bool:
         """Whether a job is working, and waits neither for a lock nor for a thread of its pool."""
         return bool(self.working_jobs()) and not all(self.locked(sys._current_frames()))
+
+    @property
+    def are_executing(self) -> bool:
+        """Whether a thread is in one of the run's functions, even if nothing awaits it."""
+        return bool(self._of_steps) or any(job.is_executing for job in list(self._jobs.values()))
+
+    def add_work_of_step(self, work: Future[Any]) -> None:
+        """Count what a step has submitted to a thread pool as executing, until it is done."""
+        self._of_steps[work] = None
+        work.add_done_callback(self._of_steps.pop)
+
+    def withdraw_queued(self) -> None:
+        """Keep the jobs that still wait for a thread from starting beside the next run (H31)."""
+        for job in list(self._jobs.values()):
+            job.is_withdrawn = not job.thread
 
     def locked(self, frames: Mapping[int, FrameType]) -> list[bool]:
         """Return for each working job whether it waits for a lock, or for a thread of its pool."""
@@ -387,11 +412,16 @@ def run_as_job(job: ThreadJob, work: Callable[..., Any], /, *args: Any, **kwargs
     before, THIS_THREAD.job = THIS_THREAD.job, job
     job.thread = threading.get_ident()
     token = STARTING_JOB.set(job)
+    was_executing = job.is_executing
+    job.is_executing = True
     try:
+        if job.is_withdrawn:
+            raise ThreadCancelled
         if (context := _context_of(work)) is not None:
             context.run(STARTING_JOB.set, job)
         return work(*args, **kwargs)
     finally:
+        job.is_executing = was_executing
         STARTING_JOB.reset(token)
         THIS_THREAD.job = before
 

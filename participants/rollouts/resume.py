@@ -7,7 +7,7 @@ from typing import Literal
 from attrs import evolve, field, frozen
 
 from quiesce.participants.rollouts.journal import Journal, Record, truncated
-from quiesce.participants.rollouts.unrecorded import EVENT, rerun_reason, side_effect
+from quiesce.participants.rollouts.unrecorded import EVENT, STEP_FILES, rerun_reason, side_effect
 
 MAX_GO_BACKS = 3  # a loop whose replay keeps diverging starts over
 
@@ -60,10 +60,21 @@ class ResumePlan:
         if not must_rerun:
             return self
         # A step may have set up the process or the server that the loop converses with.
-        needs_steps = lacks_order and side_effect(actions) and not self.is_fork
+        has_set_up = self._has_step_files or (lacks_order and side_effect(actions))
+        needs_steps = has_set_up and not self.is_fork
         return evolve(
             self, way="rerun_with_steps" if needs_steps else "rerun", sessions="rebuild_on_demand"
         )
+
+    @property
+    def _has_step_files(self) -> bool:
+        actions = self.journal.unrecorded if self.journal else ()
+        return any(action.kind == STEP_FILES for action in actions)
+
+    @property
+    def lacks_step_files(self) -> bool:
+        """Whether the run skips steps that have worked on its temporary files (H30)."""
+        return self._has_step_files and self.way != "rerun_with_steps"
 
     def running_again(self, diverged: Journal) -> ResumePlan:
         """Return the plan for starting over with the replies of a run that has diverged."""

@@ -22,6 +22,7 @@ from quiesce.participants.replay.context import (
     IN_POOLS,
     SESSION_IN_POOLS,
     STEP_GENERATORS,
+    STEP_OF,
     TOOL_WORK,
     calling_run,
     current_run,
@@ -55,10 +56,12 @@ def _submit(real: Any) -> Any:
         if SESSION_IN_POOLS.get():
             fn = partial(copy_context().run, fn)
         else:
-            for variable in (STEP_GENERATORS, TOOL_WORK):
+            for variable in (STEP_GENERATORS, STEP_OF, TOOL_WORK):
                 if (value := variable.get()) is not None:
                     fn = partial(_with_value, variable, value, fn)
         work = real(self, in_callers_scope(_as_job_of_run(fn)), *args, **kwargs)
+        if (run := STEP_OF.get()) is not None:
+            run.jobs.add_work_of_step(work)
         if (in_pools := IN_POOLS.get()) is not None:
             in_pools.add(work)
             work.add_done_callback(in_pools.discard)

@@ -50,6 +50,7 @@ class LoopRun(ServerRun):
     """
 
     scheduler_class = Scheduler
+    is_isolated = False
 
     def __init__(
         self,
@@ -93,13 +94,35 @@ class LoopRun(ServerRun):
             salt=salt,
         )
         self.clock = self.scheduler.clock
+        if plan.lacks_step_files:  # With other names, a call that names the files differs.
+            self.scheduler.temporary_files.close(has_result=False)
         self._mark_dirty()
 
     def finish(self, reply: wire.RunReply) -> None:
         """End the run with this result, and shut down its scheduler."""
         super().finish(reply)
-        self.scheduler.end(FINISH)
-        self.scheduler.release()
+        if reply.error is not None and self.scheduler.jobs.are_executing:
+            self._stop()  # A time limit leaves the agent's thread running, and a retry may follow.
+        else:
+            self.scheduler.end(FINISH)
+            self.scheduler.release()
+
+    @property
+    def why_over(self) -> str:
+        """The error text for a call that is made after the run has been stopped."""
+        return str(self.refusal or f"{self.rollout_id}: the run that made this call is over")
+
+    async def unwind(self) -> None:
+        """Wait for the threads of a run that was stopped, and give up its temporary folder."""
+        scheduler = self.scheduler
+        if scheduler.cancelled and scheduler.transport is not None:
+            scheduler.transport.calls.close()
+            scheduler.fail_open_calls(httpx.TransportError(self.why_over))
+        pause_s = 0.001
+        while scheduler.cancelled and scheduler.jobs.are_executing:
+            await asyncio.sleep(pause_s)
+            pause_s = min(2 * pause_s, 1.0)
+        scheduler.temporary_files.close(has_result=not (self.refusal or scheduler.superseded))
 
     @property
     def divergence_code(self) -> str:
@@ -142,6 +165,8 @@ class LoopRun(ServerRun):
 
     def _stop(self) -> None:
         """End the scheduler and cancel the loop's task."""
+        if not self.scheduler.over:
+            self.scheduler.jobs.withdraw_queued()
         self.scheduler.end(CANCEL)
         super()._stop()
 

@@ -48,11 +48,14 @@ from quiesce.participants.replay.patches import (
     clocks,
     http_clients,
     plain_threads,
+    side_effects,
     signals,
     sockets,
+    temporary_names,
     thread_pools,
 )
 from quiesce.participants.replay.scope import Scope
+from quiesce.participants.replay.thread_jobs import ThreadCancelled
 from quiesce.participants.rollouts.journal import ReplayMismatch
 from quiesce.participants.rollouts.resume import ResumePlan
 from quiesce.participants.rollouts.unrecorded import EVENT, Unrecorded, rerun_reason
@@ -138,6 +141,8 @@ class AgentServer(RunServer[LoopRun]):
         thread_pools.install()
         sockets.install()
         plain_threads.install()
+        side_effects.install()
+        temporary_names.install()
 
     def waits_for(self, blocker: str) -> str:
         """Describe what keeps a rollout from pausing, naming the server of a call that hangs.
@@ -234,7 +239,7 @@ class AgentServer(RunServer[LoopRun]):
         successor = self._new_run(request, plan)
         successor.reply, run.reply = run.reply, successor.reply
         run.scheduler.superseded = True
-        return self._launch(successor, run)
+        return self._launch(successor)
 
     def _go_back(self, request: wire.RunRequest, run: LoopRun, detail: str) -> None:
         """Restart a run that has sent nothing from the last call that matched its journal (B2)."""
@@ -290,7 +295,7 @@ class AgentServer(RunServer[LoopRun]):
         try:
             async with httpx.AsyncClient(transport=transport, timeout=None) as http, scope:
                 return await self._loop(run.task, http), None
-        except asyncio.CancelledError:
+        except (asyncio.CancelledError, ThreadCancelled):
             return None, "CancelledError"
         except Exception as error:  # noqa: BLE001  # the loop is user code
             if not (run.scheduler.over or open_files.is_shortage(error)):

@@ -30,6 +30,7 @@ from quiesce.participants.replay.context import CURRENT, JOB, submit_to_loop
 from quiesce.participants.replay.digests import BodyDigests
 from quiesce.participants.replay.patches.replacing import report_websocket
 from quiesce.participants.replay.steps import context_of_step
+from quiesce.participants.replay.thread_jobs import ThreadCancelled
 from quiesce.participants.rollouts.credentials import recorded_body
 from quiesce.participants.rollouts.deltas import Patch, Patcher, without_excerpts
 from quiesce.participants.rollouts.journal import STEP, Address, Entry, Failure, ReplayMismatch
@@ -220,11 +221,20 @@ class JournalTransport(httpx.AsyncBaseTransport):
         """Answer an agent loop's request from the journal, or send it and record the outcome."""
         loop = self._run.scheduler.loop
         if asyncio.get_running_loop() is loop:
-            return await self._handle(request)
+            return await self._handle_or_unwind(request)
         # The request comes from a thread of the run that has its own event loop.
         await request.aread()
-        elsewhere = submit_to_loop(self._handle(request), loop)
+        elsewhere = submit_to_loop(self._handle_or_unwind(request), loop)
         return await asyncio.wrap_future(elsewhere)
+
+    async def _handle_or_unwind(self, request: httpx.Request) -> httpx.Response:
+        """Handle a request, but raise `ThreadCancelled` for a thread of a cancelled run (H31)."""
+        try:
+            return await self._handle(request)
+        except (httpx.TransportError, Refused) as error:
+            if self._run.scheduler.cancelled and JOB.get() is not None:
+                raise ThreadCancelled(str(error)) from None
+            raise
 
     async def _handle(self, request: httpx.Request) -> httpx.Response:
         """Answer a request from the journal, or send it and record its outcome."""
@@ -258,8 +268,8 @@ class JournalTransport(httpx.AsyncBaseTransport):
 
     def _find(self, request: httpx.Request) -> tuple[str, bytes]:
         """Return the request's service and route. Raises if unknown, or the run is cancelled."""
-        if self._run.refusal is not None:
-            raise httpx.TransportError(str(self._run.refusal), request=request)
+        if self._run.scheduler.cancelled:
+            raise httpx.TransportError(self._run.why_over, request=request)
         if other_hosts.SENDER in request.extensions:
             return other_hosts.admit(request, self._run.scheduler)
         found = self._addresses.find(request.url)

@@ -35,6 +35,7 @@ class ServerRun:
     """
 
     clock: WorkClock
+    is_isolated = True  # whether its code cannot disturb the next run of its rollout
 
     def __init__(
         self,
@@ -85,6 +86,9 @@ class ServerRun:
             self.reply.set_exception(refusal)
         self._stop()
         return refusal
+
+    async def unwind(self) -> None:
+        """Wait for whatever the run's task has left executing. The base class leaves nothing."""
 
     def diverge(self, detail: str) -> Refused:
         """Cancel the run because its replay differs from the saved run."""

@@ -15,6 +15,7 @@ from attrs import evolve
 from starlette.requests import Request
 from starlette.responses import Response
 
+from quiesce.fsm.ports.logs import logger
 from quiesce.fsm.ports.outcome import Refused
 from quiesce.participants.gym.protocol import branching, recovery, wire
 from quiesce.participants.gym.protocol.deltas import TrackedDict
@@ -49,6 +50,7 @@ from quiesce.participants.replay.work_time import HoldTimes
 from quiesce.participants.rollouts.records import encode_journal
 from quiesce.participants.rollouts.resume import ResumePlan
 
+log = logger("quiesce.gym.agent")
 R = TypeVar("R", bound=ServerRun)
 Mode = Literal["export", "restart_only"]
 NO_RUN_TOKEN = (
@@ -57,6 +59,10 @@ NO_RUN_TOKEN = (
 )
 MAX_CLOSED = 65_536  # how many ended rollouts are remembered
 CLOSE_TIMEOUT_S = 30.0  # for a cancelled run to end before the next run of its rollout begins
+STILL_RUNNING = (
+    "This run did not begin, because the code of the rollout's previous run is still executing. "
+    "Python cannot stop a thread, so give the agent's commands and other waits a time limit."
+)
 
 
 class RunServer(Part[SavedRun | RetainedResult], Generic[R]):
@@ -88,6 +94,9 @@ class RunServer(Part[SavedRun | RetainedResult], Generic[R]):
         self._oldest_incarnation = 0
         self._staged = {}
         self._tasks: set[asyncio.Task[None]] = set()
+        # For each rollout whose code is executing, the task that ends when that code has (H31).
+        self._executing: dict[str, asyncio.Task[Any]] = {}
+        self._restore_cleanup: asyncio.Task[Any] | None = None
         self.gate = ServerGate(self, root)
         self.gate.on_change = self._follow_gate
         self._holds = WeakValueDictionary[str, HoldTimes]()  # by `during_pause`
@@ -204,7 +213,7 @@ class RunServer(Part[SavedRun | RetainedResult], Generic[R]):
             self._check_not_stale(request)
             state = self._rollouts.entries.get(request.rollout_id)
             if isinstance(state, ServerRun) and state.run == request.run:
-                return await asyncio.shield(state.reply)
+                return await self._reply_of(state)
             if isinstance(state, RetainedResult) and self._answers_request(state, request):
                 return self._deliver_result(state, request)
             if len(self._tasks) >= limits.RUNS:
@@ -217,8 +226,18 @@ class RunServer(Part[SavedRun | RetainedResult], Generic[R]):
                 found = self._state_for(request, state, written)
                 if isinstance(found, RetainedResult):
                     return self._deliver_result(found, request)
-                return await asyncio.shield(self._start(request, state, found).reply)
+                return await self._reply_of(self._start(request, state, found))
             await gate.until_open()  # no run starts during a hold (H6)
+
+    async def _reply_of(self, run: ServerRun) -> wire.RunReply:
+        """Return the run's reply, or raise its refusal once another server may take over (H31)."""
+        try:
+            return await asyncio.shield(run.reply)
+        except Refused as refusal:
+            ending = self._executing.get(run.rollout_id)
+            if ending is not None and refusal.code != wire.STALE_ATTEMPT and not run.is_isolated:
+                await asyncio.wait([ending], timeout=CLOSE_TIMEOUT_S)
+            raise
 
     def _check_not_stale(self, request: wire.RunRequest) -> None:
         """Raise Refused if the requested run has been closed or superseded."""
@@ -254,21 +273,20 @@ class RunServer(Part[SavedRun | RetainedResult], Generic[R]):
         self, request: wire.RunRequest, state: RolloutState | None, saved: SavedRun | None
     ) -> ServerRun:
         """Start the requested run, from `saved` if given. Cancel `state` if it is an older run."""
-        older = state if isinstance(state, ServerRun) else None
-        if older is not None:
-            older.cancel(wire.STALE_ATTEMPT, f"It was replaced by run {request.run}.")
+        if isinstance(state, ServerRun):
+            state.cancel(wire.STALE_ATTEMPT, f"It was replaced by run {request.run}.")
         plan = plan_for(request, saved)
         run = self._new_run(request, plan, saved)
         if self._records_requests and not run.journal.task:
             run.journal.task = json.dumps(request.task)  # before its loop can change it
         if plan.cause:
             run.journal.note_resumption(plan.cause)
-        return self._launch(run, older)
+        return self._launch(run)
 
-    def _launch(self, run: R, older: ServerRun | None) -> R:
-        """Register the run, and execute it in the background once `older` has ended."""
+    def _launch(self, run: R) -> R:
+        """Register the run, and execute it in the background once its predecessor has ended."""
         self._rollouts.put(run.rollout_id, run)
-        self._detach(self._execute(run, older))
+        self._detach(self._execute(run))
         self.gate.touch()
         return run
 
@@ -304,18 +322,42 @@ class RunServer(Part[SavedRun | RetainedResult], Generic[R]):
                 run.cancel(wire.SERVER_LOST, "its server was declared lost")
             self._forget(list(self._rollouts.entries), over=False)
 
-    async def _execute(self, run: R, older: ServerRun | None) -> None:
-        """Wait for `older` to end, run the rollout, and retain and deliver its result."""
-        if older is not None and older.work is not None:
-            await asyncio.wait([older.work], timeout=CLOSE_TIMEOUT_S)
+    async def _execute(self, run: R) -> None:
+        """Run the rollout once the code of its previous run has ended, or else fail it (H31)."""
+        name = run.rollout_id
+        tasks = self._executing.get(name), self._restore_cleanup
+        if older := [task for task in tasks if task is not None and not task.done()]:
+            began_s = run.clock.peek_s()
+            await asyncio.wait(older, timeout=CLOSE_TIMEOUT_S)
+            run.clock.reset(began_s)  # The wait does not count towards the run's time limit.
         if run.over:
             return
-        run.work = asyncio.create_task(self._play(run))
+        if name in self._executing and not run.is_isolated:
+            log.warning("%s: %s", name, STILL_RUNNING)
+            if run.plan.journal is None:
+                await self._conclude(run, asyncio.sleep(0, (None, STILL_RUNNING)))
+            else:
+                run.cancel(wire.UNCERTAIN, STILL_RUNNING)
+            return
+        task = asyncio.current_task()
+        assert task is not None
+        self._executing[name] = task
+        try:
+            await self._conclude(run, self._play(run))
+            await run.unwind()
+        finally:
+            if self._executing.get(name) is task:
+                del self._executing[name]
+
+    async def _conclude(self, run: R, work: Coroutine[Any, Any, tuple[Any, str | None]]) -> None:
+        """Do the run's work, and retain and deliver its result."""
+        run.work = asyncio.create_task(work)
         await asyncio.wait([run.work])
         run.move(RESULT, GATE)
         gate = self.gate.seen_by(run.during_pause)
         gate.wake_drain()
-        await gate.until_open()  # no result is recorded during a hold (H6)
+        if not run.over:
+            await gate.until_open()  # no result is recorded during a hold (H6)
         if run.over:
             return
         if run.journal.unreplayed:
@@ -435,6 +477,9 @@ class RunServer(Part[SavedRun | RetainedResult], Generic[R]):
         """Cancel all runs, and replace the live rollouts with the restored ones."""
         for run in self._runs():
             run.cancel(wire.STALE_ATTEMPT, "a snapshot was restored")
+        if self._executing:  # The restored trainer may play their tasks under other ids.
+            ending = asyncio.wait(list(self._executing.values()), timeout=CLOSE_TIMEOUT_S)
+            self._restore_cleanup = asyncio.create_task(ending)
         self._oldest_incarnation = incarnation
         self._closed.clear()
         self._recovery_cache.clear()
