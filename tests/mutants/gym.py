@@ -131,9 +131,17 @@ ROWS = (
     Safeguard(AGENT, "request.incarnation < self._oldest_incarnation", "False",
               "R4: a run of an older incarnation is stale, known or not",
               f"{OF_CALLS}::test_runs_of_older_incarnations_are_stale_whatever_their_name"),
-    Safeguard(AGENT, "await asyncio.wait([older.work], timeout=CLOSE_TIMEOUT_S)", "pass",
+    Safeguard(AGENT, "await asyncio.wait(older, timeout=CLOSE_TIMEOUT_S)", "pass",
               "W5: a run begins when the older one's loop has ended",
               f"{OF_CALLS}::test_a_newer_run_begins_when_the_older_loop_has_ended"),
+    Safeguard(TRANSPORT, "raise ThreadCancelled(str(error)) from None", "raise",
+              "H31: a cancelled run's thread does not retry its call",
+              "tests/unit/participants/gym/servers/agent/test_overlap.py"
+              "::test_a_thread_unwinds_without_retries_before_the_next_run"),
+    Safeguard("participants/replay/temporary_files.py", "not left.is_replaceable or ", "",
+              "H30: the files of a finished run stay where they are",
+              "tests/unit/participants/replay/test_temporary_files.py"
+              "::test_a_folder_that_may_be_needed_stays"),
     Safeguard(AGENT, "await gate.until_open()  # no result", "pass  # no result",
               "H6: a closed agent records no finish",
               f"{OF_AGENT}::test_a_closed_agent_starts_nothing_and_records_no_finish"),
@@ -167,7 +175,7 @@ ROWS = (
               "W9: a call that the saved run did not make here is a mismatch",
               f"{OF_AGENT}::test_a_loop_that_takes_a_different_path_is_a_replay_mismatch"),
 
-    Safeguard(TRANSPORT, "if self._run.refusal is not None:", "if False:",
+    Safeguard(TRANSPORT, "if self._run.scheduler.cancelled:", "if False:",
               "R4: a run that has ended can call no server",
               f"{OF_CALLS}::test_a_retired_run_cannot_make_further_calls"),
 

@@ -207,7 +207,7 @@ async def test_entropy_differs_between_runs_with_one_seed_and_is_replayed(tmp_pa
         assert live == replayed
         values += live[0] + live[1]
     assert len(set(values)) == len(values)
-    assert len(names) == 4
+    assert len(names) == 2
 
 
 @pytest.mark.filterwarnings("ignore:.*fork.*:DeprecationWarning")
