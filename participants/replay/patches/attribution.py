@@ -8,6 +8,7 @@ from collections.abc import Iterator
 from types import FrameType
 from typing import Any
 
+from quiesce.participants.replay.callers import HELPER, recording_run
 from quiesce.participants.replay.context import CURRENT, STEP_OF
 
 # What these modules do happens once in a process, or has no bearing on a rollout's result.
@@ -28,8 +29,12 @@ _HOUSEKEEPING = frozenset(
 
 def acting_run() -> Any:
     """Return the scheduler of the live run whose code or step is executing here, if any."""
-    run = CURRENT.get() or STEP_OF.get()
+    run: Any = CURRENT.get() or STEP_OF.get() or (HELPER.get() and recording_run())
     return None if run is None or run.over or run.pid != os.getpid() else run
+
+
+def is_in_step() -> bool:
+    return CURRENT.get() is None and STEP_OF.get() is not None
 
 
 def calling_frames() -> Iterator[tuple[str, FrameType]]:

@@ -23,8 +23,7 @@ from contextvars import Context
 from functools import partial
 from typing import Any
 
-from quiesce.participants.replay.context import CURRENT
-from quiesce.participants.replay.patches.attribution import acting_run, is_housekeeping
+from quiesce.participants.replay.patches.attribution import acting_run, is_housekeeping, is_in_step
 from quiesce.participants.replay.patches.replacing import replace
 from quiesce.participants.replay.temporary_files import note_shared
 from quiesce.participants.rollouts.unrecorded import (
@@ -113,12 +112,8 @@ def _observed(handler: Callable[..., None], real: Any) -> Any:
     return function
 
 
-def _is_in_step() -> bool:
-    return CURRENT.get() is None
-
-
 def _note(run: Any, kind: UnrecordedKind, what: str) -> None:
-    if _is_in_step() and kind != STEP_FILES:
+    if is_in_step() and kind != STEP_FILES:
         return
     if any(action.kind == kind for action in run.journal.unrecorded):
         return
@@ -132,7 +127,7 @@ def _note(run: Any, kind: UnrecordedKind, what: str) -> None:
 
 
 def _on_program(run: Any, program: Any, *details: Any) -> None:
-    if _is_in_step() and run.temporary_files.are_named_in(repr((program, details))):
+    if is_in_step() and run.temporary_files.are_named_in(repr((program, details))):
         _note(run, STEP_FILES, "runs a command on its temporary files in a step")
     # A whole command line, with its secrets, may have been passed as the program by mistake.
     name = os.path.basename(re.split(r"[\s=]", os.fsdecode(program))[0])
@@ -140,7 +135,7 @@ def _on_program(run: Any, program: Any, *details: Any) -> None:
 
 
 def _on_child(run: Any, *_: Any) -> None:
-    if _is_in_step() and run.temporary_files.exist():
+    if is_in_step() and run.temporary_files.exist():
         _note(run, STEP_FILES, "has a step whose process may change its temporary files")
     _note(run, PROCESS, "starts a process")
 
@@ -195,7 +190,7 @@ def _on_path(
     if not run.temporary_files.owns(path):
         Context().run(note_shared, path)
         _note(run, WRITE if exists else NEW_PATH, f"{'changes' if exists else 'creates'} {path}")
-    elif _is_in_step():
+    elif is_in_step():
         _note(run, STEP_FILES, "changes its temporary files in a step")
 
 
@@ -244,9 +239,9 @@ def _on_temporary(run: Any, path: Any) -> None:
     path = os.path.realpath(os.fsdecode(path))
     if not run.temporary_files.owns(path):
         Context().run(note_shared, path)
-        if not (_is_in_step() or os.path.lexists(path)):
+        if not (is_in_step() or os.path.lexists(path)):
             run.temporary_files.add(path)
-    elif _is_in_step():
+    elif is_in_step():
         run.note_unrecorded(STEP_FILES, "adds temporary files in a step", _ADVICE[STEP_FILES])
 
 

@@ -14,6 +14,7 @@ from quiesce.participants.replay.patches.attribution import (
     acting_run,
     calling_frames,
     is_housekeeping,
+    is_in_step,
 )
 from quiesce.participants.replay.patches.replacing import replace
 
@@ -75,7 +76,7 @@ def _mktemp(real: Any) -> Any:
 
     def mktemp(*args: Any, **kwargs: Any) -> Any:
         path = real(*args, **kwargs)
-        if (run := CURRENT.get()) is not None:
+        if (run := acting_run()) is not None and not is_in_step():
             run.temporary_files.add(path)
         return path
 

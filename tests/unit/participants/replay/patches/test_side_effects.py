@@ -14,6 +14,7 @@ import sqlite3
 import subprocess
 import sys
 import tempfile
+import threading
 from concurrent.futures import ProcessPoolExecutor
 from contextlib import closing, suppress
 from multiprocessing.pool import ThreadPool
@@ -72,6 +73,12 @@ def use_thread_pool():
         pool.apply(int)
 
 
+def in_thread(work, *args):
+    thread = threading.Thread(target=work, args=args)
+    thread.start()
+    thread.join()
+
+
 def connect():
     with socket.socket(socket.AF_UNIX) as server, socket.socket(socket.AF_UNIX) as client:
         server.bind("socket")
@@ -107,6 +114,7 @@ def write_through_link():
 
 CASES = {
     "system": (lambda: os.system("true"), "process"),
+    "plain thread": (lambda: in_thread(os.system, "true"), "process"),
     "spawnlp": (lambda: os.spawnlp(os.P_WAIT, "true", "true"), "process"),
     "posix_spawn": (lambda: os.waitpid(os.posix_spawnp("true", ["true"], {}), 0), "process"),
     "multiprocessing": (spawn, "process"),
@@ -136,6 +144,8 @@ CASES = {
     "lookups": (lambda: (platform.architecture(), ctypes.util.find_library("c")), ""),
     "steps": (lambda: (step(os.system)("true"), step(use_temporary_files)()), ""),
     "thread pool": (use_thread_pool, ""),
+    "files of a thread": (lambda: in_thread(use_temporary_files), ""),
+    "process step": (lambda: step(int, process=True)(), ""),
     "awaited pool": (await_pool, ""),
     "temporary files": (use_temporary_files, ""),
 }
