@@ -1,7 +1,8 @@
 """Sends the user's agents and tools to the processes that run them.
 
 Objects travel by value with cloudpickle, as they do on Ray. A top-level object of a module travels
-as its name if it cannot be pickled, or if a copy of it would be wrong.
+as its name if it cannot be pickled, or if a copy of it would be wrong. A client or lock that has
+no such name is rebuilt from its settings.
 """
 
 from __future__ import annotations
@@ -20,6 +21,7 @@ import cloudpickle
 from starlette.datastructures import State
 
 from quiesce.fsm.ports.syntax import statements_of
+from quiesce.jobs.rebuilding import reduce_as_new
 
 MAIN = "__main__"
 # A copy of one of these is as good as the original, or cloudpickle refers to it by name itself.
@@ -131,6 +133,7 @@ class _Pickler(cloudpickle.Pickler):  # type: ignore[misc]
         self, file: io.BytesIO, serializer: Serializer, imports_state: bool, copied: frozenset[int]
     ) -> None:
         super().__init__(file)
+        self._is_trial = bool(copied)
         self._address_of = functools.partial(
             serializer.address_of, imports_state=imports_state, copied=copied
         )
@@ -146,9 +149,12 @@ class _Pickler(cloudpickle.Pickler):  # type: ignore[misc]
         return address and tuple(address)
 
     def reducer_override(self, value: Any) -> Any:
-        """Pickle Starlette's `State` by its contents, and leave the rest to cloudpickle."""
+        """Pickle Starlette's `State` and parts of clients, and leave the rest to cloudpickle."""
         if type(value) is State:  # every Starlette app has one, and it cannot unpickle itself
             return State, (value._state,)
+        # A trial must fail for a client, because importing it is more faithful than rebuilding it.
+        if not self._is_trial and (reduced := reduce_as_new(value)):
+            return reduced
         return super().reducer_override(value)
 
 

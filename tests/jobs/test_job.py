@@ -400,7 +400,7 @@ async def test_a_server_that_cannot_start_is_named_with_the_cause(model, tmp_pat
     [
         ({"agent": lambda llm, http, task: 0}, r"takes \(llm, http, task\)"),
         ({"agent": 7}, "An agent is a function"),
-        ({"agent": partial(agents.add_up, model=threading.Lock())}, "Cannot send the agent"),
+        ({"agent": partial(agents.add_up, model=threading.Event())}, "Cannot send the agent"),
         ({"model": "localhost:8000"}, "must start with http"),
         ({"model": "http://host/v1/chat/completions"}, "base URL"),
         ({"model": []}, "URL is missing"),

@@ -39,7 +39,9 @@ def run(folder, *, client="", parameter="", guard=""):
         return finish(process)
 
 
-@pytest.mark.parametrize("how", [{"parameter": ", http"}, {"client": CLIENT, "guard": GUARD}])
+@pytest.mark.parametrize(
+    "how", [{"parameter": ", http"}, {"client": CLIENT, "guard": GUARD}, {"client": CLIENT}]
+)
 def test_a_script_runs_its_own_agent_and_tool(tmp_path, how):
     code, output, errors = run(tmp_path, **how)
     assert (code, output) == (0, "[6.0, 12.0]\n")
@@ -47,8 +49,8 @@ def test_a_script_runs_its_own_agent_and_tool(tmp_path, how):
     assert "no model call" in warning  # This agent calls only its tool.
 
 
-def test_a_script_with_a_global_client_is_told_to_add_a_main_guard(tmp_path):
-    code, _, err = run(tmp_path, client=CLIENT)
+def test_a_script_with_a_global_connection_is_told_to_add_a_main_guard(tmp_path):
+    code, _, err = run(tmp_path, client="import sqlite3; http = sqlite3.connect(':memory:')")
     assert code == 1
     assert '`if __name__ == "__main__":`' in err.splitlines()[-1]
 
