@@ -130,7 +130,7 @@ class RayLauncher(Launcher):
     @contextlib.asynccontextmanager
     async def connected(self, sink: CaptureSink) -> AsyncIterator[Self]:
         """Join the cluster, and stop all servers after the block. `sink` gets captured tokens."""
-        await to_daemon(nodes.connect, self._cluster.address)
+        await to_daemon(nodes.connect, self._cluster.address, self.root)
         self._own_node = ray.get_runtime_context().get_node_id()
         app = self._network.guard(TRAINER, receiver(sink, self._settings.token))
         async with serving(app, 0, ray.util.get_node_ip_address()) as url:
@@ -195,10 +195,34 @@ class RayLauncher(Launcher):
     @contextlib.asynccontextmanager
     async def maintaining(self, engine: Engine) -> AsyncIterator[None]:
         vacating = asyncio.create_task(self._vacate_draining_nodes(engine))
+        leaving = asyncio.create_task(self._leave_nodes_without_cpus(engine))
         try:
             yield
         finally:
-            await cancel_all([vacating])
+            await cancel_all([vacating, leaving])
+
+    async def _leave_nodes_without_cpus(self, engine: Engine) -> None:
+        """Move servers off nodes without CPUs once there are others, until cancelled (C10)."""
+        if not PLACEMENT_OPTIONS.isdisjoint(self._cluster.actor_options):
+            return
+        errors = ThrottledLog(log)
+        settled = set[str | None]()  # nodes that have CPUs
+        tried = set[str]()  # If Ray cannot place a relay on these, another move would not help.
+        while True:
+            await asyncio.sleep(POLL_S)
+            if (used := {shard.node for shard in self._shards}) <= settled:
+                continue
+            try:
+                async with self._handing_over:
+                    unfit = await to_daemon(nodes.nodes_without_cpus)
+                    settled |= used - unfit
+                    better = set(await to_daemon(nodes.usable_nodes)) - unfit
+                    shards = [shard for shard in self._shards if shard.node in unfit]
+                    if shards and better - tried:
+                        await self._vacate(engine, shards, HAND_OVER_S, "has no CPUs on")
+                        tried |= better
+            except Exception as error:  # noqa: BLE001  The servers keep running where they are.
+                errors.record("Could not move the servers to nodes with CPUs", error)
 
     async def _vacate_draining_nodes(self, engine: Engine) -> None:
         """Move the servers off each node that Ray drains, until cancelled."""
@@ -212,15 +236,19 @@ class RayLauncher(Launcher):
                     # If the trainer's node drains too, its last save needs the servers in place.
                     if shards and self._own_node not in left_s:
                         limit_s = min(left_s[shard.node or ""] for shard in shards) / 2
-                        await self._vacate(engine, shards, min(max(limit_s, 1.0), HAND_OVER_S))
+                        limit_s = min(max(limit_s, 1.0), HAND_OVER_S)
+                        await self._vacate(engine, shards, limit_s, "is draining")
             except Exception as error:  # noqa: BLE001  At worst, the node is lost without notice.
                 errors.record("Could not move the servers off draining nodes", error)
 
-    async def _vacate(self, engine: Engine, shards: Sequence[_Shard], limit_s: float) -> None:
+    async def _vacate(
+        self, engine: Engine, shards: Sequence[_Shard], limit_s: float, reason: str
+    ) -> None:
         """Save, move the shards' rollouts to other replicas, and restart the shards elsewhere."""
         names = [name for shard in shards for name in shard.names]
         log.warning(
-            "Ray is draining the node of %s. Moving those servers to other nodes.",
+            "Ray %s the node of %s. Moving those servers to other nodes.",
+            reason,
             join_names(names),
         )
         with contextlib.suppress(Unavailable):  # The servers of another node may still be moving.
