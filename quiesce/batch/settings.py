@@ -2,26 +2,34 @@
 
 from __future__ import annotations
 
+import contextlib
 import os
+import re
 from pathlib import Path
 from typing import Any
 
+import httpx
 import msgspec
 from attrs import asdict, evolve, field, frozen
 
+from quiesce.fsm.ports.logs import logger
 from quiesce.fsm.ports.secrets import redacted_url
 from quiesce.jobs.agents import Agent, CommandAgent, TerminalAgent
 from quiesce.jobs.capacity import Capacity
 from quiesce.jobs.errors import JobError
-from quiesce.jobs.servers import NO_KEY, ServerSpec, server_specs
+from quiesce.jobs.servers import ServerSpec, model_urls, server_specs
 from quiesce.jobs.tools import Tool
+from quiesce.jobs.variables import DEFAULT_KEY, ModelAccess
 from quiesce.participants.gym.protocol.placement import service_of
 from quiesce.participants.rollouts.trained_models import TrainedModels
 from quiesce.participants.terminal.client import SERVICE as TERMINAL
 from quiesce.participants.terminal.images import SandboxKind
 
+log = logger("quiesce.job")
+
 FILE, FORMAT = "run.json", 1
-DEFAULT_KEY = "OPENAI_API_KEY"
+BASE_URL = "OPENAI_BASE_URL"
+_URL_IN_DOTENV = re.compile(rf"""^(?:export )?{BASE_URL} *= *["']?([^\s"']+)""", re.MULTILINE)
 SANDBOX = "sandbox"  # what --forkable calls the sandbox of an agent
 
 
@@ -62,23 +70,41 @@ class BatchSettings:
             trained_models=self.trained().names,
             policy_options={"tokens": "wanted" if self.token_ids else "given"},
         )  # fmt: skip
-        return [evolve(spec, environment=self._environment_of(spec)) for spec in specs]
+        if self.command is None:
+            self._warn_of_replaced_url()
+        return [self._with_model(spec) for spec in specs]
 
-    def _environment_of(self, spec: ServerSpec) -> dict[str, str]:
-        """Return the variables that point a server's `AsyncOpenAI()` at the policy, if it should.
+    def _with_model(self, spec: ServerSpec) -> ServerSpec:
+        """Add the settings that point a server's `AsyncOpenAI()` at the policy, if it should.
 
         Servers that run verifiers get none, or the policy would grade itself. A tool may be a
         judge too, so it keeps a URL that the user has set.
         """
         runs_function = spec.kind == "agent" and self.command is None
         is_tool = spec.kind == "resource" and service_of(spec.name) != TERMINAL
-        own_url = os.environ.get("OPENAI_BASE_URL", "").rstrip("/")
-        if runs_function or (is_tool and own_url in ("", self.openai_url())):
-            return {"OPENAI_BASE_URL": self.openai_url(), DEFAULT_KEY: self.api_key() or NO_KEY}
-        if is_tool and not os.environ.get(DEFAULT_KEY):
-            # The tool's module may also create the agent's client, which needs some key.
-            return {DEFAULT_KEY: NO_KEY}
-        return {}
+        if not (runs_function or is_tool):
+            return spec
+        if runs_function or os.environ.get(BASE_URL, "").rstrip("/") in ("", self.openai_url()):
+            spec = evolve(spec, environment={BASE_URL: self.openai_url()})
+        urls = model_urls(self.models) + (["http://policy"] if runs_function else [])
+        key = self.api_key() if self.api_key_env else None
+        return evolve(spec, model_access=ModelAccess([*map(httpx.URL, urls)], key))
+
+    def _warn_of_replaced_url(self) -> None:
+        own_url = os.environ.get(BASE_URL, "")
+        with contextlib.suppress(OSError, UnicodeError):
+            if not own_url and Path(".env").is_file():
+                found = _URL_IN_DOTENV.search(Path(".env").read_text())
+                own_url = found[1] if found else ""
+        if own_url and own_url.rstrip("/").removesuffix("/v1") not in model_urls(self.models):
+            about_key = f" The model also gets {DEFAULT_KEY}, unless you pass --api-key-env."
+            log.warning(
+                "--model replaces your %s (%s) in the agent, so a client without a base_url calls "
+                "the model under test. Give a judge's client its own base_url.%s",
+                BASE_URL,
+                redacted_url(own_url),
+                "" if self.api_key_env else about_key,
+            )
 
     def trained(self) -> TrainedModels:
         return TrainedModels.of(self.trained_models or None)

@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import hashlib
+import os
 import pickle
 import secrets
 import shutil
@@ -27,6 +28,7 @@ from attrs import frozen
 from quiesce.fsm.ports.daemons import to_daemon
 from quiesce.fsm.ports.logs import logger
 from quiesce.jobs.errors import JobError
+from quiesce.jobs.interpreter import InterpreterSettings
 from quiesce.jobs.launcher import START_TIMEOUT_S, Launcher
 from quiesce.jobs.servers import (
     TRAINER,
@@ -97,6 +99,7 @@ class LocalLauncher(Launcher):
     def __init__(self, specs: Sequence[ServerSpec], root: Path) -> None:
         self.root = root
         self._specs = specs
+        self._interpreter = InterpreterSettings()
 
     @contextlib.asynccontextmanager
     async def connected(self, sink: CaptureSink) -> AsyncIterator[Self]:
@@ -111,7 +114,7 @@ class LocalLauncher(Launcher):
             listener = serving(receiver(sink, token), 0, UNIX + sockets.path_of(TRAINER))
             await stack.enter_async_context(listener)
             context = ServerContext(self.root, sockets, token)
-            self._supervisor = SupervisorProcess(self._specs, context)
+            self._supervisor = SupervisorProcess(self._specs, context, self._interpreter)
             stack.push_async_callback(self._supervisor.stop)
             servers = [
                 GymServer(
@@ -130,8 +133,14 @@ class LocalLauncher(Launcher):
 class SupervisorProcess:
     """A handle on the supervisor process, which it restarts if that is killed."""
 
-    def __init__(self, specs: Sequence[ServerSpec], context: ServerContext) -> None:
-        self._launch_message = pickle.dumps((sys.path, sys.argv, list(specs), context))
+    def __init__(
+        self, specs: Sequence[ServerSpec], context: ServerContext, interpreter: InterpreterSettings
+    ) -> None:
+        self._launch_message = pickle.dumps((sys.path, sys.argv, list(specs), context, interpreter))
+        self._command = [sys.executable, *interpreter.flags, "-P", "-m", "quiesce.jobs.supervisor"]
+        # A restarted supervisor gets the same, whatever the trainer has changed since.
+        self._environment = interpreter.environment()
+        self._folder = os.getcwd()
         self._process: subprocess.Popen[bytes] | None = None
         self._watching: asyncio.Task[None] | None = None
 
@@ -167,7 +176,9 @@ class SupervisorProcess:
             # In a session of its own, the terminal's Ctrl-C reaches only the trainer, which still
             # needs the servers for its last snapshot.
             self._process = subprocess.Popen(  # noqa: ASYNC220  it returns at once
-                [sys.executable, "-P", "-m", "quiesce.jobs.supervisor", str(theirs.fileno())],
+                [*self._command, str(theirs.fileno())],
+                env=self._environment,
+                cwd=self._folder if os.access(self._folder, os.X_OK) else None,
                 stdin=subprocess.DEVNULL,
                 pass_fds=[theirs.fileno()],
                 start_new_session=True,

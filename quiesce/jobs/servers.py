@@ -24,10 +24,11 @@ from quiesce.fsm.ports.logs import logger
 from quiesce.fsm.ports.parsing import check_choice
 from quiesce.fsm.ports.secrets import MIN_KEY_CHARS, bearer, redacted_url
 from quiesce.jobs.agents import Agent, CommandAgent, TerminalAgent, loop_of, program_options
+from quiesce.jobs.proxies import OutboundTransport, note_choices
 from quiesce.jobs.sandboxes import SAVE_POINTS, sandbox_for
 from quiesce.jobs.serializing import Serializer, loads
 from quiesce.jobs.tools import Tool, Tools, app_of, named_tools
-from quiesce.participants.gym.client.connections import ConnectionPool
+from quiesce.jobs.variables import NO_KEY, ModelAccess
 from quiesce.participants.gym.client.urls import base_url
 from quiesce.participants.gym.protocol import wire
 from quiesce.participants.gym.protocol.placement import service_of
@@ -48,7 +49,6 @@ from quiesce.participants.terminal.server import TerminalServer
 log = logger("quiesce.job")
 
 
-NO_KEY = "unused"  # what programs in sandboxes send, because clients refuse to start without a key
 MAX_WAIT_S = 300.0  # per call; after that the agent gets the error, and ends as an outage
 MAX_BACKOFF_S = 30.0
 _OVERLOADED = (503, 529)
@@ -69,6 +69,7 @@ class HostedApi(httpx.AsyncBaseTransport):
         self._inner, self._api_key = inner, api_key
         self._not_before_s = 0.0
         self._warned = False
+        self._has_warned_of_key = False
 
     async def handle_async_request(self, request: httpx.Request) -> httpx.Response:
         """Send a request with the API key, and retry rate-limited ones for up to MAX_WAIT_S."""
@@ -85,6 +86,8 @@ class HostedApi(httpx.AsyncBaseTransport):
             if response.status_code < 400:
                 return response
             response = await _without_key(response, request)
+            if response.status_code == 401 and _key_of(request) == NO_KEY:
+                self._warn_of_placeholder()
             requested_s = retry_after_s(response.headers)
             if response.status_code != 429 and not (
                 response.status_code in _OVERLOADED and requested_s is not None
@@ -109,6 +112,14 @@ class HostedApi(httpx.AsyncBaseTransport):
             request.headers.pop("authorization", None)
         else:
             request.headers["authorization"] = f"Bearer {self._api_key}"
+
+    def _warn_of_placeholder(self) -> None:
+        if not self._has_warned_of_key:
+            self._has_warned_of_key = True
+            log.warning(
+                "The model server rejected the placeholder that stands for a missing API key. Set "
+                "OPENAI_API_KEY before you start, or give the job or the client a key."
+            )
 
     def _warn(self, status: int, wait_s: float) -> None:
         """Log a rate limit, if it is the first one or the wait is long."""
@@ -189,6 +200,7 @@ class ServerContext:
     network: ServerNetwork
     token: str = field(repr=False)
     has_private_root: bool = False
+    is_on_cluster: bool = False
 
 
 @frozen
@@ -201,12 +213,14 @@ class ServerSpec:
         builder: A pickled function from the name and a `ServerContext` to the server's app. It is
             unpickled only in the server's own process, because that imports the user's code.
         environment: Variables to set in that process first.
+        model_access: How the clients in that process get the model's key, if they should.
     """
 
     kind: wire.Kind
     name: str
     builder: bytes = field(repr=False)
     environment: Mapping[str, str] = field(factory=dict, repr=False, hash=False)
+    model_access: ModelAccess | None = field(default=None, hash=False)
 
     def build(self, context: ServerContext) -> App:
         """Unpickle the server's builder, and return the ASGI app that it builds."""
@@ -246,7 +260,7 @@ def server_specs(
     `Job`.
     """
     bearer(api_key, "the API key")
-    models, named = _model_urls(model), named_tools(tools)
+    models, named = model_urls(model), named_tools(tools)
     _check_addresses(models, named)
     if isinstance(agent, CommandAgent):
         if named:
@@ -296,13 +310,12 @@ def server_specs(
             specs.append(ServerSpec("resource", f"{TERMINAL}/{number}", builder))
             urls[f"{TERMINAL}/{number}"] = f"http://{TERMINAL}"
     needs_tokens = policy_options.get("tokens") != "given"
-    builder = dumps(
-        _Agent(agent, urls, agent_options, timeout_s, unsaved, needs_tokens), "the agent"
-    )
+    outside = models + [tool.url for tool in named.values() if tool.url and tool.app is None]
+    builder = dumps(_Agent(agent, urls, agent_options, timeout_s, unsaved, needs_tokens, outside), "the agent")
     return specs + [ServerSpec("agent", f"agent/{number}", builder) for number in range(workers)]
 
 
-def _model_urls(model: str | Sequence[str]) -> list[str]:
+def model_urls(model: str | Sequence[str]) -> list[str]:
     """Return the URLs without `/v1`, which agents add to some of their calls and not to others."""
     models: Sequence[Any] = model if isinstance(model, list | tuple) and model else [model]
     urls = [base_url(url, "model") for url in models]
@@ -364,7 +377,7 @@ class _Policy:
             generation.log.addHandler(logging.StreamHandler())
         if name == "policy/0":  # One server says whether token mode is on.
             generation.log.setLevel(logging.INFO)
-        inner = HostedApi(ConnectionPool(retries=2), self.api_key)
+        inner = HostedApi(OutboundTransport(), self.api_key)
         return PolicyServer(
             name, self.upstream, sink, context.root, context.token, inner=inner, **self.options
         ).app
@@ -422,6 +435,7 @@ class _Agent:
     """Builds the app of an agent server or a program server.
 
     `urls` are the addresses that the agent uses. Calls to them go to the job's own servers.
+    `outside_urls` are those for which these servers call another in turn.
     """
 
     agent: Agent
@@ -430,6 +444,7 @@ class _Agent:
     timeout_s: float | None
     unsaved_tools: frozenset[str]
     needs_tokens: bool
+    outside_urls: Sequence[str]
 
     def __call__(self, name: str, context: ServerContext) -> ControlPlane:
         """Build the ASGI app of the named agent server, or program server for a command."""
@@ -457,6 +472,7 @@ class _Agent:
             agent_server._needs_tokens = self.needs_tokens
         agent_server.trust_addresses()
         agent_server._router.unsaved = self.unsaved_tools
+        note_choices(self.outside_urls, is_on_cluster=context.is_on_cluster)
         return agent_server.app
 
 

@@ -26,6 +26,7 @@ from attrs import define
 
 from quiesce.fsm.ports.logs import logger
 from quiesce.fsm.ports.secrets import redacted_urls
+from quiesce.jobs.interpreter import InterpreterSettings
 from quiesce.jobs.servers import ServerContext, ServerSpec
 from quiesce.participants.gym.servers.serve import serve
 
@@ -53,8 +54,13 @@ class ServerSupervisor:
     """Forks the servers of a job, and restarts them until the trainer stops or dies."""
 
     def __init__(
-        self, channel: socket.socket, specs: list[ServerSpec], context: ServerContext
+        self,
+        channel: socket.socket,
+        specs: list[ServerSpec],
+        context: ServerContext,
+        interpreter: InterpreterSettings,
     ) -> None:
+        self._interpreter = interpreter
         self._channel, self._context, self._network = channel, context, context.network
         self._servers = [_Server(spec) for spec in specs]
         self._all_were_up = False
@@ -161,7 +167,11 @@ class ServerSupervisor:
     def _build_and_serve(self, spec: ServerSpec) -> int:
         """Build the server's app, serve it, and return the exit code."""
         try:
-            app = spec.build(self._context)
+            if spec.model_access is not None:
+                spec.model_access.install()
+            runs_user_code = spec.kind != "policy"
+            with self._interpreter.adopting() if runs_user_code else contextlib.nullcontext():
+                app = spec.build(self._context)
         except Exception as error:
             if self._all_were_up:
                 raise
@@ -215,9 +225,9 @@ def main() -> None:
         while len(message) < size and (piece := channel.recv(size - len(message))):
             message += piece
         if size and len(message) == size:
-            sys.path[:], sys.argv[:], specs, context = pickle.loads(message)
+            sys.path[:], sys.argv[:], specs, context, interpreter = pickle.loads(message)
             gc.freeze()  # the servers then share the pages of what is imported
-            ServerSupervisor(channel, specs, context).run(trainer_pid)
+            ServerSupervisor(channel, specs, context, interpreter).run(trainer_pid)
 
 
 if __name__ == "__main__":

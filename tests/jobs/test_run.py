@@ -372,12 +372,13 @@ def test_a_tool_is_pointed_at_the_policy_only_without_a_url_of_the_user(
     assert dict(os.environ) == before
 
 
-@pytest.mark.parametrize(("own_url", "key"), [("http://llm/v1/", KEY), ("http://judge", "unused")])
-def test_a_tool_has_a_key_although_the_user_has_set_only_a_url(monkeypatch, own_url, key):
+@pytest.mark.parametrize("own_url", ["http://llm/v1/", "http://judge"])
+def test_a_tool_has_a_key_although_the_user_has_set_only_a_url(monkeypatch, own_url):
     monkeypatch.setenv("OPENAI_BASE_URL", own_url)
     monkeypatch.setenv("POLICY", KEY)
     monkeypatch.delenv("OPENAI_API_KEY", raising=False)
     tools = {"judge": "tests.jobs.agents:counter"}
     run = BatchSettings(models=("http://llm",), agent=AGENT[1], tools=tools, api_key_env="POLICY")
     [tool] = [spec for spec in run.specs(1) if spec.kind == "resource"]
-    assert tool.environment["OPENAI_API_KEY"] == key
+    assert tool.model_access.key == KEY
+    assert KEY not in tool.environment.values()

@@ -22,6 +22,7 @@ from quiesce.fsm.ports.secrets import bearer
 from quiesce.fsm.ports.store import FileEntry
 from quiesce.jobs.cluster.network import NodeNetwork, ServerAddress
 from quiesce.jobs.errors import JobError
+from quiesce.jobs.interpreter import InterpreterSettings
 from quiesce.jobs.local_launcher import SupervisorProcess
 from quiesce.jobs.servers import ServerContext, ServerSpec, placeholder_url
 from quiesce.participants import open_files
@@ -53,6 +54,7 @@ class RelaySettings:
     shared_root: Path | None
     environment: Mapping[str, str] = field(repr=False)
     argv: Sequence[str] = field(repr=False)
+    interpreter: InterpreterSettings = field(factory=InterpreterSettings)
 
 
 def actor_name(relay_id: str) -> str:
@@ -108,8 +110,9 @@ class Relay:
         context = ServerContext(
             settings.shared_root or self._root, unused, settings.token,
             has_private_root=settings.shared_root is None,
+            is_on_cluster=True,
         )  # fmt: skip
-        self._supervisor = SupervisorProcess(specs, context)
+        self._supervisor = SupervisorProcess(specs, context, settings.interpreter)
         self._stack.push_async_callback(self._supervisor.stop)
         self._host = ray.util.get_node_ip_address()
         self._ports = {spec.name: self._reserve_port() for spec in specs}

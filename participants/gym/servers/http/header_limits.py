@@ -25,6 +25,7 @@ def configuration(app: Any, **more: Any) -> uvicorn.Config:
     """Return the uvicorn configuration for our servers. `more` adds or overrides options."""
     defaults: dict[str, Any] = {
         "http": PROTOCOL,
+        "log_config": None,  # Applying one would close every log file that the user has opened.
         "log_level": "warning",
         "access_log": False,
         "timeout_keep_alive": limits.IDLE_TIMEOUT_S,
