@@ -60,20 +60,23 @@ from quiesce.participants.controller.loader import Loader, switches_data_set
 from quiesce.participants.controller.losses import RestoreLosses, discarded_work
 from quiesce.participants.controller.recoveries import Recoveries, Waiting
 from quiesce.participants.controller.restoring import (
+    BEGAN_AFTER,
     GAVE_UP,
     NOT_IN_GYM,
     RESTORED,
+    RUN_NOT_SAVED,
     ControllerState,
     check_group_counts,
     mismatch_reason,
 )
-from quiesce.participants.controller.results import Assemble, put_row
+from quiesce.participants.controller.results import Assemble, put_row, with_repeated_effects
 from quiesce.participants.controller.state import Found, Loaded, Records, RlCut
 from quiesce.participants.controller.training_queue import AnchorCheck, TrainingQueue
 from quiesce.participants.controller.training_rows import (
     Rollbacks,
     assemble,
     keys_by_rollout,
+    with_all_resumptions,
     with_rolled_back,
 )
 from quiesce.participants.data_plane.packed import (
@@ -90,6 +93,7 @@ from quiesce.participants.gym.protocol.branching import NOT_FORKABLE
 from quiesce.participants.gym.protocol.merge import join_names
 from quiesce.participants.gym.protocol.placement import home, service_of
 from quiesce.participants.gym.protocol.wire import (
+    RAN_AGAIN,
     RunId,
     RunReply,
     RunRequest,
@@ -245,7 +249,17 @@ class RlController:
                 return None
             request = self._request(entry)  # the loader may not have its prompt
             self.ledger.dispatch(permit, rollout_id, server)
+            if (
+                self._note_sending(entry)
+                and entry.starts_fresh
+                and entry.reason in ("", BEGAN_AFTER)
+            ):
+                self.ledger.note_reason(permit, rollout_id, RUN_NOT_SAVED)
             return request
+
+    def _note_sending(self, entry: LedgerEntry) -> bool:  # noqa: ARG002
+        """Return whether an earlier process had sent this rollout, which a subclass may record."""
+        return False
 
     async def candidates(self, entry: LedgerEntry) -> Sequence[str]:
         """Return the agent servers that may take the rollout's next run, best first.
@@ -415,6 +429,9 @@ class RlController:
             entry = self.in_flight(request)
             if entry is None:
                 return False
+            reply = with_repeated_effects(reply, entry)
+            unused = await self._unused_rows(entry, reply)
+            unused_tokens = await count_tokens(self.plane, unused)
             more = self._extra_columns(entry, reply)
             row = await put_row(
                 self.plane, entry, reply, self._assemble, more=more, rollbacks=self.rollbacks
@@ -423,7 +440,10 @@ class RlController:
                 # Its group was dropped meanwhile.
                 await self.plane.clear(TRAIN, [entry.rollout_id])
                 return False
-            self.ledger.seal(permit, entry.rollout_id, reply.result_digest, row, reply.rows)
+            self.ledger.seal(
+                permit, entry.rollout_id, reply.result_digest, row, reply.rows + unused
+            )
+            self.costs.redone(RAN_AGAIN, len(unused), unused_tokens)
             self.costs.ended_turns += len(self._without_shared_rows(reply.rows, [entry]))
             if reply.is_outage:
                 self.ledger.mask(permit, entry.rollout_id)
@@ -433,6 +453,15 @@ class RlController:
                 self.forks.release(entry.group, self.ledger)
             await self._clear(permit)
             return True
+
+    async def _unused_rows(self, entry: LedgerEntry, reply: RunReply) -> tuple[str, ...]:
+        """Return the capture rows of the saved turns that a rollout left when it ran again."""
+        if not reply.resumptions.keys() >= {RAN_AGAIN, "went_back"}:
+            return ()
+        name = entry.rollout_id
+        rows = keys_by_rollout(await self.plane.keys(CAPTURE), [name])[name]
+        own = self._without_shared_rows(rows, [entry])
+        return tuple(sorted(own.difference(entry.rows, reply.rows)))
 
     def _extra_columns(self, entry: LedgerEntry, reply: RunReply) -> Mapping[str, Any]:
         """Return the columns to store in a training row besides those of `assemble`."""
@@ -584,6 +613,7 @@ class RlController:
         rows = await get_packed(self.plane, TRAIN, keys)
         if incarnation != self.incarnation:
             raise restoring.stale_step_error(step)
+        rows = {name: with_all_resumptions(row) for name, row in rows.items()}
         # Recompute `rolled_back`, because a row may be older than the latest restore.
         return {name: with_rolled_back(row, self.rollbacks) for name, row in rows.items()}
 

@@ -302,6 +302,11 @@ class RolloutLedger:
         entry = self._entries[rollout_id]
         return self._change(evolve(entry, state="dispatched", server=server or entry.server))
 
+    def note_reason(self, permit: MutationPermit, rollout_id: str, reason: str) -> None:
+        """Record why the run that is being sent starts from the prompt again."""
+        permit.check("dispatch")
+        self._put(evolve(self._entries[rollout_id], reason=reason))
+
     def seal(
         self, permit: MutationPermit, rollout_id: str, result: str, row: str, rows: tuple[str, ...]
     ) -> None:

@@ -37,6 +37,7 @@ from quiesce.participants.gym.protocol.wire import capture_key
 BEGAN_AFTER = "began after the snapshot"
 # Human-readable reasons for starting over. Gym supplies further reasons as codes.
 NOT_IN_GYM = "Gym has no part of it"
+RUN_NOT_SAVED = "no snapshot has its earlier run"
 NEWER_THAN_PART = "it began after its unresponsive server was last saved"
 OTHER_RUN = "Gym's part is of another run"
 OTHER_SERVER = "Gym's part is on another server"

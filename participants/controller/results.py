@@ -8,8 +8,11 @@ from array import array
 from collections.abc import Callable, Sequence
 from typing import Any, cast
 
+from attrs import evolve
+
 from quiesce.fsm.ports.outcome import InvariantError, Refused
 from quiesce.participants.controller.ledger import MASKED, LedgerEntry
+from quiesce.participants.controller.restoring import BEGAN_AFTER
 from quiesce.participants.controller.training_rows import (
     PACKED_ASSEMBLERS,
     Rollbacks,
@@ -26,7 +29,7 @@ from quiesce.participants.data_plane.packed import (
 )
 from quiesce.participants.data_plane.plane import CAPTURE, TRAIN, DataPlane, Row
 from quiesce.participants.data_plane.tokens import TokenSpans
-from quiesce.participants.gym.protocol.wire import RunReply
+from quiesce.participants.gym.protocol.wire import REPEATED_EFFECTS, RunReply
 from quiesce.participants.rollouts.json_values import to_builtins
 
 ROWS_MISSING = "rows_missing"
@@ -69,6 +72,21 @@ async def put_row(
     except Exception as error:
         raise ValueError(f"Could not build a training row from the result ({error!r}).") from error
     return row_digest
+
+
+def with_repeated_effects(reply: RunReply, entry: LedgerEntry) -> RunReply:
+    """Mark the reply of a rollout that has effects, if an earlier run may have had them too (H32).
+
+    A journal knows neither the histories that were discarded, nor what followed its last save.
+    """
+    if not reply.has_effects or REPEATED_EFFECTS in reply.resumptions:
+        return reply
+    turns = [*reply.resumptions.get("restored", ()), *reply.resumptions.get("recovered", ())]
+    if entry.reason not in ("", BEGAN_AFTER) or (entry.expect == "recovery" and not turns):
+        turns.append(0)
+    if not turns:
+        return reply
+    return evolve(reply, resumptions=reply.resumptions | {REPEATED_EFFECTS: tuple(sorted(turns))})
 
 
 def _call_assemble(assemble: Assemble, calls: list[PackedRow], reply: RunReply) -> dict[str, Any]:

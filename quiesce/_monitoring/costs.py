@@ -11,6 +11,7 @@ from pathlib import Path
 
 from attrs import field, frozen, validators
 
+from quiesce._monitoring.forecast import Forecast
 from quiesce.fsm.ports import strict
 from quiesce.fsm.ports.logs import logger
 from quiesce.fsm.ports.outcome import Aborted, NotPaused, Paused, Restored, Saved, Unresolved
@@ -55,6 +56,7 @@ class CostTracker:
         for local in self._local:
             local.lost_calls.on_redone = partial(self.costs.redone, tokens=0)
             local.lost_calls.on_start_over = self._count_local_start_over
+        self.forecast = Forecast()
         self._write = write
         self._progress_task: asyncio.Task[None] | None = None
         self._snapshot: str | None = None  # the last snapshot that was saved or restored
@@ -69,6 +71,7 @@ class CostTracker:
         self.count_extended_hold()
         return {
             "costs": self.costs.totals(),
+            "forecast": strict.write(self.forecast),
             "waiting": strict.write(self.waiting()),
             NOTE: strict.write(self.costs.to_record()),
             LOCAL_NOTE: strict.write(self._local_progress()),
@@ -107,6 +110,7 @@ class CostTracker:
         if isinstance(outcome, Restored):
             self._count_local_loss(outcome.snapshot)
         if isinstance(outcome, Saved | Restored):
+            self.forecast = Forecast.of(outcome) if isinstance(outcome, Saved) else Forecast()
             self._snapshot, self._inherited = outcome.snapshot, None
             self._saved_ended_turns = self.costs.ended_turns
         has_rollouts = self._controller is not None or self._local

@@ -12,6 +12,7 @@ from attrs import frozen
 
 from quiesce._monitoring import watch
 from quiesce._monitoring.costs import STATUS_BYTES
+from quiesce._monitoring.forecast import Forecast
 from quiesce._monitoring.watch import liveness
 from quiesce.fsm.running.execution import Activity
 from quiesce.participants.controller.recoveries import Waiting
@@ -36,6 +37,7 @@ class _Status:
     now: Activity | None
     last: _Last | None
     costs: dict[str, float] | None = None
+    forecast: Forecast | None = None
     waiting: Waiting | None = None
     interval_s: float | None = None
 
@@ -88,6 +90,8 @@ def status_lines(status: Mapping[str, Any]) -> Iterator[str]:
         servers = ", ".join(waiting.get("servers", ()))
         why = f" (no answer from {servers} at the last try)" if servers else ""
         yield f"rollouts waiting to continue after a server failure: {waiting['rollouts']}{why}"
+    if forecast := status.get("forecast"):
+        yield from msgspec.convert(forecast, Forecast).lines("live rollouts after a crash")
     if (raised := status.get("raised")) == "CancelledError":
         yield "the latest attempt was cancelled"
     elif raised:

@@ -8,7 +8,7 @@ from collections.abc import Mapping, Sequence
 from functools import partial
 from typing import Any
 
-from quiesce.batch.results_file import ResultsFile, RolloutResult
+from quiesce.batch.results_file import MARKS, ResultsFile, RolloutResult
 from quiesce.batch.task_log import TaskLog
 from quiesce.fsm.ports.daemons import to_daemon
 from quiesce.jobs.controllers import JobController
@@ -207,7 +207,7 @@ class ResultCollector(JobController):
             self._last_errors.pop(entry.rollout_id, None)
 
 
-_COLUMNS = ("reward", "error", "turns", "prompt_tokens", "generated_tokens", "result")
+_COLUMNS = ("reward", "error", "turns", "prompt_tokens", "generated_tokens", "result", *MARKS)
 
 
 def _false_start(reply: RunReply) -> str | None:
@@ -250,6 +250,7 @@ def _result_row(calls: Sequence[Row], reply: RunReply) -> dict[str, Any]:
         "result": json.dumps(reply.result),
         "model": json.dumps([call["model"] for call in calls]),
         "other_models": json.dumps(reply.other_models),
+        **{mark: mark in reply.resumptions for mark in MARKS},
     }
     if _false_start(reply) is not None:
         row[FALSE_START] = True

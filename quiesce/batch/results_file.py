@@ -17,6 +17,7 @@ from quiesce.jobs.errors import JobError
 SUMMARY_FILE = "summary.json"
 
 RESULTS_FILE = "results.jsonl"
+MARKS = ("ran_again", "repeated_effects")
 MAX_TASKS = 1 << 32
 # Hugging Face `datasets` takes the type of each column from the first 10 MB of a file.
 MAX_UNSCORED_START_BYTES = 8 << 20
@@ -38,6 +39,8 @@ class RolloutResult(msgspec.Struct, kw_only=True):
     turns: int = 0
     prompt_tokens: int = 0
     generated_tokens: int = 0
+    ran_again: bool = False
+    repeated_effects: bool = False
     task: str
     result: str = "null"
 
@@ -57,6 +60,8 @@ class BatchSummary:
     def __init__(self, samples: int, pass_reward: float = 1.0) -> None:
         self.samples, self._pass_reward = samples, pass_reward
         self.tasks = self.failed = self.turns = self.prompt_tokens = self.generated_tokens = 0
+        self.ran_again = 0
+        self.repeated_effects = 0
         self.first_failure: RolloutResult | None = None
         self._scored_tasks, self._mean, self._squares = 0, 0.0, 0.0
         powers = (2**power for power in range(samples.bit_length()))
@@ -69,6 +74,8 @@ class BatchSummary:
             self.turns += result.turns
             self.prompt_tokens += result.prompt_tokens
             self.generated_tokens += result.generated_tokens
+            self.ran_again += result.ran_again
+            self.repeated_effects += result.repeated_effects
             if result.failed:
                 self.failed += 1
                 self.first_failure = self.first_failure or result
@@ -110,6 +117,8 @@ class BatchSummary:
             "tasks": self.tasks,
             "rollouts": self.tasks * self.samples,
             "failed": self.failed,
+            "ran_again": self.ran_again,
+            "repeated_effects": self.repeated_effects,
             "mean_reward": self.mean_reward,
             "standard_error": self.standard_error,
             "pass_reward": self._pass_reward,
@@ -143,8 +152,15 @@ class BatchSummary:
         turns, start_overs = int(costs["turns_redone"]), int(costs["start_overs"])
         if turns or start_overs:
             yield f"redone       at least {turns:,} turns; {start_overs:,} rollouts started over"
-        else:
+        elif not (self.ran_again or self.repeated_effects):
             yield "redone       none recorded"
+        if self.ran_again:
+            yield f"ran again    {self.ran_again:,} rollouts, with saved replies for equal requests"
+        if self.repeated_effects:
+            yield (
+                f"repeated     {self.repeated_effects:,} rollouts may have had an effect twice, "
+                "which can change a reward; see the column repeated_effects"
+            )
         if self.first_failure is not None:
             yield f"first error  {self.first_failure.id}: {self.first_failure.error:.300}"
 
@@ -195,13 +211,18 @@ class ResultsFile:
             IndexSet(),
         )
         self._unscored_start_bytes = 0
+        lacks_marks = False
         try:
             self._file.open()
             if retry_failed:
                 tasks = self._tasks()
                 self._file.replace(data for data, results in tasks if not _has_failure(results))
             for data, results in self._tasks():
+                lacks_marks = lacks_marks or b'"repeated_effects":' not in data
                 self._count(data, results)
+            if lacks_marks:
+                # An earlier release wrote it, and `datasets` refuses columns that appear late.
+                self._file.replace(map(_with_marks, self._file.lines()))
         except BaseException:
             self._file.close()
             raise
@@ -270,6 +291,11 @@ class ResultsFile:
                 seen.add(result.task_index)
                 size, data, results = size + len(data), b"", []
         self._file.truncate(size)
+
+
+def _with_marks(line: bytes) -> bytes:
+    result = msgspec.json.decode(line)
+    return msgspec.json.encode(result | {mark: result.get(mark, False) for mark in MARKS}) + b"\n"
 
 
 def _has_reward(results: Sequence[RolloutResult]) -> bool:

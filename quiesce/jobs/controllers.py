@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Mapping, Sequence
 from typing import Any
 
@@ -10,13 +11,16 @@ from attrs import evolve
 from quiesce.fsm.ports.logs import logger
 from quiesce.jobs.model_check import ModelCheck
 from quiesce.jobs.results import Group, as_played, assemble, groups_of
+from quiesce.jobs.sent_mark import SentMark
 from quiesce.participants.controller.controller import RlController
+from quiesce.participants.controller.ledger import LedgerEntry
 from quiesce.participants.controller.loader import OtherDataSet
 from quiesce.participants.controller.restoring import OTHER_PROMPTS
 from quiesce.participants.controller.state import Found, Loaded, Records
 from quiesce.participants.controller.steps import StepRollouts, Task
 from quiesce.participants.data_plane.packed import get_packed
 from quiesce.participants.data_plane.plane import CAPTURE, TRAIN
+from quiesce.participants.gym.protocol.wire import RunRequest, describe_reason
 from quiesce.participants.rollouts.trained_models import TrainedModels, model_of
 
 log = logger("quiesce.job")
@@ -39,6 +43,28 @@ class JobController(RlController):
     def __init__(self, *parts: Any, **options: Any) -> None:
         super().__init__(*parts, **{"assemble": assemble, **options})
         self.model_check = ModelCheck(TrainedModels())
+        self.sent_mark = SentMark()
+        self._start_overs = Counter[str]()
+
+    def _note_sending(self, entry: LedgerEntry) -> bool:
+        return self.sent_mark.advance(entry)
+
+    async def start_over(self, request: RunRequest, reason: str, *, counted: bool = True) -> None:
+        """Start a rollout over, and warn of the 1st, 10th, 100th and so on for each reason."""
+        before = self.in_flight(request)
+        await super().start_over(request, reason, counted=counted)
+        after = self.ledger.get(request.rollout_id)
+        if before is None or after is None or after.lineage == before.lineage:
+            return
+        self._start_overs[reason] += 1
+        count = self._start_overs[reason]
+        if str(count).rstrip("0") == "1":
+            log.warning(
+                "%s starts over: %s. Start-overs for this reason so far: %d.",
+                request.rollout_id,
+                describe_reason(reason),
+                count,
+            )
 
     async def load(self, state: Records | None, found: Found | None) -> Loaded:
         """Restore the controller from `state`, its records in a snapshot.

@@ -179,8 +179,13 @@ class Job:
 
     @property
     def costs(self) -> dict[str, float]:
-        """What crashes and outages have cost so far, such as `turns_redone`, for your logger."""
-        return self._check_running().source.rl.costs.totals()
+        """What crashes and outages have cost so far, such as `turns_redone`, for your logger.
+
+        `would_continue`, `would_run_again`, `would_start_over` and `would_repeat_effects` count
+        the unfinished rollouts of the last snapshot by what a crash would do to them.
+        """
+        accounts = self.engine._watch.accounts
+        return accounts.costs.totals() | accounts.forecast.totals()
 
     async def play(self, step: int, tasks: Iterable[Task]) -> list[Group]:
         """Play the rollouts of one step, and return a group of them for each task.

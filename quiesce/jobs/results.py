@@ -81,6 +81,16 @@ class Rollout:
         """Whether some of its turns were sampled from weights that a crash has lost."""
         return any(self.packed_row.get("rolled_back", ()))
 
+    @property
+    def ran_again(self) -> bool:
+        """Whether its agent ran again from the top after a crash, on its saved replies."""
+        return bool(self.packed_row.get("ran_again_at"))
+
+    @property
+    def repeated_effects(self) -> bool:
+        """Whether it may have run a command or written a file twice, which can change a reward."""
+        return bool(self.packed_row.get("repeated_effects_at"))
+
 
 Group = list[Rollout]
 

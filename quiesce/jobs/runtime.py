@@ -18,15 +18,16 @@ from quiesce.fsm.ports.participant import Participant
 from quiesce.fsm.ports.store import Store
 from quiesce.jobs.cluster.parts import ClusterDataPlanePart
 from quiesce.jobs.cluster.settings import RayCluster
+from quiesce.jobs.controllers import JobController
 from quiesce.jobs.errors import Preempted
 from quiesce.jobs.launcher import Launcher
 from quiesce.jobs.local_launcher import LocalLauncher
 from quiesce.jobs.servers import ServerSpec
-from quiesce.participants.controller.controller import RlController
 from quiesce.participants.controller.participant import Controller
 from quiesce.participants.data_plane.barrier import AsyncBarrier
 from quiesce.participants.data_plane.memory import MemoryDataPlane
 from quiesce.participants.data_plane.participant import DataPlanePart
+from quiesce.storage.folder.access import modes_for
 
 DEFAULTS = {
     "snapshot_attempt_interval_s": "auto",
@@ -96,7 +97,7 @@ class Runtime:
 
     async def open(
         self,
-        rl: RlController,
+        rl: JobController,
         *,
         participants: Sequence[Participant] = (),
         anchor: Callable[[], Anchor] | None = None,
@@ -114,6 +115,8 @@ class Runtime:
         )  # fmt: skip
         self._stack.push_async_callback(engine.close)
         await engine.open()
+        rl.sent_mark.open(self.root, modes_for(getattr(self._store, "access", "private")).file)
+        self._stack.callback(rl.sent_mark.close)
         return engine
 
     @contextlib.asynccontextmanager

@@ -30,9 +30,10 @@ from quiesce.participants.gym.protocol.ends import OUTAGES
 from quiesce.participants.histories.forking import actions_for
 from quiesce.participants.histories.history import History, turns_of
 from quiesce.participants.histories.runner import Runner
-from quiesce.participants.rollouts.journal import SHARED, other_models
+from quiesce.participants.rollouts.journal import SHARED, Resumption, other_models
 from quiesce.participants.rollouts.json_values import as_json
 from quiesce.participants.rollouts.model_apis.api import Action
+from quiesce.participants.rollouts.unrecorded import side_effect
 
 log = logger("quiesce.job")
 
@@ -112,7 +113,7 @@ class SideRollouts:
                     problem = str(refusal)
                 else:
                     if history.end not in OUTAGES:
-                        return history
+                        return _as_repeated(history) if attempt else history
                     problem = str(history.error)
                 if not attempt:
                     log.warning(
@@ -145,6 +146,15 @@ class SideRollouts:
             shared = [int(key.startswith(f"{name}/{SHARED}")) for key in keys]
             row |= {"parent": history.parent, "shared": shared}
         return Rollout.of(with_rolled_back(row, self._rollbacks), task)
+
+
+def _as_repeated(history: History) -> History:
+    """Mark the history of a rollout that was played again, if it has effects (H32)."""
+    journal = history.journal
+    if not side_effect(journal.unrecorded):
+        return history
+    resumptions = (Resumption(wire.REPEATED_EFFECTS, 0), *journal.resumptions)
+    return evolve(history, journal=evolve(journal, resumptions=resumptions))
 
 
 async def saved_history(root: Path, rollout_id: str) -> History:

@@ -16,7 +16,7 @@ from attrs import evolve, field, frozen
 from quiesce.fsm.ports import strict
 from quiesce.fsm.ports.outcome import left_out
 from quiesce.fsm.ports.store import Fence, FileEntry
-from quiesce.participants.gym.protocol import branching, placement, wire
+from quiesce.participants.gym.protocol import branching, forecast, placement, wire
 from quiesce.participants.gym.protocol.recovery import Outlook
 
 _NAME = attrgetter("rollout_id")
@@ -242,6 +242,7 @@ def commit_facts(reports: Reports, outlooks: Sequence[Outlook] = ()) -> dict[str
         **({"recover": recover} if recover else {}),
         **({"displaced": displaced} if displaced else {}),
         **facts_for_controller(reports, outlooks),
+        **forecast.facts(report.counts for report in reports.values()),
         "continuations": _count_saved(out, (report.continuations for report in reports.values())),
         "finished": _count_saved(out, (report.finished for report in reports.values())),
         "sessions": sum(len(report.revisions) for report in reports.values()),

@@ -91,10 +91,29 @@ FOREIGN, NOT_JSON = "foreign", "not_json"  # 403: sent by a web page; 415: wrong
 UNSENDABLE = "the loop's result is not JSON"
 # Keys of /run that are sent only if they are set.
 _OPTIONAL = frozenset(
-    {"with_journal", "past", "go_back", "during_pause", "journal", "resumptions", "other_models"}
+    {
+        "with_journal",
+        "past",
+        "go_back",
+        "during_pause",
+        "journal",
+        "resumptions",
+        "other_models",
+        "has_effects",
+    }
 )
 # The ways in which a run continues a history that an earlier run began.
-RESUMPTIONS = ("restored", "recovered", "went_back", "handed_off", "forked")
+RAN_AGAIN = "ran_again"
+REPEATED_EFFECTS = "repeated_effects"
+RESUMPTIONS = (
+    "restored",
+    "recovered",
+    "went_back",
+    "handed_off",
+    "forked",
+    RAN_AGAIN,
+    REPEATED_EFFECTS,
+)
 
 # Why a rollout starts over (`Restart.reason`), worded for users who know neither the source nor the
 # protocol. Agent and resource servers choose the reason in their `start_over_reason`.
@@ -453,10 +472,12 @@ class RunReply:
         error: Why the run has no result, if it has none.
         journal: The run's journal. It is sent only on request.
         resumptions: For each way in which the history was resumed (`restored`, `recovered`,
-            `went_back`, `handed_off`, `forked`), how many turns it had each time. It is sent only
-            if there are any.
+            `went_back`, `handed_off`, `forked`, `ran_again`, `repeated_effects`), how many turns it
+            had each time. It is sent only if there are any.
         other_models: The model of each call that is no turn because its model is not trained. It
             is sent only if there are any.
+        has_effects: Whether the agent did something that no restore undoes, such as starting a
+            process. It is sent only if it is true.
     """
 
     rollout_id: str
@@ -470,6 +491,7 @@ class RunReply:
     journal: dict[str, Any] | None = field(default=None, repr=False)
     resumptions: dict[str, tuple[int, ...]] = field(factory=dict)
     other_models: tuple[str, ...] = ()
+    has_effects: bool = False
 
     @property
     def end(self) -> End:

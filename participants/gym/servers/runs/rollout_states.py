@@ -19,6 +19,7 @@ from quiesce.participants.rollouts.journal import Journal, Record, other_models,
 from quiesce.participants.rollouts.json_values import as_json
 from quiesce.participants.rollouts.records import encode_journal
 from quiesce.participants.rollouts.resume import ResumePlan
+from quiesce.participants.rollouts.unrecorded import side_effect
 from quiesce.storage.format.jsontext import canonical
 
 # The places where a call in flight can be. A call that waits at the gate counts as parked (H5).
@@ -235,6 +236,7 @@ def build_run_reply(run: ServerRun, result: Any, error: str | None) -> wire.RunR
         error=error,
         journal=encode_journal(run.record()) if run.with_journal else None,
         resumptions=wire.resumptions_by_kind(run.journal.resumptions),
+        has_effects=side_effect(run.journal.unrecorded) is not None,
     )
 
 

@@ -16,6 +16,7 @@ from quiesce.fsm.ports import strict
 from quiesce.participants.gym.protocol import wire
 from quiesce.participants.gym.protocol.branching import ALIGNING
 from quiesce.participants.gym.protocol.deltas import TrackedDict
+from quiesce.participants.gym.protocol.forecast import UnrecordedCounts
 from quiesce.participants.gym.servers.hold.chunked_records import (
     GrowingRecords,
     increment_key,
@@ -70,6 +71,7 @@ class AgentPart(ExportCache):
         self._records: dict[str, tuple[Any, Record]] = {}
         self._journals = GrowingRecords[Record](self._records.__getitem__, self._journal_line)
         self._aligning = set[str]()
+        self._unrecorded = UnrecordedCounts()
         self._results = TrackedDict[wire.RunReply]()
         self._lists = {name: TrackedDict[Any]() for name in ("continuations", "finished", "rows")}
 
@@ -87,6 +89,8 @@ class AgentPart(ExportCache):
             self._cache_result(state)
         else:
             self._cache_run(state.state_to_save())
+        actions = state.journal.unrecorded if isinstance(state, ServerRun | SavedRun) else ()
+        self._unrecorded.update(name, actions, is_saved=reason is None)
         if isinstance(state, ServerRun) and reason is None and not state.aligned:
             self._aligning.add(name)
         else:
@@ -160,6 +164,7 @@ class AgentPart(ExportCache):
         }
         counts = _counts(runs, results, self._restarts)
         counts |= {ALIGNING: len(self._aligning)} if self._aligning else {}
+        counts |= self._unrecorded.counts()
         report = wire.Report("", counts=counts, restarts=tuple(self._restarts.values()))
         return PartExport(records, report, self._lists, without=self.without)
 

@@ -1,0 +1,52 @@
+"""Counts the rollouts that a restore would run again, or whose effects it would repeat (W80)."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping, Sequence
+from typing import Any
+
+from quiesce.participants.rollouts.unrecorded import Unrecorded, rerun_reason, side_effect
+
+RUN_AGAIN = "would_run_again"
+REPEAT_EFFECTS = "would_repeat_effects"
+FACT = "unrecorded"  # the key in the facts of a save
+_REASONS = {RUN_AGAIN: rerun_reason, REPEAT_EFFECTS: side_effect}
+
+
+class UnrecordedCounts:
+    """The counts of one agent server. They are by kind, as each rollout may name another path."""
+
+    def __init__(self) -> None:
+        self._rollouts: dict[tuple[str, str], dict[str, str]] = {}
+
+    def update(self, rollout_id: str, actions: Sequence[Unrecorded], *, is_saved: bool) -> None:
+        """Replace what is counted for this rollout."""
+        for rollouts in self._rollouts.values():
+            rollouts.pop(rollout_id, None)
+        if not actions:
+            return
+        kinds = {action.what: action.kind for action in actions}
+        for outcome, reason_of in _REASONS.items():
+            if (what := reason_of(actions)) and (is_saved or outcome != RUN_AGAIN):
+                self._rollouts.setdefault((outcome, kinds[what]), {})[rollout_id] = what
+
+    def counts(self) -> dict[str, int]:
+        """Return the entries for `Report.counts`, keyed by `outcome/kind/example`."""
+        return {
+            f"{outcome}/{kind}/{next(reversed(rollouts.values()))}": len(rollouts)
+            for (outcome, kind), rollouts in self._rollouts.items()
+            if rollouts
+        }
+
+
+def facts(counts_of_servers: Iterable[Mapping[str, int]]) -> dict[str, Any]:
+    """Add up the servers' counts, by outcome and then by kind, for the facts of a save."""
+    merged: dict[str, dict[str, Any]] = {}
+    for counts in counts_of_servers:
+        for key, count in counts.items():
+            outcome, _, reason = key.partition("/")
+            if outcome in _REASONS:
+                kind, _, example = reason.partition("/")
+                kinds = merged.setdefault(outcome, {})
+                kinds.setdefault(kind, {"rollouts": 0, "example": example})["rollouts"] += count
+    return {FACT: merged} if merged else {}

@@ -1,0 +1,77 @@
+"""What a crash would do to the unfinished rollouts of the last snapshot (W80)."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterator
+
+from attrs import frozen
+
+from quiesce.fsm.ports.outcome import Saved
+from quiesce.participants.gym.protocol.forecast import FACT, REPEAT_EFFECTS, RUN_AGAIN
+from quiesce.participants.gym.protocol.wire import describe_reason
+from quiesce.participants.local.participant import LocalRollouts
+
+CONTINUE = "would_continue"
+START_OVER = "would_start_over"
+_WORDS = {RUN_AGAIN: "run again", START_OVER: "start over", REPEAT_EFFECTS: "repeat an effect"}
+
+
+@frozen
+class ForecastReason:
+    """Why some rollouts would have an outcome. `cause` is a code, and `why` is for people."""
+
+    outcome: str
+    cause: str
+    rollouts: int
+    why: str
+
+
+@frozen
+class Forecast:
+    """How many rollouts would continue exactly, and why the others would not."""
+
+    exact: int = 0
+    reasons: tuple[ForecastReason, ...] = ()
+
+    @classmethod
+    def of(cls, saved: Saved) -> Forecast:
+        gym = saved.facts.get("gym", {})
+        local = saved.facts.get(LocalRollouts.name, {})
+        continuing = gym.get("continuations", 0)
+        reasons = []
+        for outcome, kinds in gym.get(FACT, {}).items():
+            for kind, found in kinds.items():
+                count = found["rollouts"]
+                if outcome == RUN_AGAIN:
+                    # An agent server also counts the rollouts that another server has left out.
+                    count = min(count, continuing)
+                    continuing -= count
+                if count:
+                    why = f"an agent loop {found['example']}"
+                    reasons.append(ForecastReason(outcome, kind, count, why))
+        for code, count in Counter(saved.left_out.values()).items():
+            reasons.append(ForecastReason(START_OVER, code, count, describe_reason(code)))
+        return cls(continuing + local.get("rollouts", 0) - local.get("finished", 0), tuple(reasons))
+
+    def totals(self) -> dict[str, float]:
+        """Return a flat dict for a logger, with each outcome's total and each `outcome/cause`."""
+        totals: dict[str, float] = {CONTINUE: self.exact, **dict.fromkeys(_WORDS, 0)}
+        for reason in self.reasons:
+            totals[reason.outcome] = totals.get(reason.outcome, 0) + reason.rollouts
+            totals[f"{reason.outcome}/{reason.cause}"] = reason.rollouts
+        return totals
+
+    def lines(self, heading: str) -> Iterator[str]:
+        """Yield the counts, and a line for each reason. Without rollouts it yields nothing."""
+        if not (self.exact or self.reasons):
+            return
+        totals = self.totals()
+        yield (
+            f"{heading}: {self.exact} continue exactly, {totals[RUN_AGAIN]} run again, "
+            f"{totals[START_OVER]} start over; {totals[REPEAT_EFFECTS]} repeat an effect"
+        )
+        for outcome, words in _WORDS.items():
+            for reason in self.reasons:
+                if reason.outcome == outcome:
+                    yield f"  {reason.rollouts} {words}: {reason.why}"
