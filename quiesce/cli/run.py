@@ -9,7 +9,9 @@ import json
 import logging
 import os
 import shlex
+import signal
 from collections.abc import Iterator
+from itertools import islice
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -17,7 +19,7 @@ from attrs import evolve, fields_dict
 
 from quiesce._query.locations import INTERRUPTED, OK, USAGE, Failed, path_of
 from quiesce.batch import task_files
-from quiesce.batch.task_files import TaskFileError
+from quiesce.batch.task_files import TaskFile, TaskFileError
 from quiesce.cli.command import (
     Command,
     at_least,
@@ -37,6 +39,9 @@ if TYPE_CHECKING:
     from quiesce.batch.settings import BatchSettings
 
 SOME_FAILED = 3  # exit status
+REPEATS_EFFECTS = 4  # exit status of a drill
+DRILL_TASKS = 4
+DRILL_CALL = 4  # the model call at which a drill kills a rollout
 
 
 def _parse_name_value(text: str) -> tuple[str, str]:
@@ -104,7 +109,12 @@ def _add_sandbox_arguments(parser: argparse.ArgumentParser) -> None:
 def _add_run_arguments(parser: argparse.ArgumentParser) -> None:
     add = parser.add_argument
     add("tasks", help="a JSONL, JSON, CSV, TSV or Parquet file, or a folder of Harbor tasks")
-    add("--out", required=True, metavar="FOLDER", help="where results and snapshots go")
+    add("--out", metavar="FOLDER", help="where results and snapshots go; required without --drill")
+    add(
+        "--drill",
+        action="store_true",
+        help="only kill and restore a few tasks, and report what a crash does to them",
+    )
     _add_agent_arguments(parser)
     add("--command", dest="command_line", metavar="LINE", help="a program as the agent")
     _add_sandbox_arguments(parser)
@@ -157,6 +167,8 @@ def _run(args: argparse.Namespace) -> int:
         from quiesce.batch.run import BatchRun
         from quiesce.batch.settings import BatchSettings
 
+        if args.out is None and not args.drill:
+            raise Failed("Give the folder for the results with --out.", USAGE)
         settings = _settings(args, BatchSettings())
         tasks = task_files.from_arguments(Path(args.tasks).expanduser(), args)
         if tasks.path.is_dir():
@@ -165,6 +177,8 @@ def _run(args: argparse.Namespace) -> int:
             settings = evolve(settings, sandbox=settings.sandbox or "container")
         elif settings.sandbox and not settings.image:
             raise Failed("--sandbox needs --image, or a folder of Harbor tasks.", USAGE)
+        if args.drill:
+            return _drill(args, tasks, settings)
         retry_failed, seen = args.retry_failed, None
         # Tasks that were appended while it ran are picked up by another pass.
         while seen != (seen := _stamp(tasks.path)):
@@ -183,6 +197,37 @@ def _run(args: argparse.Namespace) -> int:
             retry_failed = retry_failed and not run.has_opened_results
     print_lines([*run.summary.lines(run.costs), f"results      {Path(args.out) / 'results.jsonl'}"])
     return SOME_FAILED if run.summary.failed else OK
+
+
+def _drill(args: argparse.Namespace, tasks: TaskFile, settings: BatchSettings) -> int:
+    """Run `quiesce run --drill`, and return its exit code."""
+    from quiesce.jobs.drill.playing import drilling
+    from quiesce.jobs.drill.report import Crash, report_lines
+    from quiesce.participants.gym.protocol.wire import REPEATED_EFFECTS
+
+    if args.ray:
+        raise Failed("A drill runs on this machine. Leave out --ray.", USAGE)
+    count = min(DRILL_TASKS, args.concurrency or DRILL_TASKS)
+    chosen = [task.fields for task in islice(tasks, count)]
+    if not chosen:
+        raise Failed(f"{args.tasks} has no tasks.", USAGE)
+
+    async def play() -> list[Crash]:
+        main = asyncio.current_task()
+        assert main is not None
+        asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, main.cancel)
+        async with drilling(settings.specs(args.workers), chosen) as drill:
+            return await drill.crash_at(DRILL_CALL)
+
+    try:
+        crashes = asyncio.run(play())
+    except asyncio.CancelledError:
+        return 128 + signal.SIGTERM
+    print_lines(report_lines(crashes))
+    if any(crash.loses_work or crash.reply.error is not None for crash in crashes):
+        return SOME_FAILED
+    repeats = any(REPEATED_EFFECTS in crash.reply.resumptions for crash in crashes)
+    return REPEATS_EFFECTS if repeats else OK
 
 
 def _play(run: BatchRun) -> int | None:

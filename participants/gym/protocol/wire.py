@@ -102,9 +102,9 @@ _OPTIONAL = frozenset(
         "has_effects",
     }
 )
-# The ways in which a run continues a history that an earlier run began.
 RAN_AGAIN = "ran_again"
 REPEATED_EFFECTS = "repeated_effects"
+# The ways in which a run continues a history that an earlier run began.
 RESUMPTIONS = (
     "restored",
     "recovered",

@@ -1,0 +1,53 @@
+"""`quiesce run --drill` reports what a real crash does to a few tasks."""
+
+import pytest
+
+from tests.jobs.support import tasks_of
+from tests.jobs.test_run import Folder
+
+SHELL = ("--agent", "tests.jobs.drilled_agents:shell")
+
+
+@pytest.fixture
+def drill(tmp_path, model, tmp_path_factory):
+    def run(tasks, **options):
+        folder = Folder(tmp_path, model)
+        folder.write(tasks)
+        scratch = tmp_path_factory.mktemp("s")
+        ended = folder.run("--drill", env={"TMPDIR": str(scratch)}, **options)
+        assert not folder.out.exists()
+        assert not list(scratch.iterdir())
+        return ended
+
+    return run
+
+
+def test_long_short_and_one_turn_rollouts_are_all_interrupted(drill, model):
+    tasks = [{"name": f"t{turns}", "turns": turns} for turns in (5, 3, 2, 1, 9)]
+    code, out, err = drill(tasks)
+    assert (code, err) == (0, "")
+    assert "4 continue exactly, 0 run again, 0 start over; 0 repeat" in out
+    assert "replies kept: 6 of 6" in out
+    assert [count for (name, _), count in model.calls.items() if name == "t5/0"] == [1] * 5
+
+
+def test_the_first_difference_is_shown(drill):
+    code, out, _ = drill([{"commands": "echo 1, echo $$, echo 3, echo 4"}], agent=SHELL)
+    assert code == 3
+    assert "0 continue exactly, 1 run again" in out
+    assert "replies kept: 1 of 3" in out
+    assert "first difference: task 0, call 2" in out
+    assert out.count("It printed") == 2
+
+
+def test_a_repeated_effect_is_no_success(drill):
+    code, out, _ = drill([{"commands": "echo 1, echo 2"}], agent=SHELL)
+    assert code == 4
+    assert "1 run again, 0 start over; 1 repeat" in out
+    assert "replies kept: 1 of 1" in out
+
+
+def test_an_agent_that_fails_by_itself_is_an_error(drill):
+    code, out, err = drill(tasks_of(1), agent=SHELL)
+    assert (code, out) == (1, "")
+    assert "KeyError" in err
