@@ -119,8 +119,8 @@ def _import_agents(name: str) -> dict[Kind, Any]:
             # Its loop would only read the saved episode back, and so pass after any change.
             raise Failed(
                 f"Cannot check {name}, because a verifiers episode cannot be replayed without its "
-                "tools. If your change alters a rollout's requests, that rollout starts over "
-                "after a restore.",
+                "tools. If your change alters a rollout's requests, a restore keeps its replies "
+                "up to the first difference.",
                 USAGE,
             )
         if isinstance(found, TerminalAgent):

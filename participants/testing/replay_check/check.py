@@ -9,12 +9,13 @@ from typing import Any
 from attrs import evolve
 
 from quiesce.fsm.ports.secrets import redacted_urls
-from quiesce.participants.gym.protocol.wire import RunReply
+from quiesce.participants.gym.protocol.wire import RAN_AGAIN, RunReply
 from quiesce.participants.gym.servers.agent.server import AgentServer, Loop
 from quiesce.participants.gym.servers.hold.routes import ControlPlane
 from quiesce.participants.gym.servers.program.server import ProgramServer
 from quiesce.participants.histories.history import NO_JOURNAL, History, requests_of
 from quiesce.participants.rollouts.journal import Kind
+from quiesce.participants.rollouts.unrecorded import rerun_reason
 from quiesce.participants.testing.replay_check import local_rollouts, programs
 from quiesce.participants.testing.replay_check.causes import (
     ACT_RAISES,
@@ -60,6 +61,10 @@ UNREPEATABLE_HINT = (
     "No journal can repeat that, so it was stopped there. Move it into a step. If it calls a "
     "server of the job at a new address, replay the AgentServer in place of its loop."
 )
+RERUN_HINT = (
+    "A restore runs such a rollout again, and keeps its replies while its requests are equal. "
+    "That needs its real tools, so check the agent with `quiesce run --drill`."
+)
 
 
 async def replay(history: History, loop: Agent, *, limit_s: float = LIMIT_S) -> Verdict:
@@ -100,6 +105,8 @@ async def _replay_loop(history: History, loop: Loop | AgentServer, limit_s: floa
     server = ReplayServer(history, loop)
     end = await server.replay(limit_s)
     if isinstance(end, Stop):
+        if end.outcome == UNREPEATABLE and rerun_reason(history.journal.unrecorded):
+            return skipped(history, "matches until it acts outside its journal", RERUN_HINT)
         verdict = _verdict_for_stop(verdict, history, end, limit_s)
     else:
         verdict = _verdict_for_reply(verdict, history, end)
@@ -140,6 +147,8 @@ def _skip_reason(history: History, kinds: Collection[Kind]) -> tuple[str, str] |
         return "no journal", "A restore starts such rollouts from the top, with any code."
     if (kind := history.journal.kind) not in kinds:
         return _OTHER_KIND[kind]
+    if any(resumption.kind == RAN_AGAIN for resumption in history.journal.resumptions):
+        return "ran again after a crash, so its journal mixes several runs", RERUN_HINT
     try:
         for _ in requests_of(history.journal):
             pass
