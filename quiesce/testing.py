@@ -39,8 +39,9 @@ except ModuleNotFoundError as error:
     raise missing_extra("the conformance suite", "testing", error) from error
 
 if TYPE_CHECKING:
+    from quiesce.jobs.loop_check import check_loop
     from quiesce.participants.testing.local_check import check_local_loop
-    from quiesce.participants.testing.loop_check import LoopReport, ToolCall, check_loop
+    from quiesce.participants.testing.loop_check import LoopReport, ToolCall
     from quiesce.participants.testing.program_check import ProgramReport, check_program
     from quiesce.participants.testing.replay_check.check import replay
     from quiesce.participants.testing.replay_check.verdict import Verdict
@@ -71,7 +72,7 @@ _LAZY_NAMES = {
     "ToolCall": "participants.testing.loop_check",
     "Verdict": "participants.testing.replay_check.verdict",
     "check_local_loop": "participants.testing.local_check",
-    "check_loop": "participants.testing.loop_check",
+    "check_loop": "jobs.loop_check",
     "check_program": "participants.testing.program_check",
     "check_sessions": "participants.testing.session_check",
     "replay": "participants.testing.replay_check.check",

@@ -1,14 +1,17 @@
-"""Finds the first request in which a restored rollout differed from its saved run."""
+"""Compares a rollout that ran again with its saved run, and with uninterrupted runs."""
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping, Sequence
+from typing import Any
 
 from attrs import frozen
 
+from quiesce.participants.gym.protocol.wire import RunReply
 from quiesce.participants.histories.history import requests_of, turns_of
 from quiesce.participants.rollouts.journal import Entry, Record
-from quiesce.participants.testing.differences import first_difference
+from quiesce.participants.rollouts.unrecorded import rerun_reason
+from quiesce.participants.testing.differences import difference, first_difference
 from quiesce.participants.testing.replay_check.causes import ACT_RETURNS, describe, explain_bodies
 from quiesce.participants.testing.replay_check.verdict import Act
 
@@ -80,3 +83,34 @@ def kept_turns(saved: Record, finished: Record) -> int:
     """Return how many of the saved turns are turns of the finished journal too."""
     turns = {(entry.call, entry.attempt_index) for entry in turns_of(finished)}
     return sum((entry.call, entry.attempt_index) in turns for entry in turns_of(saved))
+
+
+def why_run_again(saved: Record) -> str:
+    return f"an agent loop {rerun_reason(saved.unrecorded) or 'differed when it was replayed'}"
+
+
+def describe_loss(saved: Record, finished: Record) -> str:
+    """Describe why a rerun could not use all of its saved model calls, or return "" if it could."""
+    turns = len(turns_of(saved))
+    kept = kept_turns(saved, finished)
+    summary = f"it kept {kept} of {turns} replies"
+    if found := first_rerun_difference(saved, finished):
+        return f"{summary}, and differs in " + "\n  ".join(found.lines())
+    return summary if kept < turns else ""
+
+
+def result_difference(reply: RunReply, results: Sequence[Any]) -> str:
+    """Describe how a restored run's end differs from the `results` of uninterrupted runs, if so.
+
+    Fields that vary among those, such as a duration, are not compared, except for the reward.
+    """
+    if reply.error is not None:
+        return f"the restored loop failed: {reply.error}"
+    if not results:
+        return ""
+    compared = [reply.result, results[-1]]
+    if all(isinstance(result, Mapping) for result in (reply.result, *results)):
+        varying = {key for key, value in results[-1].items() if results[0].get(key) != value}
+        ignored = (varying - {"reward"}) | {"sandbox_restores"}
+        compared = [{key: each[key] for key in each if key not in ignored} for each in compared]
+    return difference(compared[0], compared[1], "result")

@@ -1,9 +1,15 @@
 """`quiesce run --drill` reports what a real crash does to a few tasks."""
 
+from functools import partial
+
 import pytest
 
+from quiesce import CommandAgent, TerminalAgent, Tool
+from quiesce.testing import check_loop
+from tests.jobs import agents, terminal_agents
 from tests.jobs.support import tasks_of
-from tests.jobs.test_run import Folder
+from tests.jobs.test_run import PROGRAM, Folder
+from tests.sandboxes import needs_bubblewrap
 
 SHELL = ("--agent", "tests.jobs.drilled_agents:shell")
 
@@ -51,3 +57,31 @@ def test_an_agent_that_fails_by_itself_is_an_error(drill):
     code, out, err = drill(tasks_of(1), agent=SHELL)
     assert (code, out) == (1, "")
     assert "KeyError" in err
+
+
+def test_check_loop_finds_a_tool_of_a_job_that_starts_its_rollouts_over():
+    url = "http://127.0.0.1:7/v1"
+    report = check_loop(
+        partial(agents.add_up, model=url),
+        {"name": "a", "turns": 2},
+        model=["1", "2"],
+        model_url=url,
+        tools={agents.TOOL: Tool(agents.counter, mode="restart_only")},
+        may_start_over=True,
+    )
+    assert [cut.verdict for cut in report.cuts] == ["exact", "started over"]
+
+
+@needs_bubblewrap
+def test_check_loop_takes_a_terminal_agent(tmp_path):
+    agent = TerminalAgent(terminal_agents.follow, image=tmp_path)
+    task = {"name": "a", "instruction": "echo $REPLY >> notes\ncat notes"}
+    assert check_loop(agent, task, model=["1", "2"]).count("exact") == 2
+
+
+@needs_bubblewrap
+def test_check_loop_takes_a_command(tmp_path):
+    (tmp_path / "agent.py").write_text(PROGRAM)
+    agent = CommandAgent("python agent.py go", image=tmp_path, check="cat numbers")
+    report = check_loop(agent, model=["1", "2", "3"])
+    assert [(cut.turn, cut.verdict) for cut in report.cuts] == [(n, "exact") for n in range(3)]

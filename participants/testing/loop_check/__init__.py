@@ -5,7 +5,6 @@ the scripted model, and `servers.py` connects the Gym servers in one process.
 """
 
 from quiesce.participants.rollouts.model_apis.api import ToolCall
-from quiesce.participants.testing.loop_check.check import check_loop
 from quiesce.participants.testing.loop_check.report import LoopReport
 
-__all__ = ["LoopReport", "ToolCall", "check_loop"]
+__all__ = ["LoopReport", "ToolCall"]

@@ -1,4 +1,4 @@
-"""Implements `check_loop`.
+"""Implements `check_loop` for a loop that can run in this process.
 
 The loop first runs without interruption. Then, for each turn, it is saved at that turn, restored
 into new servers and finished. Each restored run must match the uninterrupted one.
@@ -9,9 +9,11 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import json
+import secrets
 import tempfile
 from collections.abc import Awaitable, Callable, Sequence
 from pathlib import Path
+from random import Random
 from typing import Any, Self
 
 import httpx
@@ -25,19 +27,24 @@ from quiesce.participants.gym.servers.agent.server import AgentServer, Loop
 from quiesce.participants.gym.servers.agent.transport import JournalTransport
 from quiesce.participants.gym.servers.http.asgi import App
 from quiesce.participants.gym.servers.resource.request_log import is_replaying
+from quiesce.participants.gym.servers.runs.rollout_states import SavedRun
 from quiesce.participants.gym.servers.runs.service_router import ServiceRouter
+from quiesce.participants.histories.history import History
 from quiesce.participants.replay.event_loop import RunAwareMixin
 from quiesce.participants.replay.run_clock import RunClock, Timer
 from quiesce.participants.replay.scheduler import PendingEvent, Scheduler
 from quiesce.participants.replay.thread_jobs import ThreadJob
 from quiesce.participants.replay.work_time import HoldTimes
-from quiesce.participants.rollouts.journal import JOB_EVENT, STEP, Beginning, Entry, Failure
+from quiesce.participants.rollouts.journal import JOB_EVENT, STEP, Beginning, Entry, Failure, Record
 from quiesce.participants.rollouts.reply import Reply
+from quiesce.participants.rollouts.resume import ResumePlan
+from quiesce.participants.rollouts.unrecorded import rerun_reason
 from quiesce.participants.testing.differences import difference, first_difference
 from quiesce.participants.testing.in_process import read_body, started
 from quiesce.participants.testing.loop_check.model import Model, ScriptedModel
 from quiesce.participants.testing.loop_check.report import (
     EXACT,
+    RAN_AGAIN,
     STARTED_OVER,
     WRONG,
     LoopReport,
@@ -52,7 +59,7 @@ from quiesce.participants.testing.one_rollout import (
     Reports,
     SingleRolloutTrainer,
 )
-from quiesce.participants.testing.steady_requests import deterministic
+from quiesce.participants.testing.reruns import describe_loss, result_difference, why_run_again
 
 BEGINNING = Beginning(seed="5eed" * 17, at_us=1_000_000, wall_us=1_700_000_000_000_000)
 STEP_US = 1000  # how far the clock advances with each event, unless a timer needs more
@@ -141,12 +148,16 @@ class ObservedAgent(AgentServer):
     Attributes:
         trace: The calls and outcomes of all runs.
         effects: The steps that were executed instead of replayed.
+        restored: The journal that a run has continued from, if any.
+        id_salt: If set, runs take their uuids from it and not from the fixed seed.
     """
 
     def __init__(self, *args: Any, **options: Any) -> None:
         super().__init__(*args, **options)
         self.trace: Trace = []
         self.effects: list[TracedCall] = []
+        self.restored: Record | None = None
+        self.id_salt = ""
 
     def _new_transport(self, run: LoopRun, router: ServiceRouter) -> JournalTransport:
         """Create a transport for the run that writes to this server's trace and effects."""
@@ -154,10 +165,15 @@ class ObservedAgent(AgentServer):
         transport.trace, transport.effects = self.trace, self.effects
         return transport
 
-    def why_unreplayable(self) -> str:
-        """Describe what the runs did that prevents saving them."""
-        done = [run.scheduler.unrepeatable for run in self._runs() if isinstance(run, LoopRun)]
-        return "; ".join(f"the loop {what}" for what in done if what)
+    def _new_run(
+        self, request: wire.RunRequest, plan: ResumePlan, saved: SavedRun | None = None
+    ) -> LoopRun:
+        run = super()._new_run(request, plan, saved)
+        self.restored = self.restored or plan.journal
+        if salt := secrets.token_hex() if run.saved_calls else self.id_salt:
+            run.scheduler._id_salt = salt
+            run.scheduler._main.new_ids = Random(salt)
+        return run
 
 
 def _record_effects(server: str, app: App, effects: list[TracedCall]) -> App:
@@ -271,51 +287,6 @@ class DeterministicLoop(DeterministicMixin, asyncio.SelectorEventLoop):
 # -- the check -------------------------------------------------------------------------------------
 
 
-def check_loop(
-    loop: Loop,
-    task: dict[str, Any] | None = None,
-    *,
-    model: Model,
-    servers: Sequence[MakeResource] = (),
-    may_start_over: bool = False,
-    depends_on_time: bool = False,
-    limit_s: float = 60.0,
-) -> LoopReport:
-    """Test that an agent loop continues after a restore as if nothing had happened.
-
-    The loop runs to its end once. Then, for each model call, it is saved at that call, restored
-    into new servers and finished. The result, the calls and the tools' effects must equal those of
-    the first run.
-
-    Args:
-        loop: The loop, as `AgentServer` takes it.
-        task: The task to give it.
-        model: The model's replies in order, each a text, one or more `ToolCall`s, a complete reply
-            as a dict, or an `httpx.Response`. It may also be a function of the request and the
-            call's number, which starts at 1.
-        servers: For each resource server that the loop calls, a function that creates it from a
-            snapshot root and a token.
-        may_start_over: Accept restores that make the rollout start over.
-        depends_on_time: Set it if the loop behaves differently when a reply takes longer. Then only
-            what it did before the save is compared.
-        limit_s: The time limit of each run.
-
-    Returns:
-        The report, with a verdict for each restore.
-
-    Raises:
-        AssertionError: A restored run is wrong or starts over, the loop never calls the model, or
-            it fails by itself. The message has the report.
-    """
-    made = [deterministic(make) for make in servers]
-    check = LoopCheck(loop, task or {}, model, made, depends_on_time, limit_s)
-    report = check.run()
-    failed = not report.cuts or report.count(WRONG)
-    if failed or (report.count(STARTED_OVER) and not may_start_over):
-        raise AssertionError(str(report) if report.cuts else f"{report.loop} never calls the model")
-    return report
-
-
 @frozen
 class RunTrace:
     """The reply, trace and side effects of a run from its start to its end."""
@@ -331,10 +302,18 @@ class ServerSet(SingleRolloutTrainer):
     def __init__(self, check: LoopCheck, folder: Path, model: ScriptedModel) -> None:
         folder.mkdir(exist_ok=True)
         made = InProcessServers(
-            folder, check.loop, model, MemoryDataPlane(), check.resources, kind=ObservedAgent
+            folder,
+            check.loop,
+            model,
+            MemoryDataPlane(),
+            check.resources,
+            kind=ObservedAgent,
+            model_url=check.model_url,
+            keep_replies=check.keep_replies,
         )
         assert isinstance(made.agent, ObservedAgent)
         self.agent, self.trace, self.effects = made.agent, made.agent.trace, made.agent.effects
+        self.agent.id_salt = str(folder) if check.needs_new_ids else ""
         self._environments = made.environments
         for server in made.environments:
             server.inner = _record_effects(server.name, server.inner, self.effects)
@@ -367,8 +346,7 @@ class ServerSet(SingleRolloutTrainer):
         """Return why the rollout would start over, or "" if it was saved."""
         for name, report in saved.items():
             for restart in report.restarts:
-                why = self.agent.why_unreplayable() if name == self.agent.name else ""
-                return f"{restart.reason} ({why or f'reported by the {name} server'})"
+                return f"{restart.reason} (reported by the {name} server)"
         return ""
 
     async def end(self, running: asyncio.Task[wire.RunReply]) -> None:
@@ -390,6 +368,11 @@ class LoopCheck:
     depends_on_time: bool = False
     limit_s: float = 60.0
     event_loop: Callable[[], asyncio.AbstractEventLoop] = field(default=DeterministicLoop)
+    model_url: str | None = field(default=None, kw_only=True)
+    keep_replies: bool = field(default=False, kw_only=True)
+    # With the same uuids, a run would find the files that an earlier one has named after them.
+    needs_new_ids: bool = field(default=False, init=False)
+    _results: list[Any] = field(factory=list, init=False)  # of the uninterrupted runs
 
     def run(self) -> LoopReport:
         """Return the report of all restores. Raise AssertionError if the loop fails by itself."""
@@ -407,6 +390,10 @@ class LoopCheck:
         async with asyncio.timeout(self.limit_s):
             reply = await servers.run(0, expect="fresh")
         await servers.close()
+        self._results.append(reply.result)
+        if rerun_reason(History.of_reply(reply).journal.unrecorded) and not self.needs_new_ids:
+            self.needs_new_ids = True
+            return await self._check_every_turn(folder)
         problem = model.problem or reply.error
         assert problem is None, f"{name} fails even without a save or restore: {problem}"
         baseline = RunTrace(reply, servers.trace, servers.effects)
@@ -457,11 +444,22 @@ class LoopCheck:
             )
         finally:
             await second.close()
+        if wire.RAN_AGAIN in reply.resumptions:
+            assert second.agent.restored is not None
+            return self._judge_rerun(turn, second.agent.restored, reply)
         restored = RunTrace(reply, second.trace, effects + second.effects)
         if saved[second.agent.name].finished:
             restored.trace[:] = trace
         problem = _replay_mismatch(trace, restored) or self._describe_difference(baseline, restored)
         return RestoreResult(turn, WRONG if problem else EXACT, problem)
+
+    def _judge_rerun(self, turn: int, saved: Record, reply: wire.RunReply) -> RestoreResult:
+        """Judge a loop that ran again by whether it has kept its replies and its result."""
+        if loss := describe_loss(saved, History.of_reply(reply).journal):
+            return RestoreResult(turn, STARTED_OVER, loss)
+        if problem := result_difference(reply, [] if self.depends_on_time else self._results):
+            return RestoreResult(turn, WRONG, f"{problem} ({why_run_again(saved)})")
+        return RestoreResult(turn, RAN_AGAIN, why_run_again(saved))
 
     def _ended_early(self, turn: int, reply: wire.RunReply) -> RestoreResult | None:
         """Return a failing result for a loop that ended before the save planned at `turn`.
@@ -482,6 +480,9 @@ class LoopCheck:
         calls = _calls_in(restored.trace)
         if self.depends_on_time:
             return _duplicate_effect(restored.effects, calls)
+        if self.needs_new_ids:
+            duplicate = _duplicate_effect(restored.effects, calls)
+            return duplicate or result_difference(restored.reply, self._results)
         return (
             _first_different_call("call", _calls_in(baseline.trace), calls)
             or _first_different_call("effect", baseline.effects, restored.effects)

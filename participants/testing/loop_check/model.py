@@ -26,13 +26,13 @@ Model = Sequence[Answer] | Callable[[dict[str, Any], int], Answer | Awaitable[An
 CALL: ContextVar[int] = ContextVar("quiesce_model_call", default=0)
 
 
-def numbered(policy: App) -> App:
+def numbered(policy: App, header: str = wire.CALL) -> App:
     """Wrap a policy server's app so that its in-process model can read the call's number."""
 
     async def passed_on(scope: Any, receive: Any, send: Any) -> None:
         """Store the call number from the request's header in `CALL`, then call the app."""
         for name, value in scope.get("headers", ()):
-            if name == wire.CALL.encode():
+            if name == header.encode():
                 CALL.set(call_number(value.decode()))
         await policy(scope, receive, send)
 

@@ -9,18 +9,19 @@ from attrs import frozen
 from quiesce.fsm.ports.logs import plain
 
 EXACT: Literal["exact"] = "exact"
+RAN_AGAIN: Literal["ran again"] = "ran again"
 STARTED_OVER: Literal["started over"] = "started over"
 WRONG: Literal["wrong"] = "wrong"
-Verdict = Literal["exact", "started over", "wrong"]
+Verdict = Literal["exact", "ran again", "started over", "wrong"]
 
 
 @frozen
 class RestoreResult:
-    """The outcome of one tested save and restore: "exact", "started over" or "wrong".
+    """The outcome of one tested save and restore: "exact", "ran again", "started over" or "wrong".
 
     Attributes:
         turn: How many times the model had responded when the loop was saved.
-        why: Why it started over, or how it differs from the uninterrupted run.
+        why: Why it ran again or started over, or how it differs from the uninterrupted run.
     """
 
     turn: int
@@ -48,10 +49,12 @@ class LoopReport:
     rows_without_tokens: int
 
     def count(self, verdict: Verdict) -> int:
-        """Return how many tested restores had this verdict: "exact", "started over" or "wrong"."""
+        """Return how many tested restores had this verdict, such as "exact"."""
         return sum(cut.verdict == verdict for cut in self.cuts)
 
     def __str__(self) -> str:
-        verdicts = (EXACT, STARTED_OVER, WRONG)
+        verdicts: list[Verdict] = [EXACT, STARTED_OVER, WRONG]
+        if self.count(RAN_AGAIN):
+            verdicts.insert(1, RAN_AGAIN)
         counts = ", ".join(f"{self.count(verdict)} {verdict}" for verdict in verdicts)
         return "\n".join([f"{self.loop}: {len(self.cuts)} cuts: {counts}", *map(str, self.cuts)])

@@ -28,6 +28,8 @@ class InProcessServers:
             The loop calls each server by that server's own name.
         kind: The class of the agent server.
         policy: Further options for the policy server.
+        model_url: The address at which the loop's own clients call the model, without `/v1`.
+        keep_replies: As for `AgentServer`.
     """
 
     def __init__(
@@ -40,6 +42,8 @@ class InProcessServers:
         *,
         kind: type[AgentServer] = AgentServer,
         policy: Mapping[str, Any] | None = None,
+        model_url: str | None = None,
+        keep_replies: bool = False,
     ) -> None:
         self.root = root
         self.policy = PolicyServer(
@@ -53,4 +57,9 @@ class InProcessServers:
         }
         # Apps may check the Host header.
         urls = {name: f"http://127.0.0.1:{port}" for port, name in enumerate(apps, start=8000)}
-        self.agent = kind("agent0", loop, urls, root, TOKEN, inner=self.inner)
+        if model_url is not None:
+            urls = {name: urls["policy"] if url == model_url else url for name, url in urls.items()}
+            urls["policy"] = model_url
+        self.agent = kind(
+            "agent0", loop, urls, root, TOKEN, inner=self.inner, keep_replies=keep_replies
+        )

@@ -49,6 +49,7 @@ class _DrillController(JobController):
         parts = (runtime.plane, runtime.barrier, runtime.gym, ListLoader(tasks))
         super().__init__(*parts, group_size=1, max_start_overs=2, assemble=self._keep_reply)
         self._replies: dict[str, RunReply] = {}
+        self.captured: dict[str, dict[str, Row]] = {}
         self._outages = Counter[str]()
 
     async def add(self, index: int) -> str:
@@ -78,8 +79,9 @@ class _DrillController(JobController):
     def _request(self, entry: LedgerEntry) -> RunRequest:
         return evolve(super()._request(entry), with_journal=True)
 
-    def _keep_reply(self, _: Sequence[Row], reply: RunReply) -> dict[str, Any]:
+    def _keep_reply(self, calls: Sequence[Row], reply: RunReply) -> dict[str, Any]:
         self._replies[reply.rollout_id] = reply
+        self.captured[reply.rollout_id] = dict(zip(reply.rows, calls, strict=True))
         return {}
 
 
@@ -109,7 +111,8 @@ class Drill:
 
     async def play(self, index: int) -> History:
         """Play the task at this index without a crash."""
-        return History.of_reply(await self._rl.play(await self._rl.add(index)))
+        reply = await self._rl.play(await self._rl.add(index))
+        return History.of_reply(reply, rows=self._rl.captured[reply.rollout_id])
 
     async def crash_at(self, call: int) -> list[Crash]:
         """Play each task up to this model call, kill the servers, restore, and play to the end.

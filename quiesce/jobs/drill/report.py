@@ -13,8 +13,13 @@ from quiesce.participants.gym.protocol import wire
 from quiesce.participants.gym.protocol.forecast import REPEAT_EFFECTS, RUN_AGAIN
 from quiesce.participants.histories.history import History
 from quiesce.participants.rollouts.journal import Record
-from quiesce.participants.rollouts.unrecorded import rerun_reason, side_effect
-from quiesce.participants.testing.reruns import RerunDifference, first_rerun_difference, kept_turns
+from quiesce.participants.rollouts.unrecorded import side_effect
+from quiesce.participants.testing.reruns import (
+    RerunDifference,
+    first_rerun_difference,
+    kept_turns,
+    why_run_again,
+)
 
 EFFECTS_REMEDY = (
     "A repeated effect can change a reward, so such results are marked in repeated_effects. It is "
@@ -68,8 +73,7 @@ class Crash:
         if self.start_over_reason:
             found[START_OVER] = wire.describe_reason(self.start_over_reason)
         elif wire.RAN_AGAIN in resumptions:
-            what = rerun_reason(self.saved.journal.unrecorded) or "differed when it was replayed"
-            found[RUN_AGAIN] = f"an agent loop {what}"
+            found[RUN_AGAIN] = why_run_again(self.saved.journal)
         elif "handed_off" in resumptions:
             found[RUN_AGAIN] = "its program was not replayed, so a new one got its conversation"
         elif self.kept_turns < self.turns:

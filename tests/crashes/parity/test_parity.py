@@ -11,7 +11,7 @@ import pytest
 from attrs import evolve
 
 from quiesce import Config
-from quiesce.participants.testing.loop_check import check_loop
+from quiesce.testing import check_loop
 from tests.crashes.parity.differences import differences
 from tests.crashes.parity.done import Done
 from tests.crashes.parity.learners import PLANS

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import itertools
 import socket
+import uuid
 
 import httpx
 import pytest
@@ -15,6 +16,7 @@ from quiesce.participants.replay.steps import step
 from quiesce.participants.rollouts.journal import Journal
 from quiesce.testing import ToolCall, check_loop
 from tests.gym_world import Counter
+from tests.jobs import drilled_agents
 
 MODEL = ["one", "two", "three"]
 
@@ -77,8 +79,8 @@ def test_a_call_to_an_unknown_server_is_reported_with_its_address(monkeypatch):
                 await own.get("http://127.0.0.1:1/")
         return [await ask(http, "a"), await ask(http, "b")]
 
-    why = "restart_only (the loop calls 127.0.0.1:1, which is not a server of this job)"
-    assert f"turn 1: started over: {why}" in failure(calls_elsewhere, model=MODEL)
+    why = "an agent loop calls 127.0.0.1:1, which is not a server of this job"
+    assert f"turn 1: ran again: {why}" in str(check_loop(calls_elsewhere, model=MODEL))
 
 
 @pytest.mark.parametrize("client", ["httpx", "socket"])
@@ -97,8 +99,8 @@ def test_the_warning_for_an_unknown_address_names_it_and_gives_advice(client, ca
                     own.connect((host, port))
             return [await ask(http, "a"), await ask(http, "b")]
 
-        failure(calls_elsewhere, model=MODEL)
-    warning = next(line for line in caplog.messages if "is not saved" in line)
+        check_loop(calls_elsewhere, model=MODEL)
+    warning = next(line for line in caplog.messages if "An agent loop" in line)
     assert f"{host}:{port}" in warning
     assert "model or" in warning
     assert "quiesce.gym.step" in warning
@@ -226,3 +228,27 @@ def test_the_model_may_be_a_function_or_a_script_of_tool_calls():
     assert check_loop(asks, {"say": "hi"}, model=model).count("exact") == 2
     calls = [ToolCall("add", n=1), [ToolCall("add", n=1), ToolCall("look")]]
     assert check_loop(asks, {"say": "hi"}, model=calls).count("exact") == 2
+
+
+@pytest.mark.parametrize("url", ["http://127.0.0.1:9/v1", "https://127.0.0.1:9/openai/v1"])
+def test_a_blocking_agent_of_a_job_is_checked_by_name_at_its_own_url(monkeypatch, url):
+    monkeypatch.setenv("OPENAI_BASE_URL", url)
+    report = check_loop("tests.jobs.drilled_agents:blocking", model=["1", "2"], model_url=url)
+    assert (report.loop, report.count("exact")) == ("blocking", 2)
+
+
+@pytest.mark.parametrize(
+    ("commands", "verdict"),
+    [
+        ("echo >> {new}, echo >> {new}, wc -l < {new}", "ran again"),
+        ("echo 1, echo $$, echo 3", "started over"),
+        ("echo >> {same}, echo 2, wc -l < {same}; rm {same}", "wrong"),
+    ],
+)
+def test_a_loop_that_runs_again_must_keep_its_replies_and_result(tmp_path, commands, verdict):
+    async def agent(task):
+        paths = {"new": tmp_path / uuid.uuid4().hex, "same": tmp_path / "same"}
+        return await drilled_agents.shell({"commands": commands.format(**paths)})
+
+    check = check_loop if verdict == "ran again" else failure
+    assert f"{verdict}: " in str(check(agent, model=MODEL, model_url="http://127.0.0.1:9"))

@@ -1,0 +1,195 @@
+"""`check_loop`, which tests an agent in this process if it can, and otherwise in a drill."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import inspect
+from collections.abc import AsyncIterator, Sequence
+from typing import Any
+
+from attrs import frozen
+
+from quiesce.fsm.ports.importing import import_object
+from quiesce.jobs.agents import Agent, CommandAgent, TerminalAgent, loop_of
+from quiesce.jobs.controllers import with_generation
+from quiesce.jobs.drill.playing import drilling, model_calls
+from quiesce.jobs.drill.report import Crash
+from quiesce.jobs.drill.servers import CALL_HEADER
+from quiesce.jobs.errors import JobError
+from quiesce.jobs.servers import ServerSpec, _model_urls, server_specs
+from quiesce.jobs.tools import Tools
+from quiesce.jobs.verifiers_agent import VerifiersAgent
+from quiesce.participants.gym.protocol.forecast import RUN_AGAIN
+from quiesce.participants.gym.protocol.wire import describe_reason
+from quiesce.participants.gym.servers.http.listening import serving
+from quiesce.participants.testing.loop_check.check import LoopCheck
+from quiesce.participants.testing.loop_check.model import Model, ScriptedModel, numbered
+from quiesce.participants.testing.loop_check.report import (
+    EXACT,
+    RAN_AGAIN,
+    STARTED_OVER,
+    WRONG,
+    LoopReport,
+    RestoreResult,
+)
+from quiesce.participants.testing.loop_check.servers import MakeResource
+from quiesce.participants.testing.reruns import describe_loss, result_difference
+from quiesce.participants.testing.steady_requests import deterministic
+
+DEFAULT_MODEL_URL = "http://127.0.0.1:8000"
+
+
+def check_loop(
+    loop: Agent,
+    task: dict[str, Any] | None = None,
+    *,
+    model: Model,
+    servers: Sequence[MakeResource] = (),
+    may_start_over: bool = False,
+    depends_on_time: bool = False,
+    limit_s: float = 60.0,
+    model_url: str | None = None,
+    tools: Tools | None = None,
+) -> LoopReport:
+    """Test that an agent loop continues after a restore as if nothing had happened.
+
+    The loop runs to its end once. Then, for each model call, it is saved at that call, restored
+    into new servers and finished. The result, the calls and the tools' effects must equal those of
+    the first run. A loop that runs again after a restore must keep its replies and its result.
+
+    An agent with a sandbox, with `tools` or with a real model, and a `VerifiersAgent`, run in a
+    job's worker processes, which are killed at each call. Only replies and results are compared.
+
+    Args:
+        loop: Any agent that `Job` takes, or a loop as `AgentServer` takes it.
+        task: The task to give it.
+        model: The model's replies in order, each a text, one or more `ToolCall`s, a complete reply
+            as a dict, or an `httpx.Response`. It may also be a function of the request and the
+            call's number, which starts at 1. With a real server's URL, results are not compared.
+        servers: For each resource server that the loop calls, a function that creates it from a
+            snapshot root and a token.
+        may_start_over: Accept restores that make the rollout start over, or lose replies.
+        depends_on_time: Set it if the loop behaves differently when a reply takes longer. Then only
+            what it did before the save is compared.
+        limit_s: The time limit of each run.
+        model_url: The URL at which the agent's own clients call the model, as `Job` gets it. Those
+            calls go to `model` instead. The default is http://127.0.0.1:8000/v1.
+        tools: The agent's tools as `Job` takes them, in place of `servers`.
+
+    Returns:
+        The report, with a verdict for each restore.
+
+    Raises:
+        AssertionError: A restored run is wrong or starts over, the loop never calls the model, or
+            it fails by itself. The message has the report.
+    """
+    agent = import_object(loop) if isinstance(loop, str) else loop
+    name = getattr(agent, "__name__", type(agent).__name__)
+    url = _model_urls(model_url or (model if isinstance(model, str) else DEFAULT_MODEL_URL))[0]
+    has_processes = isinstance(agent, CommandAgent | TerminalAgent | VerifiersAgent)
+    if has_processes or tools or isinstance(model, str):
+        if servers:
+            raise ValueError(
+                f"{name} is checked in worker processes, which cannot use `servers`. Pass `tools`, "
+                "as you do to a Job."
+            )
+        drill = _DrillCheck(name, loop, tools or {}, model, url, depends_on_time, limit_s)
+        try:
+            report = asyncio.run(drill.run(task or {}))
+        except JobError as error:
+            raise AssertionError(f"{name} cannot be checked. {error}") from None
+    else:
+        needs_job = not _is_server_loop(agent)
+        if needs_job:
+            agent = loop_of(agent)
+            agent.__name__ = name
+        report = LoopCheck(
+            agent,
+            with_generation(task or {}, 0),
+            model,
+            [deterministic(make) for make in servers],
+            depends_on_time,
+            limit_s,
+            model_url=url,
+            keep_replies=needs_job,
+        ).run()
+    failed = not report.cuts or report.count(WRONG)
+    if failed or (report.count(STARTED_OVER) and not may_start_over):
+        raise AssertionError(str(report) if report.cuts else f"{report.loop} never calls the model")
+    return report
+
+
+def _is_server_loop(agent: Any) -> bool:
+    """Return whether the agent is an `async def loop(task, http)`, which needs no wrapper."""
+    if not inspect.iscoroutinefunction(agent):
+        return False
+    signature = inspect.signature(agent)
+    try:
+        *_, last = signature.bind("task", "http").arguments
+    except TypeError:
+        return False
+    default = signature.parameters[last].default
+    return default is None or default is inspect.Parameter.empty
+
+
+@frozen
+class _DrillCheck:
+    """Kills a job's real servers at each model call of an agent."""
+
+    name: str
+    agent: Agent
+    tools: Tools
+    model: Model
+    model_url: str
+    depends_on_time: bool
+    limit_s: float
+
+    async def run(self, task: dict[str, Any]) -> LoopReport:
+        compares = not (self.depends_on_time or isinstance(self.model, str))
+        async with self._specs() as specs, drilling(specs, [task]) as drill:
+            results = []
+            for _ in range(1 + compares):  # A second run shows which fields of a result vary.
+                whole = await asyncio.wait_for(drill.play(0), self.limit_s)
+                if whole.error is not None:
+                    raise JobError(f"It fails even without a save or restore: {whole.error}")
+                results.append(whole.result)
+            cuts = []
+            for call in range(1, model_calls(whole) + 1):
+                try:
+                    crashes = await asyncio.wait_for(drill.crash_at(call), 2 * self.limit_s)
+                except TimeoutError:
+                    why = f"it did not end within {2 * self.limit_s:g} s"
+                    cuts.append(RestoreResult(call - 1, WRONG, why))
+                    break
+                cuts += [_judge(crash, results if compares else []) for crash in crashes]
+        without_tokens = sum(not row.get("token_ids") for row in whole.rows.values())
+        return LoopReport(self.name, tuple(cuts), without_tokens)
+
+    @contextlib.asynccontextmanager
+    async def _specs(self) -> AsyncIterator[list[ServerSpec]]:
+        """Yield the job's servers, with policy servers that call `model` and not `model_url`."""
+        async with contextlib.AsyncExitStack() as stack:
+            if isinstance(self.model, str):
+                upstream = self.model
+            else:
+                app = numbered(ScriptedModel(self.model), CALL_HEADER)
+                upstream = await stack.enter_async_context(serving(app, 0))
+            options = {"token_mode": "off"}
+            ours = server_specs(agent=self.agent, model=upstream, tools={}, policy_options=options)
+            theirs = server_specs(agent=self.agent, model=self.model_url, tools=self.tools)
+            policies = [spec for spec in ours if spec.kind == "policy"]
+            yield policies + [spec for spec in theirs if spec.kind != "policy"]
+
+
+def _judge(crash: Crash, results: Sequence[Any]) -> RestoreResult:
+    if crash.start_over_reason:
+        return RestoreResult(crash.turns, STARTED_OVER, describe_reason(crash.start_over_reason))
+    if crash.loses_work:
+        return RestoreResult(
+            crash.turns, STARTED_OVER, describe_loss(crash.saved.journal, crash.journal)
+        )
+    if problem := result_difference(crash.reply, results):
+        return RestoreResult(crash.turns, WRONG, problem)
+    why = crash.outcomes().get(RUN_AGAIN, "")
+    return RestoreResult(crash.turns, RAN_AGAIN if why else EXACT, why)
