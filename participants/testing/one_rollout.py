@@ -53,8 +53,7 @@ class SingleRolloutTrainer:
             incarnation=number + 1,
             lineage=0,
             task=self._task,
-            with_journal=True,
-            **expected,
+            **{"with_journal": True, **expected},
         )
         return asyncio.create_task(self._agent.run(request))
 

@@ -58,5 +58,11 @@ ROWS = (
     Safeguard(f"{CONTROLLER}/participant.py", "unchanged and not attempt.independent", "unchanged",
               "S7: an idle controller does not skip the save of independent participants",
               f"{ANCHORS}::test_an_idle_controller_does_not_skip_the_save_of_an_independent_participant"),
+    Safeguard("participants/gym/servers/runs/saved.py", "counts |= self._unrecorded.counts()", "pass",
+              "W80: the forecast counts the rollouts that would run again",
+              "tests/jobs/test_repeated_effects.py::test_the_forecast_comes_true"),
+    Safeguard("quiesce/jobs/sent_mark.py", "return position <= self._inherited", "return False",
+              "H32: a rollout that began after the last snapshot is marked",
+              "tests/jobs/test_repeated_effects.py::test_a_rollout_that_no_snapshot_has_is_marked_only_if_it_had_begun"),
 )
 # fmt: on

@@ -25,7 +25,7 @@ class UnrecordedCounts:
             rollouts.pop(rollout_id, None)
         if not actions:
             return
-        kinds = {action.what: action.kind for action in actions}
+        kinds = {action.what: action.kind for action in reversed(actions)}
         for outcome, reason_of in _REASONS.items():
             if (what := reason_of(actions)) and (is_saved or outcome != RUN_AGAIN):
                 self._rollouts.setdefault((outcome, kinds[what]), {})[rollout_id] = what

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import importlib
 import json
 import secrets
 import tempfile
@@ -530,3 +531,10 @@ def _describe_refusal(refusal: Refused, trace: Trace, restored: Trace) -> str:
     made = _calls_in(restored)
     other = _first_different_call("call", _calls_in(trace)[: len(made)], made)
     return f"{refusal.code}: {other or refusal.detail}"
+
+
+def __getattr__(name: str) -> Any:
+    """Find `check_loop` for released programs and pickles. It is in a layer above this one."""
+    if name != "check_loop":
+        raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+    return importlib.import_module("quiesce.jobs.loop_check").check_loop

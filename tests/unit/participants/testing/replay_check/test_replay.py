@@ -291,3 +291,14 @@ async def test_an_argument_that_is_not_an_agent_loop_is_rejected(
 ) -> None:
     with pytest.raises(TypeError, match="async def loop"):
         await replay(snapshot[1], wrong)
+
+
+async def test_a_rollout_that_would_run_again_is_checked_up_to_its_process(tmp_path: Path) -> None:
+    async def act(*_: Any) -> None:
+        await (await asyncio.create_subprocess_exec("touch", tmp_path / "done")).wait()
+
+    history = await loops.finished(changed(act=act), tmp_path)
+    (tmp_path / "done").unlink()
+    assert (await replay(history, changed(act=act))).outcome == "skipped"
+    assert (await replay(history, changed(act=act, system="Another."))).outcome == "diverges"
+    assert not (tmp_path / "done").exists()

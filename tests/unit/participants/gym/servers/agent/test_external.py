@@ -37,7 +37,7 @@ def test_an_episode_continues_at_every_turn():
             text += await asyncio.to_thread(str.upper, await complete(episode, text))
         assert text.endswith("ABC")
 
-    assert "3 exact" in check(work)
+    assert "3 ran again" in check(work)
 
 
 def test_an_untrained_call_is_not_a_turn_and_keeps_its_reply():
@@ -48,7 +48,7 @@ def test_an_untrained_call_is_not_a_turn_and_keeps_its_reply():
         return [await complete(episode, question) for _ in range(3)]
 
     report = check(work, lambda _, turn: "a" if turn else str(next(counter)), depends_on_time=True)
-    assert "3 cuts: 3 exact" in report
+    assert "3 cuts: 0 exact, 3 ran again" in report
 
 
 @pytest.mark.parametrize(

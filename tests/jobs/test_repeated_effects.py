@@ -1,0 +1,89 @@
+"""A job says beforehand what a crash would do (W80), and marks what it has repeated (H32)."""
+
+import asyncio
+import json
+
+from quiesce import Job
+from quiesce.batch.results_file import BatchSummary, ResultsFile
+from quiesce.cli import main
+from quiesce.participants.controller.training_rows import with_all_resumptions
+from tests.jobs import drilled_agents
+from tests.jobs.model import until, wait_until
+from tests.jobs.support import finish, python
+from tests.jobs.test_drill import SHELL
+from tests.jobs.test_run import Folder
+
+NO_PERIODIC_SAVES = """
+import sys
+from quiesce.cli import main
+from quiesce.jobs.runtime import DEFAULTS
+
+DEFAULTS["snapshot_attempt_interval_s"] = 3600
+main(sys.argv[1:])
+"""
+
+
+async def test_the_forecast_comes_true(model, tmp_path, monkeypatch, capsys):
+    monkeypatch.setenv("OPENAI_BASE_URL", f"{model.url}/v1")
+    tasks = [{"commands": "echo 1, echo $$, echo -1"}]
+    model.holds = lambda prompt, turn: "-1" in prompt
+    async with Job(tmp_path, agent=drilled_agents.shell, model=model.url) as job:
+        playing = asyncio.create_task(job.play(1, tasks))
+        await until(lambda: model.held)
+        await job.save()
+        forecast = {key: job.costs[key] for key in job.costs if key.startswith("would")}
+        playing.cancel()
+    assert forecast == {
+        "would_continue": 0,
+        "would_run_again": 1,
+        "would_run_again/process": 1,
+        "would_start_over": 0,
+        "would_repeat_effects": 1,
+        "would_repeat_effects/process": 1,
+    }
+    assert main(["status", str(tmp_path)]) == 0
+    assert "1 run again: an agent loop " in capsys.readouterr().out
+    model.release()
+    async with Job(tmp_path, agent=drilled_agents.shell, model=model.url) as job:
+        [[rollout]] = await job.play(1, tasks)
+        await job.checkpoint()
+        assert (rollout.ran_again, rollout.repeated_effects) == (True, True)
+        assert (job.costs["turns_redone"], job.costs["turns_redone/ran_again"]) == (1, 1)
+        assert job.costs["would_run_again"] == 0
+
+
+async def test_a_start_over_is_logged_and_marked(model, tmp_path, monkeypatch, caplog):
+    monkeypatch.setenv("OPENAI_BASE_URL", f"{model.url}/v1")
+    fails_once = f"mkdir {tmp_path}/once || echo 1"
+    async with Job(tmp_path / "job", agent=drilled_agents.shell, model=model.url) as job:
+        groups = await job.play(1, [{"commands": fails_once}, {"commands": "echo 1"}])
+    assert [rollout.row["repeated_effects_at"] for [rollout] in groups] == [[0], []]
+    assert "p0_g0 starts over" in caplog.text
+
+
+def test_a_rollout_that_no_snapshot_has_is_marked_only_if_it_had_begun(model, tmp_path):
+    folder = Folder(tmp_path, model)
+    folder.write([{"commands": "echo 1"}, {"commands": "echo 2"}])
+    model.holds = lambda prompt, turn: True
+    line = ("run", "tasks.jsonl", "--model", model.url, "--out", "out", "--concurrency", 1, *SHELL)
+    with python("-c", NO_PERIODIC_SAVES, *line, cwd=tmp_path) as process:
+        wait_until(lambda: model.held or process.poll() is not None)
+        process.kill()
+        finish(process)
+    model.release()
+    _, out, _ = folder.run(agent=SHELL)
+    marks = [(result["ran_again"], result["repeated_effects"]) for result in folder.results()]
+    assert marks == [(False, True), (False, False)]
+    assert "repeated     1 rollouts" in out
+    assert "none recorded" not in out
+    assert json.loads((folder.out / "summary.json").read_text())["repeated_effects"] == 1
+
+
+def test_results_and_rows_of_an_earlier_release_get_the_new_columns(tmp_path):
+    old = {"id": "p0_g0", "task_index": 0, "sample": 0, "status": "ok", "task": "{}"}
+    (tmp_path / "results.jsonl").write_text(json.dumps(old) + "\n")
+    ResultsFile(tmp_path, BatchSummary(1)).close()
+    marks = {"ran_again": False, "repeated_effects": False}
+    assert json.loads((tmp_path / "results.jsonl").read_text()) == old | marks
+    row = with_all_resumptions({"restored_at": [2]})
+    assert (row["restored_at"], row["ran_again_at"], row["repeated_effects_at"]) == ([2], [], [])
