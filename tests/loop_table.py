@@ -6,15 +6,26 @@ from collections.abc import Iterator
 
 import pytest
 
-from quiesce.participants.testing.loop_check.report import EXACT, STARTED_OVER, WRONG, LoopReport
+from quiesce.participants.testing.loop_check.report import (
+    EXACT,
+    RAN_AGAIN,
+    STARTED_OVER,
+    WRONG,
+    LoopReport,
+)
 
-COLUMNS = ("loop", "cuts", EXACT, STARTED_OVER, WRONG, "rows without tokens")
+COLUMNS = ("loop", "cuts", EXACT, RAN_AGAIN, STARTED_OVER, WRONG, "rows without tokens")
 ROW, LINE = "loop table: row", "loop table: line"
 _told: list[tuple[str, object]] = []  # The rows and lines that the current test has added.
 
 
 def add(report: LoopReport, name: str = "") -> LoopReport:
-    verdicts = [report.count(EXACT), report.count(STARTED_OVER), report.count(WRONG)]
+    verdicts = [
+        report.count(EXACT),
+        report.count(RAN_AGAIN),
+        report.count(STARTED_OVER),
+        report.count(WRONG),
+    ]
     row = [name or report.loop, len(report.cuts), *verdicts, report.rows_without_tokens]
     _told.append((ROW, row))
     return report

@@ -149,7 +149,7 @@ def test_an_unprompted_message_arrives_with_a_warning(websockets, caplog):
             assert [await connection.recv(), await connection.recv()] == ["hello ", "now"]
             await turn(http)
 
-    assert "1 started over" in check(loop, may_start_over=True, depends_on_time=True)
+    assert "1 ran again" in check(loop, may_start_over=True, depends_on_time=True)
     assert "unprompted" in caplog.text
 
 
@@ -169,7 +169,7 @@ def test_a_server_outside_the_job_is_reached_with_a_warning(websockets, caplog, 
 
     with served(app) as url:
         address = f"{url.replace('http', 'ws')}/ws"
-        assert "1 started over" in check(loop, may_start_over=True)
+        assert "1 ran again" in check(loop, may_start_over=True)
     assert "WebSocket" in caplog.text
 
 

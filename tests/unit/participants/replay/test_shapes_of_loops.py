@@ -36,7 +36,7 @@ from quiesce.participants.testing.loop_check.check import (
     DeterministicMixin,
     LoopCheck,
 )
-from quiesce.participants.testing.loop_check.report import EXACT, STARTED_OVER, WRONG
+from quiesce.participants.testing.loop_check.report import EXACT, RAN_AGAIN, STARTED_OVER, WRONG
 from quiesce.participants.testing.virtual_time import VirtualTimeLoop
 from tests import loop_table
 from tests.gym_world import Counter
@@ -607,7 +607,7 @@ def every_cut(loop: Callable[..., Any], kind: Callable[[], Any]) -> dict[str, in
     check = LoopCheck(loop, {}, model, [tools], loop in DEPEND_ON_TIME, event_loop=kind)
     report = loop_table.add(check.run())
     assert report.count(WRONG) == 0, report
-    return {verdict: report.count(verdict) for verdict in (EXACT, STARTED_OVER)}
+    return {verdict: report.count(verdict) for verdict in (EXACT, RAN_AGAIN, STARTED_OVER)}
 
 
 @pytest.mark.integration
@@ -616,7 +616,7 @@ def every_cut(loop: Callable[..., Any], kind: Callable[[], Any]) -> dict[str, in
 def test_a_loop_is_restored_exactly_from_a_cut_at_any_turn(loop):
     found = every_cut(loop, VirtualLoop)
     assert found[EXACT] >= 2
-    assert found[STARTED_OVER] == 0
+    assert found[RAN_AGAIN] == found[STARTED_OVER] == 0
 
 
 @pytest.mark.sampled(3)
@@ -624,9 +624,10 @@ def test_a_loop_is_restored_exactly_from_a_cut_at_any_turn(loop):
 def test_a_loop_with_threads_or_real_time_is_restored_exactly(loop):
     found = every_cut(loop, DeterministicLoop)
     assert found[EXACT] >= 2
-    assert found[STARTED_OVER] == 0
+    assert found[RAN_AGAIN] == found[STARTED_OVER] == 0
 
 
 @pytest.mark.parametrize("loop", NEVER_SAVED, ids=lambda loop: loop.__name__)
 def test_a_loop_that_cannot_be_replayed_starts_over(loop):
-    assert every_cut(loop, DeterministicLoop)[STARTED_OVER] >= 1
+    found = every_cut(loop, DeterministicLoop)
+    assert found[RAN_AGAIN] + found[STARTED_OVER] >= 1

@@ -99,5 +99,5 @@ def test_opening_a_websocket_with_aiohttp_logs_a_warning(caplog):
         await turn(http)
 
     with served(app) as url:
-        assert "1 started over" in str(check_loop(loop, model=["go"], may_start_over=True))
+        assert "1 ran again" in str(check_loop(loop, model=["go"], may_start_over=True))
     assert "opens a WebSocket" in caplog.text
