@@ -75,18 +75,15 @@ async def put_row(
 
 
 def with_repeated_effects(reply: RunReply, entry: LedgerEntry) -> RunReply:
-    """Mark the reply of a rollout that has effects, if an earlier run may have had them too (H32).
+    """Mark the reply of a rollout that has effects and has started over (H32).
 
-    A journal knows neither the histories that were discarded, nor what followed its last save.
+    An agent server marks the runs that continue a journal, but knows no discarded history.
     """
-    if not reply.has_effects or REPEATED_EFFECTS in reply.resumptions:
+    lost_journal = entry.expect == "recovery" and "recovered" not in reply.resumptions
+    if not (reply.has_effects and (lost_journal or entry.reason not in ("", BEGAN_AFTER))):
         return reply
-    turns = [*reply.resumptions.get("restored", ()), *reply.resumptions.get("recovered", ())]
-    if entry.reason not in ("", BEGAN_AFTER) or (entry.expect == "recovery" and not turns):
-        turns.append(0)
-    if not turns:
-        return reply
-    return evolve(reply, resumptions=reply.resumptions | {REPEATED_EFFECTS: tuple(sorted(turns))})
+    turns = (0, *reply.resumptions.get(REPEATED_EFFECTS, ()))
+    return evolve(reply, resumptions=reply.resumptions | {REPEATED_EFFECTS: turns})
 
 
 def _call_assemble(assemble: Assemble, calls: list[PackedRow], reply: RunReply) -> dict[str, Any]:

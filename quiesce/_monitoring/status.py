@@ -90,8 +90,6 @@ def status_lines(status: Mapping[str, Any]) -> Iterator[str]:
         servers = ", ".join(waiting.get("servers", ()))
         why = f" (no answer from {servers} at the last try)" if servers else ""
         yield f"rollouts waiting to continue after a server failure: {waiting['rollouts']}{why}"
-    if forecast := status.get("forecast"):
-        yield from msgspec.convert(forecast, Forecast).lines("live rollouts after a crash")
     if (raised := status.get("raised")) == "CancelledError":
         yield "the latest attempt was cancelled"
     elif raised:
@@ -101,3 +99,5 @@ def status_lines(status: Mapping[str, Any]) -> Iterator[str]:
         details = {k: v for k, v in last.items() if k not in ("phases", "outcome", "detail") and v}
         facts = ", ".join(f"{name} {fact}" for name, fact in details.items())
         yield f"last: {last['outcome']}{why}" + (f" ({facts})" if facts else "")
+    if forecast := status.get("forecast"):
+        yield from msgspec.convert(forecast, Forecast).lines("live rollouts after a crash")

@@ -59,7 +59,7 @@ def test_an_agent_that_fails_by_itself_is_an_error(drill):
     assert "KeyError" in err
 
 
-def test_check_loop_finds_a_tool_of_a_job_that_starts_its_rollouts_over():
+def test_check_loop_takes_the_tools_of_a_job():
     url = "http://127.0.0.1:7/v1"
     report = check_loop(
         partial(agents.add_up, model=url),
@@ -67,9 +67,9 @@ def test_check_loop_finds_a_tool_of_a_job_that_starts_its_rollouts_over():
         model=["1", "2"],
         model_url=url,
         tools={agents.TOOL: Tool(agents.counter, mode="restart_only")},
-        may_start_over=True,
     )
-    assert [cut.verdict for cut in report.cuts] == ["exact", "started over"]
+    assert [cut.verdict for cut in report.cuts] == ["ran again"] * 2
+    assert "not saved" in report.cuts[-1].why
 
 
 @needs_bubblewrap
