@@ -84,7 +84,7 @@ def check_loop(
         AssertionError: A restored run is wrong or starts over, the loop never calls the model, or
             it fails by itself. The message has the report.
     """
-    agent = import_object(loop) if isinstance(loop, str) else loop
+    agent: Any = import_object(loop) if isinstance(loop, str) else loop
     name = getattr(agent, "__name__", type(agent).__name__)
     url = _model_urls(model_url or (model if isinstance(model, str) else DEFAULT_MODEL_URL))[0]
     has_processes = isinstance(agent, CommandAgent | TerminalAgent | VerifiersAgent)

@@ -10,7 +10,7 @@ import pytest
 
 import quiesce
 from quiesce.gym import Outage
-from quiesce.testing import ToolCall
+from quiesce.testing import ToolCall, check_loop
 from tests.environments.drill import EXAMPLES, drill
 
 pytestmark = [
@@ -136,3 +136,10 @@ def test_a_wrong_configuration_is_named(env, monkeypatch):
     monkeypatch.syspath_prepend(EXAMPLES / "verifiers")
     with pytest.raises(ValueError, match="misspelt"):
         quiesce.VerifiersAgent(env)
+
+
+def test_check_loop_takes_a_verifiers_agent(monkeypatch):
+    monkeypatch.syspath_prepend(NOTES["path"])
+    replies = [ToolCall("bash", command="echo more >> notes; cat notes"), "Done."]
+    report = check_loop("players:bash", NOTES["tasks"][0], model=replies, limit_s=400)
+    assert report.count("ran again") == 2, report

@@ -20,6 +20,7 @@ from quiesce.participants.testing.in_process import read_body
 
 Answer = Action | httpx.Response
 Model = Sequence[Answer] | Callable[[dict[str, Any], int], Answer | Awaitable[Answer]]
+MODELS = {"object": "list", "data": [{"id": "scripted", "object": "model"}]}
 
 # The number of the call that the policy server is forwarding. Unlike the order of arrival, it is
 # the same in every run.
@@ -59,7 +60,9 @@ class ScriptedModel:
         request = json.loads(await read_body(receive) or b"{}")
         number = CALL.get()
         self.asked = max(self.asked, number)
-        answer = self.answer(request, number)
+        # A call without a number, such as a VerifiersAgent's own, has no place in the script.
+        lists_models = not number and scope["path"].endswith("/models")
+        answer: Any = MODELS if lists_models else self.answer(request, number)
         if inspect.isawaitable(answer):
             answer = await answer
         if self._hold_from is not None and number >= self._hold_from:
