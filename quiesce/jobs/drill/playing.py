@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import signal
 import tempfile
 from collections import Counter
 from collections.abc import AsyncIterator, Coroutine, Iterable, Sequence
@@ -19,6 +20,7 @@ from quiesce.jobs.controllers import JobController
 from quiesce.jobs.drill.report import Crash
 from quiesce.jobs.drill.servers import POLL_S, DrillServers
 from quiesce.jobs.errors import JobError
+from quiesce.jobs.local_launcher import LocalLauncher
 from quiesce.jobs.runtime import Runtime, config_of
 from quiesce.jobs.servers import ServerSpec
 from quiesce.participants.controller.ledger import LedgerEntry
@@ -101,6 +103,8 @@ class Drill:
         specs = list(map(self._servers.wrap, self._specs))
         runtime = Runtime(FolderStore(self._root), specs, config_of(None))
         await self._stack.enter_async_context(runtime)
+        assert isinstance(runtime.launcher, LocalLauncher)
+        self._supervisor = runtime.launcher._supervisor
         self._rl = _DrillController(runtime, self._tasks)
         self._engine = await runtime.open(self._rl)
         await runtime.launcher.start()
@@ -162,9 +166,21 @@ class Drill:
             outcome = await self._engine.save_before(SAVE_S, then="stay_paused")
             if not isinstance(outcome, Saved):
                 raise JobError(f"The drill could not save its rollouts: {outcome}")
-        self._servers.kill()
+        await self._kill()
         sent = (entry for entry in ledger.entries() if entry.state == "dispatched")
         return {entry.rollout_id: entry.lineage for entry in sent}
+
+    async def _kill(self) -> None:
+        """Kill the servers, and wait until their supervisor has ended what they had started."""
+        # The supervisor must not restart them, so it is stopped first. They are frozen meanwhile,
+        # or they would shut down in good order.
+        self._servers.send_signal(signal.SIGSTOP)
+        stopping = asyncio.create_task(self._supervisor.stop())
+        try:
+            await asyncio.wait([stopping], timeout=10 * POLL_S)
+        finally:
+            self._servers.send_signal(signal.SIGKILL)
+            await stopping
 
     async def _approach(self, index: int, call: int, drawing: asyncio.Lock) -> str:
         """Play a task until it waits at a model call forever, or else return why it never does."""

@@ -44,11 +44,11 @@ class DrillServers:
     def has_stopped(self, rollout_id: str) -> bool:
         return (self.folder / f"{rollout_id}.stopped").exists()
 
-    def kill(self) -> None:
-        """Send SIGKILL to each server's process group. The supervisor ends what is left."""
+    def send_signal(self, number: signal.Signals) -> None:
+        """Send a signal to each server's process group."""
         for path in sorted(self.folder.glob("*.pid")):
             with contextlib.suppress(ProcessLookupError, ValueError):
-                os.killpg(int(path.read_text()), signal.SIGKILL)
+                os.killpg(int(path.read_text()), number)
 
 
 @frozen
