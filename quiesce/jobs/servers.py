@@ -461,14 +461,13 @@ class _Agent:
             "servers": self.urls, "root": context.root, "token": context.token,
             "run_token": context.token, "inner": transports, **self.options,
         }  # fmt: skip
-        agent_server = (
-            ProgramServer(name, **common, **program_options(self.agent, context.root))
-            if isinstance(self.agent, CommandAgent)
-            else AgentServer(
-                name, loop_of(self.agent, self.timeout_s), **{"keep_replies": True} | common
-            )
-        )
-        if isinstance(agent_server, AgentServer):
+        agent_server: ProgramServer | AgentServer
+        if isinstance(self.agent, CommandAgent):
+            options = program_options(self.agent, context.root)
+            agent_server = ProgramServer(name, **common, **options)
+        else:
+            common.setdefault("keep_replies", True)
+            agent_server = AgentServer(name, loop_of(self.agent, self.timeout_s), **common)
             agent_server._needs_tokens = self.needs_tokens
         agent_server.trust_addresses()
         agent_server._router.unsaved = self.unsaved_tools
