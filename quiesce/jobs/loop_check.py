@@ -17,7 +17,7 @@ from quiesce.jobs.drill.playing import drilling, model_calls
 from quiesce.jobs.drill.report import Crash
 from quiesce.jobs.drill.servers import CALL_HEADER
 from quiesce.jobs.errors import JobError
-from quiesce.jobs.servers import ServerSpec, _model_urls, server_specs
+from quiesce.jobs.servers import ServerSpec, model_urls, server_specs
 from quiesce.jobs.tools import Tools
 from quiesce.jobs.verifiers_agent import VerifiersAgent
 from quiesce.participants.gym.protocol.forecast import RUN_AGAIN
@@ -86,7 +86,7 @@ def check_loop(
     """
     agent: Any = import_object(loop) if isinstance(loop, str) else loop
     name = getattr(agent, "__name__", type(agent).__name__)
-    url = _model_urls(model_url or (model if isinstance(model, str) else DEFAULT_MODEL_URL))[0]
+    url = model_urls(model_url or (model if isinstance(model, str) else DEFAULT_MODEL_URL))[0]
     has_processes = isinstance(agent, CommandAgent | TerminalAgent | VerifiersAgent)
     if has_processes or tools or isinstance(model, str):
         if servers:
