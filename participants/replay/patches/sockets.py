@@ -35,6 +35,7 @@ from quiesce.participants.rollouts.unrecorded import CONNECTION
 
 # not AF_UNIX, which the event loop uses to wake itself
 _NETWORKS = (socket.AF_INET, socket.AF_INET6)
+_HTTP_CLIENTS = ("http.client", "urllib3.connection")
 _ADVICE = (
     "Only HTTP calls to models and the job's tools are recorded, and WebSockets that the asyncio "
     "client of `websockets` opens to those. Make anything else a `quiesce.gym.step`."
@@ -96,15 +97,17 @@ def _connect(real: Any) -> Any:
         if is_host and _can_record(self) and http_bytes.is_server_of_run(*address[:2]):
             _POSTPONED[self] = address
             return
+        is_in_run = CURRENT.get() is not None
+        may_call_model = is_in_run and _can_record(self) and _is_called_by_http_client()
+        if not may_call_model:
+            _note_use(self, address)  # A dry replay stops here, before it connects.
         try:
             real(self, address)
         except OSError:
             _note_use(self, address)
             raise
-        if CURRENT.get() is not None and _can_record(self):
+        if may_call_model:
             _UNUSED.add(self)
-        else:
-            _note_use(self, address)
 
     return connect
 
@@ -245,7 +248,7 @@ def _begins_call(connection: socket.socket, head: bytes) -> bool:
     addresses = [peer] if is_postponed else [None, peer]
     calls = (RequestReader.open(head, address, is_tls=is_tls) for address in addresses)
     call = min(filter(None, calls), key=lambda each: each.is_for_other_host, default=None)
-    if call is not None and call.is_for_other_host and not _is_sent_by_http_client():
+    if call is not None and call.is_for_other_host and not _is_called_by_http_client():
         call = None  # That connection stays unreadable, so a client that polls it would hang.
     if call is None or not (is_postponed or _can_record(connection)):
         for address in addresses:
@@ -260,9 +263,9 @@ def _begins_call(connection: socket.socket, head: bytes) -> bool:
     return True
 
 
-def _is_sent_by_http_client() -> bool:
+def _is_called_by_http_client() -> bool:
     frames = traceback.walk_stack(sys._getframe())
-    return any(frame.f_globals is vars(http.client) for frame, _ in frames)
+    return any(frame.f_globals.get("__name__") in _HTTP_CLIENTS for frame, _ in frames)
 
 
 def _note_request(head: bytes, address: str | None, *, is_tls: bool) -> None:
