@@ -11,6 +11,7 @@ from pathlib import Path
 from typing import Any
 
 from quiesce.participants.gym.protocol import wire
+from quiesce.participants.gym.protocol.recovery import REBUILD_HEADERS
 from quiesce.participants.gym.servers.http.asgi import App
 from quiesce.participants.gym.servers.resource.server import ResourceServer
 from quiesce.participants.replay.clock_and_random import ClockAndRandom
@@ -55,7 +56,7 @@ def _deterministic_app(app: App) -> App:
     async def seen(scope: Any, receive: Any, send: Any) -> None:
         """Call the app with the clock and randomness fixed by the request's number, if any."""
         request = dict(scope.get("headers", ())).get(wire.REQUEST.encode())
-        if request is None:
+        if request is None or request == REBUILD_HEADERS[wire.REQUEST].encode():
             await app(scope, receive, send)
             return
         token = SESSION.set(DeterministicRequest(int(request.rpartition(b".")[2])))

@@ -8,7 +8,7 @@ import inspect
 from collections.abc import AsyncIterator, Sequence
 from typing import Any
 
-from attrs import frozen
+from attrs import field, frozen
 
 from quiesce.fsm.ports.importing import import_object
 from quiesce.jobs.agents import Agent, CommandAgent, TerminalAgent, loop_of
@@ -141,7 +141,7 @@ class _DrillCheck:
     agent: Agent
     tools: Tools
     model: Model
-    model_url: str
+    model_url: str = field(repr=False)
     depends_on_time: bool
     limit_s: float
 

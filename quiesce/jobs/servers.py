@@ -311,7 +311,9 @@ def server_specs(
             urls[f"{TERMINAL}/{number}"] = f"http://{TERMINAL}"
     needs_tokens = policy_options.get("tokens") != "given"
     outside = models + [tool.url for tool in named.values() if tool.url and tool.app is None]
-    builder = dumps(_Agent(agent, urls, agent_options, timeout_s, unsaved, needs_tokens, outside), "the agent")
+    builder = dumps(
+        _Agent(agent, urls, agent_options, timeout_s, unsaved, needs_tokens, outside), "the agent"
+    )
     return specs + [ServerSpec("agent", f"agent/{number}", builder) for number in range(workers)]
 
 

@@ -44,8 +44,9 @@ async def test_only_model_calls_pass(world):
         assert (path, answer.status_code) == (path, 404)
     assert len(world.model.asked) == 1
     world.model.instead = {1: {"input_tokens": 7}}
-    for method, path in (("GET", "/v1/models"), ("POST", "/v1/messages/count_tokens?beta=true")):
-        assert (await http.request(method, path, json=ASKED)).json() == {"input_tokens": 7}
+    assert (await http.get("/v1/models")).json()["object"] == "list"
+    counted = await http.post("/v1/messages/count_tokens?beta=true", json=ASKED)
+    assert counted.json() == {"input_tokens": 7}
     assert len(world.live().journal.record().entries) == 1
 
 

@@ -73,18 +73,6 @@ KNOWN_FAULTS = [
         _case(has_slow_tools=True, habits=("parallel_tools",)),
     ),
     KnownFault(
-        "a rollout that cannot be replayed loses its replies",
-        ["tool=server judge=undeclared", KILL],
-        LOST_WORK,
-        _case(Event(8, "crash"), tool="server", turns=3),
-    ),
-    KnownFault(
-        "a restored rollout repeats a command in its session on a running server",
-        ["tool=server", KILL],
-        ["wrong result: tool output", "other requests: model", "other requests: tool"],
-        _case(Event(0, "crash", after="/execute", lag_s=0.01), tool="server"),
-    ),
-    KnownFault(
         "evaluations and forks are not saved",
         ["evaluates forks", KILL],
         ["repeated work: extras", "slow job"],
