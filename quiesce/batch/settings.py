@@ -2,9 +2,7 @@
 
 from __future__ import annotations
 
-import contextlib
 import os
-import re
 from pathlib import Path
 from typing import Any
 
@@ -19,7 +17,7 @@ from quiesce.jobs.capacity import Capacity
 from quiesce.jobs.errors import JobError
 from quiesce.jobs.servers import ServerSpec, model_urls, server_specs
 from quiesce.jobs.tools import Tool
-from quiesce.jobs.variables import DEFAULT_KEY, ModelAccess
+from quiesce.jobs.variables import BASE_URL, DEFAULT_KEY, ModelAccess, value_in_dotenv
 from quiesce.participants.gym.protocol.placement import service_of
 from quiesce.participants.rollouts.trained_models import TrainedModels
 from quiesce.participants.terminal.client import SERVICE as TERMINAL
@@ -28,8 +26,6 @@ from quiesce.participants.terminal.images import SandboxKind
 log = logger("quiesce.job")
 
 FILE, FORMAT = "run.json", 1
-BASE_URL = "OPENAI_BASE_URL"
-_URL_IN_DOTENV = re.compile(rf"""^(?:export )?{BASE_URL} *= *["']?([^\s"']+)""", re.MULTILINE)
 SANDBOX = "sandbox"  # what --forkable calls the sandbox of an agent
 
 
@@ -57,6 +53,7 @@ class BatchSettings:
     samples: int = 1
     token_ids: bool = False
     api_key_env: str | None = None
+    keep_openai_key: bool = False
 
     def specs(self, workers: int) -> list[ServerSpec]:
         """Return the specs of the servers to start.
@@ -88,14 +85,11 @@ class BatchSettings:
             spec = evolve(spec, environment={BASE_URL: self.openai_url()})
         urls = model_urls(self.models) + (["http://policy"] if runs_function else [])
         key = self.api_key() if self.api_key_env else None
-        return evolve(spec, model_access=ModelAccess([*map(httpx.URL, urls)], key))
+        access = ModelAccess([*map(httpx.URL, urls)], key, is_inherited=not self.keep_openai_key)
+        return evolve(spec, model_access=access)
 
     def _warn_of_replaced_url(self) -> None:
-        own_url = os.environ.get(BASE_URL, "")
-        with contextlib.suppress(OSError, UnicodeError):
-            if not own_url and Path(".env").is_file():
-                found = _URL_IN_DOTENV.search(Path(".env").read_text())
-                own_url = found[1] if found else ""
+        own_url = os.environ.get(BASE_URL) or value_in_dotenv(BASE_URL)
         if own_url and own_url.rstrip("/").removesuffix("/v1") not in model_urls(self.models):
             about_key = f" The model also gets {DEFAULT_KEY}, unless you pass --api-key-env."
             log.warning(

@@ -67,6 +67,11 @@ def _add_agent_arguments(parser: argparse.ArgumentParser) -> None:
     )
     add("--api-key-env", metavar="NAME", help="the variable with its key (default: OPENAI_API_KEY)")
     add(
+        "--keep-openai-key",
+        action="store_true",
+        help="do not put that key into OPENAI_API_KEY for the processes that the agent starts",
+    )
+    add(
         "--tool", dest="tools", action="append", type=_parse_name_value, metavar="NAME=APP",
         help="a name or URL that the agent calls, and MODULE:APP or a running server's URL",
     )  # fmt: skip

@@ -11,6 +11,7 @@ from typing import Any
 
 import httpx
 
+from quiesce.participants.gym.servers.agent.transport import JournalTransport
 from quiesce.participants.replay.patches.httpx_clients import LIBRARIES
 
 # It takes a request's URL, its headers, and whether its client has chosen a proxy, if known.
@@ -19,7 +20,7 @@ Hook = Callable[[str, MutableMapping[str, str], bool | None], None]
 
 
 def add_hook(hook: Hook) -> None:
-    """Call `hook` before each request of httpx, httpx2, aiohttp, requests and urllib."""
+    """Call `hook` before each request of httpx, httpx2, aiohttp, requests, urllib or a rollout."""
 
     def of_httpx(client: Any, request: Any) -> None:
         mounts = (to for pattern, to in client._mounts.items() if pattern.matches(request.url))
@@ -38,14 +39,18 @@ def add_hook(hook: Hook) -> None:
     def of_urllib(_handler: Any, _connection_class: Any, request: Any, **_: Any) -> None:
         hook(request.full_url, request.headers, bool(request.has_proxy() or request._tunnel_host))
 
-    _call_before(urllib.request.AbstractHTTPHandler, "do_open", of_urllib)
+    def of_any_client(_transport: Any, request: httpx.Request) -> None:
+        hook(str(request.url), request.headers, None)
+
+    call_before(JournalTransport, "handle_async_request", of_any_client)
+    call_before(urllib.request.AbstractHTTPHandler, "do_open", of_urllib)
     for library in _installed(*LIBRARIES):
-        _call_before(library.Client, "_send_single_request", of_httpx)
-        _call_before(library.AsyncClient, "_send_single_request", of_httpx)
+        call_before(library.Client, "_send_single_request", of_httpx)
+        call_before(library.AsyncClient, "_send_single_request", of_httpx)
     for library in _installed("aiohttp"):
-        _call_before(library.ClientRequest, "update_proxy", of_aiohttp)
+        call_before(library.ClientRequest, "update_proxy", of_aiohttp)
     for library in _installed("requests"):
-        _call_before(library.Session, "send", of_requests)
+        call_before(library.Session, "send", of_requests)
 
 
 def is_below(url: str, bases: Iterable[httpx.URL]) -> bool:
@@ -69,7 +74,7 @@ def _installed(*names: str) -> list[Any]:
     return [importlib.import_module(name) for name in names if importlib.util.find_spec(name)]
 
 
-def _call_before(owner: type, method: str, before: Callable[..., None]) -> None:
+def call_before(owner: object, method: str, before: Callable[..., None]) -> None:
     real = getattr(owner, method)
 
     @functools.wraps(real)

@@ -121,6 +121,7 @@ def run(folder, servers, source, *options, env):
 @pytest.mark.parametrize("exported", ["", "of-the-judge"])
 def test_each_key_goes_only_to_its_own_server(tmp_path, servers, exported):
     source = """
+    from http.client import HTTPConnection
     from urllib.request import Request, urlopen
 
     httpx.get(f"{MODEL}/early", headers={"authorization": "Bearer " + os.getenv("OPENAI_API_KEY")})
@@ -135,17 +136,39 @@ def test_each_key_goes_only_to_its_own_server(tmp_path, servers, exported):
             for url in (MODEL, OTHER):
                 await client.get(f"{url}/httpx", headers=headers)
                 await session.get(f"{url}/aiohttp", headers=headers)
+                connection = HTTPConnection(url.removeprefix("http://"))
+                connection.request("GET", "/socket", headers=headers)
+                connection.getresponse().close()
             await client.get(f"{MODEL}/own", headers={"authorization": "Bearer own"})
         return 1
     """
     model, judge, _ = servers
+    (tmp_path / ".env").write_text("OPENAI_API_KEY=of-the-judge\n")
     env = {"MINE": "of-the-model", "OPENAI_API_KEY": exported, "OPENAI_BASE_URL": judge.url}
     log = run(tmp_path, servers, source, "--api-key-env", "MINE", env=env)
-    clients = ["urllib", "httpx", "aiohttp"]
+    clients = ["urllib", "httpx", "aiohttp", "socket"]
     assert judge.keys() == dict.fromkeys(clients, "Bearer of-the-judge")
     assert model.seen.pop("own")["authorization"] == "Bearer own"
     assert model.keys() == dict.fromkeys([*clients, "early"], "Bearer of-the-model")
     assert "OPENAI_BASE_URL" in log
+
+
+@pytest.mark.parametrize(("options", "key"), [([], "model"), (["--keep-openai-key"], "judge")])
+def test_a_process_gets_the_key_that_fits_its_url(tmp_path, servers, options, key):
+    source = """
+    import subprocess
+
+    def run(task):
+        line = "echo $OPENAI_API_KEY >> keys"
+        os.system(line)
+        for env in (None, os.environ.copy(), os.environ | {"OPENAI_BASE_URL": OTHER}):
+            subprocess.run(line, shell=True, env=env)
+        assert os.environ["OPENAI_API_KEY"] == "judge"
+    """
+    env = {"MINE": "model", "OPENAI_API_KEY": "judge"}
+    log = run(tmp_path, servers, source, "--api-key-env", "MINE", *options, env=env)
+    assert (tmp_path / "keys").read_text().split() == [key, key, key, "judge"]
+    assert ("--keep-openai-key" in log) == (key == "model")
 
 
 def test_calls_use_the_proxy_exactly_if_the_agents_client_would(tmp_path, servers):

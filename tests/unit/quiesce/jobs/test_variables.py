@@ -24,6 +24,15 @@ def test_the_placeholder_key_gives_way_to_a_real_one(monkeypatch):
     assert DEFAULT_KEY in os.environ
 
 
+def test_the_placeholder_is_found_unless_a_dotenv_file_has_a_key(monkeypatch, tmp_path):
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setenv(DEFAULT_KEY, "")
+    ModelAccess([], None).install()
+    assert DEFAULT_KEY in os.environ
+    (tmp_path / ".env").write_text(f"{DEFAULT_KEY}=real\n")
+    assert DEFAULT_KEY not in os.environ
+
+
 def test_reading_a_variable_that_only_the_trainer_has_warns_once(caplog):
     variables.warn_when_read(["GRADER_STRICT", "NEVER_READ", "PATH"])
     for name in ("GRADER_STRICT", "GRADER_STRICT", "NOWHERE_SET", "PATH"):
