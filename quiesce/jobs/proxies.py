@@ -22,6 +22,8 @@ from quiesce.participants.replay.context import calling_run
 log = logger("quiesce.job")
 
 USES_PROXY = "X-quiesce-uses-proxy"
+DIRECT_CONNECT_S = 2.0  # A firewall may drop a direct connection without an answer.
+_PROXY_REFUSALS = (403, 407, 502, 503, 504)
 
 
 def note_choices(urls: Sequence[str], *, is_on_cluster: bool) -> None:
@@ -46,6 +48,8 @@ class OutboundTransport(httpx.AsyncBaseTransport):
         self._pools = {"": ConnectionPool(retries=2)}  # by proxy
         # The job's own calls to a server, such as a cache reset, go the way of the agent's last.
         self._uses_proxy: dict[bytes, bool] = {}
+        # For each server that has answered, whether that was through the proxy.
+        self._proxy_works: dict[bytes, bool] = {}
         self._has_warned = False
 
     async def handle_async_request(self, request: httpx.Request) -> httpx.Response:
@@ -63,6 +67,58 @@ class OutboundTransport(httpx.AsyncBaseTransport):
                 url.host,
                 url.scheme.upper(),
             )
+        if proxy and url.netloc not in self._proxy_works:
+            return await self._find_way(request, proxy)
+        return await self._send(request, proxy if self._proxy_works.get(url.netloc) else "")
+
+    async def _find_way(self, request: httpx.Request, proxy: str) -> httpx.Response:
+        """Try the proxy, and then a direct call, since NO_PROXY often lacks a local server."""
+        await request.aread()
+        try:
+            response = await self._send(request, proxy)
+        # httpx raises the last two for a kind of proxy that it cannot use, such as SOCKS.
+        except (
+            httpx.ConnectError,
+            httpx.ConnectTimeout,
+            httpx.ProxyError,
+            ImportError,
+            ValueError,
+        ):
+            if direct := await self._try_directly(request):
+                return direct
+            raise
+        if request.url.scheme == "https" or response.status_code not in _PROXY_REFUSALS:
+            self._proxy_works[request.url.netloc] = True
+        elif direct := await self._try_directly(request):
+            await response.aclose()
+            return direct
+        return response
+
+    async def _try_directly(self, request: httpx.Request) -> httpx.Response | None:
+        timeout = request.extensions.get("timeout", {}) | {"connect": DIRECT_CONNECT_S}
+        direct = httpx.Request(
+            request.method,
+            request.url,
+            headers=request.headers,
+            stream=request.stream,
+            extensions={**request.extensions, "timeout": timeout},
+        )
+        try:
+            response = await self._send(direct, "")
+        except (httpx.ConnectError, httpx.ConnectTimeout):
+            return None
+        if response.status_code in _PROXY_REFUSALS:
+            await response.aclose()
+            return None
+        if request.url.netloc not in self._proxy_works:
+            self._proxy_works[request.url.netloc] = False
+            log.warning(
+                "The proxy does not reach %s, so the job calls it directly. Add it to NO_PROXY.",
+                request.url.host,
+            )
+        return response
+
+    async def _send(self, request: httpx.Request, proxy: str) -> httpx.Response:
         if proxy not in self._pools:
             self._pools[proxy] = _ProxyPool(proxy)
         return await self._pools[proxy].handle_async_request(request)

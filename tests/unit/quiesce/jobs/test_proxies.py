@@ -7,7 +7,7 @@ import httpx
 import pytest
 import trustme
 
-from quiesce.jobs.proxies import OutboundTransport
+from quiesce.jobs.proxies import USES_PROXY, OutboundTransport
 from quiesce.participants.gym.client import tls
 from quiesce.participants.gym.client.connections import Http1Connection
 
@@ -41,3 +41,35 @@ async def test_a_hosted_api_is_reached_as_the_variables_say(tmp_path, monkeypatc
             for _ in range(2):
                 response = await client.get("https://api.invalid/", headers={"api-key": "the-key"})
                 assert response.text == way
+
+
+@pytest.mark.parametrize(
+    ("by_proxy", "directly", "received"),
+    [
+        ([503], [200, 201], [200, 201]),
+        ([None], [200, 201], [200, 201]),
+        ([503, 200], [None], [503, 200]),
+        ([503, 200], [403], [503, 200]),
+        ([200, 503], [], [200, 503]),
+    ],
+)
+async def test_a_server_that_the_proxy_never_reached_is_called_directly(
+    monkeypatch, caplog, by_proxy, directly, received
+):
+    def answering(statuses):
+        async def handle(_, request):
+            assert await request.aread() == b"prompt"
+            if (status := next(statuses)) is None:
+                raise httpx.ConnectError("refused")
+            return httpx.Response(status, stream=httpx.ByteStream(b""))
+
+        return handle
+
+    monkeypatch.setattr(httpx.AsyncHTTPTransport, "handle_async_request", answering(iter(by_proxy)))
+    monkeypatch.setattr(Http1Connection, "handle_async_request", answering(iter(directly)))
+    monkeypatch.setenv("http_proxy", "proxy.invalid")
+    headers = {USES_PROXY: "yes"}
+    async with httpx.AsyncClient(transport=OutboundTransport(), headers=headers) as client:
+        for status in received:
+            assert (await client.post("http://gpu.invalid", content="prompt")).status_code == status
+    assert ("NO_PROXY" in caplog.text) == (received == directly)
