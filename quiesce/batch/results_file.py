@@ -211,18 +211,15 @@ class ResultsFile:
             IndexSet(),
         )
         self._unscored_start_bytes = 0
-        lacks_marks = False
+        self._lacks_marks = False  # An earlier release began the file.
         try:
             self._file.open()
             if retry_failed:
                 tasks = self._tasks()
                 self._file.replace(data for data, results in tasks if not _has_failure(results))
             for data, results in self._tasks():
-                lacks_marks = lacks_marks or b'"repeated_effects":' not in data
+                self._lacks_marks |= b'"repeated_effects":' not in data
                 self._count(data, results)
-            if lacks_marks:
-                # An earlier release wrote it, and `datasets` refuses columns that appear late.
-                self._file.replace(map(_with_marks, self._file.lines()))
         except BaseException:
             self._file.close()
             raise
@@ -230,7 +227,12 @@ class ResultsFile:
     def add(self, results: Sequence[RolloutResult]) -> None:
         """Append the results of one task, unless the file already has that task."""
         if results[0].task_index not in self.finished:
-            data = b"".join(msgspec.json.encode(result) + b"\n" for result in results)
+            # `datasets` refuses columns that appear late, so all lines get them at the first mark.
+            if self._lacks_marks and any(one.ran_again or one.repeated_effects for one in results):
+                self._file.replace(map(_with_marks, self._file.lines()))
+                self._lacks_marks = False
+            rows = map(_without_marks, results) if self._lacks_marks else results
+            data = b"".join(msgspec.json.encode(row) + b"\n" for row in rows)
             self._file.append(data)
             self._count(data, results)
 
@@ -291,6 +293,11 @@ class ResultsFile:
                 seen.add(result.task_index)
                 size, data, results = size + len(data), b"", []
         self._file.truncate(size)
+
+
+def _without_marks(result: RolloutResult) -> dict[str, Any]:
+    columns = msgspec.structs.asdict(result)
+    return {name: value for name, value in columns.items() if name not in MARKS}
 
 
 def _with_marks(line: bytes) -> bytes:

@@ -4,7 +4,7 @@ import asyncio
 import json
 
 from quiesce import Job
-from quiesce.batch.results_file import BatchSummary, ResultsFile
+from quiesce.batch.results_file import BatchSummary, ResultsFile, RolloutResult
 from quiesce.cli import main
 from quiesce.participants.controller.training_rows import with_all_resumptions
 from tests.jobs import drilled_agents
@@ -81,9 +81,17 @@ def test_a_rollout_that_no_snapshot_has_is_marked_only_if_it_had_begun(model, tm
 
 def test_results_and_rows_of_an_earlier_release_get_the_new_columns(tmp_path):
     old = {"id": "p0_g0", "task_index": 0, "sample": 0, "status": "ok", "task": "{}"}
-    (tmp_path / "results.jsonl").write_text(json.dumps(old) + "\n")
-    ResultsFile(tmp_path, BatchSummary(1)).close()
-    marks = {"ran_again": False, "repeated_effects": False}
-    assert json.loads((tmp_path / "results.jsonl").read_text()) == old | marks
+    path = tmp_path / "results.jsonl"
+    path.write_text(json.dumps(old) + "\n")
+    results = ResultsFile(tmp_path, BatchSummary(1))
+    results.add([RolloutResult(**old | {"task_index": 1})])
+    unmarked = path.read_text()
+    results.add([RolloutResult(**old | {"task_index": 2}, ran_again=True)])
+    results.close()
+    assert unmarked.startswith(json.dumps(old))
+    assert "ran_again" not in unmarked
+    lines = list(map(json.loads, path.read_text().splitlines()))
+    assert lines[0] == old | {"ran_again": False, "repeated_effects": False}
+    assert [line["ran_again"] for line in lines] == [False, False, True]
     row = with_all_resumptions({"restored_at": [2]})
     assert (row["restored_at"], row["ran_again_at"], row["repeated_effects_at"]) == ([2], [], [])
