@@ -3,6 +3,7 @@
 import asyncio
 import socket
 import ssl
+from contextvars import ContextVar
 
 import aiohttp
 import httpx
@@ -122,6 +123,36 @@ def test_a_restored_rollout_does_not_call_the_judge_again(post, judge):
 
     assert "1 exact" in str(check_loop(loop, model=["a"]))
     assert len(judge.requests) == 2  # for the reference, and for the run that is saved
+
+
+class OverBudget(Exception):
+    def __init__(self, *, account):
+        super().__init__(account)
+
+
+@pytest.mark.parametrize("is_async", [True, False])
+def test_a_transport_has_the_agents_context_and_its_own_errors(is_async):
+    account = ContextVar("account")
+
+    class Metered:
+        def handle_request(self, _):
+            raise OverBudget(account=account.get())
+
+        async def handle_async_request(self, request):
+            self.handle_request(request)
+
+    async def loop(_, http):
+        account.set("red")
+        url = f"http://judge.invalid{ROUTE}"
+        if is_async:
+            call = httpx.AsyncClient(transport=Metered()).post(url)
+        else:
+            call = asyncio.to_thread(httpx.Client(transport=Metered()).post, url)
+        with pytest.raises(OverBudget, match="red"):
+            await call
+        await http.post(f"http://policy{ROUTE}", json=BODY)
+
+    assert check_loop(loop, model=["a"]).count("exact") == 1
 
 
 async def test_a_save_does_not_wait_for_the_judge(tmp_path, post, judge):
