@@ -8,9 +8,10 @@ import inspect
 from collections.abc import AsyncIterator, Sequence
 from typing import Any
 
-from attrs import field, frozen
+from attrs import evolve, field, frozen
 
 from quiesce.fsm.ports.importing import import_object
+from quiesce.fsm.ports.logs import logger
 from quiesce.jobs.agents import Agent, CommandAgent, TerminalAgent, loop_of
 from quiesce.jobs.controllers import with_generation
 from quiesce.jobs.drill.playing import drilling, model_calls
@@ -22,6 +23,7 @@ from quiesce.jobs.tools import Tools
 from quiesce.jobs.verifiers_agent import VerifiersAgent
 from quiesce.participants.gym.protocol.forecast import RUN_AGAIN
 from quiesce.participants.gym.protocol.wire import describe_reason
+from quiesce.participants.gym.servers.agent.server import Loop
 from quiesce.participants.gym.servers.http.listening import serving
 from quiesce.participants.testing.loop_check.check import LoopCheck
 from quiesce.participants.testing.loop_check.model import Model, ScriptedModel, numbered
@@ -37,6 +39,8 @@ from quiesce.participants.testing.loop_check.servers import MakeResource
 from quiesce.participants.testing.reruns import describe_loss, result_difference
 from quiesce.participants.testing.steady_requests import deterministic
 
+log = logger("quiesce.job")
+
 DEFAULT_MODEL_URL = "http://127.0.0.1:8000"
 
 
@@ -51,6 +55,7 @@ def check_loop(
     limit_s: float = 60.0,
     model_url: str | None = None,
     tools: Tools | None = None,
+    strict: bool = False,
 ) -> LoopReport:
     """Test that an agent loop continues after a restore as if nothing had happened.
 
@@ -76,6 +81,8 @@ def check_loop(
         model_url: The URL at which the agent's own clients call the model, as `Job` gets it. Those
             calls go to `model` instead. The default is http://127.0.0.1:8000/v1.
         tools: The agent's tools as `Job` takes them, in place of `servers`.
+        strict: Also fail a `loop(task, http)` that differs only because its processes or files make
+            it run again, with new ids and times. Without this, such a loop passes with a warning.
 
     Returns:
         The report, with a verdict for each restore.
@@ -100,29 +107,57 @@ def check_loop(
         except JobError as error:
             raise AssertionError(f"{name} cannot be checked. {error}") from None
     else:
-        needs_job = not _is_server_loop(agent)
-        if needs_job:
-            agent = loop_of(agent)
-            agent.__name__ = name
-        report = LoopCheck(
-            agent,
-            with_generation(task or {}, 0),
+        takes_http = _takes_http(agent)
+        needs_job = not (takes_http and inspect.iscoroutinefunction(agent))
+        check = LoopCheck(
+            _named_loop(loop_of(agent) if needs_job else agent, name),
+            (task or {}) if takes_http else with_generation(task or {}, 0),
             model,
             [deterministic(make) for make in servers],
             depends_on_time,
             limit_s,
             model_url=url,
             keep_replies=needs_job,
-        ).run()
-    failed = not report.cuts or report.count(WRONG)
-    if failed or (report.count(STARTED_OVER) and not may_start_over):
+        )
+        report = check.run()
+        is_lenient = takes_http and check.needs_new_ids and not strict
+        if is_lenient and _fails(report, may_start_over):
+            replayed = evolve(check, ignores_effects=True).run()
+            if not _fails(replayed, may_start_over):
+                log.warning(
+                    "This loop differs when it runs again, and fails with strict=True. %s", report
+                )
+                return report
+    if _fails(report, may_start_over):
         raise AssertionError(str(report) if report.cuts else f"{report.loop} never calls the model")
     return report
 
 
-def _is_server_loop(agent: Any) -> bool:
-    """Return whether the agent is an `async def loop(task, http)`, which needs no wrapper."""
-    if not inspect.iscoroutinefunction(agent):
+def _fails(report: LoopReport, may_start_over: bool) -> bool:
+    loses_work = report.count(STARTED_OVER) > 0 and not may_start_over
+    return not report.cuts or report.count(WRONG) > 0 or loses_work
+
+
+class _Task(dict[str, Any]):
+    """Has a `generation` for a job's agent, but no extra key for a loop that unpacks its task."""
+
+    def __missing__(self, key: str) -> int:
+        if key != "generation":
+            raise KeyError(key)
+        return 0
+
+
+def _named_loop(inner: Loop, name: str) -> Loop:
+    async def loop(task: dict[str, Any], http: Any) -> Any:
+        return await inner(_Task(task), http)
+
+    loop.__name__ = name
+    return loop
+
+
+def _takes_http(agent: Any) -> bool:
+    """Return whether the agent has the arguments of an `AgentServer`'s `loop(task, http)`."""
+    if not callable(agent):
         return False
     signature = inspect.signature(agent)
     try:

@@ -151,6 +151,7 @@ class ObservedAgent(AgentServer):
         effects: The steps that were executed instead of replayed.
         restored: The journal that a run has continued from, if any.
         id_salt: If set, runs take their uuids from it and not from the fixed seed.
+        ignores_effects: Whether runs are replayed although they start processes or create files.
     """
 
     def __init__(self, *args: Any, **options: Any) -> None:
@@ -159,6 +160,7 @@ class ObservedAgent(AgentServer):
         self.effects: list[TracedCall] = []
         self.restored: Record | None = None
         self.id_salt = ""
+        self.ignores_effects = False
 
     def _new_transport(self, run: LoopRun, router: ServiceRouter) -> JournalTransport:
         """Create a transport for the run that writes to this server's trace and effects."""
@@ -171,6 +173,8 @@ class ObservedAgent(AgentServer):
     ) -> LoopRun:
         run = super()._new_run(request, plan, saved)
         self.restored = self.restored or plan.journal
+        if self.ignores_effects:
+            vars(run.scheduler)["note_unrecorded"] = lambda *_: None
         if salt := secrets.token_hex() if run.saved_calls else self.id_salt:
             run.scheduler._id_salt = salt
             run.scheduler._main.new_ids = Random(salt)
@@ -315,6 +319,7 @@ class ServerSet(SingleRolloutTrainer):
         assert isinstance(made.agent, ObservedAgent)
         self.agent, self.trace, self.effects = made.agent, made.agent.trace, made.agent.effects
         self.agent.id_salt = str(folder) if check.needs_new_ids else ""
+        self.agent.ignores_effects = check.ignores_effects
         self._environments = made.environments
         for server in made.environments:
             server.inner = _record_effects(server.name, server.inner, self.effects)
@@ -371,6 +376,8 @@ class LoopCheck:
     event_loop: Callable[[], asyncio.AbstractEventLoop] = field(default=DeterministicLoop)
     model_url: str | None = field(default=None, kw_only=True)
     keep_replies: bool = field(default=False, kw_only=True)
+    # Judge as release 0.2.0 did, in which a loop was replayed or else started over.
+    ignores_effects: bool = field(default=False, kw_only=True)
     # With the same uuids, a run would find the files that an earlier one has named after them.
     needs_new_ids: bool = field(default=False, init=False)
     _results: list[Any] = field(factory=list, init=False)  # of the uninterrupted runs
@@ -456,6 +463,8 @@ class LoopCheck:
 
     def _judge_rerun(self, turn: int, saved: Record, reply: wire.RunReply) -> RestoreResult:
         """Judge a loop that ran again by whether it has kept its replies and its result."""
+        if self.ignores_effects:
+            return RestoreResult(turn, STARTED_OVER, why_run_again(saved))
         if loss := describe_loss(saved, History.of_reply(reply).journal):
             return RestoreResult(turn, STARTED_OVER, loss)
         if problem := result_difference(reply, [] if self.depends_on_time else self._results):

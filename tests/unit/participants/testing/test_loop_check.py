@@ -252,3 +252,23 @@ def test_a_loop_that_runs_again_must_keep_its_replies_and_result(tmp_path, comma
 
     check = check_loop if verdict == "ran again" else failure
     assert f"{verdict}: " in str(check(agent, model=MODEL, model_url="http://127.0.0.1:9"))
+
+
+def test_a_loop_gets_no_keys_but_those_of_its_task():
+    async def loop(task, http):
+        assert (task, task["generation"]) == ({"n": 1}, 0)
+        return await ask(http, "a")
+
+    assert check_loop(loop, {"n": 1}, model=MODEL).count("exact") == 1
+
+
+def test_a_loop_that_differs_only_in_a_rerun_fails_only_a_strict_check(tmp_path, caplog):
+    async def loop(_, http):
+        name = uuid.uuid4().hex
+        (tmp_path / name).touch()
+        (tmp_path / name).unlink()
+        return await ask(http, name)
+
+    assert check_loop(loop, model=MODEL).count("started over") == 1
+    assert "strict=True" in caplog.text
+    failure(loop, model=MODEL, strict=True)
