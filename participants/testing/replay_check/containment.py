@@ -16,7 +16,7 @@ from quiesce.participants.replay.patches import clocks, http_clients
 from quiesce.participants.replay.patches.replacing import replace
 from quiesce.participants.replay.scheduler import Scheduler
 from quiesce.participants.replay.thread_jobs import ThreadJob, ThreadJobs
-from quiesce.participants.rollouts.unrecorded import NEW_PATH, WRITE, UnrecordedKind
+from quiesce.participants.rollouts.unrecorded import UnrecordedKind
 from quiesce.participants.testing.replay_check.saved_names import SavedNames
 from quiesce.participants.testing.replay_check.user_frames import running_at
 
@@ -37,17 +37,14 @@ class DryScheduler(Scheduler):
     Attributes:
         on_unrepeatable: Called with a description of what the run did.
         on_overdue: Called with the line at which the run blocks the event loop past its limit.
-        may_write: Whether the run may create and change files.
     """
 
     on_unrepeatable: Callable[[str], None]
     on_overdue: Callable[[str], None]
     overdue, superseded = False, True
-    may_write = True
 
     def note_unrecorded(self, kind: UnrecordedKind, what: str, advice: str = "") -> None:
-        if not (self.may_write and kind in (NEW_PATH, WRITE)):
-            self.mark_unreplayable(what, advice)
+        """Let the loop write files and run blocking commands, as it does in a restore."""
 
     def mark_unreplayable(self, what: str, advice: str = "", kind: str = "") -> None:  # noqa: ARG002
         """Report an action that cannot be replayed, and stop the loop before it takes effect."""

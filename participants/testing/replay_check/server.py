@@ -34,7 +34,6 @@ from quiesce.participants.rollouts.journal import (
 )
 from quiesce.participants.rollouts.reply import Reply, body_digest
 from quiesce.participants.rollouts.resume import ResumePlan
-from quiesce.participants.rollouts.unrecorded import NEW_PATH
 from quiesce.participants.testing.replay_check.containment import (
     DryJobs,
     DryScheduler,
@@ -105,8 +104,6 @@ class ReplayRun(LoopRun):
         self.describe_call: Callable[[], IssuedCall] | None = None
         self.scheduler.jobs = self.jobs = DryJobs(self.scheduler, self.names)
         self.scheduler.on_unrepeatable = partial(self.halt, UNREPEATABLE)
-        # A replay repeats names, so it would write into what the saved run has created.
-        self.scheduler.may_write = all(each.kind != NEW_PATH for each in history.journal.unrecorded)
         self.scheduler.on_overdue = partial(self.halt, TIMED_OUT, "")
 
     def halt(self, outcome: Outcome, detail: str = "", where: str = "") -> None:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import os
 import socket
 import sys
 import threading
@@ -302,3 +303,20 @@ async def test_a_rollout_that_would_run_again_is_checked_up_to_its_process(tmp_p
     assert (await replay(history, changed(act=act))).outcome == "skipped"
     assert (await replay(history, changed(act=act, system="Another."))).outcome == "diverges"
     assert not (tmp_path / "done").exists()
+
+
+async def test_a_loop_with_files_and_blocking_commands_is_checked_to_its_end(
+    tmp_path: Path,
+) -> None:
+    def write() -> None:
+        (tmp_path / "log").write_text("done")
+
+    async def saved(*_: Any) -> None:
+        write()
+
+    async def now(*_: Any) -> None:
+        write()
+        os.system("true")  # noqa: ASYNC221  A journal of release 0.2.0 has no note of this.
+
+    history = await loops.finished(changed(act=saved), tmp_path)
+    assert (await replay(history, changed(act=now))).outcome == "same_result"
