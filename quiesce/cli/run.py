@@ -208,6 +208,7 @@ def _drill(args: argparse.Namespace, tasks: TaskFile, settings: BatchSettings) -
     """Run `quiesce run --drill`, and return its exit code."""
     from quiesce.jobs.drill.playing import drilling
     from quiesce.jobs.drill.report import Crash, report_lines
+    from quiesce.jobs.model_check import describe_mismatch
     from quiesce.participants.gym.protocol.wire import REPEATED_EFFECTS
 
     if args.ray:
@@ -228,6 +229,9 @@ def _drill(args: argparse.Namespace, tasks: TaskFile, settings: BatchSettings) -
         crashes = asyncio.run(play())
     except asyncio.CancelledError:
         return 128 + signal.SIGTERM
+    others = {model for crash in crashes for model in crash.reply.other_models}
+    if others and not any(crash.reply.turns for crash in crashes):
+        raise Failed(describe_mismatch(settings.trained_models, others))
     print_lines(report_lines(crashes))
     if any(crash.loses_work or crash.reply.error is not None for crash in crashes):
         return SOME_FAILED

@@ -10,7 +10,7 @@ from tests.jobs.agents import blocking_client, client
 
 def _request(text):
     url = os.environ.get("OPENAI_BASE_URL", "http://127.0.0.1:9/v1")
-    body = {"messages": [{"role": "user", "content": text}]}
+    body = {"model": "policy", "messages": [{"role": "user", "content": text}]}
     return httpx.Request("POST", f"{url}/chat/completions", json=body)
 
 

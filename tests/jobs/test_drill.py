@@ -59,6 +59,12 @@ def test_an_agent_that_fails_by_itself_is_an_error(drill):
     assert "KeyError" in err
 
 
+def test_a_mistyped_trained_model_is_an_error(drill):
+    code, out, err = drill([{"commands": "echo 1"}], agent=(*SHELL, "--trained-model", "polcy"))
+    assert (code, out) == (1, "")
+    assert "polcy" in err
+
+
 def test_check_loop_takes_the_tools_of_a_job():
     url = "http://127.0.0.1:7/v1"
     report = check_loop(
