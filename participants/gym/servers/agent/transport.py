@@ -290,7 +290,10 @@ class JournalTransport(httpx.AsyncBaseTransport):
         model, path = server == self._router.policy, route.decode("ascii")
         journal = self._run.journal
         expected = journal.entry(journal.issued + 1).digest if journal.unreplayed else ""
-        kind = server, request.method, path, self._digests.digest(body, expected)
+        digest = self._digests.digest(body, expected)
+        if journal.unreplayed and other_hosts.SENDER in request.extensions:
+            server = other_hosts.saved_server(journal, server, request.method, path, digest)
+        kind = server, request.method, path, digest
         try:
             if server in self._router.unsaved:
                 self._run.note_unsaved_tool(server)

@@ -14,9 +14,10 @@ from starlette.responses import JSONResponse
 from quiesce.participants.histories.conversation import conversation
 from quiesce.participants.histories.history import History
 from quiesce.participants.replay.other_hosts import is_model_route
-from quiesce.testing import check_loop
+from quiesce.testing import check_loop, replay
 from tests.gym_world import GymHarness, fence
 from tests.jobs.model import Model, until
+from tests.unit.participants.testing.replay_check.loops import finished
 
 ROUTE = "/v1/chat/completions"
 BODY = {"model": "judge", "messages": [{"role": "user", "content": "Grade it."}]}
@@ -123,6 +124,16 @@ def test_a_restored_rollout_does_not_call_the_judge_again(post, judge):
 
     assert "1 exact" in str(check_loop(loop, model=["a"]))
     assert len(judge.requests) == 2  # for the reference, and for the run that is saved
+
+
+async def test_a_replay_may_call_a_judge_that_has_moved(tmp_path, judge):
+    urls = iter([judge.url, "http://judge.invalid"])
+
+    async def loop(*_):
+        return await with_httpx(next(urls) + ROUTE)
+
+    history = await finished(loop, tmp_path)
+    assert (await replay(history, loop)).outcome == "same_result"
 
 
 class OverBudget(Exception):
