@@ -773,7 +773,8 @@ def _warn_of(action: Unrecorded, advice: str, loop: Any) -> None:
     sentences = []
     if rerun_reason([action]):
         sentences.append(
-            "After a crash its rollout starts over, but gets its saved replies for equal requests."
+            "After a crash its rollout starts over, but gets its saved replies for equal requests. "
+            "It has new ids and times then, so keep those out of prompts."
         )
     if side_effect([action]):
         sentences.append(

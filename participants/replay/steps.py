@@ -19,6 +19,7 @@ from contextvars import Context, copy_context
 from typing import Any, ParamSpec, TypeVar, overload
 
 from quiesce.participants import open_files
+from quiesce.participants.replay import call_inputs
 from quiesce.participants.replay.blocking import call_blocking
 from quiesce.participants.replay.context import (
     CURRENT,
@@ -31,6 +32,7 @@ from quiesce.participants.replay.step_process import outcome_in_process
 from quiesce.participants.rollouts.journal import Failure
 from quiesce.participants.rollouts.json_values import dumps
 from quiesce.participants.rollouts.reply import Reply
+from quiesce.participants.rollouts.unrecorded import STEP_FILES, STEP_FILES_ADVICE
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -98,7 +100,8 @@ def step(
             outcome = functools.partial(_await_process, lambda: asyncio.run(bound()), timeout_s)
         if run is None:
             return _result(await outcome()) if process else await bound()
-        return _result(await run.transport.step(name, _digest(args, kwargs), outcome))
+        inputs = _inputs(run, bound)
+        return _result(await run.transport.step(name, _digest(args, kwargs), outcome, inputs))
 
     @functools.wraps(work)
     def blocking(*args: P.args, **kwargs: P.kwargs) -> Any:
@@ -110,13 +113,18 @@ def step(
                 _result(_call_process(bound, timeout_s, threading.Event())) if process else bound()
             )
         digest = _digest(args, kwargs)
+        inputs = _inputs(run, bound)
         if process:
-            in_process = run.transport.step(name, digest, lambda: _await_process(bound, timeout_s))
+            in_process = run.transport.step(
+                name, digest, lambda: _await_process(bound, timeout_s), inputs
+            )
             return _result(call_blocking(in_process, run))
         if run.loop.is_this_thread():
-            return _result(run.transport.step_now(name, digest, lambda: _call_outcome(bound)))
+            return _result(
+                run.transport.step_now(name, digest, lambda: _call_outcome(bound), inputs)
+            )
         in_thread = run.transport.step(
-            name, digest, lambda: asyncio.to_thread(_call_outcome, bound)
+            name, digest, lambda: asyncio.to_thread(_call_outcome, bound), inputs
         )
         return _result(call_blocking(in_thread, run))
 
@@ -210,6 +218,14 @@ def _result(outcome: Reply | Failure) -> Any:
     if isinstance(outcome, Failure):
         raise StepFailed(f"{outcome.kind}: {outcome.message}")
     return json.loads(outcome.body)
+
+
+def _inputs(run: Any, bound: functools.partial[Any]) -> str:
+    """Return the digest of a step's inputs, and note if it is given the run's temporary files."""
+    # No hook would see a server or a C library write there for the step.
+    if run.temporary_files.are_named_in(call_inputs.plain_values([bound.args, bound.keywords])):
+        run.note_unrecorded(STEP_FILES, "passes its temporary files to a step", STEP_FILES_ADVICE)
+    return call_inputs.of_step(bound)
 
 
 def _digest(args: Any, kwargs: Any) -> str:

@@ -19,7 +19,7 @@ import stat
 import threading
 import time
 from collections import deque
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from contextvars import Context
 from pathlib import Path
 
@@ -112,8 +112,9 @@ class TemporaryFiles:
         paths = filter(os.path.lexists, self._paths.copy())
         return any(path != root or os.listdir(path) for path in paths)
 
-    def are_named_in(self, text: str) -> bool:
-        return any(os.path.basename(path) in text for path in self._paths.copy())
+    def are_named_in(self, texts: Iterable[bytes]) -> bool:
+        names = [os.fsencode(os.path.basename(path)) for path in self._paths.copy()]
+        return bool(names) and any(name in text for text in texts for name in names)
 
     def close(self, *, has_result: bool) -> None:
         """Give up the folder once the run's code has ended. A result may name what is left."""

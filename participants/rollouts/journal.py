@@ -93,6 +93,7 @@ class Entry:
             empty for an agent server's loops, whose events have the times, unless the reply was
             recorded before its time had come (H6), or the rollout has run again since.
         unused: The rollout ran again without repeating the call, which therefore does not count.
+        inputs: A digest of a tool call's headers or a step's variables, which a rerun compares too.
     """
 
     number: int
@@ -111,6 +112,7 @@ class Entry:
     request: RequestPatch = ()
     times_ms: tuple[int, ...] = ()
     unused: bool = False
+    inputs: str = ""
 
     @property
     def committed(self) -> bool:
@@ -448,6 +450,7 @@ class Journal:
         model: bool,
         request: Patch = (),
         number: int | None = None,
+        inputs: str = "",
     ) -> Entry:
         """Return the entry for the loop's next call, which is a saved one while any are left.
 
@@ -479,7 +482,7 @@ class Journal:
         self._calls += model
         call = call_id(self._calls) if model else None
         patch = with_excerpts(request, _replies_of(self._since_last_turn()))
-        entry = Entry(number, server, method, route, digest, call, request=patch)
+        entry = Entry(number, server, method, route, digest, call, request=patch, inputs=inputs)
         self._entries.append(entry)
         self.version = next(_VERSIONS)
         return entry

@@ -78,6 +78,8 @@ def _entry_record(entry: Entry, entries: Sequence[Entry], binary: bool) -> dict[
     for name in ("call", "attempt_index", "abandoned", "no_turn", "asked", "times_ms", "unused"):
         if value := getattr(entry, name):
             record[name] = value
+    if entry.inputs:
+        record["inputs"] = entry.inputs
     if entry.row is not None:
         record["row"] = entry.row
     if entry.revision is not None:
@@ -250,6 +252,7 @@ class _Entry(Struct, gc=False):
     request: tuple[int | str | _Range, ...] = ()
     times_ms: tuple[int, ...] = ()
     unused: bool = False
+    inputs: str = ""
 
     def build(self, number: int, outcomes: _Outcomes) -> Entry:
         """Build the `Entry` of call `number`.
@@ -278,6 +281,7 @@ class _Entry(Struct, gc=False):
             tuple(request),
             self.times_ms,
             self.unused,
+            self.inputs,
         )
 
 

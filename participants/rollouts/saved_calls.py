@@ -92,7 +92,7 @@ class SavedCalls:
     def _series_of(self, server: str, route: str) -> tuple[str, str]:
         return server, "" if server in self._sessions else route.partition("?")[0]
 
-    def take(self, server: str, method: str, route: str, digest: str) -> int | None:
+    def take(self, server: str, method: str, route: str, digest: str, inputs: str) -> int | None:
         """Return the number of the saved call that this one repeats, or None if it is new.
 
         Raises:
@@ -102,14 +102,20 @@ class SavedCalls:
         left = self._left.get(series, [])
         is_session = server in self._sessions
         candidates = left[:1] if is_session else left
-        equal = [entry for entry in candidates if entry.is_kind(server, method, route, digest)]
+        equal = [
+            entry
+            for entry in candidates
+            if entry.is_kind(server, method, route, digest) and entry.inputs in ("", inputs)
+        ]
         if entry := next((e for e in equal if _is_usable(e, is_session=is_session)), None):
             left.remove(entry)
             self._has_skipped_step |= is_user_step(entry) and entry.outcome is not None
             return entry.number
-        if self._turns_before_new_call is None and left and left[0].call is not None:
+        if not left or (not is_session and all(entry.abandoned for entry in left)):
+            return None
+        if self._turns_before_new_call is None and left[0].call is not None:
             self._turns_before_new_call = self._journal.replayed_turns
-        if left and (is_session or not (equal or series in self._concurrent)):
+        if is_session or not (equal or series in self._concurrent):
             call = f"{method} {server}{route.partition('?')[0]}"
             self._drop(f"{call} differs from the saved call {left[0].number}", [series])
         return None

@@ -31,6 +31,7 @@ from quiesce.participants.rollouts.unrecorded import (
     NEW_PATH,
     PROCESS,
     STEP_FILES,
+    STEP_FILES_ADVICE,
     WRITE,
     UnrecordedKind,
 )
@@ -50,10 +51,7 @@ _ADVICE: dict[UnrecordedKind, str] = {
         "Reset the server's state when the agent starts. Make a call a `quiesce.gym.step` only if "
         "it leaves nothing behind."
     ),
-    STEP_FILES: (
-        "Its steps run again too, because temporary files are not saved. To avoid that, create and "
-        "use the files within one step."
-    ),
+    STEP_FILES: STEP_FILES_ADVICE,
 }
 _WRITING = os.O_WRONLY | os.O_RDWR | os.O_CREAT | os.O_TRUNC
 _DEVICE = re.compile(r"/proc/|/dev/(?!shm/)")
@@ -127,7 +125,7 @@ def _note(run: Any, kind: UnrecordedKind, what: str) -> None:
 
 
 def _on_program(run: Any, program: Any, *details: Any) -> None:
-    if is_in_step() and run.temporary_files.are_named_in(repr((program, details))):
+    if is_in_step() and run.temporary_files.are_named_in([repr((program, details)).encode()]):
         _note(run, STEP_FILES, "runs a command on its temporary files in a step")
     # A whole command line, with its secrets, may have been passed as the program by mistake.
     name = os.path.basename(re.split(r"[\s=]", os.fsdecode(program))[0])

@@ -107,10 +107,10 @@ class ObservedTransport(JournalTransport):
         self.trace.append(TracedCall(what, _json_or_text(body)))
         return super()._issue(server, route, request, body)
 
-    def _issue_step(self, name: str, digest: str) -> Entry:
+    def _issue_step(self, name: str, digest: str, inputs: str) -> Entry:
         """Append the `@step` call to the trace, and return its journal entry."""
         self.trace.append(TracedCall(f"{STEP} {name}", digest))
-        return super()._issue_step(name, digest)
+        return super()._issue_step(name, digest, inputs)
 
     async def _outcome_of(self, entry: Entry, begin: Callable[[], None]) -> Reply | Failure:
         """Wait for the call's reply or failure, and append it to the trace."""
@@ -119,7 +119,7 @@ class ObservedTransport(JournalTransport):
         return outcome
 
     async def step(
-        self, name: str, digest: str, work: Callable[[], Awaitable[Reply | Failure]]
+        self, name: str, digest: str, work: Callable[[], Awaitable[Reply | Failure]], inputs: str
     ) -> Reply | Failure:
         """Run or replay an async `@step`, adding it to `effects` only if it really runs."""
 
@@ -128,10 +128,10 @@ class ObservedTransport(JournalTransport):
             self.effects.append(TracedCall(f"{STEP} {name}", digest))
             return await work()
 
-        return await super().step(name, digest, recorded)
+        return await super().step(name, digest, recorded, inputs)
 
     def step_now(
-        self, name: str, digest: str, work: Callable[[], Reply | Failure]
+        self, name: str, digest: str, work: Callable[[], Reply | Failure], inputs: str = ""
     ) -> Reply | Failure:
         """Run or replay a blocking `@step`, adding it to `effects` only if it really runs."""
 
@@ -140,7 +140,7 @@ class ObservedTransport(JournalTransport):
             self.effects.append(TracedCall(f"{STEP} {name}", digest))
             return work()
 
-        return super().step_now(name, digest, recorded)
+        return super().step_now(name, digest, recorded, inputs)
 
 
 class ObservedAgent(AgentServer):

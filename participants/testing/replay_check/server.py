@@ -203,11 +203,13 @@ class ReplayTransport(JournalTransport):
             describe_call, partial(super()._issue, server, route, request, body)
         )
 
-    def _issue_step(self, name: str, digest: str) -> Entry:
+    def _issue_step(self, name: str, digest: str, inputs: str) -> Entry:
         """Match a `@step` call against the journal by its saved name, and return its entry."""
         name = self._run.names.of(name)
         describe_call = partial(IssuedCall, (STEP, "DO", name, digest), None)
-        return self._issue_checked(describe_call, partial(super()._issue_step, name, digest))
+        return self._issue_checked(
+            describe_call, partial(super()._issue_step, name, digest, inputs)
+        )
 
     def _issue_checked(
         self, describe_call: Callable[[], IssuedCall], issue: Callable[[], Entry]
@@ -224,7 +226,9 @@ class ReplayTransport(JournalTransport):
         finally:
             run.describe_call = None
 
-    def step_now(self, name: str, digest: str, _: Callable[[], Reply | Failure]) -> Reply | Failure:
+    def step_now(
+        self, name: str, digest: str, _: Callable[[], Reply | Failure], inputs: str = ""
+    ) -> Reply | Failure:
         """Return a blocking `@step`'s recorded outcome, or stop the run if it has none."""
 
         def no_work() -> Reply | Failure:
@@ -232,7 +236,7 @@ class ReplayTransport(JournalTransport):
             self._run.halt(GOES_ON)
             raise Stopped
 
-        return super().step_now(name, digest, no_work)
+        return super().step_now(name, digest, no_work, inputs)
 
     def _unwind_if_over(self) -> None:
         """Raise `Stopped` into the loop's code if the run has stopped or ended."""

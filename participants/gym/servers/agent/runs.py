@@ -138,11 +138,13 @@ class LoopRun(ServerRun):
             self.replace(self, detail)
         return self.cancel(self.divergence_code, detail)
 
-    def number_for(self, server: str, method: str, route: str, digest: str) -> int | None:
+    def number_for(
+        self, server: str, method: str, route: str, digest: str, inputs: str
+    ) -> int | None:
         """Return a call's number, or None if it is the next one. Raises ReplayMismatch."""
         if self.saved_calls is None or self.over:
             return self.scheduler.number_for(server, method, route, digest)
-        return self.saved_calls.take(server, method, recorded_route(route), digest)
+        return self.saved_calls.take(server, method, recorded_route(route), digest, inputs)
 
     def note_unsaved_tool(self, server: str) -> None:
         """Note a call to a tool whose session is not saved. Raises ReplayMismatch in a replay."""

@@ -13,7 +13,10 @@ from __future__ import annotations
 import asyncio
 import functools
 import hashlib
+import os
 from collections.abc import Awaitable, Callable
+from contextvars import Context
+from itertools import chain
 
 import httpx
 from attrs import evolve
@@ -25,7 +28,7 @@ from quiesce.participants.gym.servers.agent.runs import LoopRun, rebuild_transpo
 from quiesce.participants.gym.servers.hold.gate import GateView
 from quiesce.participants.gym.servers.runs import rollout_states
 from quiesce.participants.gym.servers.runs.service_router import ServiceRouter
-from quiesce.participants.replay import other_hosts
+from quiesce.participants.replay import call_inputs, other_hosts
 from quiesce.participants.replay.context import CURRENT, JOB, submit_to_loop
 from quiesce.participants.replay.digests import BodyDigests
 from quiesce.participants.replay.patches.replacing import report_websocket
@@ -35,6 +38,7 @@ from quiesce.participants.rollouts.credentials import recorded_body
 from quiesce.participants.rollouts.deltas import Patch, Patcher, without_excerpts
 from quiesce.participants.rollouts.journal import STEP, Address, Entry, Failure, ReplayMismatch
 from quiesce.participants.rollouts.reply import Reply
+from quiesce.participants.rollouts.unrecorded import STEP_FILES
 
 # -- former addresses (W38) ------------------------------------------------------------------------
 
@@ -164,7 +168,9 @@ class JournalTransport(httpx.AsyncBaseTransport):
     records_requests = True
 
     def __init__(self, run: LoopRun, gate: GateView, router: ServiceRouter) -> None:
-        self._run, self._router = run, router
+        self._run = run
+        self._gate = gate
+        self._router = router
         self._addresses = AddressResolver(run, router)
         self._bodies, self._digests = Patcher(), BodyDigests()
         self._known_bodies = 0  # `_bodies` has seen the requests up to this call
@@ -209,7 +215,7 @@ class JournalTransport(httpx.AsyncBaseTransport):
         self, name: str, digest: str, work: Callable[[], Awaitable[Reply | Failure]]
     ) -> Reply | Failure:
         """Like `step`, but for work outside the run, which no hold waits for."""
-        entry = self._issue_step(name, digest)
+        entry = self._issue_step(name, digest, "")
         if entry.outcome is not None:
             return self._revealed(entry, entry.outcome)
         outcome = await work()
@@ -294,15 +300,31 @@ class JournalTransport(httpx.AsyncBaseTransport):
         if journal.unreplayed and other_hosts.SENDER in request.extensions:
             server = other_hosts.saved_server(journal, server, request.method, path, digest)
         kind = server, request.method, path, digest
+        is_tool = not model and other_hosts.SENDER not in request.extensions
+        inputs = self._inputs_of_tool_call(server, request, body) if is_tool else ""
         try:
             if server in self._router.unsaved:
                 self._run.note_unsaved_tool(server)
-            number = self._run.number_for(*kind)
+            number = self._run.number_for(*kind, inputs)
             patch = self._patch_of(body, number or journal.issued + 1)
-            return journal.issue(*kind, model=model, request=patch, number=number)
+            return journal.issue(*kind, model=model, request=patch, number=number, inputs=inputs)
         except ReplayMismatch as mismatch:
             refusal = self._run.diverge(str(mismatch))
             raise httpx.TransportError(str(refusal), request=request) from None
+
+    def _inputs_of_tool_call(self, server: str, request: httpx.Request, body: bytes) -> str:
+        """Return what a rerun must share with this call, besides its body, to skip it (H26)."""
+        scheduler = self._run.scheduler
+        headers = request.headers.raw
+        texts = chain((request.url.raw_path, body), (value for _, value in headers))
+        if scheduler.temporary_files.are_named_in(texts):
+            scheduler.note_unrecorded(
+                STEP_FILES,
+                f"passes its temporary files to the tool {server}",
+                "Those calls are made again too, because temporary files are not saved.",
+            )
+            return Context().run(os.urandom, 4).hex()  # No other run has these files.
+        return "" if server in self._gate.stateless else call_inputs.of_headers(headers)
 
     def _patch_of(self, body: bytes, number: int) -> Patch:
         """Encode a request body for the journal, as its difference from an earlier request.
@@ -323,25 +345,25 @@ class JournalTransport(httpx.AsyncBaseTransport):
     # -- steps ---------------------------------------------------------------------------------
 
     async def step(
-        self, name: str, digest: str, work: Callable[[], Awaitable[Reply | Failure]]
+        self, name: str, digest: str, work: Callable[[], Awaitable[Reply | Failure]], inputs: str
     ) -> Reply | Failure:
         """Return an async `@step` function's saved outcome, or call `work` and record it.
 
         `digest` is the hash of the function's arguments. Only the outcome is recorded, and not what
         `work` does internally.
         """
-        entry = self._issue_step(name, digest)
+        entry = self._issue_step(name, digest, inputs)
         context = context_of_step(self._run.scheduler.seeded, entry.number)
         return await self._outcome_of(entry, lambda: self.calls.begin_step(entry, work, context))
 
     def step_now(
-        self, name: str, digest: str, work: Callable[[], Reply | Failure]
+        self, name: str, digest: str, work: Callable[[], Reply | Failure], inputs: str = ""
     ) -> Reply | Failure:
         """Return a synchronous `@step` function's saved outcome, or call `work` and record it.
 
         This blocks the event loop. `digest` is the hash of the function's arguments.
         """
-        entry = self._issue_step(name, digest)
+        entry = self._issue_step(name, digest, inputs)
         if entry.outcome is None:
             outcome = context_of_step(self._run.scheduler.seeded, entry.number).run(work)
             self.calls.settle(entry, outcome)
@@ -355,12 +377,12 @@ class JournalTransport(httpx.AsyncBaseTransport):
         except ReplayMismatch as mismatch:
             raise self._run.diverge(str(mismatch)) from None
 
-    def _issue_step(self, name: str, digest: str) -> Entry:
+    def _issue_step(self, name: str, digest: str, inputs: str) -> Entry:
         """Return the step's journal entry, saved or new. A replay mismatch ends the run."""
         kind = STEP, "DO", name, digest
         try:
-            number = self._run.number_for(*kind)
-            return self._run.journal.issue(*kind, model=False, number=number)
+            number = self._run.number_for(*kind, inputs)
+            return self._run.journal.issue(*kind, model=False, number=number, inputs=inputs)
         except ReplayMismatch as mismatch:
             raise self._run.diverge(str(mismatch)) from None
 

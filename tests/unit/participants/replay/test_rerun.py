@@ -5,8 +5,10 @@ import contextlib
 import functools
 import itertools
 import random
+import tempfile
 import time
 import uuid
+from pathlib import Path
 
 import pytest
 from hypothesis import given, settings
@@ -267,15 +269,90 @@ def test_what_may_name_something_outside_does_not_recur(tmp_path, kind, repeats_
     ("kind", "last", "executions"), [(PROCESS, "b", 1), (PROCESS, "X", 2), (CONNECTION, "b", 2)]
 )
 def test_a_step_is_repeated_if_the_run_may_need_its_effect(tmp_path, kind, last, executions):
-    lives = []
+    executed = []
 
     async def agent(http, life):
-        step(lambda: lives.append(life))()
+        step(executed.append)(None)
         return await saying("abc", f"a{last}c")(http, life)
 
     played = Crashes(tmp_path, agent, 25, kind=kind)
     assert played.tokens == ([0, 1, 2] if last == "b" else [0, 2, 3])
-    assert len(lives) == executions
+    assert len(executed) == executions
+
+
+class Box:
+    def __init__(self, name):
+        self.name = name
+
+    def label(self):
+        return self.name
+
+
+@pytest.mark.parametrize(
+    "echo",
+    [
+        lambda name: step(str)(Path(name)),
+        lambda name: step(lambda: name)(),
+        lambda name: step(lambda text=name: text)(),
+        lambda name: step(Box(name).label)(),
+        lambda name: step(Box.label)(Box(name)),
+        lambda name: step(functools.partial(str, name))(),
+    ],
+)
+def test_a_step_with_other_inputs_does_not_get_the_saved_result(tmp_path, echo):
+    async def agent(http, life):
+        name = uuid.uuid4().hex
+        echoed = echo(name)
+        await saying("ab")(http, 0)
+        return echoed == name
+
+    played = Crashes(tmp_path, agent, 15)
+    assert (played.reply.result, played.tokens) == (True, [0, 1])
+
+
+def test_a_step_accepts_inputs_that_cannot_be_printed(tmp_path):
+    async def agent(http, life):
+        values = [10**5000, "\ud800"]
+        values.append(values)
+        return step(len)(values)
+
+    assert Crashes(tmp_path, agent).reply.result == 3
+
+
+def test_a_call_that_timed_out_is_no_difference(tmp_path):
+    executed = []
+
+    async def agent(http, life):
+        step(executed.append)(None)
+        with contextlib.suppress(TimeoutError):
+            await asyncio.wait_for(chat(http, "slow"), 1)
+        await saying("abc")(http, 0)
+
+    assert Crashes(tmp_path, agent, 15).reply.resumptions["ran_again"] == (1,)
+    assert len(executed) == 1
+
+
+@pytest.mark.parametrize(("header", "applied"), [("x-session", 2), ("x-request-id", 1)])
+def test_a_tool_gets_all_calls_under_a_new_session_id(tmp_path, header, applied):
+    async def agent(http, life):
+        http.headers[header] = uuid.uuid4().hex
+        for turn in range(2):
+            await chat(http, turn)
+            added = await http.post("http://tools/add", json={"n": 1})
+        return added.json()["count"]
+
+    played = Crashes(tmp_path, agent, 15)
+    assert (played.reply.result, played.tokens, played.applied) == (2, [0, 1], applied)
+
+
+def test_a_tool_that_was_given_temporary_files_is_called_again(tmp_path):
+    async def agent(http, life):
+        with tempfile.TemporaryDirectory() as folder:
+            await http.post("http://tools/add", json={"n": 1, "folder": folder})
+            await saying("ab")(http, 0)
+
+    played = Crashes(tmp_path, agent, 15, kind=None)
+    assert (played.tokens, played.applied) == ([0, 1], 1)
 
 
 def test_a_run_that_raises_while_catching_up_starts_over(tmp_path):

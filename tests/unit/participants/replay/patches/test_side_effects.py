@@ -79,6 +79,10 @@ def in_thread(work, *args):
     thread.join()
 
 
+def in_step(work, *args):
+    step(lambda: work(*args))()
+
+
 def connect():
     with socket.socket(socket.AF_UNIX) as server, socket.socket(socket.AF_UNIX) as client:
         server.bind("socket")
@@ -132,8 +136,9 @@ CASES = {
     "chmod": (lambda: os.chmod("old", 0o600), "write"),
     "rmtree": (lambda: shutil.rmtree("folder"), "write"),
     "through a link": (write_through_link, "write"),
-    "step on files": (lambda: step(create_in)(tempfile.mkdtemp()), "step_files"),
-    "command on files": (lambda: step(os.system)(f"ls {tempfile.mkdtemp()}"), "step_files"),
+    "step given files": (lambda: step(str)(Path(tempfile.mkdtemp())), "step_files"),
+    "step on files": (lambda: in_step(create_in, tempfile.mkdtemp()), "step_files"),
+    "command on files": (lambda: in_step(os.system, f"ls {tempfile.mkdtemp()}"), "step_files"),
     "child beside files": (lambda: (tempfile.mkdtemp(), step(spawn)()), "step_files"),
     "read": (lambda: Path("old").read_text(), ""),
     "null": (lambda: Path(os.devnull).write_text("text"), ""),

@@ -1,0 +1,90 @@
+"""Digests what a call depends on besides its body or its JSON arguments (H26).
+
+A replay repeats those inputs. A rerun has new ids and another order of events, so it has to check.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import hashlib
+import inspect
+from collections.abc import Iterable, Iterator
+from functools import partial
+from itertools import islice
+from pathlib import PurePath
+from typing import Any
+from uuid import UUID
+
+MAX_VALUES = 256  # of one input, which may be a whole data set, or contain itself
+# The beginnings of headers that name no session, and may change with every restart.
+_NEUTRAL_HEADERS = (
+    b"accept",
+    b"authorization",
+    b"connection",
+    b"content-",
+    b"host",
+    b"origin",
+    b"referer",
+    b"sec-websocket-",
+    b"traceparent",
+    b"user-agent",
+    b"x-quiesce-",
+    b"x-request-id",
+)
+
+
+def of_headers(headers: Iterable[tuple[bytes, bytes]]) -> str:
+    """Return a digest of the headers by which a tool may find its session, or "" for none."""
+    return _digest(
+        [value for name, value in headers if not name.lower().startswith(_NEUTRAL_HEADERS)]
+    )
+
+
+def of_step(call: partial[Any]) -> str:
+    """Return a digest of the plain values in a step's arguments, object, closure and defaults."""
+    function: Any = call
+    inputs: list[object] = []
+    while isinstance(function, partial):
+        inputs += [*function.args, *function.keywords.values()]
+        function = function.func
+    if inspect.ismethod(function):
+        inputs.append(function.__self__)
+    elif inspect.isfunction(function):
+        inputs.extend(function.__defaults__ or ())
+        for cell in function.__closure__ or ():
+            with contextlib.suppress(ValueError):  # The variable has no value yet.
+                inputs.append(cell.cell_contents)
+    else:
+        inputs.append(function)
+    return _digest([text for value in inputs for text in plain_values([value, _fields(value)])])
+
+
+def _fields(value: object) -> object:
+    if inspect.ismodule(value) or inspect.isclass(value):
+        return None
+    try:
+        return object.__getattribute__(value, "__dict__")  # This bypasses a proxy's `__getattr__`.
+    except AttributeError:
+        return None
+
+
+def plain_values(value: object) -> Iterator[bytes]:
+    """Yield the texts, numbers, paths and ids in nested lists and dicts, the newest ones first."""
+    found = [value]
+    for item in found:
+        room = MAX_VALUES - len(found)
+        if isinstance(item, dict):
+            found.extend(islice(reversed(dict.values(item)), room))
+        elif isinstance(item, list | tuple):
+            found.extend(islice(reversed(item), room))
+        elif isinstance(item, bytes):
+            yield item
+        elif isinstance(item, int):
+            yield b"%x" % item  # `str` refuses very large numbers.
+        elif isinstance(item, str | float | PurePath | UUID):
+            yield str(item).encode(errors="replace")
+
+
+def _digest(values: list[bytes]) -> str:
+    # It is short, because a value may be a key.
+    return hashlib.sha256(b"\0".join(values)).hexdigest()[:8] if values else ""
