@@ -632,17 +632,17 @@ class Journal:
         self.resumptions += (Resumption(kind, len(self.committed()) if turns is None else turns),)
         self.version = next(_VERSIONS)
 
-    def note_going_back(self, original: Journal) -> None:
+    def note_going_back(self, original: Journal, turns: int | None = None) -> None:
         """Record that the rollout went back to an earlier turn of the journal `original`.
 
         That journal's list of restores, recoveries and forks is copied.
         """
-        turns = len(self.committed())
+        turns = len(self.committed()) if turns is None else turns
         self.resumptions = tuple(
             resumption._replace(turns=min(resumption.turns, turns))
             for resumption in original.resumptions
         )
-        self.note_resumption("went_back")
+        self.note_resumption("went_back", turns)
 
     def _put(self, entry: Entry) -> None:
         """Replace the entry with the same number, and note its tool session's version, if any."""

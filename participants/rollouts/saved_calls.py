@@ -149,7 +149,7 @@ class SavedCalls:
                 journal.discard(entry)
         if any(entry.committed for entry in lost):
             turns = self._turns_before_new_call
-            journal.note_resumption("went_back", journal.replayed_turns if turns is None else turns)
+            journal.note_going_back(journal, journal.replayed_turns if turns is None else turns)
         if self._on_difference is not None:
             self._on_difference(detail)
             self._on_difference = None

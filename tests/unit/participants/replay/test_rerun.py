@@ -139,6 +139,7 @@ def test_a_run_continues_live_from_its_first_difference(tmp_path, kind, prompts,
     played = Crashes(tmp_path, saying("abcd", prompts), 35, kind=kind)
     assert played.reply.result == played.tokens == replies
     assert played.reply.resumptions["went_back"] == (1,)
+    assert set(played.reply.resumptions.values()) == {(1,)}
 
 
 LANES = st.lists(st.text("abc", max_size=4), min_size=1, max_size=2)
