@@ -104,7 +104,8 @@ def _play(folder, model, kills, kind, *, env, job, may_warn=False):
             assert code == (0 if turn is None else -signal.SIGKILL), err
             assert may_warn or "starts over" not in err
     lines = (folder / "run/results.jsonl").read_text() if kind == "run" else out
-    return sorted(map(json.loads, lines.splitlines()), key=lambda row: row["id"]), model.answered
+    rows = [json.loads(line) for line in lines.splitlines() if line.startswith('{"')]
+    return sorted(rows, key=lambda row: row["id"]), model.answered
 
 
 def _kill_when_saved(process, model, root, turns):

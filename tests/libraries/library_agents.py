@@ -69,15 +69,18 @@ def shell_in_a_folder_with_a_random_name(task):
 
 def dspy_with_a_database(task):
     import dspy
+    from dspy.lm15 import Message, Request
+
+    def complete(messages):
+        said = tuple(getattr(Message, each["role"])(each["content"]) for each in messages)
+        return model(Request(model=model.model, messages=said)).text
 
     model = dspy.LM(
         "openai/scripted", api_base=model_url(), api_key="none", model_type="chat", cache=False
     )
     with tempfile.TemporaryDirectory() as folder:
         database = sqlite3.connect(Path(folder, "data"), isolation_level=None)
-        return converse(
-            task, lambda sql: database.execute(sql).fetchall(), lambda said: model(messages=said)[0]
-        )
+        return converse(task, lambda sql: database.execute(sql).fetchall(), complete)
 
 
 def math_verify_in_a_blocking_agent(task):

@@ -374,7 +374,7 @@ class LoopCheck:
     depends_on_time: bool = False
     limit_s: float = 60.0
     event_loop: Callable[[], asyncio.AbstractEventLoop] = field(default=DeterministicLoop)
-    model_url: str | None = field(default=None, kw_only=True)
+    model_url: str | None = field(default=None, kw_only=True, repr=False)
     keep_replies: bool = field(default=False, kw_only=True)
     # Judge as release 0.2.0 did, in which a loop was replayed or else started over.
     ignores_effects: bool = field(default=False, kw_only=True)

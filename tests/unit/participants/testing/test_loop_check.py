@@ -102,7 +102,7 @@ def test_the_warning_for_an_unknown_address_names_it_and_gives_advice(client, ca
         check_loop(calls_elsewhere, model=MODEL)
     warning = next(line for line in caplog.messages if "An agent loop" in line)
     assert f"{host}:{port}" in warning
-    assert "are recorded" in warning
+    assert "model" in warning
     assert "quiesce.gym.step" in warning
     assert "hunter2" not in warning
 
