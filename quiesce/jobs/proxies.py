@@ -87,12 +87,26 @@ class OutboundTransport(httpx.AsyncBaseTransport):
             if direct := await self._try_directly(request):
                 return direct
             raise
-        if request.url.scheme == "https" or response.status_code not in _PROXY_REFUSALS:
+        if request.url.scheme == "https" or await self._is_from_server(response, request, proxy):
             self._proxy_works[request.url.netloc] = True
         elif direct := await self._try_directly(request):
             await response.aclose()
             return direct
         return response
+
+    async def _is_from_server(
+        self, response: httpx.Response, request: httpx.Request, proxy: str
+    ) -> bool:
+        """Tell a server's own error from the proxy's, as the server must not get a call twice."""
+        if response.status_code not in _PROXY_REFUSALS:
+            return True
+        probe = httpx.Request("OPTIONS", request.url, extensions=request.extensions)
+        try:
+            answer = await self._send(probe, proxy)
+        except httpx.TransportError:
+            return False
+        await answer.aclose()
+        return answer.status_code not in _PROXY_REFUSALS
 
     async def _try_directly(self, request: httpx.Request) -> httpx.Response | None:
         timeout = request.extensions.get("timeout", {}) | {"connect": DIRECT_CONNECT_S}

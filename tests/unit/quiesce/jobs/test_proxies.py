@@ -46,10 +46,11 @@ async def test_a_hosted_api_is_reached_as_the_variables_say(tmp_path, monkeypatc
 @pytest.mark.parametrize(
     ("by_proxy", "directly", "received"),
     [
-        ([503], [200, 201], [200, 201]),
+        ([503, 503], [200, 201], [200, 201]),
         ([None], [200, 201], [200, 201]),
-        ([503, 200], [None], [503, 200]),
-        ([503, 200], [403], [503, 200]),
+        ([503, 503, 200], [None], [503, 200]),
+        ([503, 503, 200], [403], [503, 200]),
+        ([503, 405, 200], [], [503, 200]),
         ([200, 503], [], [200, 503]),
     ],
 )
@@ -58,7 +59,7 @@ async def test_a_server_that_the_proxy_never_reached_is_called_directly(
 ):
     def answering(statuses):
         async def handle(_, request):
-            assert await request.aread() == b"prompt"
+            assert await request.aread() == (b"" if request.method == "OPTIONS" else b"prompt")
             if (status := next(statuses)) is None:
                 raise httpx.ConnectError("refused")
             return httpx.Response(status, stream=httpx.ByteStream(b""))
