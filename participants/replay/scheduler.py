@@ -56,6 +56,9 @@ from quiesce.participants.rollouts.reply import Reply
 from quiesce.participants.rollouts.unrecorded import (
     CONNECTION,
     EVENT,
+    NEW_PATH,
+    PROCESS,
+    WRITE,
     Unrecorded,
     UnrecordedKind,
     rerun_reason,
@@ -214,6 +217,7 @@ class Scheduler(RunState):
     """
 
     superseded = False  # set when a successor run takes over this run's history
+    replays_effects = False  # whether its processes and new paths count as plain writes
 
     def __init__(
         self,
@@ -285,6 +289,8 @@ class Scheduler(RunState):
             what: What it does, worded to follow "an agent loop". It is saved, so it has no secrets.
             advice: What the user can do about it, as full sentences.
         """
+        if self.replays_effects and kind in (PROCESS, NEW_PATH):
+            kind = WRITE
         action = Unrecorded(kind, what)
         if not self.over and self.journal.note_unrecorded(action):
             Context().run(_warn_of, action, advice, self.loop)
@@ -776,6 +782,8 @@ def _warn_of(action: Unrecorded, advice: str, loop: Any) -> None:
             "After a crash its rollout starts over, but gets its saved replies for equal requests. "
             "It has new ids and times then, so keep those out of prompts."
         )
+    if action.kind in (PROCESS, NEW_PATH):
+        sentences.append("If it names nothing after them, the option `replay_effects` keeps them.")
     if side_effect([action]):
         sentences.append(
             "A restore does not undo this, so it happens twice, and the row is marked in "

@@ -54,6 +54,7 @@ class BatchSettings:
     token_ids: bool = False
     api_key_env: str | None = None
     keep_openai_key: bool = False
+    replay_effects: bool = False
 
     def specs(self, workers: int) -> list[ServerSpec]:
         """Return the specs of the servers to start.
@@ -61,10 +62,13 @@ class BatchSettings:
         Raises:
             ValueError: The settings do not fit together.
         """
+        if self.replay_effects and self.command is not None:
+            raise ValueError("--replay-effects applies only to --agent. Leave it out.")
         specs = server_specs(
             agent=self._agent(), model=self.models, tools=self._tools(), workers=workers,
             api_key=self.api_key(), timeout_s=self.timeout_s,
             trained_models=self.trained().names,
+            agent_options={"replay_effects": True} if self.replay_effects else {},
             policy_options={"tokens": "wanted" if self.token_ids else "given"},
         )  # fmt: skip
         if self.command is None:

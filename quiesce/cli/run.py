@@ -67,6 +67,11 @@ def _add_agent_arguments(parser: argparse.ArgumentParser) -> None:
     )
     add("--api-key-env", metavar="NAME", help="the variable with its key (default: OPENAI_API_KEY)")
     add(
+        "--replay-effects",
+        action="store_true",
+        help="after a crash, repeat the ids and times of an agent that runs commands or adds files",
+    )
+    add(
         "--keep-openai-key",
         action="store_true",
         help="do not put that key into OPENAI_API_KEY for the processes that the agent starts",

@@ -97,6 +97,8 @@ class AgentServer(RunServer[LoopRun]):
             and forked. A restore needs only their digests.
         keep_replies: If a replay diverges, let the loop start over with its saved replies for equal
             requests, as a loop that cannot be replayed always does. A `Job` turns this on.
+        replay_effects: Replay a loop that runs blocking commands or creates files, with its old ids
+            and times, instead of running it again. It then finds whatever it named after those.
     """
 
     _needs_tokens = True  # whether a model call that is not a turn fails its rollout (W77)
@@ -119,6 +121,7 @@ class AgentServer(RunServer[LoopRun]):
         write_ahead: bool = False,
         record_requests: bool = True,
         keep_replies: bool = False,
+        replay_effects: bool = False,
     ) -> None:
         check_choice("mode", mode, Mode)
         check_choice("isolation", isolation, wire.Isolation)
@@ -133,6 +136,7 @@ class AgentServer(RunServer[LoopRun]):
         self.isolation, self._loop, self._sources, self._app = isolation, loop, sources, app
         self._records_requests = record_requests
         self._keeps_replies = keep_replies
+        self._replays_effects = replay_effects
         if write_ahead and mode == "export":
             self._write_ahead = WriteAhead(self.gate.root)
         models = [router.urls[server] for server in router.services[policy]]
@@ -211,6 +215,7 @@ class AgentServer(RunServer[LoopRun]):
             holds=self._holds_of(request),
             unsaved_tools=self._router.unsaved,
         )
+        run.scheduler.replays_effects = self._replays_effects
         if plan.journal is not None:
             # The successor must not inherit this run's context, or its loop's changes to the task.
             again = evolve(request, task=deepcopy(request.task))

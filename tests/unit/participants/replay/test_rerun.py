@@ -52,7 +52,8 @@ async def chat(http, prompt):
 class Crashes:
     """Plays `agent(http, life)`, and saves and restores it after each of these times."""
 
-    def __init__(self, root, agent, *after_s, kind=PROCESS, **tools):
+    def __init__(self, root, agent, *after_s, kind=PROCESS, replay_effects=False, **tools):
+        self._replay_effects = replay_effects
         self._agent = agent
         self._kind = kind
         self._rows = {}
@@ -74,6 +75,7 @@ class Crashes:
             model = Sampler(self.prompts)
             world = GymHarness(root, functools.partial(self._loop, life), model, **tools)
             world.agent._keeps_replies = True
+            world.agent._replays_effects = self._replay_effects
             if world.resource.mode == "restart_only":
                 world.resource._part.agents_rerun = True
                 world.agent._router.unsaved = frozenset({"tools"})
@@ -264,6 +266,16 @@ def test_what_may_name_something_outside_does_not_recur(tmp_path, kind, repeats_
 
     Crashes(tmp_path, agent, 15, kind=kind)
     assert [old == new for old, new in zip(*drawn, strict=True)] == [False, False, repeats_random]
+
+
+@pytest.mark.parametrize("kind", [PROCESS, NEW_PATH])
+def test_replay_effects_keeps_the_replies_to_prompts_with_ids(tmp_path, kind):
+    async def agent(http, life):
+        return [await chat(http, (uuid.uuid4(), time.time())) for _ in range(3)]
+
+    played = Crashes(tmp_path, agent, 25, kind=kind, replay_effects=True)
+    assert played.tokens == [0, 1, 2]
+    assert played.reply.resumptions.keys() == {"restored", "repeated_effects"}
 
 
 @pytest.mark.parametrize(
