@@ -14,7 +14,7 @@ import re
 import sys
 import threading
 import weakref
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Collection, Iterable, Iterator
 from contextvars import Context, ContextVar
 from typing import Any
 
@@ -30,7 +30,7 @@ from quiesce.participants.replay.context import (
     TOOL_WORK,
     calling_run,
 )
-from quiesce.participants.replay.thread_jobs import ThreadJob, waits_for_work
+from quiesce.participants.replay.thread_jobs import ThreadJob, is_in_main_loop, waits_for_work
 
 SHARED_THREAD = "from a thread that several rollouts may share"
 CHILD_PROCESS = "from another process"
@@ -63,11 +63,19 @@ class Caller:
 
 @define(eq=False)
 class QueueUsers:
-    """The live runs that use a queue. One that also takes from it treats it as a pool."""
+    """The live runs that use a queue.
+
+    Attributes:
+        takers: Those that treat it as a pool. A worker that never puts anything back is no taker.
+        sender: The helper that last put something into it.
+        sources: That helper's inboxes if it is shared, because it may pass on their work.
+    """
 
     givers: set[Caller] = field(factory=set)
     takers: set[Caller] = field(factory=set)
     had_other_givers: bool = False  # runs that have ended
+    sender: Helper | None = None
+    sources: tuple[QueueUsers, ...] = ()
 
     def has_work_of_others(self, caller: Caller | None) -> bool:
         return self.had_other_givers or bool(self.givers - self.takers - {caller})
@@ -79,7 +87,8 @@ class Helper:
 
     Attributes:
         caller: The run that started it, `STEP`, or None if neither did.
-        inboxes: The queues from which it has taken an item.
+        inboxes: The queues from which it has taken an item, directly or through a shared helper.
+        outboxes: The queues into which it has put an item.
         calls: How many of its recorded calls are in flight.
         is_private: Whether it is known to end with its work, because it is joined or a pool's item.
     """
@@ -88,11 +97,12 @@ class Helper:
     job: ThreadJob | None = None
     thread: int = 0
     inboxes: weakref.WeakSet[QueueUsers] = field(factory=weakref.WeakSet)
+    outboxes: weakref.WeakSet[QueueUsers] = field(factory=weakref.WeakSet)
     calls: int = 0
     is_private: bool = False
     is_known_shared: bool = False
     has_called_model: bool = False
-    has_turns: bool = False
+    turns: int = 0
 
     @property
     def is_shared(self) -> bool:
@@ -103,6 +113,7 @@ class Helper:
 
 STEP = Caller(lambda: None, lambda _: False)  # all steps and tools, whose calls are never turns
 HELPER: ContextVar[Helper | None] = ContextVar("quiesce_helper", default=None)
+_IN_STEP = ContextVar("quiesce_in_unrecorded_step", default=False)
 LIVE: dict[Any, Caller] = {}  # by scheduler
 # Forked processes share this memory, and change it when they call the model.
 _CHILD_MARK = mmap.mmap(-1, 8)
@@ -116,11 +127,10 @@ def end(run: Any) -> str | None:
     """Stop following a run, and return its error if it made a model call that is not a turn."""
     caller = LIVE[run]
     for helper in caller.helpers.copy():
-        is_explained = helper.is_private or helper.inboxes or helper.calls
-        if not is_explained and waits_for_work(sys._current_frames().get(helper.thread)):
+        if not (helper.is_private or helper.inboxes) and _is_worker(helper):
             # It gets its work in a way that does not show from whom.
             helper.is_known_shared = True
-            blame(LIVE.copy().values() if helper.has_turns else (), SHARED_THREAD)
+            blame(LIVE.copy().values() if helper.turns else (), SHARED_THREAD)
     del LIVE[run]
     caller.scope = None
     while caller.queues:
@@ -135,9 +145,16 @@ def end(run: Any) -> str | None:
     return (
         f"UncapturedModelCall: The model was called {caller.missed}, so this rollout's tokens may "
         "be incomplete. Call it with a Python HTTP client, from the agent's own task or thread or "
-        "from a ThreadPoolExecutor. If the call is not to be trained on, make it inside a "
-        "`quiesce.gym.step`."
+        "from a ThreadPoolExecutor. If the call is not to be trained on, like a health check, "
+        "make it inside a `quiesce.gym.step`."
     )
+
+
+def _is_worker(helper: Helper) -> bool:
+    frame = sys._current_frames().get(helper.thread)
+    if helper.calls:  # A thread whose only call was abandoned may be in a retry loop.
+        return helper.turns > 1 and is_in_main_loop(frame)
+    return waits_for_work(frame)
 
 
 def blame(callers: Iterable[Caller | None], how: str) -> None:
@@ -160,6 +177,8 @@ def current_caller() -> Caller | None:
     """Return the run for which this code works, `STEP`, or None if that is unknown."""
     if (run := CURRENT.get()) is not None:
         return LIVE.get(run)
+    if _IN_STEP.get():
+        return STEP
     if GUARD.get() is not None or TOOL_WORK.get() is not None or SESSION.get() is not None:
         return STEP
     helper = HELPER.get()
@@ -178,6 +197,12 @@ def recording_run() -> Any:
     return run if run is not None and (run.cancelled or not run.over) else None
 
 
+def run_of_thread() -> Any:
+    """Return the scheduler of the run that has this plain thread to itself, if there is one."""
+    helper = HELPER.get()
+    return None if helper is None or not helper.caller or helper.is_shared else helper.caller.run()
+
+
 def run_for(url: httpx.URL) -> Any:
     """Return the scheduler of the run that records this code's call to a URL, if there is one."""
     run = recording_run()
@@ -193,7 +218,8 @@ def acting_for(run: Any, url: httpx.URL) -> Iterator[None]:
         yield
         return
     if is_generation(helper.caller, url):
-        helper.has_called_model = helper.has_turns = True
+        helper.has_called_model = True
+        helper.turns += 1
     before = CURRENT.set(run)
     outer_scope = SCOPE.set(helper.caller.scope)
     helper.calls += 1
@@ -205,6 +231,25 @@ def acting_for(run: Any, url: httpx.URL) -> Iterator[None]:
         CURRENT.reset(before)
 
 
+@contextlib.contextmanager
+def unrecorded_step() -> Iterator[None]:
+    """Keep the model calls of a step in a plain thread from being turns, or from being missed."""
+    before = _IN_STEP.get()
+    _IN_STEP.set(True)
+    try:
+        yield
+    finally:
+        _IN_STEP.set(before)  # `reset` fails if the collector closes a coroutine elsewhere.
+
+
+def is_for_worker() -> bool:
+    """Return whether the event loop makes this call for a plain thread that takes on work."""
+    helper = HELPER.get()
+    if helper is None or helper.is_private:
+        return False
+    return helper.is_known_shared or bool(helper.inboxes)
+
+
 def is_generation(caller: Caller, url: httpx.URL) -> bool:
     return _GENERATING_ROUTE.search(url.path) is not None and caller.is_model(url)
 
@@ -213,7 +258,7 @@ def note_direct_post(url: httpx.URL) -> None:
     """Blame the runs for which this code may work, if this unrecorded request samples tokens."""
     caller = current_caller()
     helper = current_helper()
-    if caller is STEP and (helper is None or helper.caller is not STEP):
+    if caller is STEP and (_IN_STEP.get() or helper is None or helper.caller is not STEP):
         return
     live = LIVE.copy()
     sample = caller if caller not in (None, STEP) else next(reversed(live.values()), None)
@@ -225,8 +270,12 @@ def note_direct_post(url: httpx.URL) -> None:
     elif helper is not None and helper.is_shared:
         helper.has_called_model = True
         givers = [giver for inbox in helper.inboxes for giver in inbox.givers.copy()]
-        is_explained = givers or any(inbox.had_other_givers for inbox in helper.inboxes)
-        blame(givers if is_explained or caller is STEP else _suspects(live), SHARED_THREAD)
+        had_givers = any(inbox.had_other_givers for inbox in helper.inboxes)
+        suspects = _suspects(live)
+        how = _from_this_thread()
+        blame(givers if givers or had_givers or caller is STEP else suspects, how)
+        if suspects or had_givers or any(giver is not STEP for giver in givers):
+            blame([caller], how)  # What it took may have been a permit for its starter's own call.
     elif helper is not None:
         helper.has_called_model = True
         blame([caller], RAW_CONNECTION)
@@ -234,10 +283,14 @@ def note_direct_post(url: httpx.URL) -> None:
         blame([caller], RAW_CONNECTION)
     else:
         HELPER.set(Helper(None, has_called_model=True))
-        blame(_suspects(live), SHARED_THREAD)
+        blame(_suspects(live), _from_this_thread())
 
 
-def _suspects(live: dict[Any, Caller]) -> Iterable[Caller]:
+def _from_this_thread() -> str:
+    return f"from the thread {threading.current_thread().name!r}, which may work for any rollout"
+
+
+def _suspects(live: dict[Any, Caller]) -> Collection[Caller]:
     """Return the runs that may be behind a call of unknown origin, unless a step may be."""
     transports = (run.transport for run in live)
     return () if any(each and each.has_steps_in_flight for each in transports) else live.values()
@@ -260,9 +313,8 @@ def note_unreadable_request(address: str) -> None:
         blame([caller], RAW_CONNECTION)
 
 
-def note_result_for(receiver: Caller | None) -> None:
+def note_result(helper: Helper | None, receiver: Caller | None) -> None:
     """Blame both runs if a helper that has called the model hands a result to another run."""
-    helper = current_helper()
     if helper is None or helper.is_private or not helper.has_called_model:
         return
     if receiver not in (None, helper.caller):

@@ -21,6 +21,7 @@ from typing import Any, ParamSpec, TypeVar, overload
 from quiesce.participants import open_files
 from quiesce.participants.replay import call_inputs
 from quiesce.participants.replay.blocking import call_blocking
+from quiesce.participants.replay.callers import unrecorded_step
 from quiesce.participants.replay.context import (
     CURRENT,
     STEP_GENERATORS,
@@ -99,7 +100,8 @@ def step(
         if process:
             outcome = functools.partial(_await_process, lambda: asyncio.run(bound()), timeout_s)
         if run is None:
-            return _result(await outcome()) if process else await bound()
+            with unrecorded_step():
+                return _result(await outcome()) if process else await bound()
         inputs = _inputs(run, bound)
         return _result(await run.transport.step(name, _digest(args, kwargs), outcome, inputs))
 
@@ -109,9 +111,10 @@ def step(
         run = _current_scheduler()
         bound: Any = functools.partial(work, *args, **kwargs)
         if run is None:
-            return (
-                _result(_call_process(bound, timeout_s, threading.Event())) if process else bound()
-            )
+            with unrecorded_step():
+                if process:
+                    return _result(_call_process(bound, timeout_s, threading.Event()))
+                return bound()
         digest = _digest(args, kwargs)
         inputs = _inputs(run, bound)
         if process:

@@ -322,14 +322,22 @@ def waits_for_work(frame: FrameType | None) -> bool:
     """Return whether a thread whose innermost frame this is waits inside a `while` loop."""
     if frame is None or not _is_locked(frame):
         return False
+    stack = traceback.walk_stack(frame)
+    return any(_repeats_line(each) for each, _ in stack if each.f_globals is not vars(threading))
+
+
+def is_in_main_loop(frame: FrameType | None) -> bool:
+    """Return whether the function with which a thread began is inside a `while` loop."""
+    stack = [each for each, _ in traceback.walk_stack(frame)] if frame else []
+    wrappers = ("threading", f"{__package__}.patches.plain_threads")
+    own = [each for each in stack if each.f_globals.get("__name__") not in wrappers]
+    return bool(own) and _repeats_line(own[-1])
+
+
+def _repeats_line(frame: FrameType) -> bool:
     # A loop's condition is compiled twice, and only its second copy lies inside the loop.
-    return any(
-        _is_in_while_loop(each.f_code, start)
-        for each, current in traceback.walk_stack(frame)
-        if each.f_globals is not vars(threading)
-        for start, line in dis.findlinestarts(each.f_code)
-        if line == current
-    )
+    starts = [start for start, line in dis.findlinestarts(frame.f_code) if line == frame.f_lineno]
+    return any(_is_in_while_loop(frame.f_code, start) for start in starts)
 
 
 def _is_locked(frame: FrameType) -> bool:

@@ -8,7 +8,7 @@ from collections.abc import Iterator
 from types import FrameType
 from typing import Any
 
-from quiesce.participants.replay.callers import HELPER, recording_run
+from quiesce.participants.replay.callers import run_of_thread
 from quiesce.participants.replay.context import CURRENT, STEP_OF
 
 # What these modules do happens once in a process, or has no bearing on a rollout's result.
@@ -29,7 +29,7 @@ _HOUSEKEEPING = frozenset(
 
 def acting_run() -> Any:
     """Return the scheduler of the live run whose code or step is executing here, if any."""
-    run: Any = CURRENT.get() or STEP_OF.get() or (HELPER.get() and recording_run())
+    run: Any = CURRENT.get() or STEP_OF.get() or run_of_thread()
     return None if run is None or run.over or run.pid != os.getpid() else run
 
 

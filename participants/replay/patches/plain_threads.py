@@ -14,7 +14,7 @@ import sys
 import threading
 import weakref
 from collections.abc import Callable, Iterator
-from concurrent.futures import Future, ProcessPoolExecutor
+from concurrent.futures import CancelledError, Future, ProcessPoolExecutor
 from contextvars import Context
 from multiprocessing.pool import Pool, ThreadPool
 from typing import Any
@@ -25,7 +25,7 @@ from quiesce.participants.replay import callers
 from quiesce.participants.replay.callers import HELPER, STEP, Caller, Helper, QueueUsers
 from quiesce.participants.replay.context import CURRENT, SCOPE, THIS_THREAD
 from quiesce.participants.replay.patches.replacing import replace
-from quiesce.participants.replay.thread_jobs import ThreadJob
+from quiesce.participants.replay.thread_jobs import ThreadCancelled, ThreadJob
 
 # The threads of these modules serve every run. Their items of work are followed instead.
 _POOL_MODULES = ("concurrent.futures.", "multiprocessing.", "anyio._backends.", "asyncio.unix_")
@@ -36,7 +36,7 @@ _URL = re.compile(r"https?://[^\s'\"\\]+")
 @functools.cache
 def install() -> None:
     """Patch the ways in which work and results pass between threads or to processes."""
-    replace((threading.Thread, "start", _start), (threading.Thread, "join", _join))
+    replace((threading.Thread, "start", _start))
     # These two also reach a worker that is already waiting in `get`.
     for kind in (queue.Queue, queue.PriorityQueue):
         replace((kind, "_put", _put), (kind, "_get", _get))
@@ -65,7 +65,7 @@ def _new_helper(
     work: Any, caller: Caller | None, parent: ThreadJob | None, shared: Helper | None
 ) -> Helper:
     if shared is not None:
-        return Helper(None, inboxes=shared.inboxes.copy())
+        return Helper(shared.caller, inboxes=shared.inboxes.copy(), is_known_shared=True)
     run = None if caller is None else caller.run()
     if run is None or run.over:
         return Helper(caller)
@@ -97,7 +97,14 @@ def as_helper(work: Any, origin: Any = None) -> Any:
         return work
     helper = _new_helper(work, *origin)
     helper.is_private = True
-    return functools.partial(_run_as, helper, work)
+
+    def item(*args: Any, **kwargs: Any) -> Any:
+        try:
+            return _run_as(helper, work, *args, **kwargs)
+        except ThreadCancelled as error:  # A `ThreadPool` would lose its thread, and never answer.
+            raise CancelledError(str(error)) from None
+
+    return item
 
 
 def _start(real: Any) -> Any:
@@ -116,7 +123,8 @@ def _start(real: Any) -> Any:
 
         def run_as_helper() -> None:
             del self.run  # The thread would otherwise refer to itself.
-            _run_as(helper, run)
+            with contextlib.suppress(ThreadCancelled):
+                _run_as(helper, run)
 
         self.run = run_as_helper
         real(self)
@@ -124,51 +132,76 @@ def _start(real: Any) -> Any:
     return start
 
 
-def _join(real: Any) -> Any:
-    def join(self: Any, timeout: float | None = None) -> None:
-        helper = getattr(self, "_quiesce_helper", None)
-        if helper is not None and helper.caller is callers.current_caller():
-            helper.is_private = True
-        real(self, timeout)
-
-    return join
+def note_join(thread: threading.Thread) -> None:
+    """Note that a thread is not shared, if it is its starter that waits for its end."""
+    helper = getattr(thread, "_quiesce_helper", None)
+    if helper is not None and helper.caller is callers.current_caller():
+        helper.is_private = True
 
 
 # -- work and results that pass between threads ----------------------------------------------------
 
 
-def _add_user(channel: Any, caller: Caller | None, *, is_giver: bool) -> None:
+def _add_user(users: QueueUsers, role: set[Caller], caller: Caller | None) -> None:
     """Remember that a live run or a step uses a queue."""
     if caller is None or not (caller is STEP or caller.run() in callers.LIVE):
         return
-    users = _USERS.setdefault(channel, QueueUsers())
-    (users.givers if is_giver else users.takers).add(caller)
+    role.add(caller)
     if caller is not STEP:
         caller.queues[users] = None
 
 
 def _put(real: Any) -> Any:
     def put(self: Any, *args: Any, **options: Any) -> Any:
-        _add_user(self, callers.current_caller(), is_giver=True)
+        _note_put(self)
         return real(self, *args, **options)
 
     return put
 
 
+def _note_put(channel: Any) -> None:
+    caller = callers.current_caller()
+    helper = callers.current_helper()
+    if caller is None and helper is None:
+        return
+    users = _USERS.setdefault(channel, QueueUsers())
+    if helper is None:
+        _add_user(users, users.givers, caller)
+    elif users in helper.inboxes or caller in users.takers:
+        _add_user(users, users.takers, caller)
+    else:
+        helper.outboxes.add(users)
+        users.sender = helper
+        if helper.inboxes and helper.is_shared:
+            users.sources = tuple(helper.inboxes)
+        else:
+            _add_user(users, users.givers, caller)
+
+
 def _get(get: Any) -> Any:  # `thread_jobs` recognizes a waiting thread by this argument's name.
     def take(self: Any, *args: Any, **options: Any) -> Any:
         item = get(self, *args, **options)
-        caller = callers.current_caller()
-        _add_user(self, caller, is_giver=False)
-        is_pool = sys._getframe(1).f_globals.get("__name__", "").startswith(_POOL_MODULES)
-        if (users := _USERS.get(self)) is not None and not is_pool:
-            if caller is None and HELPER.get() is None and callers.may_be_agent():
-                HELPER.set(Helper(None))
-            if (helper := callers.current_helper()) is not None:
-                helper.inboxes.add(users)
+        if not sys._getframe(1).f_globals.get("__name__", "").startswith(_POOL_MODULES):
+            _note_get(self)
         return item
 
     return take
+
+
+def _note_get(channel: Any) -> None:
+    caller = callers.current_caller()
+    if caller is None and channel not in _USERS:
+        return
+    users = _USERS.setdefault(channel, QueueUsers())
+    if caller is None and HELPER.get() is None and callers.may_be_agent():
+        HELPER.set(Helper(None))
+    if (helper := callers.current_helper()) is None:
+        _add_user(users, users.takers, caller)
+        callers.note_result(users.sender, caller)
+        return
+    helper.inboxes.add(users)
+    if helper.outboxes.isdisjoint(users.sources):  # Otherwise this answers its own request.
+        helper.inboxes.update(users.sources)
 
 
 def _patch_simple_queue() -> None:
@@ -189,7 +222,7 @@ def _note_creator(real: Any) -> Any:
 
 def _note_result(real: Any) -> Any:
     def complete(self: Any, *args: Any, **kwargs: Any) -> None:
-        callers.note_result_for(getattr(self, "_quiesce_creator", None))
+        callers.note_result(callers.current_helper(), getattr(self, "_quiesce_creator", None))
         real(self, *args, **kwargs)
 
     return complete

@@ -16,6 +16,7 @@ from typing import Any
 from quiesce.participants.replay.alarms import TICK_S, has_thread_alarm
 from quiesce.participants.replay.blocking import ADVICE, BlockingWait
 from quiesce.participants.replay.context import SCOPE
+from quiesce.participants.replay.patches.plain_threads import note_join
 from quiesce.participants.replay.patches.replacing import replace
 from quiesce.participants.replay.scope import Scope
 
@@ -23,7 +24,7 @@ from quiesce.participants.replay.scope import Scope
 def install() -> None:
     """Patch `threading.Condition` and `Thread.join`. Safe to repeat."""
     vars(threading)["_allocate_lock"] = _allocate_lock
-    replace((threading.Thread, "join", _join), mark="waits_in_slices")
+    replace((threading.Thread, "join", _join))
 
 
 def install_sleep() -> None:
@@ -61,6 +62,7 @@ def _join(real: Any) -> Any:
             real(self, timeout)
             return not self.is_alive()
 
+        note_join(self)
         if has_thread_alarm() or _scope_on_loop():
             _wait(attempt, math.inf if timeout is None else timeout)
         else:

@@ -105,6 +105,8 @@ class LoopRun(ServerRun):
             self._stop()  # A time limit leaves the agent's thread running, and a retry may follow.
         else:
             self.scheduler.end(FINISH)
+            if self.scheduler.jobs.waits_for_loop:  # An abandoned thread may hold a shared lock.
+                self.scheduler.fail_open_calls(httpx.TransportError(self.why_over))
             self.scheduler.release()
 
     @property

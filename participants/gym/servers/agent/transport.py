@@ -29,6 +29,7 @@ from quiesce.participants.gym.servers.hold.gate import GateView
 from quiesce.participants.gym.servers.runs import rollout_states
 from quiesce.participants.gym.servers.runs.service_router import ServiceRouter
 from quiesce.participants.replay import call_inputs, other_hosts
+from quiesce.participants.replay.callers import is_for_worker
 from quiesce.participants.replay.context import CURRENT, JOB, submit_to_loop
 from quiesce.participants.replay.digests import BodyDigests
 from quiesce.participants.replay.patches.replacing import report_websocket
@@ -234,13 +235,30 @@ class JournalTransport(httpx.AsyncBaseTransport):
         return await asyncio.wrap_future(elsewhere)
 
     async def _handle_or_unwind(self, request: httpx.Request) -> httpx.Response:
-        """Handle a request, but raise `ThreadCancelled` for a thread of a cancelled run (H31)."""
+        """Handle a request, but raise `ThreadCancelled` for a thread whose run is over (H31)."""
+        scheduler = self._run.scheduler
+        was_live = not scheduler.over
         try:
             return await self._handle(request)
         except (httpx.TransportError, Refused) as error:
-            if self._run.scheduler.cancelled and JOB.get() is not None:
+            if not scheduler.over or JOB.get() is None:
+                raise
+            found = self._addresses.find(request.url)
+            if not (was_live and found and found[0] == self._router.policy and is_for_worker()):
                 raise ThreadCancelled(str(error)) from None
-            raise
+        # Other rollouts may need this thread, and even this reply.
+        call = httpx.Request(
+            request.method,
+            self.model_url(found[1].decode()),
+            headers=[each for each in request.headers.multi_items() if each[0] != "host"],
+            content=request.content,
+        )
+        return await asyncio.create_task(self._read_unrecorded(call), context=Context())
+
+    async def _read_unrecorded(self, call: httpx.Request) -> httpx.Response:
+        response = await self.call_model_unrecorded(call)
+        await response.aread()
+        return response
 
     async def _handle(self, request: httpx.Request) -> httpx.Response:
         """Answer a request from the journal, or send it and record its outcome."""

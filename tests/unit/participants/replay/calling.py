@@ -35,7 +35,7 @@ class Handler(BaseHTTPRequestHandler):
         body = self.body()
         if self.path.endswith(CHAT):
             self.server.calls.append((self.headers.get(wire.ROLLOUT), body.decode()))
-        if body == b"hang":
+        if body == b"hang" or (body == b"hang if recorded" and wire.ROLLOUT in self.headers):
             self.server.ended.wait()
             return
         self.send_response(400 if body == b"bad" else 200)

@@ -130,8 +130,8 @@ class Worker(threading.Thread):
         self.inbox.put((future.set_result, work))
         return future.result()
 
-    def do_with_queue(self, work):
-        results = type(self.inbox)()
+    def do_with_queue(self, work, kind=queue.SimpleQueue):
+        results = kind()
         self.inbox.put((results.put, work))
         return results.get()
 
@@ -183,18 +183,18 @@ async def test_a_shared_worker_fails_the_rollouts_that_it_calls_for(
     def work(name):
         return [do(worker, partial(post, server.url, name)) for _ in range(name == "b")]
 
-    first, second = await play(sharing(worker, starter, work), server.url, tmp_path, "ab")
+    _, second = await play(sharing(worker, starter, work), server.url, tmp_path, "ab")
     assert is_uncaptured(second)
     assert server.calls == [(None, "b")]
-    assert starter is None or first.result == []
 
 
 @pytest.mark.parametrize("worker", [HomeMadeQueue], indirect=True)
+@pytest.mark.parametrize("do", [Worker.do, Worker.do_with_queue])
 @pytest.mark.parametrize("starter", ["a", None])
 async def test_a_worker_with_a_hidden_queue_fails_its_starter_too(
-    tmp_path, server, worker, starter
+    tmp_path, server, worker, starter, do
 ):
-    agent = sharing(worker, starter, lambda name: worker.do(partial(post, server.url, name)))
+    agent = sharing(worker, starter, lambda name: do(worker, partial(post, server.url, name)))
     assert all(map(is_uncaptured, await play(agent, server.url, tmp_path, "ab")))
 
 
@@ -207,7 +207,7 @@ async def test_a_worker_that_outlives_its_starter_counts_as_shared(tmp_path, ser
         return "done"
 
     def use(_):
-        return worker.do_with_queue(partial(post, server.url, "b"))
+        return worker.do_with_queue(partial(post, server.url, "b"), HomeMadeQueue)
 
     assert (await play(start, server.url, tmp_path / "a"))[0].result == "done"
     assert is_uncaptured(*await play(use, server.url, tmp_path / "b"))
@@ -236,6 +236,104 @@ async def test_a_logging_thread_does_not_affect_its_starter(tmp_path, server, wo
         replies = await play(sharing(worker, "a", work), server.url, tmp_path, "ab")
     assert [reply.result for reply in replies] == ["a", "b"]
     assert "An agent loop" not in caplog.text
+
+
+async def test_a_worker_behind_a_shared_dispatcher_is_shared(tmp_path, server, worker):
+    last = Worker(queue.Queue)
+
+    def work(name):
+        if name == "a":
+            return last.start()
+        results = HomeMadeQueue()
+        worker.do(partial(last.inbox.put, (results.put, partial(post, server.url, name))))
+        return results.get()
+
+    _, second = await play(sharing(worker, "a", work), server.url, tmp_path, "ab")
+    last.inbox.put(None)
+    assert is_uncaptured(second)
+    assert server.calls == [(None, "b")]
+
+
+async def test_workers_that_each_rollout_adds_to_one_queue_are_shared(tmp_path, server):
+    names = queue.Queue()
+    together = threading.Barrier(2)
+
+    def work():
+        name = names.get()
+        together.wait()
+        post(server.url, name)
+
+    def agent(task):
+        names.put(task["name"])
+        in_thread(work)
+
+    assert all(map(is_uncaptured, await play(agent, server.url, tmp_path, "ab")))
+
+
+async def test_a_thread_that_takes_a_permit_of_another_rollout_fails_its_own(tmp_path, server):
+    permits = queue.Queue()
+
+    def agent(_):
+        return in_thread(lambda: post(server.url, permits.get()))
+
+    await play(lambda _: permits.put("go"), server.url, tmp_path / "a")
+    assert is_uncaptured(*await play(agent, server.url, tmp_path / "b"))
+
+
+async def test_a_thread_that_uses_a_shared_worker_still_makes_turns(tmp_path, server, worker):
+    def work(name):
+        return in_thread(lambda: post(server.url, worker.do_with_queue(lambda: name)))
+
+    replies = await play(sharing(worker, "a", work), server.url, tmp_path, "ab")
+    assert [reply.result for reply in replies] == ["a", "b"]
+    assert set(server.calls) == {("a", "a"), ("b", "b")}
+
+
+async def test_a_step_in_a_plain_thread_is_no_turn_and_no_error(tmp_path, server, worker):
+    check = partial(step(post), server.url, "up")
+    worker.start()
+    (reply,) = await play(lambda _: [in_thread(check), worker.do(check)], server.url, tmp_path)
+    assert reply.result == ["up", "up"]
+    assert server.calls == [(None, "up")] * 2
+
+
+def wait_for_calls(server, count):
+    while len(server.calls) < count:
+        time.sleep(0.001)
+
+
+async def test_a_thread_whose_call_outlasts_its_rollout_releases_its_lock(tmp_path, server):
+    lock = threading.Lock()
+
+    def work():
+        with lock:
+            post(server.url, "hang")
+
+    def agent(_):
+        threading.Thread(target=work, daemon=True).start()
+        wait_for_calls(server, 1)
+
+    await play(agent, server.url, tmp_path)
+    assert await asyncio.to_thread(lock.acquire, timeout=60)
+
+
+@pytest.mark.parametrize("worker", [queue.Queue, HomeMadeQueue], indirect=True)
+async def test_a_worker_gets_its_reply_after_its_starter_has_ended(tmp_path, server, worker):
+    results = queue.Queue()
+
+    def agent(_):
+        worker.start()
+        worker.do(partial(post, server.url, "first"))
+        worker.inbox.put((results.put, partial(post, server.url, "hang if recorded")))
+        wait_for_calls(server, 2)
+
+    async def use(task):
+        if task["name"] == "a":
+            return await asyncio.to_thread(agent, task)
+        return await asyncio.to_thread(results.get, timeout=60)
+
+    _, second = await play(use, server.url, tmp_path, "ab", needs_tokens=False)
+    assert second.result == "hang if recorded"
 
 
 def in_forked_child(url):
