@@ -12,6 +12,7 @@ import functools
 import itertools
 from collections.abc import Callable, Coroutine
 from contextvars import Context
+from time import monotonic  # the real one: patches leave this package alone
 from typing import Any, TypeVar
 
 from quiesce.fsm.ports.logs import logger
@@ -26,6 +27,7 @@ from quiesce.participants.replay.scope import Scope
 
 T = TypeVar("T")
 log = logger("quiesce.gym.agent")
+POLL_S = 0.01
 ADVICE = (
     "Make the agent a plain `def`, use an async client, or move the call into `asyncio.to_thread`."
 )
@@ -54,6 +56,36 @@ def call_blocking(call: Coroutine[Any, Any, T], run: Any) -> T:
     return future.result()
 
 
+def scope_on_loop() -> Scope | None:
+    """Return the scope of the live run whose code is executing on the event loop's thread."""
+    scope: Scope | None = SCOPE.get()
+    return scope if scope and not scope.run.over and scope.run.loop.is_this_thread() else None
+
+
+def serve_threads(scope: Scope, attempt: Callable[[], bool], end_s: float) -> bool:
+    """Run the event loop for the calls of threads until `attempt` succeeds or the time is up."""
+    run = scope.run
+    run.mark_unreplayable("blocks inside `async def` while threads make calls", ADVICE)
+    block = BlockingWait(scope, serves_threads=True)
+    has_succeeded = False
+    timer: Any
+
+    def poll() -> None:
+        nonlocal has_succeeded, timer
+        has_succeeded = attempt()
+        if has_succeeded or monotonic() >= end_s:
+            block.end()
+        else:
+            timer = run.loop.real_call_at(run.loop.real_time() + POLL_S, poll)
+
+    timer = run.loop.real_call_soon(poll)
+    try:
+        block.wait()
+    finally:
+        timer.cancel()
+    return has_succeeded
+
+
 def is_held(run: Any) -> bool:
     """Return whether the run cannot proceed until another one's blocking call has returned."""
     return run.loop in BLOCKED and any(run in block.held for block in BLOCKED[run.loop])
@@ -64,12 +96,16 @@ class BlockingWait:
 
     That run keeps receiving and recording its events, so a replay waits in the same way.
 
+    Args:
+        serves_threads: Whether the threads of other runs may hold what it waits for.
+
     Attributes:
         held: The callbacks of each other run, whose clock is stopped meanwhile.
     """
 
-    def __init__(self, scope: Scope) -> None:
+    def __init__(self, scope: Scope, *, serves_threads: bool = False) -> None:
         self.scope = scope
+        self._serves_threads = serves_threads
         self.held: dict[Any, list[asyncio.Handle]] = {}
         self._run = scope.run
         self._loop = scope.run.loop
@@ -130,7 +166,7 @@ class BlockingWait:
             if (error := self.scope.interruption) is not None:
                 self.scope.interruption = None
                 raise error
-            for run in [run for run in self.held if run.cancelled]:
+            for run in [run for run in self.held if run.cancelled or self._is_needed(run)]:
                 self._release(run)
             # Other threads append to this queue, so it is changed only at its front.
             handles = [loop._ready.popleft() for _ in range(len(loop._ready))]
@@ -160,12 +196,19 @@ class BlockingWait:
         if run not in self.held:
             if scope is None or not self._excludes(scope):
                 return False
+            if self._is_needed(run):  # The calls of its threads overtake this callback.
+                run.mark_unreplayable("has threads that a blocked `async def` may need", ADVICE)
+                self._own.append(handle)
+                return True
             self.held[run] = []
             run.clock.stop()
             self._loop.real_call_soon(run._on_idle)  # A save no longer has to wait for it.
         # Everything after the first callback waits too, so the run sees its usual order.
         self.held[run].append(handle)
         return True
+
+    def _is_needed(self, run: Any) -> bool:
+        return self._serves_threads and bool(run.jobs.waits_for_loop)
 
     def _excludes(self, other: Scope) -> bool:
         # The blocking call may wait for a pause, and that for an evaluation or a cancelled run.

@@ -166,7 +166,7 @@ class ThreadJobs:
         if working and all(job.future for job in list(self._open.values())):
             # None of the run's own threads can be behind these futures.
             return [job.future is None or job.future.done() for job in working]
-        return [job.thread not in frames or _is_locked(frames[job.thread]) for job in working]
+        return [job.thread not in frames or is_locked(frames[job.thread]) for job in working]
 
     def new(self) -> list[ThreadJob]:
         """Return the jobs that the saved run did not have."""
@@ -320,7 +320,7 @@ class ThreadJobs:
 
 def waits_for_work(frame: FrameType | None) -> bool:
     """Return whether a thread whose innermost frame this is waits inside a `while` loop."""
-    if frame is None or not _is_locked(frame):
+    if frame is None or not is_locked(frame):
         return False
     stack = traceback.walk_stack(frame)
     return any(_repeats_line(each) for each, _ in stack if each.f_globals is not vars(threading))
@@ -340,10 +340,16 @@ def _repeats_line(frame: FrameType) -> bool:
     return any(_is_in_while_loop(frame.f_code, start) for start in starts)
 
 
-def _is_locked(frame: FrameType) -> bool:
-    """Return whether a thread whose innermost frame this is seems to wait for another thread."""
+def waiting_frame(frame: FrameType) -> FrameType:
+    """Return the frame that would be innermost if waits were not cut into slices."""
     while frame.f_back and frame.f_globals.get("__name__") == f"{__package__}.patches.waits":
         frame = frame.f_back
+    return frame
+
+
+def is_locked(frame: FrameType) -> bool:
+    """Return whether a thread whose innermost frame this is seems to wait for another thread."""
+    frame = waiting_frame(frame)
     return frame.f_globals is vars(threading) or _waits_at(frame.f_code, frame.f_lasti)
 
 

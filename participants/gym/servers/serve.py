@@ -27,6 +27,7 @@ from quiesce.participants.gym.servers.http.listening import (
     listening,
     print_notice,
 )
+from quiesce.participants.replay import stalls
 from quiesce.participants.replay.event_loop import RunAwareLoop
 
 PORT_IN_USE = 2  # exit code
@@ -90,7 +91,7 @@ def serve(
     for name in ("uvicorn.error", "asyncio"):
         logger(name)  # they log an app's exceptions, so escape control characters there too
     runs = asyncio.Runner(loop_factory=RunAwareLoop)
-    with listener, hidden_from_children(), runs as runner:
+    with listener, hidden_from_children(), runs as runner, stalls.watching(runner.get_loop()):
         server = uvicorn.Server(config)
         if stop_signal is not None:
             _stop_at(stop_signal, server)

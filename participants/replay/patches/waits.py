@@ -14,11 +14,9 @@ from time import monotonic  # the real one: patches leave this package alone
 from typing import Any
 
 from quiesce.participants.replay.alarms import TICK_S, has_thread_alarm
-from quiesce.participants.replay.blocking import ADVICE, BlockingWait
-from quiesce.participants.replay.context import SCOPE
+from quiesce.participants.replay.blocking import scope_on_loop, serve_threads
 from quiesce.participants.replay.patches.plain_threads import note_join
 from quiesce.participants.replay.patches.replacing import replace
-from quiesce.participants.replay.scope import Scope
 
 
 def install() -> None:
@@ -32,13 +30,8 @@ def install_sleep() -> None:
     replace((time, "sleep", _sleep), mark="waits_in_slices")
 
 
-def _scope_on_loop() -> Scope | None:
-    scope: Scope | None = SCOPE.get()
-    return scope if scope and not scope.run.over and scope.run.loop.is_this_thread() else None
-
-
 def _allocate_lock() -> Any:
-    is_sliced = has_thread_alarm() or _scope_on_loop()
+    is_sliced = has_thread_alarm() or scope_on_loop()
     if is_sliced and sys._getframe(1).f_code is threading.Condition.wait.__code__:
         # A thread starts without the event loop, and a pool holds a global lock meanwhile.
         caller = sys._getframe(2).f_back
@@ -63,7 +56,7 @@ def _join(real: Any) -> Any:
             return not self.is_alive()
 
         note_join(self)
-        if has_thread_alarm() or _scope_on_loop():
+        if has_thread_alarm() or scope_on_loop():
             _wait(attempt, math.inf if timeout is None else timeout)
         else:
             real(self, timeout)
@@ -84,34 +77,10 @@ def _sleep(real: Any) -> Any:
 def _wait(attempt: Callable[..., bool], limit_s: float) -> bool:
     """Repeat short attempts until one succeeds or the time is up, and return the last result."""
     end_s = monotonic() + limit_s
-    scope = _scope_on_loop()
+    scope = scope_on_loop()
     while not attempt(timeout=max(0.0, min(TICK_S, end_s - monotonic()))):
         if monotonic() >= end_s:
             return False
         if scope is not None and scope.run.jobs.waits_for_loop:
-            return _serve_threads(scope, attempt, end_s)
+            return serve_threads(scope, lambda: attempt(timeout=0.0), end_s)
     return True
-
-
-def _serve_threads(scope: Scope, attempt: Callable[..., bool], end_s: float) -> bool:
-    """Continue a wait on the event loop's thread, which the awaited thread may itself need."""
-    run = scope.run
-    run.mark_unreplayable("blocks inside `async def` while its threads make calls", ADVICE)
-    block = BlockingWait(scope)
-    has_succeeded = False
-    timer: Any
-
-    def poll() -> None:
-        nonlocal has_succeeded, timer
-        has_succeeded = attempt(timeout=0.0)
-        if has_succeeded or monotonic() >= end_s:
-            block.end()
-        else:
-            timer = run.loop.real_call_at(run.loop.real_time() + TICK_S, poll)
-
-    timer = run.loop.real_call_soon(poll)
-    try:
-        block.wait()
-    finally:
-        timer.cancel()
-    return has_succeeded

@@ -4,13 +4,16 @@ from __future__ import annotations
 
 import asyncio
 import threading
+import time
 from concurrent.futures import ThreadPoolExecutor
 
 import httpx
 import pytest
 
 from quiesce.participants.gym.protocol.weights import pause_id
+from quiesce.participants.replay import stalls
 from quiesce.participants.replay.context import BLOCKED
+from quiesce.participants.replay.steps import step
 from quiesce.participants.testing import virtual_time
 from tests.gym_protocol import reply_of
 from tests.gym_world import GymHarness, fence, settle, until
@@ -114,3 +117,80 @@ async def test_an_async_agent_may_wait_for_threads_that_make_calls(tmp_path, joi
 
     reply = await GymHarness(tmp_path, loop).run()
     assert (reply.result, reply.turns) == (["reply to a", "reply to b"], 2)
+
+
+@pytest.fixture
+async def watched(monkeypatch):
+    monkeypatch.setattr(stalls, "CHECK_S", 0.03)
+    monkeypatch.setattr(stalls, "DEADLOCK_CHECKS", 3)
+    with stalls.watching(asyncio.get_running_loop()):
+        yield
+
+
+@pytest.mark.usefixtures("watched")
+async def test_an_async_agent_may_poll_for_a_thread_that_makes_a_call(tmp_path):
+    def work():
+        replies = []
+        threading.Thread(target=lambda: replies.append(chat("a"))).start()
+        while not replies:
+            time.sleep(0.05)
+        return replies
+
+    async def loop(task, http):
+        return work()
+
+    reply = await GymHarness(tmp_path, loop).run()
+    assert (reply.result, reply.turns) == (["reply to a"], 1)
+
+
+@pytest.mark.usefixtures("watched")
+@pytest.mark.parametrize("kind", [threading.Lock, threading.Semaphore])
+async def test_an_async_agent_may_wait_for_the_lock_of_another_ones_thread(tmp_path, kind):
+    lock = kind()
+
+    def work():
+        with lock:
+            return chat("a")
+
+    async def loop(task, http):
+        if world.upstream.asked:
+            world.upstream.open.set()
+            with lock:
+                return "free"
+        call = asyncio.ensure_future(asyncio.to_thread(work))
+        while not call.done():  # These wake-ups are held back, and the reply must pass them.
+            await asyncio.wait([call], timeout=0.001)
+        return call.result()
+
+    world = GymHarness(tmp_path, loop)
+    world.upstream.open.clear()
+    holder = world.start("p1_g0")
+    await until(lambda: world.upstream.asked)
+    assert (await world.run("p1_g1")).result == "free"
+    assert reply_of(await holder).result == "reply to a"
+
+
+@pytest.mark.usefixtures("watched")
+async def test_a_step_fails_if_it_needs_a_lock_that_a_blocking_call_holds(tmp_path):
+    lock = threading.Lock()
+    has_begun = asyncio.Event()
+
+    @step
+    async def take_lock():
+        has_begun.set()
+        await until(lambda: world.upstream.asked)
+        world.upstream.open.set()
+        lock.acquire()
+
+    async def loop(task, http):
+        if not has_begun.is_set():
+            return await take_lock()
+        with lock:
+            return chat("a")
+
+    world = GymHarness(tmp_path, loop)
+    world.upstream.open.clear()
+    waiter = world.start("p1_g0")
+    await has_begun.wait()
+    assert (await world.run("p1_g1")).result == "reply to a"
+    assert "asyncio.to_thread" in reply_of(await waiter).error

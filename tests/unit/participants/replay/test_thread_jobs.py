@@ -6,7 +6,7 @@ import textwrap
 
 import pytest
 
-from quiesce.participants.replay.thread_jobs import _is_locked
+from quiesce.participants.replay.thread_jobs import is_locked
 
 TRY = "try: int('1')\nexcept ValueError: pass\n"
 WAITS = {
@@ -34,7 +34,7 @@ class Probe:
     """Stands for a built-in that blocks. It judges its caller's frame, and then ends the caller."""
 
     def judge(self, *_, **__):
-        self.is_locked = _is_locked(sys._getframe(1))
+        self.is_locked = is_locked(sys._getframe(1))
         raise InterruptedError
 
     acquire = get = sleep = __enter__ = __exit__ = judge
