@@ -14,7 +14,7 @@ import sys
 import threading
 import weakref
 from collections.abc import Callable, Iterator
-from concurrent.futures import CancelledError, Future, ProcessPoolExecutor
+from concurrent.futures import Future, ProcessPoolExecutor
 from contextvars import Context
 from multiprocessing.pool import Pool, ThreadPool
 from typing import Any
@@ -25,7 +25,7 @@ from quiesce.participants.replay import callers
 from quiesce.participants.replay.callers import HELPER, STEP, Caller, Helper, QueueUsers
 from quiesce.participants.replay.context import CURRENT, SCOPE, THIS_THREAD
 from quiesce.participants.replay.patches.replacing import replace
-from quiesce.participants.replay.thread_jobs import ThreadCancelled, ThreadJob
+from quiesce.participants.replay.thread_jobs import ThreadJob
 
 # The threads of these modules serve every run. Their items of work are followed instead.
 _POOL_MODULES = ("concurrent.futures.", "multiprocessing.", "anyio._backends.", "asyncio.unix_")
@@ -97,14 +97,7 @@ def as_helper(work: Any, origin: Any = None) -> Any:
         return work
     helper = _new_helper(work, *origin)
     helper.is_private = True
-
-    def item(*args: Any, **kwargs: Any) -> Any:
-        try:
-            return _run_as(helper, work, *args, **kwargs)
-        except ThreadCancelled as error:  # A `ThreadPool` would lose its thread, and never answer.
-            raise CancelledError(str(error)) from None
-
-    return item
+    return functools.partial(_run_as, helper, work)
 
 
 def _start(real: Any) -> Any:
@@ -123,8 +116,7 @@ def _start(real: Any) -> Any:
 
         def run_as_helper() -> None:
             del self.run  # The thread would otherwise refer to itself.
-            with contextlib.suppress(ThreadCancelled):
-                _run_as(helper, run)
+            _run_as(helper, run)
 
         self.run = run_as_helper
         real(self)

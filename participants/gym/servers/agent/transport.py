@@ -235,7 +235,7 @@ class JournalTransport(httpx.AsyncBaseTransport):
         return await asyncio.wrap_future(elsewhere)
 
     async def _handle_or_unwind(self, request: httpx.Request) -> httpx.Response:
-        """Handle a request, but raise `ThreadCancelled` for a thread whose run is over (H31)."""
+        """Handle a request, but unwind a thread whose run is over (H31)."""
         scheduler = self._run.scheduler
         was_live = not scheduler.over
         try:
@@ -245,7 +245,9 @@ class JournalTransport(httpx.AsyncBaseTransport):
                 raise
             found = self._addresses.find(request.url)
             if not (was_live and found and found[0] == self._router.policy and is_for_worker()):
-                raise ThreadCancelled(str(error)) from None
+                # A plain thread passes on only an `Exception` to the code that waits for it.
+                kind = RuntimeError if JOB.get().is_background else ThreadCancelled
+                raise kind(str(error)) from None
         # Other rollouts may need this thread, and even this reply.
         call = httpx.Request(
             request.method,

@@ -306,7 +306,7 @@ async def test_a_thread_whose_call_outlasts_its_rollout_releases_its_lock(tmp_pa
     lock = threading.Lock()
 
     def work():
-        with lock:
+        with lock, pytest.raises(RuntimeError):
             post(server.url, "hang")
 
     def agent(_):
