@@ -105,7 +105,7 @@ def _setitimer(own: Signals, real: Any, which: int, seconds: float, interval: fl
     if seconds < 0 or interval < 0:
         raise signal.ItimerError(errno.EINVAL, os.strerror(errno.EINVAL))
     if not isinstance(own, MainThreadSignals):
-        waits.install_sleep()
+        waits.install_for_alarms()
         install()  # The agent may have imported math-verify only now.
     elif not _is_main_thread():
         _refuse(own, "sets an alarm inside `async def`")

@@ -6,6 +6,8 @@ Futures, events, queues and semaphores all wait on a lock that `threading.Condit
 from __future__ import annotations
 
 import math
+import selectors
+import subprocess
 import sys
 import threading
 import time
@@ -18,6 +20,8 @@ from quiesce.participants.replay.blocking import scope_on_loop, serve_threads
 from quiesce.participants.replay.patches.plain_threads import note_join
 from quiesce.participants.replay.patches.replacing import replace
 
+POLLING_TIMEOUT_S = 2e6  # about the longest that `poll` accepts
+
 
 def install() -> None:
     """Patch `threading.Condition` and `Thread.join`. Safe to repeat."""
@@ -25,9 +29,15 @@ def install() -> None:
     replace((threading.Thread, "join", _join))
 
 
-def install_sleep() -> None:
-    """Patch `time.sleep`, which is needed only once a thread sets an alarm. Safe to repeat."""
-    replace((time, "sleep", _sleep), mark="waits_in_slices")
+def install_for_alarms() -> None:
+    """Patch the waits that matter only once a thread sets an alarm. Safe to repeat."""
+    replace(
+        (time, "sleep", _sleep),
+        (selectors.PollSelector, "select", _select),
+        (subprocess.Popen, "wait", _wait_for_process),
+        (subprocess.Popen, "communicate", _communicate),
+        mark="waits_in_slices",
+    )
 
 
 def _allocate_lock() -> Any:
@@ -72,6 +82,29 @@ def _sleep(real: Any) -> Any:
             real(seconds)
 
     return sleep
+
+
+def _select(real: Any) -> Any:
+    def select(self: Any, timeout: float | None = None) -> Any:
+        if not has_thread_alarm():
+            return real(self, timeout)
+        _wait(lambda timeout: bool(real(self, timeout)), math.inf if timeout is None else timeout)
+        return real(self, 0)
+
+    return select
+
+
+def _polling(timeout: float | None) -> float | None:
+    """Return a timeout under which `subprocess` polls, if an alarm has to interrupt it."""
+    return POLLING_TIMEOUT_S if timeout is None and has_thread_alarm() else timeout
+
+
+def _wait_for_process(real: Any) -> Any:
+    return lambda self, timeout=None: real(self, _polling(timeout))
+
+
+def _communicate(real: Any) -> Any:
+    return lambda self, input=None, timeout=None: real(self, input, _polling(timeout))
 
 
 def _wait(attempt: Callable[..., bool], limit_s: float) -> bool:

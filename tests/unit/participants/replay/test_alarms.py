@@ -6,6 +6,7 @@ import asyncio
 import contextlib
 import os
 import signal
+import subprocess
 import sys
 import threading
 import time
@@ -78,6 +79,18 @@ async def test_an_alarm_ends_a_model_call(tmp_path, place):
     assert (await world.run()).result == "late"
     world.upstream.open.set()
     await settle()
+
+
+@pytest.mark.parametrize("stdout", [None, subprocess.PIPE])
+async def test_an_alarm_ends_a_threads_wait_for_a_command(tmp_path, stdout):
+    with subprocess.Popen(["sleep", "1000"], stdout=stdout) as command:
+
+        def wait():
+            command.communicate()
+
+        reply = await GymHarness(tmp_path, lambda *_: asyncio.to_thread(limited, wait)).run()
+        command.kill()
+    assert reply.result == "late"
 
 
 async def test_an_alarm_on_the_loop_ends_an_integer_operation(tmp_path):
