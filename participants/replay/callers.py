@@ -127,7 +127,7 @@ def end(run: Any) -> str | None:
     """Stop following a run, and return its error if it made a model call that is not a turn."""
     caller = LIVE[run]
     for helper in caller.helpers.copy():
-        if not (helper.is_private or helper.inboxes) and _is_worker(helper):
+        if not (helper.is_private or helper.inboxes) and _is_worker(helper, run):
             # It gets its work in a way that does not show from whom.
             helper.is_known_shared = True
             blame(LIVE.copy().values() if helper.turns else (), SHARED_THREAD)
@@ -150,11 +150,13 @@ def end(run: Any) -> str | None:
     )
 
 
-def _is_worker(helper: Helper) -> bool:
+def _is_worker(helper: Helper, run: Any) -> bool:
     frame = sys._current_frames().get(helper.thread)
-    if helper.calls:  # A thread whose only call was abandoned may be in a retry loop.
-        return helper.turns > 1 and is_in_main_loop(frame)
-    return waits_for_work(frame)
+    if not helper.calls:
+        return waits_for_work(frame)
+    # A run that was cut off leaves its own threads behind, and one call may be in a retry loop.
+    was_cut_off = run.over or run.jobs.are_executing
+    return not was_cut_off and helper.turns > 1 and is_in_main_loop(frame)
 
 
 def blame(callers: Iterable[Caller | None], how: str) -> None:
