@@ -134,7 +134,7 @@ ROWS = (
     Safeguard(AGENT, "await asyncio.wait(older, timeout=CLOSE_TIMEOUT_S)", "pass",
               "W5: a run begins when the older one's loop has ended",
               f"{OF_CALLS}::test_a_newer_run_begins_when_the_older_loop_has_ended"),
-    Safeguard(TRANSPORT, "raise ThreadCancelled(str(error)) from None", "raise",
+    Safeguard(TRANSPORT, "raise kind(str(error)) from None", "raise",
               "H31: a cancelled run's thread does not retry its call",
               "tests/unit/participants/gym/servers/agent/test_overlap.py"
               "::test_a_thread_unwinds_without_retries_before_the_next_run"),

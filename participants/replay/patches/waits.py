@@ -104,7 +104,7 @@ def _wait_for_process(real: Any) -> Any:
 
 
 def _communicate(real: Any) -> Any:
-    return lambda self, input=None, timeout=None: real(self, input, _polling(timeout))
+    return lambda self, input=None, timeout=None: real(self, input, _polling(timeout))  # noqa: A006
 
 
 def _wait(attempt: Callable[..., bool], limit_s: float) -> bool:

@@ -83,7 +83,7 @@ async def test_an_alarm_ends_a_model_call(tmp_path, place):
 
 @pytest.mark.parametrize("stdout", [None, subprocess.PIPE])
 async def test_an_alarm_ends_a_threads_wait_for_a_command(tmp_path, stdout):
-    with subprocess.Popen(["sleep", "1000"], stdout=stdout) as command:
+    with subprocess.Popen(["sleep", "1000"], stdout=stdout) as command:  # noqa: ASYNC220
 
         def wait():
             command.communicate()
