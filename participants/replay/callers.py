@@ -146,7 +146,7 @@ def end(run: Any) -> str | None:
         f"UncapturedModelCall: The model was called {caller.missed}, so this rollout's tokens may "
         "be incomplete. Call it with a Python HTTP client, from the agent's own task or thread or "
         "from a ThreadPoolExecutor. If the call is not to be trained on, like a health check, "
-        "make it inside a `quiesce.gym.step`."
+        "make it inside a `quiesce.gym.step`, or set `allow_uncaptured` in `agent_options`."
     )
 
 

@@ -469,8 +469,8 @@ class _Agent:
             agent_server = ProgramServer(name, **common, **options)
         else:
             common.setdefault("keep_replies", True)
+            common.setdefault("allow_uncaptured", not self.needs_tokens)
             agent_server = AgentServer(name, loop_of(self.agent, self.timeout_s), **common)
-            agent_server._needs_tokens = self.needs_tokens
         agent_server.trust_addresses()
         agent_server._router.unsaved = self.unsaved_tools
         note_choices(self.outside_urls, is_on_cluster=context.is_on_cluster)

@@ -99,9 +99,8 @@ class AgentServer(RunServer[LoopRun]):
             requests, as a loop that cannot be replayed always does. A `Job` turns this on.
         replay_effects: Replay a loop that runs blocking commands or creates files, with its old ids
             and times, instead of running it again. It then finds whatever it named after those.
+        allow_uncaptured: Keep the result of a rollout whose tokens may lack a model call (W77).
     """
-
-    _needs_tokens = True  # whether a model call that is not a turn fails its rollout (W77)
 
     def __init__(
         self,
@@ -122,6 +121,7 @@ class AgentServer(RunServer[LoopRun]):
         record_requests: bool = True,
         keep_replies: bool = False,
         replay_effects: bool = False,
+        allow_uncaptured: bool = False,
     ) -> None:
         check_choice("mode", mode, Mode)
         check_choice("isolation", isolation, wire.Isolation)
@@ -137,6 +137,7 @@ class AgentServer(RunServer[LoopRun]):
         self._records_requests = record_requests
         self._keeps_replies = keep_replies
         self._replays_effects = replay_effects
+        self._allows_uncaptured = allow_uncaptured
         if write_ahead and mode == "export":
             self._write_ahead = WriteAhead(self.gate.root)
         models = [router.urls[server] for server in router.services[policy]]
@@ -272,7 +273,7 @@ class AgentServer(RunServer[LoopRun]):
             result, error = await self._call_loop(run)
         finally:
             uncaptured = callers.end(run.scheduler)
-        if uncaptured is not None and self._needs_tokens:
+        if uncaptured is not None and not self._allows_uncaptured:
             result = None
             error = uncaptured
         if run.saved_calls is not None and not run.over:
