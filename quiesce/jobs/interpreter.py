@@ -101,8 +101,8 @@ class InterpreterSettings:
             locale.setlocale(locale.LC_ALL, self._locale)
         except locale.Error:
             log.warning("This node lacks the trainer's locale %s. Install it.", self._locale)
-        for name, level in self._levels.items():
-            logging.getLogger(name).setLevel(level)
+        for users_logger, level in self._levels.items():
+            logging.getLogger(users_logger).setLevel(level)
         initial_filters = list(warnings.filters)
         yield
         # The trainer may have turned warnings into errors only after its imports.

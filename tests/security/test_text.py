@@ -386,6 +386,7 @@ def names_of_loggers() -> set[str]:
                     "logging.getLogger('httpx')",
                     "logging.getLogger('asyncio')",
                     "logging.getLogger(_library)",
+                    "logging.getLogger(users_logger)",
                 ), path
             if function == "logger" and isinstance(call.args[0], ast.Constant):
                 found.add(call.args[0].value)
