@@ -777,6 +777,11 @@ def _warn_of(action: Unrecorded, advice: str, loop: Any) -> None:
         return
     warned.add(action)
     sentences = []
+    if side_effect([action]):
+        sentences.append(
+            "A restore does not undo this, so it happens twice, and the row is marked in "
+            "`repeated_effects_at`."
+        )
     if rerun_reason([action]):
         sentences.append(
             "After a crash its rollout starts over, but gets its saved replies for equal requests. "
@@ -784,11 +789,6 @@ def _warn_of(action: Unrecorded, advice: str, loop: Any) -> None:
         )
     if action.kind in (PROCESS, NEW_PATH):
         sentences.append("If it names nothing after them, the option `replay_effects` keeps them.")
-    if side_effect([action]):
-        sentences.append(
-            "A restore does not undo this, so it happens twice, and the row is marked in "
-            "`repeated_effects_at`."
-        )
     log.warning("An agent loop %s. %s", action.what, " ".join([*sentences, advice]).rstrip())
 
 
