@@ -148,8 +148,8 @@ def _unchanged(tree: Path, rows: Iterable[Safeguard]) -> str:
 def _run_tests(
     tree: Path, arguments: Iterable[str], limit_s: float
 ) -> subprocess.CompletedProcess[str]:
-    """Run pytest in `tree`. `-m` puts that tree on the path ahead of any installed copy."""
-    environment = {name: value for name, value in os.environ.items() if name != "PYTHONPATH"}
+    """Run pytest in `tree`, which it and its servers import instead of any installed copy."""
+    environment = os.environ | {"PYTHONPATH": str(tree)}
     environment["SAMPLE"] = sampling.ALL  # Run every case, since only one of them may fail.
     command = [sys.executable, *PYTEST, *arguments]
     return subprocess.run(
