@@ -341,10 +341,16 @@ def _repeats_line(frame: FrameType) -> bool:
 
 
 def waiting_frame(frame: FrameType) -> FrameType:
-    """Return the frame that would be innermost if waits were not cut into slices."""
-    while frame.f_back and frame.f_globals.get("__name__") == f"{__package__}.patches.waits":
+    """Return the frame that would be innermost if no wait or sleep were patched."""
+    while frame.f_back and _is_patched_wait(frame):
         frame = frame.f_back
     return frame
+
+
+def _is_patched_wait(frame: FrameType) -> bool:
+    module = str(frame.f_globals.get("__name__"))
+    is_our_sleep = frame.f_code.co_name == "sleep" and module.startswith("quiesce.")
+    return is_our_sleep or module == f"{__package__}.patches.waits"
 
 
 def is_locked(frame: FrameType) -> bool:

@@ -21,7 +21,9 @@ import pytest
 from quiesce.gym import step
 from quiesce.participants.gym.protocol import wire
 from quiesce.participants.replay import scheduler
+from quiesce.participants.replay.patches import waits
 from quiesce.participants.testing import virtual_time
+from quiesce.participants.testing.replay_check import containment
 from tests.gym_protocol import reply_of
 from tests.gym_world import GymHarness, Upstream, code, fence
 
@@ -309,6 +311,8 @@ LOCKS = {"lock": threading.Lock, "acquire": Acquired, "polling": PolledByThreads
 @pytest.mark.parametrize("way", ["semaphore", "pool", *LOCKS])
 async def test_threads_that_share_slots_continue_after_a_crash(tmp_path, monkeypatch, way, threads):
     monkeypatch.setattr(scheduler, "STALL_S", scheduler.MAX_STALL_S)
+    if threads == 2:  # An earlier alarm or replay check leaves these patches in the process.
+        monkeypatch.setattr(time, "sleep", containment._shortened_sleep(waits._sleep(time.sleep)))
 
     def new_loop():
         slots = LOCKS[way]() if way in LOCKS else threading.Semaphore(2)
