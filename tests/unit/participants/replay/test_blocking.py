@@ -16,7 +16,8 @@ from quiesce.participants.replay.context import BLOCKED
 from quiesce.participants.replay.steps import step
 from quiesce.participants.testing import virtual_time
 from tests.gym_protocol import reply_of
-from tests.gym_world import GymHarness, fence, settle, until
+from tests.gym_world import GymHarness, fence, settle
+from tests.jobs.model import until
 from tests.unit.participants.gym.test_weights import WeightUpdateHarness
 
 URL = "http://policy/v1/chat/completions"

@@ -11,8 +11,9 @@ from quiesce.participants.gym.protocol import wire
 from quiesce.participants.gym.servers.runs import server
 from quiesce.participants.replay.steps import step
 from tests.gym_world import GymHarness, code
+from tests.jobs.model import until
 from tests.unit.participants.gym.servers.agent.test_calls import ASK, MODEL, start_from_nothing
-from tests.waiting import settle, until
+from tests.waiting import settle
 
 
 @pytest.fixture
