@@ -20,7 +20,8 @@ from tests.crashes.parity.runs import Crash, run
 from tests.harness.job import CONFIG
 
 pytestmark = pytest.mark.timeout(900)  # Without sampling, one test runs a hundred jobs.
-ALL_TURNS = {"beside": 36, "ahead": 35, "by turns": 34}  # The total turns of each plan's job.
+# The total turns of each plan's job. Its weights are a digest of rows, so new columns change these.
+ALL_TURNS = {"beside": 37, "ahead": 35, "by turns": 22}
 TURNS = [(name, turn) for name, turns in ALL_TURNS.items() for turn in range(turns + 1)]
 CONFIGS = [
     evolve(CONFIG, drain=drain, release_at=release_at)
@@ -109,8 +110,9 @@ def three(chance: random.Random) -> tuple[Config, list[Crash]]:
 def test_restoring_one_snapshot_twice_changes_no_result(
     name: str, sample: Sample, tried: Callable[[], None]
 ) -> None:
+    turns = 4 if name == "by turns" else 10  # No checkpoint may fall between the two crashes.
     for config, crash in sample(WAYS, 2):
-        crashes = [evolve(crash, turns=10), evolve(crash, turns=3, saves=0, lost=0)]
+        crashes = [evolve(crash, turns=turns), evolve(crash, turns=3, saves=0, lost=0)]
         done = run(PLANS[name], crashes, config)
         first, second = (restart.cut for restart in done.restarts)
         assert first == second is not None
