@@ -115,9 +115,9 @@ def _note(run: Any, kind: UnrecordedKind, what: str) -> None:
         return
     if any(action.kind == kind for action in run.journal.unrecorded):
         return
-    # `tempfile` probes folders, and its finalizers run in whichever run is executing. A pool's
+    # `tempfile` probes folders, and finalizers run in whichever run is executing. A pool's
     # workers belong to no run, so the work that is submitted to them counts instead.
-    if not is_housekeeping("tempfile", "concurrent.futures.process"):
+    if not is_housekeeping("tempfile", "weakref", "concurrent.futures.process"):
         run.note_unrecorded(kind, what.encode(errors="replace").decode(), _ADVICE[kind])
 
 

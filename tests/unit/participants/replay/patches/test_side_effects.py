@@ -15,6 +15,7 @@ import subprocess
 import sys
 import tempfile
 import threading
+import weakref
 from concurrent.futures import ProcessPoolExecutor
 from contextlib import closing, suppress
 from multiprocessing.pool import ThreadPool
@@ -190,3 +191,10 @@ async def test_only_writes_to_a_shared_database_are_noted(noted, path, sql, writ
 async def test_only_writes_to_a_dbm_file_are_noted(noted):
     assert await noted(lambda: dbm.open("new", "c").close())
     assert not await noted(lambda: dbm.open("new").close())
+
+
+async def test_a_finalizer_is_not_noted_for_the_run_that_triggers_it(noted):
+    owners = [threading.Event()]
+    weakref.finalize(owners[0], shutil.rmtree, "folder")
+    assert await noted(owners.clear) == {}
+    assert not await asyncio.to_thread(Path("folder").exists)
