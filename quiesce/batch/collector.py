@@ -216,7 +216,10 @@ def _false_start(reply: RunReply) -> str | None:
         return None
     if reply.error is None:
         return "it calls no trained model" if reply.other_models else None
-    return reply.error if reply.is_outage else model_outage(History.of_reply(reply).journal)
+    if reply.is_outage:
+        return reply.error
+    outage = model_outage(History.of_reply(reply).journal)
+    return outage.message if outage else None
 
 
 def _last_model_response(reply: RunReply) -> Reply | None:

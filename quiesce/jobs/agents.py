@@ -23,6 +23,7 @@ from quiesce.fsm.ports.importing import import_object
 from quiesce.fsm.ports.logs import logger
 from quiesce.fsm.ports.parsing import check_choice
 from quiesce.jobs.sandboxes import SAVE_POINTS, Folder, is_folder, sandbox_for
+from quiesce.participants.gym.protocol.ends import TIMEOUT, RunFailed, describe_timeout
 from quiesce.participants.gym.servers.agent.server import Loop
 from quiesce.participants.gym.servers.program.command_line import Command, arguments_of, filled
 from quiesce.participants.rollouts.json_values import to_builtins
@@ -257,7 +258,7 @@ def _terminal_loop(agent: TerminalAgent, timeout_s: float | None) -> Loop:
             result = {name: value for name, value in result.items() if name != "reward"}
             result |= json.loads(verified.stdout)
         elif limit.expired():
-            raise TimeoutError(f"The rollout took more than {timeout_s:g} s.")
+            raise RunFailed(TIMEOUT, describe_timeout(timeout_s))
         ending = {"limit": "max_active_s"} if limit.expired() else {}
         return {**result, **ending, "sandbox_restores": connection.restores}
 
@@ -299,7 +300,7 @@ def loop_of(
             raise RuntimeError(f"The agent raised {error!r}.") from error
         except TimeoutError:
             if limit.expired():
-                raise TimeoutError(f"The rollout took more than {timeout_s:g} s.") from None
+                raise RunFailed(TIMEOUT, describe_timeout(timeout_s)) from None
             raise
         return _with_reward(to_builtins(result))
 

@@ -87,6 +87,7 @@ class Job:
         cluster: "ray" runs the servers on the Ray cluster of this node. The head's address, or a
             `RayCluster` with more options, works too. By default they run on this machine.
         api_key: The key to send to the model server with calls that have none of their own.
+        timeout_s: The time limit of each rollout. Pauses and waits for a server do not count.
         max_start_overs: How many times a rollout may fail before its group is dropped.
         max_masked: How many rollouts a group may lack after outages. By default they are repeated.
         keep_rollouts: Whether to keep finished rollouts in the folder, to read or fork them.
@@ -121,6 +122,7 @@ class Job:
         workers: int = 1,
         cluster: RayCluster | str | None = None,
         api_key: str | None = None,
+        timeout_s: float | None = None,
         max_start_overs: int = 4,
         max_masked: int = 0,
         keep_rollouts: bool = True,
@@ -141,7 +143,7 @@ class Job:
         specs = server_specs(
             agent=agent, model=model, tools={} if tools is None else tools, api_key=api_key,
             workers=_at_least(1, "workers", workers), trained_models=self._trained.names,
-            agent_options=agent_options, policy_options=policy_options,
+            agent_options=agent_options, policy_options=policy_options, timeout_s=timeout_s,
         )  # fmt: skip
         cluster = cluster_of(cluster)
         if cluster and not cluster.shared_folder and agent_options.get("write_ahead"):

@@ -1,8 +1,4 @@
-"""The ways in which a rollout can end, and which model errors count as outages (W50).
-
-An outage is encoded as a prefix of `RunReply.error`, not as a key of its own. So a trainer that
-does not know about outages can still parse the reply, and sees that it has no result.
-"""
+"""The ways in which a run can end, and which model errors count as outages (W50)."""
 
 from __future__ import annotations
 
@@ -10,11 +6,20 @@ import re
 from collections.abc import Mapping
 from typing import Final, Literal
 
+from attrs import field, frozen
+
 from quiesce.fsm.ports.outcome import QuiesceError
 from quiesce.fsm.ports.parsing import check_choice
 
 Cause = Literal["sandbox", "tool_server", "model_server"]
 End = Literal["result", "agent_error", Cause]
+# Why a run has no result. `End` calls all but the outages "agent_error".
+ErrorKind = Literal["agent_error", "timeout", "crash", "task_error", "setup_error", Cause]
+AGENT_ERROR: Final = "agent_error"  # The agent raised.
+TIMEOUT: Final = "timeout"  # It exceeded its time limit.
+CRASH: Final = "crash"  # It killed its worker or its sandbox, as by exhausting the memory.
+TASK_ERROR: Final = "task_error"  # This task cannot be played, although others can.
+SETUP_ERROR: Final = "setup_error"  # No task can be played until a person repairs something.
 SANDBOX: Final = "sandbox"
 TOOL_SERVER: Final = "tool_server"
 MODEL_SERVER: Final = "model_server"
@@ -50,6 +55,32 @@ _REQUEST_KIND = re.compile(
 )
 
 
+@frozen
+class RunError:
+    """Why a run has no result.
+
+    Attributes:
+        message: Text for people. No decision depends on it.
+        frames: Where the agent's exception was raised, in the form of a traceback.
+    """
+
+    kind: ErrorKind
+    message: str
+    frames: str = field(default="", repr=False)
+
+    @classmethod
+    def of_outage(cls, cause: Cause, detail: str) -> RunError:
+        return cls(cause, str(Outage(cause, detail)))
+
+
+class RunFailed(QuiesceError):
+    """Raised around an agent by quiesce's own code, to end the run with this kind of error."""
+
+    def __init__(self, kind: ErrorKind, message: str) -> None:
+        super().__init__(message)
+        self.error = RunError(kind, message)
+
+
 class Outage(QuiesceError):
     """Raise this in a loop, a step or a reward if the infrastructure failed, and not the agent.
 
@@ -64,8 +95,12 @@ class Outage(QuiesceError):
         self.cause, self.detail = cause, detail
 
 
+def describe_timeout(timeout_s: float | None) -> str:
+    return f"TimeoutError: The rollout took more than {timeout_s:g} s."
+
+
 def end_of(error: str | None) -> End:
-    """Classify a run's end by its `RunReply.error`."""
+    """Classify an error that was stored without its kind, by the prefix that `Outage` gives it."""
     if error is None:
         return "result"
     for cause, words in OUTAGES.items():

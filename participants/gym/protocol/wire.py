@@ -14,7 +14,7 @@ from attrs import asdict, field, frozen
 
 from quiesce.fsm.ports.store import Fence, FileEntry
 from quiesce.fsm.tables import hold
-from quiesce.participants.gym.protocol.ends import OUTAGES, End, end_of
+from quiesce.participants.gym.protocol.ends import AGENT_ERROR, OUTAGES, End, ErrorKind, end_of
 from quiesce.participants.rollouts.json_values import as_json
 
 SCHEMA_VERSION = 1
@@ -79,6 +79,7 @@ GENERATION_ABORTED, GENERATION_FAILED = "generation_aborted", "generation_failed
 # These are reasons for a rollout to start over, rather than errors of a control request.
 NOT_PARKED, RESTART_ONLY, TWO_OWNERS = "not_parked", "restart_only", "two_owners"
 SERVER_LOST, SERVER_AWAY = "server_lost", "server_away"  # the run may be recovered
+NEEDS_REPAIR = "needs_repair"  # the run is suspended until a person has repaired the set-up
 GIVEN_UP = "given_up"  # raised by the coordinator when it has declared an agent server lost
 UNAUTHORIZED, BAD_REQUEST, BAD_STATE = "unauthorized", "bad_request", "invalid_checkpoint_state"
 BAD_ANSWER = "bad_answer"  # raised in the trainer for a response that it cannot use
@@ -100,6 +101,8 @@ _OPTIONAL = frozenset(
         "resumptions",
         "other_models",
         "has_effects",
+        "error_kind",
+        "frames",
     }
 )
 RAN_AGAIN = "ran_again"
@@ -478,6 +481,8 @@ class RunReply:
             is sent only if there are any.
         has_effects: Whether the agent did something that no restore undoes, such as starting a
             process. It is sent only if it is true.
+        error_kind: What kind of failure `error` describes. It is sent only with an error.
+        frames: Where the agent's exception was raised. It is sent only if there was one.
     """
 
     rollout_id: str
@@ -492,6 +497,8 @@ class RunReply:
     resumptions: dict[str, tuple[int, ...]] = field(factory=dict)
     other_models: tuple[str, ...] = ()
     has_effects: bool = False
+    error_kind: ErrorKind | None = None
+    frames: str = field(default="", repr=False)
 
     @property
     def end(self) -> End:
@@ -499,7 +506,9 @@ class RunReply:
 
         Only a run that ended with "result" may be trained on (W50).
         """
-        return end_of(self.error)
+        if self.error is None or self.error_kind is None:
+            return end_of(self.error)
+        return next((cause for cause in OUTAGES if cause == self.error_kind), AGENT_ERROR)
 
     @property
     def is_outage(self) -> bool:

@@ -19,6 +19,7 @@ from quiesce.fsm.ports.outcome import Refused
 from quiesce.fsm.ports.parsing import check_choice
 from quiesce.participants import open_files
 from quiesce.participants.gym.protocol import branching, weights, wire
+from quiesce.participants.gym.protocol.ends import AGENT_ERROR, RunError
 from quiesce.participants.gym.servers.agent import control_messages, external
 from quiesce.participants.gym.servers.agent.runs import LoopRun
 from quiesce.participants.gym.servers.agent.transport import JournalTransport
@@ -262,8 +263,8 @@ class AgentServer(RunServer[LoopRun]):
             detail,
         )
 
-    async def _play(self, run: LoopRun) -> tuple[Any, str | None]:
-        """Run the agent loop, and return its result and its error text, if any.
+    async def _play(self, run: LoopRun) -> tuple[Any, RunError | None]:
+        """Run the agent loop, and return its result and its error, if any.
 
         If a server or sandbox failure spoiled the run, that failure is returned as the error, even
         if the loop returned normally (W50).
@@ -275,7 +276,7 @@ class AgentServer(RunServer[LoopRun]):
             uncaptured = callers.end(run.scheduler)
         if uncaptured is not None and not self._allows_uncaptured:
             result = None
-            error = uncaptured
+            error = RunError(AGENT_ERROR, uncaptured)
         if run.saved_calls is not None and not run.over:
             try:
                 run.saved_calls.finish(has_failed=error is not None)
@@ -286,10 +287,10 @@ class AgentServer(RunServer[LoopRun]):
             error = outages.OUT_OF_FILES
         return result, outages.rollout_error(run.journal.record(), error)
 
-    async def _call_loop(self, run: LoopRun) -> tuple[Any, str | None]:
-        """Run the user's agent loop, and return (result, None) or (None, error text).
+    async def _call_loop(self, run: LoopRun) -> tuple[Any, RunError | None]:
+        """Run the user's agent loop, and return (result, None) or (None, error).
 
-        A `CancelledError` from the loop is returned as an error text too.
+        A `CancelledError` from the loop is returned as an error too.
         """
         transport = self._new_transport(run, self._router)
         transport.records_requests = self._records_requests
@@ -302,11 +303,11 @@ class AgentServer(RunServer[LoopRun]):
             async with httpx.AsyncClient(transport=transport, timeout=None) as http, scope:
                 return await self._loop(run.task, http), None
         except (asyncio.CancelledError, ThreadCancelled):
-            return None, "CancelledError"
+            return None, RunError(AGENT_ERROR, "CancelledError")
         except Exception as error:  # noqa: BLE001  # the loop is user code
             if not (run.scheduler.over or open_files.is_shortage(error)):
                 log_raised(log, f"the loop of {run.rollout_id}", error)
-            return None, outages.outage_in(error) or f"{type(error).__name__}: {error}"
+            return None, outages.error_of(error)
         finally:
             transport.calls.close()
 

@@ -23,7 +23,13 @@ from quiesce.fsm.ports.store import Fence
 from quiesce.fsm.tables.hold import CLOSING
 from quiesce.participants.gym.protocol import placement, wire
 from quiesce.participants.gym.protocol.branching import NOT_FORKABLE
-from quiesce.participants.gym.protocol.ends import MODEL_SERVER, SANDBOX, Outage
+from quiesce.participants.gym.protocol.ends import (
+    AGENT_ERROR,
+    MODEL_SERVER,
+    SANDBOX,
+    Outage,
+    RunError,
+)
 from quiesce.participants.gym.protocol.weights import pause_id
 from quiesce.participants.gym.servers.hold.part import Read
 from quiesce.participants.gym.servers.hold.routes import Route
@@ -309,7 +315,7 @@ class ProgramServer(RunServer[ProgramRun]):
             self._warn(f"{recorder.explain('go_back')} {instead}")
         return ProgramRun(request, plan, saved, self._rollouts.mark_dirty, self._holds_of(request))
 
-    async def _play(self, run: ProgramRun) -> tuple[Any, str | None]:
+    async def _play(self, run: ProgramRun) -> tuple[Any, RunError | None]:
         """Start or resume the program, and return its result and its error message."""
         assert run.work is not None
         self._track(run.work)
@@ -318,19 +324,19 @@ class ProgramServer(RunServer[ProgramRun]):
                 return await self._run_once(run, None), None
             return await self._resume(run), None
         except asyncio.CancelledError:
-            return None, "CancelledError"
+            return None, RunError(AGENT_ERROR, "CancelledError")
         except _NoTurn as error:
-            return None, str(error)
+            return None, RunError(AGENT_ERROR, str(error))
         except SandboxError as error:
             can_resume = run.saved.point is not None and run.sandbox_deaths < MAX_SANDBOX_DEATHS
             if isinstance(error, SandboxDied) and can_resume:
                 self.counts["sandbox_deaths"] += 1
                 await run.suspend_for_new_sandbox(str(error))
-            return None, str(Outage(SANDBOX, str(error)))
+            return None, RunError.of_outage(SANDBOX, str(error))
         except Exception as error:  # noqa: BLE001  sandbox and reward are user code
             if not isinstance(error, Outage):
                 log_raised(log, f"the sandbox or the reward of {run.rollout_id}", error)
-            return None, outages.outage_in(error) or f"{type(error).__name__}: {error}"
+            return None, outages.error_of(error)
 
     async def _resume(self, run: ProgramRun) -> Any:
         """Try each resume method on each save point, newest first. If all fail, start over.

@@ -2,21 +2,23 @@
 
 from __future__ import annotations
 
+import traceback
 from collections.abc import Iterator
 from itertools import starmap
 
 from quiesce.participants import open_files
 from quiesce.participants.gym.protocol import ends, wire
-from quiesce.participants.gym.protocol.ends import Outage, caused_by_request
+from quiesce.participants.gym.protocol.ends import Outage, RunError, RunFailed, caused_by_request
 from quiesce.participants.gym.servers.runs.calls import DELAYED, UNSENDABLE, Outcome, error_code_of
 from quiesce.participants.rollouts.journal import REPLY, STEP, Entry, Failure, Record
 from quiesce.participants.rollouts.reply import Reply
 
 # 500 is not included, because a tool also raises on an agent's bad arguments.
 _UNAVAILABLE = frozenset({429, 502, 503, 504})
+MAX_FRAMES = 12
 _UNSUPPORTED = frozenset({401, 403, 404, 405, 501})  # on a route that has never worked
 _POLICY_FAILURES = frozenset({wire.TOKENS_MISSING, wire.GENERATION_FAILED, wire.UNREACHABLE})
-OUT_OF_FILES = str(Outage(ends.SANDBOX, f"the agent's process {open_files.SHORTAGE}"))
+OUT_OF_FILES = RunError.of_outage(ends.SANDBOX, f"the agent's process {open_files.SHORTAGE}")
 
 
 def describe_failure(outcome: Outcome, *, model: bool) -> str:
@@ -41,16 +43,25 @@ def _is_model_failure(reply: Reply) -> bool:
     return not caused_by_request(reply.status, reply.body.decode(errors="replace"))
 
 
-def outage_in(error: BaseException) -> str | None:
-    """Return the message of an `Outage` in this error, its causes or its exception group.
+def error_of(error: BaseException) -> RunError:
+    """Classify an exception that has ended a run.
 
-    Task groups and agent frameworks wrap what a tool raises. A lack of descriptors counts too.
+    Task groups and agent frameworks wrap what a tool raises, so its causes and members count too.
     """
     if open_files.is_shortage(error):
         return OUT_OF_FILES
-    return next(
-        (str(item) for item in _nested_errors(error, set()) if isinstance(item, Outage)), None
-    )
+    for item in _nested_errors(error, set()):
+        if isinstance(item, RunFailed):
+            return item.error
+        if isinstance(item, Outage):
+            return RunError(item.cause, str(item))
+    # The lines of source are left out, because one may contain a key.
+    frames = [
+        f'  File "{frame.f_code.co_filename}", line {line}, in {frame.f_code.co_name}'
+        for frame, line in traceback.walk_tb(error.__traceback__)
+    ]
+    message = f"{type(error).__name__}: {error}"
+    return RunError(ends.AGENT_ERROR, message, "\n".join(frames[-MAX_FRAMES:]))
 
 
 def _nested_errors(error: BaseException | None, seen: set[int]) -> Iterator[BaseException]:
@@ -63,20 +74,20 @@ def _nested_errors(error: BaseException | None, seen: set[int]) -> Iterator[Base
             yield from _nested_errors(inner, seen)
 
 
-def rollout_error(record: Record, error: str | None) -> str | None:
-    """Return the error message to report for a finished agent loop, or None if it succeeded.
+def rollout_error(record: Record, error: RunError | None) -> RunError | None:
+    """Return the error to report for a finished agent loop, or None if it succeeded.
 
     `error` is what the loop raised. A server failure found in its journal `record` goes first.
     """
-    if ends.end_of(error) in ends.OUTAGES:
+    if error is not None and error.kind in ends.OUTAGES:
         return error
     outage = _reported_outage(record) or model_outage(record, error) or _tool_outage(record)
-    if outage is None:
-        return error
-    return outage if error is None else f"{outage}; then the loop raised {error}"
+    if outage is None or error is None:
+        return outage or error
+    return RunError(outage.kind, f"{outage.message}; then the loop raised {error.message}")
 
 
-def model_outage(record: Record, error: str | None = None) -> str | None:
+def model_outage(record: Record, error: RunError | None = None) -> RunError | None:
     """Describe a failed model call that has affected the rollout, if there is one.
 
     A failure is harmless only if the agent retried the same request with success. Any other
@@ -101,11 +112,9 @@ def model_outage(record: Record, error: str | None = None) -> str | None:
         never_worked = is_unsupported(outcome) and entry.route not in working_routes
         if never_worked and (error is not None or any(item.committed for item in healthy)):
             continue
-        return str(
-            Outage(
-                ends.MODEL_SERVER,
-                f"{_describe_call(entry)} failed ({failure}), and no retry of it succeeded",
-            )
+        return RunError.of_outage(
+            ends.MODEL_SERVER,
+            f"{_describe_call(entry)} failed ({failure}), and no retry of it succeeded",
         )
     return None
 
@@ -116,7 +125,7 @@ def is_unsupported(outcome: Outcome) -> bool:
     return isinstance(outcome, Reply) and (outcome.status in _UNSUPPORTED or no_tokens)
 
 
-def _tool_outage(record: Record) -> str | None:
+def _tool_outage(record: Record) -> RunError | None:
     """Describe a tool server whose last call failed, if there is one."""
     last = {
         entry.server: (entry, outcome)
@@ -126,17 +135,15 @@ def _tool_outage(record: Record) -> str | None:
     for entry, outcome in last.values():
         answered_late = isinstance(outcome, Failure) and entry.revision is not None
         if (failure := describe_failure(outcome, model=False)) and not answered_late:
-            return str(
-                Outage(
-                    ends.TOOL_SERVER,
-                    f"{_describe_call(entry)} failed ({failure}), and no later call to that "
-                    "server succeeded",
-                )
+            return RunError.of_outage(
+                ends.TOOL_SERVER,
+                f"{_describe_call(entry)} failed ({failure}), and no later call to that "
+                "server succeeded",
             )
     return None
 
 
-def _reported_outage(record: Record) -> str | None:
+def _reported_outage(record: Record) -> RunError | None:
     """Return the first outage that a call in the journal reports explicitly, if any."""
     return next(filter(None, starmap(_reported, _completed_calls(record))), None)
 
@@ -153,27 +160,27 @@ def _was_delayed(outcome: Outcome) -> bool:
     return isinstance(outcome, Failure) and outcome.kind == DELAYED
 
 
-def _reported(entry: Entry, outcome: Outcome) -> str | None:
+def _reported(entry: Entry, outcome: Outcome) -> RunError | None:
     """Return the outage that this call's outcome reports explicitly, if any."""
     if _was_delayed(outcome) and entry.call is None:
-        return str(
-            Outage(ends.TOOL_SERVER, f"{_describe_call(entry)} timed out while it was unreachable")
+        return RunError.of_outage(
+            ends.TOOL_SERVER, f"{_describe_call(entry)} timed out while it was unreachable"
         )
     if not isinstance(outcome, Reply):
         if outcome.kind == open_files.FAILED_STEP:
             return OUT_OF_FILES
-        is_ours = outcome.kind == Outage.__name__ and ends.end_of(outcome.message) in ends.OUTAGES
-        return outcome.message if is_ours else None
+        end = ends.end_of(outcome.message) if outcome.kind == Outage.__name__ else None
+        return next((RunError(kind, outcome.message) for kind in ends.OUTAGES if kind == end), None)
     if entry.call is None and _lost_mcp_question(outcome):
         detail = "rejected the state of its own MCP question, as after a restart or a long pause"
-        return str(Outage(ends.TOOL_SERVER, f"{_describe_call(entry)} {detail}"))
+        return RunError.of_outage(ends.TOOL_SERVER, f"{_describe_call(entry)} {detail}")
     reported = next((value for name, value in outcome.headers if name == ends.HEADER), None)
     if reported is None:
         return None
     # A misspelt cause must not turn an outage into a reward.
     cause: ends.Cause = next((item for item in ends.OUTAGES if item == reported), ends.TOOL_SERVER)
-    return str(
-        Outage(cause, f"{_describe_call(entry)} answered with {ends.HEADER}: {reported[:80]}")
+    return RunError.of_outage(
+        cause, f"{_describe_call(entry)} answered with {ends.HEADER}: {reported[:80]}"
     )
 
 

@@ -13,6 +13,7 @@ from attrs import define, field, frozen
 
 from quiesce.fsm.ports.outcome import BadValue, Refused
 from quiesce.participants.gym.protocol import wire
+from quiesce.participants.gym.protocol.ends import TASK_ERROR, RunError
 from quiesce.participants.gym.servers.hold.chunked_records import SavedIncrements
 from quiesce.participants.replay.work_time import WorkClock
 from quiesce.participants.rollouts.journal import Journal, Record, other_models, rewound
@@ -212,7 +213,7 @@ def digest_of(value: Any) -> str:
     return hashlib.sha256(canonical(value)).hexdigest()
 
 
-def build_run_reply(run: ServerRun, result: Any, error: str | None) -> wire.RunReply:
+def build_run_reply(run: ServerRun, result: Any, failure: RunError | None) -> wire.RunReply:
     """Build the response to /run.
 
     The result is converted to JSON and back, so that it is the same before and after a restore.
@@ -221,9 +222,10 @@ def build_run_reply(run: ServerRun, result: Any, error: str | None) -> wire.RunR
     try:
         result = json.loads(canonical(as_json(result, "result", wire.UNSENDABLE)))
     except BadValue as problem:
-        result, error = None, error or str(problem)
+        result = None
+        failure = failure or RunError(TASK_ERROR, str(problem))
     result = run.journal.keys.mask_result(result)
-    error = error and run.journal.keys.mask_error(error)
+    error = None if failure is None else run.journal.keys.mask_error(failure.message)
     return wire.RunReply(
         rollout_id=run.rollout_id,
         attempt_index=run.run.attempt_index,
@@ -234,6 +236,8 @@ def build_run_reply(run: ServerRun, result: Any, error: str | None) -> wire.RunR
         replayed=run.journal.replayed_turns,
         other_models=other_models(run.journal.record()),
         error=error,
+        error_kind=failure.kind if failure else None,
+        frames=failure.frames if failure else "",
         journal=encode_journal(run.record()) if run.with_journal else None,
         resumptions=wire.resumptions_by_kind(run.journal.resumptions),
         has_effects=side_effect(run.journal.unrecorded) is not None,

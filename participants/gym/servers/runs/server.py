@@ -19,6 +19,7 @@ from quiesce.fsm.ports.logs import logger
 from quiesce.fsm.ports.outcome import Refused
 from quiesce.participants.gym.protocol import branching, recovery, wire
 from quiesce.participants.gym.protocol.deltas import TrackedDict
+from quiesce.participants.gym.protocol.ends import AGENT_ERROR, RunError
 from quiesce.participants.gym.servers.hold.gate import ServerGate
 from quiesce.participants.gym.servers.hold.part import Part, PartExport
 from quiesce.participants.gym.servers.hold.recovery_cache import RecoveryCache
@@ -151,7 +152,7 @@ class RunServer(Part[SavedRun | RetainedResult], Generic[R]):
         """
 
     @abstractmethod
-    async def _play(self, run: R) -> tuple[Any, str | None]:
+    async def _play(self, run: R) -> tuple[Any, RunError | None]:
         """Run the rollout, and return its result and its error. This must never raise."""
 
     # -- /run ----------------------------------------------------------------------------------
@@ -335,7 +336,8 @@ class RunServer(Part[SavedRun | RetainedResult], Generic[R]):
         if name in self._executing and not run.is_isolated:
             log.warning("%s: %s", name, STILL_RUNNING)
             if run.plan.journal is None:
-                await self._conclude(run, asyncio.sleep(0, (None, STILL_RUNNING)))
+                error = RunError(AGENT_ERROR, STILL_RUNNING)
+                await self._conclude(run, asyncio.sleep(0, (None, error)))
             else:
                 run.cancel(wire.UNCERTAIN, STILL_RUNNING)
             return
@@ -349,7 +351,9 @@ class RunServer(Part[SavedRun | RetainedResult], Generic[R]):
             if self._executing.get(name) is task:
                 del self._executing[name]
 
-    async def _conclude(self, run: R, work: Coroutine[Any, Any, tuple[Any, str | None]]) -> None:
+    async def _conclude(
+        self, run: R, work: Coroutine[Any, Any, tuple[Any, RunError | None]]
+    ) -> None:
         """Do the run's work, and retain and deliver its result."""
         run.work = asyncio.create_task(work)
         await asyncio.wait([run.work])
