@@ -48,7 +48,7 @@ from quiesce.fsm.ports.store import SavedPart
 from quiesce.fsm.ports.token import RestoreToken
 from quiesce.fsm.running.pause_steps import ActivePause
 from quiesce.jobs.cluster.settings import RayCluster
-from quiesce.jobs.errors import JobError, Preempted
+from quiesce.jobs.errors import JobError, Preempted, RolloutsFailed, SetupError
 from quiesce.participants.data_plane.barrier import AsyncBarrier
 from quiesce.participants.testing.memory import Fault, MemoryParticipant
 from quiesce.storage.folder.store import FolderStore
@@ -96,9 +96,11 @@ __all__ = [
     "RestoreToken",
     "Restored",
     "Rollout",
+    "RolloutsFailed",
     "SaveOutcome",
     "Saved",
     "SavedPart",
+    "SetupError",
     "Signal",
     "Skip",
     "SkipReason",

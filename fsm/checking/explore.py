@@ -16,6 +16,7 @@ from typing import Generic, Protocol, TypeVar
 
 from attrs import define, field, frozen
 
+from quiesce.fsm.checking.model.failures import FailureModel
 from quiesce.fsm.checking.model.hand_over import SplitRestoreModel
 from quiesce.fsm.checking.model.protocol import ProtocolModel as Servers
 from quiesce.fsm.checking.model.recovery import FAULTS, RecoveryModel
@@ -26,13 +27,14 @@ from quiesce.fsm.tables.hold import HOLD
 from quiesce.fsm.tables.pause import PAUSE
 from quiesce.fsm.tables.recover import RECOVER
 from quiesce.fsm.tables.restore import RESTORE, RESTORES
+from quiesce.fsm.tables.rollout import POLICIES, ROLLOUT
 from quiesce.fsm.tables.run import RUN
 from quiesce.fsm.tables.save import HOLD_LOST, SAVES
 from quiesce.fsm.tables.table import Row, StateTable, TableState
 
 W = TypeVar("W")
 TABLES = (*SAVES, PAUSE, RESTORE)  # the operations that run in a single process
-EVERY_TABLE = (*SAVES, PAUSE, *RESTORES, HOLD, RUN, RECOVER)
+EVERY_TABLE = (*SAVES, PAUSE, *RESTORES, HOLD, RUN, RECOVER, ROLLOUT)
 SIZES = ((4, 1), (2, 2))  # servers, faults
 ROLLOUT_FAULTS, RUN_FAULTS = 3, 2
 
@@ -243,6 +245,9 @@ class Check:
         yield explore(run)
         yield explore(recovery)
         self.fired |= run.rows_fired | recovery.rows_fired
+        for failures in map(FailureModel, POLICIES):
+            yield explore(failures)
+            self.fired |= failures.rows_fired
 
     def never_fired(self) -> list[str]:
         """Return the transitions that no model took, except the expected ones in `NEVER_FIRED`."""

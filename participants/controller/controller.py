@@ -35,6 +35,7 @@ from attrs import evolve
 
 from quiesce.fsm.ports.logs import logger
 from quiesce.fsm.ports.outcome import Anchor, InvariantError, Refused, Unavailable
+from quiesce.fsm.tables.rollout import OWN_FAILURES, ErrorPolicy
 from quiesce.participants.cancellation import CallCanceller
 from quiesce.participants.controller import restoring
 from quiesce.participants.controller.arrays import with_arrays
@@ -51,6 +52,7 @@ from quiesce.participants.controller.dispatch import (
 )
 from quiesce.participants.controller.forks import ForkedGroups
 from quiesce.participants.controller.ledger import (
+    BEGAN_AFTER,
     MASKED,
     LedgerEntry,
     MutationPermit,
@@ -60,7 +62,6 @@ from quiesce.participants.controller.loader import Loader, switches_data_set
 from quiesce.participants.controller.losses import RestoreLosses, discarded_work
 from quiesce.participants.controller.recoveries import Recoveries, Waiting
 from quiesce.participants.controller.restoring import (
-    BEGAN_AFTER,
     GAVE_UP,
     NOT_IN_GYM,
     RESTORED,
@@ -93,6 +94,7 @@ from quiesce.participants.gym.protocol.branching import NOT_FORKABLE
 from quiesce.participants.gym.protocol.merge import join_names
 from quiesce.participants.gym.protocol.placement import home, service_of
 from quiesce.participants.gym.protocol.wire import (
+    NEEDS_REPAIR,
     RAN_AGAIN,
     RunId,
     RunReply,
@@ -208,6 +210,7 @@ class RlController:
         self.avoided = frozenset[str]()  # servers that were declared lost
         self.max_masked, self.max_outages = max_masked, max_outages
         self.rollbacks: Rollbacks = ()  # the restores that lost weights (U13)
+        self._describe_prompt: Callable[[int], str] = "prompt {}".format
         self._masking = asyncio.Lock()  # Siblings can fail at the same time.
 
     # -- rollouts ------------------------------------------------------------------------------
@@ -242,7 +245,7 @@ class RlController:
         entry, incarnation = self.ledger.get(rollout_id), self.incarnation
         if entry is None:
             return None
-        server = await self.gate.wait_for_server(*await self.candidates(entry))
+        server = await self._gate_of(rollout_id).wait_for_server(*await self.candidates(entry))
         async with self.change("dispatch", incarnation) as permit:
             entry = self.ledger.get(rollout_id)
             if permit is None or entry is None or entry.state != "reserved":
@@ -256,6 +259,17 @@ class RlController:
             ):
                 self.ledger.note_reason(permit, rollout_id, RUN_NOT_SAVED)
             return request
+
+    def _gate_of(self, rollout_id: str) -> DispatchGate:  # noqa: ARG002
+        """Return the gate at which the runs of this rollout wait."""
+        return self.gate
+
+    def _error_policy(self) -> ErrorPolicy:
+        return ErrorPolicy(OWN_FAILURES if self.keeps_errors else frozenset())
+
+    def _describe_task(self, entry: LedgerEntry) -> str:
+        """Name a rollout's task for a message, which must not quote the prompt (W29)."""
+        return self._describe_prompt(entry.prompt)
 
     def _note_sending(self, entry: LedgerEntry) -> bool:  # noqa: ARG002
         """Return whether an earlier process had sent this rollout, which a subclass may record."""
@@ -448,7 +462,8 @@ class RlController:
             if reply.is_outage:
                 self.ledger.mask(permit, entry.rollout_id)
                 self.costs.count("rollouts_masked", reply.end)
-            if all(sibling.state == "sealed" for sibling in self.ledger.group(entry.group)):
+            siblings = self.ledger.group(entry.group)
+            if not entry.is_side and all(sibling.state == "sealed" for sibling in siblings):
                 self.replay.add(entry.group)
                 self.forks.release(entry.group, self.ledger)
             await self._clear(permit)
@@ -545,7 +560,8 @@ class RlController:
             self.forks.release(group, self.ledger)
             if put_back and not self.forks.is_fork(members[0]):
                 self.loader.put_back(members[0].prompt)
-            self._note_drop(members[0].prompt, reason)
+            if not members[0].is_side:
+                self._note_drop(members[0].prompt, reason)
         unfinished = [entry.rollout_id for entry in members if entry.unfinished]
         await self.gate.wait_open()
         try:
@@ -686,6 +702,7 @@ class RlController:
             if point and may_begin
             else None,
             with_journal=self._archive is not None,
+            after_repair=entry.expect == "recovery" and entry.reason == NEEDS_REPAIR,
         )
 
     def _task_of(self, entry: LedgerEntry) -> dict[str, Any]:
@@ -706,8 +723,9 @@ class RlController:
             return
         try:
             rows = await existing_rows(self.plane, reply.rows)
+            prompt = None if entry.is_side else entry.prompt
             history = History.of_reply(
-                reply, prompt=entry.prompt, agent=service_of(entry.server), rows=rows
+                reply, prompt=prompt, agent=service_of(entry.server), rows=rows
             )
         except (OSError, TimeoutError, ValueError) as error:
             _log.warning(
@@ -902,7 +920,7 @@ class RlController:
     def changes(self) -> object:
         """Return a value that changes when there is something new to save, or None if unknown."""
         if self._turns is None:
-            return None if self.ledger.sent() else self.barrier.mutations
+            return None if self.ledger.sent() or self.ledger._side else self.barrier.mutations
         return self.barrier.mutations, self._turns()
 
     # -- ChecksAnchors ---------------------------------------------------------------------------

@@ -17,7 +17,7 @@ from attrs import evolve, field, frozen
 from quiesce.fsm.ports import strict
 from quiesce.fsm.ports.outcome import InvariantError
 from quiesce.participants.data_plane.participant import TRAINING_ROW
-from quiesce.participants.gym.protocol.wire import ResultRef
+from quiesce.participants.gym.protocol.wire import NEEDS_REPAIR, ResultRef
 from quiesce.participants.rollouts.json_values import to_builtins
 
 RolloutState = Literal["reserved", "dispatched", "sealed", "claimed", "trained", "dropped"]
@@ -27,6 +27,12 @@ CLOSED: tuple[RolloutState, ...] = ("trained", "dropped")
 Expect = Literal["fresh", "continuation", "finished", "recovery"]
 # The `reason` of a rollout that was masked after an outage, and the column that marks its row.
 MASKED = "masked"
+# The reason of a rollout that had not started at the cut. Saved ledgers hold this text.
+BEGAN_AFTER = "began after the snapshot"
+# The reasons for sampling a rollout again after the agent's own failure.
+LOOP_FAILED = "loop_failed"
+BAD_RESULT = "bad_result"
+NO_PROMPT = -1  # the `prompt` of a rollout that belongs to an evaluation or to `Job.fork`
 
 # For each state, the states from which a rollout may enter it.
 _ALLOWED_FROM: Mapping[RolloutState, tuple[RolloutState, ...]] = {
@@ -58,6 +64,8 @@ class LedgerEntry:
         row_key: The key of its training row, while that row is in the data plane.
         ack_owed: Whether its result still has to be acknowledged to Gym.
         rows: The keys of the capture rows that still have to be cleared.
+        discarded: How many times its history was discarded, for any reason.
+        resampled: How many of those times the agent itself had failed.
     """
 
     rollout_id: str
@@ -77,6 +85,13 @@ class LedgerEntry:
     result_digest: str = ""
     ack_owed: bool = False
     rows: tuple[str, ...] = ()
+    discarded: int = 0
+    resampled: int = 0
+
+    @property
+    def is_side(self) -> bool:
+        """Whether it belongs to no training step. It is then a group by itself."""
+        return self.prompt == NO_PROMPT
 
     @property
     def unfinished(self) -> bool:
@@ -125,8 +140,14 @@ class LedgerEntry:
             reason: Why it starts over.
             counted: Whether to add one to `start_overs`.
         """
-        run, start_overs = self.attempt_index + 1, self.start_overs + counted
-        return evolve(self.next_run("fresh"), lineage=run, reason=reason, start_overs=start_overs)
+        return evolve(
+            self.next_run("fresh"),
+            lineage=self.attempt_index + 1,
+            reason=reason,
+            start_overs=self.start_overs + counted,
+            discarded=self.discarded + (reason != BEGAN_AFTER),
+            resampled=self.resampled + (reason in (LOOP_FAILED, BAD_RESULT)),
+        )
 
 
 class MutationPermit:
@@ -193,6 +214,7 @@ class RolloutLedger:
         self._expected: dict[str, None] = {}
         self._fresh: dict[str, None] = {}
         self._sent: dict[str, None] = {}
+        self._side: dict[str, None] = {}  # unfinished, and in none of the three above
         self._acks: dict[str, None] = {}
         self._uncleared: dict[str, None] = {}
         self.totals = totals or Totals()
@@ -229,7 +251,7 @@ class RolloutLedger:
     def unfinished(self) -> dict[str, None]:
         """Return the ids of the rollouts that are running or unsent, as a new ordered set."""
         ids = self._sent.copy()
-        ids.update(self._expected | self._fresh)
+        ids.update(self._expected | self._fresh | self._side)
         return ids
 
     def unacknowledged(self) -> tuple[ResultRef, ...]:
@@ -250,7 +272,7 @@ class RolloutLedger:
         counts["dropped"] = sum(self.totals.dropped.values())
         for name, members in self._groups.items():
             state = _group_state(name, {self._entries[member].state for member in members})
-            if state not in CLOSED:
+            if state not in CLOSED and not self._entries[members[0]].is_side:
                 counts[state] += 1
         return {state: counts[state] for state in GROUP_STATES}
 
@@ -270,7 +292,8 @@ class RolloutLedger:
         """Record the step that the trainer had reached before the first prompt was drawn."""
         permit.check("draw")
         _require(
-            not self._entries, f"Cannot start at step {step}. The ledger already has rollouts."
+            all(entry.is_side for entry in self._entries.values()),
+            f"Cannot start at step {step}. The ledger already has rollouts.",
         )
         self.totals = evolve(self.totals, trained_step=int(step))
 
@@ -294,6 +317,15 @@ class RolloutLedger:
                 )
             )
 
+    def _reserve_side(self, permit: MutationPermit, name: str, index: int, server: str) -> None:
+        """Add a rollout that belongs to no training step."""
+        permit.check("draw")
+        self._put(
+            LedgerEntry(
+                rollout_id=name, group=name, generation=index, prompt=NO_PROMPT, server=server
+            )
+        )
+
     def dispatch(
         self, permit: MutationPermit, rollout_id: str, server: str | None = None
     ) -> LedgerEntry:
@@ -305,7 +337,13 @@ class RolloutLedger:
     def note_reason(self, permit: MutationPermit, rollout_id: str, reason: str) -> None:
         """Record why the run that is being sent starts from the prompt again."""
         permit.check("dispatch")
-        self._put(evolve(self._entries[rollout_id], reason=reason))
+        entry = self._entries[rollout_id]
+        self._put(evolve(entry, reason=reason, discarded=entry.discarded + 1))
+
+    def _await_repair(self, permit: MutationPermit, rollout_id: str) -> None:
+        """Record that the run's failure was not its own, so that its next run replays it (O4)."""
+        permit.check("recover")
+        self._put(evolve(self._entries[rollout_id], reason=NEEDS_REPAIR))
 
     def seal(
         self, permit: MutationPermit, rollout_id: str, result: str, row: str, rows: tuple[str, ...]
@@ -396,7 +434,8 @@ class RolloutLedger:
         for entry in self.group(group):
             capture = rows.get(entry.rollout_id, ())
             self._change(evolve(entry, state="dropped", reason=reason, rows=capture))
-        self.totals = self.totals.after_drop(reason)
+        if not entry.is_side:
+            self.totals = self.totals.after_drop(reason)
 
     def cleared(self, permit: MutationPermit, rollouts: Iterable[LedgerEntry]) -> None:
         """Record that the unneeded rows listed in `rollouts` have been deleted from storage.
@@ -445,9 +484,13 @@ class RolloutLedger:
         if name not in self._entries:
             self._groups.setdefault(entry.group, []).append(name)
         self._entries[name] = entry
-        _set_membership(self._expected, name, entry.state == "reserved" and not entry.starts_fresh)
-        _set_membership(self._fresh, name, entry.starts_fresh)
-        _set_membership(self._sent, name, entry.state == "dispatched")
+        if entry.is_side:
+            _set_membership(self._side, name, entry.unfinished)
+        else:
+            continues = entry.state == "reserved" and not entry.starts_fresh
+            _set_membership(self._expected, name, continues)
+            _set_membership(self._fresh, name, entry.starts_fresh)
+            _set_membership(self._sent, name, entry.state == "dispatched")
         _set_membership(self._acks, name, entry.ack_owed)
         uncleared = bool(entry.rows or (entry.is_closed and entry.row_key))
         _set_membership(self._uncleared, name, uncleared and not entry.unfinished)

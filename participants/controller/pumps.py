@@ -1,48 +1,19 @@
-"""The rollout pump, which draws prompts, sends runs, stores results and restarts failed runs."""
+"""The rollout pump, which draws prompts and decides which rollouts play now."""
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
 from collections.abc import Awaitable, Callable, Collection, Iterable, Iterator
-from functools import partial
 from itertools import chain
 
-from quiesce.fsm.ports.logs import logger
-from quiesce.fsm.ports.outcome import BadValue, InvariantError, Refused, Unavailable
-from quiesce.fsm.tables.recover import AWAY, RECOVER
-from quiesce.fsm.tables.save import OK
+from quiesce.fsm.ports.outcome import BadValue, Refused
 from quiesce.participants.controller.controller import RlController
-from quiesce.participants.controller.dispatch import NO_ANSWER, call_gym
-from quiesce.participants.controller.recovery_steps import (
-    SURELY_LOST,
-    Outages,
-    RecoverySteps,
-    event_of,
-)
+from quiesce.participants.controller.delivery import Backoff
+from quiesce.participants.controller.driver import BAD_TASK, RolloutDriver
 from quiesce.participants.controller.restoring import GAVE_UP
-from quiesce.participants.controller.results import ROWS_MISSING
-from quiesce.participants.error_log import ServerErrorLog, ThrottledLog
-from quiesce.participants.gym.protocol import wire
-from quiesce.participants.gym.protocol.branching import NOT_FORKABLE
 
-_log = logger("quiesce.pump")
-
-# A run that is refused with one of these codes can never finish.
-LOST = wire.LOST | SURELY_LOST | {wire.NO_CONTINUATION, wire.REPLAY_MISMATCH, ROWS_MISSING}
-LOST |= {wire.RESTART_ONLY}
-LOOP_FAILED = "loop_failed"
-BAD_RESULT = "bad_result"
-# Start-overs for these reasons wait longer each time. Otherwise a tool that is broken for one
-# second would fail every retry at once, and use up the start-overs of all rollouts.
-LOOP_FAILURES = frozenset({LOOP_FAILED, BAD_RESULT})
-# Sending the same request again cannot help with these.
-FINAL = LOST | LOOP_FAILURES
-NO_TASK = "no_task"  # A group was dropped because the loader did not return its prompt.
-BAD_TASK = "bad_task"  # A group was dropped because its prompt cannot be sent.
-UNRELEASED = "silent"  # The server has not confirmed the end of a save, so nothing is sent to it.
 ADMIT_EVERY_S = 5.0
-MAX_RETRY_DELAY_S = 30.0
 MAX_BAD_TASKS = 100  # So many in a row mean that the data set is broken, not one prompt.
 
 
@@ -65,9 +36,10 @@ class RolloutPump:
         sleep: Replaces `asyncio.sleep` in tests.
 
     Attributes:
-        last_refusal: Why the current `run` last dropped a group whose prompt or result could not be
-            sent.
+        last_refusal: Why the current `run` last dropped a group.
     """
+
+    _stop_error: type[Refused] = Refused
 
     def __init__(
         self,
@@ -85,21 +57,16 @@ class RolloutPump:
                 f"{concurrency}, {max_open_groups} and {send_attempts}"
             )
         self.rl, self.concurrency, self.max_open_groups = rl, concurrency, max_open_groups
-        self._attempts, self._delay_s, self._sleep = send_attempts, retry_delay_s, sleep
+        self._backoff = Backoff(send_attempts, retry_delay_s, sleep)
+        self._driver = RolloutDriver(rl, self._backoff, rl._error_policy())
         self._running: dict[str, asyncio.Task[None]] = {}
-        self._server_errors, self._plane_errors = ServerErrorLog(_log), ThrottledLog(_log)
-        self._recovery = RecoverySteps(rl)
-        self._outages = Outages(
-            rl, lambda attempt: sleep(self._backoff_s(attempt)), self._retry_on_plane_error
-        )
-        self._has_had_response = False  # whether any run has ever had a response
-        self._bad_tasks = 0  # since the last task that could be sent
+        self._slots: set[str] = set()  # the same rollouts, unless several pumps share their limit
         self.last_refusal = ""
 
     @property
     def troubles(self) -> dict[str, int]:
         """For each failing server, how many requests returned no result."""
-        return self._server_errors.counts()
+        return self._driver.delivery.server_errors.counts()
 
     async def run(self, groups: Collection[str] | None = None) -> None:
         """Run rollouts until the loader is exhausted and all of them have finished.
@@ -114,28 +81,61 @@ class RolloutPump:
             ExceptionGroup: The controller has a bug, the row store (data plane) stays unreachable,
                 the credential `run_token` was wrong from the start, or no task can be sent. The
                 other rollouts are cancelled.
+            Refused: The set-up needs a repair, after which the rollouts continue. The code is
+                `gave_up`.
         """
-        self._bad_tasks, self.last_refusal = 0, ""
-        incarnation = self.rl.incarnation
-        async with asyncio.TaskGroup() as tasks:
-            cleaning, admitting = (
-                tasks.create_task(self._keep_cleaning_up()),
-                tasks.create_task(self._keep_admitting_servers()),
+        self._driver.reset()
+        self.last_refusal = ""
+        try:
+            async with asyncio.TaskGroup() as tasks:
+                cleaning = tasks.create_task(self._keep_cleaning_up())
+                admitting = tasks.create_task(self._keep_admitting_servers())
+                await self._schedule(tasks, None if groups is None else frozenset(groups))
+                cleaning.cancel()
+                admitting.cancel()
+        finally:
+            # A task that is cancelled before it begins does not free its own slot.
+            for rollout_id in [name for name, task in self._running.items() if task.done()]:
+                self._free_slot(rollout_id)
+        await self._tend()
+        if self._driver.broken:
+            raise self._stop_error(
+                GAVE_UP,
+                f"{self._driver.broken}\nThe rollouts that have stopped are not scored. Repair "
+                "the cause and start again, and they continue.",
             )
-            while True:
-                changed = self.rl.bell.next_event()
-                if groups is not None and incarnation != self.rl.incarnation:
-                    break  # These groups were chosen before a restore.
-                self._start(tasks, self._waiting(groups))
-                if groups is None:
-                    self._check_data_set()
-                    await self._draw(tasks)
-                if self._done(groups):
-                    break
-                await changed.wait()
-            cleaning.cancel()
-            admitting.cancel()
-        await self.rl.tend()
+
+    async def _schedule(self, tasks: asyncio.TaskGroup, groups: Collection[str] | None) -> None:
+        """Start rollouts as slots become free, until all have ended or the set-up is broken."""
+        driver = self._driver
+        incarnation = self.rl.incarnation
+        while not driver.broken:
+            changed = self.rl.bell.next_event()
+            if groups is not None and incarnation != self.rl.incarnation:
+                return  # These groups were chosen before a restore.
+            self._start(tasks, self._waiting(groups))
+            if groups is None:
+                self._check_data_set()
+                await self._draw(tasks)
+            if self._done(groups) and not driver.broken:
+                return
+            may_draw_later = groups is None and self.rl.gate.closed
+            if 0 < len(driver.evidence.held) == len(self._running) and not may_draw_later:
+                driver.evidence.conclude()
+            await changed.wait()
+        while driver.stopping:
+            await self.rl.bell.next_event().wait()
+        for task in self._running.values():
+            task.cancel()
+
+    def _has_free_slot(self) -> bool:
+        """Return whether a rollout may start. Held failures make room for more evidence (O3)."""
+        evidence = self._driver.evidence
+        spare = len(evidence.held)
+        if spare > self.concurrency:
+            needed = evidence.tasks_needed * self.rl.group_size
+            spare = min(spare, max(needed, self.concurrency))
+        return len(self._slots) < self.concurrency + spare
 
     def _check_data_set(self) -> None:
         """Raise `BadValue` if every task, or `MAX_BAD_TASKS` in a row, could not be sent.
@@ -144,13 +144,15 @@ class RolloutPump:
         succeed.
         """
         loader, dropped = self.rl.loader, self.rl.ledger.totals.dropped
-        all_bad = self._bad_tasks and loader.exhausted and dropped.get(BAD_TASK) == loader.drawn
-        if all_bad or self._bad_tasks >= MAX_BAD_TASKS:
+        all_bad = (
+            self._driver.bad_tasks and loader.exhausted and dropped.get(BAD_TASK) == loader.drawn
+        )
+        if all_bad or self._driver.bad_tasks >= MAX_BAD_TASKS:
             what = (
-                f"None of the last {self._bad_tasks} prompts could be sent. Fix the data set. "
-                "The last error was"
+                f"None of the last {self._driver.bad_tasks} prompts could be sent. "
+                "Fix the data set. The last error was"
             )
-            raise BadValue(what, self.last_refusal)
+            raise BadValue(what, self._driver.last_drop)
 
     def _done(self, groups: Collection[str] | None) -> bool:
         """Return whether all rollouts of these groups, or of the loader if None, have ended."""
@@ -174,7 +176,7 @@ class RolloutPump:
 
     async def _draw(self, tasks: asyncio.TaskGroup) -> None:
         """Draw and start new groups while there is capacity."""
-        while len(self._running) < self.concurrency and self._may_draw():
+        while self._has_free_slot() and self._may_draw():
             group = await self.rl.draw()
             if group is not None:
                 self._start(tasks, [entry.rollout_id for entry in self.rl.ledger.group(group)])
@@ -182,14 +184,19 @@ class RolloutPump:
     def _start(self, tasks: asyncio.TaskGroup, waiting: Iterable[str]) -> None:
         """Start a task for each waiting rollout, up to the concurrency limit."""
         for rollout_id in waiting:
-            if len(self._running) >= self.concurrency:
+            if not self._has_free_slot():
                 return
             if rollout_id not in self._running:
+                self._slots.add(rollout_id)
                 self._running[rollout_id] = tasks.create_task(self._run_rollout(rollout_id))
 
     def _may_draw(self) -> bool:
         """Return whether rollouts may be sent now, and the limits allow another prompt."""
-        if self.rl.gate.closed or self.rl.loader.exhausted or self._bad_tasks >= MAX_BAD_TASKS:
+        if (
+            self.rl.gate.closed
+            or self.rl.loader.exhausted
+            or self._driver.bad_tasks >= MAX_BAD_TASKS
+        ):
             return False
         return self.rl.open_groups < self.max_open_groups
 
@@ -197,9 +204,9 @@ class RolloutPump:
         """Keep acknowledging results and clearing rows, and back off after a failure."""
         while True:
             changed = self.rl.bell.next_event()
-            await self.rl.tend()
+            await self._tend()
             if self.rl.owes and not self.rl.gate.closed:
-                await self._sleep(self._backoff_s(self.rl.troubles))
+                await self._backoff.wait(self.rl.troubles)
             else:
                 with contextlib.suppress(TimeoutError):
                     async with asyncio.timeout(self.rl.reconciler.due_in_s()):
@@ -211,220 +218,23 @@ class RolloutPump:
         Otherwise nothing would notice: only a run that was sent triggers a health check, and no run
         is sent to those servers.
         """
-        while self._recovery.has_health_checks:
+        while self._driver.delivery.recovery.has_health_checks:
             await self.rl.gate.wait_excluding()
             await asyncio.sleep(ADMIT_EVERY_S)
             if self.rl.gate.excluded:
-                await self._recovery.admit_open_servers()
+                await self._driver.delivery.recovery.admit_open_servers()
+
+    async def _tend(self) -> None:
+        await self.rl.tend()
 
     async def _run_rollout(self, rollout_id: str) -> None:
-        """Send the rollout's current run, and follow it until the ledger records its end."""
         try:
-            if await self._wait_if_dropping(rollout_id):
-                return
-            await self._recovery.refresh()
-            request = await self._prepare_request(rollout_id)
-            if request is not None:
-                self._bad_tasks, entry = 0, self.rl.in_flight(request)
-                try:
-                    await self._follow_run(request)
-                finally:
-                    self._server_errors.forget_caller(entry.server if entry else "", rollout_id)
+            await self._driver.drive(rollout_id)
         finally:
-            del self._running[rollout_id]
-            self.rl.bell.notify()
+            self.last_refusal = self._driver.last_drop
+            self._free_slot(rollout_id)
 
-    async def _prepare_request(self, rollout_id: str) -> wire.RunRequest | None:
-        """Return the run's request, or None. Drop the group if its task cannot be obtained."""
-        why: Exception | None = None
-        for attempt in range(self._attempts):
-            try:
-                return self.rl.sent(rollout_id) or await self.rl.send(rollout_id)
-            except InvariantError:
-                raise
-            except BadValue as error:
-                await self._drop(rollout_id, BAD_TASK, str(error))
-                return None
-            except Exception as error:  # noqa: BLE001  The loader is user code.
-                why = error
-            await self._sleep(self._backoff_s(attempt))
-        await self._drop(rollout_id, NO_TASK, f"the loader raised {why!r}")
-        return None
-
-    async def _drop(self, rollout_id: str, reason: str, why: str) -> None:
-        """Drop the rollout's group because no retry can help. Log it once for all siblings."""
-        entry = self.rl.ledger.get(rollout_id)
-        if entry is None or entry.is_closed or await self._wait_if_dropping(rollout_id):
-            return
-        self.last_refusal = f"{entry.group} (prompt {entry.prompt}) is dropped: {why}"
-        _log.warning("%s", self.last_refusal)
-        self._bad_tasks += reason == BAD_TASK
-        with self.rl.giving_up(entry.group):
-            await self._retry_on_plane_error(partial(self.rl.drop, entry.group, reason))
-
-    async def _wait_if_dropping(self, rollout_id: str) -> bool:
-        """If the rollout's group is being dropped, wait for the drop and return True.
-
-        A run that started now would only be cancelled by that drop.
-        """
-        entry = self.rl.ledger.get(rollout_id)
-        if entry is None or entry.group not in self.rl.dropping:
-            return False
-        while entry.group in self.rl.dropping:
-            await self.rl.bell.next_event().wait()
-        return True
-
-    async def _follow_run(self, request: wire.RunRequest) -> None:
-        """Send a run, and handle its failures until it ends, is resubmitted or starts over.
-
-        The state machine `RECOVER` decides each step.
-        """
-        state, reason, waits = RECOVER.initial, "", 0
-        while (step := RECOVER.states[state].step) and (entry := self.rl.in_flight(request)):
-            event = OK
-            if step == "play":
-                reason = await self._play(entry.server, request) or ""
-                event = event_of(NO_ANSWER if reason == UNRELEASED else reason)
-            elif step == "recall":
-                # Its server may have just come back.
-                is_adrift = request.rollout_id in self.rl.adrift
-                excused = bool(waits) or reason == UNRELEASED or is_adrift
-                reason = NO_ANSWER if reason == UNRELEASED else reason
-                event = await self._recovery.recall(entry, reason, excused=excused)
-            elif step == "move":
-                await self._recovery.resubmit(request, reason)
-            else:
-                await self._start_over(request, reason, entry.start_overs)
-            if event == AWAY:
-                await self._back_off(entry.server, request, waits)
-                waits += 1
-            state = RECOVER.next(state, event) or ""
-        if state not in ("recovered", "started_over"):
-            self._recovery.forget(request.rollout_id)
-        if state != "recovered":
-            self.rl.adrift.discard(request.rollout_id)
-
-    async def _play(self, server: str, request: wire.RunRequest) -> str | None:
-        """Send the run and wait for its result. Drop its group if task or result is invalid."""
-        try:
-            return await self._send_with_retries(server, request)
-        except BadValue as error:
-            if self.rl.in_flight(request) is not None:
-                await self._drop(request.rollout_id, GAVE_UP, str(error))
-            return None
-
-    async def _start_over(self, request: wire.RunRequest, reason: str, start_overs: int) -> None:
-        """Restart the rollout from its prompt, after a backoff if its own loop failed."""
-        _log.info("%s starts over: %s", request.rollout_id, wire.describe_reason(reason))
-        if reason in LOOP_FAILURES:
-            await self._sleep(self._backoff_s(start_overs))
-        await self._retry_on_plane_error(partial(self._recovery.start_over, request, reason))
-
-    async def _send_with_retries(self, server: str, request: wire.RunRequest) -> str | None:
-        """Send the request, and retry for as long as that may help.
-
-        Returns:
-            The reason why there is no result, or None if the reply was handled or the run is no
-                longer in flight.
-
-        Raises:
-            Refused: The server rejects the credential `run_token`, and no request of this trainer
-                has succeeded yet. The code is `unauthorized`.
-        """
-        reason: str | None = None
-        attempt = 0
-        while attempt < self._attempts:
-            if self.rl.in_flight(request) is None:
-                return None
-            reason = await self._send_once(server, request)
-            if reason is None or reason in FINAL:
-                return reason
-            if self._recovery.has_health_checks and reason == UNRELEASED:
-                return reason  # A health check shows whether the server is still paused.
-            if self._recovery.has_health_checks and attempt + 1 == self._attempts:
-                break  # Skip the last delay, so that the health check directly follows the failure.
-            attempt += await self._back_off(server, request, attempt)
-        if reason == wire.UNAUTHORIZED and not self._has_had_response:
-            why = f"{server} rejects this trainer's run token. Give both the same run_token."
-            raise Refused(reason, why)
-        return NO_ANSWER
-
-    async def _back_off(self, server: str, request: wire.RunRequest, attempt: int) -> bool:
-        """Wait before the next attempt. Return False if the wait was interrupted."""
-        if request.rollout_id not in self.rl.adrift:
-            await self._sleep(self._backoff_s(attempt))
-            return True
-        with contextlib.suppress(TimeoutError):
-            async with self.rl.backoffs.calling(server):
-                await self._sleep(self._backoff_s(attempt))
-                return True
-        return False
-
-    async def _retry_on_plane_error(self, change: Callable[[], Awaitable[object]]) -> None:
-        """Call `change`, retrying if the row store (data plane) fails. Raise if all tries fail.
-
-        No rollout can continue without that store, so `change` gets twice as many attempts as a
-        request to a server.
-        """
-        for attempt in range(2 * self._attempts):
-            try:
-                await change()
-            except (OSError, TimeoutError) as error:
-                self._plane_errors.record("A call to the data plane failed", error)
-                if attempt + 1 == 2 * self._attempts:
-                    raise
-                await self._sleep(self._backoff_s(attempt))
-            else:
-                self._plane_errors.reset()
-                return
-
-    def _backoff_s(self, attempt: int) -> float:
-        """Return the delay before a retry, which doubles with each attempt up to a limit."""
-        doubled = min(attempt, 64)  # During a long outage, the power would overflow a float.
-        return float(min(self._delay_s * 2**doubled, MAX_RETRY_DELAY_S))
-
-    async def _send_once(self, server: str, request: wire.RunRequest) -> str | None:
-        """Send the request once, wait for the result, and store it.
-
-        Returns:
-            The reason why there is no result, or None if nothing is left to do.
-        """
-        await self.rl.gate.wait_open()
-        if not self.rl.gate.allows(server):
-            self.rl.adrift.add(request.rollout_id)
-            return UNRELEASED
-        self.rl.adrift.discard(request.rollout_id)
-        try:
-            reply = await call_gym(self.rl.gym.run_rollout(server, request))
-            self._has_had_response = True
-            self._server_errors.record_success(server, request.rollout_id)
-            await self.rl.keep(request, reply)
-            if await self._outages.handle_end(request, reply):
-                return None
-            if reply.error is not None and not self.rl.keeps_errors:
-                if reply.error.startswith(wire.UNSENDABLE):
-                    raise BadValue(request.rollout_id, reply.error)
-                _log.warning(
-                    "The agent loop of %s failed: %s. The rollout starts over if "
-                    "max_start_overs allows.",
-                    request.rollout_id,
-                    reply.error,
-                )
-                return LOOP_FAILED
-            await self._retry_on_plane_error(partial(self.rl.finish, request, reply))
-        except BadValue:
-            raise
-        except Refused as refusal:
-            if refusal.code == wire.TOO_LARGE:
-                raise BadValue("the task is too large", str(refusal)) from refusal
-            if refusal.code == NOT_FORKABLE:
-                raise BadValue("the fork cannot be made", str(refusal)) from refusal
-            if isinstance(refusal, Unavailable) or refusal.code in SURELY_LOST:
-                self.rl.adrift.add(request.rollout_id)
-            if refusal.code not in LOST | {wire.PARKED}:
-                self._server_errors.record(server, request.rollout_id, refusal.code, refusal)
-            return refusal.code
-        except (ValueError, OSError, TimeoutError) as error:  # Never store a made-up reward.
-            _log.warning("Could not store the result of %s: %s", request.rollout_id, error)
-            return BAD_RESULT
-        return None
+    def _free_slot(self, rollout_id: str) -> None:
+        del self._running[rollout_id]
+        self._slots.discard(rollout_id)
+        self.rl.bell.notify()

@@ -1,14 +1,12 @@
 """The steps of the `RECOVER` table, in which a run waits, is resubmitted or starts over.
 
-specs/recover.md describes the table. `Outages` handles the runs that an outage ended (W51).
+specs/recover.md describes the table.
 """
 
 from __future__ import annotations
 
 import contextlib
 from collections import Counter
-from collections.abc import Awaitable, Callable
-from functools import partial
 from typing import cast
 
 from attrs import evolve
@@ -23,7 +21,6 @@ from quiesce.participants.controller.ledger import LedgerEntry
 from quiesce.participants.gym.protocol import wire
 from quiesce.participants.gym.protocol.placement import home, service_of
 from quiesce.participants.gym.protocol.recovery import Outlook
-from quiesce.participants.gym.protocol.wire import RunReply, RunRequest
 
 _log = logger("quiesce.pump")
 
@@ -56,9 +53,10 @@ class RecoverySteps:
     recovered on the same server, without the snapshot.
     """
 
-    def __init__(self, rl: RlController) -> None:
+    def __init__(self, rl: RlController, *, checks_health: bool = True) -> None:
         self._rl, self._health = rl, Outlook()
-        self._gym = cast("RecoveryCalls", rl.gym) if hasattr(rl.gym, "recover") else None
+        checks_health &= hasattr(rl.gym, "recover")
+        self._gym = cast("RecoveryCalls", rl.gym) if checks_health else None
         self._recovery_counts = Counter[str]()  # recoveries of the current history, by rollout
 
     @property
@@ -114,23 +112,20 @@ class RecoverySteps:
                 rl.ledger.recover(permit, name, server)
                 rl.recoveries.resubmitted(name, entry.attempt_index + 1, reason)
 
-    async def start_over(self, request: wire.RunRequest, reason: str) -> None:
-        """Restart the rollout from its prompt.
+    def excuse(self, entry: LedgerEntry, reason: str) -> tuple[str, bool]:
+        """Return the reason to record for a rollout's restart, and whether it is excused.
 
         The restart normally counts towards `max_start_overs`. If the rollout's server is
         unreachable, the restart counts as a recovery instead, as long as the rollout has had fewer
         than `MAX_RECOVERIES` (L1).
         """
-        if (entry := self._rl.in_flight(request)) is None:
-            return
         is_unreachable = entry.server in self._health.silent and event_of(reason) != FAILED
         if is_unreachable or reason == wire.GIVEN_UP:
             reason = NO_ANSWER  # This reason routes the rollout to the next server.
         excused = is_unreachable and self._count(entry, OK) == OK
-        await self._rl.start_over(request, reason, counted=not excused)
-        self._rl.recoveries.forget(request.rollout_id)
         if not excused:
-            self.forget(request.rollout_id)
+            self.forget(entry.rollout_id)
+        return reason, excused
 
     def forget(self, rollout_id: str) -> None:
         """Reset the rollout's recovery count, once the rollout has ended or started over."""
@@ -182,53 +177,3 @@ class RecoverySteps:
             return False
         others -= self._health.silent | self._health.lost
         return bool(others) and not await self._replicas(entry)
-
-
-class Outages:
-    """Handles rollouts that a failure of a sandbox, tool or model server (an outage) has ended.
-
-    Such a rollout gets a row without reward or tokens if its group allows that, and otherwise
-    starts over.
-
-    Args:
-        rl: The controller.
-        back_off: Waits before the attempt with the given number.
-        persist: Applies a change to the controller, retrying while the data plane is unreachable.
-    """
-
-    def __init__(
-        self,
-        rl: RlController,
-        back_off: Callable[[int], Awaitable[None]],
-        persist: Callable[[Callable[[], Awaitable[object]]], Awaitable[None]],
-    ) -> None:
-        self._rl, self._back_off, self._persist = rl, back_off, persist
-        self._consecutive = Counter[str]()  # consecutive outages, by rollout
-
-    async def handle_end(self, request: RunRequest, reply: RunReply) -> bool:
-        """Count how a run ended, and return whether an outage ended it.
-
-        After an outage, the rollout gets a placeholder row without reward if `max_masked` allows,
-        and otherwise starts over.
-        """
-        rl, name = self._rl, request.rollout_id
-        rl.costs.count("ends", reply.end)
-        if rl.in_flight(request) is not None:
-            rl.recoveries.record_end(reply)
-        outages = self._consecutive.pop(name, 0)
-        if not reply.is_outage:
-            return False
-        if not outages:
-            _log.warning(
-                "%s gets no reward: %s. It starts over or is masked out of training.",
-                name,
-                reply.error,
-            )
-        await self._persist(partial(rl.mask, request, reply))
-        if rl.in_flight(request) is not None:
-            await self._back_off(outages)
-            counted = outages >= rl.max_outages
-            await self._persist(partial(rl.start_over, request, reply.end, counted=counted))
-            if (entry := rl.ledger.get(name)) is not None and entry.unfinished:
-                self._consecutive[name] = outages + 1
-        return True

@@ -26,15 +26,19 @@ from quiesce.fsm.ports import strict
 from quiesce.fsm.ports.outcome import InvariantError, Refused
 from quiesce.participants.controller.costs import CostRecord
 from quiesce.participants.controller.forks import ForkedGroups
-from quiesce.participants.controller.ledger import LedgerEntry, RolloutLedger, RolloutState, Totals
+from quiesce.participants.controller.ledger import (
+    BEGAN_AFTER,
+    LedgerEntry,
+    RolloutLedger,
+    RolloutState,
+    Totals,
+)
 from quiesce.participants.controller.state import Found, Loaded, Records
 from quiesce.participants.controller.training_queue import TrainingQueue
 from quiesce.participants.gym.protocol.merge import join_names
 from quiesce.participants.gym.protocol.placement import home, service_of
-from quiesce.participants.gym.protocol.wire import capture_key
+from quiesce.participants.gym.protocol.wire import NEEDS_REPAIR, capture_key
 
-# The reason of a rollout that had not started at the cut. Saved ledgers hold this text.
-BEGAN_AFTER = "began after the snapshot"
 # Human-readable reasons for starting over. Gym supplies further reasons as codes.
 NOT_IN_GYM = "Gym has no part of it"
 RUN_NOT_SAVED = "no snapshot has its earlier run"
@@ -119,7 +123,7 @@ def _entry_after_restore(
     if any(key not in capture for key in gym.rows.get(name, ())):
         return entry.restarted(CAPTURE_MISSING)
     if name in gym.finished:
-        return entry.next_run("finished")
+        return entry.next_run("recovery" if entry.reason == NEEDS_REPAIR else "finished")
     recovers = name in gym.recover or entry.expect == "recovery"
     return entry.next_run("recovery" if recovers else "continuation", part["last_call"])
 
@@ -265,8 +269,8 @@ def resolve(
     after = [
         _dropped(entry, reason) if entry.group in dropped_groups else entry for entry in joined
     ]
-    if dropped_groups:
-        totals = totals.after_drop(reason, len(dropped_groups))
+    if drawn := dropped_groups - {entry.group for entry in joined if entry.is_side}:
+        totals = totals.after_drop(reason, len(drawn))
     for group in {entry.group for entry in after if entry.state != "sealed"}:
         saved.queue.remove(group)
     restored = evolve(saved, ledger=RolloutLedger(after, totals))

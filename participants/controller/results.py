@@ -11,8 +11,7 @@ from typing import Any, cast
 from attrs import evolve
 
 from quiesce.fsm.ports.outcome import InvariantError, Refused
-from quiesce.participants.controller.ledger import MASKED, LedgerEntry
-from quiesce.participants.controller.restoring import BEGAN_AFTER
+from quiesce.participants.controller.ledger import BEGAN_AFTER, MASKED, LedgerEntry
 from quiesce.participants.controller.training_rows import (
     PACKED_ASSEMBLERS,
     Rollbacks,
@@ -29,7 +28,7 @@ from quiesce.participants.data_plane.packed import (
 )
 from quiesce.participants.data_plane.plane import CAPTURE, TRAIN, DataPlane, Row
 from quiesce.participants.data_plane.tokens import TokenSpans
-from quiesce.participants.gym.protocol.wire import REPEATED_EFFECTS, RunReply
+from quiesce.participants.gym.protocol.wire import REPEATED_EFFECTS, RunReply, error_in
 from quiesce.participants.rollouts.json_values import to_builtins
 
 ROWS_MISSING = "rows_missing"
@@ -79,11 +78,28 @@ def with_repeated_effects(reply: RunReply, entry: LedgerEntry) -> RunReply:
 
     An agent server marks the runs that continue a journal, but knows no discarded history.
     """
-    lost_journal = entry.expect == "recovery" and "recovered" not in reply.resumptions
-    if not (reply.has_effects and (lost_journal or entry.reason not in ("", BEGAN_AFTER))):
+    started_over = _lost_journal(reply, entry) or entry.reason not in ("", BEGAN_AFTER)
+    if not (reply.has_effects and started_over):
         return reply
     turns = (0, *reply.resumptions.get(REPEATED_EFFECTS, ()))
     return evolve(reply, resumptions=reply.resumptions | {REPEATED_EFFECTS: turns})
+
+
+def end_columns(reply: RunReply, entry: LedgerEntry) -> dict[str, Any]:
+    """Return the columns that say how a rollout ended, and how often it began (O2)."""
+    error = error_in(reply)
+    # The ledgers of older releases have only `start_overs`.
+    discarded = max(entry.discarded, entry.start_overs)
+    return {
+        "end": error.kind if error else "result",
+        "error": error.message.encode(errors="replace").decode() if error else "",
+        "attempts": 1 + discarded + _lost_journal(reply, entry),
+        "resampled": entry.resampled,
+    }
+
+
+def _lost_journal(reply: RunReply, entry: LedgerEntry) -> bool:
+    return entry.expect == "recovery" and "recovered" not in reply.resumptions
 
 
 def _call_assemble(assemble: Assemble, calls: list[PackedRow], reply: RunReply) -> dict[str, Any]:

@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import asyncio
+from collections import defaultdict
 from collections.abc import Callable, Container, Mapping, Sequence
 from functools import partial
+from itertools import count
 from pathlib import Path
 from typing import Any
 
@@ -34,10 +36,29 @@ class StepPrompts:
     Attributes:
         first: The number of the first prompt.
         digests: A digest of each prompt.
+        renumbered: The number of each prompt, if the step has kept some from an earlier batch.
     """
 
     first: int
     digests: tuple[str, ...]
+    renumbered: tuple[int, ...] = ()
+
+    @property
+    def numbers(self) -> Sequence[int]:
+        return self.renumbered or range(self.first, self.first + len(self.digests))
+
+    def replaced_by(self, digests: tuple[str, ...], first: int) -> StepPrompts:
+        """Return another batch for this step, in which the same tasks have the same numbers."""
+        if digests == self.digests:
+            return self
+        known = defaultdict[str, list[int]](list)
+        for digest, number in zip(self.digests, self.numbers, strict=True):
+            known[digest].append(number)
+        if known.keys().isdisjoint(digests):
+            return StepPrompts(first, digests)
+        new = count(first)
+        numbers = (known[digest].pop(0) if known[digest] else next(new) for digest in digests)
+        return StepPrompts(first, digests, tuple(numbers))
 
 
 @frozen
@@ -70,25 +91,25 @@ class StepLoader:
         self._tasks: dict[int, Task] = {}  # of the trainer's current step, by prompt number
         self._to_draw: list[int] = []
 
-    def outdated(self, step: int, tasks: Sequence[Task]) -> range:
+    def outdated(self, step: int, tasks: Sequence[Task]) -> set[int] | None:
         """Return the prompt numbers that become obsolete if `step` is rerun with `tasks`.
 
-        The range is empty if the step is new, or if its tasks have not changed.
+        The result is None if the step is new, or if its tasks have not changed.
         """
         recorded = self._position.steps.get(str(step))
-        if recorded is None or recorded.digests == _digests(tasks):
-            return range(0)
-        return range(recorded.first, recorded.first + len(recorded.digests))
+        if recorded is None or recorded.digests == (digests := _digests(tasks)):
+            return None
+        return set(recorded.numbers) - set(recorded.replaced_by(digests, self.drawn).numbers)
 
-    def set_tasks(self, step: int, tasks: Sequence[Task], drawn: Container[int]) -> range:
+    def set_tasks(self, step: int, tasks: Sequence[Task], drawn: Container[int]) -> Sequence[int]:
         """Set a step's tasks, and return their numbers. Unchanged tasks keep their numbers.
 
         `drawn` holds the prompts that already have a group. The others are queued for `draw`.
         """
-        digests, recorded = _digests(tasks), self._position.steps.get(str(step))
-        if recorded is None or recorded.digests != digests:
-            recorded = self._position.steps[str(step)] = StepPrompts(self.drawn, digests)
-        numbers = range(recorded.first, recorded.first + len(tasks))
+        recorded = self._position.steps.get(str(step), StepPrompts(self.drawn, ()))
+        prompts = recorded.replaced_by(_digests(tasks), self.drawn)
+        self._position.steps[str(step)] = prompts
+        numbers = prompts.numbers
         # Copy them, because the trainer may edit its tasks before the last sibling has started.
         self._tasks = {n: as_json(task, "task") for n, task in zip(numbers, tasks, strict=True)}
         self._to_draw = [number for number in numbers if number not in drawn]
@@ -97,7 +118,14 @@ class StepLoader:
     def has(self, number: int) -> bool:
         """Return whether prompt `number` is in a step that the trainer has yet to checkpoint."""
         steps = self._position.steps.values()
-        return any(0 <= number - prompts.first < len(prompts.digests) for prompts in steps)
+        return any(number in prompts.numbers for prompts in steps)
+
+    def describe(self, number: int) -> str:
+        """Name a prompt by its position in the list that the trainer has passed."""
+        for step, prompts in self._position.steps.items():
+            if number in prompts.numbers:
+                return f"task {prompts.numbers.index(number)} of step {step}"
+        return f"prompt {number}"
 
     def forget(self, step: int) -> None:
         """Forget the prompts of all steps through `step`, which the trainer has checkpointed."""
@@ -181,6 +209,7 @@ class StepRollouts:
     """
 
     _controller_class: Callable[..., RlController] = _StepController
+    _pump_class: type[RolloutPump] = RolloutPump
 
     def __init__(
         self,
@@ -207,7 +236,8 @@ class StepRollouts:
             max_outages=max_outages,
             keep_rollouts=keep_rollouts,
         )
-        self._pump = RolloutPump(self.rl, concurrency=concurrency, max_open_groups=1)
+        self.rl._describe_prompt = self._loader.describe
+        self._pump = self._pump_class(self.rl, concurrency=concurrency, max_open_groups=1)
 
     async def play(
         self, step: int, tasks: Sequence[Task], *, arrays: bool = False
@@ -267,32 +297,34 @@ class StepRollouts:
             why = self._pump.last_refusal or "a rollout started over too often (see the log)"
             raise Refused(
                 GAVE_UP,
-                f"step {step}: {why}. Play the step again after fixing that. Finished rollouts "
-                "are not repeated.",
+                f"step {step}: {why}\nPlay the step again after fixing that, or without that "
+                "task. Finished rollouts are not repeated.",
             )
         return [entry.rollout_id for group in groups for entry in self.rl.ledger.group(group)]
 
     def _groups(self) -> dict[int, str]:
         """Return the group of each prompt, except for groups that are trained or dropped."""
         return {
-            entry.prompt: entry.group for entry in self.rl.ledger.entries() if not entry.is_closed
+            entry.prompt: entry.group
+            for entry in self.rl.ledger.entries()
+            if not (entry.is_closed or entry.is_side)
         }
 
-    async def _drop(self, step: int, numbers: range) -> None:
+    async def _drop(self, step: int, numbers: set[int] | None) -> None:
         """Drop the groups of these replaced prompts, and of steps that the trainer skipped."""
-        if numbers and self.rl.replay.claimed_by(step) is not None:
+        if numbers is not None and self.rl.replay.claimed_by(step) is not None:
             raise ValueError(
                 f"Step {step} was already played with other prompts, and each step has one batch. "
                 "For an evaluation or a second batch, use quiesce.rollouts.Runner."
             )
-        if numbers:
+        groups = self._groups()
+        if numbers := groups.keys() & (numbers or ()):
             _log.warning(
                 "Step %d has other prompts than before, so the rollouts of %d prompts are dropped. "
                 "Check that the trainer was resumed with the same data, seed and batch size.",
                 step,
                 len(numbers),
             )
-        groups = self._groups()
         for number, group in groups.items():
             # A restore can also bring back steps that the trainer then skips (R12).
             passed_over = not self._loader.has(number) and group in self.rl.replay.buffered

@@ -32,6 +32,12 @@ from quiesce.participants.rollouts.model_apis.api import Action
 _FORK_SUFFIX = re.compile(r"\.f[0-9a-f]{10}$")
 
 
+def new_rollout_id(parent: str | None = None) -> str:
+    """Return an id for a rollout outside of training, which may be a fork of `parent`."""
+    prefix = "r" if parent is None else f"{_FORK_SUFFIX.sub('', parent)}.f"
+    return prefix + secrets.token_hex(5)
+
+
 class Runner:
     """Runs and forks rollouts outside of training, for evaluation, search and debugging.
 
@@ -66,7 +72,7 @@ class Runner:
         Raises:
             Refused: The run was ended before the agent returned a result or raised an error.
         """
-        return await self._play(self._request(f"r{secrets.token_hex(5)}", task, None), {})
+        return await self._play(self._request(new_rollout_id(), task, None), {})
 
     async def history(self, rollout_id: str) -> History:
         """Return the history so far of a rollout that is in flight.
@@ -99,11 +105,10 @@ class Runner:
         actions = actions_for(n, actions)
         history = await self.history(parent) if isinstance(parent, str) else parent
         point = ForkPoint.of(history, turn, actions)
-        stem = _FORK_SUFFIX.sub("", history.rollout_id)
 
         async def play(index: int) -> History:
             """Run fork number `index` under a new id, and return its history."""
-            name = f"{stem}.f{secrets.token_hex(5)}"
+            name = new_rollout_id(history.rollout_id)
             request = self._request(name, point.task, point.inherited_history(name, index))
             return await self._play(request, point.copies(name, history.rows))
 

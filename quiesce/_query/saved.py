@@ -18,8 +18,7 @@ from quiesce._query.inspection import predict_restore
 from quiesce.fsm.ports import strict
 from quiesce.fsm.ports.outcome import SnapshotRejected
 from quiesce.fsm.ports.store import SavedPart
-from quiesce.participants.controller.ledger import MASKED, LedgerEntry
-from quiesce.participants.controller.restoring import BEGAN_AFTER
+from quiesce.participants.controller.ledger import BEGAN_AFTER, MASKED, LedgerEntry
 from quiesce.participants.data_plane.packed import unpack_row
 from quiesce.participants.data_plane.participant import INSPECTED
 from quiesce.participants.data_plane.plane import CAPTURE, TRAIN, Row
@@ -85,6 +84,8 @@ def _with_training_row(found: StoredHistory, row: Row) -> StoredHistory:
     if history.result is None and history.error is None:
         cause = next((cause for cause in OUTAGES if cause == row.get(MASKED)), None)
         error = None if cause is None else str(Outage(cause, "its row is masked"))
+        if row.get("end") != "result" and "attempts" in row:
+            error = error or str(row.get("error"))
         history = evolve(history, finished=True, result=_result(row), error=error)
     turns = turns if type(turns) is int else found.turns
     parent = row["parent"] if isinstance(row.get("parent"), str) else found.parent
@@ -253,7 +254,9 @@ class _Snapshot:
             found = evolve(found, reason=wire.describe_reason(entry.reason))
         self._found[entry.rollout_id] = evolve(found, parent=None if fork is None else fork.parent)
         self._change(
-            entry.rollout_id, prompt=entry.prompt, agent=placement.service_of(entry.server) or None
+            entry.rollout_id,
+            prompt=None if entry.is_side else entry.prompt,
+            agent=placement.service_of(entry.server) or None,
         )
 
     def _add_start_overs(self, inspected: Mapping[str, Mapping[str, Any]], warn: Warn) -> None:

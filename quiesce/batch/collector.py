@@ -8,17 +8,21 @@ from collections.abc import Mapping, Sequence
 from functools import partial
 from typing import Any
 
+from attrs import evolve
+
 from quiesce.batch.results_file import MARKS, ResultsFile, RolloutResult
 from quiesce.batch.task_log import TaskLog
 from quiesce.fsm.ports.daemons import to_daemon
-from quiesce.jobs.controllers import JobController
+from quiesce.fsm.tables.rollout import POLICIES
+from quiesce.jobs.controllers import JobController, JobPump
 from quiesce.jobs.errors import JobError
 from quiesce.jobs.model_check import describe_mismatch
 from quiesce.jobs.results import has_reward
 from quiesce.jobs.runtime import Runtime
 from quiesce.participants.controller import training_rows
-from quiesce.participants.controller.pumps import RolloutPump
+from quiesce.participants.controller.evidence import MIN_TASKS_ONCE_WORKING
 from quiesce.participants.data_plane.plane import TRAIN, Row
+from quiesce.participants.gym.protocol.ends import LOST
 from quiesce.participants.gym.protocol.wire import (
     UNREACHABLE,
     RunReply,
@@ -47,15 +51,18 @@ class ResultCollector(JobController):
     task gets no results until another rollout shows that the run is set up correctly.
     """
 
-    keeps_errors = True
-
-    def __init__(self, runtime: Runtime, tasks: TaskLog, samples: int) -> None:
+    def __init__(self, runtime: Runtime, tasks: TaskLog, samples: int, *, keep_going: bool) -> None:
         super().__init__(
-            runtime.plane, runtime.barrier, runtime.gym, tasks, group_size=samples,
-            assemble=_result_row, keep_rollouts=runtime.root / archive.FOLDER,
-        )  # fmt: skip
+            runtime.plane,
+            runtime.barrier,
+            runtime.gym,
+            tasks,
+            group_size=samples,
+            assemble=_result_row,
+            keep_rollouts=runtime.root / archive.FOLDER,
+            policy=evolve(POLICIES["return"], stops=not keep_going),
+        )
         self._tasks = tasks
-        self._last_errors: dict[str, str] = {}  # by id of unfinished rollout
         self._has_worked, self._false_starts = False, 0
         self._withheld: dict[str, str] = {}  # the cause of each group's false start
         self._restored: set[str] = set()  # rollouts that continue, and have not ended yet
@@ -66,8 +73,8 @@ class ResultCollector(JobController):
         await self._drop_stale_groups()
         self._tasks.mark_in_progress(entry.prompt for entry in self.ledger.entries())
         self._restored = set(self.continuing(results))
-        open_groups = 2 * concurrency + MAX_FALSE_STARTS
-        pump = RolloutPump(self, concurrency=concurrency, max_open_groups=open_groups)
+        open_groups = 2 * concurrency + MIN_TASKS_ONCE_WORKING
+        pump = JobPump(self, concurrency=concurrency, max_open_groups=open_groups)
         async with asyncio.TaskGroup() as tasks:
             pumping = tasks.create_task(pump.run())
             pumping.add_done_callback(lambda _: self.bell.notify())
@@ -106,8 +113,6 @@ class ResultCollector(JobController):
             await self.start_over(request, FALSE_START, counted=False)
             return
         await super().keep(request, reply)
-        if reply.is_outage:
-            self._last_errors[reply.rollout_id] = str(reply.error)
         if not may_be_stale:
             self._check_set_up(reply)
 
@@ -121,10 +126,10 @@ class ResultCollector(JobController):
         if members:
             rows = []
             for entry in members:
-                why = self._last_errors.get(entry.rollout_id) or describe_reason(
-                    entry.reason or reason
+                why = describe_reason(entry.reason or reason)
+                rows.append(
+                    sealed.get(entry.rollout_id, {"end": LOST, "error": f"Given up: {why}"})
                 )
-                rows.append(sealed.get(entry.rollout_id, {"error": f"Given up: {why}"}))
             self._write(group, rows)
         await super().drop(group, reason, put_back=put_back)
 
@@ -203,11 +208,19 @@ class ResultCollector(JobController):
             ]
         )  # fmt: skip
         self._tasks.finish(index)
-        for entry in members:
-            self._last_errors.pop(entry.rollout_id, None)
 
 
-_COLUMNS = ("reward", "error", "turns", "prompt_tokens", "generated_tokens", "result", *MARKS)
+_COLUMNS = (
+    "reward",
+    "end",
+    "error",
+    "attempts",
+    "turns",
+    "prompt_tokens",
+    "generated_tokens",
+    "result",
+    *MARKS,
+)
 
 
 def _false_start(reply: RunReply) -> str | None:
@@ -246,7 +259,6 @@ def _result_row(calls: Sequence[Row], reply: RunReply) -> dict[str, Any]:
     """Build a rollout's row for the results file: reward, error, token counts and result."""
     counts: Mapping[str, Any] = tokens(History.of_reply(reply))
     row = {
-        "error": reply.error or "",
         "turns": reply.turns,
         "prompt_tokens": counts["prompt"] or 0,
         "generated_tokens": counts["generated"] or 0,
@@ -261,5 +273,7 @@ def _result_row(calls: Sequence[Row], reply: RunReply) -> dict[str, Any]:
         try:
             row["reward"] = training_rows.reward(reply)
         except ValueError:
-            row["error"] = f"The reward is not a number: {reply.result['reward']!r:.80}"
-    return row | {"error": str(row["error"]).encode(errors="replace").decode()}
+            raise ValueError(
+                f"The reward is not a number: {reply.result['reward']!r:.80}"
+            ) from None
+    return row

@@ -7,14 +7,16 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from quiesce.batch.settings import BatchSettings
+from quiesce.jobs.controllers import JobController
 from quiesce.jobs.local_launcher import LocalLauncher
 from quiesce.jobs.results import Group
 from quiesce.jobs.sandboxes import SAVE_POINTS
 from quiesce.jobs.side_rollouts import SideRollouts, saved_history
+from quiesce.participants.controller.steps import StepLoader
+from quiesce.participants.data_plane.barrier import AsyncBarrier
 from quiesce.participants.data_plane.memory import MemoryDataPlane
 from quiesce.participants.histories.archive import FOLDER
 from quiesce.participants.histories.forking import ForkPoint
-from quiesce.participants.histories.runner import Runner
 
 
 async def fork(
@@ -42,8 +44,11 @@ async def fork(
         _share_sandbox_states(folder, Path(root))
         async with LocalLauncher(settings.specs(1), Path(root)).connected(plane) as servers:
             await servers.start()
-            runner = Runner(servers.gym, plane, keep_rollouts=folder / FOLDER)
-            return await SideRollouts(runner, len(actions)).fork(parent, turn, None, actions)
+            parts = plane, AsyncBarrier(), servers.gym, StepLoader()
+            rl = JobController(*parts, group_size=1, keep_rollouts=folder / FOLDER)
+            rl.open_dispatch(frozenset())
+            side_rollouts = SideRollouts(rl, len(actions))
+            return await side_rollouts.fork(parent, turn, None, actions, raises=True)
 
 
 def _share_sandbox_states(folder: Path, root: Path) -> None:

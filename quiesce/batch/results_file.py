@@ -35,7 +35,9 @@ class RolloutResult(msgspec.Struct, kw_only=True):
     sample: int
     status: str  # "ok" or "failed"
     reward: float | None = None
+    end: str = ""
     error: str = ""
+    attempts: int = 1
     turns: int = 0
     prompt_tokens: int = 0
     generated_tokens: int = 0

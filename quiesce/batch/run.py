@@ -154,7 +154,9 @@ class BatchRun:
         cluster: RayCluster | None = None,
         pass_reward: float = 1.0,
         retry_failed: bool = False,
+        keep_going: bool = False,
     ) -> None:
+        self._keep_going = keep_going or retry_failed  # Failed tasks may well all fail again.
         self._tasks, self._settings = tasks, settings
         self._concurrency, self._retry_failed = concurrency, retry_failed
         self._runtime = Runtime(
@@ -188,7 +190,9 @@ class BatchRun:
     async def _play(self, scan: TaskScan, scanning: asyncio.Task[None]) -> None:
         """Restore the last snapshot, open the results file, and play the remaining tasks."""
         tasks = TaskLog(self._tasks, self.folder)
-        collector = ResultCollector(self._runtime, tasks, self._settings.samples)
+        collector = ResultCollector(
+            self._runtime, tasks, self._settings.samples, keep_going=self._keep_going
+        )
         collector.model_check = ModelCheck(self._settings.trained())
         engine = await self._runtime.open(collector)
         self._settings.write(self.folder)

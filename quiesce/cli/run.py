@@ -153,6 +153,7 @@ def _add_run_arguments(parser: argparse.ArgumentParser) -> None:
         help="the least reward that passes, for pass@k (default: 1)",
     )  # fmt: skip
     add("--retry-failed", action="store_true", help="play the tasks with a failed rollout again")
+    add("--keep-going", action="store_true", help="do not stop when every task fails alike")
     add("--token-ids", action="store_true", help="ask the model for token ids and logprobs too")
     task_files.add_arguments(parser)
 
@@ -195,7 +196,7 @@ def _run(args: argparse.Namespace) -> int:
             run = BatchRun(
                 tasks, args.out, settings, workers=args.workers, pass_reward=args.pass_reward,
                 concurrency=args.concurrency or (4 if settings.has_sandbox else 32),
-                retry_failed=retry_failed, cluster=cluster_of(args.ray),
+                retry_failed=retry_failed, cluster=cluster_of(args.ray), keep_going=args.keep_going,
             )  # fmt: skip
             try:
                 if stopped := _play(run):

@@ -11,9 +11,10 @@ from quiesce._query.locations import OK, REFUSED, USAGE, Failed
 from quiesce.cli.command import Command, at_least, print_json, print_lines, print_result
 from quiesce.fsm.checking.diagram import markdown, mermaid
 from quiesce.fsm.checking.explore import EVERY_TABLE, SIZES, Check
+from quiesce.fsm.tables.job import JOB, JOB_STEP
 from quiesce.fsm.tables.table import StateTable
 
-TABLES: dict[str, StateTable] = {table.name: table for table in EVERY_TABLE}
+TABLES: dict[str, StateTable] = {table.name: table for table in (*EVERY_TABLE, JOB, JOB_STEP)}
 
 
 def _add_diagram_arguments(parser: argparse.ArgumentParser) -> None:

@@ -149,7 +149,7 @@ class BlockingJob:
         try:
             _wait_for_one(future, self._ended)
             succeeded = future.done() and not future.cancelled() and future.exception() is None
-            if succeeded or self._job._running is not None:
+            if succeeded or self._job._is_running:
                 return future.result()
         finally:
             future.cancel()
@@ -198,7 +198,7 @@ class BlockingJob:
     def _stop(self) -> None:
         """Stop the job, wait for it, and raise any error that ended it."""
         task = self._task.result()
-        if self._job._running is not None or not self._ready.done():
+        if self._job._is_running or not self._ready.done():
             with contextlib.suppress(RuntimeError):  # the event loop is closed
                 task.get_loop().call_soon_threadsafe(task.cancel)
         self._join()

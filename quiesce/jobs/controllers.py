@@ -4,30 +4,71 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Mapping, Sequence
+from functools import partial
 from typing import Any
 
-from attrs import evolve
+from attrs import evolve, field, frozen
 
+from quiesce.fsm.ports import strict
 from quiesce.fsm.ports.logs import logger
+from quiesce.fsm.tables.rollout import POLICIES, ErrorPolicy
+from quiesce.jobs.errors import SetupError
 from quiesce.jobs.model_check import ModelCheck
 from quiesce.jobs.results import Group, as_played, assemble, groups_of
 from quiesce.jobs.sent_mark import SentMark
 from quiesce.participants.controller.controller import RlController
-from quiesce.participants.controller.ledger import LedgerEntry
+from quiesce.participants.controller.dispatch import DispatchGate
+from quiesce.participants.controller.ledger import LazyRecords, LedgerEntry
 from quiesce.participants.controller.loader import OtherDataSet
+from quiesce.participants.controller.pumps import RolloutPump
 from quiesce.participants.controller.restoring import OTHER_PROMPTS
-from quiesce.participants.controller.state import Found, Loaded, Records
+from quiesce.participants.controller.results import end_columns
+from quiesce.participants.controller.state import Found, Loaded, Records, RlCut
 from quiesce.participants.controller.steps import StepRollouts, Task
 from quiesce.participants.data_plane.packed import get_packed
 from quiesce.participants.data_plane.plane import CAPTURE, TRAIN
-from quiesce.participants.gym.protocol.wire import RunRequest, describe_reason
+from quiesce.participants.gym.protocol.wire import RunReply, RunRequest, describe_reason
+from quiesce.participants.histories.forking import ForkPoint
 from quiesce.participants.rollouts.trained_models import TrainedModels, model_of
 
 log = logger("quiesce.job")
 
 REDRAWN = "redrawn"  # the drop reason of a group whose task is played again
+_BIAS = (
+    " The failed sample is discarded, so the rewards look better than the policy is, and training "
+    'never penalizes the failure. Pass on_error="return" to the Job to receive such rollouts.'
+)
 # Each kind of job has its own key in the state of its loader.
 _KINDS = {"steps": "job.play()", "versions": "job.stream()", "task_file_drawn": "`quiesce run`"}
+
+
+@frozen
+class SideBatch:
+    """The saved record of one call to `Job.evaluate` or `Job.fork`.
+
+    Attributes:
+        name: It is the same when the trainer repeats the call after a crash.
+        newest_version: The newest weights that its rollouts may have used.
+    """
+
+    name: str
+    step: int
+    newest_version: int
+    rollouts: tuple[str, ...]
+
+
+@frozen
+class SideTask:
+    """What one rollout of such a call plays. The caller supplies it again after a crash."""
+
+    description: str
+    task: dict[str, Any] = field(repr=False)
+    point: ForkPoint | None = None
+    during_pause: str = ""
+
+
+class JobPump(RolloutPump):
+    _stop_error = SetupError
 
 
 class JobController(RlController):
@@ -40,11 +81,48 @@ class JobController(RlController):
 
     checkpoint_step: int | None = None
 
-    def __init__(self, *parts: Any, **options: Any) -> None:
+    def __init__(
+        self, *parts: Any, policy: ErrorPolicy = POLICIES["return"], **options: Any
+    ) -> None:
         super().__init__(*parts, **{"assemble": assemble, **options})
         self.model_check = ModelCheck(TrainedModels())
         self.sent_mark = SentMark()
+        self.side_batches: dict[str, SideBatch] = {}
+        self.side_tasks: dict[str, SideTask] = {}  # by rollout id
+        self._policy = policy
         self._start_overs = Counter[str]()
+        self._describe_prompt = "task {}".format
+        self._open_gate = DispatchGate()
+        self._open_gate.open()
+
+    def _error_policy(self) -> ErrorPolicy:
+        return self._policy
+
+    def _gate_of(self, rollout_id: str) -> DispatchGate:
+        side = self.side_tasks.get(rollout_id)
+        return self._open_gate if side and side.during_pause else self.gate
+
+    def _describe_task(self, entry: LedgerEntry) -> str:
+        side = self.side_tasks.get(entry.rollout_id)
+        return side.description if side else super()._describe_task(entry)
+
+    def _task_of(self, entry: LedgerEntry) -> dict[str, Any]:
+        return self.side_tasks[entry.rollout_id].task if entry.is_side else super()._task_of(entry)
+
+    def _request(self, entry: LedgerEntry) -> RunRequest:
+        request = super()._request(entry)
+        side = self.side_tasks.get(entry.rollout_id)
+        return evolve(request, during_pause=side.during_pause) if side else request
+
+    def _extra_columns(self, entry: LedgerEntry, reply: RunReply) -> Mapping[str, Any]:
+        return {**super()._extra_columns(entry, reply), **end_columns(reply, entry)}
+
+    def state(self) -> RlCut:
+        cut = super().state()
+        if not self.side_batches:
+            return cut
+        batches = LazyRecords(tuple(self.side_batches.values()))
+        return evolve(cut, records={**cut.records, "side_batches": batches})
 
     def _note_sending(self, entry: LedgerEntry) -> bool:
         return self.sent_mark.advance(entry)
@@ -60,10 +138,11 @@ class JobController(RlController):
         count = self._start_overs[reason]
         if str(count).rstrip("0") == "1":
             log.warning(
-                "%s starts over: %s. Start-overs for this reason so far: %d.",
+                "%s starts over: %s. Start-overs for this reason so far: %d.%s",
                 request.rollout_id,
                 describe_reason(reason),
                 count,
+                _BIAS if after.resampled > before.resampled else "",
             )
 
     async def load(self, state: Records | None, found: Found | None) -> Loaded:
@@ -83,11 +162,15 @@ class JobController(RlController):
             )
             if saved != ours:
                 raise OtherDataSet(f"it was saved by {saved}, and cannot be continued by {ours}")
-        return await super().load(state, found)
+        records = (state or {}).get("side_batches", ())
+        batches = [strict.read(SideBatch, record, "an evaluation or fork") for record in records]
+        loaded = await super().load(state, found)
+        self.side_batches = {batch.name: batch for batch in batches}
+        return loaded
 
     def waiting_groups(self) -> list[str]:
         """Return the groups that no training step has taken yet, oldest first."""
-        entries = self.ledger.entries()
+        entries = (entry for entry in self.ledger.entries() if not entry.is_side)
         return list(dict.fromkeys(e.group for e in entries if e.unfinished or e.state == "sealed"))
 
     def groups_of_other_size(self) -> list[str]:
@@ -123,8 +206,12 @@ def with_generation(task: Task, generation: object) -> dict[str, Any]:
 class Steps(StepRollouts):
     """Rollouts for a synchronous trainer."""
 
-    _controller_class = JobController
+    _pump_class = JobPump
     rl: JobController
+
+    def __init__(self, *parts: Any, policy: ErrorPolicy, **options: Any) -> None:
+        self._controller_class = partial(JobController, policy=policy)
+        super().__init__(*parts, **options)
 
     async def groups(self, step: int, tasks: Sequence[Task]) -> list[Group]:
         """Play one step's tasks, and return a group of finished rollouts for each."""

@@ -3,12 +3,35 @@
 from __future__ import annotations
 
 import signal
+from typing import Any
 
-from quiesce.fsm.ports.outcome import QuiesceError, SaveOutcome
+from quiesce.fsm.ports.outcome import QuiesceError, Refused, SaveOutcome
 
 
 class JobError(QuiesceError):
     """A job cannot start or continue. The message says why, and what to do."""
+
+
+class SetupError(JobError, Refused):
+    """Rollouts have stopped for a fault that a person must repair, such as a key or a bug.
+
+    They are not scored. After the repair, the same call continues them, even in a new process.
+    """
+
+    def __str__(self) -> str:
+        return self.detail
+
+
+class RolloutsFailed(JobError):
+    """Some rollouts of an evaluation or a fork have failed.
+
+    Attributes:
+        groups: What `on_error="return"` would have returned, as a list of groups.
+    """
+
+    def __init__(self, message: str, groups: list[list[Any]]) -> None:
+        super().__init__(message)
+        self.groups = groups
 
 
 class Preempted(SystemExit):

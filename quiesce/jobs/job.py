@@ -10,7 +10,7 @@ from collections import deque
 from collections.abc import AsyncIterator, Callable, Iterable, Mapping, Sequence
 from pathlib import Path
 from types import TracebackType
-from typing import Any, Self
+from typing import Any, Literal, Self
 
 from attrs import frozen
 
@@ -19,10 +19,13 @@ from quiesce._engine.preemption import Notice
 from quiesce.fsm.ports.config import Duration, EngineConfig
 from quiesce.fsm.ports.logs import logger
 from quiesce.fsm.ports.outcome import Anchor, Refused, SaveOutcome, SnapshotRejected
+from quiesce.fsm.ports.parsing import check_choice
 from quiesce.fsm.ports.participant import Generations, IfDiverged, Participant
 from quiesce.fsm.ports.pause_block import enclosing_pause
 from quiesce.fsm.ports.store import Store
 from quiesce.fsm.running.pause_steps import ActivePause
+from quiesce.fsm.tables.job import JOB, JOB_STEP
+from quiesce.fsm.tables.rollout import POLICIES
 from quiesce.jobs.agents import Agent
 from quiesce.jobs.capacity import Capacity
 from quiesce.jobs.cluster.settings import RayCluster, cluster_of
@@ -38,8 +41,7 @@ from quiesce.jobs.weights import paused_for_weights, set_policy_version
 from quiesce.participants.controller.loader import IfOther
 from quiesce.participants.controller.steps import Task
 from quiesce.participants.histories.archive import FOLDER
-from quiesce.participants.histories.runner import Runner
-from quiesce.participants.rollouts.json_values import to_builtins
+from quiesce.participants.rollouts.json_values import finite, to_builtins
 from quiesce.participants.rollouts.model_apis.api import Action
 from quiesce.participants.rollouts.trained_models import TrainedModels
 from quiesce.storage.base.store import BaseStore
@@ -49,13 +51,13 @@ log = logger("quiesce.job")
 
 # The newest snapshot of each of this many checkpoints is retained, so that a trainer can go back.
 RETAINED_CHECKPOINTS = 3
+OnError = Literal["retry", "return"]
 
 
 @frozen
 class _Running:
     engine: Engine
     source: Steps | Stream
-    runner: Runner
     side_rollouts: SideRollouts
 
 
@@ -88,7 +90,11 @@ class Job:
             `RayCluster` with more options, works too. By default they run on this machine.
         api_key: The key to send to the model server with calls that have none of their own.
         timeout_s: The time limit of each rollout. Pauses and waits for a server do not count.
-        max_start_overs: How many times a rollout may fail before its group is dropped.
+            A step returns a rollout that exceeds it as failed, whatever `on_error` is.
+        on_error: With "return", a rollout that fails is returned with its tokens, and without a
+            reward. With "retry", a step samples it again, which biases the rewards, and `evaluate`
+            and `fork` raise.
+        max_start_overs: How many times a rollout may start over before it is given up.
         max_masked: How many rollouts a group may lack after outages. By default they are repeated.
         keep_rollouts: Whether to keep finished rollouts in the folder, to read or fork them.
         if_diverged: What to do with a saved rollout that the agent no longer reproduces.
@@ -104,6 +110,9 @@ class Job:
         JobError: On entering, a server could not start.
         SnapshotRejected: On entering, the snapshot is damaged or belongs to another kind of job.
     """
+
+    _block: contextlib.AbstractAsyncContextManager[None]
+    _running: _Running
 
     def __init__(
         self,
@@ -123,6 +132,7 @@ class Job:
         cluster: RayCluster | str | None = None,
         api_key: str | None = None,
         timeout_s: float | None = None,
+        on_error: OnError = "retry",
         max_start_overs: int = 4,
         max_masked: int = 0,
         keep_rollouts: bool = True,
@@ -139,6 +149,10 @@ class Job:
         self._group_size = _at_least(1, "group_size", group_size)
         self._concurrency = _at_least(1, "concurrency", concurrency)
         self._loaded_step = None if step is None else _at_least(0, "step", step)
+        check_choice("on_error", on_error, OnError)
+        self._on_error = on_error
+        if timeout_s is not None and (finite(to_builtins(timeout_s)) or 0) <= 0:
+            raise ValueError(f"timeout_s must be a positive number, not {timeout_s!r:.80}.")
         self._trained = TrainedModels.of(trained_models)
         specs = server_specs(
             agent=agent, model=model, tools={} if tools is None else tools, api_key=api_key,
@@ -161,9 +175,9 @@ class Job:
         self._checkpoints = deque([self._step], maxlen=RETAINED_CHECKPOINTS)
         self._version = self._step  # the weights version that rollouts are labelled with
         self._play_task: asyncio.Task[Any] | None = None  # the task that called `play` last
-        self._is_playing = self._may_overlap = self._is_updating = False
-        self._block: contextlib.AbstractAsyncContextManager[None] | None = None
-        self._running: _Running | None = None
+        self._has_sent_weights = False
+        self._state = JOB.initial
+        self._step_state = JOB_STEP.initial
 
     @property
     def step(self) -> int:
@@ -201,7 +215,9 @@ class Job:
 
         Raises:
             ValueError: It is not the next step, or a task is not a dict of JSON values.
-            Refused: A rollout kept failing. Call it again to repeat only that group.
+            Refused: A rollout kept failing. Call it again to repeat only that group, or
+                leave its task out.
+            SetupError: A key, a model's name or a bug fails every task alike.
             JobError: The limit on open files is too low for so many rollouts at once, or the agent
                 calls none of `trained_models`.
         """
@@ -216,14 +232,15 @@ class Job:
                 "have loaded another checkpoint, pass its step to Job(step=...)."
             )
         self._capacity.check(len(tasks) * self._group_size)
-        self._play_task, self._is_playing = asyncio.current_task(), True
+        self._play_task = asyncio.current_task()
+        self._note("play")
         try:
             groups = await source.groups(step, tasks)
             # Save now, because the trainer may next block the event loop and so the periodic saves.
             await self.save()
         finally:
-            self._is_playing = False
-        self._step = step
+            self._note("played")
+        self._set_step(step)
         return groups
 
     async def stream(
@@ -254,7 +271,7 @@ class Job:
             _check_not_paused("stream")
             if (groups := await source.groups(self._step + 1, count, max_staleness)) is None:
                 return
-            self._step += 1
+            self._set_step(self._step + 1)
             source.warn_if_blocked()
             yield groups
 
@@ -283,7 +300,9 @@ class Job:
         """
         running, version = self._check_running(), self._trained_step(step)
         async with paused_for_weights(running.engine, generations, timeout_s) as active:
-            self._is_updating = True
+            self._note("update")
+            self._has_sent_weights = True
+            running.side_rollouts.advance(self._step, version)
             try:
                 yield active
             except BaseException:
@@ -292,7 +311,7 @@ class Job:
                     await active.forget_policy_version()
                 raise
             finally:
-                self._is_updating = False
+                self._note("updated")
             await set_policy_version(running.engine, self._runtime.gym, active, version)
             self._version = version
             if isinstance(running.source, Stream):
@@ -351,21 +370,25 @@ class Job:
 
         To evaluate during training, call it in a separate asyncio task. Inside
         `job.engine.paused(...)`, these rollouts have the model servers to themselves and see a
-        single version of the weights. A crash loses them.
+        single version of the weights.
+
+        After a crash, the same call at the same step continues them, unless they have used weights
+        that no checkpoint has.
 
         Args:
             tasks: Dicts of JSON values.
             samples: How many rollouts each task gets.
 
         Raises:
-            JobError: The agent raised an exception, or an outage lasted for minutes.
+            RolloutsFailed: Some have failed, and `on_error` is not "return".
+            SetupError: As in `play`.
         """
         side_rollouts = self._check_running().side_rollouts
         self._check_not_updating("evaluate")
         tasks = _task_list(tasks)
         samples = _at_least(1, "samples", samples)
         self._capacity.check(len(tasks) * samples)
-        return await side_rollouts.evaluate(tasks, samples)
+        return await side_rollouts.evaluate(tasks, samples, raises=self._on_error != "return")
 
     async def fork(
         self,
@@ -377,9 +400,9 @@ class Job:
     ) -> Group:
         """Play new rollouts that share the first turns of another one, and return them.
 
-        The forks belong to no training step, and a crash loses them. In `Rollout.row`, the column
-        `shared` marks the turns that came from the parent. Tools with state must be
-        `Tool(forkable=True)`.
+        The forks belong to no training step, and survive a crash as those of `evaluate` do. In
+        `Rollout.row`, the column `shared` marks the turns that came from the parent. Tools with
+        state must be `Tool(forkable=True)`.
 
         Args:
             rollout: The parent or its id. It may be finished, or still playing.
@@ -398,16 +421,18 @@ class Job:
         entry, parent = running.source.rl.ledger.get(name), None
         if entry is not None and entry.state == "dispatched":
             with contextlib.suppress(Refused):  # it has just finished
-                parent = await running.runner.history(name)
+                parent = await running.source.rl.history(name)
         parent = parent or await self._runtime.launcher.read(
             running.engine, lambda root: saved_history(root, name)
         )
         n = self._group_size if n is None and actions is None else n
-        return await running.side_rollouts.fork(parent, turn, n, actions)
+        raises = self._on_error != "return"
+        return await running.side_rollouts.fork(parent, turn, n, actions, raises=raises)
 
     async def __aenter__(self) -> Self:
-        if self._block is not None:
+        if self._state != JOB.initial:
             raise ValueError("A Job can be entered once. Make another one with the same folder.")
+        self._note("enter")
         self._block = self._run()
         await self._block.__aenter__()
         return self
@@ -418,13 +443,13 @@ class Job:
         error: BaseException | None,
         traceback: TracebackType | None,
     ) -> bool | None:
-        assert self._block is not None
         return await self._block.__aexit__(kind, error, traceback)
 
     @contextlib.asynccontextmanager
     async def _run(self) -> AsyncIterator[None]:
         """Start the servers, restore, and save periodically while the block runs."""
         async with self._runtime as runtime, contextlib.AsyncExitStack() as stack:
+            stack.callback(self._note, "exit")
             archive = runtime.root / FOLDER if self._keep_rollouts else None
             source = self._source(archive)
             source.rl.model_check = ModelCheck(self._trained)
@@ -438,19 +463,33 @@ class Job:
             await self._restore(engine, source)
             if isinstance(source, Stream):
                 stack.push_async_callback(source.stop)
-            runner = Runner(
-                runtime.gym, runtime.plane, incarnation=source.rl.incarnation, keep_rollouts=archive
-            )
-            side_rollouts = SideRollouts(runner, self._concurrency, source.rl.rollbacks)
+            side_rollouts = SideRollouts(source.rl, self._concurrency)
             stack.push_async_callback(side_rollouts.stop)
+            await side_rollouts.start(self._step)
             async with runtime.running(
                 engine, default_notices() if self._notices is None else self._notices
             ):
-                self._running = _Running(engine, source, runner, side_rollouts)
+                self._running = _Running(engine, source, side_rollouts)
+                self._note("restored")
                 try:
                     yield
                 finally:
-                    self._running = None
+                    self._note("exit")
+                    side_rollouts.keep_all()
+
+    def _note(self, event: str) -> None:
+        """Apply an event to the table that has it."""
+        self._state = JOB.next(self._state, event) or self._state
+        self._step_state = JOB_STEP.next(self._step_state, event) or self._step_state
+
+    def _set_step(self, step: int) -> None:
+        self._step = step
+        # A trainer that never calls `new_weights` may load this step's weights at any time.
+        self._running.side_rollouts.advance(step, None if self._has_sent_weights else step)
+
+    @property
+    def _is_running(self) -> bool:
+        return self._state in ("running", "updating")
 
     def _source(self, archive: Path | None) -> Steps | Stream:
         """Build the object that plays the job's rollouts: `Stream` with a data set, else `Steps`.
@@ -459,8 +498,11 @@ class Job:
         """
         parts = self._runtime.plane, self._runtime.barrier, self._runtime.gym
         options: dict[str, Any] = {
-            "group_size": self._group_size, "keep_rollouts": archive, **self._limits,
-        }  # fmt: skip
+            "group_size": self._group_size,
+            "keep_rollouts": archive,
+            "policy": POLICIES[self._on_error],
+            **self._limits,
+        }
         if self._loader is None:
             return Steps(*parts, concurrency=self._concurrency, **options)
         return Stream(
@@ -519,14 +561,10 @@ class Job:
             step = _at_least(self._checkpoints[-1], "step", requested)
             if step > self._step:
                 raise ValueError(f"Step {step} has not been played. The last one is {self._step}.")
-            self._may_overlap |= self._is_playing or step < self._step
+            self._note("older" if step < self._step else "last")
             return step
         in_background = self._play_task not in (None, asyncio.current_task())
-        if (
-            self._is_playing
-            or self._may_overlap
-            or (in_background and self._step > self._version + 1)
-        ):
+        if self._step_state != "in_step" or (in_background and self._step > self._version + 1):
             raise ValueError(
                 "job.play() runs in another asyncio task, so the job cannot tell which step has "
                 "been trained. Pass step=... to new_weights() and checkpoint()."
@@ -535,12 +573,12 @@ class Job:
 
     def _check_not_updating(self, method: str) -> None:
         """Raise ValueError if `method` was called inside the block of `new_weights`."""
-        if self._is_updating and enclosing_pause() is not None:
+        if self._state == "updating" and enclosing_pause() is not None:
             raise ValueError(f"The weights are changing. Call job.{method}() after new_weights().")
 
     def _check_running(self) -> _Running:
         """Return the running job's components, or raise ValueError if it is not running."""
-        if self._running is None:
+        if not self._is_running:
             raise ValueError("The job is not running. Use it inside `async with Job(...) as job:`.")
         return self._running
 

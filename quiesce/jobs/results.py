@@ -22,11 +22,17 @@ from quiesce.participants.gym.protocol.wire import RunReply
 from quiesce.participants.rollouts.json_values import as_json
 
 log = logger("quiesce.job")
+_END_COLUMNS = {
+    "end": "result",
+    "error": "",
+    "attempts": 1,
+    "resampled": 0,
+}  # Older rows lack them.
 
 
 @frozen
 class Rollout:
-    """One finished rollout.
+    """One rollout that has ended. `end` says whether it has a result.
 
     Attributes:
         id: Such as "p7_g2". `quiesce rollout` and `Job.fork` take it.
@@ -43,6 +49,7 @@ class Rollout:
     # Build a rollout from its packed training row and the task that it played.
     @classmethod
     def of(cls, row: Row, task: Mapping[str, Any]) -> Rollout:
+        row = {**_END_COLUMNS, **row}
         return cls(row["rollout"], task, json.loads(row["result"]), row)
 
     @cached_property
@@ -58,13 +65,43 @@ class Rollout:
         """The number that the agent returned, or the `reward` in its result.
 
         Raises:
-            ValueError: The agent returned neither.
+            ValueError: The agent returned neither, or the rollout has failed.
         """
+        if self.error is not None:
+            raise ValueError(
+                f"{self.id} has no reward, because it ended with {self.error!r}. Check its `end`, "
+                "and give it a penalty or leave it out."
+            )
         if "reward" not in self.packed_row:
             raise ValueError(
                 f"{self.id} has no reward. Have the agent return a number, or a dict with 'reward'."
             )
         return float(self.packed_row["reward"])
+
+    @property
+    def end(self) -> str:
+        """How it ended. Only "result" has a reward.
+
+        The agent's own failures are "agent_error", "timeout", "crash" and "bad_result". After
+        "task_error" a server has refused its request or its image, and after "lost" its servers
+        kept failing.
+        """
+        return str(self.packed_row.get("end", "result"))
+
+    @property
+    def error(self) -> str | None:
+        """Why it has failed, or None if it has a result."""
+        return None if self.end == "result" else str(self.packed_row["error"])
+
+    @property
+    def attempts(self) -> int:
+        """How often it began from its task. Crashes and outages interrupt long rollouts more."""
+        return int(self.packed_row.get("attempts", 1))
+
+    @property
+    def resampled(self) -> int:
+        """How many of its attempts were discarded because the agent itself had failed."""
+        return int(self.packed_row.get("resampled", 0))
 
     @property
     def turns(self) -> int:
@@ -120,9 +157,8 @@ def groups_of(rows: Sequence[Row], tasks: Mapping[str, Mapping[str, Any]]) -> li
     for row in rows:
         if MASKED not in row:
             groups.setdefault(row["group"], []).append(Rollout.of(row, tasks[row["group"]]))
-    if groups and not any(
-        rollout.packed_row.get("turns", 1) for rollout in chain(*groups.values())
-    ):
+    finished = [rollout for rollout in chain(*groups.values()) if rollout.error is None]
+    if finished and not any(rollout.packed_row.get("turns", 1) for rollout in finished):
         log.warning(
             "The rollouts of a step have finished, but no model call was recorded, so there are "
             "no tokens to train on. Check that the agent calls the URL given as Job(model=...), "
@@ -137,6 +173,8 @@ def assemble(calls: Sequence[Row], reply: RunReply) -> dict[str, Any]:
 
     The row has no reward if the agent returned none, since a trainer may score whole groups itself.
     """
+    if reply.error is not None:
+        reply = evolve(reply, result=None)
     if has_reward(reply.result):
         return training_rows.assemble(calls, reply)
     row = training_rows.assemble(calls, evolve(reply, result={"reward": 0.0}))

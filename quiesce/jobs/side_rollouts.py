@@ -1,9 +1,16 @@
-"""Evaluations and forks: rollouts that play on a job's servers, and belong to no training step."""
+"""Evaluations and forks: rollouts that play on a job's servers, and belong to no training step.
+
+They are in the ledger, so snapshots save them. After a restore they wait until the trainer makes
+the same call again (O5).
+"""
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Iterable, Sequence
+import contextlib
+import hashlib
+from collections import Counter
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from functools import partial
 from pathlib import Path
 
@@ -13,57 +20,94 @@ from quiesce._query.search import read
 from quiesce.fsm.ports.daemons import to_daemon
 from quiesce.fsm.ports.logs import logger
 from quiesce.fsm.ports.outcome import Refused
-from quiesce.jobs.controllers import with_generation
-from quiesce.jobs.errors import JobError
-from quiesce.jobs.results import Group, Rollout, as_played, assemble
+from quiesce.fsm.ports.pause_block import enclosing_pause
+from quiesce.fsm.tables.rollout import POLICIES
+from quiesce.jobs.controllers import JobController, JobPump, SideBatch, SideTask, with_generation
+from quiesce.jobs.errors import JobError, RolloutsFailed, SetupError
+from quiesce.jobs.results import Group, Rollout, as_played
+from quiesce.participants.controller.cleanup import SEND_TIMEOUT_S
+from quiesce.participants.controller.controller import RETIRE_TIMEOUT_S
+from quiesce.participants.controller.dispatch import call_gym
+from quiesce.participants.controller.recovery_steps import RecoverySteps
 from quiesce.participants.controller.steps import Task
-from quiesce.participants.controller.training_rows import (
-    Rollbacks,
-    with_current_columns,
-    with_rolled_back,
-)
-from quiesce.participants.data_plane.packed import pack_row
-from quiesce.participants.data_plane.tokens import PrefixTree
-from quiesce.participants.gym.protocol import wire
+from quiesce.participants.controller.training_rows import digest, keys_by_rollout, with_rolled_back
+from quiesce.participants.data_plane.packed import get_packed, put_packed, with_packed_lists
+from quiesce.participants.data_plane.plane import CAPTURE, TRAIN, Row
 from quiesce.participants.gym.protocol.branching import NOT_FORKABLE
-from quiesce.participants.gym.protocol.ends import OUTAGES
-from quiesce.participants.histories.forking import actions_for
+from quiesce.participants.gym.protocol.placement import home
+from quiesce.participants.gym.protocol.weights import pause_id
+from quiesce.participants.histories.forking import ForkPoint, actions_for
 from quiesce.participants.histories.history import History, turns_of
-from quiesce.participants.histories.runner import Runner
-from quiesce.participants.rollouts.journal import SHARED, Resumption, other_models
+from quiesce.participants.histories.runner import new_rollout_id
 from quiesce.participants.rollouts.json_values import as_json
 from quiesce.participants.rollouts.model_apis.api import Action
-from quiesce.participants.rollouts.unrecorded import side_effect
+from quiesce.participants.rollouts.reply import Reply
 
 log = logger("quiesce.job")
-
-MAX_OUTAGES = 12  # with the pauses between them, about three minutes
-MAX_BACKOFF_S = 30.0
-_FINAL = (NOT_FORKABLE, wire.TOO_LARGE, wire.BAD_REQUEST)
+# A call that is cancelled because the job ends must keep its rollouts for the last snapshot.
+CANCEL_GRACE_S = 0.25
 
 
 class SideRollouts:
-    """Plays evaluation and fork rollouts, and retries those that end in an outage."""
+    """Adds the rollouts of evaluations and forks to a controller, and hands out their rows."""
 
-    def __init__(self, runner: Runner, concurrency: int, rollbacks: Rollbacks = ()) -> None:
-        self._runner, self._rollbacks = runner, rollbacks
-        self._slots = asyncio.Semaphore(concurrency)
-        self._playing = set[asyncio.Future[Rollout]]()
+    def __init__(self, rl: JobController, concurrency: int) -> None:
+        self._rl = rl
+        self._concurrency = concurrency
+        self._slots: set[str] = set()
+        self._step = 0
+        self._version = 0
+        self._calls = Counter[str]()  # equal calls at this step, by the digest of their arguments
+        self._playing: dict[str, asyncio.Task[None]] = {}  # by the name of the batch
+        self._releases: set[asyncio.Task[None]] = set()
 
-    async def evaluate(self, tasks: Sequence[Task], samples: int) -> list[Group]:
+    async def start(self, step: int) -> None:
+        """Continue from the checkpoint of `step`, without what later weights have sampled."""
+        self._step = self._version = step
+        for batch in list(self._rl.side_batches.values()):
+            if batch.newest_version > step:
+                await self._release(batch.name)
+
+    def advance(self, step: int, version: int | None) -> None:
+        """Note the job's step, and the model servers' weights if they may have changed."""
+        version = self._version if version is None else version
+        if (step, version) != (self._step, self._version):
+            self._calls.clear()
+        self._step = step
+        self._version = version
+        batches = self._rl.side_batches
+        for name, batch in batches.items():
+            if name in self._playing:
+                batches[name] = evolve(batch, newest_version=max(version, batch.newest_version))
+            elif batch.step < step:
+                self._release_soon(name)
+
+    def keep_all(self) -> None:
+        """Keep the rollouts of cancelled calls too, because the job's end has cancelled those."""
+        for task in self._releases:
+            task.cancel()
+
+    async def stop(self) -> None:
+        """Stop following the rollouts, which stay in the ledger."""
+        tasks = [*self._playing.values(), *self._releases]
+        for task in tasks:
+            task.cancel()
+        await asyncio.gather(*tasks, return_exceptions=True)
+
+    async def evaluate(self, tasks: Sequence[Task], samples: int, *, raises: bool) -> list[Group]:
         """Play `samples` rollouts of each task, and return a group for each task."""
         sent = [as_json(task, "task", f"task {n} is not JSON") for n, task in enumerate(tasks)]
-
-        async def play(index: int, sample: int) -> Rollout:
-            """Play one sample of the task at `index`, retrying after server failures."""
-            task = with_generation(sent[index], sample)
-            history = await self._retry_on_outage(partial(self._runner.run, task))
-            return self._rollout_of(history, sent[index])
-
-        rollouts = await self._gather(play(i, k) for i in range(len(tasks)) for k in range(samples))
-        played = list(map(as_played, tasks, sent))
-        rollouts = [evolve(one, task=played[n // samples]) for n, one in enumerate(rollouts)]
-        return [rollouts[first : first + samples] for first in range(0, len(rollouts), samples)]
+        members = [
+            SideTask(f"task {index} of the evaluation", with_generation(task, sample))
+            for index, task in enumerate(sent)
+            for sample in range(samples)
+        ]
+        rows = iter(await self._play([sent, samples], members, new_rollout_id, {}, raises=raises))
+        played = map(as_played, tasks, sent)
+        groups = [[Rollout.of(next(rows), task) for _ in range(samples)] for task in played]
+        if raises:
+            _raise_failures(groups, members)
+        return groups
 
     async def fork(
         self,
@@ -71,90 +115,168 @@ class SideRollouts:
         turn: int | None,
         n: int | None,
         actions: Sequence[Action | None] | None,
+        *,
+        raises: bool,
     ) -> Group:
         """Play new rollouts that share the first `turn` turns of `parent`.
 
         Each of `actions` is the model's next reply in one fork. Without them, `n` forks are played.
         """
-
-        async def fork_once(action: Action | None) -> History:
-            return (await self._runner.fork(parent, turn, actions=[action]))[0]
-
-        async def play(action: Action | None) -> Rollout:
-            """Play one fork, retrying after server failures."""
-            history = await self._retry_on_outage(partial(fork_once, action))
-            return self._rollout_of(history, parent.task or {})
-
-        return await self._gather(map(play, actions_for(n, actions)))
-
-    async def stop(self) -> None:
-        """Cancel the rollouts that are still playing when the job ends."""
-        await _cancel_and_wait(list(self._playing))
-
-    async def _gather(self, work: Iterable[Awaitable[Rollout]]) -> list[Rollout]:
-        """As `asyncio.gather`, but the first error cancels the rest."""
-        tasks: list[asyncio.Future[Rollout]] = [asyncio.ensure_future(rollout) for rollout in work]
-        self._playing.update(tasks)
-        try:
-            return await asyncio.gather(*tasks)
-        finally:
-            await _cancel_and_wait(tasks)
-            self._playing.difference_update(tasks)
-
-    async def _retry_on_outage(self, play: Callable[[], Awaitable[History]]) -> History:
-        """Call `play` until no server failure ends it. Raises JobError after MAX_OUTAGES."""
-        async with self._slots:
-            for attempt in range(MAX_OUTAGES):
-                try:
-                    history = await play()
-                except Refused as refusal:
-                    if refusal.code in _FINAL:
-                        raise
-                    problem = str(refusal)
-                else:
-                    if history.end not in OUTAGES:
-                        return _as_repeated(history) if attempt else history
-                    problem = str(history.error)
-                if not attempt:
-                    log.warning(
-                        "An evaluation or fork rollout is played again after an outage: %s", problem
-                    )
-                await asyncio.sleep(min(0.25 * 2**attempt, MAX_BACKOFF_S))
-        raise JobError(f"A rollout has failed {MAX_OUTAGES} times in a row: {problem}")
-
-    def _rollout_of(self, history: History, task: Task) -> Rollout:
-        """Build a `Rollout` from a history. Raises JobError if it failed or lacks tokens."""
-        name = history.rollout_id
-        if history.error is not None:
-            raise JobError(f"The agent failed in {name}: {history.error}")
-        keys = [entry.row for entry in turns_of(history.journal) if entry.row]
-        if not history.rows.keys() >= set(keys):
+        actions = actions_for(n, actions)
+        point = ForkPoint.of(parent, turn, actions)
+        if not parent.rows.keys() >= set(point.rows):
             raise JobError(
-                f"The captured tokens of some model calls of {name} are missing. Play the rollout "
-                "again."
+                f"The captured tokens of some model calls of {point.parent} are missing. Play the "
+                "rollout again."
             )
-        reply = wire.RunReply(
-            rollout_id=name, attempt_index=history.run, result=history.result, result_digest="",
-            rows=tuple(keys), turns=len(keys), replayed=0,
-            other_models=other_models(history.journal),
-            resumptions=wire.resumptions_by_kind(history.journal.resumptions),
-        )  # fmt: skip
-        tree = PrefixTree()
-        calls = [pack_row(with_current_columns(history.rows[key]), tree) for key in keys]
-        row = assemble(calls, reply) | {"rollout": name}
-        if history.parent is not None:
-            shared = [int(key.startswith(f"{name}/{SHARED}")) for key in keys]
-            row |= {"parent": history.parent, "shared": shared}
-        return Rollout.of(with_rolled_back(row, self._rollbacks), task)
+        shared = {key: with_packed_lists(parent.rows[key]) for key in point.rows}
+        # After a crash, a parent with the same id may have had other replies.
+        replies = [
+            hashlib.sha256(entry.outcome.body).hexdigest()
+            for entry in turns_of(parent.journal)[: point.turns]
+            if isinstance(entry.outcome, Reply)
+        ]
+        arguments = [point.parent, point.task, replies, repr(actions)]
+        members = [SideTask(f"a fork of {point.parent}", point.task, point)] * len(actions)
+        new_id = partial(new_rollout_id, point.parent)
+        rows = await self._play(arguments, members, new_id, shared, raises=raises)
+        group = [Rollout.of(row, parent.task or {}) for row in rows]
+        if raises:
+            _raise_failures([group], members)
+        return group
+
+    async def _play(
+        self,
+        arguments: object,
+        members: Sequence[SideTask],
+        new_id: Callable[[], str],
+        shared: Mapping[str, Row],
+        *,
+        raises: bool,
+    ) -> list[Row]:
+        """Play or continue the rollouts of one call, and return their rows."""
+        rl = self._rl
+        call = digest([arguments, self._step, self._version, rl.model_check.trained.names])
+        # A trainer may evaluate several models on the same tasks at one step.
+        self._calls[call] += 1
+        while (name := f"{call}.{self._calls[call]}") in self._playing:
+            self._calls[call] += 1
+        if pause := enclosing_pause():
+            members = [evolve(member, during_pause=pause_id(pause)) for member in members]
+        pump = _SidePump(rl, self._concurrency, self._slots, is_paused=pause is not None)
+        batch = rl.side_batches.get(name) or SideBatch(name, self._step, self._version, ())
+        ids = [old if self._is_open(old) else new_id() for old in batch.rollouts]
+        if ids:
+            log.info("Continuing the saved rollouts of an evaluation or a fork.")
+        batch = evolve(batch, rollouts=tuple(ids or (new_id() for _ in members)))
+        rl.side_batches[name] = batch
+        rl.side_tasks.update(zip(batch.rollouts, members, strict=True))
+        self._playing[name] = asyncio.create_task(self._run(pump, batch.rollouts, shared))
+        try:
+            await self._playing[name]
+            if (refusal := pump.refusal) and (raises or refusal.code == NOT_FORKABLE):
+                raise refusal
+            if not all(map(self._is_open, batch.rollouts)):
+                raise JobError(pump.last_refusal or "The job was restored. Repeat the call.")
+            rows = await get_packed(rl.plane, TRAIN, batch.rollouts)
+        except SetupError:
+            self._calls[call] -= 1  # The next equal call continues these rollouts.
+            raise
+        except BaseException:
+            self._release_soon(name)
+            raise
+        finally:
+            del self._playing[name]
+        await self._release(name)
+        return [with_rolled_back(_without_group(rows[key]), rl.rollbacks) for key in batch.rollouts]
+
+    async def _run(self, pump: JobPump, ids: Sequence[str], shared: Mapping[str, Row]) -> None:
+        rl = self._rl
+        servers = await rl.agents()
+        async with rl.mutation("draw") as permit:
+            for index, rollout_id in enumerate(ids):
+                if rl.ledger.get(rollout_id) is None:
+                    rl.ledger._reserve_side(permit, rollout_id, index, home(rollout_id, servers))
+                if (point := rl.side_tasks[rollout_id].point) and rl._is_unfinished(rollout_id):
+                    rl.forks.points[rollout_id] = point
+                    await put_packed(rl.plane, CAPTURE, point.copies(rollout_id, shared), {})
+        await pump.run(ids)
+
+    def _is_open(self, rollout_id: str) -> bool:
+        return (entry := self._rl.ledger.get(rollout_id)) is not None and not entry.is_closed
+
+    def _release_soon(self, name: str) -> None:
+        async def release() -> None:
+            await asyncio.sleep(CANCEL_GRACE_S)
+            await self._release(name)
+
+        task = asyncio.create_task(release())
+        self._releases.add(task)
+        task.add_done_callback(self._releases.discard)
+
+    async def _release(self, name: str) -> None:
+        """Remove a batch's rollouts from the ledger, the servers and the data plane."""
+        rl = self._rl
+        async with rl.mutation("drop") as permit:
+            keys = await rl.plane.keys(CAPTURE)
+            if (batch := rl.side_batches.pop(name, None)) is None:
+                return
+            rows = keys_by_rollout(keys, batch.rollouts)
+            gate = rl._gate_of(batch.rollouts[0])
+            for rollout_id in batch.rollouts:
+                rl.side_tasks.pop(rollout_id, None)
+                rl.forks.points.pop(rollout_id, None)
+                if self._is_open(rollout_id):
+                    rl.ledger.drop(permit, rollout_id, "", rows)
+        await gate.wait_open()
+        with contextlib.suppress(Refused):  # That server merely keeps its sessions for longer.
+            await call_gym(rl.gym.retire(batch.rollouts, RETIRE_TIMEOUT_S, rl.incarnation))
+        await rl.tend()
 
 
-def _as_repeated(history: History) -> History:
-    """Mark the history of a rollout that was played again, if it has effects (H32)."""
-    journal = history.journal
-    if not side_effect(journal.unrecorded):
-        return history
-    resumptions = (Resumption(wire.REPEATED_EFFECTS, 0), *journal.resumptions)
-    return evolve(history, journal=evolve(journal, resumptions=resumptions))
+class _SidePump(JobPump):
+    """Runs the rollouts of one call. The calls of a job share their `slots`."""
+
+    def __init__(
+        self, rl: JobController, concurrency: int, slots: set[str], *, is_paused: bool
+    ) -> None:
+        super().__init__(rl, concurrency=concurrency, max_open_groups=1)
+        self._slots = slots
+        self._is_paused = is_paused
+        self._driver.policy = POLICIES["return"]
+        if is_paused:  # A health check would make the run wait for the end of the pause.
+            self._driver.delivery.recovery = RecoverySteps(rl, checks_health=False)
+
+    @property
+    def refusal(self) -> Refused | None:
+        return self._driver.refusal
+
+    def _waiting(self, groups: Collection[str] | None) -> Iterator[str]:
+        for rollout_id in self.rl.ledger._side:
+            if groups and rollout_id in groups and rollout_id not in self._running:
+                yield rollout_id
+
+    async def _tend(self) -> None:
+        if self._is_paused:  # Otherwise every sandbox would live until the pause ends.
+            await self.rl.flush_acks(SEND_TIMEOUT_S)
+        await super()._tend()
+
+
+def _without_group(row: Row) -> Row:
+    return {name: value for name, value in row.items() if name not in ("group", "prompt")}
+
+
+def _raise_failures(groups: list[Group], members: Sequence[SideTask]) -> None:
+    rollouts = [rollout for group in groups for rollout in group]
+    failed = [pair for pair in zip(rollouts, members, strict=True) if pair[0].error is not None]
+    if failed:
+        first, member = failed[0]
+        raise RolloutsFailed(
+            f"The agent failed in {first.id} ({member.description}): {first.error}\n"
+            f"{len(failed)} of {len(rollouts)} rollouts have failed. To get them beside the "
+            'others, give the Job on_error="return", or read this error\'s `groups`.',
+            groups,
+        )
 
 
 async def saved_history(root: Path, rollout_id: str) -> History:
@@ -163,9 +285,3 @@ async def saved_history(root: Path, rollout_id: str) -> History:
     if not found:
         raise ValueError(f"{root} has no rollout {rollout_id}. `quiesce rollouts` lists them.")
     return found[0]
-
-
-async def _cancel_and_wait(tasks: Sequence[asyncio.Future[Rollout]]) -> None:
-    for task in tasks:
-        task.cancel()
-    await asyncio.gather(*tasks, return_exceptions=True)

@@ -14,12 +14,11 @@ from attrs import evolve, frozen
 
 from quiesce.fsm.ports import strict
 from quiesce.fsm.ports.logs import logger
-from quiesce.jobs.controllers import REDRAWN, JobController, with_generation
-from quiesce.jobs.errors import JobError
+from quiesce.jobs.controllers import REDRAWN, JobController, JobPump, with_generation
+from quiesce.jobs.errors import JobError, SetupError
 from quiesce.jobs.results import Group, as_played, groups_of
 from quiesce.participants.controller.ledger import LazyRecords, LedgerEntry
 from quiesce.participants.controller.loader import IfOther, ListLoader
-from quiesce.participants.controller.pumps import RolloutPump
 from quiesce.participants.controller.restoring import GAVE_UP, ControllerState
 from quiesce.participants.controller.state import Found, Loaded, Records, RlCut
 from quiesce.participants.controller.steps import Task
@@ -123,6 +122,8 @@ class StreamController(JobController):
         return columns
 
     def _task_of(self, entry: LedgerEntry) -> dict[str, Any]:
+        if entry.is_side:
+            return super()._task_of(entry)
         return with_generation(self._read_once(entry), entry.generation)
 
     def _read_once(self, entry: LedgerEntry) -> Task:
@@ -246,7 +247,8 @@ class Stream:
     async def saved(self, step: int) -> None:
         """Release the rows of the steps that the trainer's checkpoint now contains."""
         await self.rl.commit(step, partial(asyncio.sleep, 0))
-        numbers = (_number_of(entry.group) for entry in self.rl.ledger.entries())
+        entries = self.rl.ledger.entries()
+        numbers = (_number_of(entry.group) for entry in entries if not entry.is_side)
         self._loader.forget_before(min(numbers, default=self._loader.drawn))
 
     async def stop(self) -> None:
@@ -308,8 +310,8 @@ class Stream:
         ]
         await self._redraw(playing, "the others keep failing")
         raise JobError(
-            f"Step {step} cannot get a full batch, because its rollouts keep failing. The log has "
-            "the errors. Their tasks are played again when the stream continues."
+            f"Step {step} cannot get a full batch, because its rollouts keep failing. Their tasks "
+            f"are played again when the stream continues. {self._pump.last_refusal}"
         )
 
     def _keep_pumping(self) -> None:
@@ -318,7 +320,10 @@ class Stream:
         If it has failed, its error is raised.
         """
         if self._pumping is not None and self._pumping.done():
-            self._pumping.result()
+            ended = self._pumping
+            if isinstance(ended.exception(), SetupError):
+                self._pumping = None  # The stream may continue after the repair.
+            ended.result()
         if self._pumping is None or (self._pumping.done() and not self._loader.exhausted):
             self._pumping = asyncio.create_task(self._pump.run())
             self._pumping.add_done_callback(lambda _: self.rl.bell.notify())
@@ -367,7 +372,7 @@ def _number_of(group: str) -> int:
     return int(group.removeprefix("p"))
 
 
-class _AdmittingPump(RolloutPump):
+class _AdmittingPump(JobPump):
     """Sends rollouts to the agents, but only those that the stream's `max_staleness` allows."""
 
     def __init__(self, stream: Stream, concurrency: int) -> None:

@@ -19,7 +19,7 @@ ROWS = (
     Safeguard(f"{SERVERS}/runs/outages.py", "outcome.kind == Outage.__name__ and ", "",
               "W50: an agent cannot fake an outage",
               f"{OF_ENDS}::test_an_error_message_that_looks_like_an_outage_is_an_agent_error"),
-    Safeguard("participants/controller/recovery_steps.py", "counted = outages >= rl.max_outages", "counted = True",
+    Safeguard(f"{CONTROLLER}/driver.py", "outages.in_a_row < rl.max_outages", "False",
               "W51: an outage uses up no start-overs",
               f"{OF_OUTAGES}::test_no_group_is_lost_in_a_twenty_minute_outage"),
     Safeguard(f"{CONTROLLER}/results.py", "{MASKED: reply.end} if reply.is_outage else ", "",

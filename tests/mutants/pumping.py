@@ -5,6 +5,7 @@ from __future__ import annotations
 from tests.mutants.safeguard import Safeguard
 
 PUMPS = "participants/controller/pumps.py"
+DRIVER = "participants/controller/driver.py"
 TESTS = "tests/unit/participants/controller"
 
 # fmt: off
@@ -31,12 +32,12 @@ ROWS = (
               "if number not in drawn]", "if number >= self.drawn]",
               "W30: an abandoned step restarts when it is requested again",
               f"{TESTS}/test_steps.py::test_a_dropped_group_is_restarted_when_the_step_is_played_again"),
-    Safeguard(PUMPS,
-              "reply.error.startswith(wire.UNSENDABLE)", "False",
+    Safeguard(DRIVER,
+              "error.kind == ends.BAD_RESULT", "False",
               "W39: a result that cannot be sent is not generated again",
               f"{TESTS}/test_unsendable.py::test_a_rollout_with_an_unsendable_task_or_result_is_not_retried"),
-    Safeguard(PUMPS,
-              "if await self._wait_if_dropping(rollout_id):", "if False:",
+    Safeguard(DRIVER,
+              "if await self._wait_if_dropping(run.entry):", "if False:",
               "W39: no run outlives the drop of its group",
               f"{TESTS}/test_unsendable.py::test_no_sibling_restarts_while_its_group_is_being_dropped"),
     Safeguard("participants/controller/loader.py",

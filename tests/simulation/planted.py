@@ -6,9 +6,8 @@ import inspect
 import textwrap
 
 from quiesce.batch import collector
-from quiesce.jobs import runtime
+from quiesce.jobs import results, runtime
 from quiesce.jobs.job import Job
-from quiesce.jobs.side_rollouts import SideRollouts
 from quiesce.jobs.stream import Stream
 from quiesce.participants.controller import restoring, training_rows
 from quiesce.participants.controller.cleanup import Reconciler
@@ -50,7 +49,7 @@ JOB_BUGS = {
     "wrong result: tool output": BUGS["wrong row: states"],
     "wrong versions": [(Job.new_weights.__wrapped__, "active, version)", "active, 0)")],
     "wrong reward": [(collector._result_row, "training_rows.reward(reply)", "1.0")],
-    "wrong tokens": [(SideRollouts._rollout_of, "if entry.row]", "if entry.row][1:]")],
+    "wrong tokens": [(results.assemble, "assemble(calls, reply)", "assemble(calls[1:], reply)")],
     "stale tokens": [(Stream.groups, "= count, max_staleness", "= count, max_staleness + 1")],
     "samples are missing": [(Stream.groups, "if not batch:", "if step > 1:")],
     "repeated work: model": [(runtime.config_of, "**DEFAULTS, ", "")],

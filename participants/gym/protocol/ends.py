@@ -14,11 +14,15 @@ from quiesce.fsm.ports.parsing import check_choice
 Cause = Literal["sandbox", "tool_server", "model_server"]
 End = Literal["result", "agent_error", Cause]
 # Why a run has no result. `End` calls all but the outages "agent_error".
-ErrorKind = Literal["agent_error", "timeout", "crash", "task_error", "setup_error", Cause]
+ErrorKind = Literal[
+    "agent_error", "timeout", "crash", "task_error", "setup_error", "bad_result", "lost", Cause
+]
 AGENT_ERROR: Final = "agent_error"  # The agent raised.
 TIMEOUT: Final = "timeout"  # It exceeded its time limit.
 CRASH: Final = "crash"  # It killed its worker or its sandbox, as by exhausting the memory.
 TASK_ERROR: Final = "task_error"  # This task cannot be played, although others can.
+BAD_RESULT: Final = "bad_result"  # What the agent returned cannot be stored.
+LOST: Final = "lost"  # The trainer has given it up, because its servers kept failing.
 SETUP_ERROR: Final = "setup_error"  # No task can be played until a person repairs something.
 SANDBOX: Final = "sandbox"
 TOOL_SERVER: Final = "tool_server"

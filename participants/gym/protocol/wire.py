@@ -14,7 +14,15 @@ from attrs import asdict, field, frozen
 
 from quiesce.fsm.ports.store import Fence, FileEntry
 from quiesce.fsm.tables import hold
-from quiesce.participants.gym.protocol.ends import AGENT_ERROR, OUTAGES, End, ErrorKind, end_of
+from quiesce.participants.gym.protocol.ends import (
+    AGENT_ERROR,
+    BAD_RESULT,
+    OUTAGES,
+    End,
+    ErrorKind,
+    RunError,
+    end_of,
+)
 from quiesce.participants.rollouts.json_values import as_json
 
 SCHEMA_VERSION = 1
@@ -97,6 +105,7 @@ _OPTIONAL = frozenset(
         "past",
         "go_back",
         "during_pause",
+        "after_repair",
         "journal",
         "resumptions",
         "other_models",
@@ -424,7 +433,7 @@ def _task(value: Mapping[str, Any]) -> dict[str, Any]:
 class RunRequest:
     """The body of POST /run, which asks an agent server to run a rollout.
 
-    The last four fields are sent only if they are set.
+    The last five fields are sent only if they are set.
 
     Attributes:
         rollout_id: The rollout's id.
@@ -440,6 +449,8 @@ class RunRequest:
         past: For `fresh`, the journal that a fork starts from.
         go_back: Whether a replay that diverges continues from the last call that matches.
         during_pause: The pause during which this run may proceed while others are held (U12).
+        after_repair: For `recovery`, whether a run that has failed is replayed, instead of
+            answering with its error again (O4).
     """
 
     rollout_id: str
@@ -453,6 +464,7 @@ class RunRequest:
     past: dict[str, Any] | None = field(default=None, repr=False)
     go_back: bool = False
     during_pause: str = ""
+    after_repair: bool = False
 
     @property
     def run(self) -> RunId:
@@ -514,6 +526,14 @@ class RunReply:
     def is_outage(self) -> bool:
         """Whether a sandbox or a server failed, and not the agent."""
         return self.end in OUTAGES
+
+
+def error_in(reply: RunReply) -> RunError | None:
+    """Return why the run has no result. Only the replies of older releases lack the kind."""
+    if reply.error is None or (end := reply.end) == "result":
+        return None
+    kind = reply.error_kind or (BAD_RESULT if reply.error.startswith(UNSENDABLE) else end)
+    return RunError(kind, reply.error, reply.frames)
 
 
 def resumptions_by_kind(resumptions: Iterable[tuple[str, int]]) -> dict[str, tuple[int, ...]]:

@@ -16,7 +16,8 @@ from attrs import evolve
 from quiesce._query.search import read
 from quiesce.fsm.ports.daemons import to_daemon
 from quiesce.fsm.ports.outcome import Saved
-from quiesce.jobs.controllers import JobController
+from quiesce.fsm.tables.rollout import OWN_FAILURES, ErrorPolicy
+from quiesce.jobs.controllers import JobController, JobPump
 from quiesce.jobs.drill.report import Crash
 from quiesce.jobs.drill.servers import POLL_S, DrillServers
 from quiesce.jobs.errors import JobError
@@ -25,7 +26,6 @@ from quiesce.jobs.runtime import Runtime, config_of
 from quiesce.jobs.servers import ServerSpec
 from quiesce.participants.controller.ledger import LedgerEntry
 from quiesce.participants.controller.loader import ListLoader
-from quiesce.participants.controller.pumps import RolloutPump
 from quiesce.participants.controller.steps import Task
 from quiesce.participants.controller.training_rows import keys_by_rollout
 from quiesce.participants.data_plane.plane import CAPTURE, Row
@@ -45,11 +45,15 @@ PATIENCE_S = 10.0
 class _DrillController(JobController):
     """Keeps the reply of each rollout, with its journal, in place of a training row."""
 
-    keeps_errors = True
-
     def __init__(self, runtime: Runtime, tasks: Sequence[Task]) -> None:
         parts = (runtime.plane, runtime.barrier, runtime.gym, ListLoader(tasks))
-        super().__init__(*parts, group_size=1, max_start_overs=2, assemble=self._keep_reply)
+        super().__init__(
+            *parts,
+            group_size=1,
+            max_start_overs=2,
+            assemble=self._keep_reply,
+            policy=ErrorPolicy(OWN_FAILURES),
+        )
         self._replies: dict[str, RunReply] = {}
         self.captured: dict[str, dict[str, Row]] = {}
         self._outages = Counter[str]()
@@ -63,7 +67,7 @@ class _DrillController(JobController):
 
     async def play(self, rollout_id: str) -> RunReply:
         """Play a rollout to its end. Raises JobError if it is given up."""
-        pump = RolloutPump(self, concurrency=1, max_open_groups=1)
+        pump = JobPump(self, concurrency=1, max_open_groups=1)
         try:
             await pump.run([rollout_id.partition("_")[0]])
         except ExceptionGroup as group:

@@ -67,7 +67,14 @@ class Record:
 
     def receive(self, group, name: str, step: int | None = None) -> list[Sample]:
         samples = [
-            Sample(f"{name}.{n}", it.task, it.result, it.reward, it.trajectories, step=step)
+            Sample(
+                f"{name}.{n}",
+                it.task,
+                it.result,
+                it.result and it.reward,
+                it.trajectories,
+                step=step,
+            )
             for n, it in enumerate(group)
         ]
         self.received += samples
@@ -98,6 +105,7 @@ def new_job(machine: Machine) -> quiesce.Job:
         group_size=GROUP_SIZE,
         tasks=setup.tasks(machine.case.seed) if setup.entry == "stream" else None,
         workers=setup.workers,
+        on_error="retry" if setup.bad_task == "none" else "return",
     )
 
 

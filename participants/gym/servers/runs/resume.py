@@ -13,6 +13,7 @@ from quiesce.participants.gym.servers.runs.rollout_states import (
     ServerRun,
     digest_of,
 )
+from quiesce.participants.rollouts.journal import STEP, Journal, rewound
 from quiesce.participants.rollouts.json_values import mapping
 from quiesce.participants.rollouts.records import decode_journal
 from quiesce.participants.rollouts.resume import MAX_GO_BACKS, ResumePlan
@@ -94,7 +95,27 @@ def recovered_state(
         if isinstance(in_snapshot, RetainedResult)
         else (own, logged, in_snapshot)
     )
-    return next((found for found in best_first if found and _matches_request(found, request)), None)
+    state = next(
+        (found for found in best_first if found and _matches_request(found, request)), None
+    )
+    if request.after_repair and isinstance(state, RetainedResult) and state.reply.error is not None:
+        return _before_failure(state.reply, request)
+    return state
+
+
+def _before_failure(reply: wire.RunReply, request: wire.RunRequest) -> SavedRun:
+    """Return a failed run as one that the repaired agent can continue, or raise Refused (O4)."""
+    refusal = Refused(wire.RESTART_ONLY, f"{request.rollout_id} starts over after the repair.")
+    if reply.journal is None or (record := decode_journal(reply.journal)).kind != "loop":
+        raise refusal
+    # The repair may change the outcome of any call that has failed.
+    if failed := next((e for e in record.entries if e.outcome and not e.outcome.good), None):
+        later = record.entries[failed.number - 1 :]
+        if any(entry.server != STEP for entry in later):
+            raise refusal
+        record = rewound(record, failed.number)
+    task_digest = digest_of(request.task)
+    return SavedRun(request.rollout_id, request.run, request.lineage, task_digest, Journal(record))
 
 
 def _matches_request(found: SavedRun | RetainedResult, request: wire.RunRequest) -> bool:

@@ -13,7 +13,7 @@ from attrs import define, field, frozen
 
 from quiesce.fsm.ports.outcome import BadValue, Refused
 from quiesce.participants.gym.protocol import wire
-from quiesce.participants.gym.protocol.ends import TASK_ERROR, RunError
+from quiesce.participants.gym.protocol.ends import BAD_RESULT, RunError
 from quiesce.participants.gym.servers.hold.chunked_records import SavedIncrements
 from quiesce.participants.replay.work_time import WorkClock
 from quiesce.participants.rollouts.journal import Journal, Record, other_models, rewound
@@ -223,7 +223,7 @@ def build_run_reply(run: ServerRun, result: Any, failure: RunError | None) -> wi
         result = json.loads(canonical(as_json(result, "result", wire.UNSENDABLE)))
     except BadValue as problem:
         result = None
-        failure = failure or RunError(TASK_ERROR, str(problem))
+        failure = failure or RunError(BAD_RESULT, str(problem))
     result = run.journal.keys.mask_result(result)
     error = None if failure is None else run.journal.keys.mask_error(failure.message)
     return wire.RunReply(

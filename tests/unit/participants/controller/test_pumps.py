@@ -11,13 +11,11 @@ import pytest
 
 from quiesce.demo.trainer import Anchors, TrainPump, advantages
 from quiesce.fsm.ports.outcome import Anchor, InvariantError, Refused, Unavailable
-from quiesce.participants.controller.pumps import (
-    BAD_RESULT,
-    LOST,
-    NO_ANSWER,
-    NO_TASK,
-    RolloutPump,
-)
+from quiesce.participants.controller.delivery import LOST
+from quiesce.participants.controller.dispatch import NO_ANSWER
+from quiesce.participants.controller.driver import NO_TASK
+from quiesce.participants.controller.ledger import BAD_RESULT
+from quiesce.participants.controller.pumps import RolloutPump
 from quiesce.participants.controller.restoring import GAVE_UP
 from quiesce.participants.controller.state import Found
 from quiesce.participants.data_plane.plane import CAPTURE, TRAIN
@@ -160,7 +158,7 @@ async def test_failing_agent_loops_start_over_with_exponential_backoff(
     monkeypatch.setattr(job.gym, "run_rollout", failing)
     await RolloutPump(job.rl, concurrency=1, max_open_groups=1, sleep=wait).run()
     assert job.rl.ledger.totals.dropped == {GAVE_UP: 1}
-    assert waited_s == [0.25, 0.5, 1.0, 2.0]
+    assert waited_s == [0.25, 0.5, 1.0]
 
 
 async def test_failing_acks_are_logged_once_and_retried_with_backoff(

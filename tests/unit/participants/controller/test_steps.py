@@ -11,6 +11,7 @@ import pytest
 from quiesce.fsm.ports.outcome import Refused
 from quiesce.fsm.ports.pause_block import inside_pause
 from quiesce.fsm.ports.store import Fence
+from quiesce.participants.controller.pumps import RolloutPump
 from quiesce.participants.controller.steps import StepRollouts
 from quiesce.participants.data_plane.barrier import AsyncBarrier
 from quiesce.participants.data_plane.memory import MemoryDataPlane
@@ -214,7 +215,7 @@ async def test_every_step_gets_its_rows_however_often_it_is_retried(seed: int) -
     job, steps = opened(max_start_overs=0)
     answer_oddly(job.gym, chance)
     while step <= 3:
-        steps._pump._delay_s = 0.0
+        steps._pump = RolloutPump(steps.rl, concurrency=64, max_open_groups=1, retry_delay_s=0.0)
         playing = asyncio.create_task(steps.play(step, tasks(step)))
         await settle(chance.choice([50, 10_000]))
         playing.cancel()
