@@ -19,10 +19,11 @@ from quiesce.fsm.checking.explore import EVERY_TABLE
 from quiesce.fsm.tables.hold import HOLD, MESSAGES
 from quiesce.participants.rollouts.recorder import RECORDERS
 from specs import openapi
+from tests.jobs import causes
 
 TABLES = {table.name: table for table in EVERY_TABLE}
 PART = re.compile(
-    r"(<!-- (table|diagram|messages|rooms|features):(\w+) -->\n).*?(<!-- end -->)",
+    r"(<!-- (table|diagram|messages|rooms|features|causes):(\w+) -->\n).*?(<!-- end -->)",
     re.DOTALL,
 )
 HERE = Path(__file__).parent
@@ -30,6 +31,7 @@ FILES = [
     *sorted(HERE.glob("*.md")),
     HERE.parent / "README.md",
     HERE.parent / "docs" / "guide" / "choose.md",
+    HERE.parent / "docs" / "guide" / "failures.md",
     HERE.parent / "docs" / "contributing" / "architecture.md",
 ]
 FEATURES = {
@@ -51,7 +53,8 @@ def filled(text: str) -> str:
 
     def part(match: re.Match[str]) -> str:
         head, kind, name, end = match.groups()
-        if build := {"messages": messages, "rooms": rooms, "features": features}.get(kind):
+        parts = {"messages": messages, "rooms": rooms, "features": features, "causes": causes.table}
+        if build := parts.get(kind):
             return head + build() + end
         table = TABLES[name]
         body = markdown(table) if kind == "table" else f"```mermaid\n{mermaid(table)}```\n"

@@ -18,6 +18,8 @@ SUMMARY_FILE = "summary.json"
 
 RESULTS_FILE = "results.jsonl"
 MARKS = ("ran_again", "repeated_effects")
+# The columns that earlier releases did not write, with their values for such lines.
+_NEWER_COLUMNS = {"end": "", "attempts": 1, **dict.fromkeys(MARKS, False)}
 MAX_TASKS = 1 << 32
 # Hugging Face `datasets` takes the type of each column from the first 10 MB of a file.
 MAX_UNSCORED_START_BYTES = 8 << 20
@@ -220,7 +222,7 @@ class ResultsFile:
                 tasks = self._tasks()
                 self._file.replace(data for data, results in tasks if not _has_failure(results))
             for data, results in self._tasks():
-                self._lacks_marks |= b'"repeated_effects":' not in data
+                self._lacks_marks |= b'"attempts":' not in data
                 self._count(data, results)
         except BaseException:
             self._file.close()
@@ -230,7 +232,7 @@ class ResultsFile:
         """Append the results of one task, unless the file already has that task."""
         if results[0].task_index not in self.finished:
             # `datasets` refuses columns that appear late, so all lines get them at the first mark.
-            if self._lacks_marks and any(one.ran_again or one.repeated_effects for one in results):
+            if self._lacks_marks and any(map(_is_marked, results)):
                 self._file.replace(map(_with_marks, self._file.lines()))
                 self._lacks_marks = False
             rows = map(_without_marks, results) if self._lacks_marks else results
@@ -297,14 +299,19 @@ class ResultsFile:
         self._file.truncate(size)
 
 
+def _is_marked(result: RolloutResult) -> bool:
+    return result.ran_again or result.repeated_effects or result.attempts > 1
+
+
 def _without_marks(result: RolloutResult) -> dict[str, Any]:
     columns = msgspec.structs.asdict(result)
-    return {name: value for name, value in columns.items() if name not in MARKS}
+    return {name: value for name, value in columns.items() if name not in _NEWER_COLUMNS}
 
 
 def _with_marks(line: bytes) -> bytes:
     result = msgspec.json.decode(line)
-    return msgspec.json.encode(result | {mark: result.get(mark, False) for mark in MARKS}) + b"\n"
+    missing = {name: value for name, value in _NEWER_COLUMNS.items() if name not in result}
+    return msgspec.json.encode(result | missing) + b"\n"
 
 
 def _has_reward(results: Sequence[RolloutResult]) -> bool:

@@ -267,7 +267,7 @@ async def test_a_stream_waits_for_a_slow_group_when_it_is_due(model, tmp_path, m
 async def test_a_broken_agent_does_not_use_up_the_data_set(model, tmp_path, count):
     tasks = tasks_of(1, count, turns=0)
     given = options(model.url, tasks=tasks, max_start_overs=0)
-    with pytest.raises(JobError, match="keep failing"):
+    with pytest.raises(JobError, match="ZeroDivisionError"):
         async with Job(tmp_path, **given | {"agent": lambda task: 1 / 0}) as job:
             await anext(job.stream(20))
     async with Job(tmp_path, **given) as job:

@@ -16,7 +16,6 @@ from quiesce.fsm.tables.rollout import (
     POLICIES,
     ROLLOUT,
     WITHDRAWN,
-    ErrorPolicy,
 )
 from quiesce.fsm.tables.save import FAILED, OK
 from quiesce.fsm.tables.table import Row, StateTable
@@ -57,14 +56,12 @@ class FailureModel:
     participants = 1
     faults = LIMIT
 
-    def __init__(
-        self, on_error: str, table: StateTable = ROLLOUT, policy: ErrorPolicy | None = None
-    ) -> None:
+    def __init__(self, on_error: str, table: StateTable = ROLLOUT) -> None:
         self.name = f"failures ({on_error})"
         self.outcomes = Counter[str]()
         self.rows_fired: set[tuple[str, Row]] = set()
         self._table = table
-        self._policy = policy or POLICIES[on_error]
+        self._policy = POLICIES[on_error]
         self._may_resample = on_error == "retry"
 
     def start(self) -> Life:

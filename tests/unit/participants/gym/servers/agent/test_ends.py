@@ -144,11 +144,10 @@ def test_an_outage_requires_a_known_cause_and_survives_pickling():
     assert pickle.loads(pickle.dumps(Outage("sandbox"))).cause == "sandbox"
 
 
-async def test_an_outage_is_saved_and_adds_no_key_to_the_reply(tmp_path):
+async def test_an_outage_is_saved_with_its_kind(tmp_path):
     world = world_of(tmp_path, calling(f"{TOOLS}/200?cause=sandbox"))
     said = (await world.start()).json()
-    released = "rollout_id attempt_index result result_digest rows turns replayed error"
-    assert list(said) == released.split()
+    assert said["error_kind"] == "sandbox"
     snapshot, saved = await world.save(fence(1))
     anew = world_of(tmp_path, calling())
     await anew.stage(fence(1, incarnation=2), snapshot, saved)

@@ -1,0 +1,27 @@
+"""Safeguards of a rollout's life in the trainer (O1 to O5)."""
+
+from __future__ import annotations
+
+from tests.mutants.safeguard import Safeguard
+
+OF_JOBS = "tests/jobs/test_failed_rollouts.py"
+
+# fmt: off
+ROWS = (
+    Safeguard("fsm/tables/rollout.py", "RETRY if may_retry else self.last_resort", "RETRY",
+              "O1: no retry is unbounded",
+              "tests/model/test_failures.py::test_the_table_holds"),
+    Safeguard("participants/controller/results.py", "entry.resampled", "0",
+              "O2: no rollout is sampled again unnoticed",
+              f"{OF_JOBS}::test_the_default_marks_resampled_rollouts_and_loses_no_other"),
+    Safeguard("participants/controller/evidence.py", "math.log(FALSE_ALARM_RATE, rate)", "0",
+              "O3: a weak policy is not taken for a broken set-up",
+              "tests/unit/participants/controller/test_evidence.py::test_only_an_unlikely_streak_stops_a_job"),
+    Safeguard("participants/gym/servers/runs/resume.py", "if request.after_repair and", "if False and",
+              "O4: a rollout continues after the repair",
+              f"{OF_JOBS}::test_rollouts_keep_their_turns_and_sessions_over_a_repair"),
+    Safeguard("quiesce/jobs/side_rollouts.py", "batch.newest_version > step", "False",
+              "O5: no evaluation has turns of weights that a crash has lost",
+              f"{OF_JOBS}::test_an_evaluation_continues_unless_its_weights_are_lost"),
+)
+# fmt: on
