@@ -318,7 +318,8 @@ class StepRollouts:
                 "For an evaluation or a second batch, use quiesce.rollouts.Runner."
             )
         groups = self._groups()
-        if numbers := groups.keys() & (numbers or ()):
+        numbers = groups.keys() & (numbers or set())
+        if numbers:
             _log.warning(
                 "Step %d has other prompts than before, so the rollouts of %d prompts are dropped. "
                 "Check that the trainer was resumed with the same data, seed and batch size.",
