@@ -1,0 +1,143 @@
+"""Says whose fault a failed reply is (W81).
+
+Providers disagree about status codes. An empty account is a 400, a 402 or a 429, and a prompt that
+is too long is a 400, a 429 or a 500. So an error's type and words count first, and its status last.
+"""
+
+from __future__ import annotations
+
+import json
+import re
+from collections.abc import Mapping
+from typing import Final, Literal
+
+from quiesce.participants.rollouts.json_values import json_of, mapping
+
+Blame = Literal["try_later", "setup", "request", "unknown"]
+TRY_LATER: Final = "try_later"  # The same request will succeed after a wait.
+SETUP: Final = "setup"  # No request succeeds until a person repairs something.
+REQUEST: Final = "request"  # A healthy server refuses this request, or what it generated for it.
+UNKNOWN: Final = "unknown"  # Only the outcomes of other requests can tell.
+
+# Each row has a meaning, who sends such errors, and a pattern for their type or message. The first
+# match counts, because a specific message often comes with a general type.
+ERRORS: tuple[tuple[Blame, str, str], ...] = (
+    # The request is too large.
+    (REQUEST, "most servers", r"context.?(length|window|size)|(prompt|input) is too long"),
+    (REQUEST, "vLLM", r"maximum model length|max_model_len"),
+    (REQUEST, "SGLang, llama.cpp", r"(exceeds?|longer than) the [\w' ]{0,20}context"),
+    (REQUEST, "OpenAI, Anthropic, Groq", r"request.too.large|string_above_max_length"),
+    (REQUEST, "Gemini", r"exceeds the maximum number of tokens"),
+    # Its content is refused.
+    (REQUEST, "OpenAI, LiteLLM", r"content.?policy.?violation|invalid_prompt|invalid_image"),
+    (REQUEST, "Azure, Anthropic", r"content.filter|ResponsibleAIPolicyViolation"),
+    (REQUEST, "OpenRouter", r"requires moderation|input was flagged|flagged_input"),
+    (REQUEST, "Gemini, DashScope", r"PROHIBITED_CONTENT|data_inspection_failed"),
+    (REQUEST, "vLLM, SGLang", r"\d validation errors?\b"),
+    # The server cannot parse what the model has generated.
+    (REQUEST, "Groq", r"tool_use_failed|json_validate_failed|output_parse_failed"),
+    (REQUEST, "OpenAI, Bedrock", r"model produced invalid"),
+    (REQUEST, "Ollama, llama.cpp", r"(error parsing|failed to parse) (tool.call|input at pos)"),
+    (REQUEST, "vLLM", r"HarmonyError|unexpected tokens remaining in message header"),
+    # The account is empty. Gemini describes its rate limit in OpenAI's words for that.
+    (TRY_LATER, "Gemini", r"RESOURCE_EXHAUSTED"),
+    (SETUP, "OpenAI", r"insufficient_quota|exceeded your current quota|billing_(hard|not_active)"),
+    (SETUP, "Anthropic", r"billing_error|credit balance is too low|specified [\w ]*usage limits"),
+    (SETUP, "OpenRouter, DeepSeek", r"insufficient (credits|balance)|key limit exceeded"),
+    (SETUP, "LiteLLM", r"budget.?exceeded|ExceededBudget|budget has been exceeded"),
+    # The key is wrong.
+    (SETUP, "OpenAI", r"invalid_api_key|account_deactivated|unsupported_country"),
+    (SETUP, "Anthropic, LiteLLM", r"authentication.?error|organization has been disabled"),
+    (SETUP, "Gemini", r"API_KEY_INVALID|API key (not valid|expired)|FAILED_PRECONDITION"),
+    (SETUP, "Bedrock", r"(AccessDenied|UnrecognizedClient|ExpiredToken)Exception"),
+    # The model's name is wrong.
+    (SETUP, "OpenAI, Azure, Groq", r"model_not_found|DeploymentNotFound|model_decommissioned"),
+    (SETUP, "vLLM, Ollama, Gemini", r"\bmodel(s/| )\S+ (does not exist|(is )?not found)"),
+    (SETUP, "Anthropic", r'not_found_error", ?"message": ?"model:'),
+    (SETUP, "OpenRouter, LiteLLM", r"not a valid model ID|invalid model name"),
+    (SETUP, "Bedrock", r"model identifier is invalid"),
+    (SETUP, "SGLang", r"adapter that has never been loaded"),
+    # The server is busy or down.
+    (TRY_LATER, "most servers", r"rate.?limit|too many requests|overloaded|service.?unavailable"),
+    (TRY_LATER, "OpenAI, Anthropic", r'"(server_error|api_error|timeout_error)"'),
+    (TRY_LATER, "Gemini", r'"status": ?"(UNAVAILABLE|INTERNAL|DEADLINE_EXCEEDED)"'),
+    (TRY_LATER, "Bedrock", r"(Throttling|ModelNotReady|ModelTimeout|InternalServer)Exception"),
+    (TRY_LATER, "LiteLLM", r"no deployments available|connection.?error"),
+    (TRY_LATER, "vLLM", r"engine.?(core.?)?(is.)?dead|EngineCore encountered|loop has errored"),
+    (TRY_LATER, "SGLang", r"(request|generation) (is |was )?aborted|queue is full"),
+    (TRY_LATER, "local servers", r"out of memory|shutting down|loading model"),
+    (TRY_LATER, "OpenEnv", r"CAPACITY_REACHED|FACTORY_ERROR"),
+)
+STATUSES: Mapping[int, Blame] = {
+    401: SETUP,
+    402: SETUP,
+    407: SETUP,
+    413: REQUEST,
+    **dict.fromkeys((408, 429, 502, 503, 504, 520, 521, 522, 523, 524, 529), TRY_LATER),
+}
+MAX_ERROR_CHARS = 4000  # A longer error quotes the request, which may contain any words.
+
+_PATTERNS = [(blame, re.compile(pattern, re.IGNORECASE)) for blame, _, pattern in ERRORS]
+_INNER_STATUS = re.compile(r'"(?:code|status|status_code)": ?"?([45]\d\d)\b')
+_INVALID = re.compile(
+    r'"(type|code|error_type)": ?"(invalid_request|bad.?request|validation)', re.IGNORECASE
+)
+_MAY_HAVE_ERROR = re.compile(rb'"error"(?!: ?null)')
+
+
+def blame_for(status: int, error: str) -> Blame:
+    """Return what an error means.
+
+    Args:
+        status: The HTTP status of the reply, or 200 for an error in a stream or on a WebSocket.
+        error: The reply's body, or the error in it.
+    """
+    for blame, pattern in _PATTERNS:
+        if pattern.search(error, 0, MAX_ERROR_CHARS):
+            return blame
+    return STATUSES.get(real_status(status, error), UNKNOWN)
+
+
+def real_status(status: int, error: str) -> int:
+    """Return an error's status. One that arrives inside a successful reply has it in its text."""
+    if status >= 400:
+        return status
+    if found := _INNER_STATUS.search(error):
+        return int(found[1])
+    return 400 if _INVALID.search(error) else 500
+
+
+def is_rejection(status: int, error: str) -> bool:
+    """Return whether the request is at fault, as far as this one reply can show."""
+    blame = blame_for(status, error)
+    return blame == REQUEST or (blame == UNKNOWN and real_status(status, error) in (400, 415, 422))
+
+
+def may_lack_route(status: int) -> bool:
+    """Return whether servers or gateways answer this way on a route that they do not offer."""
+    return status in (401, 403, 404, 405, 501)
+
+
+def is_tool_unavailable(status: int) -> bool:
+    """Return whether a tool seems busy or down.
+
+    Its words do not count, and neither does a 500, because the agent's arguments can cause both.
+    """
+    return status in (429, 502, 503, 504)
+
+
+def error_in(status: int, body: bytes) -> str | None:
+    """Return the error in a model's reply or stream, without generated text, or else None."""
+    if status >= 400:
+        return body.decode(errors="replace")
+    if not _MAY_HAVE_ERROR.search(body):
+        return None
+    is_json = body.lstrip().startswith(b"{")
+    for part in filter(_MAY_HAVE_ERROR.search, [body] if is_json else body.splitlines()):
+        data = mapping(json_of(part.removeprefix(b"data:")))
+        data = mapping(data.get("response")) or data
+        if error := data.get("error"):
+            return json.dumps({"error": error, "error_type": data.get("error_type")})
+        if "error" in (data.get("type"), data.get("object")):
+            return json.dumps(data)
+    return None
