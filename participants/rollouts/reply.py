@@ -18,6 +18,8 @@ _CONNECTION_HEADERS = frozenset(
 )
 # Sent with every request, because a loop's client may accept encodings that we cannot decode (W37).
 UNCOMPRESSED = {"accept-encoding": "identity"}
+# Marks a model server's error that the sampled text caused. Such a call is never repeated (G16).
+UNPARSABLE = ("x-quiesce-unparsable", "yes")
 MAX_DIGITS = 18  # so that a number in a header fits into 64 bits
 
 
@@ -38,6 +40,11 @@ class Reply:
     def good(self) -> bool:
         """Whether the status is below 400."""
         return self.status < 400
+
+
+def as_unparsable(reply: Reply) -> Reply:
+    """Mark a model server's error as one that the sampled text caused."""
+    return Reply(reply.status, (*reply.headers, UNPARSABLE), reply.body)
 
 
 def reply_headers(raw: Iterable[tuple[bytes, bytes]]) -> tuple[tuple[str, str], ...]:
