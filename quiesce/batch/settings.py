@@ -70,6 +70,7 @@ class BatchSettings:
             trained_models=self.trained().names,
             agent_options={"replay_effects": True} if self.replay_effects else {},
             policy_options={"tokens": "wanted" if self.token_ids else "given"},
+            waits_for_start=False,
         )  # fmt: skip
         if self.command is None:
             self._warn_of_replaced_url()

@@ -212,7 +212,9 @@ class _DrillCheck:
                 upstream = await stack.enter_async_context(serving(app, 0))
             options = {"token_mode": "off"}
             ours = server_specs(agent=self.agent, model=upstream, tools={}, policy_options=options)
-            theirs = server_specs(agent=self.agent, model=self.model_url, tools=self.tools)
+            theirs = server_specs(
+                agent=self.agent, model=self.model_url, tools=self.tools, waits_for_start=False
+            )
             policies = [spec for spec in ours if spec.kind == "policy"]
             yield policies + [spec for spec in theirs if spec.kind != "policy"]
 

@@ -1,7 +1,7 @@
 """Which servers a job needs, and how each is built in the process that serves it.
 
 Nothing here knows where servers run. A launcher chooses that, and passes a `ServerNetwork`.
-Policy servers reach the model through `HostedApi`, which handles API keys and rate limits.
+Policy servers reach the model through `HostedApi`, which handles API keys.
 """
 
 from __future__ import annotations
@@ -9,11 +9,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import os
-import random
-import time
 from collections.abc import Callable, Mapping, Sequence
-from datetime import UTC, datetime
-from email.utils import parsedate_to_datetime
 from pathlib import Path
 from typing import Any, Protocol
 
@@ -31,17 +27,19 @@ from quiesce.jobs.tools import Tool, Tools, app_of, named_tools
 from quiesce.jobs.variables import NO_KEY, ModelAccess
 from quiesce.participants.gym.client.urls import base_url
 from quiesce.participants.gym.protocol import wire
+from quiesce.participants.gym.protocol.blame import TRY_LATER, blame_for
 from quiesce.participants.gym.protocol.placement import service_of
 from quiesce.participants.gym.servers.agent.server import AgentServer
 from quiesce.participants.gym.servers.hold.model_users import ModelUsers
 from quiesce.participants.gym.servers.hold.routes import ControlPlane
 from quiesce.participants.gym.servers.http.asgi import App, encoded
-from quiesce.participants.gym.servers.policy.model_time import uncharged
+from quiesce.participants.gym.servers.policy.model_time import TIMER
 from quiesce.participants.gym.servers.policy.server import PolicyServer
 from quiesce.participants.gym.servers.policy.sink import HttpSink
 from quiesce.participants.gym.servers.policy.tokens import generation
 from quiesce.participants.gym.servers.program.server import ProgramServer
 from quiesce.participants.gym.servers.resource.server import ResourceServer
+from quiesce.participants.gym.servers.runs import retries
 from quiesce.participants.rollouts.reply import reply_headers
 from quiesce.participants.terminal.client import SERVICE as TERMINAL
 from quiesce.participants.terminal.server import TerminalServer
@@ -49,9 +47,7 @@ from quiesce.participants.terminal.server import TerminalServer
 log = logger("quiesce.job")
 
 
-MAX_WAIT_S = 300.0  # per call; after that the agent gets the error, and ends as an outage
-MAX_BACKOFF_S = 30.0
-_OVERLOADED = (503, 529)
+MAX_WAIT_S = 300.0  # for the rate limit of a call that belongs to no rollout
 
 TRAINER = "trainer"  # the name under which servers reach the trainer
 # A trainer that blocks its event loop should delay model calls, and not fail them.
@@ -60,45 +56,37 @@ _REPLICA = ".replica"
 
 
 class HostedApi(httpx.AsyncBaseTransport):
-    """Adds the API key to calls that have none, and repeats calls that hit a rate limit.
+    """Adds the API key to calls that have none, and masks it in errors.
 
-    A rate limit applies to the account, so one `Retry-After` holds back all calls.
+    Agent servers repeat the calls of rollouts (W82). They never see the model calls of a tool or a
+    step, so those wait for a rate limit here.
     """
 
     def __init__(self, inner: httpx.AsyncBaseTransport, api_key: str | None) -> None:
-        self._inner, self._api_key = inner, api_key
-        self._not_before_s = 0.0
-        self._warned = False
+        self._inner = inner
+        self._api_key = api_key
         self._has_warned_of_key = False
 
     async def handle_async_request(self, request: httpx.Request) -> httpx.Response:
-        """Send a request with the API key, and retry rate-limited ones for up to MAX_WAIT_S."""
         self._add_key(request)
-        deadline_s, backoff_s = time.monotonic() + MAX_WAIT_S, 1.0
-        wasted_s = 0.0
+        may_wait = request.headers.pop(retries.SEND_ONCE, None) is None and TIMER.get() is None
+        left_s = MAX_WAIT_S if may_wait else 0.0
+        pauses_s = retries.growing_pauses_s()
         while True:
-            with uncharged(wasted_s=wasted_s):
-                while (left_s := self._not_before_s - time.monotonic()) > 0:  # noqa: ASYNC110
-                    await asyncio.sleep(left_s + random.uniform(0, min(left_s, 1.0)))
-            sent_s = time.monotonic()
             response = await self._inner.handle_async_request(request)
-            wasted_s = time.monotonic() - sent_s
-            if response.status_code < 400:
+            status = response.status_code
+            if status < 400:
                 return response
             response = await _without_key(response, request)
-            if response.status_code == 401 and _key_of(request) == NO_KEY:
+            if status == 401 and _key_of(request) == NO_KEY:
                 self._warn_of_placeholder()
-            requested_s = retry_after_s(response.headers)
-            if response.status_code != 429 and not (
-                response.status_code in _OVERLOADED and requested_s is not None
-            ):
+            requested_s = retries.retry_after_s(response.headers)
+            pause_s = requested_s or next(pauses_s)
+            left_s -= pause_s
+            is_limited = status == 429 or requested_s is not None
+            if left_s < 0 or not is_limited or blame_for(status, response.text) != TRY_LATER:
                 return response
-            wait_s = backoff_s if requested_s is None else requested_s
-            self._not_before_s = max(self._not_before_s, time.monotonic() + wait_s)
-            self._warn(response.status_code, wait_s)
-            if self._not_before_s > deadline_s:
-                return response
-            backoff_s = min(2 * backoff_s, MAX_BACKOFF_S)
+            await asyncio.sleep(pause_s)
 
     async def aclose(self) -> None:
         await self._inner.aclose()
@@ -120,34 +108,6 @@ class HostedApi(httpx.AsyncBaseTransport):
                 "The model server rejected the placeholder that stands for a missing API key. Set "
                 "OPENAI_API_KEY before you start, or give the job or the client a key."
             )
-
-    def _warn(self, status: int, wait_s: float) -> None:
-        """Log a rate limit, if it is the first one or the wait is long."""
-        if not self._warned or wait_s > MAX_BACKOFF_S:
-            self._warned = True
-            log.warning(
-                "The model server answered %d, so calls wait for %.0f s and are sent again. If it "
-                "keeps doing so, lower the concurrency.", status, wait_s,
-            )  # fmt: skip
-
-
-def retry_after_s(headers: httpx.Headers) -> float | None:
-    """Return the seconds that a response asks its client to wait, if it says so."""
-    for name, unit_s in (("retry-after-ms", 0.001), ("retry-after", 1.0)):
-        try:
-            return _bounded(float(headers.get(name, "")) * unit_s)
-        except ValueError:
-            continue
-    try:
-        when = parsedate_to_datetime(headers.get("retry-after", ""))
-    except ValueError:
-        return None
-    return _bounded((when.replace(tzinfo=when.tzinfo or UTC) - datetime.now(UTC)).total_seconds())
-
-
-def _bounded(wait_s: float) -> float:
-    """Clamp a wait to between 50 ms and one day."""
-    return max(0.05, min(wait_s, 86_400.0))
 
 
 def _key_of(request: httpx.Request) -> str:
@@ -253,11 +213,12 @@ def server_specs(
     trained_models: Sequence[str] = (),
     agent_options: Mapping[str, Any] = {},
     policy_options: Mapping[str, Any] = {},
+    waits_for_start: bool = True,
 ) -> list[ServerSpec]:
     """Return the servers of a job. Raises ValueError.
 
-    `timeout_s` limits each rollout of an agent that is a function. The other arguments are those of
-    `Job`.
+    `timeout_s` limits each rollout of an agent that is a function. `waits_for_start` says whether
+    calls wait for a model that has never answered. The other arguments are those of `Job`.
     """
     bearer(api_key, "the API key")
     models, named = model_urls(model), named_tools(tools)
@@ -312,7 +273,10 @@ def server_specs(
     needs_tokens = policy_options.get("tokens") != "given"
     outside = models + [tool.url for tool in named.values() if tool.url and tool.app is None]
     builder = dumps(
-        _Agent(agent, urls, agent_options, timeout_s, unsaved, needs_tokens, outside), "the agent"
+        _Agent(
+            agent, urls, agent_options, timeout_s, unsaved, needs_tokens, outside, waits_for_start
+        ),
+        "the agent",
     )
     return specs + [ServerSpec("agent", f"agent/{number}", builder) for number in range(workers)]
 
@@ -447,6 +411,7 @@ class _Agent:
     unsaved_tools: frozenset[str]
     needs_tokens: bool
     outside_urls: Sequence[str]
+    waits_for_start: bool
 
     def __call__(self, name: str, context: ServerContext) -> ControlPlane:
         """Build the ASGI app of the named agent server, or program server for a command."""
@@ -473,6 +438,7 @@ class _Agent:
             agent_server = AgentServer(name, loop_of(self.agent, self.timeout_s), **common)
         agent_server.trust_addresses()
         agent_server._router.unsaved = self.unsaved_tools
+        agent_server._router.retries = retries.Retries(waits_for_start=self.waits_for_start)
         note_choices(self.outside_urls, is_on_cluster=context.is_on_cluster)
         return agent_server.app
 

@@ -8,7 +8,8 @@ import httpx
 import pytest
 
 from quiesce.jobs import servers
-from quiesce.jobs.servers import HostedApi, retry_after_s
+from quiesce.jobs.servers import HostedApi
+from quiesce.participants.gym.servers.runs.retries import SEND_ONCE, retry_after_s
 
 KEY = "sk-0123456789"
 
@@ -21,7 +22,6 @@ def clock(monkeypatch):
     async def sleep(seconds):
         now[0] += seconds
 
-    monkeypatch.setattr(servers, "time", type("Time", (), {"monotonic": lambda: now[0]}))
     monkeypatch.setattr(servers, "asyncio", type("Asyncio", (), {"sleep": sleep}))
     return now
 
@@ -65,16 +65,16 @@ def test_retry_after_may_be_a_date():
     assert 4 * 3600 < retry_after_s(httpx.Headers({"retry-after": date})) <= 5 * 3600
 
 
-async def test_a_long_rate_limit_reaches_the_agent_and_delays_the_next_call(clock):
-    times = []
-
-    def answer(request):
-        times.append(clock[0])
-        return httpx.Response(429 if len(times) == 1 else 200, headers={"retry-after": "1000"})
-
-    api = HostedApi(httpx.MockTransport(answer), None)
-    assert [(await post(api)).status_code for _ in range(2)] == [429, 200]
-    assert 1000 <= times[1] <= 1001
+@pytest.mark.parametrize(
+    ("text", "asked", "headers"),
+    [("", "1000", {}), ("Request too large", "1", {}), ("", "1", {SEND_ONCE: "yes"})],
+)
+async def test_a_rate_limit_that_is_not_waited_for_delays_no_call(clock, text, asked, headers):
+    limit = httpx.Response(429, text=text, headers={"retry-after": asked})
+    replies = iter([limit, httpx.Response(200)])
+    api = HostedApi(httpx.MockTransport(lambda request: next(replies)), None)
+    assert [(await post(api, **headers)).status_code for _ in range(2)] == [429, 200]
+    assert clock == [0]
 
 
 @pytest.mark.parametrize(("status", "is_repeated"), [(429, True), (503, False), (500, False)])

@@ -7,13 +7,26 @@ from tests.mutants.safeguard import Safeguard
 CONTROLLER = "participants/controller"
 SERVERS = "participants/gym/servers"
 OF_ENDS = f"tests/unit/{SERVERS}/agent/test_ends.py"
+OF_RETRIES = f"tests/unit/{SERVERS}/agent/test_retries.py"
 OF_COSTS = "tests/unit/quiesce/_monitoring/test_costs.py"
 OF_OUTAGES = f"tests/unit/{CONTROLLER}/test_outages.py"
 
 # fmt: off
 ROWS = (
+    Safeguard("participants/gym/protocol/blame.py", "if pattern.search(error, 0, MAX_ERROR_CHARS):", "if False:",
+              "W81: an error's words count before its status",
+              f"{OF_RETRIES}::test_an_errors_type_and_words_count_before_its_status"),
+    Safeguard(f"{SERVERS}/runs/retries.py", "if not is_working:", "if False:",
+              "W82: an error that all requests get reaches no agent",
+              f"{OF_RETRIES}::test_a_broken_set_up_suspends_the_run_until_it_is_repaired"),
+    Safeguard(f"{SERVERS}/runs/outages.py", "if verdict == retries.UNEXPLAINED:", "if False:",
+              "W83: an unexplained error is not scored",
+              f"{OF_RETRIES}::test_an_error_that_only_one_request_gets_goes_to_its_agent"),
+    Safeguard(f"{SERVERS}/runs/outages.py", " or _judge_outage(record)", "",
+              "W84: a judge's failure counts although another call succeeds",
+              f"{OF_RETRIES}::test_a_call_to_a_session_is_not_repeated"),
     Safeguard(f"{SERVERS}/agent/server.py",
-              "outages.rollout_error(run.journal.record(), error)", "error",
+              "outages.rollout_error(run.journal.record(), error, excuse)", "error",
               "W50: an outage that a loop swallowed yields no result",
               f"{OF_ENDS}::test_a_failure_that_the_loop_swallowed_is_detected"),
     Safeguard(f"{SERVERS}/runs/outages.py", "outcome.kind == Outage.__name__ and ", "",

@@ -45,11 +45,12 @@ ERRORS: tuple[tuple[Blame, str, str], ...] = (
     (SETUP, "Anthropic", r"billing_error|credit balance is too low|specified [\w ]*usage limits"),
     (SETUP, "OpenRouter, DeepSeek", r"insufficient (credits|balance)|key limit exceeded"),
     (SETUP, "LiteLLM", r"budget.?exceeded|ExceededBudget|budget has been exceeded"),
-    # The key is wrong.
+    # A key or a certificate is wrong.
     (SETUP, "OpenAI", r"invalid_api_key|account_deactivated|unsupported_country"),
     (SETUP, "Anthropic, LiteLLM", r"authentication.?error|organization has been disabled"),
     (SETUP, "Gemini", r"API_KEY_INVALID|API key (not valid|expired)|FAILED_PRECONDITION"),
     (SETUP, "Bedrock", r"(AccessDenied|UnrecognizedClient|ExpiredToken)Exception"),
+    (SETUP, "OpenSSL", r"CERTIFICATE_VERIFY_FAILED"),
     # The model's name is wrong.
     (SETUP, "OpenAI, Azure, Groq", r"model_not_found|DeploymentNotFound|model_decommissioned"),
     (SETUP, "vLLM, Ollama, Gemini", r"\bmodel(s/| )\S+ (does not exist|(is )?not found)"),

@@ -1,8 +1,7 @@
-"""The ways in which a run can end, and which model errors count as outages (W50)."""
+"""The ways in which a run can end (W50)."""
 
 from __future__ import annotations
 
-import re
 from collections.abc import Mapping
 from typing import Final, Literal
 
@@ -37,26 +36,6 @@ HEADER = "x-quiesce-outage"  # in a tool's reply; its value is a `Cause`
 # The delay after each attempt of a call. They add up to about a minute, which is how long a server
 # takes to restart.
 RETRY_PAUSES_S = (0.05, 0.1, 0.2, 0.5, *[1.0] * 55, None)
-
-_REQUEST_STATUSES = frozenset({400, 413, 415, 422})
-# Servers and gateways report a context overflow with any status, including 500.
-_OVERFLOW = re.compile(
-    r"context.?(length|window|size)|maximum (model|context) length|max_model_len"
-    r"|(prompt|input) is too long|(exceeds?|longer than) the [\w' ]{0,20}context",
-    re.IGNORECASE,
-)
-# Some servers also return 400 for their own failures.
-_SERVER_FAULT = re.compile(
-    r"engine.?(core.?)?(is.)?dead|out of memory|overloaded|shutting down|loading model"
-    r"|(request|generation) (is |was )?aborted|background loop has errored",
-    re.IGNORECASE,
-)
-# An error inside a stream arrives with the stream's status. Its real status is in its body.
-_REQUEST_KIND = re.compile(
-    r'"(code|status|status_code)": ?"?(400|413|415|422)\b'
-    r'|"(type|code|error_type)": ?"(invalid_(request|prompt)|bad.?request|validation)',
-    re.IGNORECASE,
-)
 
 
 @frozen
@@ -111,17 +90,3 @@ def end_of(error: str | None) -> End:
         if error.startswith(f"{words}: "):
             return cause
     return "agent_error"
-
-
-def caused_by_request(status: int, error: str) -> bool:
-    """Return whether a healthy model server would give the same error for the same request.
-
-    Args:
-        status: The HTTP status of the reply that has the error.
-        error: The reply's body, or the error in it.
-    """
-    if _OVERFLOW.search(error):
-        return True
-    if _SERVER_FAULT.search(error):
-        return False
-    return status in _REQUEST_STATUSES or (status < 400 and bool(_REQUEST_KIND.search(error)))

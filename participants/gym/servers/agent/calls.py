@@ -43,6 +43,7 @@ from quiesce.participants.gym.servers.runs.calls import (
     detail_of,
     replace_headers,
 )
+from quiesce.participants.gym.servers.runs.retries import Kind
 from quiesce.participants.gym.servers.runs.rollout_states import (
     GATE,
     RESOURCE,
@@ -477,7 +478,9 @@ class OutgoingCalls(CallSender):
         self._stateless.add(entry.number)
         try:
             limit_s = _take_read_timeout(request)
-            send = self._send_with_retries(entry, request, {})
+            kind: Kind = "judge" if other_hosts.is_model_call(request) else "tool"
+            send_once = partial(self._send_with_retries, entry, request, {})
+            send = self._with_retries(entry, request, kind, send_once)
             outcome = await self._within(entry, limit_s, send) or READ_TIMEOUT
         finally:
             self._stateless.discard(entry.number)
@@ -490,9 +493,17 @@ class OutgoingCalls(CallSender):
     async def _other_host_call(self, entry: Entry, request: httpx.Request) -> Outcome:
         """Have the loop's own client call a model, and record the outcome. No save waits (W79)."""
         await self._wait_at_gate(entry, lambda: not self._gate.closed)
-        self._move(entry, STATELESS)
-        self._clock.call(entry.number).begin_try()
-        outcome = await other_hosts.send(request)
+        call = self._clock.call(entry.number)
+
+        async def send() -> Outcome:
+            self._move(entry, STATELESS)
+            call.begin_try()
+            outcome = await other_hosts.send(request)
+            call.end_try()
+            return outcome
+
+        kind: Kind | None = "judge" if other_hosts.is_model_call(request) else None
+        outcome = await self._with_retries(entry, request, kind, send)
         await self._until_due(entry)
         self.settle(entry, outcome)
         return outcome

@@ -18,7 +18,14 @@ from attrs import evolve, frozen
 
 from quiesce.fsm.ports.outcome import Refused
 from quiesce.participants.gym.protocol import ends
-from quiesce.participants.gym.servers.runs.outages import describe_failure, is_unsupported
+from quiesce.participants.gym.servers.agent import control_messages
+from quiesce.participants.gym.servers.runs import retries
+from quiesce.participants.gym.servers.runs.outages import (
+    describe_failure,
+    describe_reply,
+    is_unsupported,
+    verdict_on,
+)
 from quiesce.participants.replay.context import current_run
 from quiesce.participants.replay.scheduler import Scheduler
 from quiesce.participants.rollouts.journal import STEP, Entry, Record, as_unused
@@ -112,32 +119,42 @@ class ExternalEpisode:
             outcome = await self._transport.recorded(
                 UNTRAINED_CALL, digest, lambda: self._send_untrained(request)
             )
-        except (ends.Outage, Refused) as error:
+        except (ends.Outage, ends.RunFailed, Refused) as error:
             self._fail(error)
             return gone
         status, headers, text = json.loads(outcome.body)["reply"]
         return Reply(status, tuple(map(tuple, headers)), text.encode())
 
     async def _send_untrained(self, request: EpisodeRequest) -> Reply:
-        """Return the model's reply as the result of a step. Raises Outage."""
-        reply = await self._send(request)
+        """Return the model's reply as the result of a step. Raises if the run must end."""
+        outgoing = self._outgoing(request)
+        control_messages.check(outgoing)
+        reply = await self._transport.calls.call_untrained(outgoing)
+        if not isinstance(reply, Reply):
+            reply = Reply(httpx.codes.BAD_GATEWAY, (), reply.message.encode())
+        if verdict_on(reply) in (retries.UNEXPLAINED, retries.UNPROVEN):
+            raise ends.RunFailed(ends.TASK_ERROR, f"An untrained call got {describe_reply(reply)}")
         if (failure := describe_failure(reply, model=True)) and not is_unsupported(reply):
             raise ends.Outage(ends.MODEL_SERVER, f"an untrained call failed ({failure})")
-        fields = reply.status, reply.headers, reply.body.decode(errors="replace")
+        headers = _content_type(dict(reply.headers))
+        fields = reply.status, headers, reply.body.decode(errors="replace")
         return Reply(200, (), json.dumps({"reply": fields}).encode())
 
     async def _send(self, call: EpisodeRequest) -> Reply:
-        transport = self._transport
-        url = transport.model_url(call.route)
-        request = httpx.Request(call.method, url, headers=call.headers, content=call.body)
-        send = transport.handle_async_request if call.is_turn else transport.call_model_unrecorded
         try:
-            response = await send(request)
+            response = await self._transport.handle_async_request(self._outgoing(call))
             content = await response.aread()
         except httpx.TransportError as error:
             return Reply(httpx.codes.BAD_GATEWAY, (), str(error).encode())
-        content_type = response.headers.get("content-type", "application/json")
-        return Reply(response.status_code, (("content-type", content_type),), content)
+        return Reply(response.status_code, _content_type(response.headers), content)
+
+    def _outgoing(self, call: EpisodeRequest) -> httpx.Request:
+        url = self._transport.model_url(call.route)
+        return httpx.Request(call.method, url, headers=call.headers, content=call.body)
+
+
+def _content_type(headers: Mapping[str, str]) -> tuple[tuple[str, str], ...]:
+    return (("content-type", headers.get("content-type", "application/json")),)
 
 
 def migrated(record: Record) -> Record:

@@ -7,6 +7,7 @@ import math
 from collections.abc import Awaitable, Callable, Mapping
 from contextvars import copy_context
 from copy import deepcopy
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -285,7 +286,9 @@ class AgentServer(RunServer[LoopRun]):
         run.note_repeated_effects()
         if run.lacked_files or open_files.are_used_up():  # The loop may have caught the error.
             error = outages.OUT_OF_FILES
-        return result, outages.rollout_error(run.journal.record(), error)
+        retries = self._router.retries
+        excuse = partial(retries.is_part_of_task, run.rollout_id) if retries else None
+        return result, outages.rollout_error(run.journal.record(), error, excuse)
 
     async def _call_loop(self, run: LoopRun) -> tuple[Any, RunError | None]:
         """Run the user's agent loop, and return (result, None) or (None, error).

@@ -13,7 +13,7 @@ from attrs import evolve, frozen
 
 from quiesce.fsm.ports.outcome import Refused
 from quiesce.participants.gym.protocol import wire
-from quiesce.participants.gym.protocol.ends import caused_by_request
+from quiesce.participants.gym.protocol.blame import is_rejection
 from quiesce.participants.gym.protocol.offload import LONG_BYTES, offload_if
 from quiesce.participants.gym.servers.policy.prompt_ids import IN_REPLY, Shortened
 from quiesce.participants.gym.servers.policy.reply_stream import ReplyStream
@@ -91,7 +91,7 @@ class ModelReply:
         The mark is the header `wire.MODEL_ERROR`.
         """
         status = self.reply.status
-        if self.error is None or not self.reply.good or caused_by_request(status, self.error):
+        if self.error is None or not self.reply.good or is_rejection(status, self.error):
             return self.reply
         return evolve(self.reply, headers=(*self.reply.headers, (wire.MODEL_ERROR, "yes")))
 

@@ -29,6 +29,7 @@ from quiesce.participants.gym.protocol.ends import (
     SANDBOX,
     Outage,
     RunError,
+    RunFailed,
 )
 from quiesce.participants.gym.protocol.weights import pause_id
 from quiesce.participants.gym.servers.hold.part import Read
@@ -334,7 +335,7 @@ class ProgramServer(RunServer[ProgramRun]):
                 await run.suspend_for_new_sandbox(str(error))
             return None, RunError.of_outage(SANDBOX, str(error))
         except Exception as error:  # noqa: BLE001  sandbox and reward are user code
-            if not isinstance(error, Outage):
+            if not isinstance(error, Outage | RunFailed):
                 log_raised(log, f"the sandbox or the reward of {run.rollout_id}", error)
             return None, outages.error_of(error)
 
@@ -649,6 +650,9 @@ def _check_end(attempt: ProgramAttempt, ended: Exit) -> None:
     attempt.check_own_limits(ended.code)
     if outage := attempt.lost_calls.outage:  # a lost call was not repeated (P15)
         raise Outage(MODEL_SERVER, outage)
+    journal = attempt.run.journal
+    if error := outages.blamed_error(journal.record(), has_raised=not journal.committed()):
+        raise RunFailed(error.kind, error.message)
     if attempt.run.journal.forks:  # its only reply may have been supplied
         return
     if not (attempt.run.journal.committed() or other_models(attempt.run.journal.record())):

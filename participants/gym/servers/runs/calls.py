@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import itertools
 import re
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping
 from functools import partial
 from typing import Any
 
@@ -16,8 +17,11 @@ from quiesce.participants.gym.protocol import branching, recovery, weights, wire
 from quiesce.participants.gym.protocol.ends import RETRY_PAUSES_S
 from quiesce.participants.gym.servers.hold.gate import GateView
 from quiesce.participants.gym.servers.http import correction
+from quiesce.participants.gym.servers.policy.request_rewrite import generates, suits_any_replica
+from quiesce.participants.gym.servers.runs import retries
 from quiesce.participants.gym.servers.runs.rollout_states import GATE, MODEL, RETRY, ServerRun
 from quiesce.participants.gym.servers.runs.service_router import ServiceRouter
+from quiesce.participants.replay import other_hosts
 from quiesce.participants.replay.work_time import OpenCall, Work
 from quiesce.participants.rollouts.journal import Entry, Failure
 from quiesce.participants.rollouts.json_values import json_of, mapping
@@ -31,6 +35,7 @@ _FINAL = ("Timeout", UNSENDABLE)
 _NOT_GENERATED = frozenset({wire.PARKED, wire.GENERATION_ABORTED, wire.GENERATION_FAILED})
 # It may quote an API key, which must not be journaled.
 _QUOTED_HEADER = re.compile("(?<=^Illegal header value).*")
+_UNJOURNALED_NUMBERS = itertools.count(-2, -1)
 Outcome = Reply | Failure
 
 
@@ -46,11 +51,93 @@ class CallSender:
         The call waits while the server is paused. Retries are safe, because the policy server
         recognizes calls by their number.
         """
+        send = partial(self._send_to_policy, entry, request)
         try:
-            return await self._call_model_with_retries(entry, request)
+            outcome = await self._with_retries(entry, request, kind_at_policy(request), send)
         except asyncio.CancelledError:
             self.abandon(entry)
             raise
+        return outcome, dict(outcome.headers).get(wire.ROW) if isinstance(outcome, Reply) else None
+
+    async def _with_retries(
+        self,
+        entry: Entry | None,
+        request: httpx.Request,
+        kind: retries.Kind | None,
+        send: Callable[[], Awaitable[Outcome]],
+    ) -> Outcome:
+        """Call `send` until the agent may have its outcome, or suspend the run for a repair (W82).
+
+        Args:
+            entry: None for a call to the policy server that is not journaled.
+            kind: None if the request is not safe to repeat.
+        """
+        router = self._router
+        if router.retries is None or kind is None:
+            return await send()
+        server = entry.server if entry else router.policy
+        call = retries.Call(
+            server=server,
+            name="The model server" if server == router.policy else f"The server {server}",
+            kind=kind,
+            path=request.url.path,
+            body=request.content,
+            send=send,
+            probe=partial(self._probe, server, request),
+            waiting=partial(self._waiting, entry),
+            until_open=partial(self._gate.until, lambda: not self._gate.closed),
+            mask=lambda text: self._run.journal.keys.mask_error(
+                other_hosts.without_keys(request, text)
+            ),
+        )
+        try:
+            return await router.retries.outcome_of(call)
+        except retries.NeedsRepair as problem:
+            raise await self._run.suspend(wire.NEEDS_REPAIR, str(problem)) from None
+
+    @contextlib.contextmanager
+    def _waiting(self, entry: Entry | None) -> Iterator[None]:
+        """Count a call as parked between its tries. An open call stops the run's clock (H6)."""
+        if entry is not None:
+            self._move(entry, GATE)
+            yield
+            return
+        number = next(_UNJOURNALED_NUMBERS)
+        self._run.clock.open_call(number)
+        try:
+            yield
+        finally:
+            self._run.clock.close_call(number, is_delivered=False)
+
+    async def _probe(self, service: str, request: httpx.Request, body: bytes) -> Outcome:
+        """Send `request` with another body, as a call that belongs to no rollout."""
+        if sender := request.extensions.get(other_hosts.SENDER):
+            outcome: Outcome = await sender.with_body(body).send()
+            return outcome
+        ours = {name for name in request.headers if name.startswith("x-quiesce-")}
+        ours.add("content-length")
+        headers = replace_headers(request.headers.raw, {}, without=map(str.encode, ours))
+        probe = httpx.Request(request.method, request.url, headers=headers, content=body)
+        return await self._send_unrecorded(service, probe)
+
+    async def _send_unrecorded(self, service: str, request: httpx.Request) -> Outcome:
+        router = self._router
+        if service == router.policy and router.retries is not None:
+            request.headers[retries.SEND_ONCE] = "yes"
+        transport = router.transports[router.server_for(service, self._run.rollout_id)]
+        try:
+            response = await transport.handle_async_request(request)
+            async with contextlib.aclosing(response):
+                body = await response.aread()
+        except httpx.TransportError as error:
+            return Failure(type(error).__name__, _QUOTED_HEADER.sub("", str(error)))
+        return Reply(response.status_code, reply_headers(response.headers.raw), body)
+
+    async def call_untrained(self, request: httpx.Request) -> Outcome:
+        """Send a request to the policy server, without journaling it or capturing its tokens."""
+        kind = kind_at_policy(request)
+        send = partial(self._send_unrecorded, self._router.policy, request)
+        return await self._with_retries(None, request, "judge" if kind == "policy" else kind, send)
 
     def abandon(self, entry: Entry) -> None:
         """Have the policy server cancel a generation whose reply is no longer needed (W54)."""
@@ -60,10 +147,8 @@ class CallSender:
             request = httpx.Request("DELETE", url, headers=self._identity_headers(entry))
             router.notify(router.server_for(entry.server, rollout_id), request)
 
-    async def _call_model_with_retries(
-        self, entry: Entry, request: httpx.Request
-    ) -> tuple[Outcome, str | None]:
-        """Send a model call with retries, and return its outcome and its token row's key."""
+    async def _send_to_policy(self, entry: Entry, request: httpx.Request) -> Outcome:
+        """Get one answer of the model server, across pauses, aborts and lost policy servers."""
         reached, failures, pauses_s = set[str](), 0, iter(RETRY_PAUSES_S)
         while True:
             await self._wait_at_gate(entry, lambda: not self._gate.closed)
@@ -73,7 +158,7 @@ class CallSender:
                     wire.SERVER_LOST,
                     f"The model server {min(reached)} was declared lost during a call.",
                 )
-            outcome, headers, never_sent = await self._send(entry, MODEL, request)
+            outcome, _, never_sent = await self._send(entry, MODEL, request)
             await self._check_refusal(outcome)
             code = error_code_of(outcome)
             failures += code == wire.GENERATION_FAILED
@@ -91,7 +176,7 @@ class CallSender:
             await self._sleep_before_retry(entry, pause_s)
         if lost:
             await self._suspend_if_unreachable(entry)
-        return outcome, headers.get(wire.ROW)
+        return outcome
 
     async def _suspend_if_unreachable(self, entry: Entry) -> None:
         """After a call could not reach its server, suspend the run to continue it later (L1).
@@ -169,6 +254,8 @@ class CallSender:
         reply = Reply(response.status_code, reply_headers(response.headers.raw), content)
         if entry.call is not None and is_stream(response.headers):
             reply = correction.apply(reply)
+        if entry.call is None and reply.good and router.retries is not None:
+            router.retries.record_tool_success(entry.server, path_of(entry))
         return reply, dict(reply.headers), False
 
     async def _query_work(self, entry: Entry) -> Work | None:
@@ -260,6 +347,16 @@ class CallSender:
             )
 
 
+def kind_at_policy(request: httpx.Request) -> retries.Kind | None:
+    """Classify a request to the policy server. None means that it may change the model server."""
+    scope = {"method": request.method, "path": request.url.path}
+    if generates(scope):
+        return "policy"
+    if other_hosts.is_model_path(request.url.path):  # such as for embeddings
+        return "judge"
+    return "query" if suits_any_replica(scope) else None
+
+
 async def _read(response: httpx.Response, call: OpenCall) -> tuple[bytes, str]:
     """Return a response's body, and remove and return its server's report of the work."""
     report = response.headers.pop(work.HEADER, "")
@@ -294,6 +391,10 @@ def request_id(lineage: int, entry: Entry) -> str:
     `lineage` is the number of the run in which the rollout last started from its prompt.
     """
     return f"{lineage}.{entry.number}"
+
+
+def path_of(entry: Entry) -> str:
+    return entry.route.partition("?")[0]
 
 
 def chain_of(outcome: Outcome | None) -> str:

@@ -3,22 +3,29 @@
 from __future__ import annotations
 
 import traceback
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from itertools import starmap
 
 from quiesce.participants import open_files
-from quiesce.participants.gym.protocol import ends, wire
-from quiesce.participants.gym.protocol.ends import Outage, RunError, RunFailed, caused_by_request
-from quiesce.participants.gym.servers.runs.calls import DELAYED, UNSENDABLE, Outcome, error_code_of
+from quiesce.participants.gym.protocol import blame, ends, wire
+from quiesce.participants.gym.protocol.ends import Outage, RunError, RunFailed
+from quiesce.participants.gym.servers.runs import retries
+from quiesce.participants.gym.servers.runs.calls import (
+    DELAYED,
+    UNSENDABLE,
+    Outcome,
+    error_code_of,
+    path_of,
+)
+from quiesce.participants.replay.other_hosts import is_model_path
 from quiesce.participants.rollouts.journal import REPLY, STEP, Entry, Failure, Record
-from quiesce.participants.rollouts.reply import Reply
+from quiesce.participants.rollouts.model_apis import UNKNOWN, api_of
+from quiesce.participants.rollouts.reply import UNPARSABLE, Reply
 
-# 500 is not included, because a tool also raises on an agent's bad arguments.
-_UNAVAILABLE = frozenset({429, 502, 503, 504})
 MAX_FRAMES = 12
-_UNSUPPORTED = frozenset({401, 403, 404, 405, 501})  # on a route that has never worked
 _POLICY_FAILURES = frozenset({wire.TOKENS_MISSING, wire.GENERATION_FAILED, wire.UNREACHABLE})
 OUT_OF_FILES = RunError.of_outage(ends.SANDBOX, f"the agent's process {open_files.SHORTAGE}")
+ToolExcuse = Callable[[str, str, int], bool]
 
 
 def describe_failure(outcome: Outcome, *, model: bool) -> str:
@@ -28,9 +35,13 @@ def describe_failure(outcome: Outcome, *, model: bool) -> str:
     """
     if isinstance(outcome, Failure):
         return "" if outcome.kind == UNSENDABLE else outcome.kind
+    if model and UNPARSABLE in outcome.headers:
+        return ""
+    if verdict_on(outcome):  # `blamed_error` decides about these.
+        return ""
     if model and wire.MODEL_ERROR in dict(outcome.headers):
         return f"an error with status {outcome.status}"
-    failed = _is_model_failure(outcome) if model else outcome.status in _UNAVAILABLE
+    failed = _is_model_failure(outcome) if model else blame.is_tool_unavailable(outcome.status)
     return f"status {outcome.status}" if failed else ""
 
 
@@ -40,7 +51,7 @@ def _is_model_failure(reply: Reply) -> bool:
         return False
     if error_code_of(reply) in _POLICY_FAILURES:
         return True
-    return not caused_by_request(reply.status, reply.body.decode(errors="replace"))
+    return not blame.is_rejection(reply.status, reply.body.decode(errors="replace"))
 
 
 def error_of(error: BaseException) -> RunError:
@@ -74,17 +85,26 @@ def _nested_errors(error: BaseException | None, seen: set[int]) -> Iterator[Base
             yield from _nested_errors(inner, seen)
 
 
-def rollout_error(record: Record, error: RunError | None) -> RunError | None:
+def rollout_error(
+    record: Record, error: RunError | None, is_part_of_task: ToolExcuse | None = None
+) -> RunError | None:
     """Return the error to report for a finished agent loop, or None if it succeeded.
 
     `error` is what the loop raised. A server failure found in its journal `record` goes first.
+    `is_part_of_task` may excuse a tool's error, given its server, path and status.
     """
     if error is not None and error.kind in ends.OUTAGES:
         return error
-    outage = _reported_outage(record) or model_outage(record, error) or _tool_outage(record)
+    outage = _reported_outage(record) or model_outage(record, error) or _judge_outage(record)
+    outage = outage or _tool_outage(record, is_part_of_task)
+    outage = outage or blamed_error(
+        record, has_raised=bool(error and error.kind == ends.AGENT_ERROR)
+    )
     if outage is None or error is None:
         return outage or error
-    return RunError(outage.kind, f"{outage.message}; then the loop raised {error.message}")
+    return RunError(
+        outage.kind, f"{outage.message}; then the loop raised {error.message}", error.frames
+    )
 
 
 def model_outage(record: Record, error: RunError | None = None) -> RunError | None:
@@ -122,19 +142,86 @@ def model_outage(record: Record, error: RunError | None = None) -> RunError | No
 def is_unsupported(outcome: Outcome) -> bool:
     """Return whether this is how a model server answers on a route that it does not offer."""
     no_tokens = error_code_of(outcome) == wire.TOKENS_MISSING
-    return isinstance(outcome, Reply) and (outcome.status in _UNSUPPORTED or no_tokens)
+    return isinstance(outcome, Reply) and (blame.may_lack_route(outcome.status) or no_tokens)
 
 
-def _tool_outage(record: Record) -> RunError | None:
-    """Describe a tool server whose last call failed, if there is one."""
+def verdict_on(outcome: Outcome) -> str | None:
+    """Return why `Retries` passed this error on to the agent, if it did."""
+    return dict(outcome.headers).get(retries.VERDICT) if isinstance(outcome, Reply) else None
+
+
+def describe_reply(reply: Reply) -> str:
+    words = " ".join((blame.error_in(reply.status, reply.body) or "").split())
+    return f"status {reply.status}: {words[: retries.SHOWN_CHARS]}"
+
+
+def blamed_error(record: Record, *, has_raised: bool) -> RunError | None:
+    """Return the error of a run whose agent has not got past an error with a verdict (W83)."""
+    replies = [pair for pair in _completed_calls(record) if pair[0].method == "POST"]
+    for index, (entry, reply) in enumerate(replies):
+        if not isinstance(reply, Reply) or (verdict := verdict_on(reply)) is None:
+            continue
+        answered_later = [
+            later
+            for later, outcome in replies[index + 1 :]
+            if later.server == entry.server and outcome.good and not verdict_on(outcome)
+        ]
+        if verdict == retries.UNEXPLAINED:
+            is_handled = any(later.digest == entry.digest for later in answered_later)
+        elif verdict == retries.NO_ROUTE:
+            is_handled = not (has_raised or _generates(entry)) or any(
+                later.server == entry.server
+                and later.route != entry.route
+                and verdict_on(outcome) != retries.NO_ROUTE
+                for later, outcome in replies[index + 1 :]
+            )
+        else:
+            is_handled = bool(answered_later) or (verdict == retries.REFUSED and not has_raised)
+        if not is_handled:
+            kind = ends.SETUP_ERROR if verdict == retries.NO_ROUTE else ends.TASK_ERROR
+            return RunError(kind, f"{_describe_call(entry)} got {describe_reply(reply)}")
+    return None
+
+
+def _generates(entry: Entry) -> bool:
+    return api_of(path_of(entry)) is not UNKNOWN or is_model_path(path_of(entry))
+
+
+def _judge_outage(record: Record) -> RunError | None:
+    """Describe a failed call to a model among the tools, unless a retry of it succeeded (W84)."""
     last = {
-        entry.server: (entry, outcome)
-        for entry, outcome in _completed_calls(record)
-        if entry.call is None and entry.server != STEP and not entry.is_other_host
+        (entry.server, entry.route, entry.digest): (entry, outcome)
+        for entry, outcome in _tool_calls(record)
+        if is_model_path(path_of(entry))
     }
+    for entry, outcome in last.values():
+        if not (failure := describe_failure(outcome, model=True)):
+            continue
+        if isinstance(outcome, Reply):
+            failure = describe_reply(outcome)
+            text = outcome.body.decode(errors="replace")
+            if blame.blame_for(outcome.status, text) == blame.SETUP:
+                return RunError(ends.SETUP_ERROR, f"{_describe_call(entry)} got {failure}")
+        if not is_unsupported(outcome):
+            return RunError.of_outage(ends.TOOL_SERVER, f"{_describe_call(entry)} got {failure}")
+    return None
+
+
+def _tool_calls(record: Record) -> Iterator[tuple[Entry, Outcome]]:
+    for entry, outcome in _completed_calls(record):
+        if entry.call is None and entry.server != STEP and not entry.is_other_host:
+            yield entry, outcome
+
+
+def _tool_outage(record: Record, is_part_of_task: ToolExcuse | None) -> RunError | None:
+    """Describe a tool server whose last call failed, if there is one."""
+    last = {entry.server: (entry, outcome) for entry, outcome in _tool_calls(record)}
     for entry, outcome in last.values():
         answered_late = isinstance(outcome, Failure) and entry.revision is not None
         if (failure := describe_failure(outcome, model=False)) and not answered_late:
+            status = outcome.status if isinstance(outcome, Reply) else None
+            if status and is_part_of_task and is_part_of_task(entry.server, path_of(entry), status):
+                continue
             return RunError.of_outage(
                 ends.TOOL_SERVER,
                 f"{_describe_call(entry)} failed ({failure}), and no later call to that "
@@ -191,4 +278,4 @@ def _lost_mcp_question(reply: Reply) -> bool:
 
 def _describe_call(entry: Entry) -> str:
     """Describe a call for a message, without its query, which may contain a prompt (W29)."""
-    return f"{entry.method} {entry.server}{entry.route.partition('?')[0]}"
+    return f"{entry.method} {entry.server}{path_of(entry)}"

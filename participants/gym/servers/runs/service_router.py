@@ -15,6 +15,7 @@ from quiesce.participants.gym.client.connections import ConnectionPool
 from quiesce.participants.gym.client.urls import base_url
 from quiesce.participants.gym.protocol import placement, recovery, wire
 from quiesce.participants.gym.servers.http.asgi import App, join_url
+from quiesce.participants.gym.servers.runs.retries import Retries
 
 NOTIFY_DELAY_S, NOTIFY_TIMEOUT_S = 0.1, 30.0
 
@@ -35,6 +36,7 @@ class ServiceRouter:
     Attributes:
         reached: The services that have been reached at least once.
         unsaved: The tools whose sessions a restored loop builds anew, by running again (H26).
+        retries: Repeats failed calls in a job. Without it, agents get their errors (W82).
 
     Raises:
         ValueError: `policy` is not one of the services.
@@ -61,6 +63,7 @@ class ServiceRouter:
             raise ValueError(f"policy {policy!r} is not one of the servers: {known}")
         self.reached, self.canceller = set[str](), CallCanceller()
         self.unsaved = frozenset[str]()
+        self.retries: Retries | None = None
         self.failing = set[str]()  # servers that have not responded since a call or probe failed
         self._lost = frozenset[str]()
         self._displaced: dict[str, dict[str, str]] = {}  # the replacement, by rollout and service

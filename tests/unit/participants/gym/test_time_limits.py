@@ -23,10 +23,10 @@ from quiesce._harbor.recorder import TrialRecorder
 from quiesce.fsm.running.engine import SnapshotEngine
 from quiesce.fsm.running.timing import now_s
 from quiesce.gym import Gym, step
-from quiesce.jobs.servers import HostedApi
 from quiesce.participants.gym.protocol import weights
 from quiesce.participants.gym.servers.agent.calls import MAX_QUEUED_S
 from quiesce.participants.gym.servers.hold.model_users import ModelUsers, tool_work
+from quiesce.participants.gym.servers.runs.retries import Retries
 from quiesce.participants.replay import event_loop, run_clock
 from quiesce.participants.replay.context import CURRENT
 from quiesce.participants.rollouts.websocket_calls import PIPELINED
@@ -93,14 +93,10 @@ async def hold(job: WeightUpdateHarness, for_s: float) -> None:
 @KINDS
 @LIMITS
 @pytest.mark.parametrize("delay", ["hold", "finish", "freeze", "abort", "trainer", "rate limit"])
-async def test_only_the_models_own_time_counts(
-    tmp_path, monkeypatch, *, delay, kind, limit_s, in_time
-) -> None:
+async def test_only_the_models_own_time_counts(tmp_path, *, delay, kind, limit_s, in_time) -> None:
     job = job_with(tmp_path, with_heartbeat)
     if delay == "rate limit":
-        virtual = SimpleNamespace(monotonic=asyncio.get_running_loop().time)
-        monkeypatch.setattr("quiesce.jobs.servers.time", virtual)
-        job.policy._upstream._transport = HostedApi(InProcess(job.model.app), None)
+        job.agent._router.retries = Retries(waits_for_start=True)
         job.model.statuses["/v1/chat/completions"] = [429] * 5
     run = job.start(task={"url": MODEL, "kind": kind, "limit_s": limit_s})
     await asyncio.sleep(5.9)

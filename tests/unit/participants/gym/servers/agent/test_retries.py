@@ -1,0 +1,234 @@
+"""In a job, a failed call waits, stops the job or reaches its agent, by its cause (W81 to W84)."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+
+import httpx
+import pytest
+from starlette.responses import JSONResponse, Response
+from starlette.routing import Route
+
+from quiesce.fsm.running.timing import now_s
+from quiesce.participants.gym.protocol import blame, wire
+from quiesce.participants.gym.servers.agent.external import EpisodeRequest, ExternalEpisode
+from quiesce.participants.gym.servers.runs import retries
+from quiesce.participants.testing import virtual_time
+from tests.gym_world import GymHarness, Upstream, code, fence
+
+CHAT = "/v1/chat/completions"
+KEY = "sk-0123456789abcdefghij"
+NO_CREDIT = (400, f"Your credit balance is too low for {KEY}.")
+HOSTS = ["policy", "tools", "elsewhere", "episode"]
+
+
+class Provider(Upstream):
+    """Fails a prompt with the status and message that `error_for` returns for it."""
+
+    def __init__(self, error_for):
+        super().__init__()
+        self.error_for = error_for
+        self.prompts = []
+
+    async def answer(self, request):
+        self.prompts.append((await request.json())["messages"][-1]["content"])
+        if (error := self.error_for(self.prompts[-1])) is None:
+            return await super().answer(request)
+        status, message = error
+        body = {"error": {"message": message}}
+        if status == "stream":
+            events = [{"choices": [{"index": 0, "delta": {"content": "a"}}]}, body]
+            text = "".join(f"data: {json.dumps(event)}\n\n" for event in events)
+            return Response(text, media_type="text/event-stream")
+        return JSONResponse(body, status)
+
+
+class World(GymHarness):
+    """Its agent sends the prompts "a", "b" and "c" to a host, and returns their statuses."""
+
+    def __init__(self, root, host, error_for, *, paths=(CHAT,) * 3, raises=False, mode="stateless"):
+        provider = Provider(error_for)
+        super().__init__(root, self._loop, provider, {"tokens": "given"}, codec=None, mode=mode)
+        self.host = host
+        self.paths = paths
+        self.raises = raises
+        for path in (CHAT, "/search"):
+            self.counter.app.router.routes.append(Route(path, provider.answer, methods=["POST"]))
+        self.agent._router.retries = retries.Retries(waits_for_start=False)
+        self.agent._keeps_replies = True
+        self.agent.gate.stateless = frozenset({"tools"} if mode == "stateless" else ())
+
+    async def _loop(self, task, http):
+        if self.host == "elsewhere":
+            http = httpx.AsyncClient(transport=_Network(self.upstream.app))
+        async with asyncio.timeout(5):
+            if self.host == "episode":
+                return await ExternalEpisode(self._ask).result()
+            return await self._ask(http)
+
+    async def _ask(self, client):
+        statuses = []
+        headers = {"authorization": f"Bearer {KEY}"}
+        for path, prompt in zip(self.paths, "abc", strict=False):
+            body = json.dumps({"model": "m", "messages": [{"content": prompt}]}).encode()
+            if self.host == "episode":
+                request = EpisodeRequest("POST", path, headers, body, is_turn=False)
+                statuses.append((await client.call_model(request)).status)
+            else:
+                url = f"http://{self.host}{path}"
+                statuses.append((await client.post(url, content=body, headers=headers)).status_code)
+            if self.raises and statuses[-1] != 200:
+                raise ValueError(statuses)
+        return statuses
+
+
+class _Network(httpx.AsyncHTTPTransport):
+    def __init__(self, app):
+        self.handle_async_request = httpx.ASGITransport(app).handle_async_request
+
+
+def play(*arguments, **options):
+    """Return the reply of one run, and the prompts that the provider has received."""
+
+    async def main():
+        world = World(*arguments, **options)
+        return await world.run(), world.upstream.prompts
+
+    return virtual_time.run(main())
+
+
+@pytest.mark.parametrize(
+    ("status", "error", "meaning"),
+    [
+        (400, "You have reached your specified API usage limits.", "setup"),
+        (429, '{"type": "insufficient_quota"}', "setup"),
+        (429, 'You exceeded your current quota", "status": "RESOURCE_EXHAUSTED"', "try_later"),
+        (429, 'Request too large for m", "code": "rate_limit_exceeded"', "request"),
+        (404, "The model `m` does not exist.", "setup"),
+        (403, "m requires moderation.", "request"),
+        (500, 'Failed to parse tool call", "type": "server_error"', "request"),
+        (400, "EngineDeadError", "try_later"),
+        (200, "CAPACITY_REACHED", "try_later"),
+        (200, '{"code": 402}', "setup"),
+        (400, '{"type": "invalid_request_error"}', "unknown"),
+        (500, "Internal Server Error", "unknown"),
+    ],
+)
+def test_an_errors_type_and_words_count_before_its_status(status, error, meaning):
+    assert blame.blame_for(status, error) == meaning
+
+
+def test_generated_text_is_no_error():
+    reply = {"error": None, "content": [{"input": {"error": "overloaded"}}, {"text": "error"}]}
+    assert blame.error_in(200, json.dumps(reply).encode()) is None
+
+
+@pytest.mark.parametrize("host", HOSTS)
+@pytest.mark.parametrize("error", [(503, "Down."), (200, "Overloaded"), ("stream", "Overloaded")])
+def test_a_call_waits_out_an_outage_without_using_time_or_delaying_a_save(tmp_path, host, error):
+    async def main():
+        world = World(tmp_path, host, lambda _: error if world.upstream.asked else None)
+        running = asyncio.create_task(world.run())
+        await asyncio.sleep(100)
+        await world.save(fence(1))
+        await world.release(fence(1))
+        assert not running.done()
+        world.upstream.error_for = lambda _: None
+        reply = await running
+        assert (reply.result, reply.error, len(world.upstream.asked)) == ([200] * 3, None, 3)
+
+    virtual_time.run(main())
+
+
+@pytest.mark.parametrize("host", HOSTS)
+@pytest.mark.parametrize("error", [NO_CREDIT, (400, "Your plan."), (500, "Your"), (503, "Your")])
+def test_a_broken_set_up_suspends_the_run_until_it_is_repaired(tmp_path, monkeypatch, host, error):
+    monkeypatch.setattr(retries, "MAX_WAIT_S", 100)
+
+    async def main():
+        world = World(tmp_path, host, lambda _: error if world.upstream.asked else None)
+        response = await world.start()
+        assert code(response) == (409, wire.NEEDS_REPAIR)
+        assert "Your" in response.text
+        assert KEY not in response.text
+        world.upstream.error_for = lambda _: None
+        reply = await world.run(attempt_index=1, expect="recovery")
+        assert (reply.result, reply.error, len(world.upstream.asked)) == ([200] * 3, None, 3)
+
+    virtual_time.run(main())
+
+
+@pytest.mark.parametrize("host", HOSTS)
+@pytest.mark.parametrize(
+    ("error", "kind"),
+    [
+        ((429, "Request too large"), None),
+        ((403, "Not this one."), None),
+        ((500, "Oops."), "task_error"),
+        ((503, "Not this one."), "task_error"),
+        (NO_CREDIT, "task_error"),
+    ],
+)
+def test_an_error_that_only_one_request_gets_goes_to_its_agent(tmp_path, host, error, kind):
+    reply, prompts = play(tmp_path, host, {"b": error}.get)
+    assert reply.error_kind == kind
+    if kind is None:
+        assert (reply.result, prompts.count("b")) == ([200, error[0], 200], 1)
+
+
+@pytest.mark.parametrize("error", [(400, "prompt is too long"), (403, "No."), (500, "Oops.")])
+def test_a_bad_first_task_fails_alone_and_is_not_sampled_again(tmp_path, error):
+    reply, prompts = play(tmp_path, "policy", {"a": error}.get, raises=True)
+    assert (reply.error_kind, prompts.count("a")) == ("task_error", 1)
+
+
+@pytest.mark.parametrize(
+    ("paths", "kind"),
+    [
+        (["/v1/responses", "/v1/messages", CHAT], None),
+        ([CHAT, "/tokenize", "/extra"], None),
+        ([CHAT, "/v1/responses"], "setup_error"),
+    ],
+)
+def test_an_agent_may_try_a_route_and_fall_back(tmp_path, paths, kind):
+    assert play(tmp_path, "policy", {}.get, paths=paths)[0].error_kind == kind
+
+
+@pytest.mark.parametrize("waits_for_start", [True, False])
+def test_only_a_job_waits_for_a_server_that_has_never_answered(tmp_path, waits_for_start):
+    async def main():
+        ready_s = now_s() + 20
+
+        def refuse(_):
+            if now_s() < ready_s:
+                raise httpx.ConnectError("refused")
+
+        world = World(tmp_path, "elsewhere", refuse)
+        world.agent._router.retries = retries.Retries(waits_for_start=waits_for_start)
+        assert (await world.start()).status_code == (200 if waits_for_start else 409)
+
+    virtual_time.run(main())
+
+
+def test_a_stateless_tool_is_waited_for_until_that_was_in_vain(tmp_path):
+    errors = {"a": [(429, "")], "b": [(429, "")] * 99, "c": [(429, "")]}
+    reply, _ = play(
+        tmp_path, "tools", lambda prompt: (errors[prompt] or [None]).pop(), paths=["/search"] * 3
+    )
+    assert reply.result == [200, 429, 429]
+
+
+@pytest.mark.parametrize(("path", "kind"), [("/search", None), (CHAT, "tool_server")])
+def test_a_call_to_a_session_is_not_repeated(tmp_path, path, kind):
+    errors = {"b": (503, "")}
+    reply, prompts = play(tmp_path, "tools", errors.get, paths=[path] * 3, mode="restart_only")
+    assert (reply.error_kind, prompts) == (kind, ["a", "b", "c"])
+
+
+@pytest.mark.parametrize(("failing", "last_kind"), [("c", None), ("abc", "tool_server")])
+async def test_a_status_that_a_working_tool_always_gives_is_scored(tmp_path, failing, last_kind):
+    errors = dict.fromkeys(failing, (429, ""))
+    world = World(tmp_path, "tools", errors.get, paths=["/search"] * 3, mode="restart_only")
+    kinds = [(await world.run(attempt_index=n, lineage=n)).error_kind for n in range(3)]
+    assert kinds == ["tool_server", "tool_server", last_kind]
