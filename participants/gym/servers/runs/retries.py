@@ -199,7 +199,9 @@ class Retries:
                     service.recoveries += suspicion.meaning is not None
                 return outcome
             suspicion.record(error)
-            pause_s = max(next(pauses_s), retry_after_s(dict(error.reply.headers)) or 0.0)
+            pause_s = next(pauses_s)
+            if requested_s := retry_after_s(dict(error.reply.headers)):
+                pause_s = requested_s + random.uniform(0.0, min(pause_s, 1.0))
             if self._passes_on(call, error, now_s() - suspicion.since_s, pause_s):
                 return outcome
             deadline_s = min(deadline_s, now_s() + MAX_WAIT_S)

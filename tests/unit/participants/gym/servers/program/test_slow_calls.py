@@ -7,11 +7,14 @@ import json
 import httpx
 import pytest
 
+from quiesce.fsm.ports.outcome import Refused
 from quiesce.fsm.ports.pause_block import enclosing_pause
 from quiesce.participants.gym.protocol.weights import pause_id
+from quiesce.participants.gym.protocol.wire import RunRequest
 from quiesce.participants.gym.servers.program import gateway, saver
+from quiesce.participants.gym.servers.runs.retries import Retries
 from quiesce.participants.rollouts.model_apis import api_of, sse
-from tests.program_world import TOOLS, DictSandbox, ProgramServerHarness, until
+from tests.program_world import ROLLOUT, TOOLS, DictSandbox, ProgramServerHarness, until
 
 CHAT = "/v1/chat/completions"
 PROMPT = [{"role": "user", "content": "fix it"}]
@@ -218,6 +221,38 @@ async def test_a_missing_route_is_an_outage_only_if_it_works_at_other_times(root
 
     async with ProgramServerHarness(root, DictSandbox(program), turns=0) as world:
         assert (await world.run()).end == end
+
+
+@pytest.mark.parametrize(("status", "text"), [(503, ""), (402, ""), (400, "prompt is too long")])
+async def test_in_a_job_a_program_gets_only_the_errors_of_its_request(root, status, text):
+    statuses = []
+
+    async def program(box):
+        statuses.append((await box.http.post(CHAT, json={"messages": PROMPT})).status_code)
+
+    async with ProgramServerHarness(root, DictSandbox(program), turns=0) as world:
+        world.server._router.retries = Retries(waits_for_start=True)
+        world.model.instead = {1: httpx.Response(status, text=text)}
+        running = world.run()
+        if status == 503:
+            await until(lambda: len(world.model.asked) > 1)
+            world.model.instead = {}
+            assert ((await running).error, statuses) == (None, [200])
+        elif status == 400:
+            assert ((await running).error_kind, statuses) == ("task_error", [400])
+        else:
+            with pytest.raises(Refused, match="needs_repair"):
+                await running
+            world.model.instead = {}
+            again = RunRequest(
+                rollout_id=ROLLOUT,
+                incarnation=world.store.incarnation,
+                attempt_index=1,
+                lineage=0,
+                task={},
+                expect="recovery",
+            )
+            assert ((await world.server.run(again)).turns, statuses) == (1, [200])
 
 
 async def test_a_program_is_evaluated_inside_a_pause_that_holds_the_others(root):
