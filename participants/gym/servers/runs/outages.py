@@ -178,7 +178,9 @@ def blamed_error(record: Record, *, has_raised: bool) -> RunError | None:
         else:
             is_handled = bool(answered_later) or (verdict == retries.REFUSED and not has_raised)
         if not is_handled:
-            kind = ends.SETUP_ERROR if verdict == retries.NO_ROUTE else ends.TASK_ERROR
+            kind: ends.ErrorKind = (
+                ends.SETUP_ERROR if verdict == retries.NO_ROUTE else ends.TASK_ERROR
+            )
             return RunError(kind, f"{_describe_call(entry)} got {describe_reply(reply)}")
     return None
 

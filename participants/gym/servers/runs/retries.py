@@ -357,8 +357,8 @@ def _may_lack_route(call: Call, error: _Error) -> bool:
     """Return whether an error may only mean that the server does not offer this API."""
     if blame.blame_for(httpx.codes.NOT_FOUND, error.text) != blame.UNKNOWN:
         return False  # Its words name another cause.
-    if call.path.endswith("/chat/completions"):  # This is the API that agents fall back to.
-        return error.status in (404, 405, 501)
+    if call.path.endswith("/chat/completions"):  # This is missing only for base models.
+        return error.status in (404, 405, 501) or "chat template" in error.text
     return blame.may_lack_route(error.status) or error.status == 400
 
 
