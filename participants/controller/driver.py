@@ -168,6 +168,12 @@ class RolloutDriver:
             return LOST
         if is_old and outcome.error is not None and entry.reason == wire.NEEDS_REPAIR:
             return await self._continue_after_repair(run)
+        if outcome.error_kind == ends.SETUP_ERROR and (is_old or run.request.expect != "fresh"):
+            # Its journal may hold an error from before the repair.
+            run.reason = ends.SETUP_ERROR
+            run.is_excused = True
+            run.error = RunError(ends.SETUP_ERROR, str(outcome.error))
+            return LOST
         return await self._received(run, outcome)
 
     async def _continue_after_repair(self, run: _Run) -> str:
