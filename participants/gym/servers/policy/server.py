@@ -31,6 +31,7 @@ from quiesce.participants.data_plane.plane import CaptureSink
 from quiesce.participants.gym.protocol import recovery, weights, wire
 from quiesce.participants.gym.protocol import work as work_reports
 from quiesce.participants.gym.protocol.deltas import DeltaReceiver, TrackedDict
+from quiesce.participants.gym.protocol.model_routes import generates, suits_any_replica
 from quiesce.participants.gym.protocol.offload import offload_if
 from quiesce.participants.gym.servers.hold.gate import GateView, ServerGate
 from quiesce.participants.gym.servers.hold.part import Part, PartExport, Read
@@ -64,7 +65,6 @@ from quiesce.participants.gym.servers.policy.model_servers import (
 from quiesce.participants.gym.servers.policy.model_time import TIMER, ModelTime, uncharged
 from quiesce.participants.gym.servers.policy.replicas import ModelReplicas
 from quiesce.participants.gym.servers.policy.reply_stream import ReplyStream
-from quiesce.participants.gym.servers.policy.request_rewrite import generates, suits_any_replica
 from quiesce.participants.gym.servers.policy.response_parser import ModelReply
 from quiesce.participants.gym.servers.policy.tokens.generation import (
     NOT_SERVED,

@@ -34,6 +34,7 @@ from quiesce.participants.gym.client.connections import (
 from quiesce.participants.gym.client.urls import base_url
 from quiesce.participants.gym.protocol import weights, wire, work
 from quiesce.participants.gym.protocol.ends import RETRY_PAUSES_S
+from quiesce.participants.gym.protocol.model_routes import generates
 from quiesce.participants.gym.protocol.offload import offload_if_long
 from quiesce.participants.gym.servers.http import correction
 from quiesce.participants.gym.servers.http.asgi import encoded, join_url
@@ -42,7 +43,6 @@ from quiesce.participants.gym.servers.policy.model_servers import url_at_root
 from quiesce.participants.gym.servers.policy.reply_stream import ReplyStream
 from quiesce.participants.gym.servers.policy.request_rewrite import (
     ModelRequest,
-    generates,
     with_capture_fields,
 )
 from quiesce.participants.gym.servers.policy.response_parser import (

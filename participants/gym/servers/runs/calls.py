@@ -15,9 +15,9 @@ import httpx
 from quiesce.participants.gym.client.client import NEVER_SENT
 from quiesce.participants.gym.protocol import branching, recovery, weights, wire, work
 from quiesce.participants.gym.protocol.ends import RETRY_PAUSES_S
+from quiesce.participants.gym.protocol.model_routes import generates, suits_any_replica
 from quiesce.participants.gym.servers.hold.gate import GateView
 from quiesce.participants.gym.servers.http import correction
-from quiesce.participants.gym.servers.policy.request_rewrite import generates, suits_any_replica
 from quiesce.participants.gym.servers.runs import retries
 from quiesce.participants.gym.servers.runs.rollout_states import GATE, MODEL, RETRY, ServerRun
 from quiesce.participants.gym.servers.runs.service_router import ServiceRouter

@@ -24,6 +24,7 @@ from quiesce.fsm.ports.logs import logger
 from quiesce.fsm.ports.outcome import Refused
 from quiesce.fsm.running.timing import now_s
 from quiesce.participants.gym.protocol import wire
+from quiesce.participants.gym.protocol.model_routes import generates
 from quiesce.participants.gym.servers.policy.capture import (
     POLICY_VERSION,
     CallVersions,
@@ -33,7 +34,6 @@ from quiesce.participants.gym.servers.policy.capture import (
 from quiesce.participants.gym.servers.policy.loop_request import LoopRequest
 from quiesce.participants.gym.servers.policy.model_time import CallTimer, uncharged
 from quiesce.participants.gym.servers.policy.reply_stream import ReplyStream
-from quiesce.participants.gym.servers.policy.request_rewrite import generates
 from quiesce.participants.gym.servers.policy.response_parser import ABORTED, LINGER_S
 from quiesce.participants.gym.servers.policy.tokens.detection import detect
 from quiesce.participants.gym.servers.policy.tokens.interface import (
