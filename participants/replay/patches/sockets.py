@@ -23,7 +23,7 @@ from contextvars import Context
 from typing import Any
 
 import httpx
-from attrs import define, field, frozen
+from attrs import define, field
 
 from quiesce.participants.replay import callers
 from quiesce.participants.replay.context import CURRENT
@@ -337,14 +337,19 @@ def _read(
     return data
 
 
-@frozen
+@define
 class _OwnConnection:
     """Sends a call to another host's model with the client's own TLS and proxy settings (W79)."""
 
     connection: socket.socket
     raw: bytes
+    _is_used: bool = False
 
     def handle_request(self, request: httpx.Request) -> httpx.Response:
+        if self._is_used:  # The server may have closed the socket before a retry or a probe (W82).
+            with httpx.Client(verify=getattr(self.connection, "context", True)) as client:
+                return client.send(request)
+        self._is_used = True
         self.connection.sendall(self.raw)
         with http.client.HTTPResponse(self.connection, method=request.method) as response:
             response.begin()

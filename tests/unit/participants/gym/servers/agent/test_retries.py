@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import json
+import urllib.error
+import urllib.request
 
 import httpx
 import pytest
@@ -13,6 +15,7 @@ from starlette.routing import Route
 from quiesce.fsm.running.timing import now_s
 from quiesce.participants.gym.protocol import blame, wire
 from quiesce.participants.gym.servers.agent.external import EpisodeRequest, ExternalEpisode
+from quiesce.participants.gym.servers.http.listening import serving
 from quiesce.participants.gym.servers.runs import retries
 from quiesce.participants.testing import virtual_time
 from tests.gym_world import GymHarness, Upstream, code, fence
@@ -209,6 +212,29 @@ def test_only_a_job_waits_for_a_server_that_has_never_answered(tmp_path, waits_f
         assert (await world.start()).status_code == (200 if waits_for_start else 409)
 
     virtual_time.run(main())
+
+
+async def test_a_client_whose_socket_is_closed_after_a_reply_gets_retries_and_probes(tmp_path):
+    errors = {"a": [(503, "")], "b": [(403, "No.")] * 99}
+    judge = Provider(lambda prompt: (errors[prompt] or [None]).pop())
+
+    def ask(prompt):
+        body = json.dumps({"messages": [{"content": prompt}]}).encode()
+        try:
+            response = urllib.request.urlopen(url + CHAT, body)
+        except urllib.error.HTTPError as error:
+            response = error
+        with response:
+            return response.status
+
+    async def loop(task, http):
+        return [await asyncio.to_thread(ask, prompt) for prompt in "ab"]
+
+    async with serving(judge.app, 0) as url:
+        world = GymHarness(tmp_path, loop)
+        world.agent._router.retries = retries.Retries(waits_for_start=False)
+        assert (await world.run()).result == [200, 403]
+    assert judge.prompts == ["a", "a", "b", "a"]
 
 
 def test_a_stateless_tool_is_waited_for_until_that_was_in_vain(tmp_path):
