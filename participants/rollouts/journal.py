@@ -117,8 +117,9 @@ class Entry:
     @property
     def committed(self) -> bool:
         """Whether this is a turn, which is a finished model call that generated something."""
-        answered = self.call is not None and self.outcome is not None and self.outcome.good
-        return answered and not self.no_turn
+        if self.call is None or self.outcome is None or self.no_turn:
+            return False
+        return self.outcome.good or self.row is not None  # An error may have tokens too (G16).
 
     @property
     def shared(self) -> bool:

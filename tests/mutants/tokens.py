@@ -70,5 +70,14 @@ ROWS = (
     Safeguard(GENERATION, "call.on_report(latest)", "pass",
               "G15: a prefix does not get a version that its model server contradicts",
               f"{OF_CALLS}::test_unreported_tokens_have_no_version_while_the_reports_disagree"),
+    Safeguard(GENERATION, "if failure.status not in (400, 500):", "if True:",
+              "G16: a malformed reply is not sampled again",
+              f"{OF_JOBS}::test_an_unparsable_reply_is_a_turn_whose_error_reaches_the_agent"),
+    Safeguard(GENERATION, "await rendered.write_reply(send, first_token)", "pass",
+              "G16: a broken parser is not blamed on the sample",
+              f"{OF_CALLS}::test_a_parser_that_fails_on_anything_is_a_failed_generation"),
+    Safeguard(f"{POLICY}/upstream.py", "unexplained = (sent, model_reply)", "pass",
+              "G17: a retry with fewer fields does not replace a malformed reply",
+              f"{OF_CALLS}::test_a_forwarded_call_gets_the_error_of_its_first_sample"),
 )
 # fmt: on

@@ -13,9 +13,10 @@ from quiesce.participants.gym.servers.policy.tokens.interface import (
     Unsupported,
     WrittenReply,
 )
+from quiesce.participants.gym.servers.policy.tokens.routes import json_reply, post
 from quiesce.participants.rollouts.model_apis import sse
 from quiesce.participants.rollouts.model_apis.api import VersionSpan
-from quiesce.participants.rollouts.reply import Reply
+from quiesce.participants.rollouts.reply import Reply, as_unparsable
 
 LENGTH = 20  # A reply has this many tokens, generated at one per second.
 
@@ -34,6 +35,7 @@ class Models(httpx.AsyncBaseTransport):
         statuses: The HTTP statuses of the next responses.
         stale: Maps a host to the policy version that it serves instead of `version`.
         reports_versions: Whether a request's last event has its version, as with vLLM.
+        unparsable: Maps a token id to the status with which the parser fails on it.
         paused: The hosts that were told to pause. A pause of any host stops them all.
     """
 
@@ -42,6 +44,7 @@ class Models(httpx.AsyncBaseTransport):
         self.version, self.template, self.has_token_routes = 0, [7], True
         self.stale, self.resets, self.running = {}, [], asyncio.Event()
         self.reports_versions, self.paused = False, set()
+        self.unparsable = {}
         self.running.set()
 
     async def handle_async_request(self, request):
@@ -54,6 +57,9 @@ class Models(httpx.AsyncBaseTransport):
             return httpx.Response(200, json=self.template)
         if path == "/tokenize":
             return httpx.Response(200, json={"host": host})
+        if path == "/parse":
+            status = max(self.unparsable.get(token, 200) for token in body["ids"])
+            return httpx.Response(status, json={})
         if path == "/generate":
             headers = {"content-type": "text/event-stream"}
             return httpx.Response(200, headers=headers, content=self._events(host, **body))
@@ -136,6 +142,11 @@ class ModelsCall:
         return TokenChunk(**event, versions=versions)
 
     async def write_reply(self, send, generated):
+        await post(send, "/parse", {"ids": generated.ids}, dict)
         body = json.dumps({"choices": [{"message": {"content": json.dumps(generated.ids)}}]})
         reply = Reply(200, (("content-type", "application/json"),), body.encode())
         return WrittenReply(reply, len(generated.ids), generated.finish_reason, 1, self.memo)
+
+    async def write_unparsable(self, send, generated, failure):
+        reply = as_unparsable(json_reply({"ids": generated.ids}, failure.status))
+        return WrittenReply(reply, len(generated.ids), "error", 0)

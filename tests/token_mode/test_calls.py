@@ -4,6 +4,7 @@ import asyncio
 import json
 from itertools import pairwise
 
+import httpx
 import pytest
 
 from quiesce import Job
@@ -14,10 +15,10 @@ from quiesce.participants.gym.servers.http import correction
 from quiesce.participants.gym.servers.policy.ledger import read_and_check
 from quiesce.participants.gym.servers.policy.model_servers import ModelServer
 from quiesce.participants.gym.servers.policy.tokens.generation import DETECT_EVERY_S
-from quiesce.participants.rollouts.reply import Reply
+from quiesce.participants.rollouts.reply import UNPARSABLE, Reply
 from quiesce.participants.testing.virtual_time import VirtualTimeLoop
 from tests.gym_world import TOKEN, Rows, code, commit, control, fence, prepare, send
-from tests.token_mode.model import LENGTH, Models, ModelsCall
+from tests.token_mode.model import LENGTH, Models
 
 CHAT = "/v1/chat/completions"
 CALLER = {wire.ROLLOUT: "p1_g0", wire.RUN: "1.0", wire.LINEAGE: "0", wire.CALL: "call-1"}
@@ -174,15 +175,44 @@ def test_a_job_refuses_an_unknown_mode_before_it_starts(tmp_path, mode):
         Job(tmp_path, agent="a:b", model="http://127.0.0.1", policy_options={"token_mode": mode})
 
 
-async def test_a_reply_that_cannot_be_parsed_is_a_failed_generation(tmp_path, monkeypatch):
+async def test_a_parser_that_fails_on_anything_is_a_failed_generation(tmp_path):
+    policy = TokenPolicy(tmp_path)
+    policy.models.unparsable = dict.fromkeys(range(LENGTH), 500)
+    assert code(await policy.call())[1] == wire.GENERATION_FAILED
+    policy.models.unparsable = {}
+    assert (await policy.call()).is_success
+    assert list(policy.row["token_ids"]) == list(range(LENGTH))
+
+
+async def test_a_parser_that_fails_once_costs_nothing(tmp_path):
+    policy = TokenPolicy(tmp_path)
+    asyncio.get_running_loop().call_later(5, policy.models.statuses.append, 400)
+    assert (await policy.call()).is_success
+    assert list(policy.row["token_ids"]) == list(range(LENGTH))
+
+
+@pytest.mark.parametrize(
+    ("status", "error", "is_known"),
+    [
+        (400, "1 validation error for AnthropicContentBlock: 'logprobs'", True),
+        (500, "Failed to parse reasoning content", True),
+        (400, "Unterminated string", False),
+    ],
+)
+async def test_a_forwarded_call_gets_the_error_of_its_first_sample(
+    tmp_path, status, error, is_known
+):
     policy = TokenPolicy(tmp_path)
 
-    async def write_reply(_self, send, _generated):
-        policy.models.statuses = [500]
-        await send("/derender")
+    async def fail_once(_host):
+        del policy.models._chat
+        return httpx.Response(status, text=error)
 
-    monkeypatch.setattr(ModelsCall, "write_reply", write_reply)
-    assert code(await policy.call())[1] == wire.GENERATION_FAILED
+    policy.models._chat = fail_once
+    response = await policy.call(n=1)
+    assert (response.status_code, response.text) == (status, error)
+    assert UNPARSABLE in response.headers.items()
+    assert bool(policy.models.sampled) != is_known
 
 
 async def test_weight_update_checks_include_the_model_server_that_rollouts_moved_to(

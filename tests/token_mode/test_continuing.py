@@ -175,6 +175,25 @@ async def test_a_request_that_token_mode_cannot_serve_is_forwarded(root):
     assert job.counts["token_mode_fallbacks"] == ROLLOUTS * TURNS
 
 
+@pytest.mark.parametrize("status", [400, 500])
+@simulated
+async def test_an_unparsable_reply_is_a_turn_whose_error_reaches_the_agent(root, status):
+    class Malformed(TokenJob):
+        async def call(self, http):
+            response = await http.post("http://policy/v1/chat/completions", json={})
+            assert response.status_code == status
+            return response.json()["ids"]
+
+    job = Malformed(root)
+    tokens = range(ROLLOUTS * TURNS * LENGTH)
+    job.models.unparsable = {token: status for token in tokens if token // ROLLOUTS % LENGTH == 9}
+    await job.play(LENGTH + 5)
+    await job.save()
+    await job.crash()
+    assert await job.audit() == 0
+    assert [row["turns"] for row in job.rows] == [TURNS] * ROLLOUTS
+
+
 @simulated
 async def test_tokens_wait_for_a_model_server_that_restarts(root):
     job = await TokenJob(root).play(5)

@@ -15,14 +15,18 @@ from quiesce.participants.gym.servers.policy.tokens.append_only import find_end_
 from quiesce.participants.gym.servers.policy.tokens.detection import detect
 from quiesce.participants.gym.servers.policy.tokens.interface import (
     PreviousTurn,
+    RouteFailed,
     TokenChunk,
     Unsupported,
 )
 from quiesce.participants.gym.servers.policy.tokens.routes import CHAT
-from quiesce.participants.gym.servers.policy.tokens.sglang import SglangApi
+from quiesce.participants.gym.servers.policy.tokens.sglang import SglangApi, SglangCall
 from quiesce.participants.gym.servers.policy.tokens.stop_strings import first_stop
+from quiesce.participants.gym.servers.policy.tokens.vllm import MESSAGES, WRITERS, VllmCall
 from quiesce.participants.gym.servers.policy.tokens.vllm_parser import VllmParser
+from quiesce.participants.rollouts.model_apis import api_of, sse
 from quiesce.participants.rollouts.model_apis.content import message
+from quiesce.participants.rollouts.reply import UNPARSABLE
 
 END = "$"
 
@@ -171,6 +175,56 @@ async def test_the_tested_parsers_get_token_mode(tools, reasoning):
 async def test_other_parsers_turn_token_mode_off(tools, reasoning):
     with pytest.raises(Unsupported, match="parsers must be"):
         await detect(vllm_with(tools, reasoning), append_only=False)
+
+
+async def vllm_call(send, path, *, stream=False):
+    api = await detect(send, append_only=False)
+    rendered = {"stream": stream, "sampling_params": {}, "request_id": "a"}
+    return VllmCall(api, path, {}, {}, rendered, None, ids_of("q"), 99)
+
+
+@pytest.mark.parametrize(
+    ("arguments", "status"),
+    [("{}", 200), ("null", 200), ('"ls"', 400), ("[]", 400), (r'{"a": "\ud800"}', 400)],
+)
+async def test_a_message_whose_arguments_are_no_object_is_an_error_with_tokens(arguments, status):
+    send = vllm_with(HERMES, None)
+    ids = list(ids_of(f'<tool_call>\n{{"name": "sh", "arguments": {arguments}}}\n</tool_call>$'))
+    call = await vllm_call(send, MESSAGES)
+    written = await call.write_reply(send, TokenChunk(ids, finish_reason="stop"))
+    assert (written.reply.status, written.length) == (status, len(ids))
+    assert (UNPARSABLE in written.reply.headers) == (status == 400)
+
+
+@pytest.mark.parametrize("path", WRITERS)
+@pytest.mark.parametrize("stream", [False, True])
+async def test_the_error_of_a_vllm_parser_is_passed_on_in_each_api(path, stream):
+    send = vllm_with(HERMES, None)
+    call = await vllm_call(send, path, stream=stream)
+    failure = RouteFailed("/derender", httpx.Response(500, json={"error": {"message": "bad"}}))
+    reply = (await call.write_unparsable(send, TokenChunk([5]), failure)).reply
+    body = (
+        sse.data_of(next(iter(sse.split_events(reply.body)))) if stream else json.loads(reply.body)
+    )
+    assert (reply.status, body["error"]["message"]) == (200 if stream else 500, "bad")
+    assert api_of(path).has_failed(body)
+
+
+@pytest.mark.parametrize(
+    ("parser", "status"), [("tool_call_parser", 200), ("reasoning_parser", 500)]
+)
+async def test_sglang_leaves_unparsable_calls_as_text_but_fails_on_reasoning(parser, status):
+    async def send(path, body):
+        return httpx.Response(200 if path == "/detokenize" else 500, json={"text": "<tool_call>\n"})
+
+    api = SglangApi({parser: "qwen"}, 99, 0, None)
+    call = SglangCall(api, {"tools": [{}]}, None, False, None, ids_of("q"))
+    generated = TokenChunk([5, 6], finish_reason="stop")
+    with pytest.raises(RouteFailed) as failure:
+        await call.write_reply(send, generated)
+    written = await call.write_unparsable(send, generated, failure.value)
+    assert (written.reply.status, written.length) == (status, 2)
+    assert (b"<tool_call>" in written.reply.body) == (status == 200)
 
 
 ROOM_CASES = [(20, 64, 20, True), (20, 70, 20, False), (None, 42, 43, True), (None, 43, 85, False)]

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import json
+import re
 from collections.abc import AsyncIterator, Callable, Sequence
 from functools import partial
 from typing import Any
@@ -25,10 +26,17 @@ from quiesce.participants.gym.servers.policy.request_rewrite import (
 from quiesce.participants.rollouts.json_values import json_of, mapping
 from quiesce.participants.rollouts.model_apis import UNKNOWN, sse
 from quiesce.participants.rollouts.model_apis.api import ABORT, ERROR, ModelApi
-from quiesce.participants.rollouts.reply import Reply
+from quiesce.participants.rollouts.reply import Reply, as_unparsable
 
 ABORTED = "the model server aborted the generation"
 LINGER_S = 2.0  # how long to wait for a stream to close after its last event
+# Model servers have no error type for output that they cannot parse, so only the text tells.
+_OF_OUTPUT = re.compile(
+    r"validation error for AnthropicContentBlock"  # vLLM
+    r"|Failed to parse reasoning content"  # SGLang
+    r"|Failed to parse input at pos|output that does not match the expected"  # llama.cpp
+    r"|error parsing tool call: raw="  # Ollama
+)
 
 
 @frozen
@@ -55,6 +63,11 @@ class ModelReply:
     @property
     def succeeded(self) -> bool:
         return self.error is None and httpx.codes.is_success(self.reply.status)
+
+    @property
+    def is_unparsable(self) -> bool:
+        """Whether it is known to be an error that the sampled text caused (G17)."""
+        return self.error is not None and bool(_OF_OUTPUT.search(self.error))
 
     @property
     def finish_reasons(self) -> list[str]:
@@ -88,8 +101,10 @@ class ModelReply:
     def for_the_caller(self) -> Reply:
         """Return the reply for the agent, marking a server failure that came with status 200.
 
-        The mark is the header `wire.MODEL_ERROR`.
+        The mark is the header `wire.MODEL_ERROR`. An unparsable sample is no such failure.
         """
+        if self.is_unparsable:
+            return as_unparsable(self.reply)
         status = self.reply.status
         if self.error is None or not self.reply.good or is_rejection(status, self.error):
             return self.reply

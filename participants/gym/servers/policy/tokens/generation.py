@@ -13,7 +13,8 @@ import logging
 import math
 from collections import Counter
 from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable
-from contextlib import aclosing
+from contextlib import aclosing, suppress
+from functools import partial
 from typing import Any, Literal
 
 import httpx
@@ -39,6 +40,7 @@ from quiesce.participants.gym.servers.policy.tokens.detection import detect
 from quiesce.participants.gym.servers.policy.tokens.interface import (
     PreviousTurn,
     RenderedCall,
+    RouteFailed,
     TokenApi,
     TokenChunk,
     UnknownServer,
@@ -102,23 +104,26 @@ class CallAttempt:
         progress = self.tokens.progress.get(self.number)
         return progress is not None and bool(progress.ids)
 
-    async def open(self, path: str, body: bytes | None) -> httpx.Response:
-        """Return an unread response of the model server. Raises Refused."""
+    async def open(self, path: str, body: bytes | None, *, parses: bool = False) -> httpx.Response:
+        """Return an unread response of the model server. Raises Refused.
+
+        If the route `parses` a finished reply, status 500 says nothing about the server's health.
+        """
         response = await self.upstream.open_route(self.request, path, body)
+        if parses and response.status_code == 500:
+            return response
         is_unavailable = response.is_server_error or response.status_code == 429
         if is_unavailable and self.has_prefix:  # Forwarding the call would lose those tokens.
             await response.aclose()
             status = response.status_code
-            # A parser that fails on a finished reply says nothing about its server's health.
-            progress = self.tokens.progress.get(self.number)
-            is_unparsable = status == 500 and progress is not None and progress.finish_reason
-            code = wire.GENERATION_FAILED if is_unparsable else wire.UNREACHABLE
-            raise Refused(code, f"{self.upstream.name} answered {path} with {status}")
+            raise Refused(wire.UNREACHABLE, f"{self.upstream.name} answered {path} with {status}")
         return response
 
-    async def send(self, path: str, body: bytes | None = None) -> httpx.Response:
+    async def send(
+        self, path: str, body: bytes | None = None, *, parses: bool = False
+    ) -> httpx.Response:
         """Like `open`, but also read the response."""
-        response = await self.open(path, body)
+        response = await self.open(path, body, parses=parses)
         await content_of(response)
         return response
 
@@ -240,7 +245,7 @@ class TokenGenerator:
             # The experts of a prefix were recomputed, so they may not be those that sampled it.
             routed_experts=None if prefix_length else routed_experts, details=progress.details,
         )  # fmt: skip
-        written = await rendered.write_reply(call.send, generated)
+        written = await _write_reply(call, rendered, generated)
         if written.memo:
             sequence = rendered.prompt_ids + progress.ids[: written.length]
             call.tokens.add_turn(call.row, PreviousTurn(sequence, written.memo))
@@ -275,6 +280,28 @@ class TokenGenerator:
         if progress is not None and progress.ids:
             self.count_regeneration(len(progress.ids), reason)
             call.on_change()
+
+
+async def _write_reply(
+    call: CallAttempt, rendered: RenderedCall, generated: TokenChunk
+) -> WrittenReply:
+    """Return the reply, which may be an error if the parsers fail on these very tokens (G16)."""
+    send = partial(call.send, parses=True)
+    with suppress(RouteFailed):
+        return await rendered.write_reply(send, generated)
+    first_token = TokenChunk(generated.ids[:1], generated.logprobs[:1], "length")
+    try:
+        await rendered.write_reply(send, first_token)
+    except RouteFailed as failure:  # The server or the request is at fault, and not the sample.
+        if failure.status == 500:
+            raise Refused(wire.GENERATION_FAILED, f"{call.upstream.name}: {failure}") from None
+        raise
+    try:
+        return await rendered.write_reply(send, generated)  # The failure may have been transient.
+    except RouteFailed as failure:
+        if failure.status not in (400, 500):
+            raise
+        return await rendered.write_unparsable(send, generated, failure)
 
 
 async def _generate_rest(call: CallAttempt, rendered: RenderedCall, progress: CallProgress) -> Any:

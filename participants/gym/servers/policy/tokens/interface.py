@@ -24,6 +24,16 @@ class UnknownServer(Unsupported):
     """Token mode does not know this kind of model server, so no option would turn it on."""
 
 
+class RouteFailed(Unsupported):
+    """A route of the model server has responded with an error."""
+
+    def __init__(self, path: str, response: httpx.Response) -> None:
+        super().__init__(f"POST {path} returned status {response.status_code}")
+        self.path = path
+        self.status = response.status_code
+        self.body = response.content
+
+
 class Send(Protocol):
     """Sends a request to a healthy model server, with the headers of the agent's call."""
 
@@ -111,6 +121,11 @@ class RenderedCall(Protocol):
 
     async def write_reply(self, send: Send, generated: TokenChunk) -> WrittenReply:
         """Turn all generated tokens into the agent's reply. Raises Unsupported."""
+
+    async def write_unparsable(
+        self, send: Send, generated: TokenChunk, failure: RouteFailed, /
+    ) -> WrittenReply:
+        """Return what a direct call gives if its tokens cause this failure. Raises Unsupported."""
 
 
 class TokenApi(Protocol):

@@ -7,7 +7,7 @@ from typing import Any, TypeVar
 
 import msgspec
 
-from quiesce.participants.gym.servers.policy.tokens.interface import Send, Unsupported
+from quiesce.participants.gym.servers.policy.tokens.interface import RouteFailed, Send, Unsupported
 from quiesce.participants.rollouts.model_apis.sse import event_of
 from quiesce.participants.rollouts.reply import Reply
 
@@ -27,7 +27,7 @@ async def post(send: Send, path: str, body: bytes | Mapping[str, Any], kind: typ
     """Return the route's response as this type. Raises Unsupported for any other response."""
     response = await send(path, body if isinstance(body, bytes) else encode(body))
     if not response.is_success:
-        raise Unsupported(f"POST {path} returned status {response.status_code}")
+        raise RouteFailed(path, response)
     try:
         return msgspec.json.decode(response.content, type=kind)
     except ValueError:
@@ -50,8 +50,8 @@ def without_nulls(fields: Mapping[str, Any]) -> JsonObject:
     return {name: value for name, value in fields.items() if value is not None}
 
 
-def json_reply(body: JsonObject) -> Reply:
-    return Reply(200, (("content-type", "application/json"),), encode(body))
+def json_reply(body: JsonObject, status: int = 200) -> Reply:
+    return Reply(status, (("content-type", "application/json"),), encode(body))
 
 
 def stream_reply(events: Iterable[JsonObject | str]) -> Reply:

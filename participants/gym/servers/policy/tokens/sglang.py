@@ -25,6 +25,7 @@ from quiesce.participants.gym.servers.policy.tokens.append_only import (
 from quiesce.participants.gym.servers.policy.tokens.interface import (
     STREAM_INTERVAL,
     PreviousTurn,
+    RouteFailed,
     Send,
     TokenChunk,
     Unsupported,
@@ -42,6 +43,7 @@ from quiesce.participants.gym.servers.policy.tokens.routes import (
 from quiesce.participants.rollouts.json_values import json_of, mapping, mappings
 from quiesce.participants.rollouts.model_apis import chat, fields
 from quiesce.participants.rollouts.model_apis.api import ABORT, ERROR
+from quiesce.participants.rollouts.reply import as_unparsable
 
 # The accepted values of server arguments. Other parsers add grammars or change the decoding.
 SETTINGS: dict[str, tuple[Any, ...]] = {
@@ -67,6 +69,8 @@ DEFAULTS = {
     "logprobs": False,
     "parallel_tool_calls": True,
 }
+PARSE_REASONING = "/separate_reasoning"
+PARSE_CALLS = "/parse_function_call"
 THINK, END_THINK = "<think>", "</think>"
 
 
@@ -224,7 +228,9 @@ class SglangCall:
             },
         )
 
-    async def write_reply(self, send: Send, generated: TokenChunk) -> WrittenReply:
+    async def write_reply(
+        self, send: Send, generated: TokenChunk, *, parses_calls: bool = True
+    ) -> WrittenReply:
         ids, reason, matched = (
             generated.ids,
             generated.finish_reason,
@@ -232,7 +238,7 @@ class SglangCall:
         )
         shown = ids[:-1] if isinstance(matched, int) else ids
         text = await _decode(send, shown, skip_special_tokens=not self._options.get("tools"))
-        message = await self._parse(send, text)
+        message = await self._parse(send, text, parses_calls=parses_calls)
         if "tool_calls" in message and reason == "stop":
             reason, matched = "tool_calls", None
         ending = {"logprobs": None, "finish_reason": reason, "matched_stop": matched}
@@ -248,18 +254,34 @@ class SglangCall:
         memo = self._mark.memo(*chat.messages(body)) if self._mark else ""
         return WrittenReply(json_reply(body), len(ids), reason, len(text), memo)
 
-    async def _parse(self, send: Send, text: str) -> JsonObject:
+    async def write_unparsable(
+        self, send: Send, generated: TokenChunk, failure: RouteFailed
+    ) -> WrittenReply:
+        if (failure.path, failure.status) == (PARSE_CALLS, 500):  # SGLang leaves them as text.
+            return await self.write_reply(send, generated, parses_calls=False)
+        if (failure.path, failure.status) != (PARSE_REASONING, 500):
+            raise failure
+        error = {
+            "object": "error",
+            "message": "Failed to parse reasoning content",
+            "type": "InternalServerError",
+            "param": None,
+            "code": 500,
+        }
+        return WrittenReply(as_unparsable(json_reply(error, 500)), len(generated.ids), ERROR, 0)
+
+    async def _parse(self, send: Send, text: str, *, parses_calls: bool) -> JsonObject:
         message: JsonObject = {"role": "assistant", "content": text, "reasoning_content": None}
         if parser := self._api.settings.get("reasoning_parser"):
             opening = THINK if self._thinks and not text.startswith(THINK) else ""
             body = {"text": opening + text, "reasoning_parser": parser}
-            parts = await post(send, "/separate_reasoning", body, JsonObject)
+            parts = await post(send, PARSE_REASONING, body, JsonObject)
             text = parts["text"] or ""
             message |= {"content": text, "reasoning_content": parts["reasoning_text"] or None}
         parser, tools = self._api.settings.get("tool_call_parser"), self._options.get("tools")
-        if parser and tools and "<tool_call>\n" in text:
+        if parses_calls and parser and tools and "<tool_call>\n" in text:
             body = {"text": text, "tool_call_parser": parser, "tools": tools}
-            parts = await post(send, "/parse_function_call", body, JsonObject)
+            parts = await post(send, PARSE_CALLS, body, JsonObject)
             message["content"] = parts["normal_text"] or ""
             for index, call in enumerate(parts["calls"]):
                 entry = chat.tool_call(

@@ -21,6 +21,7 @@ from quiesce.participants.gym.servers.policy.tokens.append_only import (
 from quiesce.participants.gym.servers.policy.tokens.interface import (
     STREAM_INTERVAL,
     PreviousTurn,
+    RouteFailed,
     Send,
     TokenChunk,
     Unsupported,
@@ -44,7 +45,8 @@ from quiesce.participants.gym.servers.policy.tokens.vllm_parser import (
 )
 from quiesce.participants.rollouts.json_values import json_of, mapping, mappings
 from quiesce.participants.rollouts.model_apis import api_of
-from quiesce.participants.rollouts.model_apis.api import ERROR, VersionSpan
+from quiesce.participants.rollouts.model_apis.api import DONE, ERROR, VersionSpan
+from quiesce.participants.rollouts.reply import as_unparsable
 
 GENERATE, MESSAGES, RESPONSES = "/inference/v1/generate", "/v1/messages", "/v1/responses"
 # Sampling parameters that tell generated tokens from the prompt, or may do so (G5).
@@ -337,6 +339,8 @@ class VllmCall:
         if self._rendered["stream"]:
             events = list(writer.events(self._request, generation))
             reply, body = stream_reply(events), api.fold_messages(mappings(events))
+        elif self._path == MESSAGES and (problem := vllm_messages.invalid_arguments(generation)):
+            return self._error(400, problem, len(generation.ids))
         else:
             body = writer.body(self._request, generation)
             reply = json_reply(body)
@@ -344,6 +348,25 @@ class VllmCall:
         memo = "".join(map(self._mark.memo, api.messages(body))) if self._mark else ""
         length, chars = len(generation.ids), len(generation.message.text)
         return WrittenReply(reply, length, finish_reason, chars, memo)
+
+    async def write_unparsable(
+        self, _send: Send, generated: TokenChunk, failure: RouteFailed
+    ) -> WrittenReply:
+        message = mapping(mapping(json_of(failure.body)).get("error")).get("message")
+        return self._error(failure.status, str(message or failure), len(generated.ids))
+
+    def _error(self, status: int, message: str, length: int) -> WrittenReply:
+        """Return the error with which vLLM responds if it cannot parse its `length` tokens."""
+        kind = "BadRequestError" if status == 400 else "InternalServerError"
+        error: JsonObject = {"type": kind, "message": message}
+        body: JsonObject = {"type": "error", "error": error}
+        if self._path != MESSAGES:
+            body = {"error": error | {"param": None, "code": status}}
+        if self._rendered["stream"]:
+            reply = stream_reply([body, DONE] if self._path == CHAT else [body])
+        else:
+            reply = json_reply(body, status)
+        return WrittenReply(as_unparsable(reply), length, ERROR, 0)
 
     async def _parse(self, send: Send, generated: TokenChunk) -> ParsedGeneration:
         api, request = self._api, self._chat_request | {"stream": self._rendered["stream"]}

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import uuid
 from collections.abc import Iterator
 from typing import Any
@@ -62,11 +63,27 @@ def _tool_choice(request: JsonObject) -> Any:
     return chat.function(choice["name"]) if kind == "tool" else {"any": "required"}.get(kind, kind)
 
 
+def invalid_arguments(generation: ParsedGeneration) -> str:
+    """Return vLLM's error for a tool call that only a stream can carry, or "" if there is none."""
+    for call in generation.message.calls:
+        try:
+            value = json.loads(call.arguments)
+            json.dumps(value, ensure_ascii=False, allow_nan=False).encode()
+        except (ValueError, RecursionError) as error:
+            return str(error)
+        if not isinstance(value, dict | None):
+            return (
+                "1 validation error for AnthropicContentBlock\ninput\n"
+                "  Input should be a valid dictionary "
+                f"[type=dict_type, input_value={value!r:.50}, input_type={type(value).__name__}]"
+            )
+    return ""
+
+
 def body(request: JsonObject, generation: ParsedGeneration) -> JsonObject:
-    if any(not isinstance(call.input, dict) for call in generation.message.calls):
-        raise Unsupported("the arguments of a tool call are not a JSON object")
+    blocks = [without_nulls(block) for block, _ in _blocks(generation)]
     return _head(generation) | {
-        "content": [block for block, _ in _blocks(generation)] or [{"type": "text", "text": ""}],
+        "content": blocks or [{"type": "text", "text": ""}],
         **without_nulls(_ending(request, generation, streamed=False)),
         "usage": _usage(generation),
     }
