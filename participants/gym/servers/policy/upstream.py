@@ -11,13 +11,13 @@ import asyncio
 import functools
 import re
 from collections.abc import AsyncIterator, Awaitable, Callable, Hashable, Iterator, Mapping
-from contextlib import aclosing, contextmanager
+from contextlib import aclosing, contextmanager, suppress
 from functools import partial
 from typing import Any, TypeVar
 from urllib.parse import quote, unquote
 
 import httpx
-from attrs import define
+from attrs import define, evolve
 from starlette.requests import Request
 from starlette.responses import Response, StreamingResponse
 
@@ -33,6 +33,7 @@ from quiesce.participants.gym.client.connections import (
 )
 from quiesce.participants.gym.client.urls import base_url
 from quiesce.participants.gym.protocol import weights, wire, work
+from quiesce.participants.gym.protocol.blame import is_rejection
 from quiesce.participants.gym.protocol.ends import RETRY_PAUSES_S
 from quiesce.participants.gym.protocol.model_routes import generates
 from quiesce.participants.gym.protocol.offload import offload_if_long
@@ -54,13 +55,14 @@ from quiesce.participants.gym.servers.policy.response_parser import (
 from quiesce.participants.rollouts.json_values import json_of
 from quiesce.participants.rollouts.model_apis import UNKNOWN, api_of, sse
 from quiesce.participants.rollouts.model_apis.api import ModelApi
-from quiesce.participants.rollouts.reply import UNCOMPRESSED, Reply, reply_headers
+from quiesce.participants.rollouts.reply import UNCOMPRESSED, Reply, as_unparsable, reply_headers
 
 log = logger("quiesce.gym.policy")
 T = TypeVar("T")
 
 IN_A_ROW = 3  # consecutive calls that need fewer fields before that becomes the default
 RECHECK_CALLS = 100  # every 100th call tries all fields again, since servers get replaced
+CONFIRMATIONS = 5  # how often an error that names no field must recur to count as a rejection
 _NOT_UNDERSTOOD, _VAGUE = (400, 422, 501), (404, 500)
 _OF_A_FIELD = re.compile(
     r"log.?prob|token.?ids|json compliant|not (supported|permitted)"
@@ -94,12 +96,19 @@ def _rejects_fields(model_reply: ModelReply, sent: ModelRequest) -> bool:
     """
     if model_reply.error is None or not sent.added:
         return False
+    return _names_a_field(model_reply.error, sent) or model_reply.reply.status in _NOT_UNDERSTOOD
+
+
+def _names_a_field(error: str, sent: ModelRequest) -> bool:
     # Skip plain words such as `include`, which any error may contain.
     names = (name for name in sent.added if not name.isalpha())
-    named = any(name in model_reply.error for name in names) or _OF_A_FIELD.search(
-        model_reply.error
-    )
-    return bool(named) or model_reply.reply.status in _NOT_UNDERSTOOD
+    return any(name in error for name in names) or bool(_OF_A_FIELD.search(error))
+
+
+def _may_reject_output(model_reply: ModelReply, sent: ModelRequest) -> bool:
+    """Return whether an error calls the request invalid, but names no field and no server fault."""
+    error = model_reply.error or ""
+    return is_rejection(model_reply.reply.status, error) and not _names_a_field(error, sent)
 
 
 def _may_reject_fields(model_reply: ModelReply, sent: ModelRequest) -> bool:
@@ -303,6 +312,7 @@ class Upstream:
         levels = api.asks_for(options) if self._adds_fields and own.is_trained else [{}]
         accepted = self._accepted_level(api.name, _request_kind(options))
         level, refused, retried = accepted.first_level(), False, False
+        unexplained: tuple[ModelRequest, ModelReply] | None = None
         while True:
             sent = with_capture_fields(own, levels[level])
             send = partial(self._send_and_read, request, sent, stream, before_send)
@@ -313,15 +323,22 @@ class Upstream:
                     raise _unreachable(error) from error
                 level = len(levels) - 1  # a handler that crashes on a field drops its connection
                 continue
-            if not stream.is_replaceable():
+            if model_reply.is_unparsable or not stream.is_replaceable():
                 break
             if _rejects_fields(model_reply, sent):
                 level, refused = level + 1, True
+                if unexplained is None and _may_reject_output(model_reply, sent):
+                    unexplained = (sent, model_reply)
             elif _may_reject_fields(model_reply, sent):
                 # Retry once unchanged, so that a transient error loses no tokens.
                 level, retried = level + retried, True
             else:
                 break
+        if unexplained is not None and model_reply.succeeded and stream.is_replaceable():
+            sent, first = unexplained
+            if await self._can_succeed(request, sent, before_send):
+                # The fields were not the cause, so the first sample stands (G17).
+                return evolve(first, reply=as_unparsable(first.reply))
         if model_reply.succeeded and accepted.record_success(level, refused=refused):
             log.warning(
                 "%s rejects the fields %s in some requests for %s. Requests with the same model "
@@ -329,6 +346,17 @@ class Upstream:
                 self.name, ", ".join(sorted(levels[0].keys() - levels[level].keys())), api.name,
             )  # fmt: skip
         return model_reply
+
+    async def _can_succeed(
+        self, request: Request, sent: ModelRequest, before_send: Callable[[], None]
+    ) -> bool:
+        """Return whether a failed request succeeds if it is repeated. The reply is not used."""
+        send = partial(self._send_and_read, request, sent, ReplyStream(), before_send)
+        for _ in range(CONFIRMATIONS):
+            with suppress(httpx.RequestError):
+                if (await send(True)).succeeded:
+                    return True
+        return False
 
     async def _with_retries(
         self, send: Callable[[bool], Awaitable[T]], may_repeat: Callable[[], bool]
