@@ -128,6 +128,11 @@ class Rollout:
         """Whether it may have run a command or written a file twice, which can change a reward."""
         return bool(self.packed_row.get("repeated_effects_at"))
 
+    @property
+    def regenerated(self) -> bool:
+        """Whether an interrupted reply was sampled again, which favors short replies."""
+        return bool(self.packed_row.get("regenerated_at"))
+
 
 Group = list[Rollout]
 

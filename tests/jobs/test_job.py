@@ -79,6 +79,7 @@ async def test_a_trainer_error_is_raised_unchanged_after_a_final_save(model, tmp
         groups = await job.play(1, tasks_of(1))
     assert results(groups) == undisturbed(tasks_of(1))
     assert [rollout.row["restored_at"] for group in groups for rollout in group] == [[2]] * 4
+    assert all(rollout.regenerated for group in groups for rollout in group)
     assert (model.repeated, notes.items) == (set(), ["a note"])
 
 

@@ -95,3 +95,4 @@ def test_results_and_rows_of_an_earlier_release_get_the_new_columns(tmp_path):
     assert [line["ran_again"] for line in lines] == [False, False, True]
     row = with_all_resumptions({"restored_at": [2]})
     assert (row["restored_at"], row["ran_again_at"], row["repeated_effects_at"]) == ([2], [], [])
+    assert row["regenerated_at"] == []

@@ -79,5 +79,11 @@ ROWS = (
     Safeguard(f"{POLICY}/upstream.py", "unexplained = (sent, model_reply)", "pass",
               "G17: a retry with fewer fields does not replace a malformed reply",
               f"{OF_CALLS}::test_a_forwarded_call_gets_the_error_of_its_first_sample"),
+    Safeguard(f"{POLICY}/server.py", "if wire.RESENT in request.headers:", "if False:",
+              "T5: a forwarded reply that a crash lost is marked",
+              f"{OF_JOBS}::test_only_a_reply_that_was_sampled_again_is_marked"),
+    Safeguard(f"{POLICY}/tokens/saved.py", " is_regenerated=saved.is_regenerated,", "",
+              "T5: a second sample stays marked when it is continued",
+              f"{OF_JOBS}::test_the_mark_survives_a_crash_that_loses_nothing"),
 )
 # fmt: on

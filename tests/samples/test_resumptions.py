@@ -40,7 +40,9 @@ async def test_every_restore_and_recovery_is_recorded(root):
         await asyncio.sleep(1.5 * TURN_S)
     await job.save()
     job.replace("agent")
-    assert happened((await job.trained())[PARENT]) == {"restored": [1, 2], "recovered": [3]}
+    # The policy server outlives the agent server, so the recovery loses no generation.
+    marks = {"restored": [1, 2], "recovered": [3], "regenerated": [1, 2]}
+    assert happened((await job.trained())[PARENT]) == marks
 
 
 @simulated
@@ -52,7 +54,7 @@ async def test_a_fork_inherits_only_the_resumptions_before_its_turn(root):
     early, late = await job.fork(PARENT, 1), await job.fork(PARENT, 3)
     rows = await job.trained()
     assert happened(rows[f"{early}_g0"]) == {"forked": [1]}
-    assert happened(rows[f"{late}_g0"]) == {"restored": [2], "forked": [3]}
+    assert happened(rows[f"{late}_g0"]) == {"restored": [2], "regenerated": [2], "forked": [3]}
 
 
 @simulated
@@ -61,4 +63,8 @@ async def test_a_rollout_that_goes_back_records_the_turn(root):
     await job.save()
     job.prompt = lambda turn, answers: (turn, answers[-1:]) if turn < 2 else "changed"
     await job.restart(if_diverged="go_back")
-    assert happened((await job.trained())[PARENT]) == {"restored": [2], "went_back": [2]}
+    assert happened((await job.trained())[PARENT]) == {
+        "restored": [2],
+        "went_back": [2],
+        "regenerated": [2],
+    }

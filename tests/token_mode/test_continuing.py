@@ -302,6 +302,52 @@ async def test_aborting_updates_do_not_count_against_a_calls_retries(root, monke
     assert await job.audit() == 0
 
 
+# -- the mark of a reply that was sampled again (T5) -----------------------------------------------
+
+
+@pytest.mark.parametrize("event", ["save", "crash", "update", "model server", "policy server"])
+@pytest.mark.parametrize("option", ["plain", "grammar", "n"])
+@simulated
+async def test_only_a_reply_that_was_sampled_again_is_marked(root, event, option):
+    job = await TokenJob(root, request={option: 1}).play(LENGTH + 5)
+    await job.save()
+    if event == "crash":
+        await job.crash()
+    elif event == "update":
+        await job.update("abort")
+    elif event == "model server":
+        job.models.down = {"a"}
+        asyncio.get_running_loop().call_later(10, job.models.down.clear)
+    elif event == "policy server":
+        job.replace("policy/0")
+    wasted = await job.audit(unknown_versions=True)
+    assert wasted or event == "save" or option == "plain"
+    assert [row["regenerated_at"] for row in job.rows] == [[1] if wasted else []] * ROLLOUTS
+
+
+@pytest.mark.parametrize("tokens", [10, LENGTH + 10])
+@simulated
+async def test_the_mark_survives_a_crash_that_loses_nothing(root, tokens):
+    job = await TokenJob(root).play(5)
+    job.models.template = [8]
+    await job.update("abort", 0)
+    await job.until_sampled(tokens)
+    await job.save()
+    await job.crash()
+    assert await job.audit() == 5 * ROLLOUTS
+    assert [row["regenerated_at"] for row in job.rows] == [[0]] * ROLLOUTS
+
+
+@pytest.mark.parametrize("mode", ["auto", "off"])
+@simulated
+async def test_a_call_that_never_reached_the_model_is_not_marked(root, mode):
+    job = TokenJob(root, hosts="ab", token_mode=mode)
+    job.models.down = {"a"}
+    await job.play(0)
+    assert await job.audit() == 0
+    assert not any(row["regenerated_at"] for row in job.rows)
+
+
 # -- model servers that come back (G13) ------------------------------------------------------------
 
 MODES = pytest.mark.parametrize("mode", ["auto", "off"])

@@ -44,6 +44,8 @@ EXPECT_REVISION = "x-quiesce-expect-revision"
 REVISION = "x-quiesce-revision"  # the session's revision, in a resource server's reply
 ROW = "x-quiesce-row"  # key of the token-capture row, in a policy server's reply
 MODEL_ERROR = "x-quiesce-model-error"  # in a policy server's reply: it failed despite its status
+RESENT = "x-quiesce-resent"  # a lost policy server may have begun to generate this call
+SAMPLED_AGAIN = "x-quiesce-sampled-again"  # in a policy server's reply: it replaces a lost sample
 DURING_PAUSE = "x-quiesce-during-pause"  # `RunRequest.during_pause` of the calling run
 STATELESS = "x-quiesce-stateless"  # from the trainer: the stateless services, comma-separated
 # A route of policy servers. It cancels the model call that the request's headers identify.
@@ -116,6 +118,7 @@ _OPTIONAL = frozenset(
 )
 RAN_AGAIN = "ran_again"
 REPEATED_EFFECTS = "repeated_effects"
+REGENERATED = "regenerated"
 # The ways in which a run continues a history that an earlier run began.
 RESUMPTIONS = (
     "restored",
@@ -125,6 +128,7 @@ RESUMPTIONS = (
     "forked",
     RAN_AGAIN,
     REPEATED_EFFECTS,
+    REGENERATED,
 )
 
 # Why a rollout starts over (`Restart.reason`), worded for users who know neither the source nor the

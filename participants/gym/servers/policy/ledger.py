@@ -124,6 +124,7 @@ class CallLedger:
         """Add a call, replacing any call of a lost run that had the same number."""
         if (older := self.calls.get(number)) is not None:
             self.recorded += 1
+            self.tokens.interrupted.add(number)
             if older.task is not None:
                 older.task.cancel()
         self.calls[number] = self.recent[number] = call

@@ -303,6 +303,8 @@ class PolicyServer(Part[CallLedger]):
                 raise self._parked_error()
             self._add_previous_turn(caller, ledger, after, request.headers.get(wire.ROW, ""))
             call = self._begin(caller, ledger, number, digest, after)
+            if wire.RESENT in request.headers:
+                ledger.tokens.interrupted.add(number)
             call.stream.correctable = correction.HEADER in request.headers
             call.timer = self._model_time.new_timer()
             work = self._run_call(caller, ledger, call, request, body)
@@ -493,8 +495,10 @@ class PolicyServer(Part[CallLedger]):
         if isinstance(model_reply, TokenReply):
             row = self._capture.row_of_tokens(loop_request, model_reply.reply, model_reply.output)
             row = {**row, **model_reply.columns}
+            is_regenerated = model_reply.is_regenerated
         elif is_turn or (request.method == "POST" and mapping(model_reply.data).get("choices")):
             model_reply.check_finished()
+            is_regenerated = call_in(request.headers, wire.CALL) in ledger.tokens.interrupted
             if not model_reply.succeeded:
                 return model_reply.for_the_caller()
             if not loop_request.is_trained:
@@ -517,7 +521,10 @@ class PolicyServer(Part[CallLedger]):
         await self._capture.put(call.row, row, base)
         ledger.prompts.remember(call.row, row)
         call.image_ids = frozenset(row["image_ids"].split())
-        return _with_row(model_reply.reply, call)
+        reply = _with_row(model_reply.reply, call)
+        if is_regenerated:
+            return evolve(reply, headers=(*reply.headers, (wire.SAMPLED_AGAIN, "yes")))
+        return reply
 
     def _warn_of_several(self, model: str) -> None:
         """Warn at the first turn of a second model, unless the trained ones are named (W78)."""
@@ -637,10 +644,15 @@ class PolicyServer(Part[CallLedger]):
             stream = ReplyStream(correctable=True)
         try:
             model_reply = await attempt.upstream.generate(
-                attempt.request, attempt.loop_request, stream, attempt.before_send
+                attempt.request,
+                attempt.loop_request,
+                stream,
+                attempt.before_send,
+                attempt.note_interruption,
             )
         except asyncio.CancelledError:
             if call.last_version is not None:
+                attempt.note_interruption()
                 self._generator.count_regeneration(0, NOT_SERVED)
             raise
         # A paused model server finishes nothing, so this must be an abort reported as success.
@@ -649,6 +661,7 @@ class PolicyServer(Part[CallLedger]):
             and model_reply.succeeded
             and (await self._freezer.is_paused() or await self._updates.is_replacement_paused())
         ):
+            attempt.note_interruption()
             raise Refused(wire.GENERATION_ABORTED, "a paused model server ended the generation")
         return model_reply
 

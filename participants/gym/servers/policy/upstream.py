@@ -64,6 +64,8 @@ IN_A_ROW = 3  # consecutive calls that need fewer fields before that becomes the
 RECHECK_CALLS = 100  # every 100th call tries all fields again, since servers get replaced
 CONFIRMATIONS = 5  # how often an error that names no field must recur to count as a rejection
 _NOT_UNDERSTOOD, _VAGUE = (400, 422, 501), (404, 500)
+_BROKEN = (200, 500, 502, 504)  # An error with any other status precedes the generation.
+_NONFINITE = "json compliant"  # The server could not encode the logprob of a sampled token.
 _OF_A_FIELD = re.compile(
     r"log.?prob|token.?ids|json compliant|not (supported|permitted)"
     r"|(unknown|unsupported|unrecognized|unexpected|extra)[\w ]{0,20}(field|param|arg|input)",
@@ -297,6 +299,7 @@ class Upstream:
         own: LoopRequest,
         stream: ReplyStream,
         before_send: Callable[[], None],
+        on_lost: Callable[[], None],
     ) -> ModelReply:
         """Send a model call with added fields that ask for token ids and logprobs.
 
@@ -307,6 +310,7 @@ class Upstream:
             own: The agent loop's request.
             stream: Receives a streamed reply as it arrives, except for its end.
             before_send: Called before each try, and raises if the request may no longer be sent.
+            on_lost: Called after each try that may have sampled tokens, but has no usable reply.
         """
         api, options = own.format, own.options or {}
         levels = api.asks_for(options) if self._adds_fields and own.is_trained else [{}]
@@ -316,6 +320,7 @@ class Upstream:
         while True:
             sent = with_capture_fields(own, levels[level])
             send = partial(self._send_and_read, request, sent, stream, before_send)
+            send = partial(_reporting_loss, send, sent, on_lost)
             try:
                 model_reply = await self._with_retries(send, stream.is_replaceable)
             except httpx.RequestError as error:
@@ -447,6 +452,29 @@ class Upstream:
             if location.startswith(prefix):
                 return location[len(prefix) - 1 :]
         return location
+
+
+async def _reporting_loss(
+    send: Callable[[bool], Awaitable[ModelReply]],
+    sent: ModelRequest,
+    on_lost: Callable[[], None],
+    new_connection: bool,
+) -> ModelReply:
+    """Make one try, and call `on_lost` if it fails after the model may have begun (T5)."""
+    try:
+        model_reply = await send(new_connection)
+    except _LOST:
+        on_lost()
+        raise
+    try:
+        model_reply.check_finished()
+    except Refused:
+        on_lost()
+    if (error := model_reply.error) is not None:
+        has_broken = model_reply.reply.status in _BROKEN and not _names_a_field(error, sent)
+        if has_broken or _NONFINITE in error.lower():
+            on_lost()
+    return model_reply
 
 
 async def content_of(response: httpx.Response) -> bytes:

@@ -74,6 +74,8 @@ class ProgramAttempt:
         self._has_started = asyncio.Event()
         self.commands = ShellCommands(run, self.saver, self.recorded, self.live)
         # The saved calls that the program hung up on, by `Request.end`.
+        calls = map(run.journal.entry, () if run.plan.cause == "forked" else self._open_calls)
+        self._interrupted = [entry.digest for entry in calls if entry.outcome is None]
         self._abandoned: dict[str, Entry] = {}
         self._finishing_replay: asyncio.Task[None] | None = None
         run.clock.stop()
@@ -306,6 +308,9 @@ class ProgramAttempt:
             policy, nested = self._context.router.policy, bool(self.saver.commands)
             forkable = self._context.archive is not None
             entry = self.run.journal.add_model_call(policy, seen, nested=nested, forkable=forkable)
+            if entry.call and entry.digest in self._interrupted:  # Its call id may have changed.
+                self._interrupted.remove(entry.digest)
+                self.run.interrupted_calls.add(entry.call)
             self._history_guard.sent(request, entry.number)
             outcome = await self._send_and_save(
                 entry, self.policy_request("POST", target, headers, body)

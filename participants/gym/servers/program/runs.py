@@ -83,7 +83,12 @@ class ProgramRun(ServerRun):
             record = self.saved.record()
             entries = (*record.entries[: number - 1], entry, *record.entries[number:])
             point = evolve(point, active_s=self.clock.peek_s())
-            self._set_saved(evolve(record, entries=entries), point)
+            marks = tuple(
+                mark
+                for mark in self.journal.resumptions
+                if mark.kind == wire.REGENERATED or mark in record.resumptions
+            )
+            self._set_saved(evolve(record, entries=entries, resumptions=marks), point)
 
     def fall_back(self, fallback: SavePoint) -> None:
         """Go back to an earlier save point, and drop the turns after it (P18)."""

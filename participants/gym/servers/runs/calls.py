@@ -236,6 +236,7 @@ class CallSender:
                 response = await router.transports[server].handle_async_request(request)
                 content, report = await _read(response, call)
         except TimeoutError:
+            self._note_interruption(entry)
             return (
                 Failure(httpx.ReadError.__name__, f"The server {server} was declared lost."),
                 {},
@@ -247,6 +248,8 @@ class CallSender:
                 router.reached.add(entry.server)
             if isinstance(error, httpx.NetworkError | httpx.ConnectTimeout):
                 router.failing.add(server)
+            if not isinstance(error, NEVER_SENT):
+                self._note_interruption(entry)
             return failure, {}, isinstance(error, NEVER_SENT)
         finally:
             call.end_try(_work_in(report))
@@ -257,6 +260,10 @@ class CallSender:
         if entry.call is None and reply.good and router.retries is not None:
             router.retries.record_tool_success(entry.server, path_of(entry))
         return reply, dict(reply.headers), False
+
+    def _note_interruption(self, entry: Entry) -> None:
+        if entry.call is not None:
+            self._run.interrupted_calls.add(entry.call)
 
     async def _query_work(self, entry: Entry) -> Work | None:
         """Return the work done on a call in flight, or None if its server does not say."""
@@ -285,6 +292,8 @@ class CallSender:
         }
         if entry.call is not None:
             headers |= {wire.CALL: entry.call, correction.HEADER: "yes", work.HEADER: "yes"}
+            if entry.call in run.interrupted_calls:
+                headers[wire.RESENT] = "yes"
             if self._gate.weights is not None:
                 headers[weights.HEADER] = self._gate.weights.encoded()
             if (after := journal.after()) is not None:
@@ -327,6 +336,12 @@ class CallSender:
     def settle(self, entry: Entry, outcome: Outcome, **fields: Any) -> None:
         """Record the call's outcome in the journal."""
         run = self._run
+        if (
+            fields.get("row")
+            and isinstance(outcome, Reply)
+            and (wire.SAMPLED_AGAIN, "yes") in outcome.headers
+        ):
+            run.journal.note_resumption(wire.REGENERATED)
         run.journal.settle(entry, outcome, run.run.attempt_index, **fields)
         # Other outcomes, such as a blocking step's, concern no other part of a snapshot.
         self._gate.touch(included=bool(fields))

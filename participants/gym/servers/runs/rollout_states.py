@@ -50,6 +50,11 @@ class ServerRun:
         self.task, self.task_digest = request.task, digest_of(request.task)
         self.journal, self._mark_dirty = journal, partial(mark_dirty, request.rollout_id)
         self.in_flight: dict[int, str] = {}  # the place of each call in flight, by its number
+        # The ids of the model calls whose generation a crash may have interrupted (T5).
+        self.interrupted_calls = set[str]()
+        if plan.journal is not None and plan.cause != "forked":
+            unanswered = (entry for entry in plan.journal.entries if entry.outcome is None)
+            self.interrupted_calls.update(entry.call for entry in unanswered if entry.call)
         self.refusal: Refused | None = None  # why it was cancelled, if it was
         self.plan, self.with_journal = plan, request.with_journal
         self.during_pause = request.during_pause

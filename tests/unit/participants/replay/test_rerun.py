@@ -131,7 +131,7 @@ def saying(*prompts_by_life):
 def test_equal_requests_get_their_saved_replies_at_once(tmp_path, kind, marks):
     played = Crashes(tmp_path, saying("aaba", "aaba"), 35, kind=kind)
     assert played.reply.result == played.tokens == [0, 1, 2, 3]
-    assert played.reply.resumptions == dict.fromkeys(["restored", *marks], (3,))
+    assert played.reply.resumptions == dict.fromkeys(["restored", "regenerated", *marks], (3,))
     assert played.took_s < 2 * MODEL_S
 
 
@@ -275,7 +275,7 @@ def test_replay_effects_keeps_the_replies_to_prompts_with_ids(tmp_path, kind):
 
     played = Crashes(tmp_path, agent, 25, kind=kind, replay_effects=True)
     assert played.tokens == [0, 1, 2]
-    assert played.reply.resumptions.keys() == {"restored", "repeated_effects"}
+    assert played.reply.resumptions.keys() == {"restored", "regenerated", "repeated_effects"}
 
 
 @pytest.mark.parametrize(

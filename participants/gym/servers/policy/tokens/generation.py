@@ -104,6 +104,10 @@ class CallAttempt:
         progress = self.tokens.progress.get(self.number)
         return progress is not None and bool(progress.ids)
 
+    def note_interruption(self) -> None:
+        """Record that any new sample for this call is not its first (T5)."""
+        self.tokens.interrupted.add(self.number)
+
     async def open(self, path: str, body: bytes | None, *, parses: bool = False) -> httpx.Response:
         """Return an unread response of the model server. Raises Refused.
 
@@ -135,6 +139,7 @@ class TokenReply:
     reply: Reply
     output: Output
     columns: dict[str, Any]
+    is_regenerated: bool
 
 
 class TokenGenerator:
@@ -265,8 +270,13 @@ class TokenGenerator:
                 self._discard(call, "its sampling has state, such as a grammar or a penalty")
             else:
                 return progress
-        call.tokens.progress[call.number] = CallProgress(digest, call.incarnation, call.version())
-        return call.tokens.progress[call.number]
+        tokens = call.tokens
+        progress = CallProgress(digest, call.incarnation, call.version())
+        progress.is_regenerated = (
+            call.number in tokens.interrupted or call.number in tokens.progress
+        )
+        tokens.progress[call.number] = progress
+        return progress
 
     def _digest(self, call: CallAttempt, rendered: RenderedCall) -> str:
         """Hash what determines a call's tokens. A restored program may spell its body otherwise."""
@@ -279,6 +289,7 @@ class TokenGenerator:
         progress = call.tokens.progress.pop(call.number, None)
         if progress is not None and progress.ids:
             self.count_regeneration(len(progress.ids), reason)
+            call.note_interruption()
             call.on_change()
 
 
@@ -391,4 +402,4 @@ def _token_reply(
         "incarnation": progress.incarnation,  # A restore may have rolled its weights back (U13).
         **span_columns(progress.spans_up_to(length), oldest),
     }
-    return TokenReply(written.reply, output, columns)
+    return TokenReply(written.reply, output, columns, progress.is_regenerated)

@@ -26,6 +26,7 @@ class CallProgress:
         finish_reason: "" while the generation is unfinished.
         details: As in `TokenChunk`.
         worked_s: How long the model took for these tokens. Snapshots do not store it.
+        is_regenerated: Whether these tokens replace a sample that was lost.
     """
 
     digest: str
@@ -37,6 +38,7 @@ class CallProgress:
     ids: array[int] = field(factory=lambda: array(TOKEN_TYPE))
     logprobs: array[float] = field(factory=lambda: array("d"))
     worked_s: float = 0.0
+    is_regenerated: bool = False
 
     def extend(self, chunk: TokenChunk) -> None:
         """Append a chunk's tokens. The caller updates `spans`."""
@@ -61,10 +63,12 @@ class RolloutTokens:
     Attributes:
         progress: By call number, for the calls whose replies the agent may not have yet.
         turns: The latest calls that an append-only prompt can extend, by the key of their row.
+        interrupted: The numbers of the calls for which a generation may have begun in vain.
     """
 
     progress: dict[int, CallProgress] = field(factory=dict)
     turns: dict[str, PreviousTurn] = field(factory=dict)
+    interrupted: set[int] = field(factory=set)
 
     def __bool__(self) -> bool:
         return bool(self.progress or self.turns)

@@ -33,6 +33,7 @@ class _SavedProgress:
     spans: tuple[tuple[int, int], ...]
     finish_reason: str
     details: dict[str, Any]
+    is_regenerated: bool = False
 
 
 @frozen
@@ -86,7 +87,7 @@ def _split(tokens: RolloutTokens) -> Iterator[tuple[str, bytes | _TokenIndex]]:
     for call, progress in tokens.progress.items():
         saved = _SavedProgress(
             call, progress.digest, progress.incarnation, progress.min_version, progress.spans,
-            progress.finish_reason, progress.details,
+            progress.finish_reason, progress.details, progress.is_regenerated,
         )  # fmt: skip
         index.progress.append(saved)
         yield from _blocks(f"ids.{call}", progress.ids)
@@ -120,7 +121,7 @@ def read_tokens(rollout_id: str, records: Mapping[str, Any]) -> RolloutTokens:
             length = sum(count for _, count in saved.spans)
             tokens.progress[saved.call] = CallProgress(
                 saved.digest, saved.incarnation, saved.min_version, saved.spans,
-                saved.finish_reason, saved.details,
+                saved.finish_reason, saved.details, is_regenerated=saved.is_regenerated,
                 ids=_joined(records, f"ids.{saved.call}", TOKEN_TYPE, length),
                 logprobs=_joined(records, f"logprobs.{saved.call}", "d", length),
             )  # fmt: skip

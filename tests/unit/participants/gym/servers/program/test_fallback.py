@@ -57,7 +57,12 @@ async def test_a_program_that_cannot_be_replayed_keeps_the_turns_before_its_sub_
     later = (f"p0_g0-a1/call-{number}" for number in range(3, 9))
     assert reply.rows == ("p0_g0/call-1", "p0_g0/call-2", *later)
     assert (world.server.counts["fell_back"], world.server.counts["by_handoff"]) == (1, 1)
-    assert reply.resumptions == {"restored": (2,), "went_back": (2,), "handed_off": (2,)}
+    assert reply.resumptions == {
+        "restored": (2,),
+        "went_back": (2,),
+        "handed_off": (2,),
+        "regenerated": (2, 3, 4),
+    }
     assert "p0_g0 falls back from turn 4 to turn 2" in caplog.text
 
 
@@ -80,7 +85,11 @@ async def test_a_result_lists_each_restore_and_handoff_of_its_rollout(root, way,
     await saved_at(root, sandbox := DictSandbox(), 2, resume=way)
     await saved_at(root, sandbox, 4, resume=way)
     async with ProgramServerHarness(root, sandbox, resume=way) as world:
-        assert (await world.run()).resumptions == {"restored": (1, 3), **more}
+        assert (await world.run()).resumptions == {
+            "restored": (1, 3),
+            "regenerated": (1, 3),
+            **more,
+        }
 
 
 async def test_the_fallback_is_dropped_when_the_parent_continues(root):
