@@ -107,6 +107,17 @@ async def test_tool_calls_that_the_stream_parser_misses_in_a_single_chunk_are_st
     assert [call.name for call in parsed.calls] == ["look"]
 
 
+async def test_a_stream_survives_text_that_only_the_other_parser_rejects():
+    async def send(path, body):
+        chunk = {"choices": [{"index": 0, "delta": {"content": "odd"}}]}
+        status = 200 if json.loads(body).get("stream") else 400
+        return httpx.Response(status, json={"chunk": chunk, "stream_state": {}})
+
+    parser = VllmParser(send, {"stream": True, "tools": [{}]}, {}, [1], msgspec.Raw(b"[1]"), True)
+    parsed, _, _ = await parser.parse(TokenChunk([5, 6], finish_reason="stop"))
+    assert parsed.content == "odd"
+
+
 @pytest.mark.parametrize(
     ("owner", "advice"), [("vllm", "--enable-scale-out"), ("sglang", "--sampling-defaults")]
 )

@@ -9,7 +9,7 @@ from typing import Any
 import msgspec
 from attrs import frozen
 
-from quiesce.participants.gym.servers.policy.tokens.interface import Send, TokenChunk
+from quiesce.participants.gym.servers.policy.tokens.interface import RouteFailed, Send, TokenChunk
 from quiesce.participants.gym.servers.policy.tokens.routes import CHAT, JsonObject, post, tokenize
 from quiesce.participants.gym.servers.policy.tokens.stop_strings import first_stop
 from quiesce.participants.rollouts.json_values import json_of, mapping
@@ -157,7 +157,12 @@ class VllmParser:
         if not self.request.get("tools"):
             return streamed
         # A streaming parser that expects one token at a time may miss calls in a single chunk.
-        complete = await self._complete_message(ids)
+        try:
+            complete = await self._complete_message(ids)
+        except RouteFailed as failure:
+            if failure.status != 400:
+                raise
+            return streamed  # A direct stream never meets the parser that has rejected the text.
         found = [(call.name, call.input) for call in streamed.calls]
         has_all = all((call.name, call.input) in found for call in complete.calls)
         return streamed if has_all and len(found) >= len(complete.calls) else complete
