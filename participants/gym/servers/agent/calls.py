@@ -486,6 +486,8 @@ class OutgoingCalls(CallSender):
             self._stateless.discard(entry.number)
         await self._wait_at_gate(entry, lambda: not self._gate.closed)
         await self._go_back_if_told(entry, outcome)
+        if code_of(outcome) == wire.NEEDS_REPAIR:
+            raise await self._run.suspend(wire.NEEDS_REPAIR, detail_of(outcome))
         await self._until_due(entry)
         self.settle(entry, outcome)
         return outcome
