@@ -13,6 +13,7 @@ from attrs import define, field
 from msgspec import Struct
 
 from quiesce.participants.sandbox import local
+from quiesce.participants.sandbox.failures import NoResponse
 from quiesce.participants.sandbox.inside import multiplexer as frames
 from quiesce.participants.sandbox.port import (
     IncompleteState,
@@ -139,7 +140,7 @@ class Channel:
         if command_id != PROGRAM_ID:  # a program that has ended must never start again
             self._by_id.pop(command_id, None)
         if not response:
-            raise SandboxError(local.NO_RESPONSE)
+            raise NoResponse(local.NO_RESPONSE)
         return response
 
     @contextlib.asynccontextmanager

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import hashlib
 import json
 import math
@@ -13,6 +14,7 @@ import subprocess
 from collections import defaultdict
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
+from time import monotonic
 from typing import Any, TypeAlias, TypeVar
 
 from attrs import field, frozen
@@ -20,6 +22,7 @@ from msgspec import Struct
 
 from quiesce.fsm.ports.daemons import to_daemon
 from quiesce.participants.sandbox.base import INSTALL_DIR
+from quiesce.participants.sandbox.failures import HostUnusable, image_error, shared_for_s
 from quiesce.participants.sandbox.port import SandboxError, Send, call_tool
 
 T = TypeVar("T")
@@ -28,6 +31,7 @@ PerTask: TypeAlias = Callable[[Mapping[str, Any]], T] | T
 LABEL = "quiesce.scratch"
 HOSTNAME = "sandbox"
 MAX_PROCESSES = 4096
+SHOWN_CHARS = 800
 MIN_MEMORY_BYTES = 1 << 26
 COMMAND_TIMEOUT_S, PULL_TIMEOUT_S = 600.0, 3600.0
 
@@ -129,9 +133,13 @@ def find_program(argument: str, *names: Path | str) -> str:
     for name in names:
         if path := shutil.which(os.path.expanduser(name)):
             return os.path.abspath(path)
-    raise SandboxError(
+    raise HostUnusable(
         f"cannot find {' or '.join(map(str, names))}. Install it, or pass its path as `{argument}`"
     )
+
+
+class ProgramTimedOut(SandboxError):
+    """A program on the host was killed at its time limit."""
 
 
 async def run_program(
@@ -151,9 +159,14 @@ async def run_program(
     try:
         done = await to_daemon(run)
     except subprocess.TimeoutExpired:
-        raise SandboxError(f"`{what}` did not finish within {timeout_s:g} s") from None
+        raise ProgramTimedOut(f"`{what}` did not finish within {timeout_s:g} s") from None
+    except (FileNotFoundError, PermissionError) as error:
+        raise HostUnusable(f"cannot run `{what}`: {error}") from None
     if done.returncode:
-        raise SandboxError(f"`{what}` failed: {done.stderr.strip()[:800]}")
+        why = done.stderr.strip()
+        if len(why) > 2 * SHOWN_CHARS:  # A panic begins with its cause, and a build ends with it.
+            why = f"{why[:SHOWN_CHARS]} [...] {why[-SHOWN_CHARS:]}"
+        raise SandboxError(f"`{what}` failed: {why}")
     return (done.stdout + done.stderr * with_stderr).strip()
 
 
@@ -174,20 +187,47 @@ class ContainerEngine:
         self.is_podman = "docker" not in os.path.basename(os.path.realpath(self.path))
         self._images: dict[str, ContainerImage] = {}
         self._pulls = defaultdict[str, asyncio.Lock](asyncio.Lock)
+        self._failed_pulls: dict[str, tuple[float, SandboxError]] = {}  # each with its expiry
 
     async def __call__(self, *arguments: object) -> str:
-        return await run_program(self.path, *arguments)
+        try:
+            return await run_program(self.path, *arguments)
+        except SandboxError:
+            await self.check()
+            raise
+
+    async def check(self) -> None:
+        """Raise HostUnusable if the engine does not work at all, as without its daemon."""
+        try:
+            await run_program(self.path, "version")
+        except SandboxError as error:
+            raise HostUnusable(f"The container engine does not work. {error}") from None
 
     async def image(self, name: str) -> ContainerImage:
         """Resolve a name once, so that a moving tag cannot change a job. Pull a missing image."""
         async with self._pulls[name]:
             if name not in self._images:
-                try:
-                    self._images[name] = await self._inspect(name)
-                except SandboxError:
-                    await run_program(self.path, "pull", "-q", name, timeout_s=PULL_TIMEOUT_S)
-                    self._images[name] = await self._inspect(name)
+                self._images[name] = await self._find_or_pull(name)
         return self._images[name]
+
+    async def _find_or_pull(self, name: str) -> ContainerImage:
+        until_s, failure = self._failed_pulls.get(name, (0.0, None))
+        if failure and monotonic() < until_s:
+            raise type(failure)(str(failure))
+        with contextlib.suppress(SandboxError):
+            return await self._inspect(name)
+        try:
+            await run_program(self.path, "pull", "-q", name, timeout_s=PULL_TIMEOUT_S)
+        except SandboxError as error:
+            await self.check()
+            with contextlib.suppress(
+                SandboxError
+            ):  # The first inspection may have failed by chance.
+                return await self._inspect(name)
+            failure = image_error(error, f"the image {name}")
+            self._failed_pulls[name] = monotonic() + shared_for_s(type(failure)), failure
+            raise failure from None
+        return await self._inspect(name)
 
     async def _inspect(self, name: str) -> ContainerImage:
         found = json.loads(await self("image", "inspect", name))[0]

@@ -26,6 +26,7 @@ from quiesce.participants.sandbox.bubblewrap import GENERATED_FILES
 from quiesce.participants.sandbox.channel import Channel, ChannelState
 from quiesce.participants.sandbox.contents import Contents
 from quiesce.participants.sandbox.engines import PerTask, container_name, run_program
+from quiesce.participants.sandbox.failures import HostUnusable
 from quiesce.participants.sandbox.local import Folder
 from quiesce.participants.sandbox.network import RESOLV_CONF, connected_namespace, runsc_prefix
 from quiesce.participants.sandbox.port import (
@@ -315,7 +316,7 @@ async def _version(runsc: str) -> str:
     """Return runsc's version, or raise SandboxError if it is known to be too old."""
     version = (await run_program(runsc, "--version")).partition("\n")[0]
     if (date := re.search(r"20\d{6}", version)) and date[0] < OLDEST_RELEASE:
-        raise SandboxError(f"{runsc} is {version}. Install release {OLDEST_RELEASE} or later")
+        raise HostUnusable(f"{runsc} is {version}. Install release {OLDEST_RELEASE} or later")
     return version
 
 

@@ -11,6 +11,7 @@ from pathlib import Path
 from urllib.parse import urlsplit
 
 from quiesce.fsm.ports.daemons import to_daemon
+from quiesce.participants.sandbox.failures import NoResponse
 from quiesce.participants.sandbox.port import PING, Launch, SandboxDied, SandboxError
 
 # Per port and sandbox. Further connections wait, and use no descriptor on the host.
@@ -87,7 +88,7 @@ class ToolSocket:
         if response := await self._exchange(request):
             return response
         if await self._exchange(PING):
-            raise SandboxError(NO_RESPONSE)
+            raise NoResponse(NO_RESPONSE)
         raise SandboxDied("the sandbox has died")
 
     async def _exchange(self, request: bytes) -> bytes:

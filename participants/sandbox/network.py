@@ -12,6 +12,7 @@ from asyncio.subprocess import PIPE
 from pathlib import Path
 
 from quiesce.fsm.ports.daemons import to_daemon
+from quiesce.participants.sandbox.failures import HostUnusable
 from quiesce.participants.sandbox.port import SandboxError
 
 RESOLV_CONF = "nameserver 10.0.2.3\n"  # slirp4netns forwards these queries to the host's resolver
@@ -26,7 +27,7 @@ async def connected_namespace(stack: contextlib.AsyncExitStack, errors: Path) ->
         errors: A file for the error output of the helper programs.
     """
     if shutil.which("slirp4netns") is None:
-        raise SandboxError(
+        raise HostUnusable(
             "a gVisor sandbox with network access needs slirp4netns on PATH. Install it, or turn "
             "the task's network off"
         )

@@ -18,7 +18,7 @@ from attrs import frozen
 from msgspec import Struct
 
 from quiesce.participants.gym.protocol import work
-from quiesce.participants.gym.protocol.ends import SANDBOX, Outage
+from quiesce.participants.gym.protocol.ends import SANDBOX, Outage, RunFailed
 from quiesce.participants.replay.context import submit_to_loop
 from quiesce.participants.sandbox.port import ExecRequest, ExecResult
 from quiesce.participants.terminal import commands
@@ -27,6 +27,7 @@ from quiesce.participants.terminal.session import TerminalCall
 SERVICE = "quiesce-terminal"
 # Times are sent in headers, because a replay compares bodies.
 IDLE_MS, LIMIT_MS = "x-quiesce-idle-ms", "x-quiesce-limit-ms"
+ERROR_KIND = "x-quiesce-error-kind"  # in a response that ends the rollout
 MAX_INPUT_BYTES = 32 << 20
 
 # Returns the output of a shell that has timed out. Journals hold this text, so it must not change.
@@ -93,20 +94,27 @@ class TerminalConnection:
         self._idle_since_s = self._now_s()
         self._limit: asyncio.Timeout | None = None
         self._left_s: float | None = None
+        self._failure: RunFailed | None = None
         self.restores: list[str] = []
 
     @contextlib.asynccontextmanager
     async def time_limit(self, limit_s: float | None) -> AsyncIterator[asyncio.Timeout]:
-        """End the block after this time, not counting that of starts, saves and restores."""
+        """End the block after this time, not counting that of starts, saves and restores.
+
+        Raises:
+            RunFailed: The sandbox is unusable, which ends the block whatever the agent catches.
+        """
         limit = self._limit = asyncio.timeout(limit_s)
         try:
             async with limit:
                 yield limit
-        except TimeoutError:
-            if not limit.expired():
+        except Exception as error:
+            if not (self._failure or (isinstance(error, TimeoutError) and limit.expired())):
                 raise
         finally:
             self._limit = None
+        if self._failure:
+            raise self._failure
 
     @contextlib.contextmanager
     def _limit_stopped(self) -> Iterator[None]:
@@ -134,6 +142,8 @@ class TerminalConnection:
             sending.exception()  # Its caller may be gone, and asyncio would log it.
 
     async def _send(self, call: TerminalCall, *, binary: bool) -> CommandResult:
+        if self._failure:
+            raise self._failure
         task = None if self._position else self._task
         body = msgspec.json.encode(TerminalRequest(call, self._position, self._after, task, binary))
         headers = {IDLE_MS: _milliseconds(self._now_s() - self._idle_since_s), work.HEADER: "yes"}
@@ -143,6 +153,11 @@ class TerminalConnection:
             reply = await self._http.post(
                 f"http://{SERVICE}/exec", content=body, headers=headers, timeout=None
             )
+            if kind := reply.headers.get(ERROR_KIND):
+                self._failure = RunFailed(kind, reply.text)
+                if self._limit and not self._limit.expired():
+                    self._left_s = 0.0  # This cancels the agent.
+                raise self._failure
             if reply.status_code == httpx.codes.UNPROCESSABLE_ENTITY:
                 raise ValueError(reply.text)
             if reply.is_error:

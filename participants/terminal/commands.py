@@ -17,6 +17,7 @@ from attrs import evolve
 
 from quiesce.participants.sandbox.base import as_list, inside_path
 from quiesce.participants.sandbox.contents import Contents
+from quiesce.participants.sandbox.failures import start_sandbox
 from quiesce.participants.sandbox.port import (
     CommandSandbox,
     ExecRequest,
@@ -227,6 +228,17 @@ async def grading(
         raise
 
 
+async def has_lost_tools(
+    sandbox: CommandSandbox, name: str, task: Mapping[str, Any], env: Mapping[str, str]
+) -> bool:
+    """Return whether the agent has removed the workspace or the programs that start a check."""
+    request = ExecRequest(["timeout", "600", *script("true")])
+    if (await sandbox.exec(name, request)).code == 0:
+        return False
+    async with _fresh(sandbox, task, env) as run:
+        return (await run(request)).code == 0
+
+
 @contextlib.asynccontextmanager
 async def _fresh(
     sandbox: CommandSandbox, task: Mapping[str, Any], env: Mapping[str, str]
@@ -234,7 +246,7 @@ async def _fresh(
     """Yield a function that runs commands in a temporary sandbox of the task's image."""
     launch = Launch(name=f"reward-{secrets.token_hex(6)}", task=task, env=env)
     try:
-        await sandbox.start(launch, None, Contents())
+        await start_sandbox(sandbox, launch, None, Contents())
         yield partial(sandbox.exec, launch.name)
     finally:
         await sandbox.stop(launch.name)

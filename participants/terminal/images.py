@@ -6,6 +6,7 @@ import asyncio
 import contextlib
 import hashlib
 import tempfile
+import time
 from collections import defaultdict
 from collections.abc import AsyncIterator, Callable, Mapping
 from functools import partial
@@ -18,7 +19,13 @@ from attrs import evolve
 from quiesce.fsm.ports.daemons import to_daemon
 from quiesce.participants.sandbox.container import ContainerSandbox
 from quiesce.participants.sandbox.contents import Contents
-from quiesce.participants.sandbox.engines import ContainerEngine, run_program
+from quiesce.participants.sandbox.engines import ContainerEngine, ProgramTimedOut, run_program
+from quiesce.participants.sandbox.failures import (
+    RegistryUnavailable,
+    UnusableImage,
+    image_error,
+    shared_for_s,
+)
 from quiesce.participants.sandbox.gvisor import GvisorSandbox
 from quiesce.participants.sandbox.port import (
     CommandSandbox,
@@ -54,6 +61,7 @@ def task_sandbox(
 ) -> CommandSandbox:
     """Return a sandbox that builds each task's image when it is first needed."""
     builds, images = defaultdict[str, asyncio.Lock](asyncio.Lock), dict[str, str]()
+    created_s = time.time()
 
     class TaskSandbox(SANDBOXES[kind]):  # type: ignore[misc, valid-type]
         _public_folders = ("/logs/agent", "/logs/verifier", "/logs/artifacts")  # as in Harbor
@@ -67,7 +75,7 @@ def task_sandbox(
                 )
             async with builds[key := f"{folder} {config.docker_image}"]:
                 if key not in images:
-                    images[key] = await _image(folder, config)
+                    images[key] = await _image(folder, config, created_s)
             if (await self._engine.image(images[key])).has_entrypoint:
                 raise ValueError(
                     f"The image of {folder.parent} has an ENTRYPOINT, which quiesce does not run. "
@@ -92,30 +100,57 @@ def task_sandbox(
     return TaskSandbox(**{name: itemgetter(name) for name in names}, **options)
 
 
-async def _image(folder: Path, config: EnvironmentConfig) -> str:
-    """Return a task's image, building it if necessary. Raises SandboxError."""
+async def _image(folder: Path, config: EnvironmentConfig, since_s: float = 0.0) -> str:
+    """Return a task's image, building it if necessary. Raises SandboxError.
+
+    This host's workers share a recent failure, unless it came before `since_s`. So a job that is
+    started after a repair builds again (P33).
+    """
     if (recipe := await to_daemon(_dockerfile, folder, config)) is None:
         return config.docker_image or ""
     files = await to_daemon(digest_of, folder, "**/*")
     version = hashlib.sha256(recipe + files.encode()).hexdigest()[:32]
     tag, engine = f"localhost/quiesce-task:{version}", ContainerEngine(None)
-    async with _build_lock(version):
-        if not await engine("images", "-q", tag):
-            with tempfile.NamedTemporaryFile(buffering=0) as file:
-                file.write(recipe)
-                command = (engine.path, "build", "-q", "-f", file.name, folder)
-                build = partial(run_program, *command, timeout_s=config.build_timeout_sec)
-                try:
-                    output = await build()
-                except SandboxError:  # Podman sometimes fails one of several simultaneous builds
-                    output = await build()
-            # A build outlives a caller that is cancelled or killed, so it must not set the tag.
-            await engine("tag", output.rpartition("\n")[2], tag)
+    async with _build_lock(version) as notes:
+        if await engine("images", "-q", tag):
+            return tag
+        for kind in (UnusableImage, RegistryUnavailable):
+            note = notes / kind.__name__
+            oldest_s = max(since_s, time.time() - shared_for_s(kind))
+            if note.exists() and note.stat().st_mtime > oldest_s:
+                raise kind(note.read_text("utf-8"))
+        try:
+            image_id = await _build(engine, recipe, folder, config)
+        except SandboxError as error:
+            await engine.check()
+            failure = image_error(error, "the task's image", is_build=True)
+            with contextlib.suppress(OSError):
+                (notes / type(failure).__name__).write_text(str(failure), "utf-8")
+            raise failure from None
+        # A build outlives a caller that is cancelled or killed, so it must not set the tag.
+        await engine("tag", image_id, tag)
     return tag
 
 
+async def _build(
+    engine: ContainerEngine, recipe: bytes, folder: Path, config: EnvironmentConfig
+) -> str:
+    """Build an image, and return its id."""
+    with tempfile.NamedTemporaryFile(buffering=0) as file:
+        file.write(recipe)
+        command = (engine.path, "build", "-q", "-f", file.name, folder)
+        build = partial(run_program, *command, timeout_s=config.build_timeout_sec)
+        try:
+            output = await build()
+        except ProgramTimedOut:
+            raise
+        except SandboxError:  # Podman sometimes fails one of several simultaneous builds
+            output = await build()
+    return output.rpartition("\n")[2]
+
+
 @contextlib.asynccontextmanager
-async def _build_lock(version: str) -> AsyncIterator[None]:
+async def _build_lock(version: str) -> AsyncIterator[Path]:
     """Exclude this host's other builds of an image, as each would give its tag another id (P24)."""
     scratch, lock = Scratch(None, "builds"), None
     with scratch.locked():
@@ -126,7 +161,7 @@ async def _build_lock(version: str) -> AsyncIterator[None]:
         except BlockingIOError:
             await asyncio.sleep(LOCK_POLL_S)
     try:
-        yield
+        yield lock.path
     finally:
         lock.release()
 

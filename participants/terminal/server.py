@@ -39,14 +39,15 @@ from quiesce.participants.gym.servers.program.state_gc import StateCollector
 from quiesce.participants.rollouts.reply import body_digest
 from quiesce.participants.sandbox.archive import StateArchive
 from quiesce.participants.sandbox.contents import Contents
+from quiesce.participants.sandbox.failures import HostUnusable, SandboxCrashed, UnusableImage
 from quiesce.participants.sandbox.port import (
     DEADLINE_SAVES,
     CommandSandbox,
     ExecResult,
-    SandboxDied,
     State,
 )
 from quiesce.participants.terminal.client import (
+    ERROR_KIND,
     IDLE_MS,
     LIMIT_MS,
     SERVICE,
@@ -229,6 +230,11 @@ class TerminalServer(Part[SavedTerminal]):
                 )
                 why = f"{lost}. {FORK_ADVICE}" if branching.FORK in headers else str(lost)
                 return _go_back(name, _last_request_id(retained)[1], why)
+            except (SandboxCrashed, UnusableImage) as error:
+                kind = ends.CRASH if isinstance(error, SandboxCrashed) else ends.TASK_ERROR
+                return Response(str(error), 422, {ERROR_KIND: kind})
+            except HostUnusable as error:
+                return asgi.error_response(Refused(wire.NEEDS_REPAIR, str(error)))
             except ValueError as error:
                 return Response(str(error), 422)
             except Exception as error:  # noqa: BLE001  the sandbox may be user code
@@ -453,13 +459,7 @@ async def _run(
     if call.request and (limit_ms := asgi.number_in(headers, LIMIT_MS)):
         timeout_s = min(limit_ms / 1000, call.request.timeout_s or float("inf"))
         call = evolve(call, request=evolve(call.request, timeout_s=timeout_s))
-    try:
-        return await terminal.session.run(request.position, key, call, idle_s)
-    except SandboxDied as error:
-        log.warning(
-            "The sandbox of %s died, and is restored: %s", terminal.caller.rollout_id, error
-        )
-        return await terminal.session.run(request.position, key, call, idle_s)
+    return await terminal.session.run_or_restore(request.position, key, call, idle_s)
 
 
 def _last_id(commands: CommandLog) -> str:

@@ -13,6 +13,16 @@ from attrs import evolve, frozen
 
 from quiesce.fsm.ports.daemons import to_daemon
 from quiesce.fsm.ports.logs import logger
+from quiesce.fsm.running.machine import IllegalEvent
+from quiesce.fsm.tables import sandbox as table
+from quiesce.participants.sandbox.failures import (
+    DEATHS,
+    MAX_IDLE_S,
+    RegistryUnavailable,
+    SandboxCrashed,
+    UnusableImage,
+    start_sandbox,
+)
 from quiesce.participants.sandbox.port import (
     START_RETRY_PAUSES_S,
     CommandSandbox,
@@ -34,6 +44,7 @@ from quiesce.participants.terminal.commands import (
 )
 from quiesce.participants.terminal.harbor_tasks import verify
 from quiesce.participants.terminal.saved import (
+    Chunks,
     CommandLog,
     LoggedCommand,
     SavedTerminal,
@@ -42,8 +53,8 @@ from quiesce.participants.terminal.saved import (
 
 log = logger("quiesce.sandbox")
 
-MAX_IDLE_S = 60.0  # the longest wait between two commands that a restore repeats
 SETTLE_PAUSES_S = (0.0, 0.1, 0.4, 1.5, 3.0)  # for re-executed processes to start and end
+_FINAL_START_ERRORS = (StateRejected, UnusableImage, RegistryUnavailable)
 
 
 @frozen
@@ -80,13 +91,27 @@ class TerminalSession:
     ) -> None:
         self._sandbox, self._label, self.saved = sandbox, label, saved
         self._reexecute, self._gateway_url = reexecute, gateway_url
-        self._name = ""  # of the running sandbox
-        self._in_flight = self._restored_by = ""
+        self._state = table.SANDBOX.initial
+        self._name = ""  # of the newest sandbox
+        self._key = ""  # of the newest call
+        self._restored_by = ""  # for the log entry of the first command after a restore
+        self._death = SandboxError()  # what the state `crashed` reports
+        # By command id. Snapshots have these calls only with `reexecute`.
+        self._unsaved_calls: dict[str, Chunks] = {}
         self._idle_since_s = 0.0
         self._began_s = 0.0  # of the command in flight
         self.warns = True  # of the next save that fails
         self._saving = asyncio.Lock()
-        self.has_changed = False  # since the last attempt to save
+
+    def _fire(self, event: str) -> None:
+        if (target := table.SANDBOX.next(self._state, event)) is None:
+            raise IllegalEvent(table.SANDBOX.name, self._state, event)
+        self._state = target
+
+    @property
+    def has_changed(self) -> bool:
+        """Whether a command has ended since the last attempt to save."""
+        return self._state == table.CHANGED
 
     @property
     def log(self) -> CommandLog:
@@ -99,20 +124,50 @@ class TerminalSession:
     def lacks_save_point(self, position: int, key: str) -> bool:
         """Return whether `run` would have to restore a state other than the save point's."""
         later = self.log.commands[position:]
-        must_restore = later[0].key != key if later else not self._name
+        must_restore = later[0].key != key if later else self._state not in table.LIVE
         return must_restore and self.log.saved_commands != position
 
     def running_s(self, key_prefix: str) -> float:
         """Return for how long the command with such a key has been running, or 0 if it is not."""
-        return monotonic() - self._began_s if self._in_flight.startswith(key_prefix) else 0.0
+        is_running = self._state == table.RUNNING and self._key.startswith(key_prefix)
+        return monotonic() - self._began_s if is_running else 0.0
+
+    async def run_or_restore(
+        self, position: int, key: str, call: TerminalCall, idle_s: float = 0.0
+    ) -> tuple[LoggedCommand, ExecResult]:
+        """Like `run`, but if the sandbox dies, repeat its unsaved commands in a new one (P32).
+
+        Raises:
+            SandboxCrashed: They destroyed the new sandbox too.
+        """
+        if self._state == table.CRASHED and self._key == key:
+            raise SandboxCrashed(self._death)
+        try:
+            return await self.run(position, key, call, idle_s)
+        except DEATHS as death:
+            log.warning("The sandbox of %s died, and is restored: %s", self._label, death)
+        try:
+            return await self.run(position, key, call, idle_s, has_died=True)
+        except DEATHS as death:
+            self._death = death
+            self._fire(table.CRASH)
+            raise SandboxCrashed(death) from None
 
     async def run(
-        self, position: int, key: str, call: TerminalCall, idle_s: float = 0.0
+        self,
+        position: int,
+        key: str,
+        call: TerminalCall,
+        idle_s: float = 0.0,
+        *,
+        has_died: bool = False,
     ) -> tuple[LoggedCommand, ExecResult]:
         """Run a call in the state after the first `position` commands, unless it has run there.
 
         Args:
             idle_s: How long the caller has waited since the previous command.
+            has_died: Whether to run all commands even if their results cannot be kept, to see
+                whether they destroy the sandbox again.
 
         Raises:
             CommandsLost: That state cannot be restored.
@@ -126,18 +181,24 @@ class TerminalSession:
             self.log = self.log.truncated(position)
         if point and point.commands == position and point.in_flight not in ("", key):
             await self._go_back(0, "another command was running at its save point")
+        self._key = key
         try:
-            await self.start()
+            why_lost = await self._start(has_died=has_died)
             if self._restored_by:
                 await self._wait_as_before(idle_s)
             async with self._saving:
                 self._began_s = monotonic()
-                self._in_flight = key
-                self.has_changed = False
-            result = await self._perform(call, f"{position} {key}")
-            self._idle_since_s, self._in_flight = monotonic(), ""
+                self._fire(table.BEGIN)
+            try:
+                result = await self._perform(call, f"{position} {key}")
+            finally:
+                self._fire(table.END)
+            self._idle_since_s = monotonic()
+            if why_lost:
+                await self._go_back(self.log.saved_commands, why_lost)
             async with self._saving:
-                stored = self.saved.store(call) if self._reexecute else ()
+                chunks = self.saved.store(call)
+                stored = chunks if self._reexecute else ()
                 command = LoggedCommand(
                     secrets.token_hex(12), key, stored, self.saved.store(result),
                     idle_s, self._idle_since_s - self._began_s, self._restored_by,
@@ -145,25 +206,28 @@ class TerminalSession:
         except Exception:
             await self.stop()  # the command may have had effects that the log lacks
             raise
-        finally:
-            self._in_flight = ""
         self.log = evolve(self.log, commands=(*self.log.commands, command))
-        self.has_changed, self._restored_by = True, ""
+        self._unsaved_calls[command.id] = chunks
+        self._restored_by = ""
+        self._fire(table.RECORD)
         return command, result
 
     async def save(self) -> None:
         """Take a new save point if that is possible. Otherwise the previous one remains."""
         async with self._saving:
-            if not (saves_processes(self._sandbox) if self._in_flight else self.has_changed):
+            is_running = self._state == table.RUNNING
+            if not (saves_processes(self._sandbox) if is_running else self.has_changed):
                 return
-            self.has_changed = False
+            self._fire(table.SAVE)
             try:
                 await self._save()
             except Exception as error:  # noqa: BLE001  the sandbox may be user code
                 self._warn(str(error))
 
     async def _save(self) -> None:
-        count, contents, in_flight = len(self.log.commands), self.saved.contents, self._in_flight
+        count = len(self.log.commands)
+        contents = self.saved.contents
+        in_flight = self._key if self._state == table.RUNNING else ""
         idle_since_s = self._idle_since_s
         idle_s = monotonic() - idle_since_s
         try:
@@ -179,6 +243,7 @@ class TerminalSession:
         point = TerminalSavePoint(count, state, idle_s, in_flight)
         saved = evolve(self.log, point=point, processes=None)
         self.saved = SavedTerminal(saved, await to_daemon(contents.compacted, saved.needed()))
+        self._unsaved_calls.clear()
 
     def _warn(self, why: str) -> None:
         if self.warns:
@@ -193,54 +258,72 @@ class TerminalSession:
 
         Raises CommandsLost or SandboxError.
         """
-        if self._name:
-            return
+        await self._start(has_died=False)
+
+    async def _start(self, *, has_died: bool) -> str | None:
+        """Start the sandbox. After a death, return why commands are lost, instead of raising."""
+        if self._state in table.LIVE:
+            return None
+        await self.stop()  # A start may have been cancelled.
         point, unsaved = self.log.point, self.log.commands[self.log.saved_commands :]
+        why_lost = None
         if not all(self._reexecute and command.call for command in unsaved):
-            await self._go_back(self.log.saved_commands, "later commands have no save point")
+            why_lost = "later commands have no save point"
+            if not has_died:
+                await self._go_back(self.log.saved_commands, why_lost)
         try:
             await self._launch(point.state if point else None)
         except StateRejected as error:
             await self._go_back(0, f"its save point could not be restored ({error})")
         self._idle_since_s = monotonic() - (point.idle_s if point else 0.0)
+        for position in range(self.log.saved_commands, len(self.log.commands)):
+            difference = await self._run_again(position)
+            if difference and not has_died:
+                await self._go_back(self.log.saved_commands, difference)
+            why_lost = why_lost or difference
         if unsaved:
-            await self._run_again()
             self._restored_by = "reexecution"
         elif point:
             self._restored_by = "memory" if saves_processes(self._sandbox) else "files"
+        self._fire(table.READY)
+        return why_lost
 
     async def _launch(self, state: State | None) -> None:
         """Start a sandbox. With saved work at stake, a failure of the engine is retried."""
         for pause_s in (*(START_RETRY_PAUSES_S if state else ()), None):
             self._name = f"terminal-{secrets.token_hex(8)}"
+            self._fire(table.START)
             launch = Launch(name=self._name, task=self.log.task, door=self._gateway_url)
             try:
-                await self._sandbox.start(launch, state, self.saved.contents)
+                await start_sandbox(self._sandbox, launch, state, self.saved.contents)
             except SandboxError as error:
                 await self.stop()
-                if pause_s is None or isinstance(error, StateRejected):
+                if pause_s is None and isinstance(error, DEATHS):  # No command has run yet.
+                    raise SandboxError(str(error)) from error
+                if pause_s is None or isinstance(error, _FINAL_START_ERRORS):
                     raise
                 log.warning("%s: the sandbox did not start (%s). Retrying.", self._label, error)
                 await asyncio.sleep(pause_s)
             else:
                 return
 
-    async def _run_again(self) -> None:
-        """Run the commands after the save point, and compare their results and processes.
+    async def _run_again(self, position: int) -> str | None:
+        """Run a logged command, and say how its result or its processes differ, if they do.
 
         Nothing is masked, because the model may use any process id or date that it has seen.
         """
-        first = self.log.saved_commands
-        for position, command in enumerate(self.log.commands[first:], first):
-            await self._wait_as_before(command.idle_s)
-            result = await self._perform(self.saved.load(command.call, TerminalCall))
-            self._idle_since_s = monotonic()
-            # A command that was killed at its time limit got an unknown part of its work done.
-            if result.timed_out or result != self.saved.load(command.result, ExecResult):
-                await self._go_back(first, f"command {position + 1} ended differently this time")
-            count, expected = self.log.processes or (0, ())
-            if count == position + 1 and not await self._processes_become(expected):
-                await self._go_back(first, f"command {count} left other processes this time")
+        command = self.log.commands[position]
+        call = self.saved.load(command.call or self._unsaved_calls[command.id], TerminalCall)
+        await self._wait_as_before(command.idle_s)
+        result = await self._perform(call)
+        self._idle_since_s = monotonic()
+        # A command that was killed at its time limit got an unknown part of its work done.
+        if result.timed_out or result != self.saved.load(command.result, ExecResult):
+            return f"command {position + 1} ended differently this time"
+        count, expected = self.log.processes or (0, ())
+        if count == position + 1 and not await self._processes_become(expected):
+            return f"command {count} left other processes this time"
+        return None
 
     async def _processes_become(self, expected: Sequence[str]) -> bool:
         """Return whether the sandbox has exactly these processes within a few seconds."""
@@ -280,9 +363,12 @@ class TerminalSession:
     async def stop(self) -> None:
         """Remove the sandbox. The log remains."""
         async with self._saving:
-            name, self._name, self._restored_by, self.has_changed = self._name, "", "", False
+            if self._state in (table.STOPPED, table.CRASHED):
+                return
+            self._fire(table.STOP)
+            self._restored_by = ""
+            name = self._name
         try:
-            if name:
-                await asyncio.shield(self._sandbox.stop(name))
+            await asyncio.shield(self._sandbox.stop(name))
         except Exception as error:  # noqa: BLE001  this must not lose the result
             log.warning("%s: the sandbox %s may be left behind: %r", self._label, name, error)

@@ -28,13 +28,20 @@ from quiesce.participants.gym.servers.agent.server import Loop
 from quiesce.participants.gym.servers.program.command_line import Command, arguments_of, filled
 from quiesce.participants.rollouts.json_values import to_builtins
 from quiesce.participants.sandbox import bubblewrap
-from quiesce.participants.sandbox.port import CommandSandbox, ExecRequest, Exit
+from quiesce.participants.sandbox.port import (
+    CommandSandbox,
+    ExecRequest,
+    Exit,
+    Sandbox,
+    SandboxError,
+)
 from quiesce.participants.terminal.client import BlockingTerminal, Terminal, TerminalConnection
 from quiesce.participants.terminal.commands import (
     CopyFailed,
     Exec,
     clean_copy_folders,
     grading,
+    has_lost_tools,
     script,
 )
 from quiesce.participants.terminal.harbor_tasks import FOLDER_FIELD, verify
@@ -102,9 +109,13 @@ class CommandAgent:
             raise ValueError("Give a command either a check or options['reward'], not both.")
 
 
-def program_options(agent: CommandAgent, root: Path = Path()) -> dict[str, Any]:
+def program_options(
+    agent: CommandAgent, root: Path = Path(), timeout_s: float | None = None
+) -> dict[str, Any]:
     """Return the arguments of the `ProgramServer` that runs this agent in a job's folder."""
     options: dict[str, Any] = {"command": agent.command, **agent.options}
+    if timeout_s is not None and options.get("max_active_s") is None:
+        options["max_active_s"] = timeout_s
     if agent.forkable:
         options.setdefault("keep_save_points", root / SAVE_POINTS)
     extra = [agent.read_only] if isinstance(agent.read_only, str) else agent.read_only
@@ -118,7 +129,7 @@ def program_options(agent: CommandAgent, root: Path = Path()) -> dict[str, Any]:
     place = partial(_grading, options["sandbox"], clean_copy_folders(agent.clean_copy))
     if agent.check is not None:
         clean = place if agent.clean_copy else None
-        options["reward"] = _Check(agent.check, agent.check_timeout_s, clean)
+        options["reward"] = _Check(agent.check, agent.check_timeout_s, clean, options["sandbox"])
     if _plays_harbor_tasks(agent):
         options.setdefault("reward", lambda finished: verify(place(finished), finished.task))
         options["max_active_s"] = options.get("max_active_s") or methodcaller("get", "timeout_s")
@@ -154,6 +165,7 @@ class _Check:
     command: str
     timeout_s: float
     clean_copy: Callable[[Finished], AbstractAsyncContextManager[Exec]] | None
+    sandbox: Sandbox
 
     async def _run(self, finished: Finished, line: str) -> Exit:
         if self.clean_copy is None:
@@ -168,7 +180,15 @@ class _Check:
     async def __call__(self, finished: Finished) -> dict[str, Any]:
         """Run the check command in the agent's sandbox, and return the reward and both outputs."""
         line = filled(self.command, finished.task, quote=shlex.quote)
-        check = await self._run(finished, line)
+        try:
+            check = await self._run(finished, line)
+        except SandboxError as error:
+            if not (
+                isinstance(self.sandbox, CommandSandbox)
+                and await has_lost_tools(self.sandbox, finished._name, finished.task, finished._env)
+            ):
+                raise
+            check = Exit(NOT_STARTED[1], str(error))
         if check.code in NOT_STARTED:
             # The agent may have deleted the tests, so this is not an outage.
             log.warning(

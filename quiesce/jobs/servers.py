@@ -217,7 +217,7 @@ def server_specs(
 ) -> list[ServerSpec]:
     """Return the servers of a job. Raises ValueError.
 
-    `timeout_s` limits each rollout of an agent that is a function. `waits_for_start` says whether
+    `timeout_s` limits each rollout. `waits_for_start` says whether
     calls wait for a model that has never answered. The other arguments are those of `Job`.
     """
     bearer(api_key, "the API key")
@@ -430,7 +430,8 @@ class _Agent:
         }  # fmt: skip
         agent_server: ProgramServer | AgentServer
         if isinstance(self.agent, CommandAgent):
-            options = program_options(self.agent, context.root)
+            timeout_s = None if "max_active_s" in self.options else self.timeout_s
+            options = program_options(self.agent, context.root, timeout_s)
             agent_server = ProgramServer(name, **common, **options)
         else:
             common.setdefault("keep_replies", True)

@@ -1,8 +1,13 @@
 """Agents with a terminal. They run in a job's worker processes."""
 
 import asyncio
+import contextlib
+import os
 
 import httpx
+
+from quiesce.participants.sandbox.failures import HostUnusable
+from quiesce.sandbox import OverlaySandbox
 
 CHAT = "http://policy/v1/chat/completions"
 
@@ -60,3 +65,22 @@ async def abandon_a_command(task, terminal):
     if (await terminal.exec(wait, timeout_s=30)).timed_out:
         return {"log": log, "shell": "still running"}
     return {"log": log, "shell": (await terminal.shell("echo ${A-new}")).output}
+
+
+async def ignore_errors(task, terminal):
+    """Follow the instruction again and again, until no command raises."""
+    while True:
+        with contextlib.suppress(Exception):
+            return await follow(task, terminal)
+
+
+class Repairable(OverlaySandbox):
+    """Starts only once the file that the task names as its engine exists."""
+
+    def __reduce__(self):
+        return Repairable, (self._image,)
+
+    async def start(self, launch, state, contents):
+        if not await asyncio.to_thread(os.path.exists, launch.task["engine"]):
+            raise HostUnusable("no daemon")
+        return await super().start(launch, state, contents)

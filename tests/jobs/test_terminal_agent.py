@@ -8,7 +8,7 @@ import signal
 
 import pytest
 
-from quiesce import Job, Refused, Saved, TerminalAgent
+from quiesce import Job, QuiesceError, Refused, Saved, TerminalAgent
 from quiesce.cli import main
 from tests.jobs import terminal_agents
 from tests.jobs.model import until
@@ -167,3 +167,34 @@ def test_the_command_line_runs_and_forks_an_agent_with_an_image(model, tmp_path)
         assert code == 0, err
     [fork] = json.loads(out)
     assert fork["result"]["seen"][2] == fork["result"]["seen"][0] + "\nonce"
+
+
+async def test_a_crash_or_a_missing_image_ends_an_agent_that_catches_errors(model, tmp_path):
+    (tmp_path / "image").mkdir()
+    agent = TerminalAgent(terminal_agents.ignore_errors, image=f"{tmp_path}/{{image}}")
+    tasks = [
+        task_of(FILES[0], "test -e id && kill -9 $PPID", name="crash", image="image"),
+        task_of("true", name="missing", image="missing"),
+        task_of("true", image="image"),
+    ]
+    async with Job(
+        tmp_path / "job", agent=agent, model=model.url, workers=1, on_error="return"
+    ) as job:
+        rollouts = [rollout for [rollout] in await job.play(1, tasks)]
+    ends = [(rollout.end, rollout.turns) for rollout in rollouts]
+    assert ends == [("crash", 2), ("task_error", 1), ("result", 1)]
+    assert (repeated(model), len(rollouts[0].trajectories)) == ([], 1)
+
+
+async def test_a_rollout_keeps_its_turn_while_the_engine_is_repaired(model, tmp_path):
+    (tmp_path / "image").mkdir()
+    agent = TerminalAgent(
+        terminal_agents.ignore_errors, sandbox=terminal_agents.Repairable(tmp_path / "image")
+    )
+    task = task_of("echo done", engine=str(tmp_path / "engine"))
+    async with Job(tmp_path / "job", agent=agent, model=model.url, workers=1) as job:
+        with pytest.raises(QuiesceError, match="no daemon"):
+            await play(job, task)
+        (tmp_path / "engine").touch()
+        assert (await play(job, task)).result["seen"] == ["done"]
+    assert model.calls["task", 0] == 1

@@ -22,7 +22,7 @@ ROWS = (
               "P29: downtime does not end a program early",
               f"{PROCESSES}::test_a_timeout_that_counted_the_downtime_gives_no_reward"),
     Safeguard(f"{PROGRAM}/runs.py", "self.sandbox_deaths += 1", "pass",
-              "P30: a command that kills its sandbox is not repeated without end",
+              "P30: a sandbox that keeps dying is not restored without end",
               f"{PROCESSES}::test_a_sandbox_that_keeps_dying_is_an_outage"),
     Safeguard("participants/rollouts/program_journal.py", "secrets.token_hex(12)", "str(entry.number)",
               "P31: a fork never gets the files of another history",

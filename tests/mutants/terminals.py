@@ -5,6 +5,7 @@ from __future__ import annotations
 from tests.mutants.safeguard import Safeguard
 
 SESSION = "participants/terminal/session.py"
+FAILURES = "tests/unit/participants/sandbox/test_failures.py"
 DROPPED = "tests/unit/participants/terminal/test_session.py::test_commands_that_cannot_be_verified_are_dropped"
 
 # fmt: off
@@ -13,4 +14,13 @@ ROWS = (
               "H21: a command that is run again must end as before", f"{DROPPED}[output]"),
     Safeguard(SESSION, "if count == position + 1 and", "if False and",
               "H21: a re-execution must leave the same processes", f"{DROPPED}[processes]"),
+    Safeguard(SESSION, "if difference and not has_died:", "if difference:",
+              "P32: a printed date does not earn another try after a crash",
+              "tests/unit/participants/terminal/test_session.py::test_a_second_death_is_a_crash_even_if_earlier_outputs_differ"),
+    Safeguard("participants/sandbox/engines.py", "if failure and monotonic() < until_s:", "if False:",
+              "P33: siblings do not pull a missing image again",
+              f"{FAILURES}::test_a_missing_image_is_pulled_once_for_all_rollouts"),
+    Safeguard("participants/sandbox/engines.py", 'await run_program(self.path, "version")', "pass",
+              "P34: a broken engine fails no task",
+              f"{FAILURES}::test_no_image_is_blamed_for_an_engine_that_does_not_work"),
 )

@@ -6,9 +6,11 @@ import subprocess
 
 import pytest
 
-from quiesce import Job, harbor
-from tests.jobs.model import served
+from quiesce import CommandAgent, Job, harbor
+from quiesce.sandbox import ContainerSandbox, GvisorSandbox
+from tests.jobs.model import Model, served
 from tests.program_world import until
+from tests.terminal.containers import IMAGE
 from tests.terminal.tasks import SolvingModel, write_tasks
 from tests.terminal.trainer import agent_for
 
@@ -51,3 +53,41 @@ async def test_a_program_continues_when_its_container_is_killed(tmp_path):
             [[rollout]] = await playing
     assert (rollout.reward, rollout.turns, len(rollout.row["recovered_at"])) == (1, 7, 1)
     assert model.earliest[task] >= 4
+
+
+ONE_TURN = """
+import json, os, sys, urllib.request
+body = json.dumps({"messages": [{"role": "user", "content": sys.argv[1]}]}).encode()
+urllib.request.urlopen(os.environ["OPENAI_BASE_URL"] + "/chat/completions", body).read()
+os.system(sys.argv[1])
+"""
+
+
+@pytest.mark.parametrize(
+    ("kind", "line", "end"),
+    [
+        (GvisorSandbox, "python3 -c 'bytes([1]) * (700 << 20)'", "crash"),
+        (ContainerSandbox, "kill -9 -1", "crash"),
+        (ContainerSandbox, "rm -r /app", "result"),
+    ],
+)
+async def test_a_program_that_destroys_its_sandbox_gets_no_other_try(tmp_path, kind, line, end):
+    options = {"sandbox": kind(IMAGE, memory_bytes=256 << 20)}
+    agent = CommandAgent(["python3", "-c", ONE_TURN, line], check="true", options=options)
+    with Model().running() as model:
+        async with Job(
+            tmp_path / "job", agent=agent, model=model.url, workers=1, on_error="return"
+        ) as job:
+            [[rollout]] = await job.play(1, [{}])
+    assert (rollout.end, len(rollout.trajectories), model.calls.total()) == (end, 1, 1)
+    assert not rollout.result or rollout.reward == 0
+
+
+async def test_the_time_limit_of_a_job_ends_a_program(tmp_path):
+    agent = CommandAgent(["python3", "-c", ONE_TURN, "sleep 9999"], image=IMAGE, check="true")
+    with Model().running() as model:
+        async with Job(
+            tmp_path / "job", agent=agent, model=model.url, workers=1, timeout_s=10
+        ) as job:
+            [[rollout]] = await job.play(1, [{}])
+    assert rollout.result["limit"] == "max_active_s"

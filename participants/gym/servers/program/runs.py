@@ -15,7 +15,7 @@ from quiesce.participants.replay.work_time import HoldTimes, WorkClock
 from quiesce.participants.rollouts.journal import Journal, Record, new_record
 from quiesce.participants.rollouts.program_journal import ProgramJournal
 from quiesce.participants.rollouts.resume import ResumePlan
-from quiesce.participants.sandbox.port import State
+from quiesce.participants.sandbox.port import Exit, State
 
 log = logger("quiesce.gym.program")
 
@@ -29,6 +29,7 @@ class ProgramRun(ServerRun):
         newest: The last state that the sandbox returned, whether or not it became a save point.
         copying: The task that takes the next save point.
         restored: The journal that the run was restored with. Falling back does not change it.
+        exit: How the program ended, once its reward is being computed.
     """
 
     journal: ProgramJournal
@@ -50,6 +51,8 @@ class ProgramRun(ServerRun):
         self.copying: asyncio.Task[None] | None = None
         self._warned = set[str]()
         self.sandbox_deaths = saved.sandbox_deaths if isinstance(saved, SavedProgram) else 0
+        self.died_at_turn = saved.died_at_turn if isinstance(saved, SavedProgram) else 0
+        self.exit: Exit | None = None
         self._set_saved(record, saved.point if isinstance(saved, SavedProgram) else None)
 
     def _timed_journal(self, record: Record) -> ProgramJournal:
@@ -111,7 +114,10 @@ class ProgramRun(ServerRun):
     async def suspend_for_new_sandbox(self, why: str) -> None:
         """End this run, so that the trainer starts the next one from its save point (P30)."""
         self.sandbox_deaths += 1
-        self.saved = evolve(self.saved, sandbox_deaths=self.sandbox_deaths)
+        self.died_at_turn = 0 if self.unsaved_turns else len(self.journal.committed())
+        self.saved = evolve(
+            self.saved, sandbox_deaths=self.sandbox_deaths, died_at_turn=self.died_at_turn
+        )
         log.warning("The sandbox of %s died, and is restored: %s", self.rollout_id, why)
         await self.suspend(wire.SERVER_LOST, f"Its sandbox died: {why}")
 
@@ -119,7 +125,7 @@ class ProgramRun(ServerRun):
         """Replace what snapshots contain of this run."""
         self.saved = SavedProgram(
             self.rollout_id, self.run, self.lineage, self.task_digest, Journal(record), point,
-            self.sandbox_deaths,
+            self.sandbox_deaths, self.died_at_turn,
         )  # fmt: skip
         self._mark_dirty()
 

@@ -136,10 +136,12 @@ class SavedProgram(SavedRun):
 
     Attributes:
         sandbox_deaths: How often its sandbox has died on this server. Snapshots do not store it.
+        died_at_turn: The saved turn after which it last died, or 0. They do not store that either.
     """
 
     point: SavePoint | None = field(default=None)
     sandbox_deaths: int = 0
+    died_at_turn: int = 0
 
 
 @frozen

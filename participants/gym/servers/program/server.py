@@ -25,8 +25,10 @@ from quiesce.participants.gym.protocol import placement, wire
 from quiesce.participants.gym.protocol.branching import NOT_FORKABLE
 from quiesce.participants.gym.protocol.ends import (
     AGENT_ERROR,
+    CRASH,
     MODEL_SERVER,
     SANDBOX,
+    TASK_ERROR,
     Outage,
     RunError,
     RunFailed,
@@ -48,6 +50,7 @@ from quiesce.participants.gym.servers.program.command_line import (
 )
 from quiesce.participants.gym.servers.program.forks import SavePointArchive
 from quiesce.participants.gym.servers.program.gateway import SandboxGateway
+from quiesce.participants.gym.servers.program.probe import CrashProbe
 from quiesce.participants.gym.servers.program.recorded_history import ResumeMethod
 from quiesce.participants.gym.servers.program.runs import ProgramRun, log
 from quiesce.participants.gym.servers.program.saver import ProgramContext
@@ -62,6 +65,14 @@ from quiesce.participants.rollouts.recorder import RECORDERS
 from quiesce.participants.rollouts.resume import ResumePlan
 from quiesce.participants.rollouts.trained_models import ModelNames, TrainedModels
 from quiesce.participants.sandbox.contents import Contents
+from quiesce.participants.sandbox.failures import (
+    DEATHS,
+    HostUnusable,
+    RegistryUnavailable,
+    SandboxCrashed,
+    UnusableImage,
+    start_sandbox,
+)
 from quiesce.participants.sandbox.port import (
     DEADLINE_SAVES,
     START_RETRY_PAUSES_S,
@@ -69,7 +80,6 @@ from quiesce.participants.sandbox.port import (
     Launch,
     Program,
     Sandbox,
-    SandboxDied,
     SandboxError,
     State,
     StateRejected,
@@ -83,7 +93,7 @@ SHOWN_CHARS = 500  # characters of a program's output that an error or a result 
 STILL_RUNNING = Exit(124, "")  # for a program that runs on after a limit; `timeout`'s exit code
 CHECK_LIMITS_S = 0.5
 SAVING_MEMORY = "the sandboxes' memory is being saved"  # a blocker that is not a rollout
-MAX_SANDBOX_DEATHS = 3  # the saved reply may be what kills the sandbox
+MAX_SANDBOX_DEATHS = 3
 
 
 class _DivergedAfterResume(Exception):
@@ -321,23 +331,72 @@ class ProgramServer(RunServer[ProgramRun]):
         assert run.work is not None
         self._track(run.work)
         try:
-            if run.saved.point is None:
-                return await self._run_once(run, None), None
-            return await self._resume(run), None
+            return await self._run_or_restore(run), None
         except asyncio.CancelledError:
             return None, RunError(AGENT_ERROR, "CancelledError")
         except _NoTurn as error:
             return None, RunError(AGENT_ERROR, str(error))
+        except SandboxCrashed as error:
+            return None, RunError(CRASH, str(error))
+        except UnusableImage as error:
+            return None, RunError(TASK_ERROR, str(error))
         except SandboxError as error:
-            can_resume = run.saved.point is not None and run.sandbox_deaths < MAX_SANDBOX_DEATHS
-            if isinstance(error, SandboxDied) and can_resume:
-                self.counts["sandbox_deaths"] += 1
-                await run.suspend_for_new_sandbox(str(error))
+            if isinstance(error, HostUnusable):
+                await run.suspend(wire.NEEDS_REPAIR, str(error))
             return None, RunError.of_outage(SANDBOX, str(error))
         except Exception as error:  # noqa: BLE001  sandbox and reward are user code
             if not isinstance(error, Outage | RunFailed):
                 log_raised(log, f"the sandbox or the reward of {run.rollout_id}", error)
             return None, outages.error_of(error)
+
+    async def _run_or_restore(self, run: ProgramRun) -> Any:
+        """Return the program's result. If its sandbox dies, find out whose act that was (P30)."""
+        try:
+            if run.saved.point is None:
+                return await self._run_once(run, None)
+            return await self._resume(run)
+        except DEATHS as death:
+            run.clock.stop()
+            turns = len(run.journal.committed())
+            can_resume = run.saved.point is not None and run.sandbox_deaths < MAX_SANDBOX_DEATHS
+            # A recovery that loses no turn runs the same command again, so it needs no probe.
+            loses_turns = run.unsaved_turns or not can_resume
+            if turns and (
+                turns == run.died_at_turn or (loses_turns and await self._dies_again(run))
+            ):
+                raise SandboxCrashed(death) from None
+            if can_resume:
+                self.counts["sandbox_deaths"] += 1
+                await run.suspend_for_new_sandbox(str(death))
+            raise
+
+    async def _dies_again(self, run: ProgramRun) -> bool:
+        """Return whether the run's replies make the program destroy a new sandbox too."""
+        log.warning(
+            "The sandbox of %s died. Repeating its commands to find out why.", run.rollout_id
+        )
+        contents = self._new_contents()
+        probe = CrashProbe(run, self._context, contents, OwnLimits.of(self._command_line, run.task))
+        try:
+            async with self._gateway.opened(probe) as key:
+                launch = self._command_line.launch(
+                    probe.name, run.task, f"{self._gateway_url}/{key}"
+                )
+                program = await self._start_program(probe, launch, contents)
+                with contextlib.suppress(ReplayMismatch, TimeoutError):
+                    await asyncio.wait_for(_wait_for_exit(probe, program), probe.timeout_s)
+            if ended := run.exit:  # The tests may have run the agent's code.
+                env = command_env(launch)
+                await self._result(
+                    Finished(run.task, ended.code, ended.output, program, None, probe.name, env)
+                )
+        except DEATHS:
+            return True
+        except Exception as error:  # noqa: BLE001  this must not prevent the recovery
+            log.warning("Could not repeat the commands of %s: %r", run.rollout_id, error)
+        finally:
+            await self._stop(probe.name)
+        return False
 
     async def _resume(self, run: ProgramRun) -> Any:
         """Try each resume method on each save point, newest first. If all fail, start over.
@@ -395,7 +454,7 @@ class ProgramServer(RunServer[ProgramRun]):
         for pause_s in START_RETRY_PAUSES_S:
             try:
                 return await self._run_once(run, method)
-            except _StartFailed as error:
+            except (_StartFailed, HostUnusable) as error:
                 log.warning("%s: the sandbox did not start (%s). Retrying.", run.rollout_id, error)
                 await asyncio.sleep(pause_s)
         return await self._run_once(run, method)
@@ -425,6 +484,7 @@ class ProgramServer(RunServer[ProgramRun]):
             limit = _ending_limit(attempt, ended)
             if limit is not None:
                 self.counts[f"ended_by_{limit}"] += 1
+            run.exit = ended
             env = command_env(launch)
             return await self._result(
                 Finished(run.task, ended.code, ended.output, program, limit, attempt.name, env)
@@ -452,10 +512,12 @@ class ProgramServer(RunServer[ProgramRun]):
         """
         state = attempt.first_state
         try:
-            program = await self._sandbox.start(launch, state, contents)
+            program = await start_sandbox(self._sandbox, launch, state, contents)
+        except (UnusableImage, HostUnusable, RegistryUnavailable):
+            raise
         except (SandboxError, OSError) as error:
             if state is None:
-                raise error if isinstance(error, SandboxError) else SandboxError(error) from None
+                raise SandboxError(error) from None  # Even a death is not the program's act yet.
             kind = ReplayMismatch if isinstance(error, StateRejected) else _StartFailed
             raise kind(str(error)) from None
         attempt.started(program)

@@ -2,6 +2,7 @@
 
 import asyncio
 import contextlib
+import math
 from unittest import mock
 
 import pytest
@@ -9,6 +10,7 @@ import pytest
 from quiesce import CommandAgent, TerminalAgent, harbor
 from quiesce.jobs.sandboxes import is_folder
 from quiesce.participants.sandbox import engines
+from quiesce.participants.sandbox.failures import UnusableImage
 from quiesce.participants.terminal import images
 from quiesce.participants.terminal.commands import grading
 from quiesce.participants.terminal.harbor_tasks import config_of, verify
@@ -180,15 +182,21 @@ async def test_an_image_with_an_entry_point_does_not_start(tmp_path, monkeypatch
         await images.task_sandbox(kind).start(launch, None, None)
 
 
-async def test_a_failed_build_is_retried_once(tmp_path, monkeypatch):
+async def test_a_failed_build_is_retried_once_for_all_rollouts(
+    tmp_path, tmp_path_factory, monkeypatch
+):
     failure, config = SandboxError("unpacking failed"), images.EnvironmentConfig()
     (tmp_path / "Dockerfile").write_text("FROM debian")
+    monkeypatch.setattr("tempfile.tempdir", str(tmp_path_factory.mktemp("scratch")))
     monkeypatch.setattr(images, "ContainerEngine", lambda _: engines.ContainerEngine("true"))
-    builds = mock.AsyncMock(side_effect=[failure, "", failure, failure])
+    builds = mock.AsyncMock(side_effect=[failure, "", failure, failure, ""])
     monkeypatch.setattr(images, "run_program", builds)
     assert (await images._image(tmp_path, config)).startswith("localhost/quiesce-task:")
-    with pytest.raises(SandboxError, match="unpacking failed"):
-        await images._image(tmp_path, config)
+    for _ in range(3):
+        with pytest.raises(UnusableImage, match="unpacking failed"):
+            await images._image(tmp_path, config)
+    assert builds.call_count == 4
+    assert await images._image(tmp_path, config, since_s=math.inf)
 
 
 async def test_tasks_with_equal_environments_share_one_build(tmp_path, monkeypatch):

@@ -5,11 +5,19 @@ from unittest import mock
 
 import pytest
 
+from quiesce.participants.sandbox.failures import SandboxCrashed
 from quiesce.participants.sandbox.port import StateRejected
 from quiesce.participants.terminal import session as module
 from quiesce.participants.terminal.saved import SavedTerminal
 from quiesce.participants.terminal.session import CommandsLost, TerminalCall, TerminalSession
-from quiesce.sandbox import ExecRequest, ExecResult, IncompleteState, SandboxError, State
+from quiesce.sandbox import (
+    ExecRequest,
+    ExecResult,
+    IncompleteState,
+    SandboxDied,
+    SandboxError,
+    State,
+)
 
 CALL = TerminalCall(ExecRequest(["work"]))
 
@@ -77,3 +85,31 @@ async def test_a_container_engine_failure_is_retried_and_keeps_the_save_point(sa
     sandbox.start.side_effect = [SandboxError("the pull failed"), None]
     await session.run(2, "2", CALL)
     assert (len(session.log.commands), sandbox.start.call_args.args[1]) == (3, State("files"))
+
+
+@pytest.mark.parametrize("reexecute", [False, True])
+async def test_a_second_death_is_a_crash_even_if_earlier_outputs_differ(sandbox, reexecute):
+    sandbox.exec.side_effect = [ExecResult(0), SandboxDied(), ExecResult(1), SandboxDied()]
+    session = TerminalSession(sandbox, "rollout", SavedTerminal(), reexecute=reexecute)
+    await session.run_or_restore(0, "0", CALL)
+    for _ in range(2):
+        with pytest.raises(SandboxCrashed):
+            await session.run_or_restore(1, "1", CALL)
+    assert sandbox.start.call_count == sandbox.stop.call_count == 2
+
+
+@pytest.mark.parametrize("reexecute", [False, True])
+async def test_a_single_death_never_continues_on_unverified_commands(sandbox, reexecute):
+    sandbox.exec.side_effect = [ExecResult(0), SandboxDied(), ExecResult(1), ExecResult(0)]
+    session = TerminalSession(sandbox, "rollout", SavedTerminal(), reexecute=reexecute)
+    await session.run_or_restore(0, "0", CALL)
+    with pytest.raises(CommandsLost):
+        await session.run_or_restore(1, "1", CALL)
+    assert session.log.commands == ()
+
+
+async def test_a_sandbox_that_dies_as_it_starts_is_no_crash(sandbox):
+    sandbox.start.side_effect = SandboxDied()
+    with pytest.raises(SandboxError) as raised:
+        await TerminalSession(sandbox, "rollout", SavedTerminal()).run_or_restore(0, "0", CALL)
+    assert raised.type is SandboxError

@@ -198,7 +198,7 @@ def test_status_prints_the_state_that_the_engine_last_wrote(
     assert [json.loads(line)["outcome"] for line in history] == ["saved"]
 
 
-@pytest.mark.parametrize("table", ["save", "restore", "hold", "save_release_at_cut"])
+@pytest.mark.parametrize("table", ["save", "restore", "hold", "sandbox", "save_release_at_cut"])
 def test_diagrams_come_from_the_tables(table: str, capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["diagram", table]) == 0
     drawn = capsys.readouterr().out

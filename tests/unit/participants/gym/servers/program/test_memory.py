@@ -10,7 +10,8 @@ from quiesce import Refused
 from quiesce.gym import RunRequest
 from quiesce.participants.gym.servers.hold import gate
 from quiesce.participants.gym.servers.program.server import MAX_SANDBOX_DEATHS
-from quiesce.sandbox import SandboxDied, StateRejected
+from quiesce.participants.sandbox.failures import HostUnusable, UnusableImage
+from quiesce.sandbox import IncompleteState, SandboxDied, StateRejected
 from tests.program_world import (
     ROLLOUT,
     DictSandbox,
@@ -129,8 +130,8 @@ def dying(times):
     return DictSandbox(program)
 
 
-async def run_with_recoveries(world):
-    for index in range(10):
+async def run_with_recoveries(world, first=0):
+    for index in range(first, 10):
         request = RunRequest(
             rollout_id=ROLLOUT, incarnation=world.store.incarnation, lineage=0, task={},
             attempt_index=index, expect="recovery" if index else "fresh",
@@ -154,8 +155,57 @@ async def test_a_program_whose_sandbox_dies_is_recovered_at_its_save_point(root)
     assert (sandbox.boxes[-1].files["log"], sandbox.running) == ("1;2;3;4;", {})
 
 
-async def test_a_sandbox_that_keeps_dying_is_an_outage(root):
+async def test_a_sandbox_that_dies_twice_at_one_turn_is_a_crash(root):
     async with ProgramServerHarness(root, sandbox := dying(100)) as world:
         reply = await run_with_recoveries(world)
-    assert (reply.result, len(sandbox.boxes)) == (None, MAX_SANDBOX_DEATHS + 1)
-    assert "out of memory" in reply.error
+    assert (reply.error_kind, reply.turns, len(world.model.asked)) == ("crash", 3, 3)
+    assert (len(sandbox.boxes), sandbox.running) == (2, {})
+
+
+@pytest.mark.parametrize(("deaths", "kind"), [(1, "sandbox"), (2, "crash")])
+async def test_unsaved_turns_are_repeated_without_the_model_to_find_the_cause(root, deaths, kind):
+    async with ProgramServerHarness(root, sandbox := dying(deaths)) as world:
+        sandbox.save = mock.AsyncMock(side_effect=IncompleteState("a server is running"))
+        reply = await run_with_recoveries(world)
+    assert (reply.error_kind, reply.turns, len(world.model.asked)) == (kind, 3, 3)
+    assert (sandbox.ran, sandbox.running) == (list("123123"), {})
+
+
+async def test_a_solution_that_kills_the_sandbox_in_its_tests_is_a_crash(root):
+    reward = mock.AsyncMock(side_effect=SandboxDied("out of memory"))
+    async with ProgramServerHarness(root, MemorySandbox(), reward=reward) as world:
+        reply = await run_with_recoveries(world)
+    assert (reply.error_kind, len(world.model.asked), reward.call_count) == ("crash", 5, 2)
+
+
+async def test_a_sandbox_that_keeps_dying_is_an_outage(root):
+    async def program(box):
+        async def tool(turn):
+            printed = await box.sh(str(turn))
+            if turn == box.start + 1:
+                raise SandboxDied("killed")
+            return printed
+
+        await box.talk(tool=tool)
+
+    async with ProgramServerHarness(root, DictSandbox(program)) as world:
+        reply = await run_with_recoveries(world)
+    assert (reply.error_kind, reply.turns) == ("sandbox", MAX_SANDBOX_DEATHS + 1)
+
+
+async def test_a_program_continues_after_its_engine_is_repaired(root):
+    async with ProgramServerHarness(root, sandbox := DictSandbox()) as world:
+        with (
+            mock.patch.object(sandbox, "start", side_effect=HostUnusable("no daemon")),
+            pytest.raises(Refused, match="no daemon") as refusal,
+        ):
+            await run_with_recoveries(world)
+        assert refusal.value.code == "needs_repair"
+        reply = await run_with_recoveries(world, first=1)
+    assert (reply.error, reply.turns) == (None, 5)
+
+
+async def test_an_unusable_image_is_an_error_of_the_task(root):
+    async with ProgramServerHarness(root, sandbox := DictSandbox()) as world:
+        sandbox.start = mock.AsyncMock(side_effect=UnusableImage("manifest unknown"))
+        assert (await world.run()).error_kind == "task_error"
