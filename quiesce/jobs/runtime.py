@@ -13,14 +13,15 @@ from quiesce._engine.engine import Engine
 from quiesce._engine.preemption import Notice, Signal
 from quiesce.fsm.ports.config import EngineConfig
 from quiesce.fsm.ports.importing import missing_extra
-from quiesce.fsm.ports.outcome import Anchor, PauseFailed, Unavailable
+from quiesce.fsm.ports.logs import logger
+from quiesce.fsm.ports.outcome import Anchor, PauseFailed, Restored, RestoreFailed, Unavailable
 from quiesce.fsm.ports.participant import Participant
 from quiesce.fsm.ports.store import Store
 from quiesce.jobs.cluster.parts import ClusterDataPlanePart
 from quiesce.jobs.cluster.settings import RayCluster
 from quiesce.jobs.controllers import JobController
 from quiesce.jobs.errors import Preempted
-from quiesce.jobs.launcher import Launcher
+from quiesce.jobs.launcher import START_TIMEOUT_S, Launcher
 from quiesce.jobs.local_launcher import LocalLauncher
 from quiesce.jobs.servers import ServerSpec
 from quiesce.participants.controller.participant import Controller
@@ -28,6 +29,8 @@ from quiesce.participants.data_plane.barrier import AsyncBarrier
 from quiesce.participants.data_plane.memory import MemoryDataPlane
 from quiesce.participants.data_plane.participant import DataPlanePart
 from quiesce.storage.folder.access import modes_for
+
+log = logger("quiesce.job")
 
 DEFAULTS = {
     "snapshot_attempt_interval_s": "auto",
@@ -37,6 +40,7 @@ DEFAULTS = {
     "max_consecutive_failures": 60,
 }
 LAST_SAVE_S = 20.0
+RESTORE_RETRIES = 3
 
 
 def config_of(config: EngineConfig | Mapping[str, Any] | None) -> EngineConfig:
@@ -118,6 +122,21 @@ class Runtime:
         rl.sent_mark.open(self.root, modes_for(getattr(self._store, "access", "private")).file)
         self._stack.callback(rl.sent_mark.close)
         return engine
+
+    async def restore(self, engine: Engine, **options: Any) -> Restored:
+        """Call `engine.restore`, and retry once a server that has died in it is back (R14)."""
+        retries_left = RESTORE_RETRIES
+        while True:
+            try:
+                restored: Restored = await engine.restore(**options)
+                return restored
+            except RestoreFailed as error:
+                if not retries_left:
+                    error.add_note(f"The job has tried the restore {RESTORE_RETRIES + 1} times.")
+                    raise
+                log.warning("The restore failed, and the job tries it again: %s", error)
+            retries_left -= 1
+            await self.gym.until_up(START_TIMEOUT_S)
 
     @contextlib.asynccontextmanager
     async def running(self, engine: Engine, notices: Sequence[Notice]) -> AsyncIterator[None]:
