@@ -198,7 +198,7 @@ class BatchRun:
         self._settings.write(self.folder)
         await self._runtime.launcher.start()
         # A result or a rollout that is lost is played again, so an older snapshot does no harm.
-        await engine.restore(if_none="start", if_bad="older")
+        await self._runtime.restore(engine, if_none="start", if_bad="older")
         self._announce_long_read()
         results = await to_daemon(
             lambda: ResultsFile(self.folder, self.summary, retry_failed=self._retry_failed)

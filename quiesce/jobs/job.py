@@ -460,7 +460,7 @@ class Job:
                 kept_anchors=lambda: self._checkpoints,
             )
             await runtime.launcher.start()
-            await self._restore(engine, source)
+            await self._restore(runtime, engine, source)
             if isinstance(source, Stream):
                 stack.push_async_callback(source.stop)
             side_rollouts = SideRollouts(source.rl, self._concurrency)
@@ -509,7 +509,7 @@ class Job:
             StreamController(*parts, self._loader, **options), concurrency=self._concurrency
         )
 
-    async def _restore(self, engine: Engine, source: Steps | Stream) -> None:
+    async def _restore(self, runtime: Runtime, engine: Engine, source: Steps | Stream) -> None:
         """Restore the snapshot for the trainer's checkpoint, if any, and continue from its step."""
         step = source.rl.checkpoint_step = self._loaded_step
         chooses = step is not None and getattr(self._store, "unrestored", None)
@@ -518,7 +518,8 @@ class Job:
             return anchor.step <= self._step
 
         try:
-            restored = await engine.restore(
+            restored = await runtime.restore(
+                engine,
                 anchor=up_to_step if chooses else None,
                 if_none="raise" if chooses else "start",
                 if_diverged=self._if_diverged,

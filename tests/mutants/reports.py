@@ -16,6 +16,9 @@ FROM_ZERO = f"{ANCHORS}::test_a_trainer_that_counts_from_zero_is_warned_and_keep
 
 # fmt: off
 ROWS = (
+    Safeguard("quiesce/jobs/runtime.py", "if not retries_left:", "if True:",
+              "R14: a job tries a failed restore again",
+              "tests/simulation/test_restore_retries.py::test_a_server_may_die_during_the_restore[play-restore]"),
     Safeguard("participants/controller/training_queue.py", "if step <= self._anchor.step", "if False",
               "R12: a step that claimed after the checkpoint keeps its rows", FROM_ZERO),
     Safeguard("participants/controller/training_queue.py", "queue.claims.keys() - self._claimed_before",
