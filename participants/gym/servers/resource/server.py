@@ -67,6 +67,7 @@ from quiesce.participants.gym.servers.resource.sessions import (
     rewind,
     with_chain,
 )
+from quiesce.participants.gym.servers.resource.shared_calls import SharedCalls
 from quiesce.participants.rollouts.model_apis.sse import subscribes
 from quiesce.participants.rollouts.reply import Reply
 
@@ -152,6 +153,7 @@ class ResourceServer(Part[ResourceSession]):
         self._calls_without_rollout = 0  # number of calls in flight that belong to no rollout
         self._retiring: dict[str, asyncio.Task[None]] = {}
         self._rebuilds = Rebuilds()
+        self._shared_calls = SharedCalls(name)
         self._frozen = False
         self._oldest_incarnation = 0
         self._used, self._generation = False, next(self._generations)
@@ -216,11 +218,15 @@ class ResourceServer(Part[ResourceSession]):
             )
         self._calls_without_rollout += 1
         try:
-            await self.inner(scope, receive, send)
+            with self._timing("a client outside the rollouts"):
+                await self.inner(scope, receive, send)
         finally:
             self._calls_without_rollout -= 1
             self._part.global_changes += 1
             self.gate.wake_drain()
+
+    def _timing(self, caller: str) -> contextlib.AbstractContextManager[None]:
+        return self._shared_calls.timing(caller) if self._shared else contextlib.nullcontext()
 
     def _admits_calls(self, gate: GateView) -> bool:
         """Return whether a tool call may begin now.
@@ -332,7 +338,7 @@ class ResourceServer(Part[ResourceSession]):
         Refused.
         """
         rollout_id = caller.rollout_id
-        with self._recovery_cache.serving_call():
+        with self._recovery_cache.serving_call(), self._timing(rollout_id):
             try:
                 self._sessions.mark_dirty(rollout_id)
                 return await self._calls.run(rollout_id, work())
@@ -647,8 +653,14 @@ class ResourceServer(Part[ResourceSession]):
             self._overdue = {}
 
     def freeze(self) -> None:
-        """Let no more calls begin until the pause ends."""
+        """Let no more calls begin until the pause ends.
+
+        Raises Refused if a save would hold all rollouts for a call that may hang (H24).
+        """
         self._frozen = True
+        must_wait = self.gate.drain_mode == "calls" or self.gate.phase in hold.RESTORING
+        if not must_wait and self._waits_for_calls():
+            self._shared_calls.check_worth_waiting()
 
     def blockers(self) -> list[str]:
         """Return the rollouts whose calls in flight this hold waits for (H7)."""
