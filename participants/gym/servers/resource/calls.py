@@ -44,7 +44,7 @@ class CallTracker:
         return self._locks.setdefault(rollout_id, asyncio.Lock())
 
     async def run(self, rollout_id: str, work: Coroutine[Any, Any, T]) -> T:
-        """Await a call, so that `end_runs` can cancel it.
+        """Await a call, so that `end_runs` or its scope in `in_flight` can cancel it.
 
         In that case it raises RunEnded, once all of the call's work in threads has ended too.
         """
@@ -55,8 +55,7 @@ class CallTracker:
             with CancelScope() as in_flight[rollout_id]:
                 result = await work
         finally:
-            del in_flight[rollout_id]
-            if in_flight is not self.in_flight:
+            if in_flight.pop(rollout_id).cancel_called:
                 left = map(asyncio.wrap_future, tuple(in_pools))
                 await asyncio.gather(*left, return_exceptions=True)
                 raise RunEnded

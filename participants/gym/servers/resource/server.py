@@ -77,6 +77,7 @@ T = TypeVar("T")
 
 LOOKUP_TIMEOUT_S = 5.0
 DEFER_TIMEOUT_S = 30.0
+ORPHAN_TIMEOUT_S = 60.0  # for a call whose rollout is over, which may still be cleaning up
 _MAY_DEFER = recovery.MAY_DEFER.encode()
 
 
@@ -246,6 +247,7 @@ class ResourceServer(Part[ResourceSession]):
         if recovery.REBUILD in headers:
             self._start_rebuild(caller, call)
             return Response(status_code=202)
+        self._cancel_superseded_call(caller)
         if recovery.MAY_DEFER in headers:
             await self._defer_unless_ready(caller, call)
         respond = partial(self._respond, caller, call)
@@ -256,6 +258,24 @@ class ResourceServer(Part[ResourceSession]):
         self._tasks.add(task)
         task.add_done_callback(self._on_call_ended)
         return await asyncio.shield(task)
+
+    def _cancel_superseded_call(self, caller: CallingRun) -> None:
+        """Cancel a call from before the caller's rollout started over, because it may hang.
+
+        Its session is about to be reset. Shared state is not, and might be left half changed.
+        """
+        call = self._calls.in_flight.get(caller.rollout_id)
+        session = self._sessions.entries.get(caller.rollout_id)
+        if call is None or session is None:
+            return
+        history = session.run, session.lineage
+        if caller.is_stale(*history) or not caller.has_newer_history(*history):
+            return
+        if self.isolation == "shared":
+            self._shared_calls.note_orphan(caller.rollout_id)
+        else:
+            session.uncertain = True
+            call.cancel()
 
     def _on_call_ended(self, task: asyncio.Task[Response]) -> None:
         """Forget a call's finished task, and mark its exception as retrieved."""
@@ -559,6 +579,7 @@ class ResourceServer(Part[ResourceSession]):
 
     async def _retire_after_calls(self, rollout_id: str, incarnation: int) -> None:
         """Drop a session after its call in flight, which would otherwise write to it again."""
+        timer = self._limit_orphaned_call(rollout_id, incarnation)
         try:
             while True:
                 await self.gate.until_open()
@@ -570,6 +591,24 @@ class ResourceServer(Part[ResourceSession]):
             log_raised(log, f"drop_session({rollout_id!r})", error)
         finally:
             del self._retiring[rollout_id]
+            if timer is not None:
+                timer.cancel()
+
+    def _limit_orphaned_call(self, rollout_id: str, incarnation: int) -> asyncio.TimerHandle | None:
+        """Keep an ended rollout's call from holding its session, or all saves, forever (H33)."""
+        call = self._calls.in_flight.get(rollout_id)
+        session = self._sessions.entries.get(rollout_id)
+        if call is None or session is None or session.run.incarnation > incarnation:
+            return None
+        if self.isolation == "shared":
+            self._shared_calls.note_orphan(rollout_id)
+            return None
+
+        def cancel() -> None:
+            session.uncertain = True
+            call.cancel()
+
+        return asyncio.get_running_loop().call_later(ORPHAN_TIMEOUT_S, cancel)
 
     def _forget_if_over(self, rollout_id: str, incarnation: int) -> None:
         """Drop the rollout's session, unless a newer trainer than `incarnation` uses it."""
@@ -658,6 +697,7 @@ class ResourceServer(Part[ResourceSession]):
         Raises Refused if a save would hold all rollouts for a call that may hang (H24).
         """
         self._frozen = True
+        self._shared_calls.skip_hung_orphans()
         must_wait = self.gate.drain_mode == "calls" or self.gate.phase in hold.RESTORING
         if not must_wait and self._waits_for_calls():
             self._shared_calls.check_worth_waiting()
@@ -668,7 +708,9 @@ class ResourceServer(Part[ResourceSession]):
             return []
         if self._shared:
             others = ["calls without a rollout"] * bool(self._calls_without_rollout)
-            return [*sorted(self._calls.in_flight), *others]
+            # A restore must wait even so, because the call could write to the restored state.
+            skipped = set() if self.gate.phase in hold.RESTORING else self._shared_calls.skipped
+            return [*sorted(self._calls.in_flight.keys() - skipped), *others]
         return sorted(
             name
             for name, call in self._calls.in_flight.items()
@@ -709,6 +751,7 @@ class ResourceServer(Part[ResourceSession]):
                 )
         # A call without a rollout may have changed any session.
         self._part.global_changes += bool(self._calls_without_rollout)
+        self._part.global_changes += bool(self._shared_calls.skipped)
         self._part.refresh_changed()
         return self._part.export()
 

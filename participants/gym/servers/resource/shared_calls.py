@@ -24,6 +24,8 @@ class SharedCalls:
     def __init__(self, server: str) -> None:
         self._server = server
         self._running: dict[object, tuple[str, float]] = {}  # callers and starts, oldest first
+        self._orphaned = set[object]()
+        self._hung: dict[object, str] = {}  # the callers of those that no save waits for
         self._limit_s = MIN_LIMIT_S
         self._has_warned = False
 
@@ -36,8 +38,33 @@ class SharedCalls:
         try:
             yield
         finally:
-            del self._running[key]
+            self._running.pop(key, None)
+            self._orphaned.discard(key)
+            self._hung.pop(key, None)
         self._limit_s = min(MAX_LIMIT_S, max(self._limit_s, 2 * (now_s() - began_s)))
+
+    def note_orphan(self, caller: str) -> None:
+        """Note that no rollout will read the response to this caller's running call."""
+        self._orphaned.update(key for key, (name, _) in self._running.items() if name == caller)
+
+    def skip_hung_orphans(self) -> None:
+        """Stop waiting for calls that are both orphaned and overdue (H33)."""
+        for key in self._orphaned & self._running.keys():
+            caller, began_s = self._running[key]
+            if now_s() - began_s > self._limit_s:
+                del self._running[key]
+                self._hung[key] = caller
+                log.warning(
+                    "A call to %s hangs, and its rollout %s has ended. Snapshots now hold the "
+                    "shared state as that call has left it so far.",
+                    self._server,
+                    caller,
+                )
+
+    @property
+    def skipped(self) -> set[str]:
+        """The rollouts whose running calls no save waits for."""
+        return set(self._hung.values())
 
     def check_worth_waiting(self) -> None:
         """Raise Refused(not_parked) if a call has run so long that it may never end."""
@@ -51,7 +78,8 @@ class SharedCalls:
         )
         if age_s > self._limit_s:
             raise Refused(
-                wire.NOT_PARKED, f"{cause} Rollouts continue unsaved until it ends. {_ADVICE}"
+                wire.NOT_PARKED,
+                f"{cause} Rollouts continue unsaved until it or its rollout ends. {_ADVICE}",
             )
         if age_s > SLOW_S and not self._has_warned:
             self._has_warned = True

@@ -18,7 +18,7 @@ from starlette.responses import JSONResponse
 from quiesce.participants.gym.protocol import recovery, wire
 from quiesce.participants.gym.protocol.recovery import REBUILD_HEADERS
 from quiesce.participants.gym.protocol.weights import WeightsState
-from quiesce.participants.gym.servers.resource import sessions
+from quiesce.participants.gym.servers.resource import server, sessions, shared_calls
 from quiesce.participants.gym.servers.resource.rebuilds import DEFAULT_THREADS
 from quiesce.participants.gym.servers.resource.server import ResourceServer
 from tests.gym_world import (
@@ -315,3 +315,40 @@ async def test_a_rebuild_that_was_refused_draws_the_same_ids(tmp_path, monkeypat
     await new.call(1, REBUILD_HEADERS)
     await until(lambda: new.calls)
     assert ((await new.call(1)).status_code, new.calls) == (200, 3)
+
+
+@both_modes
+async def test_a_rollout_that_starts_over_does_not_wait_for_its_hung_call(tmp_path, mode):
+    tool = Tool(tmp_path, mode)
+    hung = await tool.stuck_call(0)
+    tool.work = settle
+    again = await tool.call(0, YES | {wire.RUN: "1.1", wire.LINEAGE: "1"})
+    assert again.json()["count"] == 1
+    assert code(await hung) == (409, wire.STALE_ATTEMPT)
+    assert (await tool.save()).revisions == {NAME: 1}
+
+
+async def retire(tool):
+    await tool.server._retire(wire.Retire(incarnation=1, rollouts=(NAME,)))
+    await settle()
+
+
+@both_modes
+async def test_the_hung_call_of_an_ended_rollout_frees_its_session(tmp_path, monkeypatch, mode):
+    monkeypatch.setattr(server, "ORPHAN_TIMEOUT_S", 0)
+    tool = Tool(tmp_path, mode)
+    hung = await tool.stuck_call(0)
+    await retire(tool)
+    await until(lambda: not tool.server.live_runs())
+    assert code(await hung) == (409, wire.STALE_ATTEMPT)
+
+
+async def test_shared_state_is_saved_once_the_rollout_of_a_hung_call_ends(tmp_path, monkeypatch):
+    tool = Tool(tmp_path, "export", isolation="shared")
+    await tool.call(0, name="p1_g0")
+    hung = await tool.stuck_call(0)
+    monkeypatch.setattr(shared_calls, "now_s", lambda: float("inf"))
+    await retire(tool)
+    assert (await tool.restored()).counts == tool.counts
+    tool.open.set()
+    assert (await hung).status_code == 200
