@@ -90,6 +90,7 @@ GENERATION_ABORTED, GENERATION_FAILED = "generation_aborted", "generation_failed
 NOT_PARKED, RESTART_ONLY, TWO_OWNERS = "not_parked", "restart_only", "two_owners"
 SERVER_LOST, SERVER_AWAY = "server_lost", "server_away"  # the run may be recovered
 NEEDS_REPAIR = "needs_repair"  # the run is suspended until a person has repaired the set-up
+NO_CAPACITY = "no_capacity"  # an environment cannot begin another session yet
 GIVEN_UP = "given_up"  # raised by the coordinator when it has declared an agent server lost
 UNAUTHORIZED, BAD_REQUEST, BAD_STATE = "unauthorized", "bad_request", "invalid_checkpoint_state"
 BAD_ANSWER = "bad_answer"  # raised in the trainer for a response that it cannot use

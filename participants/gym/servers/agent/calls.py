@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import random
 from collections import defaultdict
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Mapping
 from contextvars import Context
@@ -76,6 +77,7 @@ NO_SUBSCRIPTION = Reply(
 # A call to a session that takes this long may hang. Calls that wait behind it are charged from then
 # on, so that the loop's time limits can still end the rollout.
 MAX_QUEUED_S = 600.0
+ADMISSION_PAUSE_S = 2.0  # on average, between two tries to enter a full environment
 READ_TIMEOUT = Failure(httpx.ReadTimeout.__name__, "")
 
 WITHDRAWN = "Withdrawn"  # the failure of a tool call that the loop abandoned before it was sent
@@ -596,7 +598,7 @@ class OutgoingCalls(CallSender):
         if entry.number == ALIGNING:  # park here, so a hold does not wait for hundreds of these
             await self._wait_at_gate(entry, lambda: not self._gate.closed)
         for pause_s in RETRY_PAUSES_S:
-            outcome, never_sent = await self._send_when_ready(entry, request, extra_headers)
+            outcome, never_sent = await self._send_when_admitted(entry, request, extra_headers)
             if isinstance(outcome, Reply) or outcome.kind == UNSENDABLE:
                 return outcome
             maybe_applied, kind = maybe_applied or not never_sent, outcome.kind
@@ -614,6 +616,29 @@ class OutgoingCalls(CallSender):
             )
             raise self._run.cancel(wire.UNCERTAIN, detail)
         return outcome
+
+    async def _send_when_admitted(
+        self, entry: Entry, request: httpx.Request, extra_headers: Mapping[str, str]
+    ) -> tuple[Outcome, bool]:
+        """Repeat a call, uncharged, while its environment is full (W85).
+
+        The server limits the tries, because only it sees whether other rollouts advance (W86).
+        """
+        pause_s = ADMISSION_PAUSE_S / 8
+        while True:
+            outcome, never_sent = await self._send_when_ready(entry, request, extra_headers)
+            code = code_of(outcome)
+            if code not in (wire.NO_CAPACITY, wire.NEEDS_REPAIR):
+                return outcome, never_sent
+            if entry.number in self._stateless or revision_of(outcome) is not None:  # an app's own
+                return outcome, never_sent
+            if code == wire.NEEDS_REPAIR:
+                detail = f"The environment {entry.server} starts no session. {detail_of(outcome)}"
+                raise await self._run.suspend(wire.NEEDS_REPAIR, detail)
+            self._move(entry, GATE)
+            await asyncio.sleep(pause_s * random.uniform(0.5, 1.5))
+            await self._wait_at_gate(entry, lambda: not self._gate.closed)
+            pause_s = min(2 * pause_s, ADMISSION_PAUSE_S)
 
     async def _send_when_ready(
         self, entry: Entry, request: httpx.Request, extra_headers: Mapping[str, str]
