@@ -9,6 +9,8 @@ none of it while it is parked or saved. All randomness derives from one recorded
 from __future__ import annotations
 
 from collections.abc import Callable
+from contextvars import Context
+from copy import deepcopy
 from random import Random
 from time import time_ns  # the real one: patches leave this package alone
 from typing import Any
@@ -65,6 +67,11 @@ class ClockAndRandom:
             self._seed = own
             self._numpy: Any = None
             self._random: Random | None = None
+
+    def copy(self) -> ClockAndRandom:
+        """Return an independent copy, which gives the same times and numbers from here on."""
+        # In the run's context, creating a generator would draw from this one.
+        return Context().run(deepcopy, self, {id(self._now): self._now})
 
     def reads(self) -> Reads:
         """Return the number of clock reads and the clock's forward jumps, for a later replay.

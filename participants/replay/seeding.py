@@ -10,6 +10,7 @@ state whenever it passes to another thread, and each thread replays its part on 
 
 from __future__ import annotations
 
+import copy
 import json
 import os
 import threading
@@ -91,6 +92,13 @@ class SharedGenerator:
         for handover in list(journal.handovers):
             if handover.generator == name:
                 self._apply(handover)
+
+    def __deepcopy__(self, memo: dict[int, Any]) -> SharedGenerator:
+        memo[id(self._lock)] = threading.RLock()
+        other = copy.copy(self)
+        with self._lock:
+            vars(other).update(copy.deepcopy(vars(self), memo))
+        return other
 
     def use(self, thread: str, call: Callable[[Any], T], *, seeds: bool) -> T:
         """Pass the generator to `call`, or None if neither this use nor an earlier one `seeds`."""

@@ -18,6 +18,7 @@ PIPELINED = "quiesce.pipelined"
 NORMAL, GOING_AWAY, ABNORMAL, INTERNAL_ERROR, RESTART, BAD_GATEWAY = (
     1000, 1001, 1006, 1011, 1012, 1014,
 )  # fmt: skip
+TRY_AGAIN_LATER = 1013
 
 
 class Frame(msgspec.Struct, omit_defaults=True):

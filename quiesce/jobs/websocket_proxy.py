@@ -9,9 +9,10 @@ from typing import Any
 
 import httpx
 from websockets.asyncio.client import ClientConnection, connect
-from websockets.exceptions import ConnectionClosed, InvalidHandshake
+from websockets.exceptions import ConnectionClosed, InvalidHandshake, InvalidStatus
 
 from quiesce.fsm.ports.logs import logger
+from quiesce.participants.gym.protocol.blame import is_tool_unavailable
 from quiesce.participants.rollouts import websocket_calls as calls
 
 log = logger("quiesce.job")
@@ -27,8 +28,8 @@ async def forward(
 ) -> None:
     """Relay an ASGI WebSocket to `url`.
 
-    It is closed with BAD_GATEWAY if that server is unreachable or shuts down, and with ABNORMAL if
-    the connection ends without a close frame.
+    It is closed with BAD_GATEWAY if that server is unreachable or shuts down, with TRY_AGAIN_LATER
+    if it is busy, and with ABNORMAL if the connection ends without a close frame.
     """
     await receive()
     code, reason = calls.BAD_GATEWAY, f"The WebSocket to {url.netloc.decode()} failed."
@@ -39,6 +40,8 @@ async def forward(
         )  # fmt: skip
     except (OSError, InvalidHandshake) as error:
         reason += f" {error}"
+        if isinstance(error, InvalidStatus) and is_tool_unavailable(error.response.status_code):
+            code = calls.TRY_AGAIN_LATER
     else:
         await send({"type": "websocket.accept", "subprotocol": server.subprotocol})
         await _relay(server, receive, send)

@@ -2,6 +2,7 @@
 
 import asyncio
 import contextlib
+import itertools
 
 import pytest
 from starlette.applications import Starlette
@@ -14,6 +15,7 @@ from quiesce.gym import ResourceServer
 from quiesce.jobs.tools import app_of
 from quiesce.testing import check_loop
 from tests.jobs.model import served
+from tests.recovery.test_full_environments import Room
 from tests.unit.participants.gym.servers.resource.test_websockets import app, turn
 
 pytestmark = [pytest.mark.frameworks, pytest.mark.filterwarnings("ignore")]
@@ -247,3 +249,26 @@ def test_a_slow_reply_of_a_running_server_belongs_to_its_message(websockets, mon
     monkeypatch.setattr("quiesce.jobs.websocket_proxy.SLOW_REPLY_S", 0)
     test_a_session_on_a_running_server_is_rebuilt(websockets)
     assert "has not replied" in caplog.text
+
+
+@pytest.mark.parametrize("refusal", ["CAPACITY_REACHED", "handshake", "late"])
+def test_a_running_server_that_is_full_is_tried_again(websockets, refusal):
+    is_full = itertools.cycle([True, False])
+
+    async def echo(websocket):
+        if next(is_full):
+            await Room(refusal, 0).refuse(websocket)
+            return
+        await websocket.accept()
+        async for text in websocket.iter_text():
+            await websocket.send_text(text)
+
+    async def loop(task, http):
+        async with websockets.connect("ws://env/ws") as connection:
+            for text in "ab":
+                await connection.send(text)
+                assert await connection.recv() == text
+                await turn(http)
+
+    with served(Starlette(routes=[WebSocketRoute("/ws", echo)])) as url:
+        assert "2 exact" in check(loop, app_of(Tool(url=url)))

@@ -9,6 +9,7 @@ from collections.abc import Awaitable, Callable, Iterator
 from anyio.to_thread import current_default_thread_limiter
 
 from quiesce.fsm.ports.outcome import Refused
+from quiesce.participants.gym.servers.resource.request_log import NotAdmitted
 
 MAX_REBUILDS = 512  # at a time, because each may need a thread
 DEFAULT_THREADS = 40  # anyio's limit for blocking handlers
@@ -19,10 +20,12 @@ class Rebuilds:
 
     Attributes:
         tasks: Those that have not ended, by rollout.
+        not_admitted: Why a rebuild has to wait for room, until its rollout has been told.
     """
 
     def __init__(self) -> None:
         self.tasks: dict[str, asyncio.Task[None]] = {}
+        self.not_admitted: dict[str, NotAdmitted] = {}
         self._slots = asyncio.Semaphore(MAX_REBUILDS)
 
     def start(self, rollout_id: str, rebuild: Callable[[], Awaitable[None]]) -> None:
@@ -33,9 +36,12 @@ class Rebuilds:
     async def _run(self, rollout_id: str, rebuild: Callable[[], Awaitable[None]]) -> None:
         try:
             async with self._slots:
-                # The rollout's next call finds out if the session is gone or its run is over.
-                with _extra_thread(), contextlib.suppress(Refused):
+                with _extra_thread():
                     await rebuild()
+        except NotAdmitted as refusal:
+            self.not_admitted[rollout_id] = refusal
+        except Refused:
+            pass  # The rollout's next call finds out if the session is gone or its run is over.
         finally:
             del self.tasks[rollout_id]
 

@@ -10,13 +10,14 @@ from __future__ import annotations
 
 import hashlib
 import time
-from collections.abc import Mapping, MutableMapping
+from collections.abc import Callable, Mapping, MutableMapping
 from time import monotonic_ns  # the real one: patches leave this package alone
 from typing import TYPE_CHECKING, Any
 from urllib.parse import quote
 
 from attrs import evolve, field, frozen
 
+from quiesce.fsm.ports.outcome import Refused
 from quiesce.participants.gym.protocol import recovery, wire
 from quiesce.participants.replay.clock_and_random import ClockAndRandom
 from quiesce.participants.replay.context import SESSION
@@ -40,6 +41,12 @@ _LIVE_HEADERS = frozenset(
     {"authorization", "proxy-authorization", wire.ROLLOUT, recovery.EXPECT_CHAIN}
 )
 _REFUSED = 401, 403, 429, 503  # An app that responds with one of these has not applied the request.
+# Marks a response that becomes `NotAdmitted`. Its value is the code, and the body is the detail.
+NOT_ADMITTED = "x-quiesce-not-admitted"
+
+
+class NotAdmitted(Refused):
+    """The app has no room for the session. The request is neither logged nor replayed (W85)."""
 
 
 class RequestLogDiverged(Exception):
@@ -240,10 +247,27 @@ class RequestLog:
         )
 
         try:
-            return await call_buffered(app, scope, request.body.encode(errors="surrogateescape"))
+            body = request.body.encode(errors="surrogateescape")
+            reply, succeeded = await call_buffered(app, scope, body)
         finally:
             self._is_handling = False
             SESSION.reset(token)
+        if not succeeded and (code := dict(reply.headers).get(NOT_ADMITTED)):
+            raise NotAdmitted(code, reply.body.decode(errors="replace"))
+        return reply, succeeded
+
+
+def mark_clock_and_random() -> Callable[[], None]:
+    """Return a function that sets the current session's clock and randomness back to this point."""
+    log: RequestLog | None = SESSION.get()
+    if not isinstance(log, RequestLog) or log._sources is None:
+        return lambda: None
+    marked = log._sources.copy()
+
+    def go_back() -> None:
+        log._sources = marked.copy()
+
+    return go_back
 
 
 def is_replaying() -> bool:

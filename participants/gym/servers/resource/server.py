@@ -56,7 +56,11 @@ from quiesce.participants.gym.servers.resource.calls import (
 from quiesce.participants.gym.servers.resource.mcp import is_handshake
 from quiesce.participants.gym.servers.resource.protocol_state import ProtocolState
 from quiesce.participants.gym.servers.resource.rebuilds import Rebuilds
-from quiesce.participants.gym.servers.resource.request_log import RequestLog, RequestLogDiverged
+from quiesce.participants.gym.servers.resource.request_log import (
+    NotAdmitted,
+    RequestLog,
+    RequestLogDiverged,
+)
 from quiesce.participants.gym.servers.resource.sessions import (
     CodecAdapter,
     Mode,
@@ -288,6 +292,8 @@ class ResourceServer(Part[ResourceSession]):
         choice = request.headers[recovery.MAY_DEFER]
         if choice not in ("yes", "wait"):
             raise Refused(wire.BAD_REQUEST, f"header {recovery.MAY_DEFER} must be yes or wait")
+        if refusal := self._rebuilds.not_admitted.pop(caller.rollout_id, None):
+            raise refusal
         if recovery.REWIND not in request.headers:
             self._start_rebuild(caller, request)
         rebuild = self._rebuilds.tasks.get(caller.rollout_id)
@@ -410,7 +416,16 @@ class ResourceServer(Part[ResourceSession]):
         with self._part.pinning(rollout_id, session):
             await self._replay_requests(rollout_id, session, scope)
             if request.scope["path"] not in self._reads:
-                return to_response(await self._mutate(rollout_id, session, identity, scope, body))
+                try:
+                    reply = await self._mutate(rollout_id, session, identity, scope, body)
+                except NotAdmitted:
+                    # With the same random numbers, the app might fail in the same way forever. Only
+                    # a new call may defer, and one that rebuilds a session needs those numbers.
+                    if not session.revision and recovery.MAY_DEFER in request.headers:
+                        session.log = RequestLog()
+                        session.note_rewind()
+                    raise
+                return to_response(reply)
             # A restarted server must not respond from an empty session.
             session.check_state(identity.revision, identity.chain)
             reply, _ = await call_buffered(self._app(rollout_id), scope, body)
@@ -683,6 +698,7 @@ class ResourceServer(Part[ResourceSession]):
         self._sessions.drop(rollout_id)
         self._reply_cache.drop(rollout_id)
         self._recovery_cache.by_rollout.pop(rollout_id, None)
+        self._rebuilds.not_admitted.pop(rollout_id, None)
         self._states.try_drop(rollout_id)
 
     def begin(self) -> None:

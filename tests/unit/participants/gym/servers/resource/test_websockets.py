@@ -11,6 +11,7 @@ from starlette.applications import Starlette
 from starlette.routing import WebSocketRoute
 
 from quiesce.gym import ResourceServer
+from quiesce.participants.gym.protocol import ends
 from quiesce.participants.gym.servers.resource.protocol_state import ProtocolState
 from quiesce.testing import check_loop
 from tests.jobs.model import served
@@ -101,3 +102,54 @@ def test_opening_a_websocket_with_aiohttp_logs_a_warning(caplog):
     with served(app) as url:
         assert "1 ran again" in str(check_loop(loop, model=["go"], may_start_over=True))
     assert "opens a WebSocket" in caplog.text
+
+
+@pytest.mark.parametrize(
+    ("code", "is_outage"),
+    [
+        (1012, True),
+        (1013, True),
+        ("SESSION_ERROR", True),
+        (1011, False),
+        ("EXECUTION_ERROR", False),
+    ],
+)
+async def test_an_error_in_mid_episode_is_an_outage_or_gets_a_warning(caplog, code, is_outage):
+    async def breaking(websocket):
+        await websocket.accept()
+        await websocket.send_text(await websocket.receive_text())
+        await websocket.receive_text()
+        if isinstance(code, int):
+            await websocket.close(code)
+        else:
+            await websocket.send_json({"type": "error", "data": {"code": code}})
+
+    tool = Starlette(routes=[WebSocketRoute("/ws", breaking)])
+    async with client_of(ProtocolState(None, "replay"), tool) as http:
+        await http.post(URL, json={"action": "open"})
+        for text in ("reset", "step"):
+            reply = await http.post(URL, json={"action": "send", "frame": {"text": text}})
+    assert (ends.HEADER in reply.headers) == is_outage
+    assert ("p0_g0" in caplog.text) != is_outage
+
+
+def test_a_start_that_fails_by_chance_is_tried_with_other_random_numbers(monkeypatch):
+    monkeypatch.setattr("quiesce.participants.gym.servers.agent.calls.ADMISSION_PAUSE_S", 0)
+    drawn = []
+
+    async def unlucky(scope, receive, send):
+        drawn.append(random.random())
+        if drawn[-1] == drawn[0]:
+            await send({"type": "websocket.close", "code": 1013})
+        else:
+            await app(scope, receive, send)
+
+    async def loop(task, http):
+        for _ in range(2):
+            assert (await http.post(URL, json={"action": "open"})).json()["frames"]
+            await turn(http)
+
+    def server(root, token):
+        return ResourceServer("env", unlucky, mode="replay", root=root, token=token)
+
+    assert "2 exact" in str(check_loop(loop, model=["go"] * 2, servers=[server]))

@@ -1,0 +1,115 @@
+"""Rollouts wait for a WebSocket environment that has no room for them (W85, W86)."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import random
+import uuid
+
+import pytest
+from starlette.responses import Response
+from starlette.websockets import WebSocket
+
+from quiesce.gym import ResourceServer
+from quiesce.participants.gym.protocol import wire
+from quiesce.participants.gym.servers.agent.runs import LoopRun
+from quiesce.participants.gym.servers.resource import websockets
+from tests.gym_world import TOKEN
+from tests.harness.job import MODEL_S, ask
+from tests.recovery.job import ROLLOUTS, RecoveryJob, generate, simulated
+
+URL = "http://tools/ws/.websocket"
+TURNS = 2
+
+
+class Room:
+    """An environment with few places. Its replies show the random numbers of its session."""
+
+    def __init__(self, refusal, places):
+        self.refusal = refusal
+        self.places = places
+
+    async def __call__(self, scope, receive, send):
+        socket = WebSocket(scope, receive, send)
+        name = uuid.uuid4().hex
+        random.seed(random.random())
+        if not self.places:
+            await self.refuse(socket)
+            return
+        self.places -= 1
+        await socket.accept()
+        async for text in socket.iter_text():
+            name += text
+            await socket.send_text(f"{name} {random.random()}")
+        self.places += 1
+
+    async def refuse(self, socket):
+        if self.refusal == "handshake":
+            await socket.send_denial_response(Response(status_code=429))
+            return
+        await socket.accept()
+        if self.refusal == "late":
+            await socket.receive()
+            await socket.close(1013)
+        else:
+            await socket.send_json({"type": "error", "data": {"code": self.refusal}})
+
+
+class Crowded(RecoveryJob):
+    def __init__(self, root, refusal, places=2):
+        self.room = refusal, places
+        super().__init__(root)
+
+    def _server(self, kind, name, neighbours):
+        if kind != "resource":
+            return super()._server(kind, name, neighbours)
+        return ResourceServer(name, Room(*self.room), mode="replay", root=self.root, token=TOKEN)
+
+    async def loop(self, task, http):
+        """Play two episodes, each within a limit that leaves no time to wait."""
+        for number in range(2):
+            async with asyncio.timeout((TURNS + 0.9) * MODEL_S):
+                assert (await ask(http, URL, {"action": "open"})).get("connection", 0) == number
+                for turn in range(1, TURNS + 1):
+                    message = {"action": "send", "connection": number, "frame": {"text": "+"}}
+                    assert json.dumps(await ask(http, URL, message)).count("+") == turn
+                    await generate(http, (task, number, turn))
+                await ask(http, URL, {"action": "close", "connection": number, "closure": {}})
+        return {"reward": 1.0}
+
+
+@pytest.mark.parametrize("refusal", ["CAPACITY_REACHED", "handshake", "late"])
+@simulated
+async def test_rollouts_wait_for_a_place_and_keep_their_turns(root, monkeypatch, refusal):
+    monkeypatch.setattr(websockets, "MAX_REFUSALS", 20)
+    job = Crowded(root, refusal)
+    await job.begin(save_after=8, then=0)
+    await job.save()
+    await job.crash()
+    await asyncio.sleep(MODEL_S)
+    job.replace("tools")
+    assert await job.results() == [{"reward": 1.0}] * ROLLOUTS
+    assert job.start_overs() == []
+    assert job.generations.total() <= 2 * TURNS * ROLLOUTS + 2  # Two were in flight at the crash.
+
+
+@pytest.mark.parametrize(
+    ("refusal", "limit"),
+    [("CAPACITY_REACHED", "MAX_REFUSALS"), ("FACTORY_ERROR", "MAX_FAILED_STARTS")],
+)
+@simulated
+async def test_an_environment_that_admits_nobody_needs_a_repair(root, monkeypatch, refusal, limit):
+    monkeypatch.setattr(websockets, limit, 3)
+    suspensions = asyncio.Queue()
+    suspend = LoopRun.suspend
+
+    def noting(run, code, detail):
+        suspensions.put_nowait((code, refusal in detail))
+        return suspend(run, code, detail)
+
+    monkeypatch.setattr(LoopRun, "suspend", noting)
+    job = Crowded(root, refusal, places=0)
+    await job.start_trainer().restore()
+    assert await asyncio.wait_for(suspensions.get(), 30) == (wire.NEEDS_REPAIR, True)
+    assert not await job.trainer.rows()
