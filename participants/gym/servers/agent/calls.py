@@ -15,7 +15,7 @@ import random
 from collections import defaultdict
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Mapping
 from contextvars import Context
-from functools import partial
+from functools import cache, partial
 from typing import Any, TypeVar
 
 import httpx
@@ -77,6 +77,7 @@ NO_SUBSCRIPTION = Reply(
 # A call to a session that takes this long may hang. Calls that wait behind it are charged from then
 # on, so that the loop's time limits can still end the rollout.
 MAX_QUEUED_S = 600.0
+LONG_QUEUED_S = 10.0
 ADMISSION_PAUSE_S = 2.0  # on average, between two tries to enter a full environment
 READ_TIMEOUT = Failure(httpx.ReadTimeout.__name__, "")
 
@@ -558,6 +559,7 @@ class OutgoingCalls(CallSender):
         """
         lock = self._locks[entry.server]
         end_s = self._locked_at_s.get(entry.server, now_s()) + MAX_QUEUED_S
+        queued_at_s = now_s()
         if is_pipelined := request.extensions.get(PIPELINED):
             self._clock.call(entry.number).begin_try()
         try:
@@ -572,6 +574,8 @@ class OutgoingCalls(CallSender):
                 await lock.acquire()
         if is_pipelined:
             self._clock.call(entry.number).begin_at(self._clock.peek_s())
+        elif now_s() - queued_at_s > LONG_QUEUED_S:
+            _warn_of_queueing(entry.server)
         self._locked_at_s[entry.server] = now_s()
         try:
             yield
@@ -669,6 +673,17 @@ class OutgoingCalls(CallSender):
         if not sending.done():
             self.settle(entry, READ_TIMEOUT)
             self._deliver(entry, READ_TIMEOUT)
+
+
+@cache
+def _warn_of_queueing(server: str) -> None:
+    log.warning(
+        "A call to %s waited over %g s for an earlier one of its rollout. A session's calls run "
+        "one at a time, so that a restore is exact. If the tool keeps no state, give it "
+        'mode="stateless" to let them overlap.',
+        server,
+        LONG_QUEUED_S,
+    )
 
 
 def _outgoing_request(url: httpx.URL, request: httpx.Request, body: bytes) -> httpx.Request:

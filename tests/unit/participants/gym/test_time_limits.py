@@ -24,7 +24,7 @@ from quiesce.fsm.running.engine import SnapshotEngine
 from quiesce.fsm.running.timing import now_s
 from quiesce.gym import Gym, step
 from quiesce.participants.gym.protocol import weights
-from quiesce.participants.gym.servers.agent.calls import MAX_QUEUED_S
+from quiesce.participants.gym.servers.agent.calls import MAX_QUEUED_S, _warn_of_queueing
 from quiesce.participants.gym.servers.hold.model_users import ModelUsers, tool_work
 from quiesce.participants.gym.servers.runs.retries import Retries
 from quiesce.participants.replay import event_loop, run_clock
@@ -307,6 +307,14 @@ async def test_a_call_is_not_charged_for_an_earlier_one_unless_that_hangs(
 ) -> None:
     run = job_with(tmp_path, two_calls).start(task={"kind": kind, "limit_s": 9, "each_s": each_s})
     assert reply_of(await run).result == in_time
+
+
+@pytest.mark.parametrize(("first_s", "warns"), [(8, False), (30, True)])
+async def test_a_long_wait_for_an_earlier_call_gets_a_warning(tmp_path, caplog, first_s, warns):
+    _warn_of_queueing.cache_clear()
+    task = {"kind": "own", "limit_s": 9, "each_s": [first_s, 8]}
+    await job_with(tmp_path, two_calls).start(task=task)
+    assert ("one at a time" in caplog.text) == warns
 
 
 @LIMITS
