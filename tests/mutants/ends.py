@@ -29,7 +29,7 @@ ROWS = (
               "outages.rollout_error(run.journal.record(), error, excuse)", "error",
               "W50: an outage that a loop swallowed yields no result",
               f"{OF_ENDS}::test_a_failure_that_the_loop_swallowed_is_detected"),
-    Safeguard(f"{SERVERS}/runs/outages.py", "outcome.kind == Outage.__name__ and ", "",
+    Safeguard(f"{SERVERS}/runs/outages.py", "outcome.kind == Outage.__name__", "True",
               "W50: an agent cannot fake an outage",
               f"{OF_ENDS}::test_an_error_message_that_looks_like_an_outage_is_an_agent_error"),
     Safeguard(f"{CONTROLLER}/driver.py", "outages.in_a_row < rl.max_outages", "False",

@@ -24,7 +24,7 @@ ROWS = (
     Safeguard(CALLS, "lost or (never_sent and self._is_server_known(entry))", "lost",
               "L1: a connect time-out is an outage too",
               f"{OUTAGES}::test_an_outage_hides_connect_timeouts_from_the_loop"),
-    Safeguard(RECOVERING, "counted=not excused", "counted=True",
+    Safeguard(RECOVERING, "return reason, excused", "return reason, False",
               "L1: leaving an unreachable server uses up no start-over",
               f"{LOST}::test_moving_to_an_agent_server_of_another_name_uses_up_no_start_over"),
     Safeguard("participants/gym/client/health.py", " and replica.isolation != \"shared\"", "",
