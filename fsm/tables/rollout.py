@@ -70,12 +70,14 @@ class ErrorPolicy:
         last_resort: `REPORT` or `GIVE_UP`, for a rollout that has no retry left.
         compares: Whether other rollouts count as evidence of whose fault a failure is.
         stops: Whether the job stops if that evidence shows that every task fails alike.
+        waits_for_start: Whether outages are waited out even if nothing has worked yet.
     """
 
     reported: frozenset[str] = frozenset()
     last_resort: str = GIVE_UP
     compares: bool = False
     stops: bool = True
+    waits_for_start: bool = True
 
     def decide(self, kind: str, *, may_retry: bool) -> str:
         """Return the event that follows a failure of this kind."""

@@ -25,7 +25,7 @@ from quiesce.fsm.tables.rollout import (
 from quiesce.fsm.tables.save import FAILED, OK
 from quiesce.participants.controller.controller import RlController
 from quiesce.participants.controller.delivery import Backoff, RunDelivery
-from quiesce.participants.controller.evidence import Evidence, Suspect
+from quiesce.participants.controller.evidence import MIN_TASKS, Evidence, Suspect
 from quiesce.participants.controller.ledger import BAD_RESULT, LOOP_FAILED, LedgerEntry
 from quiesce.participants.controller.restoring import GAVE_UP
 from quiesce.participants.error_log import ThrottledLog
@@ -182,7 +182,8 @@ class RolloutDriver:
 
     def _refused(self, run: _Run, refusal: Refused) -> str:
         if refusal.code == wire.NEEDS_REPAIR:
-            run.error = RunError(ends.SETUP_ERROR, refusal.detail)
+            words = refusal.detail.split(f"{run.name} run {run.request.run}: ", 1)[-1]
+            run.error = RunError(ends.SETUP_ERROR, f"{self._describe(run)} has stopped. {words}")
             return BROKEN
         if refusal.code not in _REFUSALS:
             raise refusal
@@ -246,13 +247,7 @@ class RolloutDriver:
         if not self.policy.compares or run.reply is None or error.kind == ends.TIMEOUT:
             return OK
         if run.reply.is_outage:
-            outages = self._outages[run.name]
-            others_succeed = evidence.successes - outages.successes > len(self._outages)
-            if others_succeed and outages.in_a_row >= MAX_OWN_OUTAGES:
-                run.error = RunError(ends.TASK_ERROR, error.message)
-                run.is_excused = False
-                run.retries_left = 0
-            return OK
+            return self._compare_outage(run, run.reply.turns)
         is_of_task = error.kind == ends.TASK_ERROR and evidence.has_worked
         if is_of_task or evidence.successes > run.successes or not self.policy.stops:
             evidence.add_own_failure()
@@ -270,6 +265,21 @@ class RolloutDriver:
             run.error = RunError(error.kind, why)
             return BROKEN
         return OK
+
+    def _compare_outage(self, run: _Run, turns: int) -> str:
+        successes = self.evidence.successes
+        outages = self._outages[run.name]
+        others_succeed = successes - outages.successes > len(self._outages)
+        if others_succeed and outages.in_a_row >= MAX_OWN_OUTAGES:
+            run.error = RunError(ends.TASK_ERROR, run.error.message)
+            run.is_excused = False
+            run.retries_left = 0
+        may_return = successes or turns or self.policy.waits_for_start
+        if may_return or sum(other.in_a_row for other in self._outages.values()) < MIN_TASKS:
+            return OK
+        why = f"No rollout can start, because {run.error.message}."
+        run.error = RunError(ends.SETUP_ERROR, why)
+        return BROKEN
 
     async def _decide(self, run: _Run) -> str:
         if self._rl.in_flight(run.request) is None:

@@ -24,17 +24,13 @@ from quiesce.participants.controller.evidence import MIN_TASKS_ONCE_WORKING
 from quiesce.participants.data_plane.plane import TRAIN, Row
 from quiesce.participants.gym.protocol.ends import LOST
 from quiesce.participants.gym.protocol.wire import (
-    UNREACHABLE,
     RunReply,
     RunRequest,
     describe_reason,
 )
-from quiesce.participants.gym.servers.runs.calls import error_code_of
-from quiesce.participants.gym.servers.runs.outages import model_outage
 from quiesce.participants.histories import archive
 from quiesce.participants.histories.conversation import tokens
 from quiesce.participants.histories.history import History
-from quiesce.participants.rollouts.reply import Reply
 
 ALREADY_FINISHED, FALSE_START = "already_finished", "false_start"  # why restored work is discarded
 MAX_FALSE_STARTS = 8
@@ -47,8 +43,8 @@ class ResultCollector(JobController):
     An agent's error counts as a result, because retrying until it works would flatter the agent.
     Only outages and crashes repeat a rollout.
 
-    A false start is a rollout that fails before its first turn, through no fault of the agent. Its
-    task gets no results until another rollout shows that the run is set up correctly.
+    A false start is a rollout that calls only models that are not trained. Its task gets no results
+    until another rollout shows that the models' names are right.
     """
 
     def __init__(self, runtime: Runtime, tasks: TaskLog, samples: int, *, keep_going: bool) -> None:
@@ -60,7 +56,7 @@ class ResultCollector(JobController):
             group_size=samples,
             assemble=_result_row,
             keep_rollouts=runtime.root / archive.FOLDER,
-            policy=evolve(POLICIES["return"], stops=not keep_going),
+            policy=evolve(POLICIES["return"], stops=not keep_going, waits_for_start=False),
         )
         self._tasks = tasks
         self._has_worked, self._false_starts = False, 0
@@ -101,20 +97,15 @@ class ResultCollector(JobController):
         ]
 
     async def keep(self, request: RunRequest, reply: RunReply) -> None:
-        """Record a finished rollout's reply. Raises JobError if the run seems misconfigured.
-
-        If a restored rollout failed before its first turn, its reply is discarded and the rollout
-        restarts from scratch.
-        """
-        # A restored rollout may have replayed an error response whose cause has since been fixed.
-        may_be_stale = reply.rollout_id in self._restored and _false_start(reply) is not None
+        """Record a finished rollout's reply. Raises JobError if the models' names seem wrong."""
+        # A restored rollout may have made its calls before the names were corrected.
+        may_be_stale = reply.rollout_id in self._restored and _is_false_start(reply)
         self._restored.discard(reply.rollout_id)
-        if may_be_stale and not reply.is_outage:
+        if may_be_stale:
             await self.start_over(request, FALSE_START, counted=False)
             return
         await super().keep(request, reply)
-        if not may_be_stale:
-            self._check_set_up(reply)
+        self._check_names(reply)
 
     async def drop(self, group: str, reason: str, *, put_back: bool = False) -> None:
         """Give up on one task's rollouts, and write their results, with unfinished ones as failed.
@@ -149,31 +140,20 @@ class ResultCollector(JobController):
             await asyncio.sleep(CLEANUP_EVERY_S)
             await self.tend()
 
-    def _check_set_up(self, reply: RunReply) -> None:
-        """Raise JobError if rollouts keep failing before their first turn, or at once on HTTP 401.
-
-        Such failures suggest a wrong URL, API key or model name, which would fail every task.
-        """
-        if (problem := _false_start(reply)) is None:
-            self._has_worked, self._false_starts = True, 0
-            if self._withheld:
+    def _check_names(self, reply: RunReply) -> None:
+        """Withhold a false start's task, and raise JobError if there are only false starts."""
+        if not _is_false_start(reply):
+            self._has_worked |= bool(reply.turns) or reply.error is None
+            if self._has_worked and self._withheld:
                 self._withheld.clear()
                 self.bell.notify()
-            return
-        if reply.is_outage and self._has_worked:
-            return  # the setup has worked before, so wait for the outage to end
-        if reply.error is None and (self._has_worked or self._results.finished):
-            return  # The names are right, and this rollout did not need the policy.
-        self._false_starts += 1
-        response = _last_model_response(reply)
-        if reply.error is None:
+        elif not (self._has_worked or self._results.finished):
+            self._false_starts += 1
             message = describe_mismatch(self.model_check.trained.names, reply.other_models)
-        else:
-            message = _cannot_start_message(problem, response)
-        if self._false_starts >= MAX_FALSE_STARTS or (response and response.status == 401):
-            raise JobError(message)
-        if not reply.is_outage and (entry := self.ledger.get(reply.rollout_id)):
-            self._withheld[entry.group] = message
+            if self._false_starts >= MAX_FALSE_STARTS:
+                raise JobError(message)
+            if entry := self.ledger.get(reply.rollout_id):
+                self._withheld[entry.group] = message
 
     def _group_name(self, number: int, prompt: int) -> str:  # noqa: ARG002
         """Name a task's group of rollouts after the task's index `prompt`, such as `p7`."""
@@ -223,35 +203,8 @@ _COLUMNS = (
 )
 
 
-def _false_start(reply: RunReply) -> str | None:
-    """Return the problem if a server failure or a model's name left the rollout without turns."""
-    if reply.turns:
-        return None
-    if reply.error is None:
-        return "it calls no trained model" if reply.other_models else None
-    if reply.is_outage:
-        return reply.error
-    outage = model_outage(History.of_reply(reply).journal)
-    return outage.message if outage else None
-
-
-def _last_model_response(reply: RunReply) -> Reply | None:
-    """Return the model server's last HTTP response in this rollout, if there is one."""
-    entries = reversed(History.of_reply(reply).journal.entries)
-    return next((e.outcome for e in entries if e.call and isinstance(e.outcome, Reply)), None)
-
-
-def _cannot_start_message(problem: str, response: Reply | None) -> str:
-    """Return the error message for a run in which no rollout can start."""
-    if response is None:
-        return f"No rollout can start, because {problem}."
-    body = f"{response.body.decode(errors='replace'):.300}"
-    if error_code_of(response) == UNREACHABLE:  # the status is the policy server's own
-        return (
-            "No rollout can start, because the model server cannot be reached. Check that it is "
-            f"running at the URL of --model. The error was: {body}"
-        )
-    return f"No rollout can start, because the model server answered {response.status}: {body}"
+def _is_false_start(reply: RunReply) -> bool:
+    return reply.error is None and not reply.turns and bool(reply.other_models)
 
 
 @training_rows.takes_packed_rows
@@ -267,7 +220,7 @@ def _result_row(calls: Sequence[Row], reply: RunReply) -> dict[str, Any]:
         "other_models": json.dumps(reply.other_models),
         **{mark: mark in reply.resumptions for mark in MARKS},
     }
-    if _false_start(reply) is not None:
+    if _is_false_start(reply):
         row[FALSE_START] = True
     if reply.error is None and has_reward(reply.result):
         try:

@@ -17,7 +17,7 @@ from quiesce.jobs.errors import JobError
 SUMMARY_FILE = "summary.json"
 
 RESULTS_FILE = "results.jsonl"
-MARKS = ("ran_again", "repeated_effects")
+MARKS = ("ran_again", "repeated_effects", "regenerated")
 # The columns that earlier releases did not write, with their values for such lines.
 _NEWER_COLUMNS = {"end": "", "attempts": 1, **dict.fromkeys(MARKS, False)}
 MAX_TASKS = 1 << 32
@@ -45,6 +45,7 @@ class RolloutResult(msgspec.Struct, kw_only=True):
     generated_tokens: int = 0
     ran_again: bool = False
     repeated_effects: bool = False
+    regenerated: bool = False
     task: str
     result: str = "null"
 
