@@ -24,7 +24,7 @@ from quiesce.participants.gym.protocol.recovery import Outlook
 
 _log = logger("quiesce.pump")
 
-SURELY_LOST = frozenset({wire.SERVER_LOST, wire.SERVER_AWAY, wire.GIVEN_UP})
+SURELY_LOST = frozenset({wire.SERVER_LOST, wire.SERVER_AWAY, wire.GIVEN_UP, wire.WORKER_RESTARTED})
 # These codes also have other causes, which a recovery cannot fix.
 PERHAPS_LOST = frozenset({wire.REVISION_MISMATCH, wire.NO_CONTINUATION, wire.CONFLICT})
 MAX_RECOVERIES = 16  # The limit per history, which may itself be what kills its servers (L9).
@@ -95,6 +95,8 @@ class RecoverySteps:
             return AWAY
         if reason in PERHAPS_LOST and not health.losses:
             return FAILED
+        if reason == wire.WORKER_RESTARTED:
+            return OK
         if reason == wire.SERVER_AWAY and health.silent:
             return OK
         return self._count(entry, OK, FAILING_CALL_WEIGHT if reason == wire.SERVER_AWAY else 1)

@@ -15,6 +15,7 @@ from time import monotonic, sleep  # the real ones: patches leave this package a
 from types import FrameType
 from typing import Any
 
+from quiesce.participants.replay import executing
 from quiesce.participants.replay.context import BLOCKED, CURRENT, FOR_BLOCKING_CODE, SCOPE
 from quiesce.participants.replay.scope import Scope
 
@@ -223,7 +224,8 @@ def in_callers_scope(work: Callable[..., Any]) -> Callable[..., Any]:
         before = SCOPE.set(scope)
         _THREAD.scope = scope
         try:
-            return work(*args, **kwargs)
+            with executing.code_of(scope.watch):
+                return work(*args, **kwargs)
         finally:
             try:
                 if _THREAD.signals is not None and not _THREAD.is_forked:

@@ -16,6 +16,7 @@ from time import monotonic  # the real one: patches leave this package alone
 from typing import Any, TypeVar
 
 from quiesce.fsm.ports.logs import logger
+from quiesce.participants.replay import executing
 from quiesce.participants.replay.context import (
     BLOCKED,
     CURRENT,
@@ -38,7 +39,8 @@ def call_blocking(call: Coroutine[Any, Any, T], run: Any) -> T:
     if not run.loop.is_this_thread():
         future = submit_to_loop(call, run.loop)
         try:
-            return future.result()
+            with executing.code_of(None):
+                return future.result()
         except BaseException:
             if not run.loop.is_closed():
                 future.cancel()  # An alarm may have ended the wait.
@@ -121,7 +123,8 @@ class BlockingWait:
 
     def wait(self) -> None:
         """Run the event loop until `end`. Raises CancelledError if the run or the loop stops."""
-        Context().run(self._wait)
+        with executing.code_of(None):
+            Context().run(self._wait)
 
     def _wait(self) -> None:
         _warn()

@@ -22,6 +22,7 @@ class Scope:
         signals: Its `Signals` on the event loop's thread, once it uses them.
         interruption: An error that its blocking call on that thread has to raise.
         error: Why its rollout fails, whatever the agent returns.
+        watch: Its `RunWatch`, if the worker has a supervisor.
     """
 
     run: Any
@@ -31,6 +32,7 @@ class Scope:
     signals: Any = None
     interruption: BaseException | None = None
     error: str | None = None
+    watch: Any = None
 
     def fail(self, error: str) -> None:
         """Fail the rollout in a way that the agent cannot catch. Any thread may call this."""

@@ -233,6 +233,11 @@ class OpenCall:
         self.opened_s += at_s - self.began_s
         self.began_s = at_s
 
+    def take_back(self, stall_s: float) -> None:
+        """Leave a stall of this process out of the estimate for the try in flight."""
+        if self.is_running:
+            self._watch.set(max(self._received_s, self._watch.read_s() - stall_s))
+
     def mark_received(self) -> None:
         """Note that a part of the response has arrived."""
         self._received_s = self._watch.read_s()
@@ -309,6 +314,20 @@ class WorkClock:
         """Return the time, and never go back behind it."""
         self._seen_s = self.peek_s()
         return self._seen_s
+
+    def confirmed_s(self) -> float:
+        """Return the time that is known to have passed."""
+        at_s = self._watch.read_s()
+        for call in list(self.calls.values()):
+            at_s = min(at_s, call.confirmed_s)
+        return at_s
+
+    def take_back(self, stall_s: float) -> None:
+        """Leave out a time for which another run has blocked the event loop (L19)."""
+        if self._watch.is_running:
+            self._watch.set(max(self._seen_s, self._watch.read_s() - stall_s))
+        for call in self.calls.values():
+            call.take_back(stall_s)
 
     def reset(self, at_s: float) -> None:
         self._seen_s = at_s

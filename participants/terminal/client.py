@@ -19,6 +19,7 @@ from msgspec import Struct
 
 from quiesce.participants.gym.protocol import work
 from quiesce.participants.gym.protocol.ends import SANDBOX, Outage, RunFailed
+from quiesce.participants.replay import executing
 from quiesce.participants.replay.context import submit_to_loop
 from quiesce.participants.sandbox.port import ExecRequest, ExecResult
 from quiesce.participants.terminal import commands
@@ -277,7 +278,8 @@ class BlockingTerminal:
             with contextlib.suppress(RuntimeError):
                 if asyncio.get_running_loop() is self._loop:
                     return calling  # a lambda has passed this object on to an async function
-            return submit_to_loop(calling, self._loop).result()
+            with executing.code_of(None):
+                return submit_to_loop(calling, self._loop).result()
 
         return call
 

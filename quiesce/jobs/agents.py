@@ -26,6 +26,7 @@ from quiesce.jobs.sandboxes import SAVE_POINTS, Folder, is_folder, sandbox_for
 from quiesce.participants.gym.protocol.ends import TIMEOUT, RunFailed, describe_timeout
 from quiesce.participants.gym.servers.agent.server import Loop
 from quiesce.participants.gym.servers.program.command_line import Command, arguments_of, filled
+from quiesce.participants.replay import executing
 from quiesce.participants.rollouts.json_values import to_builtins
 from quiesce.participants.sandbox import bubblewrap
 from quiesce.participants.sandbox.port import (
@@ -268,7 +269,8 @@ def _terminal_loop(agent: TerminalAgent, timeout_s: float | None) -> Loop:
         connection, result = TerminalConnection(http, dict(task)), None
         terminal = Terminal(connection, harbor.get("user"))
         tool = terminal if inspect.iscoroutinefunction(function) else BlockingTerminal(terminal)
-        async with connection.time_limit(timeout_s or harbor.get("timeout_s")) as limit:
+        limit_s = timeout_s or harbor.get("timeout_s")
+        async with connection.time_limit(limit_s) as limit, executing.enforcing(limit, limit_s):
             result = _with_reward(to_builtins(await _call(function, task, tool)))
         terminal._is_closed = True
         if not isinstance(result, Mapping):
@@ -315,13 +317,15 @@ def loop_of(
         try:
             # This is the rollout's own clock, which stops during pauses and counts across restores.
             async with asyncio.timeout(timeout_s) as limit:
-                result = await (call(task, http) if takes_client else call(task))
+                async with executing.enforcing(limit, timeout_s):
+                    result = await (call(task, http) if takes_client else call(task))
         except (SystemExit, KeyboardInterrupt) as error:  # it would end every rollout of the worker
             raise RuntimeError(f"The agent raised {error!r}.") from error
-        except TimeoutError:
-            if limit.expired():
-                raise RunFailed(TIMEOUT, describe_timeout(timeout_s)) from None
-            raise
+        except Exception:
+            if not limit.expired():
+                raise
+        if limit.expired():  # The agent may have caught its cancellation.
+            raise RunFailed(TIMEOUT, describe_timeout(timeout_s))
         return _with_reward(to_builtins(result))
 
     return loop

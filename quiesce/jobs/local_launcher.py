@@ -27,6 +27,7 @@ from attrs import frozen
 
 from quiesce.fsm.ports.daemons import to_daemon
 from quiesce.fsm.ports.logs import logger
+from quiesce.jobs import worker_monitor
 from quiesce.jobs.errors import JobError
 from quiesce.jobs.interpreter import InterpreterSettings
 from quiesce.jobs.launcher import START_TIMEOUT_S, Launcher
@@ -123,6 +124,7 @@ class LocalLauncher(Launcher):
                 for spec in self._specs
             ]
             self.gym = GymCoordinator(servers, token, run_token=token)
+            self.gym._liveness.is_busy = partial(to_daemon, worker_monitor.is_busy, sockets.folder)
             stack.push_async_callback(self.gym.close)
             yield self
 

@@ -29,6 +29,7 @@ from quiesce.participants.gym.client.urls import base_url
 from quiesce.participants.gym.protocol import wire
 from quiesce.participants.gym.protocol.blame import TRY_LATER, blame_for
 from quiesce.participants.gym.protocol.placement import service_of
+from quiesce.participants.gym.servers.agent.activity import ActivityRecord, Findings
 from quiesce.participants.gym.servers.agent.server import AgentServer
 from quiesce.participants.gym.servers.hold.model_users import ModelUsers
 from quiesce.participants.gym.servers.hold.routes import ControlPlane
@@ -154,6 +155,7 @@ class ServerContext:
 
     Attributes:
         has_private_root: Whether `root` is on the server's own disk, instead of the trainer's.
+        supervision: For an agent server, what it shares with its supervisor.
     """
 
     root: Path
@@ -161,6 +163,7 @@ class ServerContext:
     token: str = field(repr=False)
     has_private_root: bool = False
     is_on_cluster: bool = False
+    supervision: tuple[ActivityRecord, Findings] | None = None
 
 
 @frozen
@@ -437,6 +440,8 @@ class _Agent:
             common.setdefault("keep_replies", True)
             common.setdefault("allow_uncaptured", not self.needs_tokens)
             agent_server = AgentServer(name, loop_of(self.agent, self.timeout_s), **common)
+            if context.supervision is not None:
+                agent_server._report_to_supervisor(*context.supervision)
         agent_server.trust_addresses()
         agent_server._router.unsaved = self.unsaved_tools
         agent_server._router.retries = retries.Retries(waits_for_start=self.waits_for_start)

@@ -1,7 +1,7 @@
 """The process that runs the servers of a job on one machine.
 
-It forks each server, restarts one that dies, and ends them and all their descendants when the
-trainer closes its channel or dies. It runs no code of the user, so nothing can block it. On a
+It forks each server, restarts one that dies or hangs, and ends them and all their descendants when
+the trainer closes its channel or dies. It runs no code of the user, so nothing can block it. On a
 cluster, each relay has a supervisor, and takes the place of the trainer here.
 """
 
@@ -22,12 +22,13 @@ import traceback
 from pathlib import Path
 from typing import NoReturn
 
-from attrs import define
+from attrs import define, evolve
 
 from quiesce.fsm.ports.logs import logger
 from quiesce.fsm.ports.secrets import redacted_urls
 from quiesce.jobs.interpreter import InterpreterSettings
 from quiesce.jobs.servers import ServerContext, ServerSpec
+from quiesce.jobs.worker_monitor import WorkerMonitor, describe_exit
 from quiesce.participants.gym.servers.serve import serve
 
 log = logger("quiesce.job")
@@ -63,6 +64,11 @@ class ServerSupervisor:
         self._interpreter = interpreter
         self._channel, self._context, self._network = channel, context, context.network
         self._servers = [_Server(spec) for spec in specs]
+        self._monitors = {
+            spec.name: WorkerMonitor(spec.name, self._network.folder)
+            for spec in specs
+            if spec.kind == "agent"
+        }
         self._all_were_up = False
 
     def run(self, trainer_pid: int) -> None:
@@ -91,15 +97,19 @@ class ServerSupervisor:
         """Start and stop servers as needed. Return False if one has died before the job began."""
         now_s = time.monotonic()
         for server, code in self._reap():
+            monitor = self._monitors.get(server.spec.name)
+            is_by_rollout = monitor is not None and monitor.note_death(code)
             if not self._network.runs_here(server.spec.name):
                 continue
-            ending = f"was killed by signal {-code}" if code < 0 else f"exited with status {code}"
+            ending = describe_exit(code)
             if not self._all_were_up:
                 if code != os.EX_CONFIG:
                     self._report(f"The server {server.spec.name} {ending} while it started.")
                 return False
             was_stable = now_s - server.start_at_s > MAX_BACKOFF_S
             server.backoff_s = 0.1 if was_stable else min(2 * server.backoff_s + 0.1, MAX_BACKOFF_S)
+            if is_by_rollout:  # The server itself is sound, and its other rollouts are waiting.
+                server.backoff_s = 0.0
             server.start_at_s = now_s + server.backoff_s
             log.warning("The server %s %s. Restarting it.", server.spec.name, ending)
         for server in self._servers:
@@ -109,6 +119,10 @@ class ServerSupervisor:
             elif server.pid is None and server.start_at_s <= now_s:
                 server.start_at_s, supervisor_pid = now_s, os.getpid()
                 server.pid = os.fork() or self._serve(server.spec, supervisor_pid)
+            elif server.pid is not None and server.spec.name in self._monitors:
+                monitor = self._monitors[server.spec.name]
+                if monitor.is_hung(server.pid, now_s):
+                    _kill(server.pid, signal.SIGKILL)
         return True
 
     def _reap(self) -> list[tuple[_Server, int]]:
@@ -166,12 +180,17 @@ class ServerSupervisor:
 
     def _build_and_serve(self, spec: ServerSpec) -> int:
         """Build the server's app, serve it, and return the exit code."""
+        context = self._context
+        if spec.name in self._monitors:
+            monitor = self._monitors[spec.name]
+            context = evolve(context, supervision=(monitor.record, monitor.findings))
+        self._monitors.clear()  # This unmaps the records of the other workers.
         try:
             if spec.model_access is not None:
                 spec.model_access.install()
             runs_user_code = spec.kind != "policy"
             with self._interpreter.adopting() if runs_user_code else contextlib.nullcontext():
-                app = spec.build(self._context)
+                app = spec.build(context)
         except Exception as error:
             if self._all_were_up:
                 raise

@@ -15,6 +15,8 @@ OUTAGES = "tests/recovery/test_outages.py"
 HISTORIES = "tests/recovery/test_histories.py"
 SAVES = "tests/recovery/test_saves_after_a_loss.py"
 BLOCKED = "tests/recovery/test_blocked_servers.py"
+MONITOR = "quiesce/jobs/worker_monitor.py"
+MONITORED = "tests/unit/quiesce/jobs/test_worker_monitor.py"
 
 # fmt: off
 ROWS = (
@@ -132,5 +134,20 @@ ROWS = (
     Safeguard(f"{CLIENT}/attendance.py", "self._parts[name].carries >= MAX_CARRIES", "False",
               "L18: a worker that is nearly always blocked is still saved",
               f"{BLOCKED}::test_a_server_that_is_nearly_always_blocked_is_saved_regularly"),
+    Safeguard(MONITOR, "max(each.left_s, GRACE_S)", "GRACE_S",
+              "L19: a rollout may block its worker until its time is up",
+              f"{MONITORED}::test_a_blocked_worker_is_busy_until_the_time_limit"),
+    Safeguard(f"{SERVERS}/agent/watchdog.py", "run.clock.take_back(stall_s)", "pass",
+              "L19: no rollout is charged for another's stall",
+              "tests/jobs/test_bad_rollouts.py::test_no_rollout_is_charged_while_another_blocks_the_event_loop"),
+    Safeguard(f"{CLIENT}/health.py", "await self._excuse_busy()", "pass",
+              "L20: a busy worker is not declared lost",
+              "tests/jobs/test_bad_rollouts.py::test_a_blocked_worker_is_lost_only_once_it_is_stopped"),
+    Safeguard(MONITOR, "if not is_own and _count", "if False and _count",
+              "L21: a kill from outside convicts nobody",
+              f"{MONITORED}::test_sigkill_convicts_only_if_memory_ran_out"),
+    Safeguard(RECOVERING, "if reason == wire.WORKER_RESTARTED:", "if False:",
+              "L22: another rollout's crash uses up no recovery",
+              "tests/jobs/test_bad_rollouts.py::test_a_rollout_that_kills_its_worker_fails_alone"),
 )
 # fmt: on

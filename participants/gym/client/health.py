@@ -9,7 +9,7 @@ import asyncio
 import contextlib
 import math
 from collections import Counter
-from collections.abc import Collection, Iterable, Sequence
+from collections.abc import Awaitable, Callable, Collection, Iterable, Sequence
 
 from quiesce.fsm.ports.logs import logger
 from quiesce.fsm.ports.outcome import Refused, Unavailable, Unresponsive
@@ -29,6 +29,7 @@ log = logger("quiesce.gym")
 
 CHECK_TIMEOUT_S, MAX_CHECK_TIMEOUT_S = 5.0, 320.0
 FALSE_ALARMS = 3
+BUSY_TIMEOUT_S = 1.0
 
 
 class Liveness:
@@ -42,6 +43,7 @@ class Liveness:
         losses: Whether any server was lost or restarted.
         capabilities: The latest capabilities of each server.
         runs: The /run calls in flight, which are cancelled when their server is declared lost.
+        is_busy: If set, it asks a server's supervisor whether the server is alive but blocked.
     """
 
     def __init__(self, client: GymClient, lost_after_s: float) -> None:
@@ -65,6 +67,7 @@ class Liveness:
         self._responded_at_s: dict[str, float] = {}
         self._probes: dict[asyncio.Task[None], str] = {}
         self._members: tuple[Fence | None, dict[str, GymServer]] = None, {}
+        self.is_busy: Callable[[str], Awaitable[bool]] | None = None
         client.on_response = self._record_response
 
     def update_services(self) -> None:
@@ -174,6 +177,8 @@ class Liveness:
         """
         due_s, declared_lost = now_s() - grace_s, []
         await self.ping([name for name in self.instances if name not in spared], timeout_s)
+        if grace_s:  # A caller that allows no grace cannot wait for a busy server either.
+            await self._excuse_busy()
         for name, since_s in list(self._silent_since_s.items()):
             if name in spared:
                 continue
@@ -190,6 +195,19 @@ class Liveness:
                 ):
                     declared_lost.append(callee)
         return declared_lost
+
+    async def _excuse_busy(self) -> None:
+        """Count the silence of each server that is alive but blocked only from now (L20)."""
+        if (is_busy := self.is_busy) is None:
+            return
+
+        async def check(name: str) -> None:
+            with contextlib.suppress(Refused, TimeoutError):
+                if await asyncio.wait_for(is_busy(name), BUSY_TIMEOUT_S) and self.is_silent(name):
+                    self._silent_since_s[name] = now_s()
+
+        silent = (self._silent_since_s.keys() & self.replicas) - self.lost
+        await gather_or_cancel({name: check(name) for name in silent})
 
     def _replace(self, name: str, why: str) -> bool:
         """Declare the server lost if another replica can take its rollouts."""

@@ -89,6 +89,7 @@ GENERATION_ABORTED, GENERATION_FAILED = "generation_aborted", "generation_failed
 # These are reasons for a rollout to start over, rather than errors of a control request.
 NOT_PARKED, RESTART_ONLY, TWO_OWNERS = "not_parked", "restart_only", "two_owners"
 SERVER_LOST, SERVER_AWAY = "server_lost", "server_away"  # the run may be recovered
+WORKER_RESTARTED = "worker_restarted"  # likewise, and the recovery counts towards no limit (L22)
 NEEDS_REPAIR = "needs_repair"  # the run is suspended until a person has repaired the set-up
 NO_CAPACITY = "no_capacity"  # an environment cannot begin another session yet
 GIVEN_UP = "given_up"  # raised by the coordinator when it has declared an agent server lost
@@ -147,6 +148,7 @@ START_OVER = {
     CONFLICT: "its agent server restarted and lost its history",
     SERVER_LOST: "a server that it used restarted or was declared lost",
     GIVEN_UP: "its agent server was declared lost",
+    WORKER_RESTARTED: "its worker was restarted",
     SERVER_AWAY: "a server that it calls did not answer for a minute",
     BAD_STATE: "a server could not save its state; see that server's log",
     NO_CONTINUATION: "its agent server restarted after the restore and lost it",

@@ -21,7 +21,7 @@ from typing import Any
 
 import httpx
 
-from quiesce.participants.replay import callers
+from quiesce.participants.replay import callers, executing
 from quiesce.participants.replay.callers import HELPER, STEP, Caller, Helper, QueueUsers
 from quiesce.participants.replay.context import CURRENT, SCOPE, THIS_THREAD
 from quiesce.participants.replay.patches.replacing import replace
@@ -113,10 +113,12 @@ def _start(real: Any) -> Any:
             with contextlib.suppress(RuntimeError):  # Another thread has entered the context.
                 context.run(HELPER.set, helper)
         run = self.run
+        watch = executing.current_watch()
 
         def run_as_helper() -> None:
             del self.run  # The thread would otherwise refer to itself.
-            _run_as(helper, run)
+            with executing.code_of(watch):
+                _run_as(helper, run)
 
         self.run = run_as_helper
         real(self)

@@ -126,6 +126,7 @@ class RayLauncher(Launcher):
             transport=self._network.transport(server_at),
             transfer=self.transfer, fan_out=FanOut(self._relay_of, RelayDirectory().forward),
         )  # fmt: skip
+        self.gym._liveness.is_busy = lambda name: self._connection_to(name).relay.is_busy(name)
 
     @contextlib.asynccontextmanager
     async def connected(self, sink: CaptureSink) -> AsyncIterator[Self]:

@@ -20,6 +20,7 @@ from attrs import field, frozen
 from quiesce.fsm.ports.daemons import to_daemon
 from quiesce.fsm.ports.secrets import bearer
 from quiesce.fsm.ports.store import FileEntry
+from quiesce.jobs import worker_monitor
 from quiesce.jobs.cluster.network import NodeNetwork, ServerAddress
 from quiesce.jobs.errors import JobError
 from quiesce.jobs.interpreter import InterpreterSettings
@@ -149,6 +150,10 @@ class Relay:
                     if probe.connect_ex((self._host, port)) == 0:
                         break
                 await asyncio.sleep(POLL_S)
+
+    async def is_busy(self, server: str) -> bool:
+        """Return whether this server is alive, but blocked by an agent's code (L20)."""
+        return worker_monitor.is_busy(self._network.folder, server)
 
     async def wait_for_failure(self) -> None:
         """Raise when this relay must be replaced. If it dies, Ray fails this call."""

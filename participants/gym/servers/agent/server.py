@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import math
 from collections.abc import Awaitable, Callable, Mapping
 from contextvars import copy_context
@@ -22,8 +23,11 @@ from quiesce.participants import open_files
 from quiesce.participants.gym.protocol import branching, weights, wire
 from quiesce.participants.gym.protocol.ends import AGENT_ERROR, RunError
 from quiesce.participants.gym.servers.agent import control_messages, external
+from quiesce.participants.gym.servers.agent.activity import ActivityRecord, Findings
 from quiesce.participants.gym.servers.agent.runs import LoopRun
 from quiesce.participants.gym.servers.agent.transport import JournalTransport
+from quiesce.participants.gym.servers.agent.trials import Trials
+from quiesce.participants.gym.servers.agent.watchdog import Watchdog
 from quiesce.participants.gym.servers.hold.model_users import ModelUsers
 from quiesce.participants.gym.servers.hold.part import Read
 from quiesce.participants.gym.servers.hold.routes import Route
@@ -38,6 +42,7 @@ from quiesce.participants.gym.servers.runs.rollout_states import (
     STATELESS,
     STEP,
     RetainedResult,
+    RolloutState,
     SavedRun,
 )
 from quiesce.participants.gym.servers.runs.saved import AgentPart, read_part
@@ -145,6 +150,8 @@ class AgentServer(RunServer[LoopRun]):
         models = [router.urls[server] for server in router.services[policy]]
         self._model_users = ModelUsers(self.app, models)
         self._is_model = router.is_model  # one object for all runs (H20)
+        self._watchdog: Watchdog | None = None
+        self._trials: Trials | None = None
         thread_pools.install()
         sockets.install()
         plain_threads.install()
@@ -275,6 +282,8 @@ class AgentServer(RunServer[LoopRun]):
             result, error = await self._call_loop(run)
         finally:
             uncaptured = callers.end(run.scheduler)
+        if self._trials is not None:
+            self._trials.check_replies(run)
         if uncaptured is not None and not self._allows_uncaptured:
             result = None
             error = RunError(AGENT_ERROR, uncaptured)
@@ -302,9 +311,11 @@ class AgentServer(RunServer[LoopRun]):
         run.scheduler.adopt_this_task()
         GUARD.set(control_messages)
         scope = Scope(run.scheduler, self, during_pause=run.during_pause)
+        watchdog = self._watchdog
         try:
             async with httpx.AsyncClient(transport=transport, timeout=None) as http, scope:
-                return await self._loop(run.task, http), None
+                with watchdog.watching(run, scope) if watchdog else contextlib.nullcontext():
+                    return await self._loop(run.task, http), None
         except (asyncio.CancelledError, ThreadCancelled):
             return None, RunError(AGENT_ERROR, "CancelledError")
         except Exception as error:  # noqa: BLE001  # the loop is user code
@@ -317,6 +328,30 @@ class AgentServer(RunServer[LoopRun]):
     def _new_transport(self, run: LoopRun, router: ServiceRouter) -> JournalTransport:
         """Create the httpx transport that records and replays this run's calls."""
         return JournalTransport(run, self.gate.seen_by(run.during_pause), router)
+
+    # -- under a supervisor ----------------------------------------------------------------------
+
+    def _report_to_supervisor(self, record: ActivityRecord, findings: Findings) -> None:
+        """Publish whose code executes, and act on what has ended earlier processes (L19, L21)."""
+        self._watchdog = Watchdog(record)
+        self._trials = Trials(findings, self._watchdog)
+
+    def _code_for_unknown_run(self, request: wire.RunRequest) -> str:
+        is_excused = self._trials is not None and self._trials.is_excused(request)
+        return wire.WORKER_RESTARTED if is_excused else wire.SERVER_LOST
+
+    def _state_for(
+        self, request: wire.RunRequest, state: RolloutState | None, logged: SavedRun | None
+    ) -> SavedRun | RetainedResult | None:
+        found = super()._state_for(request, state, logged)
+        if self._trials is None or isinstance(found, RetainedResult):
+            return found
+        return self._trials.result_of(request, found) or found
+
+    async def _execute(self, run: LoopRun) -> None:
+        if self._trials is not None:
+            await self._trials.wait_for_turn(run)
+        await super()._execute(run)
 
     # -- holds and saves -------------------------------------------------------------------------
 

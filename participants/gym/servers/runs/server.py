@@ -183,12 +183,15 @@ class RunServer(Part[SavedRun | RetainedResult], Generic[R]):
         ):
             self._check_not_stale(run_request)
             raise Refused(
-                wire.SERVER_LOST,
+                self._code_for_unknown_run(run_request),
                 f"This server does not have run {run_request.run} of {run_request.rollout_id}. "
                 "It may have restarted.",
             )
         reply = await self.run(run_request)
         return json_response(wire.to_json_data(reply))
+
+    def _code_for_unknown_run(self, _: wire.RunRequest, /) -> str:
+        return wire.SERVER_LOST
 
     async def run(self, request: wire.RunRequest) -> wire.RunReply:
         """Run one rollout to its end, and return its reply.

@@ -1,0 +1,112 @@
+"""Rollouts that hang or kill the real worker of a job (L19 to L22)."""
+
+import asyncio
+import os
+import signal
+from functools import partial
+
+import pytest
+
+from quiesce import Job
+from quiesce.jobs import worker_monitor
+from quiesce.participants.controller import recovery_steps
+from tests.jobs import bad_agents
+from tests.jobs.model import until
+from tests.jobs.support import descendants, options
+
+GOOD = [{"name": "plain"}, {"name": "napping", "act": "nap", "in_thread": True}]
+
+
+def job_of(model, folder, agent=None, **more):
+    agent = agent or partial(bad_agents.misbehave, model=model.url)
+    settings = options(model.url, agent=agent, tools={}, group_size=1, **more)
+    return Job(folder / "job", on_error="return", **settings)
+
+
+async def play_beside_good_tasks(job, model, bad):
+    """Return the rollouts of the bad tasks, after checking that nothing was lost or resampled."""
+    tasks = [{"name": f"bad{number}", **task} for number, task in enumerate(bad)]
+    async with job:
+        rollouts = [rollout for (rollout,) in await job.play(1, [*tasks, *GOOD])]
+    assert [rollout.reward for rollout in rollouts[len(bad) :]] == [1, 1]
+    assert not model.repeated
+    assert [sum(each.trajectories[0].mask) for each in rollouts] == [2] * len(bad) + [3, 3]
+    return rollouts[: len(bad)]
+
+
+async def test_a_rollout_that_kills_its_worker_fails_alone(model, tmp_path, monkeypatch):
+    monkeypatch.setattr(recovery_steps, "MAX_RECOVERIES", 0)
+    bad = [{"act": "segfault", "in_thread": True}, {"act": "exit"}, {"act": "kill"}]
+    rollouts = await play_beside_good_tasks(job_of(model, tmp_path), model, bad)
+    for rollout, cause in zip(rollouts, ["SIGSEGV", "status 3", "SIGKILL"], strict=True):
+        assert rollout.end == "crash"
+        assert cause in rollout.error
+
+
+async def test_a_crash_counts_even_if_the_next_run_gets_other_replies(model, tmp_path):
+    task = {"name": "first", "act": "segfault", "marker": str(tmp_path / "marker")}
+    async with job_of(model, tmp_path) as job:
+        [[rollout]] = await job.play(1, [task])
+    assert rollout.end == "crash"
+    assert bytes(rollout.trajectories[0].prompt_ids).startswith(b"first")
+
+
+@pytest.mark.sampled(1)
+@pytest.mark.parametrize(
+    "bad",
+    [
+        [{"act": "block"}],
+        [{"act": "hold_gil", "in_thread": True}],
+        [{"act": "swallow_once"}, {"act": "swallow_thrice"}, {"act": "swallow_always"}],
+    ],
+    ids=["block", "hold_gil", "swallow"],
+)
+async def test_a_time_limit_ends_a_rollout_that_cannot_be_cancelled(model, tmp_path, bad):
+    rollouts = await play_beside_good_tasks(job_of(model, tmp_path, timeout_s=5), model, bad)
+    assert {rollout.end for rollout in rollouts} == {"timeout"}
+
+
+async def test_a_time_limit_ends_a_blocking_call_inside_async_def(model, tmp_path):
+    model.holds = lambda prompt, turn: True
+    agent = partial(bad_agents.call_blocking, model=model.url)
+    async with job_of(model, tmp_path, agent, timeout_s=0.5) as job:
+        [[rollout]] = await job.play(1, [{}])
+    assert rollout.end == "timeout"
+
+
+async def test_a_spinning_thread_is_interrupted_after_its_time_limit(model, tmp_path):
+    async with job_of(model, tmp_path, bad_agents.spin, timeout_s=1) as job:
+        [[rollout]] = await job.play(1, [{"marker": str(tmp_path / "marker")}])
+        await until((tmp_path / "marker").exists)
+    assert rollout.end == "timeout"
+
+
+async def test_no_rollout_is_charged_while_another_blocks_the_event_loop(model, tmp_path):
+    async with job_of(model, tmp_path, bad_agents.block_briefly, timeout_s=4) as job:
+        groups = await job.play(1, [{}] * 10)
+    assert [rollout.error for (rollout,) in groups] == [None] * 10
+
+
+async def test_a_blocked_worker_is_lost_only_once_it_is_stopped(model, tmp_path, monkeypatch):
+    task = {"name": "first", "act": "block", "marker": str(tmp_path / "marker")}
+    async with job_of(model, tmp_path, workers=2) as job:
+        liveness = job._runtime.gym._liveness
+        playing = asyncio.create_task(job.play(1, [task]))
+        await until(lambda: len(model.calls) == 2)
+        busy = []
+        while not busy:
+            await asyncio.sleep(0.1)
+            busy = [name for name in ("agent/0", "agent/1") if await liveness.is_busy(name)]
+        await liveness.ping(busy, 1.0)
+        others = liveness.instances.keys() - busy
+        assert await liveness.declare_unreachable_lost(0.1, 0.5, others) == []
+
+        pids = {name: pid for pid, name in descendants(os.getpid()).items()}
+        os.kill(pids[busy[0]], signal.SIGSTOP)
+        monkeypatch.setattr(worker_monitor, "BUSY_FOR_S", 1.0)
+        while not liveness.lost:
+            await liveness.declare_unreachable_lost(0.1, 0.5, others)
+        assert liveness.lost == {*busy}
+        os.kill(pids[busy[0]], signal.SIGKILL)
+        [[rollout]] = await playing
+    assert rollout.reward == 1
