@@ -4,6 +4,7 @@ import re
 
 import pytest
 
+from quiesce import Rollout
 from tests.branches.job import PARENT, ForkableJob
 from tests.docs.snippets import play
 from tests.docs.walkthrough import ACTIVATED
@@ -27,4 +28,5 @@ async def test_the_table_has_exactly_the_columns_of_a_row(root):
     row = (await job.trainer.rows())[f"{fork}_g0"]
     table = PAGE.read_text().partition("## Columns")[2].partition("\n## ")[0]
     first_cells = " ".join(re.findall(r"(?m)^\| (`.*?) \|", table))
-    assert sorted(re.findall(r"`(\w+)`", first_cells)) == sorted([*row, "masked"])
+    of_jobs = Rollout.of(row, {}).row
+    assert sorted(re.findall(r"`(\w+)`", first_cells)) == sorted([*of_jobs, "masked"])
