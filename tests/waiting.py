@@ -3,15 +3,18 @@
 from __future__ import annotations
 
 import asyncio
+import time
 from collections.abc import Callable, Iterable
 from contextlib import suppress
 
 
 async def until(condition: Callable[[], object]) -> None:
     """Let other tasks run until the condition holds."""
-    for _ in range(20_000):
+    for rounds in range(22_000):
         if condition():
             return
+        if rounds >= 20_000:
+            time.sleep(0.005)  # noqa: ASYNC251  On a busy machine, a thread may not have run yet.
         await asyncio.sleep(0)
     raise AssertionError("the condition never came to hold")
 

@@ -31,10 +31,11 @@ class InProcess(httpx.AsyncBaseTransport):
             """Return the next chunk of the request as an ASGI message, then block forever."""
             if sent.is_set():
                 await asyncio.Event().wait()
-            piece = await anext(pieces, None)
-            if piece is None:
-                sent.set()
-            return {"type": "http.request", "body": piece or b"", "more_body": piece is not None}
+            # `anext` with a default can crash CPython while the event loop shuts down.
+            async for piece in pieces:
+                return {"type": "http.request", "body": piece, "more_body": True}
+            sent.set()
+            return {"type": "http.request", "body": b"", "more_body": False}
 
         work = asyncio.create_task(self._app(build_scope(request), receive, messages.put))
         work.add_done_callback(lambda _: messages.put_nowait(None))

@@ -42,7 +42,7 @@ Loop = Callable[[], Awaitable[Any]]
 GROUP, NAME = "check", "check/0"
 
 
-class RunFailed(Exception):
+class _RunFailed(Exception):
     """A run in a forked process raised, timed out or died."""
 
 
@@ -159,7 +159,7 @@ def in_fork(function: Callable[[], T], limit_s: float) -> T:
     """Call the function in a fork, then kill the fork's process group.
 
     Raises:
-        RunFailed: The function raised or timed out, or its process died.
+        _RunFailed: The function raised or timed out, or its process died.
     """
 
     def child(pipe: Connection) -> None:
@@ -168,7 +168,7 @@ def in_fork(function: Callable[[], T], limit_s: float) -> T:
         try:
             pipe.send(function())
         except Exception:  # noqa: BLE001  the author's code may raise anything
-            pipe.send(RunFailed(traceback.format_exc(limit=-3)))
+            pipe.send(_RunFailed(traceback.format_exc(limit=-3)))
 
     receiving, sending = multiprocessing.Pipe(duplex=False)
     if not (pid := os.fork()):
@@ -179,17 +179,17 @@ def in_fork(function: Callable[[], T], limit_s: float) -> T:
     sending.close()
     try:
         if not receiving.poll(limit_s):
-            raise RunFailed(f"it did not end within {limit_s:g} s")
-        answer: T | RunFailed = receiving.recv()
+            raise _RunFailed(f"it did not end within {limit_s:g} s")
+        answer: T | _RunFailed = receiving.recv()
     except EOFError:
-        raise RunFailed("the loop's process ended before it reported a result") from None
+        raise _RunFailed("the loop's process ended before it reported a result") from None
     finally:
         for kill in (os.killpg, os.kill):
             with suppress(ProcessLookupError):
                 kill(pid, signal.SIGKILL)
         os.waitpid(pid, 0)
         receiving.close()
-    if isinstance(answer, RunFailed):
+    if isinstance(answer, _RunFailed):
         raise answer
     return answer
 
@@ -281,7 +281,7 @@ def main() -> None:
 
     try:
         reference, is_seeded = in_fork(undisturbed, limit_s)
-    except RunFailed as failure:
+    except _RunFailed as failure:
         sys.exit(f"The loop fails without any restore: {failure}")
     if not reference.history.calls and not reference.histories:
         sys.exit("The loop saves nothing. Use `recorded` and `checkpointed` in it.")
@@ -297,7 +297,7 @@ def main() -> None:
         calls = sum(map(len, earlier.session_calls.values()))
         try:
             verdicts.append((calls, *in_fork(partial(restored, earlier), limit_s)))
-        except RunFailed as failure:
+        except _RunFailed as failure:
             verdicts.append((calls, "wrong", f"the restored loop failed: {failure}"))
     path.write_text(json.dumps(verdicts))
 

@@ -22,7 +22,7 @@ PUBLIC = {
         "Unavailable Unresolved Unresponsive "
         "ActivePause BlockingPause NotPaused Pause PauseFailed Paused "
         "Estimate Preemption Signal ray_drain "
-        "BlockingJob CommandAgent Job JobError Preempted Rollout Tool "
+        "BlockingJob CommandAgent Job JobError Preempted Rollout RolloutsFailed SetupError Tool "
         "CommandResult Terminal TerminalAgent VerifiersAgent"
     ),
     "quiesce.controller": (
