@@ -85,19 +85,19 @@ class RolloutDriver:
         bad_tasks: How many tasks in a row could not be sent.
     """
 
-    def __init__(self, rl: RlController, backoff: Backoff, policy: ErrorPolicy) -> None:
-        self.policy = policy
+    def __init__(self, rl: RlController, backoff: Backoff, on_hold: Callable[[str], None]) -> None:
         self.delivery = RunDelivery(rl, backoff)
-        self.evidence = Evidence(rl.bell.notify)
+        self.evidence = Evidence(on_hold)
         self.stopping: set[str] = set()
         self._rl = rl
         self._backoff = backoff
         self._plane_errors = ThrottledLog(_log)
         self._outages: dict[str, _Outages] = {}
-        self.reset()
+        self.reset(ErrorPolicy())
 
-    def reset(self) -> None:
-        """Forget what made the pump stop last time."""
+    def reset(self, policy: ErrorPolicy) -> None:
+        """Forget what made the pump stop last time, and follow `policy` from now on."""
+        self.policy = policy
         self.broken = ""
         self.last_drop = ""
         self.refusal: Refused | None = None

@@ -48,12 +48,12 @@ class Evidence:
         canary: The rollout that alone is retried while all others are held.
     """
 
-    def __init__(self, notify: Callable[[], None]) -> None:
+    def __init__(self, on_hold: Callable[[str], None]) -> None:
         self.successes = 0
         self.has_worked = False
         self.canary = ""
         self.held: dict[Suspect, asyncio.Future[str | None]] = {}
-        self._notify = notify
+        self._on_hold = on_hold
         self._earlier_failures = 0
         self._streak = defaultdict[Hashable, set[Hashable]](set)  # the tasks of each signature
         self._accepted: set[Hashable] = set()  # signatures that a restart has not mended
@@ -85,7 +85,7 @@ class Evidence:
         if suspect.retries_left and (self.successes or not self._is_widespread(suspect)):
             return None
         verdict = self.held[suspect] = asyncio.get_running_loop().create_future()
-        self._notify()
+        self._on_hold(suspect.rollout_id)
         try:
             limit_s = MAX_HOLD_BEFORE_RETRY_S if suspect.retries_left else MAX_HOLD_S
             await asyncio.wait([verdict], timeout=limit_s)

@@ -215,6 +215,7 @@ class RolloutLedger:
         self._fresh: dict[str, None] = {}
         self._sent: dict[str, None] = {}
         self._side: dict[str, None] = {}  # unfinished, and in none of the three above
+        self._unclaimed: dict[str, None] = {}  # the rollouts that a step may still take
         self._acks: dict[str, None] = {}
         self._uncleared: dict[str, None] = {}
         self.totals = totals or Totals()
@@ -491,6 +492,7 @@ class RolloutLedger:
             _set_membership(self._expected, name, continues)
             _set_membership(self._fresh, name, entry.starts_fresh)
             _set_membership(self._sent, name, entry.state == "dispatched")
+            _set_membership(self._unclaimed, name, entry.unfinished or entry.state == "sealed")
         _set_membership(self._acks, name, entry.ack_owed)
         uncleared = bool(entry.rows or (entry.is_closed and entry.row_key))
         _set_membership(self._uncleared, name, uncleared and not entry.unfinished)

@@ -8,6 +8,7 @@ from collections.abc import Awaitable, Callable, Collection, Iterable, Iterator
 from itertools import chain
 
 from quiesce.fsm.ports.outcome import BadValue, Refused
+from quiesce.fsm.tables.rollout import ErrorPolicy
 from quiesce.participants.controller.controller import RlController
 from quiesce.participants.controller.delivery import Backoff
 from quiesce.participants.controller.driver import BAD_TASK, RolloutDriver
@@ -58,9 +59,10 @@ class RolloutPump:
             )
         self.rl, self.concurrency, self.max_open_groups = rl, concurrency, max_open_groups
         self._backoff = Backoff(send_attempts, retry_delay_s, sleep)
-        self._driver = RolloutDriver(rl, self._backoff, rl._error_policy())
+        self._driver = RolloutDriver(rl, self._backoff, self._on_hold)
         self._running: dict[str, asyncio.Task[None]] = {}
-        self._slots: set[str] = set()  # the same rollouts, unless several pumps share their limit
+        self._changes = rl.bell
+        self._samples = rl.group_size
         self.last_refusal = ""
 
     @property
@@ -84,7 +86,7 @@ class RolloutPump:
             Refused: The set-up needs a repair, after which the rollouts continue. The code is
                 `gave_up`.
         """
-        self._driver.reset()
+        self._driver.reset(self._error_policy())
         self.last_refusal = ""
         try:
             async with asyncio.TaskGroup() as tasks:
@@ -110,7 +112,7 @@ class RolloutPump:
         driver = self._driver
         incarnation = self.rl.incarnation
         while not driver.broken:
-            changed = self.rl.bell.next_event()
+            changed = self._changes.next_event()
             if groups is not None and incarnation != self.rl.incarnation:
                 return  # These groups were chosen before a restore.
             self._start(tasks, self._waiting(groups))
@@ -124,18 +126,24 @@ class RolloutPump:
                 driver.evidence.conclude()
             await changed.wait()
         while driver.stopping:
-            await self.rl.bell.next_event().wait()
+            await self._changes.next_event().wait()
         for task in self._running.values():
             task.cancel()
+
+    def _error_policy(self) -> ErrorPolicy:
+        return self.rl._error_policy()
+
+    def _on_hold(self, rollout_id: str) -> None:  # noqa: ARG002
+        self._changes.notify()
 
     def _has_free_slot(self) -> bool:
         """Return whether a rollout may start. Held failures make room for more evidence (O3)."""
         evidence = self._driver.evidence
         spare = len(evidence.held)
         if spare > self.concurrency:
-            needed = evidence.tasks_needed * self.rl.group_size
+            needed = evidence.tasks_needed * self._samples
             spare = min(spare, max(needed, self.concurrency))
-        return len(self._slots) < self.concurrency + spare
+        return len(self._running) < self.concurrency + spare
 
     def _check_data_set(self) -> None:
         """Raise `BadValue` if every task, or `MAX_BAD_TASKS` in a row, could not be sent.
@@ -187,7 +195,6 @@ class RolloutPump:
             if not self._has_free_slot():
                 return
             if rollout_id not in self._running:
-                self._slots.add(rollout_id)
                 self._running[rollout_id] = tasks.create_task(self._run_rollout(rollout_id))
 
     def _may_draw(self) -> bool:
@@ -205,7 +212,7 @@ class RolloutPump:
         while True:
             changed = self.rl.bell.next_event()
             await self._tend()
-            if self.rl.owes and not self.rl.gate.closed:
+            if not self.rl.gate.closed and self.rl.owes:
                 await self._backoff.wait(self.rl.troubles)
             else:
                 with contextlib.suppress(TimeoutError):
@@ -236,5 +243,4 @@ class RolloutPump:
 
     def _free_slot(self, rollout_id: str) -> None:
         del self._running[rollout_id]
-        self._slots.discard(rollout_id)
-        self.rl.bell.notify()
+        self._changes.notify()

@@ -170,8 +170,8 @@ class JobController(RlController):
 
     def waiting_groups(self) -> list[str]:
         """Return the groups that no training step has taken yet, oldest first."""
-        entries = (entry for entry in self.ledger.entries() if not entry.is_side)
-        return list(dict.fromkeys(e.group for e in entries if e.unfinished or e.state == "sealed"))
+        entries = map(self.ledger.get, self.ledger._unclaimed)
+        return list(dict.fromkeys(entry.group for entry in entries if entry))
 
     def groups_of_other_size(self) -> list[str]:
         """Return the restored groups that were drawn with another `group_size`."""

@@ -21,13 +21,13 @@ from quiesce.fsm.ports.daemons import to_daemon
 from quiesce.fsm.ports.logs import logger
 from quiesce.fsm.ports.outcome import Refused
 from quiesce.fsm.ports.pause_block import enclosing_pause
-from quiesce.fsm.tables.rollout import POLICIES
+from quiesce.fsm.tables.rollout import POLICIES, ErrorPolicy
 from quiesce.jobs.controllers import JobController, JobPump, SideBatch, SideTask, with_generation
 from quiesce.jobs.errors import JobError, RolloutsFailed, SetupError
 from quiesce.jobs.results import Group, Rollout, as_played
 from quiesce.participants.controller.cleanup import SEND_TIMEOUT_S
 from quiesce.participants.controller.controller import RETIRE_TIMEOUT_S
-from quiesce.participants.controller.dispatch import call_gym
+from quiesce.participants.controller.dispatch import ChangeNotifier, call_gym
 from quiesce.participants.controller.recovery_steps import RecoverySteps
 from quiesce.participants.controller.steps import Task
 from quiesce.participants.controller.training_rows import digest, keys_by_rollout, with_rolled_back
@@ -54,7 +54,9 @@ class SideRollouts:
     def __init__(self, rl: JobController, concurrency: int) -> None:
         self._rl = rl
         self._concurrency = concurrency
-        self._slots: set[str] = set()
+        self._slots = asyncio.Semaphore(concurrency)
+        # A pause holds the rollouts of earlier calls, and with them their slots.
+        self._slots_in_pause = asyncio.Semaphore(concurrency)
         self._step = 0
         self._version = 0
         self._calls = Counter[str]()  # equal calls at this step, by the digest of their arguments
@@ -163,7 +165,6 @@ class SideRollouts:
             self._calls[call] += 1
         if pause := enclosing_pause():
             members = [evolve(member, during_pause=pause_id(pause)) for member in members]
-        pump = _SidePump(rl, self._concurrency, self._slots, is_paused=pause is not None)
         batch = rl.side_batches.get(name) or SideBatch(name, self._step, self._version, ())
         ids = [old if self._is_open(old) else new_id() for old in batch.rollouts]
         if ids:
@@ -171,6 +172,8 @@ class SideRollouts:
         batch = evolve(batch, rollouts=tuple(ids or (new_id() for _ in members)))
         rl.side_batches[name] = batch
         rl.side_tasks.update(zip(batch.rollouts, members, strict=True))
+        slots = self._slots_in_pause if pause else self._slots
+        pump = _SidePump(rl, batch.rollouts, self._concurrency, slots)
         self._playing[name] = asyncio.create_task(self._run(pump, batch.rollouts, shared))
         try:
             await self._playing[name]
@@ -235,26 +238,73 @@ class SideRollouts:
 
 
 class _SidePump(JobPump):
-    """Runs the rollouts of one call. The calls of a job share their `slots`."""
+    """Runs the rollouts of one call. The calls of a job share their `slots`.
+
+    Only its own rollouts wake it, because a trainer may make thousands of calls at once.
+    """
 
     def __init__(
-        self, rl: JobController, concurrency: int, slots: set[str], *, is_paused: bool
+        self,
+        rl: JobController,
+        ids: Sequence[str],
+        concurrency: int,
+        slots: asyncio.Semaphore,
     ) -> None:
         super().__init__(rl, concurrency=concurrency, max_open_groups=1)
+        members = [rl.side_tasks[rollout_id] for rollout_id in ids]
+        self._samples = sum(member.description == members[0].description for member in members)
+        self._is_paused = bool(members[0].during_pause)
+        self._gate = rl._gate_of(ids[0])
+        self._changes = ChangeNotifier()
+        self._remaining = dict.fromkeys(
+            name for name in ids if (entry := rl.ledger.get(name)) is None or entry.unfinished
+        )
         self._slots = slots
-        self._is_paused = is_paused
-        self._driver.policy = POLICIES["return"]
-        if is_paused:  # A health check would make the run wait for the end of the pause.
+        self._slot_owners: set[str] = set()
+        if self._is_paused:  # A health check would make the run wait for the end of the pause.
             self._driver.delivery.recovery = RecoverySteps(rl, checks_health=False)
 
     @property
     def refusal(self) -> Refused | None:
         return self._driver.refusal
 
-    def _waiting(self, groups: Collection[str] | None) -> Iterator[str]:
-        for rollout_id in self.rl.ledger._side:
-            if groups and rollout_id in groups and rollout_id not in self._running:
-                yield rollout_id
+    def _error_policy(self) -> ErrorPolicy:
+        return POLICIES["return"]
+
+    def _waiting(self, groups: Collection[str] | None) -> Iterator[str]:  # noqa: ARG002
+        return (name for name in self._remaining if name not in self._running)
+
+    async def _run_rollout(self, rollout_id: str) -> None:
+        await self._slots.acquire()
+        self._slot_owners.add(rollout_id)
+        await super()._run_rollout(rollout_id)
+
+    def _on_hold(self, rollout_id: str) -> None:
+        self._release_shared_slot(rollout_id)
+        super()._on_hold(rollout_id)
+
+    def _free_slot(self, rollout_id: str) -> None:
+        if not self.rl._is_unfinished(rollout_id):
+            del self._remaining[rollout_id]
+        self._release_shared_slot(rollout_id)
+        super()._free_slot(rollout_id)
+
+    def _release_shared_slot(self, rollout_id: str) -> None:
+        if rollout_id in self._slot_owners:
+            self._slot_owners.remove(rollout_id)
+            self._slots.release()
+
+    async def _keep_cleaning_up(self) -> None:
+        changed = self._changes.next_event()
+        while True:
+            await changed.wait()
+            await self._gate.wait_open()
+            changed = self._changes.next_event()
+            await self._tend()
+            # A rollout may be waiting for the session that an unacknowledged result still holds.
+            if self.rl.ledger.unacknowledged() and (self._gate.closed or self.rl.troubles):
+                await self._backoff.wait(self.rl.troubles)
+                self._changes.notify()
 
     async def _tend(self) -> None:
         if self._is_paused:  # Otherwise every sandbox would live until the pause ends.

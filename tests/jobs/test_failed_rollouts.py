@@ -5,6 +5,7 @@ import asyncio
 import pytest
 
 from quiesce import Job, Refused, RolloutsFailed, SetupError
+from quiesce.jobs.side_rollouts import _SidePump
 from tests.jobs import agents
 from tests.jobs.model import until
 from tests.jobs.support import expected, options, tasks_of
@@ -86,6 +87,26 @@ async def test_an_evaluation_continues_unless_its_weights_are_lost(model, tmp_pa
         groups = await job.evaluate(tasks)
     assert [it.result for [it] in groups] == [expected(task, 0) for task in tasks]
     assert len(model.repeated) == (0 if has_checkpoint else 4)
+
+
+async def test_waiting_evaluations_cost_nothing_and_block_no_paused_one(
+    model, tmp_path, monkeypatch
+):
+    polled = []
+    waiting = _SidePump._waiting
+    monkeypatch.setattr(_SidePump, "_waiting", lambda *it: polled.append(it[0]) or waiting(*it))
+    tasks = tasks_of(9, 6, turns=1)
+    model.holds = lambda prompt, turn: prompt.startswith("s9")
+    async with Job(tmp_path, **options(model.url, concurrency=2)) as job:
+        earlier = asyncio.gather(*(job.evaluate([task]) for task in tasks))
+        await until(lambda: len(model.held) == 2 and len(set(polled)) == 6)
+        polled.clear()
+        async with job.engine.paused("evaluation", generations="abort"):
+            [[paused]] = await job.evaluate([{"name": "paused"}])
+        assert paused.result == expected({"name": "paused"}, 0)
+        assert len(set(polled)) == 1
+        model.release()
+        assert [it.result for [[it]] in await earlier] == [expected(task, 0) for task in tasks]
 
 
 @pytest.mark.parametrize("wrong", [{"on_error": "skip"}, {"timeout_s": 0}, {"timeout_s": "5s"}])

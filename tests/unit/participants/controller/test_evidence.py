@@ -28,7 +28,7 @@ async def hold(evidence, count, *, signature=lambda n: "alike", **fields):
     ],
 )
 async def test_only_an_unlikely_streak_stops_a_job(successes, failures, streak, options, stops):
-    evidence = Evidence(lambda: None)
+    evidence = Evidence(lambda _: None)
     for add in [evidence.add_success] * successes + [evidence.add_own_failure] * failures:
         add()
     verdicts = await hold(evidence, streak, **options)
@@ -37,7 +37,7 @@ async def test_only_an_unlikely_streak_stops_a_job(successes, failures, streak, 
 
 
 async def test_one_slow_success_clears_any_number_of_fast_failures():
-    evidence = Evidence(lambda: None)
+    evidence = Evidence(lambda _: None)
     verdicts = await hold(evidence, 100)
     evidence.add_success()
     evidence.conclude()

@@ -8,6 +8,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from attrs import evolve
 
 from quiesce.demo.trainer import Anchors, TrainPump, advantages
 from quiesce.fsm.ports.outcome import Anchor, InvariantError, Refused, Unavailable
@@ -131,6 +132,23 @@ async def test_no_group_is_dropped_when_a_server_stays_unreachable(
         job.rl.open_dispatch(frozenset({"agent/0"}))
     await running
     assert job.rl.conservation()["buffered"] == 3
+
+
+async def test_keeps_errors_may_be_set_after_the_pump_is_made(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    job = world(tasks=1, group_size=1)
+    job.gym.auto = True
+    run = job.gym.run_rollout
+
+    async def failing(server: str, request: RunRequest) -> RunReply:
+        return evolve(await run(server, request), error="KeyError: 'answer'")
+
+    monkeypatch.setattr(job.gym, "run_rollout", failing)
+    pump = rollout_pump(job)
+    job.rl.keeps_errors = True
+    await pump.run()
+    assert [(it.state, it.start_overs) for it in job.rl.ledger.entries()] == [("sealed", 0)]
 
 
 async def test_failing_agent_loops_start_over_with_exponential_backoff(
