@@ -36,6 +36,7 @@ from quiesce.participants.gym.protocol.ends import RunError
 _log = logger("quiesce.pump")
 NO_TASK = "no_task"  # A group was dropped because the loader did not return its prompt.
 BAD_TASK = "bad_task"  # A group was dropped because its prompt cannot be sent.
+NOT_REPLAYED = "its failed run cannot be continued after the repair"
 # A rollout that has this many outages in a row while others succeed has a fault in its task.
 MAX_OWN_OUTAGES = 6
 _REFUSALS = {wire.TOO_LARGE: "the task is too large", NOT_FORKABLE: "the fork cannot be made"}
@@ -102,7 +103,8 @@ class RolloutDriver:
         self.last_drop = ""
         self.refusal: Refused | None = None
         self.bad_tasks = 0
-        self.evidence.has_worked |= "ends/result" in self._rl.costs.totals()
+        totals = self._rl.costs.totals()
+        self.evidence.inherit(totals.get("ends/result", 0), totals.get("ends/agent_error", 0))
 
     async def drive(self, rollout_id: str) -> None:
         """Take a rollout to an end, or back to the queue for its next run."""
@@ -164,9 +166,12 @@ class RolloutDriver:
             return MOVED if self._rl._is_unfinished(run.name) else WITHDRAWN
         if isinstance(outcome, str):
             run.reason, run.is_excused = self.delivery.recovery.excuse(entry, outcome)
+            if run.request.after_repair and outcome in (wire.RESTART_ONLY, wire.REPLAY_MISMATCH):
+                run.reason = NOT_REPLAYED
+                run.is_excused = True
             run.error = RunError(ends.LOST, wire.describe_reason(run.reason))
             return LOST
-        if is_old and outcome.error is not None and entry.reason == wire.NEEDS_REPAIR:
+        if entry.reason == wire.NEEDS_REPAIR and entry.result_digest == outcome.result_digest:
             return await self._continue_after_repair(run)
         if outcome.error_kind == ends.SETUP_ERROR and (is_old or run.request.expect != "fresh"):
             # Its journal may hold an error from before the repair.
@@ -195,7 +200,8 @@ class RolloutDriver:
     async def _received(self, run: _Run, reply: wire.RunReply) -> str:
         rl = self._rl
         await rl.keep(run.request, reply)
-        rl.costs.count("ends", reply.end)
+        if reply.error is not None:  # A result counts once it is known to be valid.
+            rl.costs.count("ends", reply.end)
         if rl.in_flight(run.request) is None:
             return WITHDRAWN
         rl.recoveries.record_end(reply)
@@ -221,11 +227,13 @@ class RolloutDriver:
         except (Refused, ValueError, OSError, TimeoutError) as error:
             _log.warning("Could not store the result of %s: %s", run.name, error)
             is_own = isinstance(error, ValueError)
+            self._rl.costs.count("ends", ends.AGENT_ERROR if is_own else "result")
             run.error = RunError(ends.BAD_RESULT if is_own else ends.LOST, str(error))
             run.reason = error.code if isinstance(error, Refused) else BAD_RESULT
             if isinstance(error, BadValue):
                 run.retries_left = 0
             return FAILED if is_own else LOST
+        self._rl.costs.count("ends", "result")
         self.evidence.add_success()
         return OK
 
@@ -259,7 +267,7 @@ class RolloutDriver:
             signature=(error.kind, error.frames),
             description=f"{self._describe(run)} failed with {_with_frames(error)}",
             retries_left=run.retries_left if will_retry else 0,
-            is_repeat=run.entry.reason == wire.NEEDS_REPAIR,
+            is_repeat=run.entry.reason in (wire.NEEDS_REPAIR, NOT_REPLAYED),
         )
         if why := await evidence.blames_setup(suspect):
             run.error = RunError(error.kind, why)
@@ -356,7 +364,7 @@ class RolloutDriver:
             elif run.reply:
                 async with rl.mutation("recover") as permit:
                     if rl.in_flight(run.request) is not None:
-                        rl.ledger._await_repair(permit, run.name)
+                        rl.ledger._await_repair(permit, run.name, run.reply.result_digest)
         finally:
             self.stopping.discard(run.name)
         return OK

@@ -54,7 +54,9 @@ class Evidence:
         self.canary = ""
         self.held: dict[Suspect, asyncio.Future[str | None]] = {}
         self._on_hold = on_hold
-        self._earlier_failures = 0
+        self._newest_hold_s = 0.0
+        self._earlier_failures = 0.0
+        self._inherited_successes = 0.0
         self._streak = defaultdict[Hashable, set[Hashable]](set)  # the tasks of each signature
         self._accepted: set[Hashable] = set()  # signatures that a restart has not mended
 
@@ -63,8 +65,16 @@ class Evidence:
         """The length of a streak that chance does not explain, at the failure rate so far."""
         if not self.has_worked:
             return MIN_TASKS
-        rate = (self._earlier_failures + 1) / (self._earlier_failures + self.successes + 2)
+        successes = self.successes + self._inherited_successes
+        rate = (self._earlier_failures + 1) / (self._earlier_failures + successes + 2)
         return max(MIN_TASKS_ONCE_WORKING, math.ceil(math.log(FALSE_ALARM_RATE, rate)))
+
+    def inherit(self, successes: float, failures: float) -> None:
+        """Start from the job's totals, which include other pumps and earlier processes."""
+        if successes and not self.has_worked:
+            self.has_worked = True
+            self._inherited_successes = successes
+            self._earlier_failures = failures
 
     def add_success(self) -> None:
         self.successes += 1
@@ -85,10 +95,15 @@ class Evidence:
         if suspect.retries_left and (self.successes or not self._is_widespread(suspect)):
             return None
         verdict = self.held[suspect] = asyncio.get_running_loop().create_future()
+        self._newest_hold_s = asyncio.get_running_loop().time()
         self._on_hold(suspect.rollout_id)
         try:
             limit_s = MAX_HOLD_BEFORE_RETRY_S if suspect.retries_left else MAX_HOLD_S
-            await asyncio.wait([verdict], timeout=limit_s)
+            while limit_s > 0 and not verdict.done():
+                newest_s = self._newest_hold_s
+                await asyncio.wait([verdict], timeout=limit_s)
+                # Long rollouts reach a bug one by one, so each new failure extends the hold.
+                limit_s = 0 if suspect.retries_left else self._newest_hold_s - newest_s
             return verdict.result() if verdict.done() else None
         finally:
             self.held.pop(suspect, None)

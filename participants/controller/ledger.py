@@ -341,10 +341,11 @@ class RolloutLedger:
         entry = self._entries[rollout_id]
         self._put(evolve(entry, reason=reason, discarded=entry.discarded + 1))
 
-    def _await_repair(self, permit: MutationPermit, rollout_id: str) -> None:
+    def _await_repair(self, permit: MutationPermit, rollout_id: str, result: str) -> None:
         """Record that the run's failure was not its own, so that its next run replays it (O4)."""
         permit.check("recover")
-        self._put(evolve(self._entries[rollout_id], reason=NEEDS_REPAIR))
+        entry = self._entries[rollout_id]
+        self._put(evolve(entry, reason=NEEDS_REPAIR, result_digest=result, start_overs=0))
 
     def seal(
         self, permit: MutationPermit, rollout_id: str, result: str, row: str, rows: tuple[str, ...]

@@ -142,7 +142,9 @@ class RolloutPump:
         spare = len(evidence.held)
         if spare > self.concurrency:
             needed = evidence.tasks_needed * self._samples
-            spare = min(spare, max(needed, self.concurrency))
+            # Replayed failures are no new evidence, and would make a false alarm permanent.
+            repeats = sum(suspect.is_repeat for suspect in evidence.held)
+            spare = min(spare, max(needed, self.concurrency) + repeats)
         return len(self._running) < self.concurrency + spare
 
     def _check_data_set(self) -> None:

@@ -51,15 +51,37 @@ async def test_rollouts_keep_their_turns_and_sessions_over_a_repair(model, tmp_p
     tasks = tasks_of(1, 30)
     given = options(model.url, agent=agent, group_size=1, concurrency=2, on_error="return")
     async with Job(tmp_path / "job", **given) as job:
-        for _ in range(2):
+        for tried in (10, 20):
             with pytest.raises(SetupError, match="FileNotFoundError"):
                 await job.play(1, tasks)
-    assert len(model.calls) == 10 * 3
+            assert len(model.calls) == tried * 3
     repaired.touch()
     async with Job(tmp_path / "job", **given) as job:
         groups = await job.play(1, tasks)
     assert [it.reward for [it] in groups] == [expected(task, 0)["reward"] for task in tasks]
     assert not model.repeated
+
+
+@pytest.mark.parametrize("has_journals", [True, False])
+async def test_invalid_rewards_are_computed_again_after_a_repair(model, tmp_path, has_journals):
+    url = f"{model.url}/v1"
+    repaired = tmp_path / "repaired"
+
+    async def agent(task):
+        result = await agents.add_up(task, model=url)
+        return result if repaired.exists() else {"reward": "high"}
+
+    tasks = tasks_of(1, 8, turns=1)
+    given = options(model.url, agent=agent, group_size=1, on_error="return", max_start_overs=0)
+    async with Job(tmp_path / "job", keep_rollouts=has_journals, **given) as job:
+        for _ in range(2):
+            with pytest.raises(SetupError, match="high"):
+                await job.play(1, tasks)
+        repaired.touch()
+        groups = await job.play(1, tasks)
+    assert [it.result for [it] in groups] == [expected(task, 0) for task in tasks]
+    attempts = {it.attempts for [it] in groups}
+    assert attempts == set(model.calls.values()) == {1 if has_journals else 3}
 
 
 @pytest.mark.parametrize("has_checkpoint", [True, False])

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 
 from quiesce.fsm.ports.outcome import Refused
-from quiesce.participants.gym.protocol import wire
+from quiesce.participants.gym.protocol import ends, wire
 from quiesce.participants.gym.servers.runs.rollout_states import (
     RetainedResult,
     RolloutState,
@@ -98,8 +98,10 @@ def recovered_state(
     state = next(
         (found for found in best_first if found and _matches_request(found, request)), None
     )
-    if request.after_repair and isinstance(state, RetainedResult) and state.reply.error is not None:
-        return _before_failure(state.reply, request)
+    if request.after_repair and isinstance(state, RetainedResult):
+        # Even a run without an error has failed if the trainer could not store its result.
+        is_final = state.reply.error_kind == ends.TIMEOUT
+        return state if is_final else _before_failure(state.reply, request)
     return state
 
 

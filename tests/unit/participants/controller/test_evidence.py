@@ -4,7 +4,8 @@ import asyncio
 
 import pytest
 
-from quiesce.participants.controller.evidence import Evidence, Suspect
+from quiesce.participants.controller.evidence import MAX_HOLD_S, Evidence, Suspect
+from quiesce.participants.testing.virtual_time import VirtualTimeLoop
 
 
 async def hold(evidence, count, *, signature=lambda n: "alike", **fields):
@@ -42,3 +43,28 @@ async def test_one_slow_success_clears_any_number_of_fast_failures():
     evidence.add_success()
     evidence.conclude()
     assert not any(await verdicts)
+
+
+async def test_a_new_pump_knows_that_the_policy_mostly_fails():
+    evidence = Evidence(lambda _: None)
+    evidence.inherit(successes=10, failures=90)
+    verdicts = await hold(evidence, 30)
+    evidence.conclude()
+    assert not any(await verdicts)
+
+
+@pytest.mark.parametrize(("quiet_s", "stops"), [(MAX_HOLD_S - 1, True), (MAX_HOLD_S + 1, False)])
+def test_failures_stay_held_while_long_rollouts_keep_failing(quiet_s, stops):
+    async def play():
+        evidence = Evidence(lambda _: None)
+        verdicts = []
+        for n in range(8):
+            await asyncio.sleep(0.7 * MAX_HOLD_S)
+            suspect = Suspect(f"p{n}", n, "alike", "it failed")
+            verdicts.append(asyncio.create_task(evidence.blames_setup(suspect)))
+        await asyncio.sleep(quiet_s)
+        evidence.conclude()
+        return await asyncio.gather(*verdicts)
+
+    with asyncio.Runner(loop_factory=VirtualTimeLoop) as runner:
+        assert set(map(bool, runner.run(play()))) == {stops}
