@@ -67,7 +67,13 @@ class SideRollouts:
         """Continue from the checkpoint of `step`, without what later weights have sampled."""
         self._step = self._version = step
         for batch in list(self._rl.side_batches.values()):
-            if batch.newest_version > step:
+            # If an equal call had returned, the trainer may or may not repeat it. These rollouts
+            # could then go to the call for another model.
+            call, number = batch.name.rsplit(".", 1)
+            is_ambiguous = (
+                number != "1" and f"{call}.{int(number) - 1}" not in self._rl.side_batches
+            )
+            if batch.newest_version > step or is_ambiguous:
                 await self._release(batch.name)
 
     def advance(self, step: int, version: int | None) -> None:

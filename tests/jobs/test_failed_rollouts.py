@@ -111,6 +111,24 @@ async def test_an_evaluation_continues_unless_its_weights_are_lost(model, tmp_pa
     assert len(model.repeated) == (0 if has_checkpoint else 4)
 
 
+async def test_a_sweep_that_skips_finished_models_adopts_no_other_models_turns(model, tmp_path):
+    tasks = tasks_of(9, 1)
+    async with Job(tmp_path, **options(model.url)) as job:
+        await job.evaluate(tasks)
+        model.version = 1
+        model.holds = lambda prompt, turn: turn == 2
+        evaluating = asyncio.create_task(job.evaluate(tasks))
+        await until(lambda: model.held)
+    await asyncio.gather(evaluating, return_exceptions=True)
+    await until(lambda: not model.held)
+    model.release()
+    async with Job(tmp_path, **options(model.url)) as job:
+        for version in (1, 2):
+            model.version = version
+            await job.evaluate(tasks)
+            assert set(model.versions.values()) == {version}
+
+
 async def test_waiting_evaluations_cost_nothing_and_block_no_paused_one(
     model, tmp_path, monkeypatch
 ):
