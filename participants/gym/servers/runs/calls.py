@@ -76,7 +76,7 @@ class CallSender:
         if router.retries is None or kind is None:
             return await send()
         server = entry.server if entry else router.policy
-        call = retries.Call(
+        call = retries.RepeatableCall(
             server=server,
             name="The model server" if server == router.policy else f"The server {server}",
             kind=kind,

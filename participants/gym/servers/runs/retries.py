@@ -73,7 +73,7 @@ class NeedsRepair(Exception):
 
 
 @frozen
-class Call:
+class RepeatableCall:
     """A request that is safe to repeat.
 
     Attributes:
@@ -128,7 +128,7 @@ class _Error:
     meaning: blame.Blame
     is_unreachable: bool = False
 
-    def describe(self, call: Call) -> str:
+    def describe(self, call: RepeatableCall) -> str:
         words = " ".join(call.mask(self.text).split())[:SHOWN_CHARS]
         if self.is_unreachable:
             return (
@@ -176,7 +176,7 @@ class Retries:
         self._usual_statuses = set[tuple[str, int]]()  # of tools, for which waiting did not help
         self._warned_at_s: dict[tuple[str, int, str], float] = {}
 
-    async def outcome_of(self, call: Call) -> Outcome:
+    async def outcome_of(self, call: RepeatableCall) -> Outcome:
         """Send a call until there is an outcome for the agent. Raises NeedsRepair."""
         if call.kind == "tool":
             service = self._service(call.server)
@@ -218,7 +218,7 @@ class Retries:
                 await call.until_open()
 
     async def _verdict(
-        self, call: Call, service: _Service, error: _Error, suspicion: _Suspicion
+        self, call: RepeatableCall, service: _Service, error: _Error, suspicion: _Suspicion
     ) -> str | None:
         """Return why the agent gets a model's error, or None to try again. Raises NeedsRepair."""
         if call.kind == "tool":
@@ -246,7 +246,7 @@ class Retries:
         return await self._verdict_by_evidence(call, service, error, suspicion)
 
     async def _verdict_by_evidence(
-        self, call: Call, service: _Service, error: _Error, suspicion: _Suspicion
+        self, call: RepeatableCall, service: _Service, error: _Error, suspicion: _Suspicion
     ) -> str | None:
         waited_s = now_s() - suspicion.since_s
         is_unknown = error.meaning == blame.UNKNOWN
@@ -275,7 +275,9 @@ class Retries:
             return UNEXPLAINED
         return UNPROVEN if service.good_body is None else REFUSED
 
-    def _passes_on(self, call: Call, error: _Error, waited_s: float, pause_s: float) -> bool:
+    def _passes_on(
+        self, call: RepeatableCall, error: _Error, waited_s: float, pause_s: float
+    ) -> bool:
         """Return whether the agent gets an error without a verdict, as that of a tool (W84)."""
         if call.kind != "tool":
             return call.kind == "query" and error.meaning != blame.TRY_LATER
@@ -309,7 +311,7 @@ class Retries:
         ends_s.clear()
         return True
 
-    def _warn(self, call: Call, error: _Error, consequence: str) -> None:
+    def _warn(self, call: RepeatableCall, error: _Error, consequence: str) -> None:
         """Log an error, at most once a minute for each server and status."""
         key = call.server, error.status, consequence
         if now_s() - self._warned_at_s.get(key, -math.inf) >= 60:
@@ -317,7 +319,7 @@ class Retries:
             log.warning("%s %s", consequence, error.describe(call))
 
 
-async def _answers_others(call: Call, service: _Service, *, tries: int) -> bool | None:
+async def _answers_others(call: RepeatableCall, service: _Service, *, tries: int) -> bool | None:
     """Return whether a request that is sent from now on succeeds, or None if there is none."""
     since_s = now_s()
     await call.until_open()
@@ -353,7 +355,7 @@ def _plain_request(body: bytes) -> bytes | None:
     return json.dumps(fields | {prompt: _PROBE_PROMPTS[prompt]}).encode()
 
 
-def _may_lack_route(call: Call, error: _Error) -> bool:
+def _may_lack_route(call: RepeatableCall, error: _Error) -> bool:
     """Return whether an error may only mean that the server does not offer this API."""
     if blame.blame_for(httpx.codes.NOT_FOUND, error.text) != blame.UNKNOWN:
         return False  # Its words name another cause.
