@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import json
 import re
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from typing import Final, Literal
 
 from quiesce.participants.rollouts.json_values import json_of, mapping
@@ -28,8 +28,13 @@ ERRORS: tuple[tuple[Blame, str, str], ...] = (
     (REQUEST, "SGLang, llama.cpp", r"(exceeds?|longer than) the [\w' ]{0,20}context"),
     (REQUEST, "OpenAI, Anthropic, Groq", r"request.too.large|string_above_max_length"),
     (REQUEST, "Gemini", r"exceeds the maximum number of tokens"),
+    (REQUEST, "Anthropic, OpenAI", r"exceed context limit|tokens exceed the configured limit"),
+    (REQUEST, "TGI, Bedrock", r"`inputs` tokens \+ `max_new_tokens`|too many input tokens"),
+    (REQUEST, "Cerebras, Vertex", r"length is \d+ while limit is|request payload size exceeds"),
     # Its content is refused.
     (REQUEST, "OpenAI, LiteLLM", r"content.?policy.?violation|invalid_prompt|invalid_image"),
+    (REQUEST, "OpenAI", r"bio_policy|misalignment_policy_violation|invalid_base64_image"),
+    (REQUEST, "OpenAI", r"image_(file_)?too_|image_parse_error|(unsupported|empty)_image_"),
     (REQUEST, "Azure, Anthropic", r"content.filter|ResponsibleAIPolicyViolation"),
     (REQUEST, "OpenRouter", r"requires moderation|input was flagged|flagged_input"),
     (REQUEST, "Gemini, DashScope", r"PROHIBITED_CONTENT|data_inspection_failed"),
@@ -44,12 +49,15 @@ ERRORS: tuple[tuple[Blame, str, str], ...] = (
     (SETUP, "OpenAI", r"insufficient_quota|exceeded your current quota|billing_(hard|not_active)"),
     (SETUP, "Anthropic", r"billing_error|credit balance is too low|specified [\w ]*usage limits"),
     (SETUP, "OpenRouter, DeepSeek", r"insufficient (credits|balance)|key limit exceeded"),
-    (SETUP, "LiteLLM", r"budget.?exceeded|ExceededBudget|budget has been exceeded"),
+    (SETUP, "LiteLLM", r"budget.?exceeded|ExceededBudget|budget has been exceeded|crossed budget"),
+    (SETUP, "xAI", r"used all available credits"),
     # A key or a certificate is wrong.
     (SETUP, "OpenAI", r"invalid_api_key|account_deactivated|unsupported_country"),
     (SETUP, "Anthropic, LiteLLM", r"authentication.?error|organization has been disabled"),
     (SETUP, "Gemini", r"API_KEY_INVALID|API key (not valid|expired)|FAILED_PRECONDITION"),
     (SETUP, "Bedrock", r"(AccessDenied|UnrecognizedClient|ExpiredToken)Exception"),
+    (SETUP, "Bedrock", r"security token included in the request|unable to locate credentials"),
+    (SETUP, "LiteLLM", r"expired_key|token_not_found_in_db|_model_access_denied"),
     (SETUP, "OpenSSL", r"CERTIFICATE_VERIFY_FAILED"),
     # The model's name is wrong.
     (SETUP, "OpenAI, Azure, Groq", r"model_not_found|DeploymentNotFound|model_decommissioned"),
@@ -63,7 +71,12 @@ ERRORS: tuple[tuple[Blame, str, str], ...] = (
     (TRY_LATER, "OpenAI, Anthropic", r'"(server_error|api_error|timeout_error)"'),
     (TRY_LATER, "Gemini", r'"status": ?"(UNAVAILABLE|INTERNAL|DEADLINE_EXCEEDED)"'),
     (TRY_LATER, "Bedrock", r"(Throttling|ModelNotReady|ModelTimeout|InternalServer)Exception"),
-    (TRY_LATER, "LiteLLM", r"no deployments available|connection.?error"),
+    (TRY_LATER, "LiteLLM", r"no deployments available|no healthy deployments|no_db_connection"),
+    (
+        TRY_LATER,
+        "LiteLLM, Mistral",
+        r"APIConnectionError|connection[ _]error|tier capacity exceeded",
+    ),
     (TRY_LATER, "vLLM", r"engine.?(core.?)?(is.)?dead|EngineCore encountered|loop has errored"),
     (TRY_LATER, "SGLang", r"(request|generation) (is |was )?aborted|queue is full"),
     (TRY_LATER, "local servers", r"out of memory|shutting down|loading model"),
@@ -77,6 +90,7 @@ STATUSES: Mapping[int, Blame] = {
     **dict.fromkeys((408, 429, 502, 503, 504, 520, 521, 522, 523, 524, 529), TRY_LATER),
 }
 MAX_ERROR_CHARS = 4000  # A longer error quotes the request, which may contain any words.
+QUOTE_WORDS = 4  # Fewer words in a row may be in both an error and its request by chance.
 
 _PATTERNS = [(blame, re.compile(pattern, re.IGNORECASE)) for blame, _, pattern in ERRORS]
 _INNER_STATUS = re.compile(r'"(?:code|status|status_code)": ?"?([45]\d\d)\b')
@@ -84,6 +98,8 @@ _INVALID = re.compile(
     r'"(type|code|error_type)": ?"(invalid_request|bad.?request|validation)', re.IGNORECASE
 )
 _MAY_HAVE_ERROR = re.compile(rb'"error"(?!: ?null)')
+_ESCAPE = re.compile(r"\\+(?:u([0-9a-fA-F]{4})|[nrt])")
+_WORD = re.compile(r"\w+|[^\x00-\x7f]", re.ASCII)  # Some scripts have no spaces.
 
 
 def blame_for(status: int, error: str) -> Blame:
@@ -97,6 +113,33 @@ def blame_for(status: int, error: str) -> Blame:
         if pattern.search(error, 0, MAX_ERROR_CHARS):
             return blame
     return STATUSES.get(real_status(status, error), UNKNOWN)
+
+
+def without_quotes(error: str, request: str) -> str:
+    """Return the beginning of an error, with "..." for each passage that is from the request."""
+    error = _unescaped(error[:MAX_ERROR_CHARS])
+    words = list(_WORD.finditer(error))
+    phrases = list(_phrases(error))
+    quoted = set(phrases).intersection(_phrases(_unescaped(request)))
+    parts = []
+    position = 0
+    for index, phrase in enumerate(phrases):
+        if phrase in quoted:
+            if words[index].start() >= position:
+                parts.append(error[position : words[index].start()])
+            position = words[index + QUOTE_WORDS - 1].end()
+    return "...".join([*parts, error[position:]])
+
+
+def _phrases(text: str) -> Iterator[tuple[str, ...]]:
+    words = _WORD.findall(text)
+    return zip(*(words[start:] for start in range(QUOTE_WORDS)), strict=False)
+
+
+def _unescaped(text: str) -> str:
+    """Resolve escapes at any depth, because a server may quote a request as JSON or as a repr."""
+    text = _ESCAPE.sub(lambda escape: chr(int(escape[1], 16)) if escape[1] else " ", text)
+    return text.encode(errors="replace").decode()
 
 
 def real_status(status: int, error: str) -> int:

@@ -86,6 +86,7 @@ class CallSender:
             probe=partial(self._probe, server, request),
             waiting=partial(self._waiting, entry),
             until_open=partial(self._gate.until, lambda: not self._gate.closed),
+            clock_s=self._run.clock.holds.open.read_s,
             mask=lambda text: self._run.journal.keys.mask_error(
                 other_hosts.without_keys(request, text)
             ),

@@ -5,6 +5,7 @@ from __future__ import annotations
 import traceback
 from collections.abc import Callable, Iterator
 from itertools import starmap
+from urllib.parse import unquote
 
 from quiesce.participants import open_files
 from quiesce.participants.gym.protocol import blame, ends, wire
@@ -151,7 +152,8 @@ def verdict_on(outcome: Outcome) -> str | None:
 
 
 def describe_reply(reply: Reply) -> str:
-    words = " ".join((blame.error_in(reply.status, reply.body) or "").split())
+    words = unquote(dict(reply.headers).get(retries.WORDS, ""))
+    words = words or " ".join((blame.error_in(reply.status, reply.body) or "").split())
     return f"status {reply.status}: {words[: retries.SHOWN_CHARS]}"
 
 

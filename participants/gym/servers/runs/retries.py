@@ -17,6 +17,7 @@ from contextlib import AbstractContextManager, suppress
 from datetime import UTC, datetime
 from email.utils import parsedate_to_datetime
 from typing import Literal
+from urllib.parse import quote
 
 import httpx
 from attrs import define, evolve, field, frozen
@@ -50,15 +51,18 @@ REFUSED = "refused"  # The request is at fault, and the agent may handle that.
 UNPROVEN = "unproven"  # The same, but so far only a probe has succeeded, and no agent's request.
 UNEXPLAINED = "unexplained"  # Only this request fails, but the server does not blame it.
 NO_ROUTE = "no_route"  # Nothing has worked on this route, so the agent may be trying it out.
+WORDS = "x-quiesce-error-words"  # beside a verdict: the error without prompts and keys (W29)
 
 _MODEL_NAME = re.compile(rb'"model":\s*"([^"]{0,200})"')
 # With these, a provider extends a stored conversation or calls tools itself.
 _HAS_EFFECTS = re.compile(rb'"(conversation|container|mcp_servers|server_label)":')
-# The exceptions of httpx and aiohttp for a connection that was refused or lost.
+# The exceptions of HTTP clients for a connection that was refused or lost.
 _CONNECTION_ERROR = re.compile(
     r"Connect|(Read|Write|RemoteProtocol|Proxy|ClientOS|ClientPayload)Error|Disconnected"
+    r"|SSLEOFError|BrokenPipeError|IncompleteRead"
 )
 _OWN_REFUSALS = (wire.TOKENS_MISSING, wire.IO_ERROR, wire.PARKED, wire.CONFLICT, wire.STALE_ATTEMPT)
+_IF_OPTIONAL = " If the agent has a fallback of its own, make the call in a `quiesce.gym.step`."
 _GREETING = "Say OK."
 _PROBE_PROMPTS = {
     "messages": [{"role": "user", "content": _GREETING}],
@@ -84,6 +88,7 @@ class RepeatableCall:
         probe: Sends another body to the same URL with the same key, outside the rollout.
         waiting: Encloses the time between two tries.
         until_open: Waits for the end of any pause.
+        clock_s: Returns a time that leaves out pauses.
         mask: Removes keys from a message.
     """
 
@@ -96,7 +101,12 @@ class RepeatableCall:
     probe: Callable[[bytes], Awaitable[Outcome]]
     waiting: Callable[[], AbstractContextManager[None]]
     until_open: Callable[[], Awaitable[None]]
+    clock_s: Callable[[], float]
     mask: Callable[[str], str]
+
+    def without_quotes(self, error: str) -> str:
+        """Remove from an error what it quotes of this request, except for the model's name."""
+        return blame.without_quotes(error, _MODEL_NAME.sub(b"", self.body).decode(errors="replace"))
 
 
 @define
@@ -120,7 +130,7 @@ class _Service:
 
 @frozen
 class _Error:
-    """A failed try. For a lost connection, `reply` is the 502 that a proxy would send."""
+    """A failed try. For a lost connection, `reply` is the 502 or 504 that a proxy would send."""
 
     reply: Reply
     status: int
@@ -128,8 +138,11 @@ class _Error:
     meaning: blame.Blame
     is_unreachable: bool = False
 
+    def words(self, call: RepeatableCall) -> str:
+        return " ".join(call.without_quotes(call.mask(self.text)).split())[:SHOWN_CHARS]
+
     def describe(self, call: RepeatableCall) -> str:
-        words = " ".join(call.mask(self.text).split())[:SHOWN_CHARS]
+        words = self.words(call)
         if self.is_unreachable:
             return (
                 f"{call.name} cannot be reached. Check its URL, and that it is running. The error "
@@ -143,21 +156,21 @@ class _Suspicion:
     """The evidence against one request.
 
     Attributes:
+        sent_s: When it was first sent.
         strikes: How often in a row it has failed while others succeeded.
-        met_outage: Whether others have failed too.
         meaning: What its latest errors mean, and `since_s` is when those began.
     """
 
+    sent_s: float
     recoveries: int = 0
     strikes: int = 0
-    met_outage: bool = False
     meaning: blame.Blame | None = None
     since_s: float = 0.0
 
-    def record(self, error: _Error) -> None:
+    def record(self, error: _Error, at_s: float) -> None:
         if error.meaning != self.meaning:
             self.meaning = error.meaning
-            self.since_s = now_s()
+            self.since_s = at_s
 
 
 class Retries:
@@ -183,13 +196,13 @@ class Retries:
         else:
             model = _MODEL_NAME.search(call.body)
             service = self._service(call.server, call.path, model and model[1])
-        suspicion = _Suspicion()
+        suspicion = _Suspicion(now_s())
         pauses_s = growing_pauses_s()
         deadline_s = math.inf
         while True:
             sent_s = now_s()
             outcome = await call.send()
-            error = _tool_error(outcome) if call.kind == "tool" else _model_error(outcome)
+            error = _tool_error(outcome) if call.kind == "tool" else _model_error(call, outcome)
             if error is None:
                 if isinstance(outcome, Reply) and outcome.status < 300:
                     self._answering.add(call.server)
@@ -198,22 +211,24 @@ class Retries:
                     service.worked_at_s = max(service.worked_at_s, sent_s)
                     service.recoveries += suspicion.meaning is not None
                 return outcome
-            suspicion.record(error)
+            suspicion.record(error, call.clock_s())
             pause_s = next(pauses_s)
             if requested_s := retry_after_s(dict(error.reply.headers)):
                 pause_s = requested_s + random.uniform(0.0, min(pause_s, 1.0))
-            if self._passes_on(call, error, now_s() - suspicion.since_s, pause_s):
+            if self._passes_on(call, error, call.clock_s() - suspicion.since_s, pause_s):
                 return outcome
-            deadline_s = min(deadline_s, now_s() + MAX_WAIT_S)
+            deadline_s = min(deadline_s, call.clock_s() + MAX_WAIT_S)
             with call.waiting():
                 if verdict := await self._verdict(call, service, error, suspicion):
-                    return evolve(error.reply, headers=(*error.reply.headers, (VERDICT, verdict)))
-                if now_s() + pause_s > deadline_s:
+                    added = (VERDICT, verdict), (WORDS, quote(error.words(call)))
+                    return evolve(error.reply, headers=(*error.reply.headers, *added))
+                if call.clock_s() + pause_s > deadline_s:
                     raise NeedsRepair(
                         f"A call would have to wait for more than {MAX_WAIT_S / 60:.0f} minutes. "
                         f"{error.describe(call)}"
                     )
-                self._warn(call, error, "Calls wait, and are sent again.")
+                advice = _IF_OPTIONAL if call.kind == "judge" else ""
+                self._warn(call, error, f"Calls wait, and are sent again.{advice}")
                 await asyncio.sleep(pause_s)
                 await call.until_open()
 
@@ -226,7 +241,7 @@ class Retries:
         if error.meaning == blame.REQUEST:
             return REFUSED
         has_worked = service.good_body is not None
-        waited_s = now_s() - suspicion.since_s
+        waited_s = call.clock_s() - suspicion.since_s
         may_lack_route = not has_worked and _may_lack_route(call, error)
         if may_lack_route and not await _answers_others(call, service, tries=1):
             return NO_ROUTE
@@ -241,14 +256,15 @@ class Retries:
                 suspicion.recoveries = service.recoveries
                 suspicion.strikes = 0
                 return None
-        if error.meaning == blame.SETUP and not has_worked:
+        # An account that is nearly empty may still pay for a short probe, so that proves nothing.
+        if error.meaning == blame.SETUP and error.status in blame.STATUSES and not has_worked:
             raise NeedsRepair(error.describe(call))
         return await self._verdict_by_evidence(call, service, error, suspicion)
 
     async def _verdict_by_evidence(
         self, call: RepeatableCall, service: _Service, error: _Error, suspicion: _Suspicion
     ) -> str | None:
-        waited_s = now_s() - suspicion.since_s
+        waited_s = call.clock_s() - suspicion.since_s
         is_unknown = error.meaning == blame.UNKNOWN
         # What the model generates can cause an unknown error, and that goes for a probe too.
         is_working = await _answers_others(call, service, tries=STRIKES if is_unknown else 1)
@@ -256,9 +272,12 @@ class Retries:
             is_working = is_unknown
         if not is_working:
             suspicion.strikes = 0
-            suspicion.met_outage = True
             limit_s = BRIEF_WAIT_S if error.status < 500 else UNKNOWN_WAIT_S
-            if error.meaning == blame.SETUP or (is_unknown and waited_s >= limit_s):
+            # A model is missing for a moment while its adapter is loaded again.
+            may_be_loading = error.status == 404 and service.good_body is not None
+            if error.meaning == blame.SETUP and not may_be_loading:
+                limit_s = 0.0
+            if error.meaning != blame.TRY_LATER and waited_s >= limit_s:
                 raise NeedsRepair(error.describe(call))
             return None
 
@@ -266,8 +285,10 @@ class Retries:
         is_sample = call.kind == "policy" and service.may_be_trained
         is_refusal = is_unknown and error.status < 500
         needed = STRIKES
-        if is_refusal or (is_unknown and is_sample):  # A second sample would hide a bad one.
-            needed = 2 if suspicion.met_outage else 1
+        if is_unknown and is_sample:  # A second sample would hide a bad one.
+            needed = 2 if service.failed_at_s > suspicion.sent_s - BRIEF_WAIT_S else 1
+        elif is_refusal:  # An outage may have ended just before the probe.
+            needed = 2
         if suspicion.strikes < needed:
             return None
         self._warn(call, error, "A request fails although others succeed, so its agent is told.")
@@ -364,14 +385,18 @@ def _may_lack_route(call: RepeatableCall, error: _Error) -> bool:
     return blame.may_lack_route(error.status) or error.status == 400
 
 
-def _model_error(outcome: Outcome) -> _Error | None:
+def _model_error(call: RepeatableCall, outcome: Outcome) -> _Error | None:
     """Return the error of a model server, or None if the outcome goes to the agent as it is."""
     if isinstance(outcome, Failure):
-        if not _CONNECTION_ERROR.search(outcome.kind):
+        if _CONNECTION_ERROR.search(outcome.kind):
+            status = 502
+        elif call.kind == "judge" and "Timeout" in outcome.kind:
+            status = 504
+        else:
             return None
         words = f"{outcome.kind}: {outcome.message}"
-        reply = Reply(502, (), words.encode(errors="replace"))
-        return _Error(reply, 502, words, blame.blame_for(502, words), is_unreachable=True)
+        reply = Reply(status, (), words.encode(errors="replace"))
+        return _Error(reply, status, words, blame.blame_for(status, words), is_unreachable=True)
     headers = dict(outcome.headers)
     if wire.ROW in headers or ends.HEADER in headers or UNPARSABLE in outcome.headers:
         return None
@@ -382,7 +407,9 @@ def _model_error(outcome: Outcome) -> _Error | None:
     if code in _OWN_REFUSALS:
         return None
     status = blame.real_status(outcome.status, text)
-    meaning = blame.UNKNOWN if code == wire.GENERATION_FAILED else blame.blame_for(status, text)
+    # Searching a long prompt is slow, and a busy server, which refuses many calls, quotes none.
+    words = text if status in blame.STATUSES else call.without_quotes(text)
+    meaning = blame.UNKNOWN if code == wire.GENERATION_FAILED else blame.blame_for(status, words)
     if code == wire.UNREACHABLE:
         return _Error(outcome, status, str(own["detail"]), meaning, is_unreachable=True)
     return _Error(outcome, status, text, meaning)

@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import asyncio
+import itertools
 import json
+import ssl
 import urllib.error
 import urllib.request
 
@@ -50,11 +52,22 @@ class Provider(Upstream):
 class World(GymHarness):
     """Its agent sends the prompts "a", "b" and "c" to a host, and returns their statuses."""
 
-    def __init__(self, root, host, error_for, *, paths=(CHAT,) * 3, raises=False, mode="stateless"):
+    def __init__(
+        self,
+        root,
+        host,
+        error_for,
+        *,
+        paths=(CHAT,) * 3,
+        prompts="abc",
+        raises=False,
+        mode="stateless",
+    ):
         provider = Provider(error_for)
         super().__init__(root, self._loop, provider, {"tokens": "given"}, codec=None, mode=mode)
         self.host = host
         self.paths = paths
+        self.prompts = prompts
         self.raises = raises
         for path in (CHAT, "/search"):
             self.counter.app.router.routes.append(Route(path, provider.answer, methods=["POST"]))
@@ -73,7 +86,7 @@ class World(GymHarness):
     async def _ask(self, client):
         statuses = []
         headers = {"authorization": f"Bearer {KEY}"}
-        for path, prompt in zip(self.paths, "abc", strict=False):
+        for path, prompt in zip(self.paths, self.prompts, strict=False):
             body = json.dumps({"model": "m", "messages": [{"content": prompt}]}).encode()
             if self.host == "episode":
                 request = EpisodeRequest("POST", path, headers, body, is_turn=False)
@@ -109,6 +122,11 @@ def play(*arguments, **options):
         (429, 'You exceeded your current quota", "status": "RESOURCE_EXHAUSTED"', "try_later"),
         (429, 'Request too large for m", "code": "rate_limit_exceeded"', "request"),
         (404, "The model `m` does not exist.", "setup"),
+        (429, "Your team has either used all available credits or reached its limit.", "setup"),
+        (429, "No deployments available - crossed budget", "setup"),
+        (400, "There are no healthy deployments for this model", "try_later"),
+        (200, '{"code": "image_too_large"}', "request"),
+        (400, "Bad arguments: except ConnectionError", "unknown"),
         (403, "m requires moderation.", "request"),
         (500, 'Failed to parse tool call", "type": "server_error"', "request"),
         (400, "EngineDeadError", "try_later"),
@@ -177,7 +195,8 @@ def test_an_error_that_only_one_request_gets_goes_to_its_agent(tmp_path, host, e
     reply, prompts = play(tmp_path, host, {"b": error}.get)
     assert reply.error_kind == kind
     if kind is None:
-        assert (reply.result, prompts.count("b")) == ([200, error[0], 200], 1)
+        tries = 2 if error[0] == 403 and host != "policy" else 1
+        assert (reply.result, prompts.count("b")) == ([200, error[0], 200], tries)
 
 
 @pytest.mark.parametrize("error", [(400, "prompt is too long"), (403, "No."), (500, "Oops.")])
@@ -234,7 +253,7 @@ async def test_a_client_whose_socket_is_closed_after_a_reply_gets_retries_and_pr
         world = GymHarness(tmp_path, loop)
         world.agent._router.retries = retries.Retries(waits_for_start=False)
         assert (await world.run()).result == [200, 403]
-    assert judge.prompts == ["a", "a", "b", "a"]
+    assert judge.prompts == ["a", "a", "b", "a", "b", "a"]
 
 
 def test_a_stateless_tool_is_waited_for_until_that_was_in_vain(tmp_path):
@@ -258,3 +277,69 @@ async def test_a_status_that_a_working_tool_always_gives_is_scored(tmp_path, fai
     world = World(tmp_path, "tools", errors.get, paths=["/search"] * 3, mode="restart_only")
     kinds = [(await world.run(attempt_index=n, lineage=n)).error_kind for n in range(3)]
     assert kinds == ["tool_server", "tool_server", last_kind]
+
+
+@pytest.mark.parametrize("words", ["AuthenticationError", "rate limit", "context length"])
+def test_a_prompt_that_an_error_quotes_decides_nothing_and_is_not_logged(tmp_path, caplog, words):
+    prompt = f'Fix the "{words}"\nin my café app.'
+    errors = {prompt: (500, f"Cannot render {prompt!r}")}
+    reply, prompts = play(tmp_path, "policy", errors.get, prompts=[prompt])
+    assert (reply.error_kind, prompts.count(prompt)) == ("task_error", 1)
+    assert "Cannot render" in reply.error
+    assert words not in caplog.text + reply.error
+
+
+def test_a_first_task_with_an_error_of_the_set_up_does_not_stop_the_others(tmp_path):
+    reply, _ = play(tmp_path, "policy", {"a": NO_CREDIT}.get)
+    assert reply.error_kind == "task_error"
+    assert KEY not in reply.error
+
+
+@pytest.mark.parametrize("host", HOSTS[1:])
+def test_a_judges_error_that_ends_before_the_probe_is_not_scored(tmp_path, host):
+    errors = {"b": (400, "No.")}
+    assert play(tmp_path, host, lambda prompt: errors.pop(prompt, None))[0].result == [200] * 3
+
+
+def test_a_turn_that_fails_at_the_end_of_an_outage_is_repeated(tmp_path):
+    statuses = iter([200, 400, 400, 400, 400, 200, 400])
+    errors = {400: (400, "No.")}
+    assert (
+        play(tmp_path, "policy", lambda _: errors.get(next(statuses, 200)))[0].result == [200] * 3
+    )
+
+
+def test_a_model_may_be_missing_for_a_moment(tmp_path):
+    errors = iter([None] + [(404, "The model `m` does not exist.")] * 4)
+    assert play(tmp_path, "policy", lambda _: next(errors, None))[0].result == [200] * 3
+
+
+@pytest.mark.parametrize("error", [httpx.ReadTimeout(""), TimeoutError(), ssl.SSLEOFError()])
+@pytest.mark.parametrize(("times", "kind"), [(6, None), (99, "task_error")])
+def test_a_judge_that_does_not_answer_is_not_scored(tmp_path, error, times, kind):
+    tries = itertools.count()
+
+    def stall(prompt):
+        if prompt == "b" and next(tries) < times:
+            raise error
+
+    reply, _ = play(tmp_path, "elsewhere", stall)
+    assert reply.error_kind == kind
+    assert kind or reply.result == [200] * 3
+
+
+def test_a_pause_does_not_count_as_waiting(tmp_path, monkeypatch):
+    monkeypatch.setattr(retries, "MAX_WAIT_S", 30)
+
+    async def main():
+        world = World(tmp_path, "policy", lambda _: (429, ""))
+        running = asyncio.create_task(world.run())
+        await asyncio.sleep(1)
+        await world.save(fence(1))
+        await asyncio.sleep(40)
+        await world.release(fence(1))
+        await asyncio.sleep(1)
+        world.upstream.error_for = lambda _: None
+        assert (await running).result == [200] * 3
+
+    virtual_time.run(main())
