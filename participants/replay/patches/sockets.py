@@ -19,13 +19,14 @@ import ssl
 import sys
 import traceback
 import weakref
+from collections.abc import Iterator
 from contextvars import Context
 from typing import Any
 
 import httpx
 from attrs import define, field
 
-from quiesce.participants.replay import callers
+from quiesce.participants.replay import callers, other_hosts
 from quiesce.participants.replay.context import CURRENT
 from quiesce.participants.replay.patches import http_bytes
 from quiesce.participants.replay.patches.http_bytes import RequestReader
@@ -36,6 +37,7 @@ from quiesce.participants.rollouts.unrecorded import CONNECTION
 # not AF_UNIX, which the event loop uses to wake itself
 _NETWORKS = (socket.AF_INET, socket.AF_INET6)
 _HTTP_CLIENTS = ("http.client", "urllib3.connection")
+_REQUEST_METHODS = (("http.client", "request"), ("urllib3.connectionpool", "urlopen"))
 _ADVICE = (
     "Only HTTP calls to models and the job's tools are recorded, and WebSockets that the asyncio "
     "client of `websockets` opens to those. Make anything else a `quiesce.gym.step`."
@@ -84,7 +86,8 @@ def _getaddrinfo(real: Any) -> Any:
 
     def getaddrinfo(host: Any, port: Any, *args: Any, **options: Any) -> Any:
         if not http_bytes.is_server_of_run(host, port):
-            return real(host, port, *args, **options)
+            with _noting_unreached_model(host):
+                return real(host, port, *args, **options)
         family = socket.AF_INET6 if ":" in host else socket.AF_INET
         return [(family, socket.SOCK_STREAM, socket.IPPROTO_TCP, "", (host, port))]
 
@@ -102,7 +105,8 @@ def _connect(real: Any) -> Any:
         if not may_call_model:
             _note_use(self, address)  # A dry replay stops here, before it connects.
         try:
-            real(self, address)
+            with _noting_unreached_model(address[0] if is_host else address):
+                real(self, address)
         except OSError:
             _note_use(self, address)
             raise
@@ -110,6 +114,32 @@ def _connect(real: Any) -> Any:
             _UNUSED.add(self)
 
     return connect
+
+
+@contextlib.contextmanager
+def _noting_unreached_model(host: Any) -> Iterator[None]:
+    """Note a call to another host's model that fails before it can be recorded (W79)."""
+    caller = callers.LIVE.get(callers.recording_run())
+    if caller and caller.unreached and (body := _unsent_model_request()):
+        caller.unreached.pop(body, None)
+    try:
+        yield
+    except OSError:
+        if caller and (body := _unsent_model_request()):
+            caller.unreached[body] = str(host)
+        raise
+
+
+def _unsent_model_request() -> bytes | None:
+    """Return the body of the model call for which http.client or urllib3 is connecting, if any."""
+    for frame, _ in traceback.walk_stack(sys._getframe()):
+        if (frame.f_globals.get("__name__"), frame.f_code.co_name) in _REQUEST_METHODS:
+            path = str(frame.f_locals.get("url")).partition("?")[0]
+            body = frame.f_locals.get("body")
+            body = body.encode(errors="replace") if isinstance(body, str) else body
+            if isinstance(body, bytes) and other_hosts.is_model_call(path, body):
+                return body
+    return None
 
 
 def _can_record(connection: socket.socket) -> bool:

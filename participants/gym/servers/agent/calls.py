@@ -449,11 +449,13 @@ class OutgoingCalls(CallSender):
         """
         call = self._clock.call(entry.number)
         limit_s = _take_read_timeout(request)
+        is_judge = entry.server in self._router.unsaved and _is_for_model(request)
+        send = self._send_to_judge if is_judge else self._send_to_session
         is_late = False
         if limit_s is None:
-            outcome = await self._send_to_session(entry, request)
+            outcome = await send(entry, request)
         else:
-            sending = asyncio.create_task(self._send_to_session(entry, request))
+            sending = asyncio.create_task(send(entry, request))
             try:
                 is_late = await _times_out(call, sending, limit_s)
                 if is_late and not sending.done():
@@ -481,7 +483,7 @@ class OutgoingCalls(CallSender):
         self._stateless.add(entry.number)
         try:
             limit_s = _take_read_timeout(request)
-            kind: Kind = "judge" if other_hosts.is_model_call(request) else "tool"
+            kind: Kind = "judge" if _is_for_model(request) else "tool"
             send_once = partial(self._send_with_retries, entry, request, {})
             send = self._with_retries(entry, request, kind, send_once)
             outcome = await self._within(entry, limit_s, send) or READ_TIMEOUT
@@ -507,7 +509,7 @@ class OutgoingCalls(CallSender):
             call.end_try()
             return outcome
 
-        kind: Kind | None = "judge" if other_hosts.is_model_call(request) else None
+        kind: Kind | None = "judge" if _is_for_model(request) else None
         outcome = await self._with_retries(entry, request, kind, send)
         await self._until_due(entry)
         self.settle(entry, outcome)
@@ -532,6 +534,16 @@ class OutgoingCalls(CallSender):
         stateless servers are always recorded as STATELESS, which saves do not wait for.
         """
         super()._move(entry, STATELESS if entry.number in self._stateless else place)
+
+    async def _send_to_judge(self, entry: Entry, request: httpx.Request) -> Outcome:
+        """Repeat a call to a model in an unsaved session, which forgets failed ones (W84)."""
+
+        async def send() -> Outcome:
+            outcome = await self._send_to_session(entry, request)
+            await self._check_refusal(outcome)
+            return outcome
+
+        return await self._with_retries(entry, request, "judge", send)
 
     async def _send_to_session(self, entry: Entry, request: httpx.Request) -> Outcome:
         """Send a call to its session, which a recovered run rebuilds first if necessary."""
@@ -673,6 +685,10 @@ class OutgoingCalls(CallSender):
         if not sending.done():
             self.settle(entry, READ_TIMEOUT)
             self._deliver(entry, READ_TIMEOUT)
+
+
+def _is_for_model(request: httpx.Request) -> bool:
+    return other_hosts.is_model_call(request.url.path, request.content)
 
 
 @cache

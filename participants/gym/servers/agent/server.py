@@ -21,7 +21,7 @@ from quiesce.fsm.ports.outcome import Refused
 from quiesce.fsm.ports.parsing import check_choice
 from quiesce.participants import open_files
 from quiesce.participants.gym.protocol import branching, weights, wire
-from quiesce.participants.gym.protocol.ends import AGENT_ERROR, RunError
+from quiesce.participants.gym.protocol.ends import AGENT_ERROR, TOOL_SERVER, RunError
 from quiesce.participants.gym.servers.agent import control_messages, external
 from quiesce.participants.gym.servers.agent.activity import ActivityRecord, Findings
 from quiesce.participants.gym.servers.agent.runs import LoopRun
@@ -278,6 +278,7 @@ class AgentServer(RunServer[LoopRun]):
         if the loop returned normally (W50).
         """
         callers.begin(run.scheduler, self._is_model)
+        unreached = callers.LIVE[run.scheduler].unreached
         try:
             result, error = await self._call_loop(run)
         finally:
@@ -296,6 +297,9 @@ class AgentServer(RunServer[LoopRun]):
         if run.lacked_files or open_files.are_used_up():  # The loop may have caught the error.
             error = outages.OUT_OF_FILES
         retries = self._router.retries
+        if retries and unreached:
+            detail = f"the agent could not connect to the model at {min(unreached.values())}"
+            error = RunError.of_outage(TOOL_SERVER, detail)
         excuse = partial(retries.is_part_of_task, run.rollout_id) if retries else None
         return result, outages.rollout_error(run.journal.record(), error, excuse)
 

@@ -22,7 +22,7 @@ from quiesce.fsm.ports.logs import logger
 from quiesce.fsm.ports.outcome import Refused
 from quiesce.fsm.ports.parsing import check_choice
 from quiesce.fsm.tables import hold
-from quiesce.participants.gym.protocol import branching, ends, recovery, wire
+from quiesce.participants.gym.protocol import blame, branching, ends, recovery, wire
 from quiesce.participants.gym.protocol.deltas import TrackedDict
 from quiesce.participants.gym.protocol.weights import pause_id
 from quiesce.participants.gym.servers.hold.gate import GateView, ServerGate
@@ -72,6 +72,7 @@ from quiesce.participants.gym.servers.resource.sessions import (
     with_chain,
 )
 from quiesce.participants.gym.servers.resource.shared_calls import SharedCalls
+from quiesce.participants.replay.other_hosts import is_model_call
 from quiesce.participants.rollouts.model_apis.sse import subscribes
 from quiesce.participants.rollouts.reply import Reply
 
@@ -564,6 +565,9 @@ class ResourceServer(Part[ResourceSession]):
         # An app's own error is a response like any other, and the rollout continues from it.
         if not succeeded and ends.HEADER in dict(reply.headers):
             session.uncertain = True
+        elif self._part.agents_rerun and _is_model_error(scope["path"], body, reply):
+            # It has changed nothing, and the agent server may send the call again (W84).
+            return at_revision(with_chain(reply, session.chain), session.revision)
         identity, reply = identity.on(session), chained(session.chain, digest, reply)
         session.revision += 1
         self._part.global_changes += self.isolation == "shared"
@@ -837,6 +841,10 @@ class ResourceServer(Part[ResourceSession]):
     def live_runs(self) -> int:
         """Return the number of rollouts that have a session here."""
         return len(self._sessions.entries)
+
+
+def _is_model_error(path: str, body: bytes, reply: Reply) -> bool:
+    return is_model_call(path, body) and blame.error_in(reply.status, reply.body) is not None
 
 
 def _deferred() -> Refused:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import itertools
 import json
+import socket
 import ssl
 import urllib.error
 import urllib.request
@@ -25,7 +26,7 @@ from tests.gym_world import GymHarness, Upstream, code, fence
 CHAT = "/v1/chat/completions"
 KEY = "sk-0123456789abcdefghij"
 NO_CREDIT = (400, f"Your credit balance is too low for {KEY}.")
-HOSTS = ["policy", "tools", "elsewhere", "episode"]
+HOSTS = ["policy", "tools", "elsewhere", "episode", "unsaved"]
 
 
 class Provider(Upstream):
@@ -64,7 +65,12 @@ class World(GymHarness):
         mode="stateless",
     ):
         provider = Provider(error_for)
+        mode = "restart_only" if host == "unsaved" else mode
         super().__init__(root, self._loop, provider, {"tokens": "given"}, codec=None, mode=mode)
+        if host == "unsaved":  # as for a job's Tool(url=...)
+            host = "tools"
+            self.agent._router.unsaved = frozenset({host})
+            self.resource._part.agents_rerun = True
         self.host = host
         self.paths = paths
         self.prompts = prompts
@@ -175,7 +181,8 @@ def test_a_broken_set_up_suspends_the_run_until_it_is_repaired(tmp_path, monkeyp
         assert KEY not in response.text
         world.upstream.error_for = lambda _: None
         reply = await world.run(attempt_index=1, expect="recovery")
-        assert (reply.result, reply.error, len(world.upstream.asked)) == ([200] * 3, None, 3)
+        calls = 4 if host == "unsaved" else 3  # A new session gets the first call again.
+        assert (reply.result, reply.error, len(world.upstream.asked)) == ([200] * 3, None, calls)
 
     virtual_time.run(main())
 
@@ -343,3 +350,26 @@ def test_a_pause_does_not_count_as_waiting(tmp_path, monkeypatch):
         assert (await running).result == [200] * 3
 
     virtual_time.run(main())
+
+
+@pytest.mark.parametrize(
+    ("path", "falls_back", "kind"),
+    [(CHAT, False, "tool_server"), (CHAT, True, None), ("/telemetry", False, None)],
+)
+async def test_a_judge_that_refuses_a_blocking_client_is_not_scored(
+    tmp_path, path, falls_back, kind
+):
+    body = json.dumps({"messages": [{"content": "a"}]}).encode()
+
+    def ask():
+        with pytest.raises(urllib.error.URLError):
+            urllib.request.urlopen(f"http://127.0.0.1:{unused.getsockname()[1]}{path}", body)
+        if falls_back:
+            urllib.request.urlopen(url + path, body).close()
+
+    with socket.socket() as unused:
+        unused.bind(("127.0.0.1", 0))
+        async with serving(Upstream().app, 0) as url:
+            world = GymHarness(tmp_path, lambda *_: asyncio.to_thread(ask))
+            world.agent._router.retries = retries.Retries(waits_for_start=False)
+            assert (await world.run()).error_kind == kind
