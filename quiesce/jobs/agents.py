@@ -322,10 +322,9 @@ def loop_of(
         except (SystemExit, KeyboardInterrupt) as error:  # it would end every rollout of the worker
             raise RuntimeError(f"The agent raised {error!r}.") from error
         except Exception:
-            if not limit.expired():
-                raise
-        if limit.expired():  # The agent may have caught its cancellation.
-            raise RunFailed(TIMEOUT, describe_timeout(timeout_s))
+            if limit.expired():
+                raise RunFailed(TIMEOUT, describe_timeout(timeout_s)) from None
+            raise
         return _with_reward(to_builtins(result))
 
     return loop

@@ -32,7 +32,6 @@ ACTS = {
     "block": lambda: threading.Event().wait(),
     "hold_gil": lambda: sum(itertools.repeat(0)),
     "nap": lambda: time.sleep(0.5),
-    "swallow_once": lambda: swallow(1),
     "swallow_thrice": lambda: swallow(3),
     "swallow_always": lambda: swallow(10**9),
 }
@@ -60,6 +59,15 @@ async def misbehave(task, model):
         reply = await client.post(f"{model}/v1/chat/completions", json=body)
         messages += [reply.json()["choices"][0]["message"], {"role": "user", "content": "more"}]
     return 1
+
+
+async def wait_forever(task):
+    try:
+        await asyncio.Event().wait()
+    except asyncio.CancelledError:
+        if "partial" not in task:
+            raise
+    return task["partial"]
 
 
 async def call_blocking(task, model):

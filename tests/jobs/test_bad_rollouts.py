@@ -57,13 +57,21 @@ async def test_a_crash_counts_even_if_the_next_run_gets_other_replies(model, tmp
     [
         [{"act": "block"}],
         [{"act": "hold_gil", "in_thread": True}],
-        [{"act": "swallow_once"}, {"act": "swallow_thrice"}, {"act": "swallow_always"}],
+        [{"act": "swallow_thrice"}, {"act": "swallow_always"}],
     ],
     ids=["block", "hold_gil", "swallow"],
 )
 async def test_a_time_limit_ends_a_rollout_that_cannot_be_cancelled(model, tmp_path, bad):
     rollouts = await play_beside_good_tasks(job_of(model, tmp_path, timeout_s=5), model, bad)
     assert {rollout.end for rollout in rollouts} == {"timeout"}
+
+
+async def test_an_agent_that_catches_its_time_limit_keeps_its_reward(model, tmp_path, capfd):
+    async with job_of(model, tmp_path, bad_agents.wait_forever, timeout_s=0.1) as job:
+        [[caught], [uncaught]] = await job.play(1, [{"partial": 0.5}, {}])
+    assert caught.reward == 0.5
+    assert uncaught.end == "timeout"
+    assert "RunFailed" not in capfd.readouterr().err
 
 
 async def test_a_time_limit_ends_a_blocking_call_inside_async_def(model, tmp_path):

@@ -21,7 +21,7 @@ from quiesce.fsm.ports.outcome import Refused
 from quiesce.fsm.ports.parsing import check_choice
 from quiesce.participants import open_files
 from quiesce.participants.gym.protocol import branching, weights, wire
-from quiesce.participants.gym.protocol.ends import AGENT_ERROR, TOOL_SERVER, RunError
+from quiesce.participants.gym.protocol.ends import AGENT_ERROR, TOOL_SERVER, RunError, RunFailed
 from quiesce.participants.gym.servers.agent import control_messages, external
 from quiesce.participants.gym.servers.agent.activity import ActivityRecord, Findings
 from quiesce.participants.gym.servers.agent.runs import LoopRun
@@ -322,6 +322,8 @@ class AgentServer(RunServer[LoopRun]):
                     return await self._loop(run.task, http), None
         except (asyncio.CancelledError, ThreadCancelled):
             return None, RunError(AGENT_ERROR, "CancelledError")
+        except RunFailed as failure:
+            return None, failure.error
         except Exception as error:  # noqa: BLE001  # the loop is user code
             if not (run.scheduler.over or open_files.is_shortage(error)):
                 log_raised(log, f"the loop of {run.rollout_id}", error)
