@@ -218,7 +218,7 @@ def in_callers_scope(work: Callable[..., Any]) -> Callable[..., Any]:
     """Wrap work for another thread, so that it has signals of its own, which end with it."""
     scope = SCOPE.get()
     if scope is None:
-        return work
+        return executing.in_tool_call(work)
 
     def scoped(*args: Any, **kwargs: Any) -> Any:
         before = SCOPE.set(scope)

@@ -227,6 +227,11 @@ class OpenCall:
             self._watch.run_if(True)
             self._on_change()
 
+    def confirm_with(self, query: Callable[[], Awaitable[Work | None]]) -> None:
+        """Let nothing time out during this try before `query` has confirmed the estimate."""
+        if not self.is_finished:
+            self._query = query
+
     def begin_at(self, at_s: float) -> None:
         """Stop counting a wait that is charged, and let the call itself begin at this time."""
         self.end_try()

@@ -25,6 +25,8 @@ from quiesce.jobs.sandboxes import SAVE_POINTS, sandbox_for
 from quiesce.jobs.serializing import Serializer, loads
 from quiesce.jobs.tools import Tool, Tools, app_of, named_tools
 from quiesce.jobs.variables import NO_KEY, ModelAccess
+from quiesce.jobs.watched_tool import WatchedTool
+from quiesce.jobs.worker_monitor import RESTART_WITHIN_S
 from quiesce.participants.gym.client.urls import base_url
 from quiesce.participants.gym.protocol import wire
 from quiesce.participants.gym.protocol.blame import TRY_LATER, blame_for
@@ -155,7 +157,7 @@ class ServerContext:
 
     Attributes:
         has_private_root: Whether `root` is on the server's own disk, instead of the trainer's.
-        supervision: For an agent server, what it shares with its supervisor.
+        supervision: For an agent or resource server, what it shares with its supervisor.
     """
 
     root: Path
@@ -263,7 +265,9 @@ def server_specs(
     for name, tool in named.items():
         _check_codec(name, tool, serializer)
         builder = dumps(
-            _Resource(tool, models, name in unsaved), f"the tool {name}", imports_state=True
+            _Resource(tool, models, name in unsaved, timeout_s),
+            f"the tool {name}",
+            imports_state=True,
         )
         for number in range(tool.replicas):
             specs.append(ServerSpec("resource", f"{name}/{number}", builder))
@@ -274,10 +278,19 @@ def server_specs(
             specs.append(ServerSpec("resource", f"{TERMINAL}/{number}", builder))
             urls[f"{TERMINAL}/{number}"] = f"http://{TERMINAL}"
     needs_tokens = policy_options.get("tokens") != "given"
+    hosted = [name for name, tool in named.items() if tool.app is not None]
     outside = models + [tool.url for tool in named.values() if tool.url and tool.app is None]
     builder = dumps(
         _Agent(
-            agent, urls, agent_options, timeout_s, unsaved, needs_tokens, outside, waits_for_start
+            agent,
+            urls,
+            agent_options,
+            timeout_s,
+            unsaved,
+            needs_tokens,
+            outside,
+            waits_for_start,
+            hosted,
         ),
         "the agent",
     )
@@ -359,6 +372,7 @@ class _Resource:
     tool: Tool
     models: Sequence[str]
     agents_rerun: bool
+    timeout_s: float | None
 
     def __call__(self, name: str, context: ServerContext) -> ControlPlane:
         """Build the ASGI app of the named resource server, which hosts the tool."""
@@ -380,6 +394,8 @@ class _Resource:
         users = ModelUsers(app, map(httpx.URL, self.models))
         # A tool that rollouts share may wait for one of them, so its time in a hold is not work.
         users.serve_tool(app, reports_work=tool.isolation != "shared")
+        if context.supervision is not None and tool.app is not None:
+            app._app = WatchedTool(app._app, *context.supervision, self.timeout_s)
         return app
 
 
@@ -415,6 +431,7 @@ class _Agent:
     needs_tokens: bool
     outside_urls: Sequence[str]
     waits_for_start: bool
+    hosted_tools: Sequence[str]
 
     def __call__(self, name: str, context: ServerContext) -> ControlPlane:
         """Build the ASGI app of the named agent server, or program server for a command."""
@@ -442,6 +459,9 @@ class _Agent:
             agent_server = AgentServer(name, loop_of(self.agent, self.timeout_s), **common)
             if context.supervision is not None:
                 agent_server._report_to_supervisor(*context.supervision)
+                if self.timeout_s is not None:
+                    limit_s = self.timeout_s + RESTART_WITHIN_S
+                    agent_server._router.max_blocked_s = dict.fromkeys(self.hosted_tools, limit_s)
         agent_server.trust_addresses()
         agent_server._router.unsaved = self.unsaved_tools
         agent_server._router.retries = retries.Retries(waits_for_start=self.waits_for_start)

@@ -65,9 +65,11 @@ class ServerSupervisor:
         self._channel, self._context, self._network = channel, context, context.network
         self._servers = [_Server(spec) for spec in specs]
         self._monitors = {
-            spec.name: WorkerMonitor(spec.name, self._network.folder)
+            spec.name: WorkerMonitor(
+                spec.name, self._network.folder, is_tool=spec.kind == "resource"
+            )
             for spec in specs
-            if spec.kind == "agent"
+            if spec.kind != "policy"
         }
         self._all_were_up = False
 

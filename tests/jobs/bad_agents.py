@@ -11,7 +11,11 @@ import threading
 import time
 from pathlib import Path
 
-from tests.jobs.agents import blocking_client, client
+from starlette.applications import Starlette
+from starlette.responses import Response
+from starlette.routing import Route
+
+from tests.jobs.agents import TOOL, blocking_client, client
 
 
 def segfault():
@@ -37,6 +41,33 @@ ACTS = {
 }
 
 
+async def _act(request):
+    task = await request.json()
+    act = ACTS.get(task.get("act"), lambda: None)
+    if task.get("in_thread"):
+        await asyncio.to_thread(act)
+    else:
+        act()
+    return Response()
+
+
+tool = Starlette(routes=[Route("/", _act, methods=["POST"])])
+
+
+async def misbehave_in_tool(task, model):
+    messages = [{"role": "user", "content": task["name"]}]
+    for turn in range(3):
+        (await client.post(TOOL, json=task if turn == 2 else {})).raise_for_status()
+        await take_turn(model, messages)
+    return 1
+
+
+async def take_turn(model, messages):
+    body = {"model": "m", "messages": messages}
+    reply = await client.post(f"{model}/v1/chat/completions", json=body)
+    messages += [reply.json()["choices"][0]["message"], {"role": "user", "content": "more"}]
+
+
 def is_first_time(marker):
     with contextlib.suppress(FileExistsError):
         Path(marker).touch(exist_ok=False)
@@ -55,9 +86,7 @@ async def misbehave(task, model):
                 await waiting
                 if task["act"].startswith("swallow"):
                     break
-        body = {"model": "m", "messages": messages}
-        reply = await client.post(f"{model}/v1/chat/completions", json=body)
-        messages += [reply.json()["choices"][0]["message"], {"role": "user", "content": "more"}]
+        await take_turn(model, messages)
     return 1
 
 

@@ -7,7 +7,7 @@ from functools import partial
 
 import pytest
 
-from quiesce import Job
+from quiesce import Job, Tool
 from quiesce.jobs import worker_monitor
 from quiesce.participants.controller import recovery_steps
 from tests.jobs import bad_agents
@@ -19,7 +19,7 @@ GOOD = [{"name": "plain"}, {"name": "napping", "act": "nap", "in_thread": True}]
 
 def job_of(model, folder, agent=None, **more):
     agent = agent or partial(bad_agents.misbehave, model=model.url)
-    settings = options(model.url, agent=agent, tools={}, group_size=1, **more)
+    settings = options(model.url, agent=agent, tools={}, group_size=1) | more
     return Job(folder / "job", on_error="return", **settings)
 
 
@@ -41,6 +41,14 @@ async def test_a_rollout_that_kills_its_worker_fails_alone(model, tmp_path, monk
     for rollout, cause in zip(rollouts, ["SIGSEGV", "status 3", "SIGKILL"], strict=True):
         assert rollout.end == "crash"
         assert cause in rollout.error
+
+
+async def test_a_rollout_that_blocks_or_kills_a_tool_fails_alone(model, tmp_path):
+    agent = partial(bad_agents.misbehave_in_tool, model=model.url)
+    tools = {bad_agents.TOOL: Tool(bad_agents.tool)}
+    job = job_of(model, tmp_path, agent, tools=tools, timeout_s=5)
+    rollouts = await play_beside_good_tasks(job, model, [{"act": "block"}, {"act": "segfault"}])
+    assert [rollout.end for rollout in rollouts] == ["timeout", "crash"]
 
 
 async def test_a_crash_counts_even_if_the_next_run_gets_other_replies(model, tmp_path):

@@ -231,6 +231,8 @@ class CallSender:
         if is_charged:
             has_reports = entry.call is not None or work.HEADER in request.headers
             call.begin_try(partial(self._query_work, entry) if has_reports else None)
+            if not has_reports and entry.server in router.max_blocked_s:
+                call.confirm_with(partial(self._estimate_unless_blocked, entry, call))
         report = ""
         try:
             async with router.canceller.calling(server):
@@ -265,6 +267,13 @@ class CallSender:
     def _note_interruption(self, entry: Entry) -> None:
         if entry.call is not None:
             self._run.interrupted_calls.add(entry.call)
+
+    async def _estimate_unless_blocked(self, entry: Entry, call: OpenCall) -> Work | None:
+        """Confirm a call's time once its tool responds, as another call may block that (L23)."""
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(self._router.max_blocked_s[entry.server]):
+                return await self._query_work(entry) or call.estimate
+        return None
 
     async def _query_work(self, entry: Entry) -> Work | None:
         """Return the work done on a call in flight, or None if its server does not say."""

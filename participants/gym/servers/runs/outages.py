@@ -262,6 +262,10 @@ def _reported(entry: Entry, outcome: Outcome) -> RunError | None:
             return OUT_OF_FILES
         end = ends.end_of(outcome.message) if outcome.kind == Outage.__name__ else None
         return next((RunError(kind, outcome.message) for kind in ends.OUTAGES if kind == end), None)
+    for kind in (ends.TIMEOUT, ends.CRASH):
+        if (ends.CULPRIT, kind) in outcome.headers:
+            detail = outcome.body.decode(errors="replace").removesuffix(".")
+            return RunError(kind, f"{detail}, in {_describe_call(entry)}")
     if entry.call is None and _lost_mcp_question(outcome):
         detail = "rejected the state of its own MCP question, as after a restart or a long pause"
         return RunError.of_outage(ends.TOOL_SERVER, f"{_describe_call(entry)} {detail}")

@@ -62,6 +62,8 @@ class ServiceRouter:
             known = ", ".join(self.services)
             raise ValueError(f"policy {policy!r} is not one of the servers: {known}")
         self.reached, self.canceller = set[str](), CallCanceller()
+        # By tool, the time within which its supervisor restarts it if a call blocks it (L23).
+        self.max_blocked_s: Mapping[str, float] = {}
         self.unsaved = frozenset[str]()
         self.retries: Retries | None = None
         self.failing = set[str]()  # servers that have not responded since a call or probe failed
