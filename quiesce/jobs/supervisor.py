@@ -185,6 +185,7 @@ class ServerSupervisor:
         context = self._context
         if spec.name in self._monitors:
             monitor = self._monitors[spec.name]
+            monitor.record_faults()
             context = evolve(context, supervision=(monitor.record, monitor.findings))
         self._monitors.clear()  # This unmaps the records of the other workers.
         try:

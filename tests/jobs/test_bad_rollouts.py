@@ -1,4 +1,4 @@
-"""Rollouts that hang or kill the real worker of a job (L19 to L22)."""
+"""Rollouts that hang or kill a real worker or tool of a job (L19 to L22, L23)."""
 
 import asyncio
 import os
@@ -47,7 +47,8 @@ async def test_a_rollout_that_blocks_or_kills_a_tool_fails_alone(model, tmp_path
     agent = partial(bad_agents.misbehave_in_tool, model=model.url)
     tools = {bad_agents.TOOL: Tool(bad_agents.tool)}
     job = job_of(model, tmp_path, agent, tools=tools, timeout_s=5)
-    rollouts = await play_beside_good_tasks(job, model, [{"act": "block"}, {"act": "segfault"}])
+    bad = [{"act": "block"}, {"act": "segfault", "in_thread": True}]
+    rollouts = await play_beside_good_tasks(job, model, bad)
     assert [rollout.end for rollout in rollouts] == ["timeout", "crash"]
 
 
