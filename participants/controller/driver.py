@@ -25,7 +25,7 @@ from quiesce.fsm.tables.rollout import (
 from quiesce.fsm.tables.save import FAILED, OK
 from quiesce.participants.controller.controller import RlController
 from quiesce.participants.controller.delivery import Backoff, RunDelivery
-from quiesce.participants.controller.evidence import MIN_TASKS, Evidence, Suspect
+from quiesce.participants.controller.evidence import MIN_TASKS, FailureEvidence, Suspect
 from quiesce.participants.controller.ledger import BAD_RESULT, LOOP_FAILED, LedgerEntry
 from quiesce.participants.controller.restoring import GAVE_UP
 from quiesce.participants.error_log import ThrottledLog
@@ -88,7 +88,7 @@ class RolloutDriver:
 
     def __init__(self, rl: RlController, backoff: Backoff, on_hold: Callable[[str], None]) -> None:
         self.delivery = RunDelivery(rl, backoff)
-        self.evidence = Evidence(on_hold)
+        self.evidence = FailureEvidence(on_hold)
         self.stopping: set[str] = set()
         self._rl = rl
         self._backoff = backoff

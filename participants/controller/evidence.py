@@ -40,7 +40,7 @@ class Suspect:
     is_repeat: bool = False
 
 
-class Evidence:
+class FailureEvidence:
     """The recent successes and failures of one pump's rollouts.
 
     Attributes:

@@ -55,6 +55,7 @@ class BatchSettings:
     api_key_env: str | None = None
     keep_openai_key: bool = False
     replay_effects: bool = False
+    no_call_retries: bool = False
 
     def specs(self, workers: int) -> list[ServerSpec]:
         """Return the specs of the servers to start.
@@ -64,11 +65,14 @@ class BatchSettings:
         """
         if self.replay_effects and self.command is not None:
             raise ValueError("--replay-effects applies only to --agent. Leave it out.")
+        agent_options = {"call_retries": not self.no_call_retries}
+        if self.replay_effects:
+            agent_options["replay_effects"] = True
         specs = server_specs(
             agent=self._agent(), model=self.models, tools=self._tools(), workers=workers,
             api_key=self.api_key(), timeout_s=self.timeout_s,
             trained_models=self.trained().names,
-            agent_options={"replay_effects": True} if self.replay_effects else {},
+            agent_options=agent_options,
             policy_options={"tokens": "wanted" if self.token_ids else "given"},
             waits_for_start=False,
         )  # fmt: skip

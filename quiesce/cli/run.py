@@ -72,6 +72,11 @@ def _add_agent_arguments(parser: argparse.ArgumentParser) -> None:
         help="after a crash, repeat the ids and times of an agent that runs commands or adds files",
     )
     add(
+        "--no-call-retries",
+        action="store_true",
+        help="give the agent the errors of models, judges and tools, instead of waiting",
+    )
+    add(
         "--keep-openai-key",
         action="store_true",
         help="do not put that key into OPENAI_API_KEY for the processes that the agent starts",

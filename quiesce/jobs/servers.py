@@ -448,6 +448,7 @@ class _Agent:
             "servers": self.urls, "root": context.root, "token": context.token,
             "run_token": context.token, "inner": transports, **self.options,
         }  # fmt: skip
+        has_retries = common.pop("call_retries", True)
         agent_server: ProgramServer | AgentServer
         if isinstance(self.agent, CommandAgent):
             timeout_s = None if "max_active_s" in self.options else self.timeout_s
@@ -464,7 +465,8 @@ class _Agent:
                     agent_server._router.max_blocked_s = dict.fromkeys(self.hosted_tools, limit_s)
         agent_server.trust_addresses()
         agent_server._router.unsaved = self.unsaved_tools
-        agent_server._router.retries = retries.Retries(waits_for_start=self.waits_for_start)
+        if has_retries:
+            agent_server._router.retries = retries.Retries(waits_for_start=self.waits_for_start)
         note_choices(self.outside_urls, is_on_cluster=context.is_on_cluster)
         return agent_server.app
 

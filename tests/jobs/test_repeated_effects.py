@@ -91,7 +91,8 @@ def test_results_and_rows_of_an_earlier_release_get_the_new_columns(tmp_path):
     assert unmarked.startswith(json.dumps(old))
     assert "ran_again" not in unmarked
     lines = list(map(json.loads, path.read_text().splitlines()))
-    assert lines[0] == old | {"ran_again": False, "repeated_effects": False}
+    marks = {"ran_again": False, "repeated_effects": False, "regenerated": False}
+    assert lines[0] == old | marks | {"end": "", "attempts": 1}
     assert [line["ran_again"] for line in lines] == [False, False, True]
     row = with_all_resumptions({"restored_at": [2]})
     assert (row["restored_at"], row["ran_again_at"], row["repeated_effects_at"]) == ([2], [], [])

@@ -272,7 +272,15 @@ def test_a_model_server_that_is_down_stops_the_run_and_fails_no_task(folder):
         unused.bind(("127.0.0.1", 0))
         folder.model = SimpleNamespace(url=f"http://127.0.0.1:{unused.getsockname()[1]}")
         code, _, err = folder.run()
-    assert (code, "--model" in err.splitlines()[-1], folder.results()) == (1, True, []), err
+    assert (code, "Check its URL" in err.splitlines()[-1], folder.results()) == (1, True, []), err
+
+
+def test_without_call_retries_the_agent_gets_the_error(folder, model):
+    refusals = [JSONResponse({"error": "Your credit balance is too low."}, 402)]
+    model.refuse = lambda request: refusals.pop() if refusals else None
+    folder.write(tasks_of("", 1))
+    assert folder.run("--no-call-retries")[0] == 0
+    assert [one["attempts"] for one in folder.results()] == [2]
 
 
 @pytest.mark.parametrize(

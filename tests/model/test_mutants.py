@@ -29,6 +29,7 @@ from quiesce.fsm.checking.model.world import (
 from quiesce.fsm.tables.hold import HOLD
 from quiesce.fsm.tables.recover import RECOVER
 from quiesce.fsm.tables.restore import RESTORE, RESTORE_HANDING_OVER, RESTORE_TAKING_OVER
+from quiesce.fsm.tables.rollout import ROLLOUT
 from quiesce.fsm.tables.run import RUN
 from quiesce.fsm.tables.save import SAVE
 from quiesce.fsm.tables.table import Row, StateTable, TableError, TableState, check
@@ -146,7 +147,7 @@ def _own_rows() -> list[tuple[StateTable, Row]]:
     """Return the rows to mutate. A line that tables share is mutated only in the first of them."""
     own: list[tuple[StateTable, Row]] = []
     known: list[TableState] = []
-    for table in [table for table in EVERY_TABLE if table not in (HOLD, RUN, RECOVER)]:
+    for table in [table for table in EVERY_TABLE if table not in (HOLD, RUN, RECOVER, ROLLOUT)]:
         new = [line for line in table.lines if line not in known]
         known += new
         names = {line.name for line in new}

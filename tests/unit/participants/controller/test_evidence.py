@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 
-from quiesce.participants.controller.evidence import MAX_HOLD_S, Evidence, Suspect
+from quiesce.participants.controller.evidence import MAX_HOLD_S, FailureEvidence, Suspect
 from quiesce.participants.testing.virtual_time import VirtualTimeLoop
 
 
@@ -29,7 +29,7 @@ async def hold(evidence, count, *, signature=lambda n: "alike", **fields):
     ],
 )
 async def test_only_an_unlikely_streak_stops_a_job(successes, failures, streak, options, stops):
-    evidence = Evidence(lambda _: None)
+    evidence = FailureEvidence(lambda _: None)
     for add in [evidence.add_success] * successes + [evidence.add_own_failure] * failures:
         add()
     verdicts = await hold(evidence, streak, **options)
@@ -38,7 +38,7 @@ async def test_only_an_unlikely_streak_stops_a_job(successes, failures, streak, 
 
 
 async def test_one_slow_success_clears_any_number_of_fast_failures():
-    evidence = Evidence(lambda _: None)
+    evidence = FailureEvidence(lambda _: None)
     verdicts = await hold(evidence, 100)
     evidence.add_success()
     evidence.conclude()
@@ -46,7 +46,7 @@ async def test_one_slow_success_clears_any_number_of_fast_failures():
 
 
 async def test_a_new_pump_knows_that_the_policy_mostly_fails():
-    evidence = Evidence(lambda _: None)
+    evidence = FailureEvidence(lambda _: None)
     evidence.inherit(successes=10, failures=90)
     verdicts = await hold(evidence, 30)
     evidence.conclude()
@@ -56,7 +56,7 @@ async def test_a_new_pump_knows_that_the_policy_mostly_fails():
 @pytest.mark.parametrize(("quiet_s", "stops"), [(MAX_HOLD_S - 1, True), (MAX_HOLD_S + 1, False)])
 def test_failures_stay_held_while_long_rollouts_keep_failing(quiet_s, stops):
     async def play():
-        evidence = Evidence(lambda _: None)
+        evidence = FailureEvidence(lambda _: None)
         verdicts = []
         for n in range(8):
             await asyncio.sleep(0.7 * MAX_HOLD_S)
