@@ -143,6 +143,8 @@ def _repeats(job: Execution, plain: Execution) -> Failures:
             is_extra = caller.startswith("test") or (
                 caller == FORKED and "fork" in job.record.extras
             )
+            if is_extra and job.record.outdated_extras:
+                continue
             kind = f"repeated work: {'extras' if is_extra else 'model'}"
             yield kind, f"{lost[-1].prompt} was answered at {lost[-1].ended_s}"
 
@@ -153,6 +155,7 @@ def _speed(job: Execution, plain: Execution) -> Failures:
     if setup.entry == "stream" or setup.evaluates:
         # An update waits for the generations in flight, and holds back the next ones.
         allowed_s += len(job.record.updates_s) * (MODEL_S + PUSH_S)
+    allowed_s += job.record.outdated_extras * plain.took_s
     for fault in job.faults:
         # Retries back off, so they may notice the end of a fault only after as long again.
         allowed_s += 2 * max(0, min(fault.ended_s, job.took_s) - fault.began_s) + RECOVERY_S

@@ -55,6 +55,8 @@ class Record:
         trained: The samples that the present weights contain, or the lines of the results file.
         checkpoints: What `trained` was at the checkpoint of each step.
         extras: The samples of the evaluation and of the forks, once each has finished.
+        weights_of_extras: The versions that each unfinished one may have used.
+        outdated_extras: How often one had to begin again, because a restart had other weights (O5).
         updates_s: When each weight update was requested, and when its block began. If a crash
             came first, that is when it should have begun.
     """
@@ -63,6 +65,8 @@ class Record:
     trained: list[Sample] = field(factory=list)
     checkpoints: dict[int, list[Sample]] = field(factory=lambda: {0: []})
     extras: dict[str, list[Sample]] = field(factory=dict)
+    weights_of_extras: dict[str, set[int]] = field(factory=dict)
+    outdated_extras: int = 0
     updates_s: list[tuple[float, float]] = field(factory=list)
 
     def receive(self, group, name: str, step: int | None = None) -> list[Sample]:
@@ -123,6 +127,8 @@ async def train(job, machine: Machine, record: Record) -> None:
         record.updates_s.append((requested_s, requested_s + MODEL_S))
         async with job.new_weights(generations=setup.generations):
             record.updates_s[-1] = requested_s, now_s()
+            for versions in record.weights_of_extras.values():
+                versions.add(job.step)
             await asyncio.sleep(PUSH_S)
             machine.provider.version = job.step
 
@@ -131,6 +137,7 @@ async def train(job, machine: Machine, record: Record) -> None:
         record.checkpoints[job.step] = list(record.trained)
 
     async def evaluate():
+        record.weights_of_extras["test"] = {job.step}
         (group,) = await job.evaluate([setup.task("test", machine.case.seed)], samples=GROUP_SIZE)
         record.extras["test"] = record.receive(group, "test")
 
@@ -138,6 +145,8 @@ async def train(job, machine: Machine, record: Record) -> None:
     async with job, asyncio.TaskGroup() as background:
         machine.story.tell(f"the trainer starts from step {job.step}")
         record.trained = list(record.checkpoints[job.step])
+        for name in record.weights_of_extras.keys() - record.extras.keys():
+            record.outdated_extras += record.weights_of_extras.pop(name) != {job.step}
         await push_weights()
         if setup.evaluates and "test" not in record.extras:
             background.create_task(evaluate())
@@ -148,6 +157,7 @@ async def train(job, machine: Machine, record: Record) -> None:
                 record.trained += record.receive(group, name, job.step)
                 if setup.forks and name == FORKED_TASK and "fork" not in record.extras:
                     turn = min(1, len(group[0].result["reply_ids"]))
+                    record.weights_of_extras["fork"] = {job.step - 1}
                     forks = await job.fork(group[0], turn, actions=FORK_ACTIONS)
                     record.extras["fork"] = record.receive(forks, "fork")
             await asyncio.sleep(TRAIN_S)
