@@ -220,9 +220,8 @@ class ContainerEngine:
             await run_program(self.path, "pull", "-q", name, timeout_s=PULL_TIMEOUT_S)
         except SandboxError as error:
             await self.check()
-            with contextlib.suppress(
-                SandboxError
-            ):  # The first inspection may have failed by chance.
+            # The first inspection may have failed by chance.
+            with contextlib.suppress(SandboxError):
                 return await self._inspect(name)
             failure = image_error(error, f"the image {name}")
             self._failed_pulls[name] = monotonic() + shared_for_s(type(failure)), failure

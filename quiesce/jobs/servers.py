@@ -222,8 +222,8 @@ def server_specs(
 ) -> list[ServerSpec]:
     """Return the servers of a job. Raises ValueError.
 
-    `timeout_s` limits each rollout. `waits_for_start` says whether
-    calls wait for a model that has never answered. The other arguments are those of `Job`.
+    `timeout_s` limits each rollout. `waits_for_start` says whether calls wait for a model that has
+    never answered. The other arguments are those of `Job`.
     """
     bearer(api_key, "the API key")
     models, named = model_urls(model), named_tools(tools)

@@ -149,5 +149,8 @@ ROWS = (
     Safeguard(RECOVERING, "if reason == wire.WORKER_RESTARTED:", "if False:",
               "L22: another rollout's crash uses up no recovery",
               "tests/jobs/test_bad_rollouts.py::test_a_rollout_that_kills_its_worker_fails_alone"),
+    Safeguard("quiesce/jobs/worker_monitor.py", "if is_repeat or ", "if ",
+              "L23: a call that keeps killing its tool ends its own rollout",
+              f"{MONITORED}::test_a_call_that_kills_a_tool_twice_is_convicted"),
 )
 # fmt: on

@@ -89,3 +89,11 @@ def test_a_suspect_that_is_never_convicted_uses_up_its_recoveries(monitor):
         execute(monitor, bystander=1, elusive=1)
         monitor.note_death(-signal.SIGSEGV)
     assert monitor.findings.counted == {("elusive", 0, 0)}
+
+
+def test_a_call_that_kills_a_tool_twice_is_convicted(tmp_path):
+    monitor = WorkerMonitor("tool/0", tmp_path, is_tool=True)
+    for expected in ({}, {"caller": "crash"}):
+        execute(monitor, caller=1)
+        monitor.note_death(-signal.SIGSEGV)
+        assert culprits(monitor) == expected
