@@ -22,7 +22,7 @@ from quiesce.gym import step
 
 MODEL = sys.argv[1]
 UNPICKLABLE = threading.Lock()  # This forces workers to import this script.
-HISTORY_COLUMNS = ("incarnation", "restored_at", "recovered_at", "regenerated_at")
+HISTORY_COLUMNS = ("incarnation", "restored_at", "recovered_at", "regenerated_at", "attempts")
 
 
 async def agent(task):

@@ -20,6 +20,7 @@ from quiesce.participants.rollouts.model_apis.scripted import response_to
 from tests.fresh import REPOSITORY
 from tests.jobs.model import served, wait_until
 from tests.jobs.support import descendants, finish, python, saved_turns, wait_until_gone
+from tests.provenance import without_provenance
 
 EXAMPLES = REPOSITORY / "examples"
 PLAIN = """
@@ -105,7 +106,7 @@ def _play(folder, model, kills, kind, *, env, job, may_warn=False):
             assert may_warn or "starts over" not in err
     lines = (folder / "run/results.jsonl").read_text() if kind == "run" else out
     rows = [json.loads(line) for line in lines.splitlines() if line.startswith('{"')]
-    return sorted(rows, key=lambda row: row["id"]), model.answered
+    return sorted(map(without_provenance, rows), key=lambda row: row["id"]), model.answered
 
 
 def _kill_when_saved(process, model, root, turns):

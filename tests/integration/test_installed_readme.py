@@ -24,6 +24,7 @@ from tests.docs.snippets import Command, commands, prints_as_said, snippets
 from tests.fresh import REPOSITORY, Fresh
 from tests.jobs.model import served, wait_until
 from tests.jobs.support import descendants, saved_turns
+from tests.provenance import without_provenance
 
 pytestmark = [pytest.mark.install, pytest.mark.timeout(900)]
 
@@ -171,12 +172,13 @@ def test_a_killed_run_gets_the_results_of_an_undisturbed_one(readme: Readme) -> 
     run = readme.command("quiesce run")
     undisturbed, killed = play_undisturbed_and_killed(readme, run, "run8")
 
-    def results(folder: Path) -> list[str]:
+    def results(folder: Path) -> list[dict]:
         """Return the result lines sorted, because tasks finish in any order."""
-        return sorted((folder / "run8" / "results.jsonl").read_text().splitlines())
+        lines = sorted((folder / "run8" / "results.jsonl").read_text().splitlines())
+        return [without_provenance(json.loads(line)) for line in lines]
 
     output = (killed / "stdout").read_text()
     assert prints_as_said(output, run.prints), output
     assert results(killed) == results(undisturbed)
-    ids = [json.loads(line)["id"] for line in results(killed)]
+    ids = [line["id"] for line in results(killed)]
     assert len(ids) == len(set(ids))
