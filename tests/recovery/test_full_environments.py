@@ -34,7 +34,7 @@ class Room:
         socket = WebSocket(scope, receive, send)
         name = uuid.uuid4().hex
         random.seed(random.random())
-        if not self.places:
+        if self.places <= 0:
             await self.refuse(socket)
             return
         self.places -= 1
@@ -113,3 +113,18 @@ async def test_an_environment_that_admits_nobody_needs_a_repair(root, monkeypatc
     await job.start_trainer().restore()
     assert await asyncio.wait_for(suspensions.get(), 30) == (wire.NEEDS_REPAIR, True)
     assert not await job.trainer.rows()
+
+
+@simulated
+async def test_a_session_that_is_saved_between_two_refusals_continues(root, monkeypatch):
+    room = Room("handshake", ROLLOUTS)
+    monkeypatch.setitem(globals(), "Room", lambda *_: room)
+    job = Crowded(root, "handshake")
+    await job.begin(save_after=None, then=0)
+    room.places = -2 * ROLLOUTS  # No second episode gets a place.
+    await asyncio.sleep(2 * TURNS * MODEL_S)
+    await job.save()
+    room.places = 2 * ROLLOUTS
+    await job.crash()
+    assert await job.results() == [{"reward": 1.0}] * ROLLOUTS
+    assert job.start_overs() == []

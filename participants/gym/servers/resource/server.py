@@ -557,8 +557,6 @@ class ResourceServer(Part[ResourceSession]):
                 )
             return at_revision(previous.reply, previous.revision)
         session.check_state(expected, identity.chain)
-        if expected is not None:
-            session.forget_responses(expected)
         recorded = self.mode == "replay" or is_handshake(body)
         handle = session.log.call_and_log if recorded else call_buffered
         reply, succeeded = await handle(self._app(rollout_id), scope, body)
@@ -569,6 +567,9 @@ class ResourceServer(Part[ResourceSession]):
             # It has changed nothing, and the agent server may send the call again (W84).
             return at_revision(with_chain(reply, session.chain), session.revision)
         identity, reply = identity.on(session), chained(session.chain, digest, reply)
+        # A restore reads the chain from the last response, so that stays until this replaces it.
+        if expected is not None:
+            session.forget_responses(expected)
         session.revision += 1
         self._part.global_changes += self.isolation == "shared"
         session.record(request_id, RecordedResponse(digest, session.revision, reply))
