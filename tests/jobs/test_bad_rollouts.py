@@ -114,7 +114,8 @@ async def test_a_blocked_worker_is_lost_only_once_it_is_stopped(model, tmp_path,
         while not busy:
             await asyncio.sleep(0.1)
             busy = [name for name in ("agent/0", "agent/1") if await liveness.is_busy(name)]
-        await liveness.ping(busy, 1.0)
+        while not (liveness.is_silent(busy[0]) and liveness.replacements(busy[0])):
+            await liveness.ping(["agent/0", "agent/1"], 1.0)
         await asyncio.sleep(0.6)  # Its silence must outlast the grace below.
         others = liveness.instances.keys() - busy
         assert await liveness.declare_unreachable_lost(0.1, 0.5, others) == []

@@ -144,7 +144,7 @@ ROWS = (
               "::test_a_folder_that_may_be_needed_stays"),
     Safeguard(AGENT, "await gate.until_open()  # no result", "pass  # no result",
               "H6: a closed agent records no finish",
-              f"{OF_AGENT}::test_a_closed_agent_starts_nothing_and_records_no_finish"),
+              f"{OF_AGENT}::test_a_tool_timeout_is_raised_in_the_loop_and_the_call_is_settled"),
     Safeguard(AGENT, "state.reply.result_digest == result.result_digest", "True",
               "H2: a result is kept until this result is acknowledged",
               f"{OF_AGENT}::test_results_are_retained_until_acknowledged"),
@@ -210,7 +210,7 @@ ROWS = (
     Safeguard(MODEL_CALLS, "lambda: not self._gate.closed)\n            server",
               "lambda: True)\n            server",
               "H5: a closed agent's model calls wait at its gate",
-              f"{OF_AGENT}::test_tool_calls_of_the_current_turn_complete_during_the_drain"),
+              f"{OF_AGENT}::test_a_run_that_is_between_two_retries_is_not_parked"),
 
     Safeguard(POLICY, "stale = caller.run.incarnation < self._oldest_incarnation", "stale = False",
               "R4: a caller of an older incarnation is stale, known or not",

@@ -53,7 +53,7 @@ ROWS = (
               f"{REPLACED}[agent-redone0-False]"),
     Safeguard(f"{SERVERS}/resource/server.py", "cached := self._reply_cache.get(", "cached := None and (",
               "L4: nothing is applied twice",
-              f"{REPLACED}[agent-redone0-False]"),
+              "tests/recovery/test_lost_servers.py::test_a_snapshot_that_cannot_be_read_costs_no_rollout[agent-redone0]"),
     Safeguard(f"{SERVERS}/resource/server.py", "not session.log.has_reached_app", "True",
               "L5: an app with its own session ids gets no call twice",
               "tests/recovery/test_own_session_ids.py::test_a_session_has_each_call_once[agent-tool]"),

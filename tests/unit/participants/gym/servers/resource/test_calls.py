@@ -144,6 +144,9 @@ async def test_a_hung_call_blocks_only_its_own_rollout(
     meanwhile = await tools.save(fence(2, incarnation))
     assert meanwhile.restarts == ()
     assert meanwhile.revisions == {HUNG: 1, OTHER: 2}
+    restored = tools.counter.export_session(HUNG)
+    tools.counter.counts[HUNG] = 50  # The old call is halfway through its change.
+    assert tools.server._part.record(HUNG)["state"] == restored
 
     tools.let_go.set()
     assert (await again).json() == {"count": 2}  # The old call's effect has been undone.
