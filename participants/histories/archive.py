@@ -60,8 +60,12 @@ class RolloutArchive:
         `incarnation` numbers the trainer's start or restore. While a write hangs, further calls
         return at once.
         """
+        await self.keep_line(partial(encode_line, history, incarnation), incarnation)
+
+    async def keep_line(self, encode: Callable[[], bytes], incarnation: int) -> None:
+        """Like `keep`, for the line that `encode` returns, with its newline, in a thread."""
         try:
-            await self._write(partial(self._segments.append, history, incarnation))
+            await self._write(lambda: self._segments.append(encode(), incarnation))
         except (OSError, TypeError, ValueError, RecursionError) as error:
             self._errors.record(
                 f"Could not archive finished rollouts in {self.folder}", error, "Check that disk."
@@ -120,13 +124,12 @@ class _Segments:
         self._incarnation, self._number = -1, 0
         self._complete_bytes = 0  # the current file's size up to the end of its last complete line
 
-    def append(self, history: History, incarnation: int) -> None:
-        """Write the history as one line.
+    def append(self, line: bytes, incarnation: int) -> None:
+        """Write one line.
 
         A new file begins when the current one is full, or `incarnation` shows that the trainer has
         restarted or restored.
         """
-        line = encode_line(history, incarnation)
         if incarnation != self._incarnation or self._complete_bytes >= self._segment_bytes:
             self._incarnation, self._number, self._complete_bytes = incarnation, self._number + 1, 0
         name = f"rollouts_{incarnation:06d}_{self._writer}_{self._number:06d}.jsonl"
