@@ -37,6 +37,7 @@ from quiesce.jobs.servers import (
     ServerSpec,
     placeholder_url,
     redirected,
+    sink_factory_of,
 )
 from quiesce.participants.data_plane.plane import CaptureSink
 from quiesce.participants.gym.client.actor import GymCoordinator
@@ -112,9 +113,10 @@ class LocalLauncher(Launcher):
             stack.callback(shutil.rmtree, folder, ignore_errors=True)
             sockets = UnixSockets(Path(folder))
             token = secrets.token_hex(32)
-            listener = serving(receiver(sink, token), 0, UNIX + sockets.path_of(TRAINER))
-            await stack.enter_async_context(listener)
-            context = ServerContext(self.root, sockets, token)
+            context = ServerContext(self.root, sockets, token, sink_factory=sink_factory_of(sink))
+            if context.sink_factory is None:
+                listener = serving(receiver(sink, token), 0, UNIX + sockets.path_of(TRAINER))
+                await stack.enter_async_context(listener)
             self._supervisor = SupervisorProcess(self._specs, context, self._interpreter)
             stack.push_async_callback(self._supervisor.stop)
             servers = [

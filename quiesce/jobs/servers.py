@@ -27,6 +27,7 @@ from quiesce.jobs.tools import Tool, Tools, app_of, named_tools
 from quiesce.jobs.variables import NO_KEY, ModelAccess
 from quiesce.jobs.watched_tool import WatchedTool
 from quiesce.jobs.worker_monitor import RESTART_WITHIN_S
+from quiesce.participants.data_plane.plane import CaptureSink
 from quiesce.participants.gym.client.urls import base_url
 from quiesce.participants.gym.protocol import wire
 from quiesce.participants.gym.protocol.blame import TRY_LATER, blame_for
@@ -56,6 +57,9 @@ TRAINER = "trainer"  # the name under which servers reach the trainer
 # A trainer that blocks its event loop should delay model calls, and not fail them.
 SINK_TIMEOUT_S = 3600.0
 _REPLICA = ".replica"
+
+SinkFactory = Callable[[str], CaptureSink]
+"""Opens the sink of the named policy server, in that server's process. It must be picklable."""
 
 
 class HostedApi(httpx.AsyncBaseTransport):
@@ -158,6 +162,8 @@ class ServerContext:
     Attributes:
         has_private_root: Whether `root` is on the server's own disk, instead of the trainer's.
         supervision: For an agent or resource server, what it shares with its supervisor.
+        sink_factory: How policy servers write to the data plane. With None, they send their rows
+            to the trainer.
     """
 
     root: Path
@@ -166,6 +172,19 @@ class ServerContext:
     has_private_root: bool = False
     is_on_cluster: bool = False
     supervision: tuple[ActivityRecord, Findings] | None = None
+    sink_factory: SinkFactory | None = None
+
+    def open_sink(self, server: str) -> CaptureSink:
+        """Return the sink for the tokens that this policy server captures."""
+        if self.sink_factory is not None:
+            return self.sink_factory(server)
+        inner = self.network.transport_to(TRAINER)
+        return HttpSink(f"http://{TRAINER}", self.token, timeout_s=SINK_TIMEOUT_S, inner=inner)
+
+
+def sink_factory_of(plane: CaptureSink) -> SinkFactory | None:
+    """Return how other processes write to this plane, or None if it is in the trainer's memory."""
+    return getattr(plane, "_sink_factory", None)
 
 
 @frozen
@@ -349,12 +368,7 @@ class _Policy:
 
     def __call__(self, name: str, context: ServerContext) -> ControlPlane:
         """Build the ASGI app of the named policy server."""
-        sink = HttpSink(
-            f"http://{TRAINER}",
-            context.token,
-            timeout_s=SINK_TIMEOUT_S,
-            inner=context.network.transport_to(TRAINER),
-        )
+        sink = context.open_sink(name)
         if not generation.log.hasHandlers():  # Without one, a worker prints only warnings.
             generation.log.addHandler(logging.StreamHandler())
         if name == "policy/0":  # One server says whether token mode is on.
