@@ -43,13 +43,13 @@ from quiesce.storage.format.lineage import (
     prunable_abandoned,
 )
 from quiesce.storage.format.manifest import (
-    SCHEMA_VERSION,
     Manifest,
     check_compatible,
     encode_checked,
     file_counts,
     fingerprint,
     parse_body,
+    schema_version_for,
 )
 
 log = logger("quiesce.storage")
@@ -158,6 +158,8 @@ class BaseDraft(ABC):
             self.file_sizes(),
             {entry.path: entry.size_bytes for entry in self.files},
         )
+        for path in found.keys() & registered.keys():
+            found[path] = names.covered_bytes(self._files[path], found[path])
         for path in sorted(found.keys() | registered.keys()):
             if found.get(path) != registered.get(path):
                 on_disk = f"{found[path]} bytes" if path in found else "missing"
@@ -177,7 +179,7 @@ class BaseDraft(ABC):
         """
         parsed = parse_body(body)
         return Manifest(
-            schema_version=SCHEMA_VERSION,
+            schema_version=schema_version_for(self.files),
             id=self.id,
             fence=self.fence,
             parent=parent,

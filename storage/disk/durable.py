@@ -15,6 +15,7 @@ import os
 import secrets
 import signal
 import stat
+import sys
 import threading
 import time
 from collections.abc import Callable, Iterator
@@ -286,11 +287,11 @@ def link(fd: int, name: str, directory_fd: int) -> bool:
     return True
 
 
-def read_open_file(fd: int, path: object) -> Iterator[bytes]:
-    """Yield an open file's content in chunks, from the beginning."""
+def read_open_file(fd: int, path: object, limit_bytes: int = sys.maxsize) -> Iterator[bytes]:
+    """Yield an open file's content in chunks, from the beginning up to `limit_bytes`."""
     offset = 0
     with error_context("read", path):
-        while chunk := os.pread(fd, 1 << 20, offset):
+        while chunk := os.pread(fd, min(1 << 20, limit_bytes - offset), offset):
             yield chunk
             offset += len(chunk)
 

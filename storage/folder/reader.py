@@ -131,7 +131,7 @@ def check_files(folder: Path, manifest: Manifest, read: Iterable[FileEntry] | No
             raise SnapshotRejected(folder.name, path, "missing")
         if found[path] == tree.NOT_A_FILE:
             raise SnapshotRejected(folder.name, path, "neither a file nor a directory")
-        if found[path] != expected[path].size_bytes:
+        if names.covered_bytes(expected[path], found[path]) != expected[path].size_bytes:
             why = f"{found[path]} bytes; the manifest says {expected[path].size_bytes}"
             raise SnapshotRejected(folder.name, path, why)
     check_bytes(folder.parent, folder.name, manifest.files if read is None else read)

@@ -53,7 +53,7 @@ _KEY_MISTAKES = {
     r"\s": "has a blank inside",
 }
 
-SCHEMA_VERSION = 1
+SCHEMA_VERSION = 2  # Version 1 has no append-only files.
 LIMIT_BYTES = MANIFEST_BYTES
 FIRST_BYTES = b'{\n "anchor": '
 GIVE_KEY = "give the key that it was signed with: QUIESCE_KEY_FILE, key=... or --key-file"
@@ -192,6 +192,11 @@ class Manifest(Body):
         return SavedSnapshot(self.id, self.fence, self.anchor, self.facts, self.formats, part)
 
 
+def schema_version_for(files: Iterable[FileEntry]) -> int:
+    """Return the oldest schema version that can describe a snapshot with these files."""
+    return SCHEMA_VERSION if any(names.is_append_only(file.path) for file in files) else 1
+
+
 def parse_body(data: Any) -> Body:
     """Validate the manifest fields that the engine supplies. Raises `BadInput` naming bad keys."""
     return read(Body, write(data), "the manifest's body")
@@ -290,8 +295,8 @@ def _authenticated(data: bytes, key: bytes | None) -> bytes:
     manifest never reaches the parser.
     """
     version, digest = _VERSION.search(data), _DIGEST.search(data)
-    if version and int(version[1]) != SCHEMA_VERSION:
-        why = f"schema version {int(version[1])}; this program reads version {SCHEMA_VERSION}"
+    if version and not 1 <= int(version[1]) <= SCHEMA_VERSION:
+        why = f"schema version {int(version[1])}; this program reads up to {SCHEMA_VERSION}"
         raise BadManifest(why, OTHER_RELEASE)
     if not (version and digest):
         raise BadManifest(

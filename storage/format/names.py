@@ -12,7 +12,7 @@ import secrets
 from collections.abc import Iterable
 from pathlib import Path
 
-from quiesce.fsm.ports.store import Fence
+from quiesce.fsm.ports.store import Fence, FileEntry
 
 MANIFEST = "manifest.json"
 SEALED = "the snapshot is sealed, so no files can be added"
@@ -178,6 +178,16 @@ def split_path(path: str) -> tuple[str, ...]:
 
 
 # -- records in several files (F8) -----------------------------------------------------------------
+
+
+def is_append_only(path: str) -> bool:
+    """Return whether a snapshot's file may grow, so that its entry covers only its beginning."""
+    return path.endswith(".log")
+
+
+def covered_bytes(entry: FileEntry, found_bytes: int) -> int:
+    """Return how much of a file of `found_bytes` is compared with its manifest entry."""
+    return min(found_bytes, entry.size_bytes) if is_append_only(entry.path) else found_bytes
 
 
 def segment_name(records: str, number: int) -> str:

@@ -198,10 +198,10 @@ class PartFolder:
             return durable.unnamed_file(root_fd, self._root)
 
     def link_or_copy(self, name: str, fd: int, written: FileEntry) -> int | None:
-        """Add a complete, fsynced file to the part, by a hard link or else by copying it.
+        """Add an fsynced file to the part, by a hard link or else by copying it.
 
-        `written` gives its size and digest. Returns a descriptor of the copy, or None if it was
-        linked.
+        `written` gives its size and digest. An append-only file may be longer, and may still grow.
+        Returns a descriptor of the copy, which the caller must close, or None if it was linked.
         """
         path = self._checked_path(name)
         with self._lock:
@@ -209,7 +209,7 @@ class PartFolder:
                 self._entries[path] = evolve(written, path=path)
                 return None
         copy = self.create(name)
-        for chunk in durable.read_open_file(fd, path):
+        for chunk in durable.read_open_file(fd, path, written.size_bytes):
             copy.write(chunk)
         with self._lock:
             return copy.duplicate_fd()
@@ -453,9 +453,12 @@ def verified_chunks(root: Path, snapshot: str, entry: FileEntry) -> Iterator[byt
     """Yield a file's content, then raise `SnapshotRejected` if its size or digest is wrong."""
     digest, size_bytes = hashlib.sha256(), 0
     for chunk in _content(root, snapshot, entry.path):
-        digest.update(chunk)
-        size_bytes += len(chunk)
-        yield chunk
+        covered = chunk[: names.covered_bytes(entry, size_bytes + len(chunk)) - size_bytes]
+        digest.update(covered)
+        size_bytes += len(covered)
+        yield covered
+        if len(covered) < len(chunk):
+            break
     if size_bytes != entry.size_bytes:
         why = f"{size_bytes} bytes; the manifest says {entry.size_bytes}"
         raise SnapshotRejected(snapshot, entry.path, why)

@@ -57,6 +57,7 @@ class FileCache:
     def __init__(self, root: Path, name: str) -> None:
         self._root, self._folder = root, root / CACHES / name
         self._complete, self._downloads = set[str](), dict[str, _Download]()
+        self._growing = set[str]()
         self._lock = threading.Lock()
 
     def read(self, folder: str, ranges: Sequence[ByteRange]) -> list[bytes]:
@@ -76,6 +77,8 @@ class FileCache:
                     with durable.closing(self._open(folder, file)) as fd:
                         if durable.link(fd, file.sha256, cache_fd):
                             self._complete.add(file.sha256)
+                            if names.is_append_only(file.path):
+                                self._growing.add(file.sha256)
 
     def missing(self, files: Sequence[FileEntry]) -> list[ByteRange]:
         """Return the next batch of ranges to download, which is empty once all files are here."""
@@ -102,7 +105,7 @@ class FileCache:
                 *parents, name = _path_in(folder, file)
                 parent_fd = durable.open_below(self._root, tuple(parents), make_from=1)
                 with durable.closing(parent_fd), contextlib.suppress(FileExistsError):
-                    self._link_or_copy(cache_fd, file.sha256, name, parent_fd)
+                    self._link_or_copy(cache_fd, file, name, parent_fd)
 
     def retain(self, files: Sequence[FileEntry]) -> None:
         """Delete everything from the cache except these files."""
@@ -145,25 +148,28 @@ class FileCache:
         else:
             self._downloads[name] = download
 
-    def _link_or_copy(self, cache_fd: int, digest: str, name: str, parent_fd: int) -> None:
+    def _link_or_copy(self, cache_fd: int, file: FileEntry, name: str, parent_fd: int) -> None:
         """Give a cached file a name in the open folder `parent_fd`."""
         try:
-            if digest not in self._complete:
+            if file.sha256 not in self._complete:
                 raise FileNotFoundError(errno.ENOENT, "the file has not been received", name)
-            fd = durable.open_file(digest, cache_fd)
+            fd = durable.open_file(file.sha256, cache_fd)
         except FileNotFoundError:
             self._complete &= {*durable.names_in(self._folder)}  # The others will be sent again.
             raise
         with durable.closing(fd):
-            if not durable.link(fd, name, parent_fd):
+            # The cached file may be a log whose beginning happens to equal this file.
+            may_link = names.is_append_only(file.path) or file.sha256 not in self._growing
+            if not (may_link and durable.link(fd, name, parent_fd)):
                 copy_fd = durable.create_file(name, parent_fd)
                 with durable.close_on_error(copy_fd):
-                    for chunk in durable.read_open_file(fd, name):
+                    for chunk in durable.read_open_file(fd, name, file.size_bytes):
                         durable.write_all(copy_fd, chunk, name)
                 durable.fsync_and_close(copy_fd, name)
 
     def _evict(self, digest: str) -> None:
         self._complete.discard(digest)
+        self._growing.discard(digest)
         self._downloads.pop(digest, None)
         with contextlib.suppress(FileNotFoundError):
             durable.remove_file(self._folder / digest)

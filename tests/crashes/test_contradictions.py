@@ -62,7 +62,7 @@ NAMED: dict[str, tuple[tuple[str, ...], Callable[[list[Any]], object], str]] = {
         _with(trained_step=5),
         "step 5 .* checkpoint .* step 0",
     ),
-    "a newer schema": ((MANIFEST,), _with(schema_version=2), "schema version 2; this program"),
+    "a newer schema": ((MANIFEST,), _with(schema_version=3), "schema version 3; this program"),
     "an older schema": ((MANIFEST,), _with(schema_version=0), "schema version 0; this program"),
     "another format of a part": (
         (MANIFEST,),
