@@ -12,17 +12,15 @@ from typing import Protocol
 from attrs import field, frozen
 from obstore.store import ObjectStore
 
-from quiesce.fsm.ports.outcome import SnapshotRejected
-from quiesce.fsm.ports.store import FileEntry
 from quiesce.storage.bucket.requests import Bucket
+from quiesce.storage.bucket.tails import LARGE_BYTES, Tail, TailReader
 from quiesce.storage.disk.tree import run_parallel
-from quiesce.storage.parts.part import verified_chunks
 
 
 class RemoteFiles(Protocol):
     """The files of a draft that are on other nodes, and not in the store's staging folder."""
 
-    async def upload(self, draft: str, files: Mapping[str, FileEntry], done: set[str]) -> None:
+    async def upload(self, draft: str, tails: Mapping[str, Tail], done: set[str]) -> None:
         """Upload the remote ones of these objects, and add their names to `done`."""
 
 
@@ -44,25 +42,25 @@ class BucketAddress:
                 "same endpoint",
                 bucket.name,
             )
-        return NodeUploader(bucket, root)
+        return NodeUploader(bucket, TailReader(root))
 
 
 @frozen
 class NodeUploader:
-    """Uploads the files that a bucket lacks. Its calls block, and run one at a time."""
+    """Uploads the bytes that a bucket lacks. Its calls block, and run one at a time."""
 
     _bucket: Bucket
-    _root: Path
+    _reader: TailReader
     _lock: threading.Lock = field(factory=threading.Lock)
 
-    def upload(self, draft: str, files: Mapping[str, FileEntry]) -> None:
-        """Upload files by object name. What an aborted save has uploaded is not sent again."""
+    def upload(self, draft: str, tails: Mapping[str, Tail]) -> None:
+        """Upload tails by object name. What an aborted save has uploaded is not sent again."""
         with self._lock:
-            run_parallel([partial(self._upload, draft, *item) for item in files.items()])
+            run_parallel([partial(self._upload, draft, *item) for item in tails.items()])
+            self._reader.retain([tail.file.path for tail in tails.values()])
 
-    def _upload(self, draft: str, name: str, file: FileEntry) -> None:
-        try:
-            if not self._bucket.has(name):
-                self._bucket.upload(name, file.size_bytes, verified_chunks(self._root, draft, file))
-        except SnapshotRejected as error:
-            raise OSError(errno.EIO, error.why, file.path) from None
+    def _upload(self, draft: str, name: str, tail: Tail) -> None:
+        # Looking for a short tail would cost as much as sending it.
+        is_short = tail.base and tail.size_bytes < LARGE_BYTES
+        if is_short or not self._bucket.has(name):
+            self._bucket.upload(name, tail.size_bytes, self._reader.chunks(draft, tail))

@@ -2,7 +2,7 @@
 
     root.json                               the root's uuid
     lineage/...                             as in a folder
-    data/000003/<sha256>                    files of the snapshots of incarnation 3, by their digest
+    data/000003/...                         the bytes of the snapshots of incarnation 3 (layout.py)
     snapshots/snapshot_000003-000012.json   the commit object: the manifest, put last
 
 The folder has the whole lineage and all manifests, plus the files of the snapshots that were
@@ -14,7 +14,6 @@ from __future__ import annotations
 import contextlib
 import errno
 import os
-import re
 import threading
 from collections.abc import Iterator, Sequence
 from functools import partial
@@ -23,33 +22,29 @@ from pathlib import Path
 from quiesce.fsm.ports.logs import logger
 from quiesce.fsm.ports.outcome import SnapshotRejected
 from quiesce.fsm.ports.store import Fence, FileEntry
+from quiesce.storage.bucket.layout import DATA, Extent, Layout, layout_name, read_layout
 from quiesce.storage.bucket.requests import Bucket
+from quiesce.storage.bucket.uploads import Uploaded
 from quiesce.storage.disk import durable, tree
 from quiesce.storage.disk.durable import CancellableLock
 from quiesce.storage.disk.paths import unexpanded
 from quiesce.storage.disk.tree import run_parallel
 from quiesce.storage.folder.access import Access
-from quiesce.storage.folder.draft import FolderDraft
 from quiesce.storage.folder.location import root_below
 from quiesce.storage.folder.reader import manifest_bytes, manifest_in
 from quiesce.storage.folder.root import Root, incarnation_name, is_lineage
 from quiesce.storage.format import names
 from quiesce.storage.format.manifest import LIMIT_BYTES, Manifest
-from quiesce.storage.parts.part import HashingWriter, verified_chunks
+from quiesce.storage.parts.part import HashingWriter
 
 log = logger("quiesce.storage")
-_DATA = re.compile("([0-9]{6,12})/[0-9a-f]{64}")
+LIST_EVERY = 256  # sweeps, to find what requests that arrived late have left
 _MAX_LISTINGS = 20  # limits the search for the root that the user meant
 
 
 def commit_name(snapshot: str) -> str:
     """Return the name of the bucket object that holds a snapshot's manifest and so publishes it."""
     return f"snapshots/{snapshot}.json"
-
-
-def _data_name(incarnation: int, entry: FileEntry) -> str:
-    """Return the name of the object that holds a snapshot file's content."""
-    return f"data/{incarnation:06}/{entry.sha256}"
 
 
 class BucketRoot(Root):
@@ -62,7 +57,11 @@ class BucketRoot(Root):
         self.bucket = bucket
         # A unique token, so that two controllers cannot both create the same incarnation.
         self._writer_token = os.urandom(16).hex().encode()
-        self._uploaded: set[str] = set()
+        self.uploaded = Uploaded(path)
+        self.layouts: dict[str, Layout] = {}  # a cache, by the names of their objects
+        self.committed: set[str] = set()  # the snapshots that may have a commit object
+        self._listed: set[str] = set()  # data objects
+        self._sweeps_until_listing = 0
         self._downloading = threading.Lock()
         self._closed = False
 
@@ -223,6 +222,7 @@ class BucketRoot(Root):
         Then download the missing manifests, and the records of trainer starts and restores.
         """
         self._closed = False
+        self._forget_uploads()
         file = self.path / "root.json"
         if durable.exists(file) and not (durable.stat_path(file).st_size or self.snapshots()):
             # An empty file in a copy without snapshots is safe to replace.
@@ -266,10 +266,31 @@ class BucketRoot(Root):
         self._pull_lineage()
         return super().newest_incarnation()
 
+    def check_newest(self) -> None:
+        """Raise BlockingIOError if a newer trainer has opened this root.
+
+        Looking for the next start's record costs a tenth of a listing. Publishing always lists, so
+        it also finds a start that has skipped a number.
+        """
+        successor = f"lineage/{incarnation_name(self.incarnation + 1)}"
+        is_known = super().newest_incarnation() > self.incarnation
+        if is_known or self.bucket.read(successor) is not None:
+            super().check_newest()
+
+    def increment_incarnation(self) -> None:
+        self._forget_uploads()
+        super().increment_incarnation()
+
+    def _forget_uploads(self) -> None:
+        """Share no objects with the snapshots of another start (F9.5)."""
+        self.uploaded = Uploaded(self.path)
+        self.list_soon()
+
     def delete_folder(self, name: str, *, durably: bool = False) -> bool:
         """Delete a folder and, for a snapshot, its commit object. `sweep` deletes its data."""
         if names.is_snapshot(name):
             self.bucket.delete([commit_name(name)])
+            self.committed.discard(name)
         return super().delete_folder(name, durably=durably)
 
     def quarantine(self, rejected: Sequence[SnapshotRejected]) -> None:
@@ -305,9 +326,7 @@ class BucketRoot(Root):
         """Download the whole snapshot into a new folder, which then replaces the old one."""
         folder, old = self._draft(manifest.fence), self.path / manifest.id
         try:
-            run_parallel(
-                [partial(self._fetch, folder.name, manifest, entry) for entry in manifest.files]
-            )
+            self._fetch_all(folder.name, manifest, manifest.files)
             data = durable.read_file(old / names.MANIFEST, LIMIT_BYTES)
             durable.write_file(folder / names.MANIFEST, data)
             tree.fsync_tree(folder)
@@ -317,8 +336,60 @@ class BucketRoot(Root):
             super().delete_folder(folder.name)
             raise
 
-    def _fetch(self, folder: str, manifest: Manifest, entry: FileEntry) -> None:
-        """Download one file into `folder`. Raises `SnapshotRejected` if it is missing or wrong."""
+    def _layout(self, manifest: Manifest) -> Layout:
+        cached = self.layouts.get(layout_name(manifest.fence, manifest.files))
+        return read_layout(self.bucket, manifest) if cached is None else cached
+
+    def _fetch_all(self, folder: str, manifest: Manifest, files: Sequence[FileEntry]) -> None:
+        """Download files into `folder`, with one request for each pack that they need."""
+        layout = self._layout(manifest)
+        needed = {it.name for file in files for it in layout[file.sha256] if it.is_packed}
+        with self._scratch(manifest.fence) as packs:
+            run_parallel([partial(self._fetch_pack, name, packs) for name in needed])
+            fetch = partial(self._fetch, folder, packs, manifest)
+            run_parallel([partial(fetch, file, layout[file.sha256]) for file in files])
+
+    @contextlib.contextmanager
+    def _scratch(self, fence: Fence) -> Iterator[Path]:
+        """Yield a temporary folder in the local copy."""
+        folder = self._draft(fence)
+        try:
+            yield folder
+        finally:
+            self._delete(folder)
+
+    def _fetch_pack(self, name: str, packs: Path) -> None:
+        """Download a pack into the folder `packs`, if it exists."""
+        self._raise_if_closed(name)
+        if (data := self.bucket.read(name)) is not None:
+            with durable.closing(durable.create_file(packs / os.path.basename(name))) as fd:
+                durable.write_all(fd, data, packs)
+
+    def _content(self, extent: Extent, packs: Path) -> Iterator[bytes]:
+        """Yield an extent's bytes. Raises FileNotFoundError."""
+        if not extent.is_packed:
+            yield from self.bucket.download(extent.name, extent.size_bytes)
+        elif durable.exists(pack := packs / os.path.basename(extent.name)):
+            with pack.open("rb") as file:
+                file.seek(extent.offset)
+                yield file.read(min(extent.size_bytes, LIMIT_BYTES))
+        else:
+            raise FileNotFoundError(errno.ENOENT, "no such object", f"{self.name}/{extent.name}")
+
+    def _raise_if_closed(self, name: str) -> None:
+        if self._closed:
+            why = "the download was cancelled, because the store is closed"
+            raise OSError(errno.ECANCELED, why, name)
+
+    def _fetch(
+        self,
+        folder: str,
+        packs: Path,
+        manifest: Manifest,
+        entry: FileEntry,
+        extents: Sequence[Extent],
+    ) -> None:
+        """Assemble one file in `folder`. Raises `SnapshotRejected` if it is missing or wrong."""
         *above, name = entry.path.split("/")
         if {"", ".", ".."} & {*above, name} or "\0" in entry.path:
             raise SnapshotRejected(
@@ -334,22 +405,18 @@ class BucketRoot(Root):
         finally:
             durable.close(fd)
         try:
-            source = _data_name(manifest.fence.incarnation, entry)
-            for piece in self.bucket.download(source, entry.size_bytes):
-                if self._closed:
-                    raise OSError(
-                        errno.ECANCELED,
-                        "the download was cancelled, because the store is closed",
-                        entry.path,
-                    )
-                file.write(piece)
+            for extent in extents:
+                for chunk in self._content(extent, packs):
+                    self._raise_if_closed(entry.path)
+                    file.write(chunk)
             found = file.finish()
         except FileNotFoundError as error:
             raise SnapshotRejected(manifest.id, entry.path, str(error)) from error
         finally:
             file.drop()
         if found != entry:
-            why = f"not what the manifest says, in {self.bucket.name}/{source}"
+            sources = " or ".join(extent.name for extent in extents)
+            why = f"not what the manifest says, in {self.bucket.name}/{sources}"
             raise SnapshotRejected(manifest.id, entry.path, why)
 
     def download_missing(self, snapshot: str, files: Sequence[FileEntry] | None) -> None:
@@ -358,84 +425,61 @@ class BucketRoot(Root):
             manifest, copy = self.manifest(snapshot), self.path / snapshot
             wanted = manifest.files if files is None else files
             if missing := [entry for entry in wanted if not durable.exists(copy / entry.path)]:
-                folder = self._draft(manifest.fence)
-                try:
-                    run_parallel([partial(self._add, folder.name, manifest, it) for it in missing])
-                finally:
-                    tree.remove_tree(folder)
+                with self._scratch(manifest.fence) as folder:
+                    self._fetch_all(folder.name, manifest, missing)
+                    for entry in missing:  # This fails if the snapshot was pruned meanwhile.
+                        source, target = f"{folder.name}/{entry.path}", f"{snapshot}/{entry.path}"
+                        tree.move_within(self.path, source, target, existing_levels=1)
 
-    def _add(self, folder: str, manifest: Manifest, entry: FileEntry) -> None:
-        """Download a file into `folder`, and move it to its snapshot, unless that was pruned."""
-        self._fetch(folder, manifest, entry)
-        source, target = f"{folder}/{entry.path}", f"{manifest.id}/{entry.path}"
-        tree.move_within(self.path, source, target, existing_levels=1)
+    # -- retention (F9.5) ----------------------------------------------------------------------
 
-    def new_objects(self, draft: FolderDraft) -> dict[str, FileEntry]:
-        """Return the draft's files that the bucket lacks, by the names of their objects."""
-        wanted = {_data_name(draft.fence.incarnation, entry): entry for entry in draft.files}
-        return {name: wanted[name] for name in sorted(wanted.keys() - self._uploaded)}
+    def list_soon(self) -> None:
+        """Note that the bucket may have snapshots or data that this process does not know of."""
+        self._sweeps_until_listing = 0
 
-    def upload(self, draft: FolderDraft, done: set[str]) -> None:
-        """Upload the draft's new objects that are not in `done`, and add each name to it."""
-        new = [item for item in self.new_objects(draft).items() if item[0] not in done]
-        run_parallel([partial(self._upload, draft, name, entry, done) for name, entry in new])
-        durable.crash_point("uploaded")
+    def list_if_due(self) -> None:
+        """Find the snapshots and data that earlier starts and failed saves have left.
 
-    def uploaded(self, new: set[str]) -> None:
-        """Remember that these objects exist, so that later snapshots can share them."""
-        self._uploaded |= new
-
-    def _upload(self, draft: FolderDraft, name: str, entry: FileEntry, done: set[str]) -> None:
-        """Upload one file as the object `name`, and add that name to `done`.
-
-        After any error, the snapshot cannot be published.
+        That includes a snapshot without a local copy, whose data a sweep would otherwise delete.
         """
-        try:
-            self.bucket.upload(name, entry.size_bytes, self._content(draft, entry))
-        except BaseException as error:
-            # This also stops the other uploads.
-            draft.fail(f"uploading {entry.path} ended with {error!r}")
-            raise
-        done.add(name)
-
-    def _content(self, draft: FolderDraft, entry: FileEntry) -> Iterator[bytes]:
-        """Yield a draft file's bytes. Raises OSError for a wrong digest or a failed draft."""
-        try:
-            for piece in verified_chunks(self.path, draft.name, entry):
-                draft.raise_if_failed()  # Stop once the draft has failed.
-                yield piece
-        except SnapshotRejected as error:
-            why = f"the file changed on disk after it was written: {error.why}"
-            raise OSError(errno.EIO, why, entry.path) from error
+        if self._sweeps_until_listing <= 0 or self.committed.difference(self.snapshots()):
+            self._listed = {f"data/{name}" for name in self.bucket.names("data")}
+            self.pull()
+            self.committed = set(self.snapshots())
+            self._sweeps_until_listing = LIST_EVERY
 
     def sweep(self) -> None:
-        """Delete the bucket's data objects that no snapshot's manifest lists.
+        """Delete the bucket's data objects that no snapshot needs.
 
-        Objects uploaded by a trainer that started after this one are left alone (F9.5).
+        Objects uploaded by a trainer that started after this one are left alone.
         """
+        self._sweeps_until_listing -= 1
         named, spared = self._referenced()
+        self._listed.update(self.uploaded.objects)
         gone = {
-            f"data/{match[0]}"
-            for match in filter(None, map(_DATA.fullmatch, self.bucket.names("data")))
+            match[0]
+            for match in filter(None, map(DATA.fullmatch, self._listed - named))
             if int(match[1]) <= self.incarnation and int(match[1]) not in spared
-        } - named
-        self._uploaded -= gone
+        }
+        for name in gone:
+            self.uploaded.objects.pop(name, None)
         self.bucket.delete(sorted(gone))
+        self._listed -= gone
 
     def _referenced(self) -> tuple[set[str], set[int]]:
         """Return what cleanup must retain, as (object names, numbers of trainer starts).
 
-        The objects are those that any manifest lists, even an unpublished one. If a manifest is
+        The objects are those of any snapshot, even an unpublished one. If a manifest or a layout is
         unreadable, all uploads of the trainer start that wrote it are retained.
         """
-        named, spared = set[str](), set[int]()
+        layouts, spared = dict[str, Layout](), set[int]()
         for name in durable.names_in(self.path):
             if names.is_folder(name) and durable.exists(self.path / name / names.MANIFEST):
                 try:
                     manifest = manifest_in(self.path / name, self.key)
+                    layouts[layout_name(manifest.fence, manifest.files)] = self._layout(manifest)
                 except SnapshotRejected:
                     spared.add(names.incarnation_of(name))
-                else:
-                    of = manifest.fence.incarnation
-                    named |= {_data_name(of, entry) for entry in manifest.files}
-        return named, spared
+        self.layouts = layouts
+        files = (extents for layout in layouts.values() for extents in layout.values())
+        return {*layouts, *(extent.name for extents in files for extent in extents)}, spared

@@ -1,6 +1,6 @@
 """A `FolderStore` whose snapshots are kept in an object store (F9).
 
-Sealing works as in a folder, and then uploads the files that the bucket lacks. Publishing is one
+Sealing works as in a folder, and then uploads the bytes that the bucket lacks. Publishing is one
 conditional put of the manifest, after which the local folder is renamed to serve as a copy.
 """
 
@@ -9,11 +9,9 @@ from __future__ import annotations
 import errno
 import hashlib
 from collections.abc import Mapping, Sequence
-from functools import partial
 from pathlib import Path
 from typing import Any
 
-from attrs import frozen
 from obstore.store import ObjectStore
 
 from quiesce.fsm.ports.daemons import to_daemon
@@ -22,6 +20,7 @@ from quiesce.fsm.ports.store import Draft, Fence, FileEntry, SavedSnapshot
 from quiesce.storage.bucket.direct import BucketAddress, RemoteFiles
 from quiesce.storage.bucket.requests import Bucket
 from quiesce.storage.bucket.root import BucketRoot, commit_name
+from quiesce.storage.bucket.uploads import Upload
 from quiesce.storage.disk import durable
 from quiesce.storage.folder.access import Access
 from quiesce.storage.folder.draft import FolderDraft, Publisher
@@ -32,7 +31,6 @@ from quiesce.storage.format.manifest import LIMIT_BYTES
 log = logger("quiesce.storage")
 
 
-@frozen
 class BucketPublisher(Publisher):
     """Publishes a snapshot by creating its commit object.
 
@@ -40,7 +38,11 @@ class BucketPublisher(Publisher):
     Both are conditional puts, so only one can win, however late the other arrives.
     """
 
-    bucket: Bucket
+    root: BucketRoot
+
+    @property
+    def bucket(self) -> Bucket:
+        return self.root.bucket
 
     def _move(self, draft: FolderDraft) -> None:
         """Publish the snapshot by putting its manifest into the bucket, unless one is there."""
@@ -49,6 +51,7 @@ class BucketPublisher(Publisher):
             raise OSError(
                 errno.EIO, "the manifest changed on disk after it was written", str(draft.path)
             )
+        self.root.committed.add(draft.id)
         self.bucket.create(commit_name(draft.id), manifest)
 
     def _claim(self, draft: FolderDraft) -> bool:
@@ -118,7 +121,8 @@ class BucketStore(FolderStore):
     ) -> None:
         super().__init__(staging, keep_latest=keep_latest, access=access, key=key)
         self._root = BucketRoot(self.root, access, Bucket(bucket), self._root.key)
-        self._publisher = BucketPublisher(self._root, self._run, self._root.bucket)
+        self._publisher = BucketPublisher(self._root, self._run)
+        self._sealing = 0  # how many drafts may rely on objects that no layout lists yet
 
     def _begin(self, fence: Fence) -> FolderDraft:
         """Check the bucket first, so that nothing pauses for a save that cannot be published."""
@@ -126,23 +130,32 @@ class BucketStore(FolderStore):
         return super()._begin(fence)
 
     async def seal(self, draft: Draft, body: Mapping[str, Any]) -> None:
-        """Seal the draft as `FolderStore` does, then upload the files that the bucket lacks.
+        """Seal the draft as `FolderStore` does, then upload the bytes that the bucket lacks.
 
         Raises:
             OSError: Sealing or an upload failed. The draft can then only be discarded.
         """
-        await super().seal(draft, body)
-        own, done = self._checked_draft(draft), set[str]()
+        own = self._checked_draft(draft)
+        self._sealing += 1
         try:
-            if self.remote_files is not None:
-                await self.remote_files.upload(own.name, self._root.new_objects(own), done)
-            await self._executor.run_concurrently("upload", partial(self._root.upload, own, done))
+            await super().seal(draft, body)
+            await self._upload(own)
         except BaseException as error:
             own.fail(f"uploading ended with {error!r}")
+            self._root.list_soon()
             raise
         finally:
-            # An upload that ends later is not counted, because a sweep may delete its object.
-            self._root.uploaded(done)
+            self._sealing -= 1
+
+    async def _upload(self, draft: FolderDraft) -> None:
+        upload = await to_daemon(Upload, self._root.bucket, self._root.uploaded, draft)
+        try:
+            if self.remote_files is not None:
+                await self.remote_files.upload(draft.name, upload.tails, upload.done_by_nodes)
+            layout = await self._executor.run_concurrently("upload", upload.run)
+            self._root.layouts[upload.layout_name] = layout
+        finally:
+            upload.end()
 
     # These two serve a job on a cluster, whose nodes upload large files themselves (C7).
     async def address_for_nodes(self) -> BucketAddress:
@@ -167,8 +180,8 @@ class BucketStore(FolderStore):
     def _prune(self, kept_anchors: frozenset[int], keep: int) -> None:
         """Delete old snapshots, and then the data objects that no manifest references."""
         self._root.check_newest()
-        self._root.pull()
+        self._root.list_if_due()
         super()._prune(kept_anchors, keep)
         # Anything that an older controller still publishes is off the current line by now.
-        if self._lineage_recorded:
+        if self._lineage_recorded and not self._sealing:
             self._root.sweep()

@@ -9,6 +9,7 @@ ROOT = "storage/bucket/root.py"
 STORE = "storage/bucket/store.py"
 OF_BUCKET = "tests/unit/storage/bucket/test_store.py"
 OF_REQUESTS = "tests/unit/storage/bucket/test_requests.py"
+OF_UPLOADS = "tests/unit/storage/bucket/test_uploads.py"
 OF_FAULTS = "tests/crashes/test_buckets.py"
 
 # fmt: off
@@ -60,11 +61,17 @@ ROWS = (
     Safeguard(ROOT, "if found != entry:", "if False:",
               "F9.6: downloads must match the manifest's digests",
               f"{OF_BUCKET}::test_damage_in_the_bucket_is_refused"),
-    Safeguard(ROOT, "self._uploaded -= gone", "pass",
+    Safeguard(ROOT, "self.uploaded.objects.pop(name, None)", "pass",
               "F9.5: garbage-collected data is uploaded again",
               f"{OF_BUCKET}::test_data_is_deleted_with_the_last_snapshot_that_refers_to_it"),
     Safeguard(ROOT, "spared.add(names.incarnation_of(name))", "pass",
               "F9.5: a manifest that can't be read keeps its data",
               f"{OF_BUCKET}::test_a_manifest_that_cannot_be_read_keeps_its_data"),
+    Safeguard(STORE, " and not self._sealing", "",
+              "F9.5: nothing is swept from under an upload",
+              f"{OF_UPLOADS}::test_pruning_during_an_upload_spares_what_it_reuses"),
+    Safeguard("storage/bucket/tails.py", "(offset, digest.hexdigest()) != (file.size_bytes, file.sha256)", "False",
+              "F9.2: a tail is stored only after the bytes that it continues",
+              f"{OF_UPLOADS}::test_any_series_of_changes_can_be_restored"),
 )
 # fmt: on

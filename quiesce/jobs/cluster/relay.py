@@ -32,6 +32,7 @@ from quiesce.participants.gym.client.connections import MinimalClient
 from quiesce.participants.gym.client.failover import READ_TIMEOUT_S
 from quiesce.participants.sandbox.port import SandboxError
 from quiesce.participants.sandbox.scratch import LockedFolder, Scratch
+from quiesce.storage.bucket.tails import Tail
 from quiesce.storage.format import names
 from quiesce.storage.parts.transfer import ByteRange, FileCache
 
@@ -180,9 +181,9 @@ class Relay:
         """Connect to the trainer's bucket with this node's credentials, or raise."""
         self._uploader = await to_daemon(address.open, self._root)
 
-    async def upload(self, draft: str, files: Mapping[str, FileEntry]) -> None:
-        """Upload files of a save, which are given by the names of their objects (C7)."""
-        await to_daemon(self._uploader.upload, draft, files)
+    async def upload(self, draft: str, tails: Mapping[str, Tail]) -> None:
+        """Upload new bytes of a save, which are given by the names of their objects (C7)."""
+        await to_daemon(self._uploader.upload, draft, tails)
 
     # -- from the servers to the trainer -------------------------------------------------------
 

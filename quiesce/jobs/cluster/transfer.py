@@ -23,6 +23,7 @@ from quiesce.jobs.cluster.relay import Relay
 from quiesce.participants.error_log import ThrottledLog
 from quiesce.participants.gym.client.client import gather_or_cancel
 from quiesce.participants.gym.protocol import wire
+from quiesce.storage.bucket.tails import Tail
 from quiesce.storage.parts.transfer import FileCache, fsync_folders
 
 if TYPE_CHECKING:
@@ -118,7 +119,7 @@ class RelayTransfer:
             then = "Its large files pass through the trainer. Check its credentials."
             self._log.record("A node cannot use the bucket", error, then)
 
-    async def upload(self, draft: str, files: Mapping[str, FileEntry], done: set[str]) -> None:
+    async def upload(self, draft: str, tails: Mapping[str, Tail], done: set[str]) -> None:
         """Have the relays upload what `fetch` left with them, or else fetch it. Raises OSError."""
 
         async def upload_from(source: RelayConnection) -> None:
@@ -128,12 +129,12 @@ class RelayTransfer:
             except OSError as error:
                 self._stop_uploads(source, error)
                 async with self._transferring(source):
-                    await _download(source, draft, list(by_relay[source].values()))
+                    await _download(source, draft, [it.file for it in by_relay[source].values()])
 
-        by_relay = defaultdict[RelayConnection, dict[str, FileEntry]](dict)
-        for name, file in files.items():
-            if draft == self._draft and file in self._left_on:
-                by_relay[self._left_on[file]][name] = file
+        by_relay = defaultdict[RelayConnection, dict[str, Tail]](dict)
+        for name, tail in tails.items():
+            if draft == self._draft and tail.file in self._left_on:
+                by_relay[self._left_on[tail.file]][name] = tail
         try:
             await gather_or_cancel({source.id: upload_from(source) for source in by_relay})
         except Refused as refusal:

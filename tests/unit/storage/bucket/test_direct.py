@@ -8,9 +8,10 @@ from obstore.store import MemoryStore
 
 from quiesce.fsm.ports.store import FileEntry
 from quiesce.storage.bucket.direct import BucketAddress
+from quiesce.storage.bucket.tails import Tail
 
 DRAFT = "tmp_000003-000007_abcdef01"
-FILES = {"data/1": FileEntry("gym/file", 4, hashlib.sha256(b"data").hexdigest())}
+FILES = {"data/1": Tail(FileEntry("gym/file", 4, hashlib.sha256(b"data").hexdigest()))}
 
 
 @pytest.fixture

@@ -17,6 +17,7 @@ from obstore.store import MemoryStore as Objects
 from quiesce.fsm.ports.outcome import SnapshotRejected
 from quiesce.fsm.ports.store import Publication, SavedSnapshot
 from quiesce.storage.bucket import requests as bucket
+from quiesce.storage.bucket import uploads
 from quiesce.storage.bucket.store import BucketStore
 from quiesce.storage.folder.maintenance import read_catalog
 from quiesce.storage.folder.reader import list_snapshots
@@ -31,8 +32,18 @@ def objects() -> Objects:
     return Objects()
 
 
+@pytest.fixture
+def _unpacked(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Treat every file as large, so that it becomes an object of its own."""
+    monkeypatch.setattr(uploads, "LARGE_BYTES", 1)
+
+
 def names(objects: Any, folder: str) -> list[str]:
     return sorted(entry["path"] for chunk in obstore.list(objects, folder) for entry in chunk)
+
+
+def contents(objects: Any) -> set[str]:
+    return {name for name in names(objects, "data") if not name.endswith(".layout")}
 
 
 async def started(objects: Any, disk: Path, **options: Any) -> BucketStore:
@@ -111,15 +122,14 @@ async def test_a_split_restore_continues_on_another_host(objects: Objects, tmp_p
 
 
 @pytest.mark.parametrize("damage", ["gone", "changed"])
-async def test_damage_in_the_bucket_is_refused(
-    objects: Objects, tmp_path: Path, damage: str
-) -> None:
+@pytest.mark.parametrize("large_bytes", [1, 1000])
+async def test_damage_in_the_bucket_is_refused(objects, tmp_path, monkeypatch, damage, large_bytes):
+    monkeypatch.setattr(uploads, "LARGE_BYTES", large_bytes)
     store = await started(objects, tmp_path / "one")
-    older, newer = await save(store, 1), await save(store, 2)
+    older, before = await save(store, 1), contents(objects)
+    newer = await save(store, 2)
     await store.close()
-    (name,) = set(names(objects, "data")) - {
-        f"data/000001/{entry['sha256']}" for entry in files(objects, older)
-    }
+    (name,) = contents(objects) - before
     obstore.delete(objects, name)
     if damage == "changed":
         obstore.put(objects, name, b"{}")
@@ -151,9 +161,8 @@ async def test_files_that_snapshots_share_are_uploaded_once(
 ) -> None:
     store = await started(objects, tmp_path / "one")
     turns = {f"p{number}": 0 for number in range(500)}
-    first = await save_turns(store, turns)
+    await save_turns(store, turns)
     before = set(names(objects, "data"))
-    assert len(before) == len(files(objects, first))
     second = await save_turns(store, turns | {"p7": 1})
     new = [obstore.head(objects, name)["size"] for name in set(names(objects, "data")) - before]
     assert sum(new) < 5_000, "one record, and an index"
@@ -166,11 +175,12 @@ async def test_files_that_snapshots_share_are_uploaded_once(
     await store.close()
 
 
+@pytest.mark.usefixtures("_unpacked")
 async def test_a_failed_save_keeps_the_uploads_that_it_finished(objects, tmp_path, monkeypatch):
     sizes, first_is_done, upload = [], threading.Event(), bucket.Bucket.upload
 
     def fail_the_second_once(self, name, size_bytes, content):
-        if size_bytes > 2 and size_bytes not in sizes:
+        if size_bytes == 3 and size_bytes not in sizes:
             first_is_done.wait()
             sizes.append(size_bytes)
             raise ConnectionResetError
@@ -191,10 +201,11 @@ async def test_a_failed_save_keeps_the_uploads_that_it_finished(objects, tmp_pat
         await store.seal(failed := await new_draft(), body())
     await store.discard(failed)
     await store.seal(await new_draft(), body())
-    assert (sizes, len(names(objects, "data"))) == ([2, 3, 3], 2)
+    assert (sizes[:-1], len(contents(objects))) == ([2, 3, 3], 2)
     await store.close()
 
 
+@pytest.mark.usefixtures("_unpacked")
 def test_a_large_file_is_uploaded_and_downloaded_in_pieces(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -226,7 +237,7 @@ async def test_nothing_is_uploaded_before_the_seal(objects: Objects, tmp_path: P
         part.document("loader", {"place": 3})
     assert names(objects, "data") == []
     await store.seal(draft, body())
-    assert len(names(objects, "data")) == 1
+    assert len(contents(objects)) == 1
     assert names(objects, "snapshots") == []
     await store.close()
 
@@ -256,6 +267,7 @@ async def test_cancelling_a_save_stops_its_upload(
     assert names(objects, "data") == []
 
 
+@pytest.mark.usefixtures("_unpacked")
 async def test_data_is_deleted_with_the_last_snapshot_that_refers_to_it(
     objects: Objects, tmp_path: Path
 ) -> None:
@@ -274,7 +286,7 @@ async def test_data_is_deleted_with_the_last_snapshot_that_refers_to_it(
     obstore.delete(objects, theirs)
     assert names(objects, "snapshots") == [f"snapshots/{second}.json"]
     named = {f"data/000001/{file['sha256']}" for file in files(objects, second)}
-    assert set(names(objects, "data")) == named
+    assert contents(objects) == named
     assert shared & {name.rpartition("/")[2] for name in named}
     again = await sealed(store, 5)  # The files that were swept are uploaded again.
     await store.publish(again)
