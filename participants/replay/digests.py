@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import hashlib
-from bisect import bisect_left
 
+from quiesce.participants.rollouts.deltas import match_length
 from quiesce.participants.rollouts.reply import body_digest, may_name_the_run
 
 BLOCK_BYTES = 8192
@@ -38,13 +38,14 @@ class BodyDigests:
 
     def _sha256(self, body: bytes) -> str:
         """Return the body's SHA-256, reusing the work for blocks shared with the last body."""
-        last, states, view = self._last, self._states, memoryview(body)
-
-        def differs(blocks: int) -> bool:
-            """Return whether the first `blocks` blocks differ from those of the last body."""
-            return not body.startswith(last[: blocks * BLOCK_BYTES])
-
-        shared = bisect_left(range(1, len(states)), True, key=differs)
+        last = self._last
+        states = self._states
+        view = memoryview(body)
+        shared = match_length(
+            0,
+            len(states) - 1,
+            lambda a, b: body.startswith(last[a * BLOCK_BYTES : b * BLOCK_BYTES], a * BLOCK_BYTES),
+        )
         del states[shared + 1 :]
         state = states[-1].copy()
         for at in range(shared * BLOCK_BYTES, len(body), BLOCK_BYTES):

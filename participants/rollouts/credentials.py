@@ -10,6 +10,7 @@ from collections.abc import Iterator
 from urllib.parse import quote, quote_plus, unquote
 
 from quiesce.fsm.ports.secrets import KEY_NAME, MIN_KEY_CHARS, replace_url_keys
+from quiesce.participants.rollouts.scanning import match_starts
 
 _CREDENTIAL = re.compile(
     "(api|app|application|access|auth|functions|security|subscription)[-_]?(key|token)"
@@ -37,7 +38,8 @@ _IN_BODIES = re.compile(
 )
 # Match from the end of the member's name, because a pattern that starts with a literal is much
 # faster.
-_MEMBER = re.compile(r'''":(?<=(?i:key|ken|ret|ion|ord)":)\s*"[^"\\]*(?:\\.[^"\\]*)*"''')
+_NAME_END = re.compile(r'":(?<=(?i:key|ken|ret|ion|ord)":)')
+_VALUE = re.compile(r'''":\s*"[^"\\]*(?:\\.[^"\\]*)*"''')
 
 
 @functools.lru_cache(256)  # nearly all calls have the same header names
@@ -130,13 +132,19 @@ def recorded_body(body: bytes) -> str:
         return _ARGUMENT.sub(
             lambda match: f"{match[1]}=" if _IN_BODIES.search(match[1]) else match[0], text
         )
-    return _MEMBER.sub(_without_secret, text)
+    return _without_secret_members(text)
 
 
-def _without_secret(member: re.Match[str]) -> str:
-    """Return the matched JSON string value, emptied if its key names a credential."""
-    text, end = member.string, member.start()
-    return '":""' if _IN_BODIES.search(text[text.rfind('"', 0, end) : end]) else member[0]
+def _without_secret_members(text: str) -> str:
+    """Return JSON text in which each string is emptied whose key names a credential."""
+    pieces = []
+    done = 0
+    for at in match_starts(_NAME_END, '"', text):
+        name = text[text.rfind('"', 0, at) : at]
+        if at >= done and _IN_BODIES.search(name) and (value := _VALUE.match(text, at)):
+            pieces += [text[done:at], '":""']
+            done = value.end()
+    return "".join([*pieces, text[done:]])
 
 
 def with_credentials(query: str, present: str) -> str:

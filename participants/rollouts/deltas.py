@@ -23,6 +23,9 @@ PROBE_CHARS = 48  # a shorter match is not worth its two numbers
 # The recursion depth. Two levels find what a sliding window retained, and the tool definitions
 # between the messages and a changed seed.
 SPLITS = 2
+MAX_CANDIDATES = 32  # how many occurrences of a probe are compared
+NEAR_CHARS = 1024  # how far a changed option, such as max_tokens, may move the text after it
+STEP_CHARS = 1 << 16  # compared at once, because slicing a text copies it
 BASES = 4  # how many conversations a loop can interleave without each being stored again
 MAX_REPEATS = 64  # in one text; each costs a search through all sources
 PROBE_PLACES = (0.38, 0.62)  # fractions of a range, avoiding the middle where equal halves meet
@@ -51,7 +54,7 @@ class Patcher:
         for base, old in sorted(self._bases.items(), key=lambda item: -len(item[1])):
             if min(len(old), len(text)) < max(saved_chars + 1, PROBE_CHARS):
                 break  # neither this base nor a shorter one can save more
-            tried = (base, *_pieces(old, 0, text, SPLITS))
+            tried = (base, *_pieces(_Span(old, 0, len(old)), _Span(text, 0, len(text)), SPLITS))
             if (saves_chars := len(text) - _new_chars(tried)) > saved_chars:
                 patch, saved_chars = tried, saves_chars
         self._remember(number, text, patch)
@@ -89,43 +92,87 @@ def _new_chars(patch: Patch) -> int:
     return sum([len(piece) for piece in patch if isinstance(piece, str)])
 
 
-def _pieces(old: str, offset: int, new: str, splits: int) -> Iterator[int | str]:
-    """Yield the patch pieces that build `new` from `old`, which is at `offset` in the base."""
-    head = _common_head(old, new)
-    tail = _common_tail(old[head:], new[head:])
-    end = len(old) - tail
-    if head:
-        yield from (offset, offset + head)
-    yield from _middle(old[head:end], offset + head, new[head : len(new) - tail], splits)
+class _Span(NamedTuple):
+    """Stands for `text[start:end]`, without copying it."""
+
+    text: str
+    start: int
+    end: int
+
+    @property
+    def size(self) -> int:
+        return self.end - self.start
+
+    def before(self, at: int) -> _Span:
+        return _Span(self.text, self.start, at)
+
+    def after(self, at: int) -> _Span:
+        return _Span(self.text, at, self.end)
+
+
+def _pieces(old: _Span, new: _Span, splits: int) -> Iterator[int | str]:
+    """Yield the patch pieces that build `new` from `old`. `splits` limits the recursion."""
+    if head := _common_head(old, new):
+        yield from (old.start, old.start + head)
+        old = old.after(old.start + head)
+        new = new.after(new.start + head)
+    tail = _common_tail(old, new)
+    yield from _middle(old.before(old.end - tail), new.before(new.end - tail), splits)
     if tail:
-        yield from (offset + end, offset + len(old))
+        yield from (old.end - tail, old.end)
 
 
-def _middle(old: str, offset: int, new: str, splits: int) -> Iterator[int | str]:
-    """Yield patch pieces that build `new` from `old`, splitting both at the middle text of `old`.
+def _middle(old: _Span, new: _Span, splits: int) -> Iterator[int | str]:
+    """Yield patch pieces for spans that differ at both ends, splitting them at a long match."""
+    size = old_start = new_start = 0
+    for at, found in _candidates(old, new) if splits else ():
+        back = _common_tail(old.before(at), new.before(found))
+        length = back + _common_head(old.after(at), new.after(found))
+        if length > size:
+            size, old_start, new_start = length, at - back, found - back
+        if size >= old.size - min(NEAR_CHARS, old.size // 8):
+            break
+    if size:
+        yield from _pieces(old.before(old_start), new.before(new_start), splits - 1)
+        yield from (old_start, old_start + size)
+        yield from _pieces(old.after(old_start + size), new.after(new_start + size), splits - 1)
+    elif new.size:
+        yield new.text[new.start : new.end]
 
-    `offset` is where `old` begins in the complete earlier text. `splits` limits the recursion.
+
+def _candidates(old: _Span, new: _Span) -> Iterator[tuple[int, int]]:
+    """Yield offsets in `old` and `new` at which they agree, the likeliest first.
+
+    Any occurrence of a probe may be the right one, because a conversation can repeat itself.
     """
-    at = len(old) // 2
-    probe = old[at : at + PROBE_CHARS]
-    found = new.find(probe) if splits and len(probe) == PROBE_CHARS else -1
-    if found >= 0:
-        yield from _pieces(old[:at], offset, new[:found], splits - 1)
-        yield from _pieces(old[at:], offset + at, new[found:], splits - 1)
-    elif new:
-        yield new
+    if old.size < 2 * PROBE_CHARS:
+        return
+    # The middle may be a blank part of a picture, which says nothing about the alignment.
+    early = old.start + PROBE_CHARS
+    middle = old.start + old.size // 2
+    for at, end in (early, min(new.end, new.start + NEAR_CHARS)), (middle, new.end):
+        probe = old.text[at : at + PROBE_CHARS]
+        start = new.start
+        for _ in range(MAX_CANDIDATES):
+            if (found := new.text.find(probe, start, end)) < 0:
+                break
+            yield at, found
+            start = found + PROBE_CHARS
 
 
-def _common_head(first: str, second: str) -> int:
+def _common_head(old: _Span, new: _Span) -> int:
     """Return the length of the common prefix, or 0 if it is too short to matter."""
-    return _longest(min(len(first), len(second)), lambda a, b: first[a:b] == second[a:b])
+    return _longest(
+        min(old.size, new.size),
+        lambda a, b: new.text.startswith(old.text[old.start + a : old.start + b], new.start + a),
+    )
 
 
-def _common_tail(first: str, second: str) -> int:
+def _common_tail(old: _Span, new: _Span) -> int:
     """Return the length of the common suffix, or 0 if it is too short to matter."""
     return _longest(
-        min(len(first), len(second)),
-        lambda a, b: first[-b : -a or None] == second[-b : -a or None],
+        min(old.size, new.size),
+        lambda a, b: new.text.startswith(old.text[old.end - b : old.end - a], new.end - b),
     )
 
 
@@ -136,17 +183,17 @@ def _longest(most: int, is_equal: Callable[[int, int], bool]) -> int:
     """
     if most < PROBE_CHARS or not is_equal(0, PROBE_CHARS):
         return 0
-    return _match_length(PROBE_CHARS, most, is_equal)
+    return match_length(PROBE_CHARS, most, is_equal)
 
 
-def _match_length(least: int, most: int, is_equal: Callable[[int, int], bool]) -> int:
+def match_length(least: int, most: int, is_equal: Callable[[int, int], bool]) -> int:
     """Return the length of two texts' match, which is between `least` and `most`.
 
     `is_equal(a, b)` says whether the texts agree from offset `a` to offset `b`. This bisects, so
     that the characters are compared in C.
     """
     while least < most:
-        middle = (least + most + 1) // 2
+        middle = min((least + most + 1) // 2, least + STEP_CHARS)
         least, most = (middle, most) if is_equal(least, middle) else (least, middle - 1)
     return least
 
@@ -224,12 +271,12 @@ def _extended(
     within `text[start:end]`.
     """
     start, at, end = gap
-    first = at - _match_length(
+    first = at - match_length(
         0,
         min(at - start, found),
         lambda a, b: text.startswith(source[found - b : found - a], at - b),
     )
-    last = at + _match_length(
+    last = at + match_length(
         PROBE_CHARS,
         min(end - at, len(source) - found),
         lambda a, b: text.startswith(source[found + a : found + b], at + a),
@@ -394,12 +441,15 @@ def with_excerpts(patch: Patch, replies: Iterable[tuple[int, Reply]]) -> Request
 
     `replies` has (call number, reply) pairs.
     """
-    if not any(isinstance(piece, str) and len(piece) >= 2 * PROBE_CHARS for piece in patch):
+    longest = max([len(piece) for piece in patch if isinstance(piece, str)], default=0)
+    if longest < 2 * PROBE_CHARS:
         return patch
     sources, origins = list[bytes](), list[tuple[int, Reply, int]]()
     for number, reply in replies:
         at = 0
-        for piece in _reply_pieces(reply):
+        # A screen that recurs is itself an excerpt. A reply that is much longer than the new text
+        # is not worth assembling.
+        for piece in (reply.body,) if body_bytes(reply) <= 2 * longest else _reply_pieces(reply):
             if isinstance(piece, bytes):
                 sources.append(piece)
                 origins.append((number, reply, at))

@@ -5,14 +5,17 @@ from __future__ import annotations
 import functools
 import hashlib
 import json
+import re
 from collections.abc import Iterable
 
 from attrs import frozen
 
 from quiesce.participants.rollouts.json_values import json_of
+from quiesce.participants.rollouts.scanning import match_starts
 
 # Fields of a JSON body that identify the run, and so differ between the runs of one history.
 IDENTITY_FIELDS = frozenset({"_ng_rollout_id", "_ng_attempt_index"})
+_IDENTITY_FIELD = re.compile("|".join(IDENTITY_FIELDS).encode())
 _CONNECTION_HEADERS = frozenset(
     {"connection", "content-length", "date", "keep-alive", "server", "transfer-encoding"}
 )
@@ -85,7 +88,7 @@ def body_digest(body: bytes) -> str:
 
 def may_name_the_run(body: bytes, start: int = 0) -> bool:
     """Return whether `body[start:]` has the field name of the rollout id or the run number."""
-    return any(body.find(name.encode(), start) >= 0 for name in IDENTITY_FIELDS)
+    return next(match_starts(_IDENTITY_FIELD, b"_", body, start), None) is not None
 
 
 def _without_identity(body: bytes) -> bytes:

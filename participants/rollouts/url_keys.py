@@ -26,9 +26,11 @@ from quiesce.participants.rollouts.credentials import (
     url_forms,
 )
 from quiesce.participants.rollouts.reply import Reply
+from quiesce.participants.rollouts.scanning import match_starts
 
 MAX_KEYS = 16  # a loop that signs its URLs has a new one for every call
-_MAY_HAVE_QUERY = re.compile(r"\?[\w.-]+=")
+_QUERY_START = re.compile(r"\?[\w.-]")
+_QUERY = re.compile(r"\?[\w.-]+=")
 _URL_IN_EXCEPTION = re.compile(r"(?:for|with|,) url[:=]? ?\S+")  # httpx, requests and aiohttp
 
 
@@ -106,7 +108,7 @@ class UrlKeys:
             if sent.first_call <= number and (sent.is_sure or not is_success)
         }
         text = _replaced(text, labels)
-        if is_step and _MAY_HAVE_QUERY.search(text):
+        if is_step and _may_have_query(text):
             return _replaced(text, self._label_environment())
         return text
 
@@ -120,7 +122,7 @@ class UrlKeys:
 
     def mask(self, text: str) -> str:
         """Mask the keys in a recorded request for good."""
-        return self._mask(text, _environment_masks() if _MAY_HAVE_QUERY.search(text) else {})
+        return self._mask(text, _environment_masks() if _may_have_query(text) else {})
 
     def _mask(self, text: str, environment: Mapping[str, str]) -> str:
         if self._hidden:
@@ -128,7 +130,7 @@ class UrlKeys:
             if " url" in text:
                 masks = self._masks(only_sure=False)
                 text = _URL_IN_EXCEPTION.sub(lambda found: _replaced(found[0], masks), text)
-        if environment and _MAY_HAVE_QUERY.search(text):
+        if environment and _may_have_query(text):
             return _replaced(text, environment)
         return text
 
@@ -163,6 +165,10 @@ def converted(reply: Reply, convert: Callable[[str], str]) -> Reply:
     headers = tuple((name, convert(value)) for name, value in reply.headers)
     body = convert(reply.body.decode(errors="surrogateescape"))
     return Reply(reply.status, headers, body.encode(errors="surrogateescape"))
+
+
+def _may_have_query(text: str) -> bool:
+    return any(_QUERY.match(text, at) for at in match_starts(_QUERY_START, "?", text))
 
 
 def _environment_masks() -> dict[str, str]:

@@ -13,7 +13,7 @@ RECORDED = "tests/branches/test_recording.py"
 
 # fmt: off
 ROWS = (
-    Safeguard("participants/rollouts/credentials.py", "_MEMBER.sub(_without_secret, text)",
+    Safeguard("participants/rollouts/credentials.py", "_without_secret_members(text)",
               "text", "B1: credentials in a request body are never journaled",
               f"{RECORDED}::test_a_recorded_body_has_no_credentials"),
     Safeguard(f"{SERVERS}/agent/transport.py",

@@ -40,6 +40,7 @@ from quiesce.participants.rollouts.reply import UNCOMPRESSED
 NEXT_ADDRESS_S = 0.25  # the delay before a host's next address is tried in parallel
 RETRY_PAUSE_S = 0.5  # before the second retry of connecting; it doubles for each further one
 MAX_HEAD_BYTES = 100 * 1024
+WRITE_BYTES = 1 << 18  # at once, because asyncio copies all that the socket does not take
 MAX_UNREAD_CHUNKS = 4  # beyond this, reading pauses until the consumer catches up
 # A run is one request that may take hours, and a machine that loses power does not close its
 # connections. Without TCP keepalive the caller would wait forever, even after that machine is back
@@ -216,8 +217,9 @@ class _Protocol(asyncio.Protocol):
         )
         assert isinstance(request.stream, httpx.AsyncByteStream)
         async for chunk in request.stream:
-            await self._write(head + encode(h11.Data(chunk)), timeout_s)
-            head = b""
+            for at in range(0, len(chunk), WRITE_BYTES):
+                await self._write(head + encode(h11.Data(chunk[at : at + WRITE_BYTES])), timeout_s)
+                head = b""
         await self._write(head + encode(h11.EndOfMessage()), timeout_s)
 
     async def _write(self, data: bytes, timeout_s: float | None) -> None:

@@ -39,6 +39,7 @@ RUN = "x-quiesce-run"  # "<incarnation>.<attempt_index>"
 LINEAGE = "x-quiesce-lineage"  # attempt_index of the run in which this history began
 CALL = "x-quiesce-call"  # such as call-3: the number of this model call in the history
 AFTER = "x-quiesce-after"  # such as call-2: the last call whose reply the caller has, if any
+DIGEST = "x-quiesce-digest"  # of a long model request, which the policy server then need not hash
 REQUEST = "x-quiesce-request"  # one id per resource call; a retry gets the recorded response
 EXPECT_REVISION = "x-quiesce-expect-revision"
 REVISION = "x-quiesce-revision"  # the session's revision, in a resource server's reply

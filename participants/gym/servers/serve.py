@@ -31,6 +31,7 @@ from quiesce.participants.replay import stalls
 from quiesce.participants.replay.event_loop import RunAwareLoop
 
 PORT_IN_USE = 2  # exit code
+REUSED_BLOCK_BYTES = 16 << 20
 
 
 def serve(
@@ -90,6 +91,7 @@ def serve(
     config.ssl = context
     for name in ("uvicorn.error", "asyncio"):
         logger(name)  # they log an app's exceptions, so escape control characters there too
+    _reuse_large_blocks()
     runs = asyncio.Runner(loop_factory=RunAwareLoop)
     with listener, hidden_from_children(), runs as runner, stalls.watching(runner.get_loop()):
         server = uvicorn.Server(config)
@@ -98,6 +100,15 @@ def serve(
         if delay is not None:
             _delay_sigterm(delay, server, runner.get_loop())
         runner.run(server.serve(sockets=[listener]))
+
+
+def _reuse_large_blocks() -> None:
+    """Make glibc serve long requests from its heap, by freeing one block that is longer still.
+
+    It maps fresh pages for any block that is larger than all that it has freed. A conversation
+    grows with every turn, so each copy of each request would cost a page fault for every 4 kB.
+    """
+    bytes(REUSED_BLOCK_BYTES)  # Its pages are never touched.
 
 
 def _delay_sigterm(delay: ShutdownDelay, server: Any, loop: asyncio.AbstractEventLoop) -> None:

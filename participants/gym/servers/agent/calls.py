@@ -78,6 +78,7 @@ NO_SUBSCRIPTION = Reply(
 # on, so that the loop's time limits can still end the rollout.
 MAX_QUEUED_S = 600.0
 LONG_QUEUED_S = 10.0
+LONG_BODY_BYTES = 1 << 15  # Hashing a shorter body costs less than a header.
 ADMISSION_PAUSE_S = 2.0  # on average, between two tries to enter a full environment
 READ_TIMEOUT = Failure(httpx.ReadTimeout.__name__, "")
 
@@ -407,6 +408,8 @@ class OutgoingCalls(CallSender):
         if self._run.write_ahead is not None:
             self._move(entry, RETRY)
             await self._run.write_ahead.wait_until_written(self._run)
+        if len(request.content) >= LONG_BODY_BYTES:
+            request.headers[wire.DIGEST] = entry.digest
         limit_s = _take_read_timeout(request)
         answered = await self._within(entry, limit_s, self.call_model(entry, request))
         outcome, row = answered or (READ_TIMEOUT, None)

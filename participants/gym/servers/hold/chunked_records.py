@@ -16,6 +16,7 @@ from attrs import define, field, frozen
 from quiesce.participants.gym.protocol.deltas import TrackedDict
 
 LONG_BYTES = 1 << 12  # a line above this size is closed instead of being rewritten
+BULKY_BYTES = 1 << 15  # a line above this size is written once more when it is closed, if trimmed
 
 
 class Growable(Protocol):
@@ -63,11 +64,13 @@ class _SplitRecord(Generic[H]):
         closed: The version and the increment of each line that is no longer rewritten.
         before: The history that the closed lines add up to.
         last: The open line's version and increment, and the complete history, once it is long.
+        trims_last: Whether that line is written once more when it is closed.
     """
 
     closed: list[tuple[Any, H]] = field(factory=list)
     before: H | None = None
     last: tuple[Any, H, H] | None = None
+    trims_last: bool = False
 
     def increment_to(self, complete: H) -> H | None:
         """Return the part of the full history `complete` that follows the finished JSON lines.
@@ -83,7 +86,7 @@ class _SplitRecord(Generic[H]):
         """
         if self.last is not None:
             version, part, self.before = self.last
-            self.closed.append((version, part))
+            self.closed.append((object() if self.trims_last else version, part))
             self.last = None
 
     def reopen(self, complete: H) -> None:
@@ -113,6 +116,7 @@ class GrowingRecords(Generic[H]):
         complete: Returns a rollout's current version and complete history.
         line: Serializes an increment, given the rollout, the increment and its number.
         grows: If False, each rollout has a single line, however long it is.
+        trimmed_line: Serializes a closed line, without what is read only from the last one.
     """
 
     def __init__(
@@ -121,7 +125,9 @@ class GrowingRecords(Generic[H]):
         line: Callable[[str, H, int], bytes],
         *,
         grows: bool = True,
+        trimmed_line: Callable[[str, H, int], bytes] | None = None,
     ) -> None:
+        self._trimmed_line = trimmed_line
         self.versions = TrackedDict[Any]()
         self._complete, self._line, self._grows = complete, line, grows
         self._long: dict[str, _SplitRecord[H]] = {}
@@ -190,7 +196,9 @@ class GrowingRecords(Generic[H]):
         version, complete = self._complete(name)
         data = self._line(name, complete, 0)
         if len(data) > LONG_BYTES and self._grows:
-            self._long[name] = _SplitRecord(last=(version, complete, complete))
+            self._long[name] = _SplitRecord(
+                last=(version, complete, complete), trims_last=self._trims(name, complete, data)
+            )
         return version, data
 
     def _line_of_long(self, name: str, number: int) -> tuple[Any, bytes]:
@@ -201,13 +209,20 @@ class GrowingRecords(Generic[H]):
         long = self._long[name]
         if number < len(long.closed):
             version, part = long.closed[number]
-            return version, self._line(name, part, number)
+            return version, (self._trimmed_line or self._line)(name, part, number)
         version, complete = self._complete(name)
         # If another history has begun since the last `put`, this line is never read.
         part = long.increment_to(complete) or complete
         data = self._line(name, part, number)
         long.last = (version, part, complete) if len(data) > LONG_BYTES else None
+        long.trims_last = self._trims(name, part, data)
         return version, data
+
+    def _trims(self, name: str, part: H, data: bytes) -> bool:
+        """Return whether most of a bulky line is obsolete once a later line follows it."""
+        if self._trimmed_line is None or len(data) <= BULKY_BYTES:
+            return False
+        return 2 * len(self._trimmed_line(name, part, 0)) < len(data)
 
 
 def _key(name: str, number: int) -> str:

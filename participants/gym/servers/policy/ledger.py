@@ -36,6 +36,7 @@ from quiesce.participants.gym.servers.policy.reply_stream import ReplyStream
 from quiesce.participants.gym.servers.policy.tokens.progress import RolloutTokens
 from quiesce.participants.gym.servers.policy.tokens.saved import TokenRecords, read_tokens
 from quiesce.participants.rollouts.deltas import GrowingList
+from quiesce.participants.rollouts.images import ImageIds
 from quiesce.participants.rollouts.reply import Reply, call_id, call_number
 
 _Version = tuple[int, int, wire.Continuation]
@@ -46,6 +47,7 @@ class _PromptCache:
 
     def __init__(self) -> None:
         self.parser = PromptParser()
+        self.image_ids = ImageIds()
         self._key = ""
         self._prompt = self._generated = array(TOKEN_TYPE)
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import hashlib
 import json
 from array import array
 from collections.abc import Container, Iterable, Mapping, Sequence
@@ -12,57 +11,19 @@ from typing import Any
 from attrs import frozen
 
 from quiesce.participants.gym.servers.policy.prompt_ids import IN_REQUEST, PromptParser
+from quiesce.participants.rollouts.images import NESTED, ImageIds, images_in
 from quiesce.participants.rollouts.json_values import mapping
 from quiesce.participants.rollouts.model_apis import api_of
 from quiesce.participants.rollouts.model_apis.api import ModelApi
 from quiesce.participants.rollouts.model_apis.fields import TEXTS, first_ids, text_length
 from quiesce.participants.rollouts.trained_models import TrainedModels, model_of
 
-# The types of content parts that a chat template replaces with placeholder tokens.
-_PART_TYPES = frozenset(
-    {
-        "image", "image_url", "image_embeds", "input_image", "computer_screenshot",
-        "video", "video_url", "input_video", "audio", "audio_url", "input_audio",
-    }
-)  # fmt: skip
-_SGLANG_FIELDS = ("image_data", "video_data", "audio_data")
-# The keys under which a message or a tool result nests more parts. Tool arguments are not searched.
-NESTED = ("content", "output")
 _SOURCES = ("request", "reply")
 
 # A message with one of these may be an image, or have text elsewhere than in its content.
 _STRUCTURED = frozenset({"type", *TEXTS, *NESTED}) - {"content"}
 
-# -- what a forward pass needs besides token ids: images and `keep_fields` -------------------------
-
-
-def images_in(request: Mapping[str, Any], prompt_field: str) -> list[Any]:
-    """Return a request's images, videos and audio clips, in order and unmodified."""
-    images = _parts_in([request.get(prompt_field)])
-    for value in filter(None, map(request.get, _SGLANG_FIELDS)):
-        images += value if isinstance(value, list) else [value]
-    return images
-
-
-def _parts_in(values: list[Any]) -> list[Any]:
-    """Return the image, video and audio parts in these values, including nested ones."""
-    parts = []
-    for value in values:
-        if isinstance(value, list):
-            parts += _parts_in(value)
-        elif isinstance(value, dict):
-            if isinstance(kind := value.get("type"), str) and kind in _PART_TYPES:
-                parts.append(value)
-                continue
-            for name in NESTED:
-                if isinstance(nested := value.get(name), (list, dict)):
-                    parts += _parts_in([nested])
-    return parts
-
-
-def image_id(image: Any) -> str:
-    """Return a digest of an image's JSON, which identifies it across calls."""
-    return hashlib.sha256(json.dumps(image, sort_keys=True).encode()).hexdigest()[:32]
+# -- what a forward pass needs besides token ids: `keep_fields` ------------------------------------
 
 
 def checked_paths(paths: Iterable[str]) -> tuple[str, ...]:
@@ -152,6 +113,7 @@ def read_request(
     stored_images: Container[str] = (),
     *,
     trained: TrainedModels | None = None,
+    image_ids: ImageIds | None = None,
 ) -> LoopRequest:
     """Parse an agent loop's request to the model, to forward it and record its prompt.
 
@@ -162,6 +124,7 @@ def read_request(
         overrides: Fields to set in the request.
         stored_images: The ids of the images that an earlier row of the rollout has.
         trained: The models to which `overrides` apply. The default is all.
+        image_ids: Knows the images of the rollout's previous request.
     """
     data = parser.shorten(body, IN_REQUEST).parse()
     model = model_of(mapping(data))
@@ -179,7 +142,7 @@ def read_request(
         options=data | large if isinstance(data, dict) else None,
         prompt_ids=first_ids(map(fields.get, IN_REQUEST.keys)),
         prompt_chars=chars,
-        image_columns=_image_columns(images, stored_images),
+        image_columns=_image_columns(images, (image_ids or ImageIds()).of(images), stored_images),
         model=model,
         is_trained=is_trained,
     )
@@ -203,8 +166,7 @@ def _plain_texts(messages: Any) -> list[str] | None:
     return texts if set(map(type, texts)) == {str} else None
 
 
-def _image_columns(images: Sequence[Any], stored: Container[str]) -> dict[str, str]:
+def _image_columns(images: Sequence[Any], ids: list[str], stored: Container[str]) -> dict[str, str]:
     """Return the image columns. Prompts repeat earlier images, so only new ones are stored."""
-    ids = list(map(image_id, images))
     new = {name: image for name, image in zip(ids, images, strict=True) if name not in stored}
     return {"image_ids": " ".join(ids), "new_images": json.dumps(new)}

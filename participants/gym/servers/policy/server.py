@@ -276,10 +276,10 @@ class PolicyServer(Part[CallLedger]):
         if number is None:
             raise Refused(wire.BAD_REQUEST, f"header {wire.CALL} is missing")
         body = await read_body(request, limits.CALL_BYTES)
-        digest = body_digest(request.scope["path"].encode() + b"\n" + body)
         self.gate.receive_weights(request.headers.get(weights.HEADER))
         ledger, gate = self._ledger_for(caller), self.gate.seen_by(caller.during_pause)
         call = ledger.calls.get(number)
+        digest = _digest_of(request, body, call)
         if call is not None and call.task is None and not caller.recovering:
             # Of two parallel calls, the saved run may have received only the later one (H5).
             is_earlier_runs = not call.row.startswith(f"{caller.capture_key}/")
@@ -485,6 +485,7 @@ class PolicyServer(Part[CallLedger]):
                     read_request, request.scope["path"] if is_turn else "", body,
                     ledger.prompts.parser, self._updates.versioned_fields() if is_turn else {},
                     ledger.images_up_to(after, after_row), trained=self._trained,
+                    image_ids=ledger.prompts.image_ids,
                 ),
             )  # fmt: skip
             replica = self._choose_replica(caller, ledger)
@@ -881,6 +882,20 @@ async def _pieces(
         yield piece
     if report is not None and not stream.broken:
         yield work_reports.trailer(report())
+
+
+def _digest_of(request: Request, body: bytes, earlier: LedgerCall | None) -> str:
+    """Return the digest of a call, from the one that its agent server has computed if possible.
+
+    `earlier` is the call with the same number. In an older snapshot, it has the body's digest.
+    """
+    path = request.scope["path"].encode() + b"\n"
+    if (known := request.headers.get(wire.DIGEST)) is not None:
+        digest = body_digest(path + known.encode())
+        if earlier is None or earlier.digest == digest:
+            return digest
+        return earlier.digest if earlier.digest == body_digest(path + body) else digest
+    return body_digest(path + body)
 
 
 def _response_to(request: Request, reply: Reply, call: LedgerCall) -> Response:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import base64
 import contextlib
 import copy
 import hashlib
@@ -11,10 +10,11 @@ import json
 import math
 from collections import OrderedDict
 from collections.abc import Iterable, Iterator, Mapping, Sized
+from functools import partial
 from typing import Any, Literal, Protocol
 
 import msgspec
-from attrs import define, field, frozen
+from attrs import define, evolve, field, frozen
 
 from quiesce.fsm.ports import strict
 from quiesce.fsm.ports.logs import logger
@@ -243,7 +243,12 @@ class SessionsPart(ExportCache):
         self._sessions, self._codec, self._mode, self._shared = sessions, codec, mode, shared
         self.global_changes = self._seen_global_changes = 0
         self._revisions = TrackedDict[int]()
-        self._lines = GrowingRecords(self._logged_requests, self._line, grows=mode == "replay")
+        self._lines = GrowingRecords(
+            self._logged_requests,
+            self._line,
+            grows=mode == "replay",
+            trimmed_line=partial(self._line, is_last=False),
+        )
         # The sessions that were in a call at their last refresh. It may end while they are written.
         self._pinned: dict[str, Boundary] = {}
         self._next_export_s = -math.inf
@@ -390,7 +395,9 @@ class SessionsPart(ExportCache):
         session = self._sessions.entries[rollout_id]
         return self._version(session), session.log.record()
 
-    def _line(self, rollout_id: str, requests: LoggedRequests, number: int) -> bytes:
+    def _line(
+        self, rollout_id: str, requests: LoggedRequests, number: int, *, is_last: bool = True
+    ) -> bytes:
         """Export a rollout's session through the codec, and encode it for sessions.jsonl.
 
         A long request log is split over several lines, and `number` counts them from 0.
@@ -398,6 +405,8 @@ class SessionsPart(ExportCache):
         boundary = self._pinned_boundary(rollout_id)
         if boundary is None:
             boundary = self._export(rollout_id, self._sessions.entries[rollout_id])
+        if not is_last:
+            boundary = evolve(boundary, answers=())
         return _line(rollout_id, boundary, requests, number)
 
 
@@ -437,7 +446,7 @@ def _encode_response(request_id: str, response: RecordedResponse) -> dict[str, A
         "revision": response.revision,
         "status": response.reply.status,
         "headers": response.reply.headers,
-        "body_base64": base64.b64encode(response.reply.body).decode(),
+        "body_base64": msgspec.to_builtins(response.reply.body),
     }
 
 

@@ -177,3 +177,18 @@ def test_an_excerpt_with_an_invalid_reference_is_rejected(excerpt):
     data["entries"][1]["outcome"]["pieces"].append(excerpt)
     with pytest.raises(ValueError, match="a journal"):
         decode_journal(data)
+
+
+@pytest.mark.parametrize(("window", "blank_chars"), [(0, 0), (8, 0), (0, 30_000)])
+def test_screens_that_recur_are_stored_once_behind_a_changing_option(window, blank_chars):
+    noise = [random.Random(n).randbytes(10_000).hex() for n in range(3)]
+    screens = [text + "A" * blank_chars for text in noise]
+    recorder, messages, sent = Recorder(), [], []
+    for turn in range(30):
+        recorder.answer(recorder.ask(server="tools"), screens[turn % 3].encode())
+        messages.append({"image": screens[turn % 3], "turn": turn})
+        body = {"max_tokens": 1010 - turn, "messages": messages[-window:], "seed": turn}
+        sent.append(json.dumps(body))
+        recorder.answer(recorder.ask(sent[-1]), b"{}")
+    assert [text for text, _ in contents(saved(recorder.journal.record()))][1::2] == sent
+    assert recorder.stored_bytes() < 1.5 * len("".join(screens))

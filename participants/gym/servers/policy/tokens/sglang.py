@@ -16,7 +16,7 @@ import msgspec
 from attrs import define, frozen
 
 from quiesce.participants.data_plane.tokens import TOKEN_TYPE
-from quiesce.participants.gym.servers.policy.loop_request import LoopRequest, images_in
+from quiesce.participants.gym.servers.policy.loop_request import LoopRequest
 from quiesce.participants.gym.servers.policy.tokens.append_only import (
     HistoryMark,
     find_end_of_turn,
@@ -40,6 +40,7 @@ from quiesce.participants.gym.servers.policy.tokens.routes import (
     tokenize,
     without_nulls,
 )
+from quiesce.participants.rollouts.images import images_in
 from quiesce.participants.rollouts.json_values import json_of, mapping, mappings
 from quiesce.participants.rollouts.model_apis import chat, fields
 from quiesce.participants.rollouts.model_apis.api import ABORT, ERROR

@@ -11,7 +11,7 @@ import msgspec
 from attrs import define, frozen
 
 from quiesce.participants.data_plane.tokens import TOKEN_TYPE
-from quiesce.participants.gym.servers.policy.loop_request import LoopRequest, images_in
+from quiesce.participants.gym.servers.policy.loop_request import LoopRequest
 from quiesce.participants.gym.servers.policy.tokens import vllm_chat, vllm_messages, vllm_responses
 from quiesce.participants.gym.servers.policy.tokens.append_only import (
     HistoryMark,
@@ -43,6 +43,7 @@ from quiesce.participants.gym.servers.policy.tokens.vllm_parser import (
     VllmParser,
     decode,
 )
+from quiesce.participants.rollouts.images import images_in
 from quiesce.participants.rollouts.json_values import json_of, mapping, mappings
 from quiesce.participants.rollouts.model_apis import api_of
 from quiesce.participants.rollouts.model_apis.api import DONE, ERROR, VersionSpan

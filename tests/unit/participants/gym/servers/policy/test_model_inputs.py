@@ -6,7 +6,7 @@ import httpx
 import pytest
 
 from quiesce.controller import trajectories
-from quiesce.participants.gym.servers.policy.loop_request import images_in
+from quiesce.participants.rollouts.images import images_in
 from quiesce.participants.rollouts.model_apis.sse import event_of
 from tests.streaming import DONE, chunk
 from tests.unit.participants.controller.test_trajectory import assembled

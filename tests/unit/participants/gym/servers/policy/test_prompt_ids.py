@@ -16,9 +16,10 @@ from quiesce.participants.data_plane.packed import SharedPrefix, unpack_row
 from quiesce.participants.gym.protocol import wire
 from quiesce.participants.gym.servers.http import reply_cache
 from quiesce.participants.gym.servers.policy import prompt_ids
-from quiesce.participants.gym.servers.policy.loop_request import image_id, images_in, read_request
+from quiesce.participants.gym.servers.policy.loop_request import read_request
 from quiesce.participants.gym.servers.policy.prompt_ids import IN_REPLY, PromptParser
 from quiesce.participants.gym.servers.policy.server import PolicyServer
+from quiesce.participants.rollouts.images import image_id, images_in
 from quiesce.participants.rollouts.json_values import json_of
 from quiesce.participants.rollouts.model_apis.fields import text_length
 from quiesce.participants.testing.in_process import InProcess
