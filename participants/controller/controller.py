@@ -103,12 +103,12 @@ from quiesce.participants.gym.protocol.wire import (
     describe_reason,
 )
 from quiesce.participants.histories.archive import RolloutArchive
+from quiesce.participants.histories.archive_format import line_encoder
 from quiesce.participants.histories.forking import ForkPoint, actions_for
 from quiesce.participants.histories.history import History
 from quiesce.participants.histories.live import (
     TIMEOUT_S,
     Forks,
-    existing_rows,
     fetch_history,
     with_plain_rows,
 )
@@ -626,9 +626,13 @@ class RlController:
         incarnation = self.incarnation
         groups = self.replay.claimed_by(step) or ()
         keys = [entry.row_key for group in groups for entry in self.ledger.group(group)]
-        rows = await get_packed(self.plane, TRAIN, keys)
+        rows = await self._training_rows(keys)
         if incarnation != self.incarnation:
             raise restoring.stale_step_error(step)
+        return rows
+
+    async def _training_rows(self, keys: Iterable[str]) -> dict[str, PackedRow]:
+        rows = await get_packed(self.plane, TRAIN, keys)
         rows = {name: with_all_resumptions(row) for name, row in rows.items()}
         # Recompute `rolled_back`, because a row may be older than the latest restore.
         return {name: with_rolled_back(row, self.rollbacks) for name, row in rows.items()}
@@ -722,10 +726,9 @@ class RlController:
         if self._archive is None or (entry := self.in_flight(request)) is None:
             return
         try:
-            rows = await existing_rows(self.plane, reply.rows)
             prompt = None if entry.is_side else entry.prompt
-            history = History.of_reply(
-                reply, prompt=prompt, agent=service_of(entry.server), rows=rows
+            encode = await line_encoder(
+                self.plane, reply, request.incarnation, prompt, service_of(entry.server)
             )
         except (OSError, TimeoutError, ValueError) as error:
             _log.warning(
@@ -734,7 +737,7 @@ class RlController:
                 error,
             )
         else:
-            await self._archive.keep(history, request.incarnation)
+            await self._archive.keep_line(encode, request.incarnation)
 
     async def history(self, rollout_id: str) -> History:
         """Return the history so far of a rollout that is in flight.

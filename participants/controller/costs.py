@@ -13,6 +13,7 @@ from typing import Literal
 from attrs import field, frozen
 
 from quiesce.participants.controller.ledger import LedgerEntry
+from quiesce.participants.data_plane.log_plane import LogDataPlane
 from quiesce.participants.data_plane.packed import get_packed
 from quiesce.participants.data_plane.plane import CAPTURE, DataPlane, batches
 from quiesce.participants.gym.protocol.wire import capture_key
@@ -171,6 +172,8 @@ async def count_tokens(plane: DataPlane, keys: Collection[str]) -> int:
     """Count the generated tokens in these model calls' rows, or return 0 if reading fails."""
     tokens = 0
     try:
+        if isinstance(plane, LogDataPlane):
+            return sum(row.record.summary.tokens for row in await plane.find(CAPTURE, keys))
         for batch in batches(keys):
             rows = await get_packed(plane, CAPTURE, batch)
             generated = (row.get("token_ids") for row in rows.values())

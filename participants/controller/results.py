@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import hashlib
+import json
 import math
 from array import array
 from collections.abc import Callable, Sequence
@@ -13,12 +14,14 @@ from attrs import evolve
 from quiesce.fsm.ports.outcome import InvariantError, Refused
 from quiesce.participants.controller.ledger import BEGAN_AFTER, MASKED, LedgerEntry
 from quiesce.participants.controller.training_rows import (
+    JOINING_ASSEMBLERS,
     PACKED_ASSEMBLERS,
     Rollbacks,
     digest_by_value,
-    with_current_columns,
     with_rolled_back,
 )
+from quiesce.participants.data_plane.joining import with_current_columns
+from quiesce.participants.data_plane.log_plane import LogDataPlane, LoggedRow
 from quiesce.participants.data_plane.packed import (
     PACKED_TYPES,
     PackedRow,
@@ -56,7 +59,13 @@ async def put_row(
         ValueError: The result cannot be made into a training row, whatever the underlying error.
         OSError: The data plane failed. It may be a TimeoutError.
     """
-    calls = [] if reply.is_outage else await _read_captured_calls(plane, reply)
+    keys = () if reply.is_outage else reply.rows
+    try:
+        logged = await _calls_to_join_later(plane, keys, assemble)
+        found = {} if logged or reply.is_outage else await get_packed(plane, CAPTURE, keys)
+    except KeyError as error:
+        raise Refused(ROWS_MISSING, f"{reply.rollout_id}: {error.args[0]}") from error
+    calls = [] if logged else [with_current_columns(found[key]) for key in keys]
     try:
         row = {MASKED: reply.end} if reply.is_outage else _call_assemble(assemble, calls, reply)
         row |= {"rollout": entry.rollout_id, "group": entry.group, "prompt": entry.prompt, **more}
@@ -65,7 +74,11 @@ async def put_row(
             {name: _digest_input(value) for name, value in row.items()}, "row"
         )
         tag = {"group": entry.group, "run": entry.attempt_index}
-        await put_packed(plane, TRAIN, {entry.rollout_id: row}, tag)
+        if logged:
+            row["other_models"] = json.dumps(reply.other_models)
+            await cast("LogDataPlane", plane).put_joined(entry.rollout_id, logged, row, tag)
+        else:
+            await put_packed(plane, TRAIN, {entry.rollout_id: row}, tag)
     except (ValueError, OSError, TimeoutError, InvariantError):
         raise
     except Exception as error:
@@ -123,10 +136,14 @@ def _digest_input(value: Any) -> Any:
     return value
 
 
-async def _read_captured_calls(plane: DataPlane, reply: RunReply) -> list[PackedRow]:
-    """Read the token rows of the reply's model calls. Raise `Refused` if one is missing."""
-    try:
-        found = await get_packed(plane, CAPTURE, reply.rows)
-    except KeyError as error:
-        raise Refused(ROWS_MISSING, f"{reply.rollout_id}: {error.args[0]}") from error
-    return [with_current_columns(found[key]) for key in reply.rows]
+async def _calls_to_join_later(
+    plane: DataPlane, keys: Sequence[str], assemble: Assemble
+) -> list[LoggedRow]:
+    """Return references to the calls, or none if the training row has to be built now.
+
+    Calls with images are joined now, since a missing image must fail its rollout and not a step.
+    """
+    if not isinstance(plane, LogDataPlane) or assemble not in JOINING_ASSEMBLERS:
+        return []
+    calls = await plane.find(CAPTURE, keys)
+    return [] if any(call.record.summary.has_images for call in calls) else calls

@@ -7,11 +7,10 @@ import json
 import re
 from array import array
 from collections.abc import Iterable, Mapping, Sequence
-from itertools import accumulate
 from typing import Any, TypeVar
 
 from quiesce.fsm.ports.outcome import BadValue
-from quiesce.participants.data_plane.packed import PACKED_TYPES, concatenate
+from quiesce.participants.data_plane.joining import join_calls
 from quiesce.participants.data_plane.plane import Row
 from quiesce.participants.gym.protocol.weights import UNKNOWN_VERSION
 from quiesce.participants.gym.protocol.wire import RESUMPTIONS, RunReply
@@ -20,11 +19,11 @@ from quiesce.participants.rollouts.json_values import as_json, finite
 # A capture row's key is `<wire.capture_key>/<model call>`, as in `p7_g2/call-0` or
 # `p7_g2-a1/call-4`.
 _CAPTURE = re.compile(r"(?P<rollout>.+?)(-a[0-9]+)?/[^/]+")
-_IMAGE_COLUMNS = ("image_ids", "new_images")  # in a capture row
 
 Rollbacks = Sequence[Sequence[int]]
 F = TypeVar("F")
 PACKED_ASSEMBLERS: list[object] = []
+JOINING_ASSEMBLERS: list[object] = []
 
 
 def owner(capture_row: str) -> str:
@@ -70,32 +69,6 @@ def digest_by_value(value: Any, name: str) -> str:
         return digest(as_json(value, name))
 
 
-def with_current_columns(call: Row) -> Row:
-    """Return a model call's token row, adding the columns that earlier releases lacked.
-
-    A restored rollout can have both old and new rows. Rows that quiesce did not write are returned
-    unchanged.
-    """
-    if "model" in call or not {"choice_lengths", "policy_version"} <= call.keys():
-        return call
-    if "span_versions" in call:
-        return {"model": "", **call}
-    version, tokens = call["policy_version"], sum(call["choice_lengths"])
-    return {
-        "finish_reason": "",
-        "incarnation": 0,
-        "min_policy_version": version,
-        "span_versions": [version] * bool(tokens),
-        "span_lengths": [tokens] * bool(tokens),
-        "routed_experts": json.dumps([None] * len(call["choice_lengths"])),
-        "image_ids": "",
-        "new_images": "{}",
-        "fields": "{}",
-        "model": "",
-        **call,
-    }
-
-
 def with_all_resumptions(row: Row) -> Row:
     """Return a training row, adding the `..._at` columns that an earlier release lacked."""
     if "restored_at" not in row:
@@ -109,7 +82,13 @@ def takes_packed_rows(function: F) -> F:
     return function
 
 
-@takes_packed_rows
+def only_joins_calls(function: F) -> F:
+    """Decorate an `assemble` function that only passes its calls to `join_calls`."""
+    JOINING_ASSEMBLERS.append(function)
+    return takes_packed_rows(function)
+
+
+@only_joins_calls
 def assemble(calls: Sequence[Row], reply: RunReply) -> dict[str, Any]:
     """Return the training row of a rollout, with the columns that docs/reference/rows.md lists.
 
@@ -123,59 +102,12 @@ def assemble(calls: Sequence[Row], reply: RunReply) -> dict[str, Any]:
     Raises:
         ValueError: The calls have different columns, or the result has no numeric `reward`.
     """
-    if len({frozenset(call) for call in calls}) > 1:
-        raise ValueError(
-            f"{reply.rollout_id}: cannot build a training row, because the token rows of its "
-            "model calls have different columns"
-        )
-    columns = sorted(calls[0]) if calls else []
-    plain = (name for name in columns if name not in _IMAGE_COLUMNS)
-    row = {name: _join_column([call[name] for call in calls]) for name in plain}
-    if "span_versions" in columns:
-        row |= _per_call_columns(calls) | _image_columns(calls, reply.rollout_id)
+    row = join_calls(calls, reply.rollout_id)
     row |= {f"{kind}_at": list(reply.resumptions.get(kind, ())) for kind in RESUMPTIONS}
-    if reply.other_models or "model" in columns:
+    if reply.other_models or "model" in row:
         row["other_models"] = json.dumps(reply.other_models)
     result = json.dumps(reply.result, sort_keys=True)
     return row | {"reward": reward(reply), "turns": reply.turns, "result": result}
-
-
-def _per_call_columns(calls: Sequence[Row]) -> dict[str, Any]:
-    """Return per-call counts, and the columns that cannot be joined by concatenation."""
-    logprob_counts = [len(call["logprobs"]) for call in calls]
-    starts = accumulate(logprob_counts, initial=0)
-    experts = (choice for call in calls for choice in json.loads(call["routed_experts"]))
-    return {
-        "choice_counts": [len(call["choice_lengths"]) for call in calls],
-        "prompt_counts": [len(call["prompt_lengths"]) for call in calls],
-        "logprob_counts": logprob_counts,
-        "nonfinite_at": [
-            start + position
-            for start, call in zip(starts, calls, strict=False)
-            for position in call["nonfinite_at"]
-        ],
-        "routed_experts": json.dumps(list(experts)),
-        "fields": json.dumps([json.loads(call["fields"]) for call in calls]),
-    }
-
-
-def _image_columns(calls: Sequence[Row], rollout_id: str) -> dict[str, Any]:
-    """Return the image columns, which store each image once and refer to it by index."""
-    images = {
-        name: image for call in calls for name, image in json.loads(call["new_images"]).items()
-    }
-    index = {name: number for number, name in enumerate(images)}
-    of_calls = [call["image_ids"].split() for call in calls]
-    if not all(name in index for names in of_calls for name in names):
-        raise ValueError(
-            f"{rollout_id}: cannot build a training row, because a prompt has an image that was "
-            "not stored with any of the rollout's model calls"
-        )
-    return {
-        "images": json.dumps(list(images.values())),
-        "image_counts": list(map(len, of_calls)),
-        "image_indices": [index[name] for names in of_calls for name in names],
-    }
 
 
 def with_rolled_back(row: Row, rollbacks: Rollbacks) -> dict[str, Any]:
@@ -202,15 +134,6 @@ def with_rolled_back(row: Row, rollbacks: Rollbacks) -> dict[str, Any]:
 def _may_exceed(label: int, version: int) -> bool:
     """Return whether the policy version `label` is newer than `version`, or is unknown."""
     return label > version or label == UNKNOWN_VERSION
-
-
-def _join_column(values: Sequence[Any]) -> Any:
-    """Combine one column's values from all calls into the value for the training row."""
-    if isinstance(values[0], str):
-        return json.dumps(values)
-    if isinstance(values[0], (list, tuple, *PACKED_TYPES)):
-        return concatenate(values)
-    return list(values)
 
 
 def reward(reply: RunReply) -> float:

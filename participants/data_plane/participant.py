@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 from collections.abc import AsyncIterator, Callable, Hashable, Iterable, Iterator, Mapping, Sequence
 from functools import partial
-from itertools import islice
+from itertools import chain, filterfalse, islice
 from typing import Any, TypeVar, cast
 
 from attrs import field, frozen
@@ -163,18 +163,8 @@ class DataPlanePart(Participant):
             Refused: A training row is missing (`row_missing`), or rows changed while they were
                 being written (`moved_during_cut`).
         """
-        listing, ledger = await self._list(), attempt.facts.get("controller", {})
-        sealed = frozenset(ledger.get("_settled", ()))
-        if lost := [key for key in ledger.get("_train", ()) if key not in listing.train]:
-            raise row_missing(TRAIN, lost[0], "the ledger")
-        named = attempt.facts.get("gym", {}).get("_rows", {})
-        unfinished = ledger.get("_open", named)  # A server may not know of a drop yet.
-        incomplete = {
-            rollout: ROW_MISSING
-            for rollout, rows in named.items()
-            if rollout in unfinished and rollout not in sealed
-            if not listing.capture.keys() >= set(rows)
-        }
+        listing = await self._list()
+        incomplete = incomplete_rollouts(attempt, listing.train, listing.capture)
         if half_born := listing.uncommitted_names():
             _log.warning(
                 "These rows were only partly written when the snapshot was taken, so the save "
@@ -411,10 +401,13 @@ class DataPlanePart(Participant):
         """Load saved rows into the data plane. Raise `SnapshotRejected` if one is invalid."""
         try:
             for tag, rows in (await restore.in_thread(partial(_by_tag, records))).items():
-                await put_packed(self.plane, partition, rows, json.loads(tag))
+                await self._put_rows(partition, rows, json.loads(tag))
         except ValueError as error:  # It was saved from a plane that accepts more types of value.
             where = f"{partition}.jsonl"
             raise SnapshotRejected(snapshot_id(restore), where, str(error)) from error
+
+    async def _put_rows(self, partition: str, rows: Mapping[str, PackedRow], tag: Tag) -> None:
+        await put_packed(self.plane, partition, rows, tag)
 
     async def _list(self) -> Listing:
         """Return the keys, tags and versions of all rows in the plane, and the uncommitted keys."""
@@ -466,6 +459,26 @@ class DataPlanePart(Participant):
         """Delete these rows from the plane, in batches."""
         for batch in batches(keys):
             await self.plane.clear(partition, batch)
+
+
+def incomplete_rollouts(
+    attempt: Attempt, train: Mapping[str, object], capture: Mapping[str, object]
+) -> dict[str, str]:
+    """Return the unfinished rollouts that lack a row. Raise `Refused` if a finished one does."""
+    ledger = attempt.facts.get("controller", {})
+    if lost := list(filterfalse(train.__contains__, ledger.get("_train", ()))):
+        raise row_missing(TRAIN, lost[0], "the ledger")
+    named = attempt.facts.get("gym", {}).get("_rows", {})
+    if all(map(capture.__contains__, chain.from_iterable(named.values()))):
+        return {}
+    sealed = frozenset(ledger.get("_settled", ()))
+    unfinished = ledger.get("_open", named)  # A server may not know of a drop yet.
+    return {
+        rollout: ROW_MISSING
+        for rollout, rows in named.items()
+        if rollout in unfinished and rollout not in sealed
+        if not capture.keys() >= set(rows)
+    }
 
 
 def _same(first: Listing, second: Listing) -> bool:

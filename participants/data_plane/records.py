@@ -7,19 +7,22 @@ import tempfile
 from collections import Counter, defaultdict
 from collections.abc import Iterator, Mapping, Sequence
 from functools import cached_property
-from itertools import filterfalse
-from typing import Any, TypeVar
+from itertools import filterfalse, groupby
+from typing import Any, TypeVar, cast
 
+import msgspec
 from attrs import field, fields, frozen
 
 from quiesce.fsm.ports.outcome import SnapshotRejected
 from quiesce.fsm.ports.store import Location, SavedPart
 from quiesce.fsm.ports.strict import BadInput, read
 from quiesce.participants.data_plane import encoding
+from quiesce.participants.data_plane.log_lines import IndexRecord, index_name, read_rows
 from quiesce.participants.data_plane.packed import PackedRow
-from quiesce.participants.data_plane.plane import Tag
+from quiesce.participants.data_plane.plane import TRAIN, Tag
 from quiesce.participants.data_plane.tokens import Chunk
 from quiesce.storage.format.jsontext import loads
+from quiesce.storage.parts.part import SavedFolder, reject
 
 T = TypeVar("T")
 
@@ -79,12 +82,55 @@ class SavedRows:
         files = (f"/{name}.jsonl", f"/{name}.index.jsonl")
         return any(entry.path.endswith(files) for entry in self.saved.files())
 
+    @property
+    def is_logged(self) -> bool:
+        """Whether the rows are in segments of a row log (F12)."""
+        return self.has(index_name(TRAIN))
+
+    def index(self, partition: str) -> list[tuple[IndexRecord, Location]]:
+        """Return where the partition's rows are in the row log, and where the snapshot says so."""
+        sizes = {file.path.rpartition("/")[2]: file.size_bytes for file in self.saved.files()}
+        records = []
+        try:
+            for data, location in self.saved.located(index_name(partition)):
+                record = msgspec.convert(data, IndexRecord)
+                at = record.position
+                is_inside = 0 <= at.offset < at.offset + at.size_bytes <= sizes.get(at.segment, 0)
+                if not (is_inside and all(map(sizes.__contains__, record.summary.needs))):
+                    raise ValueError(f"row {record.summary.key!r} is outside of the saved log")
+                records.append((record, location))
+        except ValueError as error:
+            raise SnapshotRejected(self._snapshot, index_name(partition), str(error)) from error
+        return records
+
+    def _logged(self, partition: str) -> Iterator[tuple[RowRecord, Location]]:
+        def run_of(item: tuple[IndexRecord, Location]) -> str:
+            return item[0].summary.key.partition("/")[0]
+
+        def open_segment(name: str) -> int:
+            return cast("SavedFolder", self.saved).open_file(name)[0]
+
+        for _, of_run in groupby(sorted(self.index(partition), key=run_of), run_of):
+            records = list(of_run)
+            where = f"data_plane/{records[0][0].position.segment}"
+            try:
+                rows = read_rows(open_segment, [record.position for record, _ in records])
+                for row, (record, location) in zip(rows, records, strict=True):
+                    yield RowRecord.of(record.summary.key, loads(record.summary.tag), row), location
+            except OSError as error:
+                reject(self._snapshot, where, error)
+            except (KeyError, TypeError, ValueError) as error:
+                raise SnapshotRejected(self._snapshot, where, repr(error)) from error
+
     def records(self, partition: str) -> Iterator[RowRecord]:
         """Yield each saved row of a partition."""
         return (record for record, _ in self.located(partition))
 
     def located(self, partition: str) -> Iterator[tuple[RowRecord, Location]]:
         """Yield each record of a partition, with its location in the snapshot's files."""
+        if self.is_logged:
+            yield from self._logged(partition)
+            return
         for number, (data, location) in enumerate(self.saved.located(partition), 1):
             what = f"{partition}.jsonl, line {number}"
             chunks = self._chunks if isinstance(data, dict) and _PACKED in data else {}

@@ -9,19 +9,24 @@ from __future__ import annotations
 import contextlib
 import json
 import re
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
+from functools import partial
 from itertools import count
 from typing import Any, Literal
 
 import msgspec
+from attrs import evolve
 
 from quiesce.participants.data_plane import encoding
+from quiesce.participants.data_plane.log_plane import LogDataPlane, LoggedRow
 from quiesce.participants.data_plane.packed import PROMPT, pack_row, unpack_row
-from quiesce.participants.data_plane.plane import Row
+from quiesce.participants.data_plane.plane import CAPTURE, DataPlane, Row
 from quiesce.participants.data_plane.tokens import Chunk, PrefixTree
+from quiesce.participants.gym.protocol.wire import RunReply
 from quiesce.participants.histories.conversation import tokens
 from quiesce.participants.histories.found import Head, StoredHistory, generated
 from quiesce.participants.histories.history import NO_JOURNAL, History
+from quiesce.participants.histories.live import existing_rows
 from quiesce.participants.rollouts.deltas import Patch, Patcher
 from quiesce.participants.rollouts.journal import Record
 from quiesce.participants.rollouts.records import decode_journal, encode_journal
@@ -90,15 +95,10 @@ def encode_line(history: History, incarnation: int) -> bytes:
     """
     journal = None if history.journal == NO_JOURNAL else encode_journal(history.journal)
     captured = generated(*history.rows.values())
+    turns = None if journal is None else history.turns
+    count = captured if captured or journal is None else tokens(history)["generated"]
     record = {
-        "version": VERSION,
-        **Head(history.rollout_id, incarnation, history.run)._asdict(),
-        "agent": history.agent,
-        "prompt": history.prompt,
-        "turns": None if journal is None else history.turns,
-        "tokens": captured if captured or journal is None else tokens(history)["generated"],
-        "error": history.error,
-        "result": history.result,
+        **_figures(history, incarnation, turns, count),
         "journal": journal,
         "reply_prompts": [] if journal is None else _take_prompts(journal),
         **_encode_rows(history.rows),
@@ -106,6 +106,51 @@ def encode_line(history: History, incarnation: int) -> bytes:
         **({"sessions": history.sessions} if history.journal.kind == "local" else {}),
     }
     return json.dumps(record, separators=(",", ":")).encode() + b"\n"
+
+
+def _figures(
+    history: History, incarnation: int, turns: int | None, generated_tokens: int | None
+) -> dict[str, Any]:
+    return {
+        "version": VERSION,
+        **Head(history.rollout_id, incarnation, history.run)._asdict(),
+        "agent": history.agent,
+        "prompt": history.prompt,
+        "turns": turns,
+        "tokens": generated_tokens,
+        "error": history.error,
+        "result": history.result,
+    }
+
+
+async def line_encoder(
+    plane: DataPlane, reply: RunReply, incarnation: int, prompt: int | None, agent: str
+) -> Callable[[], bytes]:
+    """Return a blocking function that gives a run's line, even after its rows are deleted.
+
+    Where it can, it splices the journal and the lines of the row log without decoding them.
+    """
+    journal = reply.journal
+    # A fork's turns must be counted in its journal, and prompt ids taken out of replies.
+    if (
+        isinstance(plane, LogDataPlane)
+        and journal
+        and not ("forks" in journal or any(_replies(journal)))
+    ):
+        with contextlib.suppress(KeyError):
+            calls = await plane.find(CAPTURE, reply.rows)
+            if captured := sum(call.record.summary.tokens for call in calls):
+                history = History.of_reply(evolve(reply, journal=None), prompt=prompt, agent=agent)
+                figures = _figures(history, incarnation, reply.turns, captured)
+                return partial(_spliced_line, figures | {"journal": journal}, plane, calls)
+    rows = await existing_rows(plane, reply.rows)
+    history = History.of_reply(reply, prompt=prompt, agent=agent, rows=rows)
+    return partial(encode_line, history, incarnation)
+
+
+def _spliced_line(record: dict[str, Any], plane: LogDataPlane, calls: list[LoggedRow]) -> bytes:
+    start = json.dumps(record, separators=(",", ":"), check_circular=False).encode()[:-1]
+    return b'%b,"reply_prompts":[],"rows":%b,"chunks":%b}\n' % (start, *plane.encoded(calls))
 
 
 def decode_head(line: bytes) -> Head:

@@ -102,7 +102,7 @@ def _result(row: Row) -> Any:
 def _records(plane: SavedPart, partition: str) -> Iterator[RowRecord]:
     """Yield the saved records of one data plane partition, if the snapshot has it."""
     saved = SavedRows(plane, INSPECTED)
-    if saved.has(partition):
+    if saved.is_logged or saved.has(partition):
         yield from saved.records(partition)
 
 

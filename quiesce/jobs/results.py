@@ -172,7 +172,7 @@ def groups_of(rows: Sequence[Row], tasks: Mapping[str, Mapping[str, Any]]) -> li
     return list(groups.values())
 
 
-@training_rows.takes_packed_rows
+@training_rows.only_joins_calls
 def assemble(calls: Sequence[Row], reply: RunReply) -> dict[str, Any]:
     """Build a rollout's training row from its model calls and the agent's result in `reply`.
 

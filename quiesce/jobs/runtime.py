@@ -26,9 +26,12 @@ from quiesce.jobs.local_launcher import LocalLauncher
 from quiesce.jobs.servers import ServerSpec
 from quiesce.participants.controller.participant import Controller
 from quiesce.participants.data_plane.barrier import AsyncBarrier
+from quiesce.participants.data_plane.log_participant import LogPart
+from quiesce.participants.data_plane.log_plane import LogDataPlane
 from quiesce.participants.data_plane.memory import MemoryDataPlane
 from quiesce.participants.data_plane.participant import DataPlanePart
 from quiesce.storage.folder.access import modes_for
+from quiesce.storage.folder.store import FolderStore
 
 log = logger("quiesce.job")
 
@@ -55,12 +58,18 @@ def default_backend(
 ) -> tuple[Launcher, DataPlanePart]:
     """Return what runs a job's servers, and the participant that holds its data plane."""
     if cluster is None:
-        return LocalLauncher(specs, root), DataPlanePart(MemoryDataPlane())
+        return LocalLauncher(specs, root), _default_rows(store, root)
     try:
         from quiesce.jobs.cluster.launcher import RayLauncher
     except ModuleNotFoundError as error:
         raise missing_extra("A job on a cluster", "cluster", error) from error
     return RayLauncher(cluster, specs, root, store), ClusterDataPlanePart(MemoryDataPlane())
+
+
+def _default_rows(store: Store, root: Path) -> DataPlanePart:
+    if isinstance(store, FolderStore):  # Another store cannot link the segments of a log.
+        return LogPart(LogDataPlane(root))
+    return DataPlanePart(MemoryDataPlane())
 
 
 # Set this to give `Job` and `quiesce run` another launcher or data plane, as the simulation does.
@@ -92,6 +101,8 @@ class Runtime:
 
     async def __aenter__(self) -> Self:
         """Prepare the servers without starting them. They are stopped on exit."""
+        if isinstance(self.plane, LogDataPlane):
+            self._stack.push_async_callback(self.plane.close)
         await self._stack.enter_async_context(self.launcher.connected(self.plane))
         self.gym = self.launcher.gym
         return self

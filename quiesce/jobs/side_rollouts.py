@@ -31,8 +31,8 @@ from quiesce.participants.controller.dispatch import ChangeNotifier, call_gym
 from quiesce.participants.controller.recovery_steps import RecoverySteps
 from quiesce.participants.controller.steps import Task
 from quiesce.participants.controller.training_rows import digest, keys_by_rollout, with_rolled_back
-from quiesce.participants.data_plane.packed import get_packed, put_packed, with_packed_lists
-from quiesce.participants.data_plane.plane import CAPTURE, TRAIN, Row
+from quiesce.participants.data_plane.packed import put_packed, with_packed_lists
+from quiesce.participants.data_plane.plane import CAPTURE, Row
 from quiesce.participants.gym.protocol.branching import NOT_FORKABLE
 from quiesce.participants.gym.protocol.placement import home
 from quiesce.participants.gym.protocol.weights import pause_id
@@ -187,7 +187,7 @@ class SideRollouts:
                 raise refusal
             if not all(map(self._is_open, batch.rollouts)):
                 raise JobError(pump.last_refusal or "The job was restored. Repeat the call.")
-            rows = await get_packed(rl.plane, TRAIN, batch.rollouts)
+            rows = await rl._training_rows(batch.rollouts)
         except SetupError:
             self._calls[call] -= 1  # The next equal call continues these rollouts.
             raise

@@ -8,7 +8,8 @@ import pytest
 
 from quiesce import Job, JobError, cli
 from quiesce.jobs.model_check import ModelCheck
-from quiesce.participants.controller.training_rows import assemble, with_current_columns
+from quiesce.participants.controller.training_rows import assemble
+from quiesce.participants.data_plane.joining import with_current_columns
 from quiesce.participants.rollouts.trained_models import TrainedModels
 from tests.gym_world import GymHarness
 from tests.program_world import DictSandbox, ProgramServerHarness, saved_at

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import contextvars
+import copy
 import importlib
 import signal
 import sys
@@ -13,13 +14,13 @@ from unittest import mock
 
 import httpx
 
-from quiesce.controller import DataPlanePart, MemoryDataPlane
 from quiesce.gym import GymCoordinator, GymServer
 from quiesce.jobs.launcher import START_TIMEOUT_S, Launcher
 from quiesce.jobs.runtime import BACKEND
-from quiesce.jobs.servers import TRAINER, ServerContext, redirected
+from quiesce.jobs.servers import TRAINER, ServerContext, redirected, sink_factory_of
+from quiesce.participants.data_plane.log_participant import LogPart
+from quiesce.participants.data_plane.log_plane import LogDataPlane
 from quiesce.participants.gym.client.connections import ConnectionPool
-from quiesce.participants.gym.servers.policy.sink import receiver
 from tests.harness.network import Host, url_of
 from tests.harness.processes import Process, ProcessLoop
 from tests.simulation.cases import Case
@@ -98,7 +99,8 @@ class Machine:
         return httpx.Response(response.status_code, headers=response.headers, stream=unread)
 
     def _backend(self, store, root, specs, cluster):
-        return SimulatedLauncher(self, store, root, specs), DataPlanePart(MemoryDataPlane())
+        plane = LogDataPlane(root, segment_bytes=8192)
+        return SimulatedLauncher(self, store, root, specs), LogPart(plane)
 
     def _run(self, main):
         """Stand in for `asyncio.run`, in a new process. Raises `Killed` if that is killed."""
@@ -137,7 +139,7 @@ class SimulatedLauncher(Launcher):
         machine = self._machine
         # The kernel releases a process's file lock when the process dies.
         machine.trainer.at_death += [self._store._root.release, self._supervisor.kill]
-        machine.wire.hosts[TRAINER] = Host(machine.trainer, receiver(sink, TOKEN))
+        self._sink_factory = sink_factory_of(sink)
         servers = [GymServer(spec.kind, spec.name, url_of(spec.name)) for spec in self._specs]
         self.gym = GymCoordinator(servers, TOKEN, run_token=TOKEN, transport=machine.wire)
         try:
@@ -168,5 +170,6 @@ class SimulatedLauncher(Launcher):
         process = Process(spec.name, at_death=[restart])
         self._supervisor.at_death.append(process.kill)
         self._machine.import_user_code()
-        app = process.context().run(spec.build, ServerContext(self.root, self, TOKEN))
+        own = ServerContext(self.root, self, TOKEN, sink_factory=copy.deepcopy(self._sink_factory))
+        app = process.context().run(spec.build, own)
         self._machine.wire.hosts[spec.name] = Host(process, app)

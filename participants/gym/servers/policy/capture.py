@@ -12,7 +12,7 @@ import json
 import math
 from array import array
 from collections import Counter
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
 from itertools import chain, groupby
 from typing import Any
 
@@ -20,7 +20,7 @@ from attrs import evolve, frozen
 
 from quiesce.fsm.ports.logs import logger
 from quiesce.fsm.ports.outcome import Refused
-from quiesce.participants.data_plane.packed import PackedRow, SharedPrefix, put_capture
+from quiesce.participants.data_plane.packed import PackedRow
 from quiesce.participants.data_plane.plane import CaptureSink
 from quiesce.participants.data_plane.tokens import TOKEN_TYPE
 from quiesce.participants.error_log import ThrottledLog
@@ -45,6 +45,8 @@ ROW_PAUSES_S = (0.05, 0.5, None)  # the pause after each attempt to write a row
 TIMEOUT_TRIES = 20  # Each of those tries is repeated this often while the sink times out.
 NO_IDS, NO_LOGPROBS, NO_PROMPT = "token_ids", "logprobs", "prompt_token_ids"
 POLICY_VERSION = "x-policy-version"  # reply header in which a model server names its weights
+
+StoreRow = Callable[[CaptureSink, str, PackedRow], Awaitable[None]]
 
 # -- the version of the weights for each token (U8) ------------------------------------------------
 
@@ -192,14 +194,14 @@ class Capture:
                 problem,
             )
 
-    async def put(self, key: str, row: PackedRow, base: SharedPrefix | None) -> None:
+    async def put(self, key: str, row: PackedRow, store: StoreRow) -> None:
         """Store a model call's token row under `key`, with retries. Raises Refused(io_error).
 
-        `base` names an earlier row with the same prompt prefix, which need not be sent again.
+        `store` makes one attempt, and leaves out the tokens that the rollout has stored before.
         """
         self._puts_in_flight += 1
         try:
-            await self._put(key, row, base)
+            await self._put(key, row, store)
         finally:
             self._puts_in_flight -= 1
         if self._next_put_ends is not None:
@@ -215,23 +217,21 @@ class Capture:
                 return bool(self._puts_in_flight)
         return False
 
-    async def _put_retrying_timeouts(
-        self, key: str, row: PackedRow, base: SharedPrefix | None
-    ) -> None:
+    async def _put_retrying_timeouts(self, key: str, row: PackedRow, store: StoreRow) -> None:
         """Write a row, retrying timeouts if the sink has worked before.
 
         Such a sink is probably just unreachable for now, so its rollouts wait instead of failing.
         """
         for _ in range(TIMEOUT_TRIES if self._next_put_ends is not None else 0):
             with contextlib.suppress(TimeoutError):
-                return await put_capture(self._sink, key, row, base)
-        return await put_capture(self._sink, key, row, base)
+                return await store(self._sink, key, row)
+        return await store(self._sink, key, row)
 
-    async def _put(self, key: str, row: PackedRow, base: SharedPrefix | None) -> None:
+    async def _put(self, key: str, row: PackedRow, store: StoreRow) -> None:
         """Write a row, pausing between retries. Raises Refused(io_error) if all fail."""
         for pause_s in ROW_PAUSES_S:
             try:
-                await self._put_retrying_timeouts(key, row, base)
+                await self._put_retrying_timeouts(key, row, store)
             except (OSError, TimeoutError) as error:
                 if pause_s is None:
                     self._write_errors.record(

@@ -12,7 +12,16 @@ from typing import Any
 from attrs import define, field, frozen
 
 from quiesce.fsm.ports import strict
-from quiesce.participants.data_plane.packed import GENERATED, PROMPT, PackedRow, SharedPrefix
+from quiesce.participants.data_plane.log_lines import LineEncoder
+from quiesce.participants.data_plane.log_sink import LogSink
+from quiesce.participants.data_plane.packed import (
+    GENERATED,
+    PROMPT,
+    PackedRow,
+    SharedPrefix,
+    put_capture,
+)
+from quiesce.participants.data_plane.plane import CaptureSink
 from quiesce.participants.data_plane.tokens import TOKEN_BYTES, TOKEN_TYPE, shared_bytes
 from quiesce.participants.gym.protocol import wire, work
 from quiesce.participants.gym.protocol.deltas import TrackedDict
@@ -48,12 +57,19 @@ class _PromptCache:
     def __init__(self) -> None:
         self.parser = PromptParser()
         self.image_ids = ImageIds()
+        self._encoder = LineEncoder()
         self._key = ""
         self._prompt = self._generated = array(TOKEN_TYPE)
 
-    def remember(self, key: str, row: PackedRow) -> None:
-        """Keep this row's token ids, to compare the rollout's next prompt with them."""
-        self._key, self._prompt, self._generated = key, row[PROMPT], row[GENERATED]
+    async def store(self, sink: CaptureSink, key: str, row: PackedRow, previous: str) -> None:
+        """Give a call's row to the sink. `previous` is the key of the call before it."""
+        if isinstance(sink, LogSink):
+            await sink.put_turn(key, row, self._encoder)
+            return
+        await put_capture(sink, key, row, self.shared_with(previous, row))
+        self._key = key
+        self._prompt = row[PROMPT]
+        self._generated = row[GENERATED]
 
     def shared_with(self, key: str, row: PackedRow) -> SharedPrefix | None:
         """Return how many leading prompt tokens `row` shares with the earlier row named `key`.

@@ -518,9 +518,7 @@ class PolicyServer(Part[CallLedger]):
         if isinstance(model_reply, ModelReply) and last != version:
             row = await self._capture.row(loop_request, model_reply, CallVersions(version, last))
         row = {"incarnation": caller.run.incarnation, **row}
-        base = ledger.prompts.shared_with(after_row, row)
-        await self._capture.put(call.row, row, base)
-        ledger.prompts.remember(call.row, row)
+        await self._capture.put(call.row, row, partial(ledger.prompts.store, previous=after_row))
         call.image_ids = frozenset(row["image_ids"].split())
         reply = _with_row(model_reply.reply, call)
         if is_regenerated:

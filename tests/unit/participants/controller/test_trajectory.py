@@ -12,7 +12,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from quiesce.controller import Trajectory, check_row, trajectories, trajectory
-from quiesce.participants.controller.training_rows import assemble, with_current_columns
+from quiesce.participants.controller.training_rows import assemble
+from quiesce.participants.data_plane.joining import with_current_columns
 from quiesce.participants.data_plane.packed import unpack_row
 from quiesce.participants.gym.protocol.wire import RunReply
 from quiesce.participants.gym.servers.policy.capture import CallVersions, build_row
