@@ -211,6 +211,7 @@ class RlController:
         self.max_masked, self.max_outages = max_masked, max_outages
         self.rollbacks: Rollbacks = ()  # the restores that lost weights (U13)
         self._describe_prompt: Callable[[int], str] = "prompt {}".format
+        self._loader_records: Callable[[], Sequence[Any]] = lambda: [self.loader.state_dict()]
         self._masking = asyncio.Lock()  # Siblings can fail at the same time.
 
     # -- rollouts ------------------------------------------------------------------------------
@@ -338,9 +339,7 @@ class RlController:
             after_loss: Whether a server may have lost runs.
         """
         reasons, fresh = {}, []
-        for entry in self.ledger.entries():
-            if not entry.unfinished or entry.starts_fresh:
-                continue
+        for entry in self.ledger._started_except(runs):
             if entry.server in _carried:
                 continue  # It is saved as of that part, even if it had not started then (L17).
             if entry.rollout_id in runs:
@@ -373,8 +372,8 @@ class RlController:
         before = self._missed
         self._missed = {
             (entry.rollout_id, entry.attempt_index)
-            for entry in self.ledger.entries()
-            if entry.unfinished and entry.rollout_id not in runs
+            for entry in self.ledger._unfinished_entries()
+            if entry.rollout_id not in runs
             if entry.rollout_id in self._unsaved or entry.rollout_id in self.adrift
         }
         if names := join_names(name for name, _ in self._missed - before):
@@ -868,17 +867,15 @@ class RlController:
     def state(self) -> RlCut:
         """Return a copy of the controller's state for a snapshot."""
         counts = self.conservation()
-        position = self.loader.state_dict()
         late_steps = self._anchors.late_steps(self.replay)
         saved = ControllerState(
-            self.ledger, self.replay, position, self.costs.saved(), self.forks, late_steps
+            self.ledger, self.replay, None, self.costs.saved(), self.forks, late_steps
         )
-        finished = [entry for entry in self.ledger.entries() if not entry.unfinished]
         return RlCut(
-            saved.records(),
+            {**saved.records(), "loader": self._loader_records()},
             counts,
-            settled=tuple(entry.rollout_id for entry in finished),
-            train=tuple(entry.row_key for entry in finished if entry.needs_row),
+            settled=self.ledger._finished(),
+            train=tuple(self.ledger._row_keys.values()),
         )
 
     async def load(self, state: Records | None, found: Found | None) -> Loaded:

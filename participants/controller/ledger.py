@@ -9,13 +9,15 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
-from itertools import chain
+from itertools import chain, compress, filterfalse
+from operator import ne
 from typing import Any, Literal
 
 from attrs import evolve, field, frozen
 
 from quiesce.fsm.ports import strict
 from quiesce.fsm.ports.outcome import InvariantError
+from quiesce.participants.controller.bookkeeping import LazyRecords
 from quiesce.participants.data_plane.participant import TRAINING_ROW
 from quiesce.participants.gym.protocol.wire import NEEDS_REPAIR, ResultRef
 from quiesce.participants.rollouts.json_values import to_builtins
@@ -191,19 +193,6 @@ class Totals:
         return evolve(self, dropped=dropped)
 
 
-class LazyRecords(Sequence[Any]):
-    """Serializes frozen records lazily, because thousands at once would stall the trainer."""
-
-    def __init__(self, entries: tuple[object, ...]) -> None:
-        self._entries = entries
-
-    def __len__(self) -> int:
-        return len(self._entries)
-
-    def __getitem__(self, index: Any) -> Any:
-        return strict.write(self._entries[index])
-
-
 class RolloutLedger:
     """All rollouts that still need work or cleanup. Groups are in the order of their prompts."""
 
@@ -213,11 +202,15 @@ class RolloutLedger:
         # Indexes over the entries. The dicts serve as ordered sets.
         self._expected: dict[str, None] = {}
         self._fresh: dict[str, None] = {}
-        self._sent: dict[str, None] = {}
+        self._sent: dict[str, tuple[str, int]] = {}  # with the server and number of each run
         self._side: dict[str, None] = {}  # unfinished, and in none of the three above
         self._unclaimed: dict[str, None] = {}  # the rollouts that a step may still take
         self._acks: dict[str, None] = {}
         self._uncleared: dict[str, None] = {}
+        self._row_keys: dict[str, str] = {}  # of the training rows that must exist
+        self._group_states: dict[str, str] = {}  # of the open groups, as of the last count
+        self._group_counts = Counter[str]()
+        self._uncounted = set[str]()  # the groups that have changed since
         self.totals = totals or Totals()
         for entry in entries:
             if not entry.rollout_id:
@@ -251,9 +244,21 @@ class RolloutLedger:
 
     def unfinished(self) -> dict[str, None]:
         """Return the ids of the rollouts that are running or unsent, as a new ordered set."""
-        ids = self._sent.copy()
+        ids = dict.fromkeys(self._sent)
         ids.update(self._expected | self._fresh | self._side)
         return ids
+
+    def _finished(self) -> tuple[str, ...]:
+        return tuple(filterfalse(self.unfinished().__contains__, self._entries))
+
+    def _unfinished_entries(self) -> Iterator[LedgerEntry]:
+        return map(self._entries.__getitem__, self.unfinished())
+
+    def _started_except(self, runs: Mapping[str, object]) -> list[LedgerEntry]:
+        """Return the started rollouts, except those in flight with a server and run in `runs`."""
+        others = compress(self._sent, map(ne, self._sent.values(), map(runs.get, self._sent)))
+        entries = map(self._entries.__getitem__, chain(others, self._expected, self._side))
+        return [entry for entry in entries if not entry.starts_fresh]
 
     def unacknowledged(self) -> tuple[ResultRef, ...]:
         """Return the unacknowledged results, which Gym still retains."""
@@ -269,17 +274,26 @@ class RolloutLedger:
 
     def count_by_state(self) -> dict[str, int]:
         """Count the groups in each state. Raise `InvariantError` if siblings' states conflict."""
-        counts = Counter({"trained": self.totals.trained})
+        for name in self._uncounted:
+            self._uncount(name)
+            members = self.group(name)
+            state = _group_state(name, {member.state for member in members})
+            if state not in CLOSED and not members[0].is_side:
+                self._group_states[name] = state
+                self._group_counts[state] += 1
+        self._uncounted.clear()
+        counts = self._group_counts.copy()
+        counts["trained"] = self.totals.trained
         counts["dropped"] = sum(self.totals.dropped.values())
-        for name, members in self._groups.items():
-            state = _group_state(name, {self._entries[member].state for member in members})
-            if state not in CLOSED and not self._entries[members[0]].is_side:
-                counts[state] += 1
         return {state: counts[state] for state in GROUP_STATES}
+
+    def _uncount(self, group: str) -> None:
+        if (state := self._group_states.pop(group, None)) is not None:
+            self._group_counts[state] -= 1
 
     def records(self) -> Sequence[Any]:
         """Return the entries as JSON records for a snapshot, serialized on access."""
-        return LazyRecords(self.entries())
+        return LazyRecords(self._entries)
 
     @classmethod
     def read(cls, records: Iterable[object], totals: object) -> RolloutLedger:
@@ -449,7 +463,7 @@ class RolloutLedger:
         for before in rollouts:
             entry = self._entries.get(before.rollout_id)
             if entry is not None:
-                rows = tuple(key for key in entry.rows if key not in before.rows)
+                rows = tuple(filterfalse(set(before.rows).__contains__, entry.rows))
                 row_key = "" if before.is_closed else entry.row_key
                 self._put(evolve(entry, rows=rows, row_key=row_key))
 
@@ -486,14 +500,17 @@ class RolloutLedger:
         if name not in self._entries:
             self._groups.setdefault(entry.group, []).append(name)
         self._entries[name] = entry
+        self._uncounted.add(entry.group)
         if entry.is_side:
             _set_membership(self._side, name, entry.unfinished)
         else:
             continues = entry.state == "reserved" and not entry.starts_fresh
             _set_membership(self._expected, name, continues)
             _set_membership(self._fresh, name, entry.starts_fresh)
-            _set_membership(self._sent, name, entry.state == "dispatched")
+            run = entry.server, entry.attempt_index
+            _set_membership(self._sent, name, entry.state == "dispatched", run)
             _set_membership(self._unclaimed, name, entry.unfinished or entry.state == "sealed")
+        _set_membership(self._row_keys, name, entry.needs_row, entry.row_key)
         _set_membership(self._acks, name, entry.ack_owed)
         uncleared = bool(entry.rows or (entry.is_closed and entry.row_key))
         _set_membership(self._uncleared, name, uncleared and not entry.unfinished)
@@ -507,6 +524,8 @@ class RolloutLedger:
         siblings.remove(entry.rollout_id)
         if not siblings:
             del self._groups[entry.group]
+            self._uncounted.remove(entry.group)
+            self._uncount(entry.group)
 
 
 def _group_state(group: str, states: set[RolloutState]) -> str:
@@ -521,10 +540,10 @@ def _group_state(group: str, states: set[RolloutState]) -> str:
     return "in_flight"
 
 
-def _set_membership(names: dict[str, None], name: str, present: bool) -> None:
-    """Add `name` to the ordered set `names` if `present`, and otherwise remove it."""
+def _set_membership(names: dict[str, Any], name: str, present: bool, value: object = None) -> None:
+    """Add `name` to the index `names` if `present`, and otherwise remove it."""
     if present:
-        names[name] = None
+        names[name] = value
     else:
         names.pop(name, None)
 

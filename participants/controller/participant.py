@@ -13,8 +13,9 @@ from quiesce.fsm.ports import strict
 from quiesce.fsm.ports.outcome import DAMAGED, Skip, SkipReason, SnapshotRejected
 from quiesce.fsm.ports.participant import Attempt, Facts, Participant, Pause, Restore
 from quiesce.fsm.ports.store import Fence, PartWriter, SavedPart
+from quiesce.participants.controller import bookkeeping
 from quiesce.participants.controller.controller import RlController
-from quiesce.participants.controller.ledger import LazyRecords, references
+from quiesce.participants.controller.ledger import references
 from quiesce.participants.controller.loader import OtherDataSet
 from quiesce.participants.controller.restoring import (
     NEWER_THAN_PART,
@@ -33,9 +34,11 @@ from quiesce.participants.controller.state import (
 from quiesce.participants.controller.training_rows import owner_of
 from quiesce.participants.data_plane.participant import INSPECTED
 from quiesce.participants.data_plane.plane import CAPTURE
+from quiesce.storage.format import names as file_names
 
 SETTLE_S = 5.0
 INDEX = "index"  # {"records": {name: how many}, "counts": {...}}
+_INDEX_LIST = ""  # where `bookkeeping` has the index, since no list of records has this name
 
 
 class Controller(Participant):
@@ -122,11 +125,15 @@ class Controller(Participant):
         cut = self.rl.state()
         seen = self.rl.changes() if isinstance(self.rl, Watched) else None
         index = {"records": {n: len(r) for n, r in cut.records.items()}, "counts": dict(cut.counts)}
-        # The ledger's entries are immutable, so rollouts need not wait while they are encoded.
-        later = {name: lines for name, lines in cut.records.items() if type(lines) is LazyRecords}
-        now = {name: lines for name, lines in cut.records.items() if name not in later}
-        async with attempt.until_seal(_part_ending_with(attempt, later)) as part:
-            await attempt.in_thread(partial(_write, part, now, {INDEX: index}))
+        if isinstance(self.rl, RlController):
+            # Rollouts need not wait while immutable records are compared, encoded and written.
+            records = {**cut.records, _INDEX_LIST: [index]}
+            lists = await attempt.in_thread(partial(bookkeeping.freeze, records))
+            async with attempt.until_seal(_writing_afterwards(attempt, lists)):
+                pass
+        else:
+            async with attempt.until_seal(attempt.part()) as part:
+                await attempt.in_thread(partial(_write, part, cut.records, {INDEX: index}))
         self._saved = (attempt.fence, seen, attempt.anchor)
         if "carried" in attempt.facts.get("gym", {}):
             self._saved = None  # An absent server may have changes that no snapshot has yet.
@@ -235,7 +242,7 @@ async def _newer_than_their_part(rl: RlController, gym: Facts) -> dict[str, str]
 
 @frozen
 class _Index:
-    """The content of `index.json`. `records` is the number of records of each name."""
+    """The index of the saved lists. `records` is the number of records of each name."""
 
     records: dict[str, int]
     counts: dict[str, Any]
@@ -248,17 +255,16 @@ def check_index(facts: Facts, found: Facts) -> None:
     """
     expected, actual = (index.get("records") for index in (facts, found))
     if expected is not None and expected != actual:
-        raise ValueError(
-            f"{INDEX}.json lists the records {actual}, but the manifest lists {expected}"
-        )
+        raise ValueError(f"its index lists the records {actual}, but the manifest lists {expected}")
 
 
 @asynccontextmanager
-async def _part_ending_with(attempt: Attempt, records: Records) -> AsyncIterator[PartWriter]:
-    """Open the controller's part, and write `records` just before it is closed."""
+async def _writing_afterwards(
+    attempt: Attempt, lists: Mapping[str, Mapping[str, object]]
+) -> AsyncIterator[None]:
+    yield
     async with attempt.part() as part:
-        yield part
-        await attempt.in_thread(partial(_write, part, records, {}))
+        await attempt.in_thread(partial(bookkeeping.write, part, lists))
 
 
 def _write(part: PartWriter, records: Records, documents: Mapping[str, Any]) -> None:
@@ -273,8 +279,14 @@ def _write(part: PartWriter, records: Records, documents: Mapping[str, Any]) -> 
 
 def _read(saved: SavedPart) -> tuple[_Index, dict[str, list[Any]]]:
     """Return the index and all records that it lists. Raise ValueError if one is missing."""
-    index = strict.read(_Index, saved.document(INDEX), f"{INDEX}.json")
-    records = {name: list(saved.records(name)) for name in index.records}
+    files = {entry.path.rpartition("/")[2] for entry in saved.files()}
+    if f"{INDEX}.json" in files or bookkeeping.NAME not in map(file_names.records_in, files):
+        index = strict.read(_Index, saved.document(INDEX), f"{INDEX}.json")
+        records = {name: list(saved.records(name)) for name in index.records}
+    else:
+        lists = bookkeeping.read(saved.records(bookkeeping.NAME))
+        index = strict.read(_Index, lists.get(_INDEX_LIST, [None])[0], "the controller's index")
+        records = {name: lists.get(name, []) for name in index.records}
     for name, count in index.records.items():
         if len(records[name]) != count:
             raise ValueError(f"{name}.jsonl holds {len(records[name])} of {count} records")

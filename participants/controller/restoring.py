@@ -24,6 +24,7 @@ from attrs import evolve, field, frozen
 
 from quiesce.fsm.ports import strict
 from quiesce.fsm.ports.outcome import InvariantError, Refused
+from quiesce.participants.controller.bookkeeping import SplitRecord
 from quiesce.participants.controller.costs import CostRecord
 from quiesce.participants.controller.forks import ForkedGroups
 from quiesce.participants.controller.ledger import (
@@ -206,7 +207,9 @@ class ControllerState:
             "ledger": self.ledger.records(),
             "totals": [strict.write(self.ledger.totals)],
             "loader": [self.loader],
-            "replay": [strict.write(self.queue)],
+            "replay": SplitRecord(
+                {"buffered": [*self.queue.buffered]}, "claims", self.queue.claims
+            ),
             "costs": [strict.write(self.costs)],
             **({"forks": self.forks.records()} if self.forks.count else {}),
             **({"late_steps": self.late_steps} if self.late_steps else {}),

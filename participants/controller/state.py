@@ -23,8 +23,9 @@ class RlCut:
     """A copy of a controller's state at one instant, which `RlState.state` returns.
 
     Attributes:
-        records: Lists of JSON records by name. Each becomes `<name>.jsonl`. A thread reads them
-            later, so a list may produce its records lazily from data that does not change (S12).
+        records: Lists of JSON records by name. Each becomes `<name>.jsonl`, except that those of an
+            `RlController` share one collection. A thread reads them later, so a list may produce
+            its records lazily from data that does not change (S12).
         counts: How many drawn prompts are in each state, for the manifest.
         settled: The rollouts whose results the controller has stored. Their capture rows need not
             exist, even if Gym's part still names them.

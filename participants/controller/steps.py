@@ -6,7 +6,7 @@ import asyncio
 from collections import defaultdict
 from collections.abc import Callable, Container, Mapping, Sequence
 from functools import partial
-from itertools import count
+from itertools import chain, count
 from pathlib import Path
 from typing import Any
 
@@ -16,6 +16,7 @@ from quiesce.fsm.ports import strict
 from quiesce.fsm.ports.logs import logger
 from quiesce.fsm.ports.outcome import Refused
 from quiesce.fsm.ports.pause_block import enclosing_pause
+from quiesce.participants.controller.bookkeeping import SplitRecord
 from quiesce.participants.controller.controller import RlController
 from quiesce.participants.controller.dispatch import GymCalls
 from quiesce.participants.controller.pumps import RolloutPump
@@ -169,6 +170,10 @@ class StepLoader:
         state: dict[str, Any] = strict.write(self._position)
         return state
 
+    def _records(self) -> SplitRecord:
+        """Return `[state_dict()]` in the form in which a save writes only the new steps."""
+        return SplitRecord({"drawn": self.drawn}, "steps", self._position.steps)
+
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         """Restore the position from `state_dict`. The tasks must then be set again."""
         self._position = strict.read(StepPosition, state, "the loader's position")
@@ -237,6 +242,7 @@ class StepRollouts:
             keep_rollouts=keep_rollouts,
         )
         self.rl._describe_prompt = self._loader.describe
+        self.rl._loader_records = self._loader._records
         self._pump = self._pump_class(self.rl, concurrency=concurrency, max_open_groups=1)
 
     async def play(
@@ -283,10 +289,10 @@ class StepRollouts:
         async with self.rl.mutation("draw") as permit:  # Draw all of the step's prompts or none.
             if self._loader.drawn == 0:
                 self.rl.ledger.begin(permit, step - 1)
-            numbers = self._loader.set_tasks(step, tasks, self._groups())
+            numbers = self._loader.set_tasks(step, tasks, self._groups(step))
             while await self.rl.draw() is not None:
                 pass
-        by_prompt, incarnation = self._groups(), self.rl.incarnation
+        by_prompt, incarnation = self._groups(step), self.rl.incarnation
         groups = [by_prompt[number] for number in numbers]
         await self._pump.run(groups)
         if await self.rl.claim(step, groups) is None:
@@ -302,13 +308,12 @@ class StepRollouts:
             )
         return [entry.rollout_id for group in groups for entry in self.rl.ledger.group(group)]
 
-    def _groups(self) -> dict[int, str]:
-        """Return the group of each prompt, except for groups that are trained or dropped."""
-        return {
-            entry.prompt: entry.group
-            for entry in self.rl.ledger.entries()
-            if not (entry.is_closed or entry.is_side)
-        }
+    def _groups(self, step: int) -> dict[int, str]:
+        """Return, by prompt, the groups that this step has claimed or that no step has yet."""
+        ledger = self.rl.ledger
+        claimed = map(ledger.group, self.rl.replay.claimed_by(step) or ())
+        entries = chain(*claimed, map(ledger.get, ledger._unclaimed))
+        return {entry.prompt: entry.group for entry in entries if entry}
 
     async def _drop(self, step: int, numbers: set[int] | None) -> None:
         """Drop the groups of these replaced prompts, and of steps that the trainer skipped."""
@@ -317,7 +322,7 @@ class StepRollouts:
                 f"Step {step} was already played with other prompts, and each step has one batch. "
                 "For an evaluation or a second batch, use quiesce.rollouts.Runner."
             )
-        groups = self._groups()
+        groups = self._groups(step)
         numbers = groups.keys() & (numbers or set())
         if numbers:
             _log.warning(

@@ -68,7 +68,7 @@ OURS: dict[str, type[Participant]] = {
 # Paths that only the built-in participants write. A third-party participant may use the same name.
 OUR_FILES = {
     "gym": re.compile(r"gym/(agent|policy|resource)/"),
-    "controller": re.compile(r"controller/index\.json"),
+    "controller": re.compile(r"controller/(index\.json|bookkeeping[.-])"),
     "data_plane": re.compile(r"data_plane/(train|capture|transfer_queue)"),
     "local_rollouts": re.compile(r"local_rollouts/schedule\.json"),
 }

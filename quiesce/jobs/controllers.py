@@ -16,9 +16,10 @@ from quiesce.jobs.errors import SetupError
 from quiesce.jobs.model_check import ModelCheck
 from quiesce.jobs.results import Group, as_played, assemble, groups_of
 from quiesce.jobs.sent_mark import SentMark
+from quiesce.participants.controller.bookkeeping import LazyRecords
 from quiesce.participants.controller.controller import RlController
 from quiesce.participants.controller.dispatch import DispatchGate
-from quiesce.participants.controller.ledger import LazyRecords, LedgerEntry
+from quiesce.participants.controller.ledger import LedgerEntry
 from quiesce.participants.controller.loader import OtherDataSet
 from quiesce.participants.controller.pumps import RolloutPump
 from quiesce.participants.controller.restoring import OTHER_PROMPTS
@@ -121,7 +122,7 @@ class JobController(RlController):
         cut = super().state()
         if not self.side_batches:
             return cut
-        batches = LazyRecords(tuple(self.side_batches.values()))
+        batches = LazyRecords(self.side_batches)
         return evolve(cut, records={**cut.records, "side_batches": batches})
 
     def _note_sending(self, entry: LedgerEntry) -> bool:
@@ -229,7 +230,7 @@ class Steps(StepRollouts):
         dropped. So are groups that were started with another `group_size`.
         """
         self._loader.forget(step)
-        for prompt, group in self._groups().items():
+        for prompt, group in self._groups(step).items():
             if not self._loader.has(prompt):
                 await self.rl.drop(group, OTHER_PROMPTS)
         await self._redraw(self.rl.groups_of_other_size(), "group_size")

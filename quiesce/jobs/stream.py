@@ -17,7 +17,8 @@ from quiesce.fsm.ports.logs import logger
 from quiesce.jobs.controllers import REDRAWN, JobController, JobPump, with_generation
 from quiesce.jobs.errors import JobError, SetupError
 from quiesce.jobs.results import Group, as_played, groups_of
-from quiesce.participants.controller.ledger import LazyRecords, LedgerEntry
+from quiesce.participants.controller.bookkeeping import LazyRecords
+from quiesce.participants.controller.ledger import LedgerEntry
 from quiesce.participants.controller.loader import IfOther, ListLoader
 from quiesce.participants.controller.restoring import GAVE_UP, ControllerState
 from quiesce.participants.controller.state import Found, Loaded, Records, RlCut
@@ -29,7 +30,7 @@ log = logger("quiesce.job")
 
 MAX_BLOCKED_S = 10.0
 MAX_FAILED_GROUPS = 16  # this many failures in a row point to the agent, not to a task
-# A finished group keeps its task in its first row. A row is saved once, but a record at every save.
+# A finished group keeps its task in its first row.
 TASK_COLUMN = "group_task"
 
 
@@ -145,7 +146,7 @@ class StreamController(JobController):
             if all(entry.is_closed for entry in self.ledger.group(group)):
                 del self._given_tasks[group]
         cut = super().state()
-        tasks = LazyRecords(tuple(self._sent_tasks.values()))
+        tasks = LazyRecords(self._sent_tasks)
         return evolve(cut, records={**cut.records, "tasks": tasks})
 
     async def load(self, state: Records | None, found: Found | None) -> Loaded:

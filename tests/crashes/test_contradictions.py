@@ -31,6 +31,12 @@ def _anothers(values: list[Any]) -> None:
         record["rollout_id"] = record["rollout_id"].replace("p1_g0", "p9_g9")
 
 
+def _trained_ahead(lines: list[Any]) -> None:
+    for line in lines:
+        if line["list"] == "totals":
+            line["record"]["trained_step"] = 5
+
+
 def _with(**changes: Any) -> Callable[[list[Any]], object]:
     return lambda values: values[0].update(changes)
 
@@ -58,8 +64,8 @@ NAMED: dict[str, tuple[tuple[str, ...], Callable[[list[Any]], object], str]] = {
         "needs revision 1 of its session in 'tools', but the saved revision is 7",
     ),
     "a ledger ahead of the checkpoint": (
-        ("controller/totals",),
-        _with(trained_step=5),
+        ("controller/bookkeeping",),
+        _trained_ahead,
         "step 5 .* checkpoint .* step 0",
     ),
     "a newer schema": ((MANIFEST,), _with(schema_version=3), "schema version 3; this program"),
@@ -108,7 +114,7 @@ def test_verify_and_restore_agree_on_a_changed_value(
                 trainer = job.start_trainer()
             found, refused = _verdict(whole), await _outcome(trainer)
             # Only the loader itself can validate its saved position.
-            if not (refused and place[0] == "controller/loader.jsonl"):
+            if not (refused and _is_of_loader(whole, place)):
                 assert bool(found) == bool(refused), (place, other, found, refused)
             if refused is None:
                 trainer.process.kill()
@@ -117,6 +123,13 @@ def test_verify_and_restore_agree_on_a_changed_value(
             tried()
 
     with_saved_job(tmp_path / "root", walk)
+
+
+def _is_of_loader(whole: SavedJob, place: Any) -> bool:
+    file, line, _ = place
+    return file.startswith("controller/") and (
+        b'"list":"loader"' in whole.content[file].splitlines()[line]
+    )
 
 
 def _verdict(whole: SavedJob) -> str | None:

@@ -94,5 +94,7 @@ def content_of(root: Path, snapshot: str) -> dict[str, list[str]]:
             if entry.path.endswith("l"):
                 records = [json.dumps(record) for record in saved.records(name)]
                 found[f"{part}/{name}"] = sorted(BEGINNING.sub("", record) for record in records)
-    del found["controller/costs"]  # The costs include failed attempts, so they vary.
+    lines = found["controller/bookkeeping"]
+    # The costs include failed attempts, so they vary.
+    lines[:] = [line for line in lines if json.loads(line)["list"] != "costs"]
     return found

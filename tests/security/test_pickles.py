@@ -28,7 +28,6 @@ from tests.gym_world import Counter
 from tests.harness import job as jobs
 
 KEY = "0123456789abcdef"
-LEDGER = "controller/ledger.jsonl"
 SESSIONS = "gym/resource/tools/sessions.jsonl"
 
 
@@ -135,16 +134,17 @@ def test_an_inspect_plugin_reads_only_verified_files(
     """`show` refuses modified bytes before the part's own `inspect` can unpickle them."""
 
     def inspect(part: Any) -> Any:
-        return {"state": pickle.loads((part.path / "ledger.jsonl").read_bytes())}
+        return {"state": pickle.loads(min(part.path.iterdir()).read_bytes())}
 
     async def attack(whole: SavedJob) -> None:
         monkeypatch.setattr(inspection, "inspector", lambda *_: inspect)
-        size, evil = len(whole.content[LEDGER]), pickle.dumps(Evil(sentinel))
+        file = min(path for path in whole.content if path.startswith("controller/"))
+        size, evil = len(whole.content[file]), pickle.dumps(Evil(sentinel))
         assert len(evil) < size
-        (whole.snapshot / LEDGER).write_bytes(evil.ljust(size, b"\0"))
+        (whole.snapshot / file).write_bytes(evil.ljust(size, b"\0"))
         code, said = run_cli(["show", str(whole.snapshot)])
         assert (code, loaded(sentinel)) == (1, False)
-        assert f"{LEDGER}: its SHA-256" in said
+        assert f"{file}: its SHA-256" in said
         tried()
 
     with_saved_job(tmp_path / "root", attack)

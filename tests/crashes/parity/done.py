@@ -12,9 +12,11 @@ from attrs import frozen
 
 from quiesce._query.inspection import verify
 from quiesce.demo import trainer as evidence
+from quiesce.participants.controller import bookkeeping
 from quiesce.participants.controller.training_rows import digest
 from quiesce.participants.data_plane.plane import CAPTURE
-from quiesce.storage.folder.reader import read_manifest
+from quiesce.storage.folder.reader import read_manifest, verify_snapshot
+from quiesce.storage.parts.part import SavedFolder
 from tests.crashes.parity.job import LearningJob, Plan
 from tests.crashes.parity.played import Call
 
@@ -109,11 +111,11 @@ def misplaced(job: LearningJob, snapshot: str) -> list[str]:
         if step <= anchor.step
         for name in anchors.read(step)["rows"]
     ]
-    ledger = [
-        json.loads(line) for line in (folder / "controller/ledger.jsonl").read_text().splitlines()
-    ]
+    part = SavedFolder(folder.parent, snapshot, "controller", verify_snapshot(folder).files)
+    records = bookkeeping.read(part.records(bookkeeping.NAME))
+    ledger = records.get("ledger", [])
     waiting = [entry["rollout_id"] for entry in ledger if entry["state"] != "trained"]
-    drawn = json.loads((folder / "controller/loader.jsonl").read_text())["drawn"]
+    drawn = records["loader"][0]["drawn"]
     expected, found = Counter(job.rollouts(drawn)), Counter(trained + waiting)
     return [
         f"{snapshot}: {name} is in {found[name]} places"
