@@ -34,12 +34,11 @@ import httpx
 from attrs import define
 
 from quiesce.fsm.ports.secrets import redacted
-from quiesce.participants.gym.client import tls
+from quiesce.participants.gym.client import plain_http, tls
 from quiesce.participants.rollouts.reply import UNCOMPRESSED
 
 NEXT_ADDRESS_S = 0.25  # the delay before a host's next address is tried in parallel
 RETRY_PAUSE_S = 0.5  # before the second retry of connecting; it doubles for each further one
-MAX_HEAD_BYTES = 100 * 1024
 WRITE_BYTES = 1 << 18  # at once, because asyncio copies all that the socket does not take
 MAX_UNREAD_CHUNKS = 4  # beyond this, reading pauses until the consumer catches up
 # A run is one request that may take hours, and a machine that loses power does not close its
@@ -65,6 +64,7 @@ _Idle = deque[tuple[float, httpx.AsyncBaseTransport]]
 
 # Each server has only a few URLs, and parsing one takes a tenth of a request.
 _parse_url = functools.cache(httpx.URL)
+_PLAIN_REQUEST = h11.Request(method="GET", target="/", headers=[("host", "any")])
 
 # -- one connection --------------------------------------------------------------------------------
 
@@ -145,7 +145,7 @@ class Http1Connection(httpx.AsyncBaseTransport):
 
 
 class _Protocol(asyncio.Protocol):
-    """Sends requests and parses responses with h11.
+    """Sends requests and parses responses, with h11 unless they are plain.
 
     Unlike asyncio's streams, it keeps the data that arrived before an error, such as an early
     refusal.
@@ -154,7 +154,8 @@ class _Protocol(asyncio.Protocol):
     transport: asyncio.Transport
 
     def __init__(self) -> None:
-        self._http = h11.Connection(h11.CLIENT, MAX_HEAD_BYTES)
+        self._http = h11.Connection(h11.CLIENT, plain_http.MAX_HEAD_BYTES)
+        self.is_busy = False  # from the start of a request to the end of its response
         self._unread = deque[bytes]()
         self._changed = asyncio.Event()
         self._is_writable, self._is_lost = True, False
@@ -185,9 +186,7 @@ class _Protocol(asyncio.Protocol):
 
     def is_reusable(self) -> bool:
         """Return whether the connection is open and idle, with no unexpected data to read."""
-        if self._is_lost or self._unread or self._http.our_state is not h11.IDLE:
-            return False
-        if self.transport.is_closing() or self._http.trailing_data[0]:
+        if self._is_lost or self._unread or self.is_busy or self.transport.is_closing():
             return False
         # A busy event loop may not have seen yet that the server closed the connection.
         poll = select.poll()
@@ -196,18 +195,70 @@ class _Protocol(asyncio.Protocol):
 
     async def exchange(self, request: httpx.Request, timeouts: Mapping[str, Any]) -> httpx.Response:
         """Send a request, and return the response once its head arrives. The body is streamed."""
-        try:
-            await self._send(request, timeouts.get("write"))
-        except h11.LocalProtocolError as error:
-            raise httpx.LocalProtocolError(str(error)) from error
+        self.is_busy = True
+        if await self._send_if_plain(request, timeouts.get("write")):
+            await self._until_readable(timeouts.get("read"))
+            if self._unread and (plain := plain_http.parse_response(self._unread[0])):
+                return self._plain_response(plain, timeouts.get("read"))
+            # h11 reads a response only after a request. All plain ones have the same effect on it.
+            self._http.send(_PLAIN_REQUEST)
+            self._http.send(h11.EndOfMessage())
+        else:
+            try:
+                await self._send(request, timeouts.get("write"))
+            except h11.LocalProtocolError as error:
+                raise httpx.LocalProtocolError(str(error)) from error
         while not isinstance(head := await self.receive(timeouts.get("read")), h11.Response):
             pass  # an informational response
         return httpx.Response(
             head.status_code,
             headers=head.headers.raw_items(),
-            stream=_Body(self, timeouts.get("read")),
+            stream=_Body(self, self._pieces(timeouts.get("read"))),
             extensions={"http_version": b"HTTP/" + head.http_version, "reason_phrase": head.reason},
         )
+
+    async def _send_if_plain(self, request: httpx.Request, timeout_s: float | None) -> bool:
+        data = plain_http.encode_request(request)
+        if data is not None:
+            await self._write(data, timeout_s)
+        return data is not None
+
+    def _plain_response(
+        self, head: plain_http.ResponseHead, timeout_s: float | None
+    ) -> httpx.Response:
+        data = self._take()[head.head_bytes :]
+        stream: httpx.AsyncByteStream
+        if len(data) == head.body_bytes:
+            self.is_busy = False
+            stream = _ReceivedBody(data)
+        else:
+            stream = _Body(self, self._plain_pieces(data, head.body_bytes, timeout_s))
+        extensions = {"http_version": b"HTTP/1.1", "reason_phrase": head.reason}
+        return httpx.Response(
+            head.status, headers=head.headers, stream=stream, extensions=extensions
+        )
+
+    async def _plain_pieces(
+        self, data: bytes, size_bytes: int, timeout_s: float | None
+    ) -> AsyncIterator[bytes]:
+        """Yield a body of `size_bytes` that begins with `data`."""
+        left_bytes = size_bytes
+        while len(data) < left_bytes:
+            left_bytes -= len(data)
+            if data:
+                yield data
+            await self._until_readable(timeout_s)
+            if not (data := self._take()):
+                raise httpx.RemoteProtocolError(
+                    "peer closed connection without sending complete message body "
+                    f"(received {size_bytes - left_bytes} bytes, expected {size_bytes})"
+                )
+        yield data[:left_bytes]
+        self.is_busy = len(data) > left_bytes  # Surplus bytes rule out another request.
+
+    async def _pieces(self, timeout_s: float | None) -> AsyncIterator[bytes]:
+        while isinstance(event := await self.receive(timeout_s), h11.Data):
+            yield bytes(event.data)
 
     async def _send(self, request: httpx.Request, timeout_s: float | None) -> None:
         """Write the request's head and body to the connection."""
@@ -236,8 +287,7 @@ class _Protocol(asyncio.Protocol):
         """Return the next event of the response."""
         try:
             while (event := self._http.next_event()) is h11.NEED_DATA:
-                while not (self._unread or self._is_lost):
-                    await self._wait(timeout_s, httpx.ReadTimeout)
+                await self._until_readable(timeout_s)
                 self._http.receive_data(self._take())
         except h11.RemoteProtocolError as error:
             raise httpx.RemoteProtocolError(str(error)) from error
@@ -245,7 +295,12 @@ class _Protocol(asyncio.Protocol):
             raise httpx.RemoteProtocolError("The server switched to another protocol.")
         if self._http.our_state is h11.DONE and self._http.their_state is h11.DONE:
             self._http.start_next_cycle()
+            self.is_busy = bool(self._http.trailing_data[0])
         return event
+
+    async def _until_readable(self, timeout_s: float | None) -> None:
+        while not (self._unread or self._is_lost):
+            await self._wait(timeout_s, httpx.ReadTimeout)
 
     def _take(self) -> bytes:
         """Return all unread bytes, or b"" at the end of the connection."""
@@ -262,6 +317,9 @@ class _Protocol(asyncio.Protocol):
     async def _wait(self, timeout_s: float | None, kind: type[httpx.TimeoutException]) -> None:
         """Wait until the connection is readable, writable or lost. Raise `kind` on a timeout."""
         self._changed.clear()
+        if timeout_s is None:
+            await self._changed.wait()
+            return
         try:
             async with asyncio.timeout(timeout_s):
                 await self._changed.wait()
@@ -272,18 +330,55 @@ class _Protocol(asyncio.Protocol):
 class _Body(httpx.AsyncByteStream):
     """A response's body. Closing it before its end closes the connection."""
 
-    def __init__(self, protocol: _Protocol, timeout_s: float | None) -> None:
-        self._protocol, self._timeout_s = protocol, timeout_s
-        self._is_complete = False
+    def __init__(self, protocol: _Protocol, pieces: AsyncIterator[bytes]) -> None:
+        self._protocol = protocol
+        self._pieces = pieces
 
-    async def __aiter__(self) -> AsyncIterator[bytes]:
-        while isinstance(event := await self._protocol.receive(self._timeout_s), h11.Data):
-            yield bytes(event.data)
-        self._is_complete = True
+    def __aiter__(self) -> AsyncIterator[bytes]:
+        return self._pieces
 
     async def aclose(self) -> None:
-        if not self._is_complete:
+        if self._protocol.is_busy:
             self._protocol.transport.abort()
+
+
+@define
+class _ReceivedBody(httpx.AsyncByteStream):
+    """A body that has arrived together with its head, so that its connection is free."""
+
+    data: bytes
+
+    async def __aiter__(self) -> AsyncIterator[bytes]:
+        yield self.data
+
+
+async def read_content(response: httpx.Response) -> bytes:
+    """Do what `response.aread()` does, without httpx's decoders if they have nothing to do."""
+    stream = response.stream
+    if isinstance(stream, _ReceivedBody) and not any(
+        name.lower() == b"content-encoding" for name, _ in response.headers.raw
+    ):
+        response._content = stream.data
+        response.is_stream_consumed = response.is_closed = True
+    return await response.aread()
+
+
+def complete_request(
+    method: str,
+    url: httpx.URL,
+    headers: plain_http.Headers,
+    body: bytes,
+    extensions: Mapping[str, Any],
+) -> httpx.Request:
+    """Build a request as httpx does from `content`, but faster. `headers` must have no Host."""
+    headers = [(b"Host", url.netloc), *headers]
+    has_length = b"content-length" in [name.lower() for name, _ in headers]
+    if not has_length and (body or method in ("POST", "PUT", "PATCH")):
+        headers.append((b"Content-Length", b"%d" % len(body)))
+    stream = httpx.ByteStream(body)
+    request = httpx.Request(method, url, headers=headers, stream=stream, extensions=extensions)
+    request.read()
+    return request
 
 
 def _is_ip_address(host: str) -> bool:
@@ -340,6 +435,9 @@ class ConnectionPool(httpx.AsyncBaseTransport):
                 tls.explain(error, request.url.scheme, has_responded=origin in self._responded)
             raise
         self._responded.add(origin)
+        if isinstance(response.stream, _ReceivedBody):
+            await self._return_to_pool(idle, connection)
+            return response
         assert isinstance(response.stream, httpx.AsyncByteStream)
         give_back = partial(self._return_to_pool, idle, connection)
         response.stream = _PooledBody(response.stream, give_back, connection.aclose)
@@ -423,17 +521,12 @@ class MinimalClient:
     ) -> httpx.Response:
         """Send a request and read its complete response. Raises httpx.RequestError."""
         extensions = {"timeout": TIMEOUT.as_dict()}
-        request = httpx.Request(
-            method,
-            _parse_url(url),
-            headers=self._headers | headers,
-            content=body,
-            extensions=extensions,
-        )
+        pairs = httpx.Headers(self._headers | headers).raw
+        request = complete_request(method, _parse_url(url), pairs, body or b"", extensions)
         response = await self.transport.handle_async_request(request)
         response.request = request
         try:
-            await response.aread()
+            await read_content(response)
         finally:
             await response.aclose()
         return response

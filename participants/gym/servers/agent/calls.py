@@ -23,6 +23,7 @@ import httpx
 from quiesce.fsm.ports.logs import logger
 from quiesce.fsm.ports.outcome import Refused
 from quiesce.fsm.running.timing import now_s
+from quiesce.participants.gym.client.connections import complete_request
 from quiesce.participants.gym.protocol import branching, recovery, wire
 from quiesce.participants.gym.protocol.ends import RETRY_PAUSES_S
 from quiesce.participants.gym.servers.agent.rebuilding import (
@@ -711,14 +712,4 @@ def _outgoing_request(url: httpx.URL, request: httpx.Request, body: bytes) -> ht
     headers = replace_headers(
         request.headers.raw, UNCOMPRESSED, without=(b"host", b"transfer-encoding")
     )
-    headers.insert(0, (b"host", url.netloc))
-    has_length = any(name.lower() == b"content-length" for name, _ in headers)
-    if not has_length and (body or request.method in ("POST", "PUT", "PATCH")):
-        headers.append((b"content-length", b"%d" % len(body)))
-    # Given `content`, httpx would work out these headers again, at several times the cost.
-    stream, extensions = httpx.ByteStream(body), dict(request.extensions)
-    outgoing = httpx.Request(
-        request.method, url, headers=headers, stream=stream, extensions=extensions
-    )
-    outgoing.read()
-    return outgoing
+    return complete_request(request.method, url, headers, body, request.extensions)

@@ -13,6 +13,7 @@ import httpx
 from attrs import evolve, frozen
 
 from quiesce.fsm.ports.outcome import Refused
+from quiesce.participants.gym.client.connections import read_content
 from quiesce.participants.gym.protocol import wire
 from quiesce.participants.gym.protocol.blame import is_rejection
 from quiesce.participants.gym.protocol.offload import LONG_BYTES, offload_if
@@ -128,7 +129,7 @@ async def read(
     """
     readable = "content-encoding" not in dict(head.headers)
     if not (response.is_success and readable and sse.is_stream(response.headers)):
-        reply = evolve(head, body=await response.aread())
+        reply = evolve(head, body=await read_content(response))
         if not reply.good:
             return ModelReply(reply, request.format, error=reply.body.decode(errors="replace"))
         if sse.looks_like_a_stream(reply.body):

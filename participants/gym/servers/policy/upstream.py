@@ -28,6 +28,7 @@ from quiesce.participants.error_log import ThrottledLog
 from quiesce.participants.gym.client.connections import (
     NEW_CONNECTION,
     ConnectionPool,
+    complete_request,
     no_cookies,
     with_login,
 )
@@ -414,7 +415,7 @@ class Upstream:
         own_headers = dict(headers)
         headers = [pair for pair in self._headers if pair[0] not in own_headers] + headers
         extensions = {"timeout": _NO_TIMEOUT, NEW_CONNECTION: new_connection}
-        outgoing = httpx.Request(method, url, headers=headers, content=body, extensions=extensions)
+        outgoing = complete_request(method, url, headers, body, extensions)
         response = await self._transport.handle_async_request(with_login(outgoing))
         response.request = outgoing
         return response

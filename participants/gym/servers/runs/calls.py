@@ -13,6 +13,7 @@ from typing import Any
 import httpx
 
 from quiesce.participants.gym.client.client import NEVER_SENT
+from quiesce.participants.gym.client.connections import read_content
 from quiesce.participants.gym.protocol import branching, recovery, weights, wire, work
 from quiesce.participants.gym.protocol.ends import RETRY_PAUSES_S
 from quiesce.participants.gym.protocol.model_routes import generates, suits_any_replica
@@ -386,11 +387,12 @@ async def _read(response: httpx.Response, call: OpenCall) -> tuple[bytes, str]:
     """Return a response's body, and remove and return its server's report of the work."""
     report = response.headers.pop(work.HEADER, "")
     pieces = []
-    is_streamed = "content-length" not in response.headers
     async with contextlib.aclosing(response):
-        async for piece in response.aiter_bytes():
-            pieces.append(piece)
-            if is_streamed:
+        if "content-length" in response.headers:
+            pieces.append(await read_content(response))
+        else:
+            async for piece in response.aiter_bytes():
+                pieces.append(piece)
                 call.mark_received()
     body = b"".join(pieces)
     return (body, report) if report else work.split_trailer(body)

@@ -206,6 +206,13 @@ CASES = {
     "closed in the body": (sending(CHUNKED + b"5\r\nok", then="close"), {}),
     "reset": (sending(then="reset"), {}),
     "reset in a body without a length": (sending(OK + b"\r\nok", then="reset"), {}),
+    "long body with a length": (
+        sending(OK + b"Content-Length: 8388608\r\n\r\n", *[MEGABYTE] * 8),
+        {},
+    ),
+    "silence in a body with a length": (sending(PLAIN[:-1]), {"timeout": SHORT_READ}),
+    "closed in a body with a length": (sending(PLAIN[:-1], then="close"), {}),
+    "length without a body": (sending(PLAIN[:-2].replace(b"200", b"304")), {}),
     "illegal header": (sending(PLAIN), {"headers": {"a": "b\nc"}}),
 }
 
