@@ -94,7 +94,7 @@ class HashingWriter:
         durable.write_all(self._fd, data, self._path)
         self._hash.update(data)
         self._size_bytes += len(data)
-        self._buffer.clear()
+        self._buffer = bytearray()  # A profiler may hold a frame with a view of the old one.
 
 
 @frozen

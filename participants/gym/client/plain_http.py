@@ -12,6 +12,7 @@ from typing import NamedTuple
 import httpx
 
 MAX_HEAD_BYTES = 100 * 1024
+MAX_BODY_BYTES = 1 << 18  # of a request, because it is copied and written in one piece
 
 Headers = list[tuple[bytes, bytes]]
 
@@ -40,7 +41,8 @@ def encode_request(request: httpx.Request) -> bytes | None:
     target = request.url.raw_path
     lines = b"".join([b"%b: %b\r\n" % header for header in headers])
     is_plain = (
-        lines.startswith((b"Host: ", b"host: "))
+        len(body) <= MAX_BODY_BYTES
+        and lines.startswith((b"Host: ", b"host: "))
         and _HEADER.findall(lines) == headers  # so no name or value can add a line
         and _body_bytes(headers, default=b"0") == len(body)
         and _TARGET.fullmatch(target)
