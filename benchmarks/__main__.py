@@ -73,11 +73,13 @@ def sections_of(
 
 
 async def measured(sections: Sections) -> Report:
+    """Run the sections, and print the tables of each as it ends."""
     results = {}
     for name, measure in sections.items():
         with timed() as stretch:
             tables = await measure()
         results[name] = Section(machine(), tables)
+        print(results[name].text(), end="\n\n", flush=True)
         print(f"{name}: {stretch.took_s:.0f} s", file=sys.stderr)
     return Report(results)
 

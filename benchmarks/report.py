@@ -46,6 +46,9 @@ class Section:
     machine: str
     tables: Sequence[Table]
 
+    def text(self) -> str:
+        return "\n\n".join(map(_section, self.tables))
+
 
 @frozen
 class Report:
@@ -81,9 +84,9 @@ class Report:
         return re.sub(r"\{[^{}]*\}", lambda row: json.dumps(json.loads(row[0])), text) + "\n"
 
     def text(self) -> str:
-        """Return what a run prints."""
+        """Return what a run prints at its end, after the tables of its sections."""
         blocks = self.markdown()
-        names = ("summary", "size", "targets", "ratios", "goals", "tables", "machines")
+        names = ("summary", "size", "targets", "ratios", "goals", "machines")
         return "\n\n".join(blocks[name] for name in names if blocks[name])
 
     def markdown(self) -> dict[str, str]:

@@ -23,6 +23,7 @@ from benchmarks.slow_tools import (
     throughput_lost,
     work_redone,
 )
+from benchmarks.tables import Table
 from benchmarks.targets import summary, targets
 from benchmarks.trainer import MEMORY
 from benchmarks.weights import weight_updates
@@ -66,6 +67,20 @@ async def test_the_other_sections_fill_their_tables(name: str) -> None:
     report = await measured({name: SMALL[name]})
     assert all(table.records() for table in report.tables)
     assert f"`{name}`" in report.text()
+
+
+async def test_a_section_is_printed_even_if_the_next_fails(
+    capsys: pytest.CaptureFixture[str],
+) -> None:
+    async def first() -> list[Table]:
+        return [Table("long turn", {"turns": 1}, [(123, 1, 1, 1, 1, 1)])]
+
+    async def second() -> list[Table]:
+        raise RuntimeError
+
+    with pytest.raises(RuntimeError):
+        await measured({"first": first, "second": second})
+    assert "| 123 |" in capsys.readouterr().out
 
 
 def test_a_turn_counts_as_redone_only_if_it_was_finished() -> None:
