@@ -18,6 +18,7 @@ from typing import Generic, Literal, NamedTuple, Self, TypeVar
 from urllib.parse import unquote
 
 from attrs import evolve, field, frozen
+from msgspec import Struct
 
 from quiesce.participants.rollouts.credentials import recorded_route
 from quiesce.participants.rollouts.deltas import (
@@ -159,8 +160,7 @@ def as_unused(entry: Entry) -> Entry:
     return evolve(entry, unused=True, abandoned=True, no_turn=True, row=None, revision=None)
 
 
-@frozen
-class Event:
+class Event(Struct, frozen=True, gc=False, array_like=True, forbid_unknown_fields=True):
     """One event that was delivered to the loop.
 
     Attributes:

@@ -88,7 +88,7 @@ def _entry_record(entry: Entry, entries: Sequence[Entry], binary: bool) -> dict[
         record["outcome"] = _outcome_record(entry.outcome, entries, binary)
     if entry.request:
         record["request"] = [
-            _piece_record(item, entries) if isinstance(item, Excerpt) else item
+            _piece_record(item, entries) if type(item) is Excerpt else item
             for item in entry.request
         ]
     return record
@@ -147,7 +147,7 @@ def decode_journal(
         return Record(
             Beginning(seed, at_us, wall_us),
             tuple([entry.build(number, outcomes) for number, entry in entries.items()]),
-            tuple([Event(*event) for event in saved.events]),
+            saved.events,
             {name: Reads(*reads) for name, reads in saved.reads.items()},
             kept,
             saved.addresses,
@@ -174,7 +174,7 @@ class _Outcomes:
         while waiting:
             count = len(waiting)
             for number, outcome in list(waiting.items()):
-                if not any(_quotes(piece, waiting) for piece in outcome.pieces or ()):
+                if not (outcome.pieces and any(_quotes(each, waiting) for each in outcome.pieces)):
                     self._built[number] = waiting.pop(number).build(self)
             if len(waiting) == count:
                 raise ValueError(
@@ -190,7 +190,7 @@ class _Outcomes:
 
     def excerpt(self, number: int, start: int, end: int) -> Excerpt:
         """Return a reference to bytes of a call's reply, or raise ValueError if they are gone."""
-        reply = self.get(number)
+        reply = self._built.get(number) or self.get(number)
         if not (isinstance(reply, Reply) and 0 <= start < end <= body_bytes(reply)):
             raise ValueError(f"bytes {start} to {end} of the reply to call {number} are missing")
         return Excerpt(number, reply, start, end)
@@ -262,7 +262,7 @@ class _Entry(Struct, gc=False):
         """
         route = recorded_route(self.route)  # earlier releases stored credentials
         request = [
-            outcomes.excerpt(*item) if isinstance(item, tuple) else item for item in self.request
+            outcomes.excerpt(*item) if type(item) is tuple else item for item in self.request
         ]
         return Entry(
             number,
@@ -290,7 +290,7 @@ class _Journal(Struct, gc=False):
 
     beginning: tuple[str, int, int]
     entries: list[_Entry]
-    events: list[tuple[str, int, int, int, int]]
+    events: tuple[Event, ...]
     reads: dict[str, tuple[int, tuple[tuple[int, int, int], ...]]]
     addresses: tuple[Address, ...] = ()
     task: str = ""

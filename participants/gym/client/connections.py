@@ -234,9 +234,11 @@ class _Protocol(asyncio.Protocol):
         else:
             stream = _Body(self, self._plain_pieces(data, head.body_bytes, timeout_s))
         extensions = {"http_version": b"HTTP/1.1", "reason_phrase": head.reason}
-        return httpx.Response(
+        response = httpx.Response(
             head.status, headers=head.headers, stream=stream, extensions=extensions
         )
+        response.headers.encoding = "ascii"  # httpx would decode them all to find that out.
+        return response
 
     async def _plain_pieces(
         self, data: bytes, size_bytes: int, timeout_s: float | None
@@ -377,7 +379,7 @@ def complete_request(
         headers.append((b"Content-Length", b"%d" % len(body)))
     stream = httpx.ByteStream(body)
     request = httpx.Request(method, url, headers=headers, stream=stream, extensions=extensions)
-    request.read()
+    request._content = body
     return request
 
 

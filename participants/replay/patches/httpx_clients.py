@@ -208,10 +208,12 @@ def _long_stream(library: Any) -> Any:
 
 
 def install_responses() -> None:
-    """Patch httpx's response stream and cookie extraction. Safe to repeat."""
+    """Patch httpx's response stream, cookie extraction and URL parser. Safe to repeat."""
     if (stream := getattr(httpx._client, "BoundAsyncStream", None)) is not None:
         replace((stream, "__init__", _init), (stream, "aclose", _aclose))
     replace((httpx.Cookies, "extract_cookies", _extract_cookies))
+    if hasattr(httpx._urls, "urlparse"):  # Loops call a few URLs very often.
+        replace((httpx._urls, "urlparse", functools.lru_cache(256, typed=True)))
 
 
 def _extract_cookies(real: Any) -> Any:
