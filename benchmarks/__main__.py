@@ -30,7 +30,7 @@ from benchmarks.saves import growth
 from benchmarks.scale_out import scale_out
 from benchmarks.slow_tools import slow_tools
 from benchmarks.tables import Table
-from benchmarks.trainer import MEMORY, TRANSFER_QUEUE
+from benchmarks.trainer import DEFAULT, TRANSFER_QUEUE
 from benchmarks.waits import waits
 from benchmarks.weights import weight_updates
 from benchmarks.workload import Shape
@@ -52,7 +52,7 @@ def sections_of(
     shape = Shape(rollouts, turns, GROUP_SIZE, waiting_groups=max(1, rollouts // GROUP_SIZE // 8))
     few = evolve(shape, rollouts=min(rollouts, PEER_ROLLOUTS), waiting_groups=0)
     return {
-        "job": lambda: reference_job(shape, MEMORY),
+        "job": lambda: reference_job(shape, DEFAULT),
         "slow-tools": lambda: slow_tools(evolve(few, turns=SLOW_TURNS), time_scale),
         "long-turn": lambda: long_turn(tokens),
         "peers": lambda: compare(few, CONTENDERS, call_s, repeats=5),

@@ -11,7 +11,7 @@ from attrs import frozen
 from benchmarks.child import Child, child
 from benchmarks.measure import file_sizes, temporary_folder
 from benchmarks.model import NEVER, Model
-from benchmarks.trainer import MEMORY
+from benchmarks.trainer import DEFAULT
 from benchmarks.workload import Shape, check_rows
 
 
@@ -112,7 +112,7 @@ class Driver:
 
 @asynccontextmanager
 async def driven(
-    shape: Shape, *, further_turns: int = 1, plane: str = MEMORY, write_ahead: bool = False
+    shape: Shape, *, further_turns: int = 1, plane: str = DEFAULT, write_ahead: bool = False
 ) -> AsyncIterator[Driver]:
     """Yield a job whose servers are up. Its live rollouts end `further_turns` after the shape's."""
     with temporary_folder() as folder:

@@ -8,10 +8,10 @@ from benchmarks.goals import Figure
 from benchmarks.peers.compare import DBOS, JOB, LANGGRAPH, LANGGRAPH_TUNED, LOCAL, PEERS, Contender
 from benchmarks.reference_job import FIRST, REPLAY, RESTORE, RESTORED, TWO_TURNS
 from benchmarks.tables import Table, cell
-from benchmarks.trainer import MEMORY, TRANSFER_QUEUE
+from benchmarks.trainer import DEFAULT, TRANSFER_QUEUE
 
 TARGET_COLUMNS = ("Reference job", "Floor or peer", "Target", "Result", "Verdict")
-PAUSE_TARGETS_MS = {MEMORY: 100, TRANSFER_QUEUE: 300}
+PAUSE_TARGETS_MS = {DEFAULT: 100, TRANSFER_QUEUE: 300}
 COMPARED = (  # heading, table, column
     ("Added CPU per turn", "peer costs", "added"),
     ("Total CPU per turn, paced", "peer kills", "CPU ms per turn"),
@@ -54,7 +54,7 @@ def summary(tables: Sequence[Table]) -> list[Row]:
 
 def targets(tables: Sequence[Table]) -> list[Row]:
     """Return a row for each target that these tables have measured."""
-    rows = [*_of_plane(tables, MEMORY), *_of_turns(tables), *_of_kills(tables)]
+    rows = [*_of_plane(tables, DEFAULT), *_of_turns(tables), *_of_kills(tables)]
     return rows + list(_of_plane(tables, TRANSFER_QUEUE))
 
 
@@ -84,7 +84,7 @@ def _of_plane(tables: Sequence[Table], plane: str) -> Iterator[Row]:
 
     if (floor_mb := value("job floors", "MB")) is None:
         return
-    prefix = "" if plane == MEMORY else "TransferQueue: "
+    prefix = "" if plane == DEFAULT else "TransferQueue: "
 
     def row(name: str, *rest: str | bool) -> Row:
         return _row(prefix + name if prefix else name[0].upper() + name[1:], *rest)
@@ -94,8 +94,8 @@ def _of_plane(tables: Sequence[Table], plane: str) -> Iterator[Row]:
     yield row("snapshot", f"{cell(floor_mb)} MB", "2x floor", result, size_mb <= 2 * floor_mb)
 
     name, used_mb, idle = "peak memory, all processes", value("job memory", "peak"), ""
-    if plane != MEMORY:
-        without_ray_mb = Figure("job memory", {"data plane": MEMORY}, "idle", "").value(tables)
+    if plane != DEFAULT:
+        without_ray_mb = Figure("job memory", {"data plane": DEFAULT}, "idle", "").value(tables)
         ray_mb = value("job memory", "idle") - (without_ray_mb or 0.0)
         name, used_mb, idle = (
             f"{name}, above idle Ray",

@@ -1,5 +1,5 @@
 """The trainer process of the reference job. It has the servers and the configuration of a `Job`,
-but saves only when it is told to, and can use either data plane."""
+but saves only when it is told to, and can use any data plane."""
 
 from __future__ import annotations
 
@@ -25,11 +25,13 @@ from quiesce.controller import (
 from quiesce.demo import local_ray
 from quiesce.gym import Gym
 from quiesce.jobs.local_launcher import LocalLauncher
-from quiesce.jobs.runtime import config_of
+from quiesce.jobs.runtime import config_of, default_backend
 from quiesce.jobs.servers import server_specs
 from quiesce.participants.histories.archive import FOLDER
 
-MEMORY, TRANSFER_QUEUE = "memory", "TransferQueue"
+DEFAULT = "default"
+MEMORY = "memory"
+TRANSFER_QUEUE = "TransferQueue"
 TOOLS = {"shell": Tool(SHELLS, codec=SHELLS, forkable=True)}
 UNLIMITED = 1 << 20
 POLL_S = 0.02
@@ -77,23 +79,27 @@ async def main(
 ) -> None:
     options = {"write_ahead": write_ahead}
     policy, *others = server_specs(agent=agent, model=model, tools=TOOLS, agent_options=options)
-    rows = DataPlanePart(MemoryDataPlane())
-    if plane == TRANSFER_QUEUE:
+    root = folder / "root"
+    store = FolderStore(root)
+    launcher, rows = default_backend(store, root, [policy, *others], None)
+    if plane == MEMORY:
+        rows = DataPlanePart(MemoryDataPlane())
+    elif plane == TRANSFER_QUEUE:
         # Set these before importing Ray. At their default priority, its workers get too little CPU
         # time on a machine with few cores.
         os.environ.update(local_ray.environment(), RAY_worker_niceness="0")
         from benchmarks import on_ray
 
         rows, builder = on_ray.start(folder, model)
-        policy = evolve(policy, builder=builder)
-    root, barrier = folder / "root", AsyncBarrier()
-    async with LocalLauncher([policy, *others], root).connected(rows.plane) as servers:
+        launcher = LocalLauncher([evolve(policy, builder=builder), *others], root)
+    barrier = AsyncBarrier()
+    async with launcher.connected(rows.plane) as servers:
         rl = RlController(
             rows.plane, barrier, servers.gym, ListLoader(tasks),
             group_size=group_size, keep_rollouts=root / FOLDER,
         )  # fmt: skip
         participants = [Gym([servers.gym]), rows, Controller(rl)]
-        engine = Engine(config_of(None), FolderStore(root), participants, barrier=barrier)
+        engine = Engine(config_of(None), store, participants, barrier=barrier)
         await engine.open()
         await servers.start()
         async with asyncio.TaskGroup() as group:

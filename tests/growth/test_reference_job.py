@@ -11,6 +11,7 @@ from attrs import evolve
 
 from benchmarks.driver import Driver, driven
 from benchmarks.measure import file_sizes
+from benchmarks.trainer import MEMORY
 from benchmarks.workload import Shape
 
 SHORT = Shape(rollouts=1, turns=20, group_size=1, waiting_groups=0, observed_tokens=300)
@@ -67,7 +68,7 @@ async def test_ten_times_the_rollouts_cost_ten_times_as_much() -> None:
 
 async def test_unchanged_rollouts_and_training_rows_are_not_written_again() -> None:
     shape = Shape(rollouts=2, turns=40, group_size=2, waiting_groups=2)
-    async with driven(shape, further_turns=3) as job:
+    async with driven(shape, further_turns=3, plane=MEMORY) as job:
         await job.play(shape.turns)
         first = await job.save()
         await job.advance(shape.turns + 1)
@@ -85,7 +86,7 @@ async def test_unchanged_rollouts_and_training_rows_are_not_written_again() -> N
 
 async def test_forks_share_the_prompts_of_their_parent() -> None:
     shape = evolve(SHORT, observed_tokens=3000)
-    async with driven(shape) as job:
+    async with driven(shape, plane=MEMORY) as job:
         await job.play(shape.turns)
         parent = await job.save()
         await job.fork("p0_g0", 8)

@@ -25,7 +25,7 @@ from benchmarks.slow_tools import (
 )
 from benchmarks.tables import Table
 from benchmarks.targets import summary, targets
-from benchmarks.trainer import MEMORY
+from benchmarks.trainer import DEFAULT
 from benchmarks.weights import weight_updates
 from benchmarks.workload import Script, Shape, check_rows
 
@@ -34,7 +34,7 @@ from benchmarks.workload import Script, Shape, check_rows
 class TestSections:
     async def test_the_reference_job_fills_its_rows_of_the_table(self) -> None:
         shape = Shape(rollouts=2, turns=3, group_size=2, waiting_groups=1)
-        tables = [*await reference_job(shape, MEMORY), *await long_turn(6000)]
+        tables = [*await reference_job(shape, DEFAULT), *await long_turn(6000)]
         assert len(targets(tables)) == 9
         assert all(save["MB"] > shape.floor_bytes / 2e6 for save in tables[0].records())
 
