@@ -84,6 +84,14 @@ def write(value: Any) -> Any:
     return _converter().unstructure(value)
 
 
+def prepare(*kinds: type) -> None:
+    """Generate the code that reads and writes these classes now, instead of at their first use."""
+    for kind in kinds:
+        _strict_struct(kind)
+        _converter().get_structure_hook(kind)
+        _converter().get_unstructure_hook(kind)
+
+
 def encoded(value: Any, where: str) -> str:
     """Return the value as JSON text, provided that no information is lost (S12).
 

@@ -78,6 +78,13 @@ def collections_deferred(*, held: bool = False) -> Iterator[None]:
 
 
 _bulk_lock = threading.Lock()
+_frozen = threading.Event()  # `gc.get_freeze_count` would visit every frozen object
+
+
+def freeze() -> None:
+    """Exempt all present objects from collections for good, so that forks share their pages."""
+    gc.freeze()
+    _frozen.set()
 
 
 @contextmanager
@@ -93,7 +100,8 @@ def bulk_allocation() -> Iterator[None]:
         try:
             yield
         finally:
-            if not gc.get_freeze_count():  # unfreezing would undo the application's own freeze
+            # Unfreezing would undo the application's own freeze.
+            if not (_frozen.is_set() or gc.get_freeze_count()):
                 gc.freeze()
                 gc.unfreeze()
             if was_on:

@@ -399,7 +399,7 @@ class Journal:
         self.version = next(_VERSIONS)
         self.beginning, self.reads = record.beginning, dict(record.reads)
         self._entries, self._events = list(record.entries), list(record.events)
-        untrack(*record.entries, *[entry.outcome for entry in record.entries], *record.events)
+        untrack(*record.entries, *[entry.outcome for entry in record.entries])
         self.addresses, self.task, self.forks = record.addresses, record.task, record.forks
         self.resumptions, self.kind = record.resumptions, record.kind
         self.handovers = list(record.handovers)
@@ -674,14 +674,12 @@ class Journal:
 
     def record_event(self, event: Event) -> None:
         """Record a new event."""
-        untrack(event)
         self._events.append(event)
         self.delivered += 1
         self.version = next(_VERSIONS)
 
     def replace_events(self, events: list[Event], renumber: Callable[[int], int]) -> None:
         """Replace all events with delivered ones. `renumber` converts a count of the old ones."""
-        untrack(*events)
         self._events = events
         self.delivered = len(events)
         self.forks = tuple(fork._replace(event=renumber(fork.event)) for fork in self.forks)

@@ -24,11 +24,14 @@ from typing import NoReturn
 
 from attrs import define, evolve
 
+from quiesce.fsm.ports import strict
 from quiesce.fsm.ports.logs import logger
 from quiesce.fsm.ports.secrets import redacted_urls
+from quiesce.fsm.running import gc_control
 from quiesce.jobs.interpreter import InterpreterSettings
 from quiesce.jobs.servers import ServerContext, ServerSpec
 from quiesce.jobs.worker_monitor import WorkerMonitor, describe_exit
+from quiesce.participants.gym.protocol import wire
 from quiesce.participants.gym.servers.serve import serve
 
 log = logger("quiesce.job")
@@ -248,7 +251,9 @@ def main() -> None:
             message += piece
         if size and len(message) == size:
             sys.path[:], sys.argv[:], specs, context, interpreter = pickle.loads(message)
-            gc.freeze()  # the servers then share the pages of what is imported
+            # Each server would otherwise do this in its first restore and its first pause.
+            strict.prepare(*wire.OPERATIONS.values(), wire.Report, wire.Capabilities)
+            gc_control.freeze()
             ServerSupervisor(channel, specs, context, interpreter).run(trainer_pid)
 
 
