@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
+import asyncio
 import hashlib
 import json
 import math
 from array import array
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any, cast
 
 from attrs import evolve
@@ -32,6 +33,8 @@ from quiesce.participants.data_plane.packed import (
 from quiesce.participants.data_plane.plane import CAPTURE, TRAIN, DataPlane, Row
 from quiesce.participants.data_plane.tokens import TokenSpans
 from quiesce.participants.gym.protocol.wire import REPEATED_EFFECTS, RunReply, error_in
+from quiesce.participants.histories.history import History
+from quiesce.participants.histories.images import omitted_images, with_images
 from quiesce.participants.rollouts.json_values import to_builtins
 
 ROWS_MISSING = "rows_missing"
@@ -65,6 +68,8 @@ async def put_row(
         found = {} if logged or reply.is_outage else await get_packed(plane, CAPTURE, keys)
     except KeyError as error:
         raise Refused(ROWS_MISSING, f"{reply.rollout_id}: {error.args[0]}") from error
+    if any(map(omitted_images, found.values())):
+        found = await asyncio.to_thread(_with_all_images, found, reply)
     calls = [] if logged else [with_current_columns(found[key]) for key in keys]
     try:
         row = {MASKED: reply.end} if reply.is_outage else _call_assemble(assemble, calls, reply)
@@ -84,6 +89,14 @@ async def put_row(
     except Exception as error:
         raise ValueError(f"Could not build a training row from the result ({error!r}).") from error
     return row_digest
+
+
+def _with_all_images(calls: Mapping[str, PackedRow], reply: RunReply) -> dict[str, PackedRow]:
+    """Fill in the images that rows leave to the journal. Raise `Refused` if one is missing."""
+    filled = with_images(History.of_reply(reply, rows=calls), reply).rows
+    if any(map(omitted_images, filled.values())):
+        raise Refused(ROWS_MISSING, f"{reply.rollout_id}: an image of one of its prompts is lost")
+    return dict(filled)
 
 
 def with_repeated_effects(reply: RunReply, entry: LedgerEntry) -> RunReply:

@@ -26,6 +26,7 @@ from quiesce.participants.gym.protocol.wire import RunReply
 from quiesce.participants.histories.conversation import tokens
 from quiesce.participants.histories.found import Head, StoredHistory, generated
 from quiesce.participants.histories.history import NO_JOURNAL, History
+from quiesce.participants.histories.images import filled_rows, with_images
 from quiesce.participants.histories.live import existing_rows
 from quiesce.participants.rollouts.deltas import Patch, Patcher
 from quiesce.participants.rollouts.journal import Record
@@ -135,7 +136,7 @@ async def line_encoder(
     if (
         isinstance(plane, LogDataPlane)
         and journal
-        and not ("forks" in journal or any(_replies(journal)))
+        and not (reply.images or "forks" in journal or any(_replies(journal)))
     ):
         with contextlib.suppress(KeyError):
             calls = await plane.find(CAPTURE, reply.rows)
@@ -143,7 +144,7 @@ async def line_encoder(
                 history = History.of_reply(evolve(reply, journal=None), prompt=prompt, agent=agent)
                 figures = _figures(history, incarnation, reply.turns, captured)
                 return partial(_spliced_line, figures | {"journal": journal}, plane, calls)
-    rows = await existing_rows(plane, reply.rows)
+    rows = filled_rows(await existing_rows(plane, reply.rows), reply.images)
     history = History.of_reply(reply, prompt=prompt, agent=agent, rows=rows)
     return partial(encode_line, history, incarnation)
 
@@ -179,8 +180,8 @@ def decode_line(line: bytes, source: str, depth: Depth) -> StoredHistory:
         rows=dict(_decode_rows(parsed)) if isinstance(parsed, _WithRows) else {},
     )  # fmt: skip
     return StoredHistory(
-        history=history, state="finished", source=source, incarnation=parsed.incarnation,
-        kind=journal.kind,
+        history=with_images(history), state="finished", source=source,
+        incarnation=parsed.incarnation, kind=journal.kind,
         turns=parsed.turns, tokens=parsed.tokens,
     )  # fmt: skip
 

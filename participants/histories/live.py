@@ -13,6 +13,7 @@ from quiesce.participants.data_plane.plane import CAPTURE, DataPlane, Row, batch
 from quiesce.participants.gym.protocol.branching import Copy
 from quiesce.participants.gym.protocol.wire import RunRequest
 from quiesce.participants.histories.history import History, turns_of
+from quiesce.participants.histories.images import with_images
 from quiesce.participants.rollouts.records import decode_journal
 
 TIMEOUT_S = 60.0
@@ -48,7 +49,8 @@ async def fetch_history(gym: Forks, plane: DataPlane, rollout_id: str) -> Histor
         journal = decode_journal(copy.journal)
         history = History(rollout_id=rollout_id, run=copy.attempt_index, journal=journal)
     keys = [entry.row for entry in turns_of(history.journal) if entry.row]
-    return evolve(history, sessions=sessions, rows=await existing_rows(plane, keys))
+    rows = await existing_rows(plane, keys)
+    return with_images(evolve(history, sessions=sessions, rows=rows), copy.reply)
 
 
 def with_plain_rows(history: History) -> History:

@@ -20,6 +20,7 @@ from quiesce.participants.gym.protocol.wire import RunReply, RunRequest
 from quiesce.participants.histories.archive import RolloutArchive
 from quiesce.participants.histories.forking import ForkPoint, actions_for
 from quiesce.participants.histories.history import History
+from quiesce.participants.histories.images import with_images
 from quiesce.participants.histories.live import (
     TIMEOUT_S,
     existing_rows,
@@ -141,7 +142,7 @@ class Runner:
         history = History.of_reply(reply, rows={**shared, **own}, sessions=sessions)
         if self._archive is not None:
             await self._archive.keep(history, self.incarnation)
-        return with_plain_rows(history)
+        return with_plain_rows(with_images(history, reply))
 
     async def _server_for(self, rollout_id: str) -> str:
         """Return the name of the agent server replica that should run this rollout.

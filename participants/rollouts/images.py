@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import hashlib
 import json
+import re
 from collections.abc import Mapping, Sequence
 from itertools import chain, islice
 from typing import Any
@@ -18,12 +19,14 @@ _PART_TYPES = frozenset(
 _SGLANG_FIELDS = ("image_data", "video_data", "audio_data")
 # The keys under which a message or a tool result nests more parts. Tool arguments are not searched.
 NESTED = ("content", "output")
+MIN_IMAGE_CHARS = 4096  # A smaller image may be stored twice.
+_BASE64 = re.compile("[A-Za-z0-9+/]{256}")
 MAX_COMPARED = 32  # Comparing an image with more of them may take longer than hashing it.
 
 
-def images_in(request: Mapping[str, Any], prompt_field: str) -> list[Any]:
+def images_in(request: Mapping[str, Any], *prompt_fields: str) -> list[Any]:
     """Return a request's images, videos and audio clips, in order and unmodified."""
-    images = _parts_in([request.get(prompt_field)])
+    images = _parts_in(list(map(request.get, prompt_fields)))
     for value in filter(None, map(request.get, _SGLANG_FIELDS)):
         images += value if isinstance(value, list) else [value]
     return images
@@ -43,6 +46,12 @@ def _parts_in(values: list[Any]) -> list[Any]:
                 if isinstance(nested := value.get(name), (list, dict)):
                     parts += _parts_in([nested])
     return parts
+
+
+def may_have_image(text: str) -> bool:
+    """Return whether a sample of the text looks like a large image in base64."""
+    places = range(MIN_IMAGE_CHARS, len(text), MIN_IMAGE_CHARS)
+    return any(_BASE64.match(text, at) for at in places)
 
 
 def image_id(image: Any) -> str:

@@ -95,6 +95,7 @@ class Entry:
             recorded before its time had come (H6), or the rollout has run again since.
         unused: The rollout ran again without repeating the call, which therefore does not count.
         inputs: A digest of a tool call's headers or a step's variables, which a rerun compares too.
+        holds_images: `request` is verbatim, so the call's row need not contain its images (T4).
     """
 
     number: int
@@ -114,6 +115,7 @@ class Entry:
     times_ms: tuple[int, ...] = ()
     unused: bool = False
     inputs: str = ""
+    holds_images: bool = False
 
     @property
     def committed(self) -> bool:
@@ -452,6 +454,7 @@ class Journal:
         request: Patch = (),
         number: int | None = None,
         inputs: str = "",
+        holds_images: bool = False,
     ) -> Entry:
         """Return the entry for the loop's next call, which is a saved one while any are left.
 
@@ -483,7 +486,17 @@ class Journal:
         self._calls += model
         call = call_id(self._calls) if model else None
         patch = with_excerpts(request, _replies_of(self._since_last_turn()))
-        entry = Entry(number, server, method, route, digest, call, request=patch, inputs=inputs)
+        entry = Entry(
+            number,
+            server,
+            method,
+            route,
+            digest,
+            call,
+            request=patch,
+            inputs=inputs,
+            holds_images=holds_images,
+        )
         self._entries.append(entry)
         self.version = next(_VERSIONS)
         return entry

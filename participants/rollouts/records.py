@@ -80,6 +80,8 @@ def _entry_record(entry: Entry, entries: Sequence[Entry], binary: bool) -> dict[
             record[name] = value
     if entry.inputs:
         record["inputs"] = entry.inputs
+    if entry.holds_images:
+        record["holds_images"] = True
     if entry.row is not None:
         record["row"] = entry.row
     if entry.revision is not None:
@@ -253,6 +255,7 @@ class _Entry(Struct, gc=False):
     times_ms: tuple[int, ...] = ()
     unused: bool = False
     inputs: str = ""
+    holds_images: bool = False
 
     def build(self, number: int, outcomes: _Outcomes) -> Entry:
         """Build the `Entry` of call `number`.
@@ -282,6 +285,7 @@ class _Entry(Struct, gc=False):
             self.times_ms,
             self.unused,
             self.inputs,
+            self.holds_images,
         )
 
 

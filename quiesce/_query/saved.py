@@ -37,6 +37,7 @@ from quiesce.participants.gym.servers.runs.rollout_states import RetainedResult
 from quiesce.participants.histories.forking import ForkPoint
 from quiesce.participants.histories.found import StoredHistory, generated
 from quiesce.participants.histories.history import History, turns_of
+from quiesce.participants.histories.images import with_images
 from quiesce.participants.local import records as local_records
 from quiesce.participants.local.catch_up import group_of
 from quiesce.participants.local.exchange import exported
@@ -191,6 +192,7 @@ class _Snapshot:
         )
         self._found: dict[str, StoredHistory] = {}
         self._row_keys: dict[str, tuple[str, ...]] = {}  # each rollout's token-capture row keys
+        self._replies: dict[str, wire.RunReply] = {}
         self._programs = set[str]()  # agent servers that run programs
 
     def rollouts(self, warn: Warn) -> list[StoredHistory]:
@@ -222,6 +224,7 @@ class _Snapshot:
                     turns = None if saved.reply.journal else saved.reply.turns
                     self._found[name] = new(history=history, state="finished", turns=turns)
                     self._row_keys[name] = saved.reply.rows
+                    self._replies[name] = saved.reply
                 else:
                     journal = saved.record()
                     history = History(rollout_id=name, run=saved.run.attempt_index, journal=journal)
@@ -295,7 +298,8 @@ class _Snapshot:
             if rows and self._found[name].history.finished:
                 self._found[name] = evolve(self._found[name], tokens=generated(*rows.values()))
             if self._forkable:
-                self._change(name, rows=rows)
+                history = evolve(self._found[name].history, rows=rows)
+                self._change(name, rows=with_images(history, self._replies.get(name)).rows)
 
     def _add_sessions(self, gym: SavedPart) -> None:
         """Attach each saved tool session to its rollout's history."""

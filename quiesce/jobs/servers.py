@@ -472,6 +472,7 @@ class _Agent:
             common.setdefault("keep_replies", True)
             common.setdefault("allow_uncaptured", not self.needs_tokens)
             agent_server = AgentServer(name, loop_of(self.agent, self.timeout_s), **common)
+            agent_server._holds_images = True
             if context.supervision is not None:
                 agent_server._report_to_supervisor(*context.supervision)
                 if self.timeout_s is not None:

@@ -34,7 +34,7 @@ ROWS = (
               "T3: a fork has only what happened before its turn",
               "tests/samples/test_resumptions.py"
               "::test_a_fork_inherits_only_the_resumptions_before_its_turn"),
-    Safeguard(f"{POLICY}/loop_request.py", " if name not in stored", " if False",
+    Safeguard(f"{POLICY}/loop_request.py", " if name not in stored_images", " if False",
               "T4: a row has its images",
               f"tests/unit/{POLICY}/test_model_inputs.py"
               "::test_experts_images_and_finish_reasons_reach_the_training_row_unchanged"),

@@ -40,6 +40,7 @@ LINEAGE = "x-quiesce-lineage"  # attempt_index of the run in which this history 
 CALL = "x-quiesce-call"  # such as call-3: the number of this model call in the history
 AFTER = "x-quiesce-after"  # such as call-2: the last call whose reply the caller has, if any
 DIGEST = "x-quiesce-digest"  # of a long model request, which the policy server then need not hash
+HOLDS_IMAGES = "x-quiesce-holds-images"  # the caller's journal has this request's images
 REQUEST = "x-quiesce-request"  # one id per resource call; a retry gets the recorded response
 EXPECT_REVISION = "x-quiesce-expect-revision"
 REVISION = "x-quiesce-revision"  # the session's revision, in a resource server's reply
@@ -51,6 +52,7 @@ DURING_PAUSE = "x-quiesce-during-pause"  # `RunRequest.during_pause` of the call
 STATELESS = "x-quiesce-stateless"  # from the trainer: the stateless services, comma-separated
 # A route of policy servers. It cancels the model call that the request's headers identify.
 ABANDON = "/x-quiesce/abandon"
+IMAGES = "/x-quiesce/images"  # at a policy server: the images that a rollout's rows omit
 
 # Counts that let a server write its part after the release (H23).
 CAPTURES = "captures"  # in the response to prepare: the server supports `capture` and `sync`
@@ -117,6 +119,7 @@ _OPTIONAL = frozenset(
         "has_effects",
         "error_kind",
         "frames",
+        "images",
     }
 )
 RAN_AGAIN = "ran_again"
@@ -493,7 +496,7 @@ class RunReply:
         turns: The number of model calls in the history.
         replayed: How many of those calls were answered from the journal.
         error: Why the run has no result, if it has none.
-        journal: The run's journal. It is sent only on request.
+        journal: The run's journal. It is sent only on request, or if the rows need its images.
         resumptions: For each way in which the history was resumed (`restored`, `recovered`,
             `went_back`, `handed_off`, `forked`, `ran_again`, `repeated_effects`), how many turns it
             had each time. It is sent only if there are any.
@@ -503,6 +506,8 @@ class RunReply:
             process. It is sent only if it is true.
         error_kind: What kind of failure `error` describes. It is sent only with an error.
         frames: Where the agent's exception was raised. It is sent only if there was one.
+        images: By id, the images that the rows omit. It is sent only if the run has ended its
+            worker, so that `journal` is incomplete.
     """
 
     rollout_id: str
@@ -519,6 +524,7 @@ class RunReply:
     has_effects: bool = False
     error_kind: ErrorKind | None = None
     frames: str = field(default="", repr=False)
+    images: dict[str, Any] = field(factory=dict, repr=False)
 
     @property
     def end(self) -> End:

@@ -411,6 +411,8 @@ class OutgoingCalls(CallSender):
             await self._run.write_ahead.wait_until_written(self._run)
         if len(request.content) >= LONG_BODY_BYTES:
             request.headers[wire.DIGEST] = entry.digest
+        if entry.holds_images:
+            request.headers[wire.HOLDS_IMAGES] = "yes"
         limit_s = _take_read_timeout(request)
         answered = await self._within(entry, limit_s, self.call_model(entry, request))
         outcome, row = answered or (READ_TIMEOUT, None)

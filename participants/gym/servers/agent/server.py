@@ -142,6 +142,7 @@ class AgentServer(RunServer[LoopRun]):
         self.app.routes[f"{wire.CHECKPOINT}/drain"] = Route(wire.Drain, self._drain)
         self.isolation, self._loop, self._sources, self._app = isolation, loop, sources, app
         self._records_requests = record_requests
+        self._holds_images = False  # Only a job's readers are sure to fill in its rows.
         self._keeps_replies = keep_replies
         self._replays_effects = replay_effects
         self._allows_uncaptured = allow_uncaptured
@@ -310,6 +311,7 @@ class AgentServer(RunServer[LoopRun]):
         """
         transport = self._new_transport(run, self._router)
         transport.records_requests = self._records_requests
+        transport.holds_images = self._holds_images
         transport.calls.model_users = self._model_users
         run.scheduler.transport = transport
         run.scheduler.adopt_this_task()
@@ -345,6 +347,11 @@ class AgentServer(RunServer[LoopRun]):
     def _code_for_unknown_run(self, request: wire.RunRequest) -> str:
         is_excused = self._trials is not None and self._trials.is_excused(request)
         return wire.WORKER_RESTARTED if is_excused else wire.SERVER_LOST
+
+    async def _prepare_recovery(self, request: wire.RunRequest) -> SavedRun | None:
+        if self._trials is not None:
+            await self._trials.fetch_images(request, self._router)
+        return await super()._prepare_recovery(request)
 
     def _state_for(
         self, request: wire.RunRequest, state: RolloutState | None, logged: SavedRun | None

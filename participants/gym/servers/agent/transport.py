@@ -37,6 +37,7 @@ from quiesce.participants.replay.steps import context_of_step
 from quiesce.participants.replay.thread_jobs import ThreadCancelled
 from quiesce.participants.rollouts.credentials import recorded_body
 from quiesce.participants.rollouts.deltas import Patch, Patcher, without_excerpts
+from quiesce.participants.rollouts.images import may_have_image
 from quiesce.participants.rollouts.journal import STEP, Address, Entry, Failure, ReplayMismatch
 from quiesce.participants.rollouts.reply import Reply
 from quiesce.participants.rollouts.unrecorded import STEP_FILES
@@ -167,6 +168,7 @@ class JournalTransport(httpx.AsyncBaseTransport):
     """The transport of one run, which answers calls from the journal or else sends them."""
 
     records_requests = True
+    holds_images = False  # whether rows may leave their images to the journal
 
     def __init__(self, run: LoopRun, gate: GateView, router: ServiceRouter) -> None:
         self._run = run
@@ -326,8 +328,15 @@ class JournalTransport(httpx.AsyncBaseTransport):
             if server in self._router.unsaved:
                 self._run.note_unsaved_tool(server)
             number = self._run.number_for(*kind, inputs)
-            patch = self._patch_of(body, number or journal.issued + 1)
-            return journal.issue(*kind, model=model, request=patch, number=number, inputs=inputs)
+            patch, holds_images = self._patch_of(body, number or journal.issued + 1)
+            return journal.issue(
+                *kind,
+                model=model,
+                request=patch,
+                number=number,
+                inputs=inputs,
+                holds_images=model and holds_images,
+            )
         except ReplayMismatch as mismatch:
             refusal = self._run.diverge(str(mismatch))
             raise httpx.TransportError(str(refusal), request=request) from None
@@ -346,11 +355,12 @@ class JournalTransport(httpx.AsyncBaseTransport):
             return Context().run(os.urandom, 4).hex()  # No other run has these files.
         return "" if server in self._gate.stateless else call_inputs.of_headers(headers)
 
-    def _patch_of(self, body: bytes, number: int) -> Patch:
+    def _patch_of(self, body: bytes, number: int) -> tuple[Patch, bool]:
         """Encode a request body for the journal, as its difference from an earlier request.
 
         Return () if requests are not recorded, or if the call is being replayed. During a replay,
         the recorded bodies are also decoded, because later requests are encoded relative to them.
+        The flag says whether the patch has new images, and gives back the body unchanged.
         """
         journal = self._run.journal
         saved = journal.issued + journal.unreplayed
@@ -359,8 +369,14 @@ class JournalTransport(httpx.AsyncBaseTransport):
                 self._bodies.text(earlier, without_excerpts(patch))
         self._known_bodies = max(self._known_bodies, number)
         if number <= saved or not self.records_requests:
-            return ()
-        return self._bodies.patch(number, journal.keys.mask(recorded_body(body)))
+            return (), False
+        text = journal.keys.mask(recorded_body(body))
+        recorded = self._bodies.patch(number, text)
+        new = (piece for piece in recorded if isinstance(piece, str))
+        if not (self.holds_images and any(map(may_have_image, new))):
+            return recorded, False
+        # Removing a credential always shortens the text.
+        return recorded, len(text if text.isascii() else text.encode()) == len(body)
 
     # -- steps ---------------------------------------------------------------------------------
 

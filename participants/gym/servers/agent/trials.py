@@ -3,9 +3,13 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import math
 from contextvars import Context
 from time import monotonic  # the real one: patches leave this package alone
+from typing import Any
+
+import httpx
 
 from quiesce.participants.gym.protocol import wire
 from quiesce.participants.gym.servers.agent.activity import (
@@ -17,13 +21,20 @@ from quiesce.participants.gym.servers.agent.activity import (
 )
 from quiesce.participants.gym.servers.agent.runs import LoopRun
 from quiesce.participants.gym.servers.agent.watchdog import Watchdog, history_of
-from quiesce.participants.gym.servers.runs.rollout_states import RetainedResult, SavedRun, digest_of
+from quiesce.participants.gym.servers.runs.rollout_states import (
+    RetainedResult,
+    SavedRun,
+    digest_of,
+    journal_to_send,
+)
+from quiesce.participants.gym.servers.runs.service_router import ServiceRouter
 from quiesce.participants.rollouts.journal import other_models
-from quiesce.participants.rollouts.records import encode_journal
+from quiesce.participants.rollouts.json_values import json_of, mapping
 
 BATCHES = 4  # Each death leaves at most a quarter of the suspects.
 ARRIVAL_S = 5.0  # A suspect may have been dropped, or have moved to another worker.
 POLL_S = 0.02
+FETCH_TIMEOUT_S = 60.0
 
 
 class Trials:
@@ -35,12 +46,28 @@ class Trials:
         self._culprits = dict(findings.culprits)
         self._turns = {suspect.history: asyncio.Event() for suspect in findings.suspects}
         self._runs: dict[HistoryId, LoopRun] = {}
+        self._images: dict[HistoryId, dict[str, Any]] = {}
         self._trying: asyncio.Task[None] | None = None
 
     def is_excused(self, request: wire.RunRequest) -> bool:
         """Return whether this rollout's recovery is left out of the limit on recoveries (L22)."""
         counted = self._findings.counted
         return counted is not None and _history_in(request) not in counted
+
+    async def fetch_images(self, request: wire.RunRequest, router: ServiceRouter) -> None:
+        """Get a culprit's images from its policy server, since its journal's end is lost (T4)."""
+        if _history_in(request) not in self._culprits or router.policy not in router.services:
+            return
+        name = request.rollout_id
+        url = router.url_for(router.policy, name, wire.IMAGES.encode())
+        transport = router.transports[router.server_for(router.policy, name)]
+        with contextlib.suppress(httpx.TransportError, TimeoutError):
+            async with asyncio.timeout(FETCH_TIMEOUT_S):
+                query = httpx.Request("GET", url, headers={wire.ROLLOUT: name})
+                response = await transport.handle_async_request(query)
+                body = await response.aread()
+            if response.is_success:
+                self._images[_history_in(request)] = dict(mapping(json_of(body)))
 
     def result_of(self, request: wire.RunRequest, saved: SavedRun | None) -> RetainedResult | None:
         """Return the result of a culprit, whose code must not run again, or None for any other."""
@@ -66,7 +93,10 @@ class Trials:
             replayed=0,
             error=culprit.error.message,
             error_kind=culprit.error.kind,
-            journal=encode_journal(saved.record()) if saved and request.with_journal else None,
+            journal=journal_to_send(saved.record(), is_wanted=request.with_journal)
+            if saved
+            else None,
+            images=self._images.pop(_history_in(request), {}),
             resumptions=wire.resumptions_by_kind([*earlier, ("recovered", turns)]),
             other_models=other_models(saved.record()) if saved else (),
         )

@@ -125,6 +125,7 @@ class CallLedger:
         lines: Its records in the snapshot that it was restored from, by file.
         tokens: What token mode needs to continue its calls.
         replica: The position of the model server that has its prefix cache.
+        omitted_images: The images that its rows leave to the journal, in case that is lost.
     """
 
     run: wire.RunId
@@ -137,6 +138,7 @@ class CallLedger:
     prompts: _PromptCache = field(factory=_PromptCache)  # only in memory
     tokens: RolloutTokens = field(factory=RolloutTokens, repr=False)
     replica: int = 0
+    omitted_images: dict[str, Any] = field(factory=dict, repr=False)  # only in memory
 
     def begin(self, number: int, call: LedgerCall) -> None:
         """Add a call, replacing any call of a lost run that had the same number."""

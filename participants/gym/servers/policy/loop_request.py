@@ -85,6 +85,7 @@ class LoopRequest:
         image_columns: The columns of its capture row that describe images.
         model: The model that the agent named, before any override.
         is_trained: Whether the job trains that model. If not, the request is sent unchanged (W78).
+        omitted_images: The new images that its row leaves to the journal, by id.
     """
 
     body: bytes
@@ -96,6 +97,7 @@ class LoopRequest:
     image_columns: Mapping[str, str]
     model: str = ""
     is_trained: bool = True
+    omitted_images: Mapping[str, Any] = {}
 
     def body_with(self, fields: Mapping[str, Any]) -> bytes:
         """Return the body of a JSON object with these fields added or replaced."""
@@ -114,6 +116,7 @@ def read_request(
     *,
     trained: TrainedModels | None = None,
     image_ids: ImageIds | None = None,
+    omits_images: bool = False,
 ) -> LoopRequest:
     """Parse an agent loop's request to the model, to forward it and record its prompt.
 
@@ -125,6 +128,7 @@ def read_request(
         stored_images: The ids of the images that an earlier row of the rollout has.
         trained: The models to which `overrides` apply. The default is all.
         image_ids: Knows the images of the rollout's previous request.
+        omits_images: Whether the row gets only the ids of its new images.
     """
     data = parser.shorten(body, IN_REQUEST).parse()
     model = model_of(mapping(data))
@@ -135,6 +139,11 @@ def read_request(
     fields, api = mapping(data), api_of(path, data)
     chars, images = _measured(fields, api.prompt)
     large = {name: bool(fields[name]) for name in (api.prompt, "tools") if name in fields}
+    ids = (image_ids or ImageIds()).of(images)
+    # Prompts repeat earlier images, so only new ones are stored.
+    pairs = zip(ids, images, strict=True)
+    new = {name: image for name, image in pairs if name not in stored_images}
+    omitted = new if omits_images else {}
     return LoopRequest(
         body,
         api,
@@ -142,7 +151,8 @@ def read_request(
         options=data | large if isinstance(data, dict) else None,
         prompt_ids=first_ids(map(fields.get, IN_REQUEST.keys)),
         prompt_chars=chars,
-        image_columns=_image_columns(images, (image_ids or ImageIds()).of(images), stored_images),
+        image_columns={"image_ids": " ".join(ids), "new_images": json.dumps(list(omitted) or new)},
+        omitted_images=omitted,
         model=model,
         is_trained=is_trained,
     )
@@ -164,9 +174,3 @@ def _plain_texts(messages: Any) -> list[str] | None:
         return None
     texts = list(filter(None, map(dict.get, messages, repeat("content"))))
     return texts if set(map(type, texts)) == {str} else None
-
-
-def _image_columns(images: Sequence[Any], ids: list[str], stored: Container[str]) -> dict[str, str]:
-    """Return the image columns. Prompts repeat earlier images, so only new ones are stored."""
-    new = {name: image for name, image in zip(ids, images, strict=True) if name not in stored}
-    return {"image_ids": " ".join(ids), "new_images": json.dumps(new)}

@@ -44,6 +44,7 @@ from quiesce.participants.gym.servers.http.asgi import (
     encoded,
     error_response,
     handle_errors,
+    json_response,
     log_raised,
     parse_caller,
     read_body,
@@ -243,6 +244,8 @@ class PolicyServer(Part[CallLedger]):
             work = self._abandon(request)
         elif scope["path"] == work_reports.ROUTE:
             work = self._report_work(request)
+        elif scope["path"] == wire.IMAGES:
+            work = self._omitted_images(request)
         elif numbered and wire.ROLLOUT in request.headers:
             work = self._serve_rollout_call(request)
         else:
@@ -332,6 +335,11 @@ class PolicyServer(Part[CallLedger]):
         call = ledger.calls.get(number) if ledger and number else None
         report = call.work_report() if call else work_reports.encode(0.0, 0.0)
         return Response(status_code=httpx.codes.NO_CONTENT, headers={work_reports.HEADER: report})
+
+    async def _omitted_images(self, request: Request) -> Response:
+        """Return the images that a rollout's rows omit, for a worker that has lost its journal."""
+        ledger = self._ledgers.entries.get(request.headers.get(wire.ROLLOUT, ""))
+        return json_response(ledger.omitted_images if ledger else {})
 
     def _on_call_ended(self, call: LedgerCall, task: asyncio.Task[Reply]) -> None:
         """Stop counting a call as in flight, and wake a save that may be waiting for it."""
@@ -486,6 +494,7 @@ class PolicyServer(Part[CallLedger]):
                     ledger.prompts.parser, self._updates.versioned_fields() if is_turn else {},
                     ledger.images_up_to(after, after_row), trained=self._trained,
                     image_ids=ledger.prompts.image_ids,
+                    omits_images=wire.HOLDS_IMAGES in request.headers,
                 ),
             )  # fmt: skip
             replica = self._choose_replica(caller, ledger)
@@ -519,6 +528,7 @@ class PolicyServer(Part[CallLedger]):
             row = await self._capture.row(loop_request, model_reply, CallVersions(version, last))
         row = {"incarnation": caller.run.incarnation, **row}
         await self._capture.put(call.row, row, partial(ledger.prompts.store, previous=after_row))
+        ledger.omitted_images |= loop_request.omitted_images
         call.image_ids = frozenset(row["image_ids"].split())
         reply = _with_row(model_reply.reply, call)
         if is_regenerated:

@@ -243,10 +243,16 @@ def build_run_reply(run: ServerRun, result: Any, failure: RunError | None) -> wi
         error=error,
         error_kind=failure.kind if failure else None,
         frames=failure.frames if failure else "",
-        journal=encode_journal(run.record()) if run.with_journal else None,
+        journal=journal_to_send(run.record(), is_wanted=run.with_journal),
         resumptions=wire.resumptions_by_kind(run.journal.resumptions),
         has_effects=side_effect(run.journal.unrecorded) is not None,
     )
+
+
+def journal_to_send(record: Record, *, is_wanted: bool) -> dict[str, Any] | None:
+    """Encode a journal for the reply to /run, if the trainer wants it or needs its images."""
+    is_needed = is_wanted or any(entry.holds_images for entry in record.entries)
+    return encode_journal(record) if is_needed else None
 
 
 def continuation_of(state: ServerRun | SavedRun) -> wire.Continuation:

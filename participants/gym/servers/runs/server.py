@@ -211,7 +211,7 @@ class RunServer(Part[SavedRun | RetainedResult], Generic[R]):
                 f"Got {request.lineage} and {request.attempt_index}.",
             )
         recovers = request.expect == "recovery"
-        written = await self._write_ahead.read(request) if recovers and self._write_ahead else None
+        written = await self._prepare_recovery(request) if recovers else None
         gate = self.gate.seen_by(request.during_pause)
         while True:
             self._check_not_stale(request)
@@ -232,6 +232,10 @@ class RunServer(Part[SavedRun | RetainedResult], Generic[R]):
                     return self._deliver_result(found, request)
                 return await self._reply_of(self._start(request, state, found))
             await gate.until_open()  # no run starts during a hold (H6)
+
+    async def _prepare_recovery(self, request: wire.RunRequest) -> SavedRun | None:
+        """Read what a lost server has left of the run, and return its write-ahead journal."""
+        return await self._write_ahead.read(request) if self._write_ahead else None
 
     async def _reply_of(self, run: ServerRun) -> wire.RunReply:
         """Return the run's reply, or raise its refusal once another server may take over (H31)."""

@@ -1,0 +1,51 @@
+"""Puts back into token-capture rows the images that they leave to the journal (T4)."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Mapping
+from typing import Any
+
+from attrs import evolve
+
+from quiesce.participants.data_plane.plane import Row
+from quiesce.participants.gym.protocol.wire import RunReply
+from quiesce.participants.histories.history import History, requests_of
+from quiesce.participants.rollouts.images import ImageIds, images_in
+from quiesce.participants.rollouts.json_values import json_of, mapping
+
+
+def omitted_images(row: Row) -> list[str]:
+    """Return the ids of the new images that a row names, but does not contain."""
+    column = row.get("new_images")
+    return json.loads(column) if isinstance(column, str) and column.startswith("[") else []
+
+
+def filled_rows(rows: Mapping[str, Row], images: Mapping[str, Any]) -> dict[str, Row]:
+    """Fill in images by their ids. A row is left as it is unless all of its images are there."""
+    filled = dict(rows)
+    for key, row in rows.items():
+        if (ids := omitted_images(row)) and all(name in images for name in ids):
+            filled[key] = {**row, "new_images": json.dumps({name: images[name] for name in ids})}
+    return filled
+
+
+def with_images(history: History, reply: RunReply | None = None) -> History:
+    """Fill in the history's rows from its journal, and from the reply that ended it.
+
+    An image's id is its digest, so no other image can take its place.
+
+    Raises:
+        ValueError: The journal is damaged.
+    """
+    keys = {key for key, row in history.rows.items() if omitted_images(row)}
+    if not keys:
+        return history
+    found = dict(reply.images) if reply else {}
+    image_ids = ImageIds()
+    for entry, body in requests_of(history.journal):
+        if body and entry.row in keys:
+            request = mapping(json_of(body.encode()))
+            images = images_in(request, *request)
+            found = dict(zip(image_ids.of(images), images, strict=True)) | found
+    return evolve(history, rows=filled_rows(history.rows, found))
