@@ -324,17 +324,14 @@ class BucketRoot(Root):
 
     def _download(self, manifest: Manifest) -> None:
         """Download the whole snapshot into a new folder, which then replaces the old one."""
-        folder, old = self._draft(manifest.fence), self.path / manifest.id
-        try:
+        old = self.path / manifest.id
+        with self._scratch(manifest.fence) as folder:
             self._fetch_all(folder.name, manifest, manifest.files)
             data = durable.read_file(old / names.MANIFEST, LIMIT_BYTES)
             durable.write_file(folder / names.MANIFEST, data)
             tree.fsync_tree(folder)
             super().delete_folder(manifest.id)
             durable.rename_noreplace(folder, old)
-        except BaseException:
-            super().delete_folder(folder.name)
-            raise
 
     def _layout(self, manifest: Manifest) -> Layout:
         cached = self.layouts.get(layout_name(manifest.fence, manifest.files))

@@ -399,7 +399,9 @@ class Root(BaseRoot):
         for error in rejected:
             log.warning("%s. The snapshot is renamed to quarantine_%s", error, error.snapshot)
             aside = self.path / f"quarantine_{error.snapshot}"
-            durable.rename_noreplace(self.path / error.snapshot, aside)
+            # The record of this restore takes it off the current line in any case.
+            with _optional(f"set {error.snapshot} aside"):
+                durable.rename_noreplace(self.path / error.snapshot, aside)
         if rejected:
             durable.fsync_root(self.path)
 
@@ -487,7 +489,7 @@ class Root(BaseRoot):
         try:
             durable.rename_noreplace(tried, trash)
         except OSError as error:
-            tree.remove_tree(tried)
+            self._delete(tried)
             raise OSError(
                 error.errno,
                 f"folders cannot be renamed here ({error.strerror}), and publishing is one rename: "
@@ -506,11 +508,21 @@ class Root(BaseRoot):
         """
         for name in filter(names.is_draft, durable.names_in(self.path)):
             log.info("deleting %s, which was never published", name)
-            self._to_trash(name)
+            with _optional(f"delete {name}"):
+                self._to_trash(name)
         if trash := list(filter(names.is_trash, durable.names_in(self.path))):
             durable.fsync_root(self.path)
             for name in trash:
                 self._delete(self.path / name)
+
+
+@contextlib.contextmanager
+def _optional(what: str) -> Iterator[None]:
+    """Log an OSError of the block, because a failed clean-up must not prevent a start (F4.2)."""
+    try:
+        yield
+    except OSError as error:
+        log.warning("Could not %s (%s). It only takes up space, and you can delete it", what, error)
 
 
 def incarnation_name(incarnation: int) -> str:
