@@ -47,6 +47,7 @@ from quiesce.fsm.ports.participant import Attempt, Elsewhere, Participant, Pause
 from quiesce.fsm.ports.store import SavedPart
 from quiesce.fsm.ports.token import RestoreToken
 from quiesce.fsm.running.pause_steps import ActivePause
+from quiesce.jobs.archiving import Archive
 from quiesce.jobs.cluster.settings import RayCluster
 from quiesce.jobs.errors import JobError, Preempted, RolloutsFailed, SetupError
 from quiesce.participants.data_plane.barrier import AsyncBarrier
@@ -61,6 +62,7 @@ __all__ = [
     "Aborted",
     "ActivePause",
     "Anchor",
+    "Archive",
     "AsyncBarrier",
     "Attempt",
     "BlockingEngine",

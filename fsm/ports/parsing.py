@@ -52,6 +52,24 @@ def duration_s(text: str) -> float | None:
     return total_s if math.isfinite(total_s) else None
 
 
+def size_bytes(text: str) -> float | None:
+    """Parse a size such as "1e9", "500 MB", "20G" or "1.5TiB" into bytes, or return None."""
+    found = re.fullmatch(r"(.*?)(?:([kmgtp])(i?))?b?", text.strip().lower())
+    if found is None or (count := number(found[1])) is None:
+        return None
+    return count * math.pow(1024 if found[3] else 1000, " kmgtp".index(found[2] or " "))
+
+
+def format_size(size_bytes: float) -> str:
+    """Format a size in decimal units, as `df -H` does."""
+    size_bytes = min(size_bytes, 10**18)  # a manifest may claim any size
+    for unit in ("B", "kB", "MB", "GB"):
+        if size_bytes < 999.5:
+            return f"{size_bytes:.3g} {unit}"
+        size_bytes /= 1000
+    return f"{size_bytes:.1f} TB"
+
+
 def nearest(typed: str, names: Iterable[str]) -> str | None:
     """Return the name that `typed` most likely misspells or abbreviates, or None."""
     typed, names = typed.strip().lower(), list(names)

@@ -49,7 +49,7 @@ class RolloutArchive:
         self, folder: Path | str, *, segment_bytes: int = SEGMENT_BYTES, limit_s: float = LIMIT_S
     ) -> None:
         self.folder, self._limit_s = resolve_user_path(folder), limit_s
-        self._segments = _Segments(self.folder, segment_bytes)
+        self.segments = ArchiveSegments(self.folder, segment_bytes)
         self._write_lock = asyncio.Lock()  # held for as long as a thread writes
         self._overdue = False
         self._errors = ThrottledLog(log)
@@ -65,7 +65,7 @@ class RolloutArchive:
     async def keep_line(self, encode: Callable[[], bytes], incarnation: int) -> None:
         """Like `keep`, for the line that `encode` returns, with its newline, in a thread."""
         try:
-            await self._write(lambda: self._segments.append(encode(), incarnation))
+            await self._write(lambda: self.segments.append(encode(), incarnation))
         except (OSError, TypeError, ValueError, RecursionError) as error:
             self._errors.record(
                 f"Could not archive finished rollouts in {self.folder}", error, "Check that disk."
@@ -78,6 +78,10 @@ class RolloutArchive:
                     *(self.folder, lost),
                 )
             self._errors.reset()
+
+    async def end_file(self) -> None:
+        """Stop appending to the current file. Raises TimeoutError if a write hangs."""
+        await self._write(self.segments.end_file)
 
     async def _write(self, append: Callable[[], None]) -> None:
         """Run `append` in a thread after earlier writes, or raise TimeoutError if it is slow."""
@@ -111,7 +115,7 @@ class RolloutArchive:
         self._write_lock.release()
 
 
-class _Segments:
+class ArchiveSegments:
     """Appends lines to a series of files, with blocking I/O.
 
     The file is reopened for each line. It may be deleted at any time, and on a shared file system
@@ -119,7 +123,9 @@ class _Segments:
     """
 
     def __init__(self, folder: Path, segment_bytes: int) -> None:
-        self._folder, self._segment_bytes = folder, segment_bytes
+        self._folder = folder
+        self.limit_bytes = segment_bytes
+        self.current: str | None = None  # the name of the only file that may still grow
         self._writer = f"{time.strftime('%Y%m%dT%H%M%SZ', time.gmtime())}_{secrets.token_hex(4)}"
         self._incarnation, self._number = -1, 0
         self._complete_bytes = 0  # the current file's size up to the end of its last complete line
@@ -128,17 +134,25 @@ class _Segments:
         """Write one line.
 
         A new file begins when the current one is full, or `incarnation` shows that the trainer has
-        restarted or restored.
+        restarted or restored. A file that is gone is not created again, because it may have moved
+        to a bucket.
         """
-        if incarnation != self._incarnation or self._complete_bytes >= self._segment_bytes:
+        name = self.current if incarnation == self._incarnation else None
+        if name is None or not durable.exists(self._folder / name):
             self._incarnation, self._number, self._complete_bytes = incarnation, self._number + 1, 0
-        name = f"rollouts_{incarnation:06d}_{self._writer}_{self._number:06d}.jsonl"
+            name = f"rollouts_{incarnation:06d}_{self._writer}_{self._number:06d}.jsonl"
+            self.current = name
         with open(self._open(name), "ab", buffering=0) as file:  # NFS reports errors at close
             size_bytes = os.fstat(file.fileno()).st_size
             if size_bytes > self._complete_bytes:  # a failed write has left a partial line
                 file.truncate(self._complete_bytes)
             durable.write_all(file.fileno(), line, name)
         self._complete_bytes = min(size_bytes, self._complete_bytes) + len(line)
+        if self._complete_bytes >= self.limit_bytes:
+            self.end_file()
+
+    def end_file(self) -> None:
+        self.current = None
 
     def _open(self, name: str) -> int:
         """Open the file for appending, creating it and the archive folder if necessary.

@@ -5,7 +5,7 @@ from __future__ import annotations
 import contextlib
 import json
 import os
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from pathlib import Path
 from typing import NamedTuple
 
@@ -15,6 +15,7 @@ from quiesce.participants.histories.found import Head, StoredHistory
 
 Warn = Callable[[str], None]
 BUFFER_BYTES = 1 << 20
+MOVED = "moved_to.txt"  # names the bucket to which an archive folder's files were moved
 
 
 class ArchivedLine(NamedTuple):
@@ -24,6 +25,7 @@ class ArchivedLine(NamedTuple):
     file: Path
     number: int
     offset: int
+    size_bytes: int
 
 
 def files_in(folder: Path) -> list[Path]:
@@ -40,18 +42,23 @@ def lines_in(file: Path, warn: Warn) -> Iterator[ArchivedLine]:
     Only the start of each line is parsed. An incomplete last line is ignored, because it is still
     being written or its writer died.
     """
-    offset, problems = 0, 0
     with contextlib.suppress(FileNotFoundError), file.open("rb", BUFFER_BYTES) as lines:
-        for number, line in enumerate(lines, start=1):
-            if not line.endswith(b"\n") and _is_torn(line):
-                break
-            try:
-                yield ArchivedLine(decode_head(line), file, number, offset)
-            except (ValueError, RecursionError) as error:
-                problems += 1
-                if problems == 1:
-                    warn(f"skipping {file}:{number}: {error}")
-            offset += len(line)
+        yield from parse_lines(lines, file, warn)
+
+
+def parse_lines(lines: Iterable[bytes], file: Path, warn: Warn) -> Iterator[ArchivedLine]:
+    """Do what `lines_in` does, for lines that were read from `file`."""
+    offset, problems = 0, 0
+    for number, line in enumerate(lines, start=1):
+        if not line.endswith(b"\n") and _is_torn(line):
+            break
+        try:
+            yield ArchivedLine(decode_head(line), file, number, offset, len(line))
+        except (ValueError, RecursionError) as error:
+            problems += 1
+            if problems == 1:
+                warn(f"skipping {file}:{number}: {error}")
+        offset += len(line)
     if problems > 1:
         warn(f"skipped {problems:,} lines of {file}")
 
@@ -68,15 +75,22 @@ def _is_torn(line: bytes) -> bool:
     return False
 
 
-def load(line: ArchivedLine, warn: Warn, depth: Depth) -> StoredHistory | None:
+def read_line(line: ArchivedLine) -> tuple[bytes, str]:
+    """Return a line, and the path of its file."""
+    with line.file.open("rb") as file:
+        file.seek(line.offset)
+        return file.readline(), str(line.file)
+
+
+def load(
+    line: ArchivedLine, read: Callable[[ArchivedLine], tuple[bytes, str]], warn: Warn, depth: Depth
+) -> StoredHistory | None:
     """Read a finished rollout from an archive file, or return None if it is damaged or deleted.
 
     `depth` says how much to decode: summary figures, the recorded calls, or the tokens too.
     """
     try:
-        with line.file.open("rb") as file:
-            file.seek(line.offset)
-            return decode_line(file.readline(), str(line.file), depth)
+        return decode_line(*read(line), depth)
     except FileNotFoundError:
         return None
     except (ValueError, RecursionError) as error:

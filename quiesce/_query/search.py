@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import contextlib
 import os
 import re
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from fnmatch import fnmatchcase
-from itertools import islice
+from functools import partial
+from itertools import chain, islice
 from pathlib import Path
 from typing import Any
 
@@ -15,6 +17,7 @@ from attrs import evolve, field, frozen
 from quiesce._monitoring.status import trainer_has_stopped
 from quiesce._query import archive_files
 from quiesce._query.archive_files import ArchivedLine, Warn
+from quiesce._query.bucket_archive import BucketArchive
 from quiesce._query.locations import Failed, fetched_root, load_catalog, path_of
 from quiesce._query.saved import rollouts_in
 from quiesce.fsm.ports.logs import logger
@@ -25,8 +28,11 @@ from quiesce.participants.histories.conversation import conversation, tokens
 from quiesce.participants.histories.found import Head, StoredHistory, names_of
 from quiesce.participants.histories.history import NO_JOURNAL, History
 from quiesce.participants.rollouts.model_apis.content import value_of
+from quiesce.storage.disk import durable
 from quiesce.storage.disk.paths import is_root
+from quiesce.storage.disk.tree import MAX_THREADS, run_parallel
 from quiesce.storage.folder.key import load_key
+from quiesce.storage.format.names import split_url
 
 log = logger("quiesce.rollouts")
 
@@ -59,6 +65,7 @@ class Search:
     Args:
         root: A snapshot root or its URL, a snapshot's folder, or an archive folder or file.
         forkable: Also load token-capture rows and sessions.
+        bucket: Where the archive files of a local root were moved.
 
     Raises:
         Failed: There is nothing to read. The message says what to pass instead.
@@ -68,7 +75,7 @@ class Search:
 
     def __init__(
         self, root: Path | str, snapshot: str | None, key: bytes | None, warn: Warn,
-        *, forkable: bool = False,
+        *, forkable: bool = False, bucket: BucketArchive | None = None,
     ) -> None:  # fmt: skip
         self._report, self._warnings, self._forkable = warn, 0, forkable
         self.snapshot: str | None = None
@@ -76,8 +83,30 @@ class Search:
         self.trainer_stopped = False
         self._one_snapshot = False  # if set, archived runs that the snapshot lacks are omitted
         self.files = [] if snapshot is not None else _archive_files_at(str(root))
-        if not self.files:
+        self._bucket = bucket
+        self._uploaded: dict[str, int] = {}  # the size of each archive file in the bucket
+        if self.files:
+            return
+        try:
             self._read_root(str(root), snapshot, key)
+        except FileNotFoundError:
+            if "://" in str(root) and snapshot is None:  # It may have an archive, but no root.
+                self._add_uploaded(str(root), Path(os.devnull))  # No file is local.
+            if not self.files:
+                raise
+
+    def _add_uploaded(self, root: str, folder: Path) -> None:
+        """Add the files that have moved from the archive `folder` to a bucket."""
+        if "://" in root:
+            self._bucket = BucketArchive(split_url(root)[0])
+        if self._bucket is not None:
+            self._uploaded = {name: size for name, (size, _) in self._bucket.files().items()}
+            self.files = sorted({*self.files, *(folder / name for name in self._uploaded)})
+            return
+        # The URL is not followed, because whoever wrote the folder would choose where we connect.
+        with contextlib.suppress(OSError):
+            url = durable.read_file(folder / archive_files.MOVED, 1000).decode(errors="replace")
+            self._warn(f"Finished rollouts were moved to {url.strip()!r}. Read them from there.")
 
     def _warn(self, problem: str) -> None:
         """Report a problem, unless MAX_WARNINGS have already been reported."""
@@ -102,6 +131,7 @@ class Search:
                         raise
                     continue
                 self.files = archive_files.files_in(where.root / FOLDER)
+                self._add_uploaded(root, where.root / FOLDER)
                 self.trainer_stopped = trainer_has_stopped(where.root)
                 if self.snapshot is None and not self.files:
                     raise Failed(
@@ -121,7 +151,8 @@ class Search:
             every: Also return earlier runs, which failed or were undone by a restore.
         """
         runs = sorted(
-            self._runs(), key=lambda run: (_natural_sort_key(run.head.rollout_id), run.age)
+            self._runs(self._lines(self.files)),
+            key=lambda run: (_natural_sort_key(run.head.rollout_id), run.age),
         )
         return runs if every else list({run.head.rollout_id: run for run in runs}.values())
 
@@ -132,7 +163,9 @@ class Search:
             brief: Load only the summary and skip the recorded calls, which is many times faster.
         """
         depth: Depth = "figures" if brief else "rows" if self._forkable else "journal"
-        archived = run.archived and archive_files.load(run.archived, self._warn, depth)
+        archived = run.archived and archive_files.load(
+            run.archived, self._read_line, self._warn, depth
+        )
         saved = run.saved
         if archived and saved:
             sessions = saved.history.sessions or archived.history.sessions
@@ -152,22 +185,51 @@ class Search:
         A name is `p7_g2` (a rollout), `p7_g2@1` (its run 1) or `p7_g2@3.1` (its run 1 during the
         trainer's start number 3).
         """
-        alike = (run for run in self._runs() if name.startswith(run.head.rollout_id))
+        stops_early = self._uploaded and not self._one_snapshot
+        lines = self._newest_lines(name) if stops_early else self._lines(self.files)
+        alike = (run for run in self._runs(lines) if name.startswith(run.head.rollout_id))
         runs = sorted((run for run in alike if name in names_of(run.head)), key=lambda run: run.age)
         return self.load(runs[-1]) if runs else None
 
-    def _runs(self) -> Iterator[FoundRun]:
+    def _read_line(self, line: ArchivedLine) -> tuple[bytes, str]:
+        try:
+            return archive_files.read_line(line)
+        except OSError:
+            if self._bucket is None:
+                raise
+            return self._bucket.read(line)
+
+    def _lines(self, files: Sequence[Path]) -> Iterable[ArchivedLine]:
+        if self._bucket is None:
+            return (line for file in files for line in archive_files.lines_in(file, self._warn))
+        return chain(*run_parallel([partial(self._lines_in, it, self._bucket) for it in files]))
+
+    def _lines_in(self, file: Path, bucket: BucketArchive) -> list[ArchivedLine]:
+        """Return the lines of a file that may move to the bucket at any moment."""
+        if file.exists() and (lines := list(archive_files.lines_in(file, self._warn))):
+            return lines
+        size_bytes = self._uploaded.get(file.name) or bucket.files().get(file.name, (0, 0))[0]
+        return bucket.lines_in(file, size_bytes, self._warn) if size_bytes else []
+
+    def _newest_lines(self, name: str) -> list[ArchivedLine]:
+        """Return the lines with this name in the newest files that have any, to save requests."""
+        for end in range(len(self.files), 0, -MAX_THREADS):
+            lines = self._lines(self.files[max(0, end - MAX_THREADS) : end])
+            if found := [line for line in lines if name in names_of(line.head)]:
+                return found
+        return []
+
+    def _runs(self, lines: Iterable[ArchivedLine]) -> Iterator[FoundRun]:
         """Yield the archived runs in the order they ended, and then the snapshot's runs."""
         saved = {run.head.rollout_id: run for run in (FoundRun(f.head, f) for f in self.saved)}
-        for file in self.files:
-            for line in archive_files.lines_in(file, self._warn):
-                in_snapshot = saved.get(line.head.rollout_id)
-                other: ArchivedLine | None = line
-                if in_snapshot is not None and _is_line_of(line, in_snapshot):
-                    saved[line.head.rollout_id] = evolve(in_snapshot, archived=line)
-                    other = in_snapshot.archived
-                if other is not None and not self._one_snapshot:
-                    yield FoundRun(other.head, archived=other)
+        for line in lines:
+            in_snapshot = saved.get(line.head.rollout_id)
+            other: ArchivedLine | None = line
+            if in_snapshot is not None and _is_line_of(line, in_snapshot):
+                saved[line.head.rollout_id] = evolve(in_snapshot, archived=line)
+                other = in_snapshot.archived
+            if other is not None and not self._one_snapshot:
+                yield FoundRun(other.head, archived=other)
         yield from saved.values()
 
 
@@ -237,12 +299,22 @@ def read(
         SnapshotRejected: The snapshot cannot be used.
         OSError: Reading failed.
     """
-    try:
-        search = Search(root, snapshot, load_key(key), log.warning, forkable=forkable)
-    except Failed as error:
-        raise ValueError(str(error)) from None
+    search = _search(root, snapshot, load_key(key), forkable=forkable)
     wanted = search.newest() if rollout_id is None else [search.one(rollout_id)]
     return (found.history for found in wanted if found)
+
+
+def read_parent(root: Path, rollout_id: str, bucket: BucketArchive | None) -> History | None:
+    """Return the history to fork from. The bucket has the root's archive files that were moved."""
+    found = _search(root, None, load_key(None), forkable=True, bucket=bucket).one(rollout_id)
+    return found.history if found else None
+
+
+def _search(root: Path | str, snapshot: str | None, key: bytes | None, **options: Any) -> Search:
+    try:
+        return Search(root, snapshot, key, log.warning, **options)
+    except Failed as error:
+        raise ValueError(str(error)) from None
 
 
 # -- filtering and sorting, with one history in memory at a time ---------------------------------

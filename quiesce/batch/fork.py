@@ -6,6 +6,7 @@ import tempfile
 from collections.abc import Sequence
 from pathlib import Path
 
+from quiesce._query.bucket_archive import BucketArchive
 from quiesce.batch.settings import BatchSettings
 from quiesce.jobs.controllers import JobController
 from quiesce.jobs.local_launcher import LocalLauncher
@@ -26,6 +27,7 @@ async def fork(
     *,
     turn: int | None,
     actions: Sequence[str | None],
+    archive_url: str | None = None,
 ) -> Group:
     """Play new rollouts that branch from a saved one at `turn`, then archive and return them.
 
@@ -38,7 +40,8 @@ async def fork(
         Refused: The rollout cannot be forked.
         JobError: The servers cannot start, or the agent has failed.
     """
-    parent, plane = await saved_history(folder, rollout_id), MemoryDataPlane()
+    bucket = None if archive_url is None else BucketArchive(archive_url)
+    parent, plane = await saved_history(folder, rollout_id, bucket), MemoryDataPlane()
     ForkPoint.of(parent, turn, actions)  # raises before any server starts
     with tempfile.TemporaryDirectory(prefix="quiesce-fork-") as root:
         _share_sandbox_states(folder, Path(root))

@@ -27,6 +27,7 @@ from quiesce.batch.task_files import TaskFile
 from quiesce.batch.task_log import TaskLog, line_of
 from quiesce.fsm.ports.daemons import to_daemon
 from quiesce.fsm.ports.logs import logger
+from quiesce.jobs.archiving import Archive, ArchiveRetention
 from quiesce.jobs.cluster.settings import RayCluster
 from quiesce.jobs.errors import JobError
 from quiesce.jobs.model_check import ModelCheck
@@ -155,13 +156,14 @@ class BatchRun:
         pass_reward: float = 1.0,
         retry_failed: bool = False,
         keep_going: bool = False,
+        archive: Archive | None = None,
     ) -> None:
         self._keep_going = keep_going or retry_failed  # Failed tasks may well all fail again.
         self._tasks, self._settings = tasks, settings
         self._concurrency, self._retry_failed = concurrency, retry_failed
-        self._runtime = Runtime(
-            FolderStore(folder), settings.specs(workers), config_of(None), cluster
-        )
+        store = FolderStore(folder)
+        self._retention = ArchiveRetention(archive or Archive(), store)
+        self._runtime = Runtime(store, settings.specs(workers), config_of(None), cluster)
         self.folder: Path = self._runtime.root
         self.summary = BatchSummary(settings.samples, pass_reward)
         self.costs: dict[str, float] = {}
@@ -215,7 +217,8 @@ class BatchRun:
                 self._capacity.check(left * self._settings.samples)
             self._report_start(len(collector.continuing(results)))
             with self._write_summary_on_exit(collector):
-                await self._collect(engine, collector, results, scan, scanning)
+                async with self._retention.running(collector.archive):
+                    await self._collect(engine, collector, results, scan, scanning)
             await to_daemon(results.move_a_reward_to_the_start)
         if tasks.error is not None:
             raise tasks.error

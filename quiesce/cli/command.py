@@ -163,14 +163,12 @@ def duration_s(text: str) -> float:
     return found_s
 
 
-def format_size(size_bytes: float) -> str:
-    """Format a size in decimal units, as `df -H` does."""
-    size_bytes = min(size_bytes, 10**18)  # a manifest may claim any size
-    for unit in ("B", "kB", "MB", "GB"):
-        if size_bytes < 999.5:
-            return f"{size_bytes:.3g} {unit}"
-        size_bytes /= 1000
-    return f"{size_bytes:.1f} TB"
+def size_bytes(text: str) -> float:
+    """Parse a positive size. It needs a unit, because a forgotten one would delete too much."""
+    found = None if parsing.number(text) else parsing.size_bytes(text)
+    if found is None or found < 1:
+        raise argparse.ArgumentTypeError(f"{text!r} is not a size such as 500MB, 20GB or 1TiB")
+    return found
 
 
 # -- the --key-file option -------------------------------------------------------------------------

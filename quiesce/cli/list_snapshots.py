@@ -10,9 +10,10 @@ from attrs import asdict
 
 from quiesce._monitoring.history import SnapshotLog, snapshot_logs
 from quiesce._query.locations import OK, explain_os_error, fetched_root, load_catalog
-from quiesce.cli.command import Command, format_size, print_result, warn_if_last_deleted
+from quiesce.cli.command import Command, print_result, warn_if_last_deleted
 from quiesce.fsm.ports.logs import counted
 from quiesce.fsm.ports.outcome import DAMAGED, SnapshotRejected
+from quiesce.fsm.ports.parsing import format_size
 from quiesce.storage.disk import durable
 from quiesce.storage.disk.paths import is_root
 from quiesce.storage.folder.access import sign_command

@@ -22,15 +22,18 @@ from quiesce.batch import task_files
 from quiesce.batch.task_files import TaskFile, TaskFileError
 from quiesce.cli.command import (
     Command,
+    age_s,
     at_least,
     duration_s,
     print_lines,
     print_problem,
     print_result,
+    size_bytes,
 )
 from quiesce.fsm.ports.importing import missing_extra
 from quiesce.fsm.ports.logs import logger
 from quiesce.fsm.ports.outcome import QuiesceError, SnapshotRejected
+from quiesce.jobs.archiving import Archive
 from quiesce.jobs.cluster.settings import cluster_of
 from quiesce.jobs.errors import Preempted
 
@@ -160,6 +163,9 @@ def _add_run_arguments(parser: argparse.ArgumentParser) -> None:
     add("--retry-failed", action="store_true", help="play the tasks with a failed rollout again")
     add("--keep-going", action="store_true", help="do not stop when every task fails alike")
     add("--token-ids", action="store_true", help="ask the model for token ids and logprobs too")
+    add("--archive-size", type=size_bytes, metavar="SIZE", help="limit the kept histories: 20GB")
+    add("--archive-age", type=age_s, metavar="AGE", help="delete histories older than this: 7d")
+    add("--archive-url", metavar="URL", help="move the histories to a bucket")
     task_files.add_arguments(parser)
 
 
@@ -195,6 +201,9 @@ def _run(args: argparse.Namespace) -> int:
             raise Failed("--sandbox needs --image, or a folder of Harbor tasks.", USAGE)
         if args.drill:
             return _drill(args, tasks, settings)
+        archive = Archive(
+            max_size=args.archive_size, max_age=args.archive_age, bucket=args.archive_url
+        )
         retry_failed, seen = args.retry_failed, None
         # Tasks that were appended while it ran are picked up by another pass.
         while seen != (seen := _stamp(tasks.path)):
@@ -202,6 +211,7 @@ def _run(args: argparse.Namespace) -> int:
                 tasks, args.out, settings, workers=args.workers, pass_reward=args.pass_reward,
                 concurrency=args.concurrency or (4 if settings.has_sandbox else 32),
                 retry_failed=retry_failed, cluster=cluster_of(args.ray), keep_going=args.keep_going,
+                archive=archive,
             )  # fmt: skip
             try:
                 if stopped := _play(run):
@@ -279,6 +289,7 @@ def _add_fork_arguments(parser: argparse.ArgumentParser) -> None:
         "--say", action="append", metavar="TEXT",
         help="the model's next reply in one fork; repeat it for more forks",
     )  # fmt: skip
+    add("--archive-url", metavar="URL", help="the bucket to which the histories were moved")
     _add_agent_arguments(parser)
 
 
@@ -304,7 +315,16 @@ def _fork(args: argparse.Namespace) -> int:
             )
         actions = [*replies, *[None] * ((args.forks or len(replies) or 1) - len(replies))]
         settings = _settings(args, earlier or BatchSettings())
-        forks = asyncio.run(fork(folder, args.id, settings, turn=args.turn, actions=actions))
+        forks = asyncio.run(
+            fork(
+                folder,
+                args.id,
+                settings,
+                turn=args.turn,
+                actions=actions,
+                archive_url=args.archive_url,
+            )
+        )
     facts = [
         {
             "id": child.id,

@@ -88,6 +88,7 @@ class JobController(RlController):
         super().__init__(*parts, **{"assemble": assemble, **options})
         self.model_check = ModelCheck(TrainedModels())
         self.sent_mark = SentMark()
+        self.archive = self._archive
         self.side_batches: dict[str, SideBatch] = {}
         self.side_tasks: dict[str, SideTask] = {}  # by rollout id
         self._policy = policy

@@ -27,9 +27,11 @@ from quiesce.fsm.running.pause_steps import ActivePause
 from quiesce.fsm.tables.job import JOB, JOB_STEP
 from quiesce.fsm.tables.rollout import POLICIES
 from quiesce.jobs.agents import Agent
+from quiesce.jobs.archiving import Archive, ArchiveRetention
 from quiesce.jobs.capacity import Capacity
 from quiesce.jobs.cluster.settings import RayCluster, cluster_of
 from quiesce.jobs.controllers import Steps
+from quiesce.jobs.growth import CheckpointWarning
 from quiesce.jobs.model_check import ModelCheck
 from quiesce.jobs.results import Group, Rollout
 from quiesce.jobs.runtime import Runtime, config_of, default_notices
@@ -97,6 +99,7 @@ class Job:
         max_start_overs: How many times a rollout may start over before it is given up.
         max_masked: How many rollouts a group may lack after outages. By default they are repeated.
         keep_rollouts: Whether to keep finished rollouts in the folder, to read or fork them.
+            An `Archive` limits their size or age, or moves them to a bucket.
         if_diverged: What to do with a saved rollout that the agent no longer reproduces.
         config: Keys of `Config` to change, or a complete `Config` in place of the job's defaults.
         participants: Additional state to save in the same snapshots.
@@ -135,7 +138,7 @@ class Job:
         on_error: OnError = "retry",
         max_start_overs: int = 4,
         max_masked: int = 0,
-        keep_rollouts: bool = True,
+        keep_rollouts: bool | Archive = True,
         if_diverged: IfDiverged = "start_over",
         config: EngineConfig | Mapping[str, Any] | None = None,
         participants: Iterable[Participant] = (),
@@ -170,6 +173,8 @@ class Job:
         self._capacity = Capacity(agent, self._concurrency, workers, is_local=not cluster)
         self._limits = {"max_start_overs": max_start_overs, "max_masked": max_masked}
         self._keep_rollouts, self._if_diverged = keep_rollouts, if_diverged
+        self._retention = ArchiveRetention(keep_rollouts, self._store)
+        self._checkpoint_warning = CheckpointWarning()
         self._participants, self._notices = list(participants), notices
         self._step = self._loaded_step or 0
         self._checkpoints = deque([self._step], maxlen=RETAINED_CHECKPOINTS)
@@ -423,7 +428,7 @@ class Job:
             with contextlib.suppress(Refused):  # it has just finished
                 parent = await running.source.rl.history(name)
         parent = parent or await self._runtime.launcher.read(
-            running.engine, lambda root: saved_history(root, name)
+            running.engine, lambda root: saved_history(root, name, self._retention.bucket)
         )
         n = self._group_size if n is None and actions is None else n
         raises = self._on_error != "return"
@@ -461,6 +466,8 @@ class Job:
             )
             await runtime.launcher.start()
             await self._restore(runtime, engine, source)
+            engine.listen(self._checkpoint_warning.note)
+            await stack.enter_async_context(self._retention.running(source.rl.archive))
             if isinstance(source, Stream):
                 stack.push_async_callback(source.stop)
             side_rollouts = SideRollouts(source.rl, self._concurrency)
@@ -484,6 +491,7 @@ class Job:
 
     def _set_step(self, step: int) -> None:
         self._step = step
+        self._checkpoint_warning.check(step - self._checkpoints[-1])
         # A trainer that never calls `new_weights` may load this step's weights at any time.
         self._running.side_rollouts.advance(step, None if self._has_sent_weights else step)
 

@@ -21,6 +21,7 @@ from quiesce.jobs.cluster.parts import ClusterDataPlanePart
 from quiesce.jobs.cluster.settings import RayCluster
 from quiesce.jobs.controllers import JobController
 from quiesce.jobs.errors import Preempted
+from quiesce.jobs.growth import DiskWarning
 from quiesce.jobs.launcher import START_TIMEOUT_S, Launcher
 from quiesce.jobs.local_launcher import LocalLauncher
 from quiesce.jobs.servers import ServerSpec
@@ -157,7 +158,11 @@ class Runtime:
             Preempted: One of `notices`, or of the launcher's own, announced a shutdown.
         """
         notices = [*notices, *await self.launcher.notices()]
-        async with _saving(engine, notices), self.launcher.maintaining(engine):
+        async with (
+            DiskWarning(self.root).watching(),
+            _saving(engine, notices),
+            self.launcher.maintaining(engine),
+        ):
             yield
 
 

@@ -16,7 +16,8 @@ from pathlib import Path
 
 from attrs import evolve
 
-from quiesce._query.search import read
+from quiesce._query.bucket_archive import BucketArchive
+from quiesce._query.search import read_parent
 from quiesce.fsm.ports.daemons import to_daemon
 from quiesce.fsm.ports.logs import logger
 from quiesce.fsm.ports.outcome import Refused
@@ -335,9 +336,11 @@ def _raise_failures(groups: list[Group], members: Sequence[SideTask]) -> None:
         )
 
 
-async def saved_history(root: Path, rollout_id: str) -> History:
+async def saved_history(
+    root: Path, rollout_id: str, bucket: BucketArchive | None = None
+) -> History:
     """Return the history of an archived or saved rollout. Raises ValueError if there is none."""
-    found = await to_daemon(lambda: list(read(root, rollout_id=rollout_id, forkable=True)))
-    if not found:
+    found = await to_daemon(read_parent, root, rollout_id, bucket)
+    if found is None:
         raise ValueError(f"{root} has no rollout {rollout_id}. `quiesce rollouts` lists them.")
-    return found[0]
+    return found

@@ -72,6 +72,8 @@ _NO_CREDENTIALS = re.compile("/latest/api/token|/computeMetadata/|/oauth2/token|
 _WRONG_REGION = re.compile("configured region|AuthorizationHeaderMalformed|IllegalLocation")
 _NO_BUCKET = re.compile("NoSuchBucket|ContainerNotFound")
 
+Place = str | ObjectStore  # a URL, or a client
+
 PIECE_BYTES = 8 << 20
 CONFLICT_PAUSES_S = (0.05, 0.1, 0.2, 0.4, 0.8, 1.6, 3.2)
 _MAX_PIECES = 10_000  # S3's limit per object
@@ -267,7 +269,7 @@ class Bucket:
     `place` is a URL or a store from `obstore.store`. An unusable one raises ValueError.
     """
 
-    def __init__(self, place: str | ObjectStore) -> None:
+    def __init__(self, place: Place) -> None:
         if isinstance(place, str | os.PathLike):
             place = os.fspath(place).strip()
             if not place:
@@ -434,14 +436,16 @@ class Bucket:
                 yield self._read_limited(name, size_bytes)
                 return
             pieces = [
-                partial(self._read_range, name, begin, min(begin + PIECE_BYTES, size_bytes))
+                partial(self.read_range, name, begin, min(begin + PIECE_BYTES, size_bytes))
                 for begin in range(0, size_bytes, PIECE_BYTES)
             ]
             for first in range(0, len(pieces), _WINDOW):
                 yield from run_parallel(pieces[first : first + _WINDOW])
 
-    def _read_range(self, name: str, begin: int, end: int) -> bytes:
-        return bytes(obstore.get_range(self._store, name, start=begin, end=end))
+    def read_range(self, name: str, begin: int, end: int) -> bytes:
+        """Return a range of an object. Raises FileNotFoundError."""
+        with self._translating_errors("download", name):
+            return bytes(obstore.get_range(self._store, name, start=begin, end=end))
 
     def delete(self, names: Iterable[str]) -> None:
         """Delete objects, ignoring missing ones.

@@ -122,6 +122,7 @@ class BucketStore(FolderStore):
         super().__init__(staging, keep_latest=keep_latest, access=access, key=key)
         self._root = BucketRoot(self.root, access, Bucket(bucket), self._root.key)
         self._publisher = BucketPublisher(self._root, self._run)
+        self._place = self._root.bucket.place  # A job may keep its archive there too.
         self._sealing = 0  # how many drafts may rely on objects that no layout lists yet
 
     def _begin(self, fence: Fence) -> FolderDraft:
@@ -160,7 +161,7 @@ class BucketStore(FolderStore):
     # These two serve a job on a cluster, whose nodes upload large files themselves (C7).
     async def address_for_nodes(self) -> BucketAddress:
         identity = await self._run(durable.read_file, self.root / "root.json", LIMIT_BYTES)
-        return BucketAddress(self._root.bucket.place, identity)
+        return BucketAddress(self._place, identity)
 
     async def download_missing(
         self, snapshot: str | None = None, files: Sequence[FileEntry] | None = None

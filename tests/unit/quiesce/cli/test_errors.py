@@ -16,9 +16,10 @@ import pytest
 from quiesce import cli
 from quiesce._query.locations import explain_os_error
 from quiesce.cli import demo, main
-from quiesce.cli.command import age_s, format_size
+from quiesce.cli.command import age_s
 from quiesce.fsm.checking.explore import Check
 from quiesce.fsm.ports.logs import counted
+from quiesce.fsm.ports.parsing import format_size
 from tests.folders import root_with
 
 ON_ROOTS = ("list", "ls", "show", "verify", "status", "prune")
