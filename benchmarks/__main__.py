@@ -28,6 +28,7 @@ from benchmarks.report import Report, Section, machine
 from benchmarks.rows import cuts, top_logprobs
 from benchmarks.saves import growth
 from benchmarks.scale_out import scale_out
+from benchmarks.scaling import scaling
 from benchmarks.slow_tools import slow_tools
 from benchmarks.tables import Table
 from benchmarks.trainer import DEFAULT, TRANSFER_QUEUE
@@ -37,7 +38,7 @@ from benchmarks.workload import Shape
 from quiesce.demo import local_ray
 from quiesce.demo.processes import raise_on_first_signal
 
-DEFAULT_SECTIONS = ("job", "slow-tools", "long-turn", "peers", "job-on-ray")
+DEFAULT_SECTIONS = ("job", "scaling", "slow-tools", "long-turn", "peers", "job-on-ray")
 NEEDED = ("transfer_queue", "dbos", "langgraph")
 SIZES = {"rollouts": 256, "turns": 50, "tokens": 100_000, "call_s": 1.0, "time_scale": 1.0}
 SLOW_TURNS = 30  # enough that no rollout with slow tools ends before the last kill
@@ -53,6 +54,7 @@ def sections_of(
     few = evolve(shape, rollouts=min(rollouts, PEER_ROLLOUTS), waiting_groups=0)
     return {
         "job": lambda: reference_job(shape, DEFAULT),
+        "scaling": lambda: scaling(shape),
         "slow-tools": lambda: slow_tools(evolve(few, turns=SLOW_TURNS), time_scale),
         "long-turn": lambda: long_turn(tokens),
         "peers": lambda: compare(few, CONTENDERS, call_s, repeats=5),

@@ -111,6 +111,7 @@ class Report:
         slow = [table for table in self.tables if table.kind.startswith("slow ")]
         return {
             "summary": _grid(SUMMARY_COLUMNS, summary(self.tables)),
+            "scaling": "\n\n".join(_body(one) for one in self.tables if one.kind == "scaling"),
             "slow": "\n\n".join(map(_body, slow)),
             "machine": f"Machine: {machines[0][1]}.",
             "machines": _grid(("Section", "Machine"), machines),

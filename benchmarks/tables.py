@@ -22,6 +22,13 @@ class Layout:
 
 
 LAYOUTS = {
+    "scaling": Layout(
+        "Scaling",
+        "`Job` with its defaults, and release 0.2.0 in the same run. Rollouts have {turns} turns "
+        "of 600 tokens. The save without changes has {idle:,} rollouts of one turn. A target for "
+        "CPU time is a fixed share of the release's figure.",
+        ("figure", "0.2.0", "target", "result", "verdict"),
+    ),
     "slow costs": Layout(
         "Slow tools: cost of saving",
         "{rollouts} rollouts play for {seconds:g} s. Model calls take {model_s:g} s on average. "

@@ -109,6 +109,18 @@ async def _undisturbed(contender: Contender, shape: Shape) -> tuple[float, float
     return used_s["all"] / shape.rollouts / shape.turns * MS, size_mb
 
 
+async def paced_turn_s(contender: Contender, shape: Shape) -> float:
+    """Return the CPU time of a turn in the first half of rollouts whose model calls take 1 s."""
+    model = Model(shape)
+    model.call_s = 1.0
+    turns = shape.turns * shape.rollouts // 2
+    with temporary_folder() as folder:
+        async with model.served(), _attempt(contender, folder, model, shape) as attempt:
+            with attempt.process.cpu_s() as used_s:
+                await first_of(attempt.checksums, model.until_called(shape.rollouts + turns))
+    return used_s["all"] / turns
+
+
 async def _killed(contender: Contender, shape: Shape, call_s: float) -> tuple[float, ...]:
     model, calls, turns_s, starts_s = Model(shape), list[list[Call]](), [], []
     with temporary_folder() as folder:

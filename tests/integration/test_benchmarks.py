@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pytest
 
+from benchmarks import scaling
 from benchmarks.__main__ import measured
 from benchmarks.ahead import written_ahead
 from benchmarks.fleet import Size
@@ -49,6 +50,14 @@ class TestSections:
         assert [row["MB on disk"] > 0 for row in costs.records()] == [False, True]
         (row,) = kills.records()
         assert ours is JOB or row["turns, worst kill"] == 0
+
+
+@pytest.mark.sampled(1)
+@pytest.mark.parametrize("name", ["trainer_cpu", "trainer_memory", "idle_save", "screenshots"])
+async def test_the_scaling_figures_are_measured(name: str) -> None:
+    figures = await getattr(scaling, name)(Shape(rollouts=2, turns=3, group_size=2))
+    assert figures.keys() <= scaling.TARGETS.keys()
+    assert any(figures.values())
 
 
 SMALL = {
