@@ -80,6 +80,7 @@ async def put_row(
         )
         tag = {"group": entry.group, "run": entry.attempt_index}
         if logged:
+            row["model"] = f"[{', '.join(call.record.summary.model for call in logged)}]"
             row["other_models"] = json.dumps(reply.other_models)
             await cast("LogDataPlane", plane).put_joined(entry.rollout_id, logged, row, tag)
         else:

@@ -7,7 +7,7 @@ earlier line of its rollout has. The last two have the form that the archive giv
 from __future__ import annotations
 
 import json
-from collections.abc import Callable, Collection, Iterable, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from typing import Any, NamedTuple
 
 import msgspec
@@ -21,8 +21,9 @@ from quiesce.participants.data_plane.packed import (
     pack_row,
     with_packed_lists,
 )
-from quiesce.participants.data_plane.plane import Tag
+from quiesce.participants.data_plane.plane import CAPTURE, Tag
 from quiesce.participants.data_plane.tokens import Chunk, PrefixTree
+from quiesce.participants.rollouts.trained_models import model_of
 from quiesce.storage.format.jsontext import loads
 from quiesce.storage.parts.shared_log import OpenSegment, Position, read_lines
 
@@ -36,6 +37,7 @@ class RowSummary(msgspec.Struct, array_like=True, gc=False):
         tag: Its tag, as JSON.
         needs: The segments of all earlier lines that it is built from.
         tokens: How many generated tokens its own line has.
+        model: For a model call, the name of its model, as JSON.
     """
 
     key: str
@@ -43,6 +45,7 @@ class RowSummary(msgspec.Struct, array_like=True, gc=False):
     needs: tuple[str, ...]
     tokens: int
     has_images: bool
+    model: str
 
 
 class LineHead(msgspec.Struct, array_like=True, gc=False):
@@ -122,7 +125,12 @@ class LineEncoder:
         ids = row.get(GENERATED)
         tokens = len(ids) if isinstance(ids, Sequence) else 0
         summary = RowSummary(
-            key, _dumps(dict(tag)), tuple(sorted(needs)), tokens, bool(row.get("image_ids"))
+            key=key,
+            tag=_dumps(dict(tag)),
+            needs=tuple(sorted(needs)),
+            tokens=tokens,
+            has_images=bool(row.get("image_ids")),
+            model=_dumps(model_of(row)) if partition == CAPTURE else "",
         )
         head = LineHead(partition, summary, list(bases), [call.position for call in calls])
         record = {"key": key, "columns": columns, "packed": encoding.encode_columns(packed)}
@@ -151,6 +159,15 @@ def read_rows(open_segment: OpenSegment, positions: Collection[Position]) -> lis
         return with_packed_lists(join_calls(calls, head.summary.key)) | own_columns(position)
 
     return list(map(row, positions))
+
+
+def read_texts(
+    open_segment: OpenSegment, positions: Iterable[Position], names: Collection[str]
+) -> Iterator[dict[str, str]]:
+    """Yield these text columns of each line, in any order, without reading any other line."""
+    for _, content in read_lines(open_segment, positions):
+        columns = loads(content.split(b"\t")[1])["columns"]
+        yield {name: columns[name] for name in names if name in columns}
 
 
 def read_encoded(open_segment: OpenSegment, positions: Collection[Position]) -> tuple[bytes, bytes]:

@@ -22,6 +22,7 @@ from quiesce.participants.data_plane.log_lines import (
     head_of,
     read_encoded,
     read_rows,
+    read_texts,
 )
 from quiesce.participants.data_plane.log_sink import GroupCommit, LogSink, in_own_thread
 from quiesce.participants.data_plane.packed import PackedRow, check_packed, unpack_row
@@ -120,6 +121,12 @@ class LogDataPlane:
         line, _ = LineEncoder().encode(TRAIN, key, columns, tag, [call.record for call in calls])
         await self._sink.append(line)
         await self.catch_up()
+
+    async def get_texts(self, partition: str, keys: Iterable[str], *names: str) -> list[Row]:
+        """Return some text columns of rows, in any order. Those of joined calls are left out."""
+        found = await self.find(partition, keys)
+        positions = (row.record.position for row in found)
+        return await to_daemon(list, read_texts(self.reader.open_segment, positions, names))
 
     def encoded(self, calls: Collection[LoggedRow]) -> tuple[bytes, bytes]:
         """Return capture rows and their chunks as the archive stores them. It blocks."""

@@ -26,7 +26,7 @@ from quiesce.participants.local.history import (
 from quiesce.participants.local.records import stored_form
 from quiesce.participants.local.run import RunOptions, warn_once
 from quiesce.participants.local.versions import PolicyVersions, Provenance, with_rollback
-from quiesce.participants.local.write_ahead import LogEntry, LogWriter, Unlogged
+from quiesce.participants.local.write_ahead import LogEntry, Unlogged, WriteAheadWriter
 
 log = logger("quiesce.local")
 
@@ -55,7 +55,7 @@ class HistoryStore:
         self._events = Counter[str]()
         self._open, self._answered = asyncio.Event(), asyncio.Event()
         self._open.set()
-        self._log: LogWriter | None = None
+        self._log: WriteAheadWriter | None = None
         self._logged: dict[str, LocalHistory] = {}  # the histories as last written to the log
         self._take((), Schedule(sets_versions=False))
 

@@ -24,7 +24,7 @@ from quiesce.participants.local.catch_up import Schedule
 from quiesce.participants.local.history import LocalHistory
 from quiesce.participants.local.history_store import HistoryStore, log
 from quiesce.participants.local.run import warn_once
-from quiesce.participants.local.write_ahead import Cut, LogWriter
+from quiesce.participants.local.write_ahead import Cut, WriteAheadWriter
 
 LOG_POSITION = "log_position"  # a key in a snapshot's facts
 
@@ -216,7 +216,9 @@ class LocalRollouts(HistoryStore, Participant):
             self._log.close()
         self._log, self._logged = None, {}
         if self._writes_ahead and recovered.access is not None:
-            self._log = LogWriter(recovered.access, recovered.fence, cut.position, self._entry)
+            self._log = WriteAheadWriter(
+                recovered.access, recovered.fence, cut.position, self._entry
+            )
             self._logged = {history.name: history for history in cut.histories}
 
     async def fence(self, restore: Restore) -> None:

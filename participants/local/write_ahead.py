@@ -282,7 +282,7 @@ class Unlogged:
     has_schedule: bool = False
 
 
-class LogWriter:
+class WriteAheadWriter:
     """The log's writer. It has one write in flight, and batches later changes into the next entry.
 
     Args:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from functools import partial
 from typing import Any
 
@@ -26,8 +26,9 @@ from quiesce.participants.controller.restoring import OTHER_PROMPTS
 from quiesce.participants.controller.results import end_columns
 from quiesce.participants.controller.state import Found, Loaded, Records, RlCut
 from quiesce.participants.controller.steps import StepRollouts, Task
+from quiesce.participants.data_plane.log_plane import LogDataPlane
 from quiesce.participants.data_plane.packed import get_packed
-from quiesce.participants.data_plane.plane import CAPTURE, TRAIN
+from quiesce.participants.data_plane.plane import CAPTURE, TRAIN, Row
 from quiesce.participants.gym.protocol.wire import RunReply, RunRequest, describe_reason
 from quiesce.participants.histories.forking import ForkPoint
 from quiesce.participants.rollouts.trained_models import TrainedModels, model_of
@@ -183,12 +184,17 @@ class JobController(RlController):
     async def groups_of_other_models(self) -> list[str]:
         """Return the restored groups, if they were played with other `trained_models`."""
         keys = [entry.row_key for entry in self.ledger.entries() if entry.state == "sealed"]
-        rows = await get_packed(self.plane, TRAIN, keys)
-        is_changed = any(map(self.model_check.is_outdated, rows.values()))
+        rows = await self._model_columns(TRAIN, keys)
+        is_changed = any(map(self.model_check.is_outdated, rows))
         if (trained := self.model_check.trained).names:
-            calls = await get_packed(self.plane, CAPTURE, await self.plane.keys(CAPTURE))
-            is_changed |= not all(map(trained.includes, set(map(model_of, calls.values()))))
+            calls = await self._model_columns(CAPTURE, await self.plane.keys(CAPTURE))
+            is_changed |= not all(map(trained.includes, set(map(model_of, calls))))
         return self.waiting_groups() if is_changed else []
+
+    async def _model_columns(self, partition: str, keys: Iterable[str]) -> Iterable[Row]:
+        if isinstance(self.plane, LogDataPlane):  # Its rows may not fit into memory.
+            return await self.plane.get_texts(partition, keys, "model", "other_models")
+        return (await get_packed(self.plane, partition, keys)).values()
 
     def _task(self, prompt: int, generation: object) -> dict[str, Any]:
         """Return the task of a prompt, with the rollout's position in its group added."""

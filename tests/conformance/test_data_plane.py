@@ -2,12 +2,16 @@
 
 from __future__ import annotations
 
+import tempfile
 from collections.abc import Callable, Iterable
 from contextlib import AbstractAsyncContextManager
+from pathlib import Path
 from typing import Any
 
 from quiesce.fsm.ports.participant import Facts, Participant, Restore
 from quiesce.participants.data_plane.barrier import AsyncBarrier
+from quiesce.participants.data_plane.log_participant import LogPart
+from quiesce.participants.data_plane.log_plane import LogDataPlane
 from quiesce.participants.data_plane.memory import MemoryDataPlane
 from quiesce.participants.data_plane.participant import DataPlanePart
 from quiesce.participants.data_plane.plane import TRAIN
@@ -56,6 +60,11 @@ class DataPlaneConformance(Conformance):
     def barrier(self, part: DataPlanePart) -> Callable[[], AbstractAsyncContextManager[None]]:
         self.rows = AsyncBarrier()
         return self.rows.cut
+
+
+class TestLogDataPlane(DataPlaneConformance):
+    async def make(self) -> DataPlanePart:
+        return LogPart(LogDataPlane(Path(tempfile.mkdtemp(dir=self.folder))))
 
 
 class TestMemoryDataPlane(DataPlaneConformance):

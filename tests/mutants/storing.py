@@ -14,6 +14,9 @@ DRAFT = "storage/folder/draft.py"
 MANIFEST = "storage/format/manifest.py"
 LINEAGE = "storage/format/lineage.py"
 ENCODING = "participants/data_plane/encoding.py"
+SHARED_LOG = "storage/parts/shared_log.py"
+OF_SHARED_LOG = "tests/unit/storage/parts/test_shared_log.py"
+OF_ROW_LOG = "tests/unit/participants/data_plane/test_log_plane.py"
 OF_ROWS = "tests/unit/participants/data_plane/test_sharing.py"
 OF_FOLDER = "tests/unit/storage/folder/test_root_and_retention.py"
 OF_STORE = "tests/unit/storage/test_every_store.py"
@@ -99,6 +102,16 @@ ROWS = (
     Safeguard("participants/data_plane/memory.py", "entry, object()", "entry, 0",
               "F11.4: a row that changes after the precopy is written again",
               f"{OF_ROWS}::test_only_what_changes_after_the_precopy_is_written_in_the_pause"),
+
+    Safeguard(SHARED_LOG, 'data = b"\\n%08x', 'data = b"%08x',
+              "F12.1: a torn line does not swallow the next one",
+              f"{OF_SHARED_LOG}::test_a_short_write_on_a_full_disk_harms_no_other_line"),
+    Safeguard("participants/data_plane/log_lines.py", "needs | {position.segment}", "needs",
+              "F12.2: a row retains the segments that have its prompt",
+              f"{OF_ROW_LOG}::test_a_call_retains_the_earlier_lines_that_have_its_prompt"),
+    Safeguard(SHARED_LOG, "segment.synced_bytes = None", "pass",
+              "F12.3: a failed fsync is not repeated",
+              f"{OF_ROW_LOG}::test_a_segment_is_copied_once_its_fsync_has_failed"),
 
     Safeguard(PART, "digest.hexdigest() != entry.sha256", "False",
               "F2.3: digests are checked while reading",

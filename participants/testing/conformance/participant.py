@@ -38,6 +38,7 @@ from quiesce.participants.testing.conformance.bench import (
 from quiesce.participants.testing.conformance.plugin import ConformanceBase, skip_because
 from quiesce.storage.folder.reader import open_snapshot, read_manifest, verify_snapshot
 from quiesce.storage.format import names
+from quiesce.storage.format.names import is_append_only
 
 SAVE_STEPS = ("pause", "prepare", "drain", "commit", "cut")
 How = Literal["refused by another", "answer lost", "cancelled"]
@@ -798,12 +799,14 @@ def _writing_hook(bench: Bench) -> str:
 
 
 def _file_digests(folder: Path) -> dict[str, str]:
-    """Return the SHA-256 of each file below the folder, by relative path."""
-    files = sorted(path for path in folder.rglob("*") if path.is_file())
-    return {
-        path.relative_to(folder).as_posix(): hashlib.sha256(path.read_bytes()).hexdigest()
-        for path in files
-    }
+    """Return the SHA-256 of each file of a snapshot. That of a log covers its saved part."""
+    logs = (file for file in read_manifest(folder).files if is_append_only(file.path))
+    sizes = {folder / file.path: file.size_bytes for file in logs}
+    digests = {}
+    for path in sorted(filter(Path.is_file, folder.rglob("*"))):
+        content = path.read_bytes()[: sizes.get(path)]
+        digests[path.relative_to(folder).as_posix()] = hashlib.sha256(content).hexdigest()
+    return digests
 
 
 class _Synced:

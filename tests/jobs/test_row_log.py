@@ -1,0 +1,67 @@
+"""Tokens bypass the trainer, which still gets the same rows (F12)."""
+
+import asyncio
+import os
+import signal
+import sys
+
+from quiesce import Job
+from quiesce.controller import DataPlanePart, MemoryDataPlane
+from quiesce.jobs import runtime
+from quiesce.participants.data_plane import log_plane
+from quiesce.rollouts import read
+from tests.jobs.model import wait_until
+from tests.jobs.support import expected, finish, options, python, tasks_of
+
+
+async def rows_and_archive(folder, url):
+    async with Job(folder, **options(url, group_size=1)) as job:
+        tasks = [*tasks_of(1, 1, turns=20), *tasks_of(2, 1, turns=0)]
+        groups = await job.play(1, tasks)
+        groups.append(await job.fork(groups[0][0], 18))
+        groups += await job.evaluate(tasks_of(3, 1))
+    rows = [{**rollout.row, "rollout": "", "group": ""} for [rollout] in groups]
+    kept = read(folder / "rollouts", forkable=True)
+    return rows, sorted(repr((one.turns, one.result, [*one.rows.values()])) for one in kept)
+
+
+async def test_rows_and_archive_equal_those_of_a_plane_in_memory(model, tmp_path, monkeypatch):
+    from_log = await rows_and_archive(tmp_path / "log", model.url)
+    monkeypatch.setattr(runtime, "LogPart", lambda _: DataPlanePart(MemoryDataPlane()))
+    assert from_log == await rows_and_archive(tmp_path / "memory", model.url)
+    assert not (tmp_path / "log" / log_plane.FOLDER).exists()
+
+
+async def test_the_trainer_decodes_a_rollout_only_to_return_it(model, tmp_path, monkeypatch):
+    decoded = []
+    read_rows = log_plane.read_rows
+    monkeypatch.setattr(log_plane, "read_rows", lambda *at: decoded.extend(at[1]) or read_rows(*at))
+    async with Job(tmp_path, **options(model.url)) as job:
+        await job.play(1, tasks_of(1))
+    async with Job(tmp_path, **options(model.url)) as job:
+        await job.save()
+    assert len(decoded) == 4
+
+
+async def train(folder, url):
+    config = {"snapshot_attempt_interval_s": 3600}
+    async with Job(folder, **options(url, group_size=1, config=config)) as job:
+        [[rollout]] = await job.play(1, tasks_of(1, 1, turns=10))
+    assert rollout.result == expected(rollout.task, 0)
+    assert len(rollout.row["token_ids"]) == 10
+
+
+def test_turns_continue_while_the_trainer_is_stopped(model, tmp_path):
+    model.holds = lambda prompt, turn: turn == 1
+    with python("-m", __name__, tmp_path, model.url, cwd=tmp_path) as trainer:
+        wait_until(lambda: model.held)
+        os.kill(trainer.pid, signal.SIGSTOP)
+        model.release()
+        wait_until(lambda: len(model.calls) == 10)
+        os.kill(trainer.pid, signal.SIGCONT)
+        status, _, errors = finish(trainer)
+    assert (status, model.repeated) == (0, set()), errors
+
+
+if __name__ == "__main__":
+    asyncio.run(train(*sys.argv[1:]))
