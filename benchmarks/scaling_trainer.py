@@ -18,7 +18,7 @@ from starlette.responses import Response
 from benchmarks.child import arguments, take_commands
 from benchmarks.trainer import TOOLS
 from benchmarks.workload import CHAT, Script, agent, chat_request
-from quiesce import Job, Saved
+from quiesce import Job, Saved, Skipped
 
 SCREENSHOT_BYTES = 200_000
 
@@ -66,7 +66,7 @@ class JobTrainer:
 
     async def save(self) -> int:
         """Save, and return the number of snapshots so far."""
-        if not isinstance(outcome := await self._job.save(), Saved):
+        if not isinstance(outcome := await self._job.save(), Saved | Skipped):
             raise RuntimeError(f"The save has failed: {outcome}")
         return sum(self._saves)
 
