@@ -21,6 +21,7 @@ from http.cookiejar import CookieJar, DefaultCookiePolicy
 from socket import (
     IPPROTO_TCP,
     SO_KEEPALIVE,
+    SO_SNDBUF,
     SOL_SOCKET,
     TCP_KEEPCNT,
     TCP_KEEPIDLE,
@@ -39,7 +40,8 @@ from quiesce.participants.rollouts.reply import UNCOMPRESSED
 
 NEXT_ADDRESS_S = 0.25  # the delay before a host's next address is tried in parallel
 RETRY_PAUSE_S = 0.5  # before the second retry of connecting; it doubles for each further one
-WRITE_BYTES = 1 << 18  # at once, because asyncio copies all that the socket does not take
+FIRST_WRITE_BYTES = 1 << 17  # of a body, which are copied to be sent with its head
+WRITE_BYTES = 1 << 20  # at once, because asyncio copies all that the socket does not take
 MAX_UNREAD_CHUNKS = 4  # beyond this, reading pauses until the consumer catches up
 # A run is one request that may take hours, and a machine that loses power does not close its
 # connections. Without TCP keepalive the caller would wait forever, even after that machine is back
@@ -128,9 +130,11 @@ class Http1Connection(httpx.AsyncBaseTransport):
         loop, host = asyncio.get_running_loop(), url.raw_host.decode("ascii")
         tls = self._tls() if url.scheme == "https" else None
         if self._socket is not None:
-            _, protocol = await loop.create_unix_connection(
+            transport, protocol = await loop.create_unix_connection(
                 _Protocol, self._socket, ssl=tls, server_hostname=host if tls else None
             )
+            if not transport.is_closing():  # Unlike TCP's, this buffer does not grow by itself.
+                transport.get_extra_info("socket").setsockopt(SOL_SOCKET, SO_SNDBUF, WRITE_BYTES)
             return protocol
         port = url.port or (443 if tls else 80)
         # Skip happy eyeballs for an IP address. In asyncio it takes several tasks, and if it is
@@ -218,10 +222,13 @@ class _Protocol(asyncio.Protocol):
         )
 
     async def _send_if_plain(self, request: httpx.Request, timeout_s: float | None) -> bool:
-        data = plain_http.encode_request(request)
-        if data is not None:
-            await self._write(data, timeout_s)
-        return data is not None
+        if (encoded := plain_http.encode_request(request)) is None:
+            return False
+        head, body = encoded
+        await self._write(head + body[:FIRST_WRITE_BYTES], timeout_s)
+        for at in range(FIRST_WRITE_BYTES, len(body), WRITE_BYTES):
+            await self._write(memoryview(body)[at : at + WRITE_BYTES], timeout_s)
+        return True
 
     def _plain_response(
         self, head: plain_http.ResponseHead, timeout_s: float | None
@@ -270,12 +277,11 @@ class _Protocol(asyncio.Protocol):
         )
         assert isinstance(request.stream, httpx.AsyncByteStream)
         async for chunk in request.stream:
-            for at in range(0, len(chunk), WRITE_BYTES):
-                await self._write(head + encode(h11.Data(chunk[at : at + WRITE_BYTES])), timeout_s)
-                head = b""
+            await self._write(head + encode(h11.Data(chunk)), timeout_s)
+            head = b""
         await self._write(head + encode(h11.EndOfMessage()), timeout_s)
 
-    async def _write(self, data: bytes, timeout_s: float | None) -> None:
+    async def _write(self, data: bytes | memoryview, timeout_s: float | None) -> None:
         """Write with backpressure, ignoring a lost connection.
 
         The server may have sent a response anyway, so the failure is raised only by reading.

@@ -12,7 +12,6 @@ from typing import NamedTuple
 import httpx
 
 MAX_HEAD_BYTES = 100 * 1024
-MAX_BODY_BYTES = 1 << 18  # of a request, because it is copied and written in one piece
 
 Headers = list[tuple[bytes, bytes]]
 
@@ -32,8 +31,8 @@ class ResponseHead(NamedTuple):
     body_bytes: int
 
 
-def encode_request(request: httpx.Request) -> bytes | None:
-    """Return the request with its body as h11 would send it, or None if it is not plain."""
+def encode_request(request: httpx.Request) -> tuple[bytes, bytes] | None:
+    """Return the head and the body as h11 would send them, or None if they are not plain."""
     if type(request.stream) is not httpx.ByteStream or request.method not in _METHODS:
         return None
     body = b"".join(request.stream)
@@ -41,15 +40,14 @@ def encode_request(request: httpx.Request) -> bytes | None:
     target = request.url.raw_path
     lines = b"".join([b"%b: %b\r\n" % header for header in headers])
     is_plain = (
-        len(body) <= MAX_BODY_BYTES
-        and lines.startswith((b"Host: ", b"host: "))
+        lines.startswith((b"Host: ", b"host: "))
         and _HEADER.findall(lines) == headers  # so no name or value can add a line
         and _body_bytes(headers, default=b"0") == len(body)
         and _TARGET.fullmatch(target)
     )
     if not is_plain:
         return None
-    return b"".join((request.method.encode(), b" ", target, b" HTTP/1.1\r\n", lines, b"\r\n", body))
+    return b"".join((request.method.encode(), b" ", target, b" HTTP/1.1\r\n", lines, b"\r\n")), body
 
 
 def parse_response(data: bytes) -> ResponseHead | None:

@@ -20,6 +20,8 @@ from quiesce.participants.gym.protocol import wire
 from quiesce.participants.gym.servers.http import limits
 from quiesce.participants.gym.servers.http.asgi import App, json_response
 
+LONG_READ_BYTES = limits.MIB  # Each read of a long body takes several passes of the event loop.
+
 
 def configuration(app: Any, **more: Any) -> uvicorn.Config:
     """Return the uvicorn configuration for our servers. `more` adds or overrides options."""
@@ -108,6 +110,8 @@ class _Limited(asyncio.Protocol):
     def data_received(self, data: bytes) -> None:
         """Parse the data, and reject the request if its head has grown too large."""
         self._buffered_bytes += len(data)
+        if self._part == "body" and len(data) == getattr(self.transport, "max_size", 0):
+            self.transport.max_size = LONG_READ_BYTES
         super().data_received(data)
         if self._buffered_bytes > limits.HEAD_BYTES and not self.transport.is_closing():
             self._refuse(_TOO_LARGE)

@@ -44,7 +44,6 @@ from quiesce.participants.rollouts.records import (
     decode_journal,
     encode_journal,
 )
-from quiesce.storage.format import jsontext
 
 
 @frozen
@@ -159,7 +158,7 @@ class AgentPart(ExportCache):
             "journals": KeyedRecords(self._journals.versions, self._journals.line),
             "finished": KeyedRecords(
                 self._results,
-                lambda name: (results[name], _result_line(results[name])),
+                lambda name: (results[name], result_line(results[name])),
             ),
         }
         counts = _counts(runs, results, self._restarts)
@@ -200,9 +199,9 @@ def journal_line(run: ServerRun | SavedRun, journal: Record, number: int) -> byt
     )
 
 
-def _result_line(reply: wire.RunReply) -> bytes:
-    """Serialize a result as a line of finished.jsonl."""
-    return jsontext.line(wire.to_json_data(reply), "finished.jsonl")
+def result_line(reply: wire.RunReply) -> bytes:
+    """Serialize a result as a line of finished.jsonl, or as the response to /run."""
+    return trusted_json_line(wire.to_json_data(reply))  # Its result was checked when it ended.
 
 
 def read_part(read: Read) -> tuple[dict[str, SavedRun | RetainedResult], wire.Report]:

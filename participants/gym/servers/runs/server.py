@@ -29,7 +29,6 @@ from quiesce.participants.gym.servers.http.admission import Admission
 from quiesce.participants.gym.servers.http.asgi import (
     check_rollout_id,
     handle_errors,
-    json_response,
     not_found,
     read_message,
     serve_non_http,
@@ -44,7 +43,7 @@ from quiesce.participants.gym.servers.runs.rollout_states import (
     ServerRun,
     build_run_reply,
 )
-from quiesce.participants.gym.servers.runs.saved import AgentPart
+from quiesce.participants.gym.servers.runs.saved import AgentPart, result_line
 from quiesce.participants.gym.servers.runs.service_router import ServiceRouter
 from quiesce.participants.gym.servers.runs.write_ahead import WriteAhead
 from quiesce.participants.replay.work_time import HoldTimes
@@ -188,7 +187,7 @@ class RunServer(Part[SavedRun | RetainedResult], Generic[R]):
                 "It may have restarted.",
             )
         reply = await self.run(run_request)
-        return json_response(wire.to_json_data(reply))
+        return Response(result_line(reply), media_type="application/json")
 
     def _code_for_unknown_run(self, _: wire.RunRequest, /) -> str:
         return wire.SERVER_LOST

@@ -27,7 +27,8 @@ def test_plain_requests_are_encoded_as_h11_does() -> None:
             plain += 1
             client = h11.Connection(h11.CLIENT)
             head = h11.Request(method="PUT", target="/b", headers=headers)
-            assert encoded == b"".join(map(client.send, (head, h11.Data(body), h11.EndOfMessage())))
+            events = (head, h11.Data(body), h11.EndOfMessage())
+            assert b"".join(encoded) == b"".join(map(client.send, events))
             assert client.our_state is h11.DONE
     assert plain > 30
 
