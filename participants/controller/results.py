@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import hashlib
 import json
 import math
@@ -69,7 +68,7 @@ async def put_row(
     except KeyError as error:
         raise Refused(ROWS_MISSING, f"{reply.rollout_id}: {error.args[0]}") from error
     if any(map(omitted_images, found.values())):
-        found = await asyncio.to_thread(_with_all_images, found, reply)
+        found = _with_all_images(found, reply)
     calls = [] if logged else [with_current_columns(found[key]) for key in keys]
     try:
         row = {MASKED: reply.end} if reply.is_outage else _call_assemble(assemble, calls, reply)

@@ -38,13 +38,21 @@ def with_images(history: History, reply: RunReply | None = None) -> History:
     Raises:
         ValueError: The journal is damaged.
     """
-    keys = {key for key, row in history.rows.items() if omitted_images(row)}
-    if not keys:
+    omitting = {key: row for key, row in history.rows.items() if omitted_images(row)}
+    if not omitting:
         return history
+    # Parse only the last request that shows each image. Often one request has them all.
+    last_calls = {
+        name: entry.number
+        for entry in history.journal.entries
+        if entry.row in omitting
+        for name in omitting[entry.row]["image_ids"].split()
+    }
+    numbers = set(last_calls.values())
     found = dict(reply.images) if reply else {}
     image_ids = ImageIds()
     for entry, body in requests_of(history.journal):
-        if body and entry.row in keys:
+        if body and entry.number in numbers:
             request = mapping(json_of(body.encode()))
             images = images_in(request, *request)
             found = dict(zip(image_ids.of(images), images, strict=True)) | found
