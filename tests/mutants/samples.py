@@ -38,6 +38,9 @@ ROWS = (
               "T4: a row has its images",
               f"tests/unit/{POLICY}/test_model_inputs.py"
               "::test_experts_images_and_finish_reasons_reach_the_training_row_unchanged"),
+    Safeguard(f"{AGENT}/transport.py", "text.encode()) == len(body)", "text.encode()) > 0",
+              "T4: a row omits only the images of a verbatim request",
+              "tests/jobs/test_images.py::test_an_image_that_the_journal_alters_stays_in_its_row"),
     Safeguard(f"{AGENT}/calls.py", "await self._clock.until_due(entry.number)", "break",
               "H6: a reply that came too late is neither delivered nor trained on",
               "tests/unit/participants/gym/test_time_limits.py"

@@ -104,7 +104,7 @@ class LoopRequest:
         body, are_new = self.body, self.options and self.options.keys().isdisjoint(fields)
         if are_new and body.startswith(b'{"') and body.endswith(b"}"):
             return b"".join([memoryview(body)[:-1], b", ", json.dumps(fields)[1:].encode()])
-        return self.parser.dumps(self.parser.shorten(body, IN_REQUEST).parse() | fields).encode()
+        return self.parser.dumps(self.parser.parse_request(body) | fields).encode()
 
 
 def read_request(
@@ -130,7 +130,7 @@ def read_request(
         image_ids: Knows the images of the rollout's previous request.
         omits_images: Whether the row gets only the ids of its new images.
     """
-    data = parser.shorten(body, IN_REQUEST).parse()
+    data = parser.parse_request(body)
     model = model_of(mapping(data))
     is_trained = trained is None or trained.includes(model)
     if overrides and is_trained and isinstance(data, dict):

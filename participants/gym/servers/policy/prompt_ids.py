@@ -18,6 +18,7 @@ import msgspec
 
 from quiesce.participants.data_plane.tokens import TOKEN_TYPE, shared_bytes
 from quiesce.participants.gym.servers.http.reply_cache import id_array_spans
+from quiesce.participants.gym.servers.policy.long_strings import LongStrings
 from quiesce.participants.rollouts.json_values import json_of
 from quiesce.participants.rollouts.model_apis.fields import MAX_ID
 
@@ -86,6 +87,11 @@ class PromptParser:
 
     def __init__(self) -> None:
         self._known: tuple[_Prompt, ...] = ()
+        self._strings = LongStrings()
+
+    def parse_request(self, body: bytes) -> Any:
+        """Return a request's JSON, with prompt token ids as compact arrays, or None if invalid."""
+        return self._strings.parse(body, lambda text: self.shorten(text, IN_REQUEST).parse())
 
     def shorten(self, text: bytes, places: PromptIdKeys) -> Shortened:
         """Replace the arrays of prompt ids in JSON `text` with placeholders, to parse it faster.

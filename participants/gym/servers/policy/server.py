@@ -88,7 +88,7 @@ from quiesce.participants.rollouts.trained_models import (
 log = logger("quiesce.gym.policy")
 
 Tokens = Literal["wanted", "required", "given"]
-LONG_REQUEST_BYTES = 2 * limits.MIB  # Parsing this much takes a few ms; more goes to a thread.
+LONG_REQUEST_BYTES = 8 * limits.MIB  # Parsing this much takes a few ms; more goes to a thread.
 
 
 class PolicyServer(Part[CallLedger]):

@@ -127,3 +127,14 @@ def test_a_missing_or_duplicate_increment_is_refused(numbers):
 def test_a_malformed_part_field_is_refused(part):
     with pytest.raises(ValueError, match="`part` must be 2 whole numbers"):
         parse_increment({"part": part}, 1)
+
+
+def test_only_the_last_line_keeps_what_is_bulky(saved):
+    bulk = b" " * chunked_records.BULKY_BYTES
+    saved.records = GrowingRecords(saved._whole, lambda *of: _line(*of) + bulk, trimmed_line=_line)
+    for count in range(1, 6):
+        saved.change("a", list(range(count)))
+        saved.see()
+        saved.write()
+        assert saved.read() == saved.now
+        assert sum(bulk in line for _, line in saved.log.values()) == len(NAMES)

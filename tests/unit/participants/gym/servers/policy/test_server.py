@@ -91,6 +91,19 @@ def test_another_body_for_the_same_call_is_a_conflict(tmp_path):
     run(tmp_path, main)
 
 
+@pytest.mark.parametrize("first", [{}, {wire.DIGEST: "hello"}], ids=["hashed", "given"])
+def test_a_repeat_is_recognized_by_its_callers_digest_or_by_its_body(tmp_path, first):
+    async def main(policy):
+        await policy.client.post(PATH, json=ask("hello"), headers=mark(1) | first)
+        for text, status in ("hello", 200), ("other", 409):
+            headers = mark(1) | {wire.DIGEST: text}
+            response = await policy.client.post(PATH, json=ask(text), headers=headers)
+            assert response.status_code == status
+        assert len(policy.upstream.asked) == 1
+
+    run(tmp_path, main)
+
+
 def test_the_row_is_in_the_sink_before_the_reply_is_sent(tmp_path):
     async def main(policy):
         policy.world.sink.open.clear()
