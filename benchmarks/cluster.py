@@ -16,9 +16,11 @@ from starlette.responses import JSONResponse
 
 import quiesce
 from benchmarks.measure import temporary_folder
+from benchmarks.saturation import saturation
 from benchmarks.saves import MS, Stopwatch, middle
 from benchmarks.simulated_nodes import ROLLOUTS_PER_NODE, TURNS, Costs, simulate
 from benchmarks.tables import PAUSED_PHASES, Table
+from benchmarks.workload import Shape
 from quiesce.demo import local_ray
 from quiesce.participants.gym.client.fan_out import BRANCHES, Wave
 from quiesce.participants.gym.servers.http.listening import serving
@@ -138,7 +140,9 @@ async def cluster(node_counts: Sequence[int]) -> list[Table]:
             ray.shutdown()
     table = Table("simulated nodes")
     for count in node_counts:
-        saves, pauses_s, wholes_s = zip(*await simulate(count, costs, REPEATS), strict=True)
+        with temporary_folder() as folder:
+            results = await simulate(folder / "root", count, costs, REPEATS)
+        saves, pauses_s, wholes_s = zip(*results, strict=True)
         row = count * ROLLOUTS_PER_NODE, middle(pauses_s), *_phases(saves), middle(wholes_s)
         table.rows.append((count, *row))
-    return [real, table]
+    return [real, table, await saturation(max(node_counts), Shape(waiting_groups=0))]

@@ -1,7 +1,8 @@
-"""A real trainer that saves simulated nodes, each with an agent server and a policy server.
+"""A real trainer that saves simulated nodes, each with an agent, a policy server and a tool.
 
 The engine, coordinator, controller, data plane and store are the product's, and run in real time.
-Relays and servers are replaced by their responses, which arrive after a calculated delay.
+Relays and servers are replaced by their responses, which arrive after a calculated delay. The
+tokens of their turns are appended to the real row log.
 """
 
 from __future__ import annotations
@@ -15,6 +16,7 @@ import time
 import zlib
 from collections import defaultdict
 from collections.abc import Sequence
+from pathlib import Path
 from typing import Any
 from unittest.mock import patch
 
@@ -22,19 +24,22 @@ import httpx
 import msgspec
 from attrs import frozen
 
-from benchmarks.measure import temporary_folder
+from benchmarks.workload import Script, Shape
 from quiesce import Attempt, Engine, FolderStore, Participant, Saved
 from quiesce.fsm.ports.store import FileEntry
 from quiesce.fsm.tables import hold
-from quiesce.jobs.cluster.parts import ClusterDataPlanePart, ClusterGym
+from quiesce.jobs.cluster.parts import ClusterGym
 from quiesce.jobs.runtime import config_of
 from quiesce.jobs.servers import placeholder_url, server_at
 from quiesce.participants.controller.controller import RlController
 from quiesce.participants.controller.loader import ListLoader
 from quiesce.participants.controller.participant import Controller
 from quiesce.participants.data_plane.barrier import AsyncBarrier
-from quiesce.participants.data_plane.memory import MemoryDataPlane
+from quiesce.participants.data_plane.log_lines import LineEncoder
+from quiesce.participants.data_plane.log_participant import LogPart
+from quiesce.participants.data_plane.log_plane import LogDataPlane
 from quiesce.participants.data_plane.packed import GENERATED, PROMPT
+from quiesce.participants.data_plane.plane import CAPTURE, Row
 from quiesce.participants.gym.client.actor import GymCoordinator
 from quiesce.participants.gym.client.client import GymServer
 from quiesce.participants.gym.client.fan_out import BRANCHES, FanOut, Responses, Wave
@@ -45,7 +50,15 @@ ROLLOUTS_PER_NODE, GROUP_SIZE, TURNS = 100, 10, 2
 FSYNCS = {"precopy": 1, "sync": 2}  # how many a server makes in a row, by operation
 PHASES = {"prepare": hold.CLOSING, "drain": hold.HELD, "capture": hold.COMMITTED}
 PHASES["renew"] = hold.COMMITTED
-KINDS: tuple[wire.Kind, ...] = ("agent", "policy")
+KINDS: tuple[wire.Kind, ...] = ("agent", "policy", "resource")
+_SCRIPT = Script(Shape(), 0)
+FULL_TURN = {
+    PROMPT: _SCRIPT.observed_ids(0),
+    GENERATED: _SCRIPT.generated_ids(0),
+    "logprobs": _SCRIPT.logprobs(0),
+}
+# A save reads no row that an earlier one has, so the turns before the first save can be short.
+SHORT_TURN = {PROMPT: [1] * 8, GENERATED: [2] * 8}
 
 
 @frozen
@@ -84,26 +97,28 @@ class Nodes(Participant):
 
     name = "nodes"
 
-    def __init__(self, count: int, costs: Costs, plane: MemoryDataPlane) -> None:
+    def __init__(self, count: int, costs: Costs, plane: LogDataPlane) -> None:
         self._costs, self._plane = costs, plane
         names = [(kind, f"{kind}/{number}") for kind in KINDS for number in range(count)]
         self.servers = {name: GymServer(kind, name, placeholder_url(name)) for kind, name in names}
-        self._policies = placement.services(self.servers)["policy"]
+        self._services = placement.services(self.servers)
         self.agent_of: dict[str, str] = {}
         self._rows = defaultdict[str, tuple[str, ...]](tuple)
         self._unreported = defaultdict[str, dict[str, None]](dict)
 
-    async def take_turns(self, rollouts: Sequence[str]) -> None:
+    def take_turns(self, rollouts: Sequence[str], row: Row) -> None:
         for name in rollouts:
             key = f"{name}/call-{len(self._rows[name]) + 1}"
             self._rows[name] += (key,)
-            await self._plane.put(key, {PROMPT: [1] * 8, GENERATED: [2] * 8})
-            for server in (self.agent_of[name], _home(name, self._policies)):
+            line, _ = LineEncoder().encode(CAPTURE, key, row, {})
+            self._plane.writer.append([line])
+            homes = [_home(name, self._services[kind]) for kind in ("policy", "resource")]
+            for server in (self.agent_of[name], *homes):
                 self._unreported[server][name] = None
 
     async def pause(self, attempt: Attempt) -> None:
         began_s = time.perf_counter()
-        await self.take_turns(list(self.agent_of)[attempt.fence.sequence % 100 :: 100])
+        self.take_turns(list(self.agent_of)[attempt.fence.sequence % 100 :: 100], FULL_TURN)
         self.playing_s = time.perf_counter() - began_s
 
     async def forward(self, _relay: str, wave: Wave) -> Responses:
@@ -140,10 +155,16 @@ class Nodes(Participant):
         fields: dict[str, Any] = {"counts": {wire.CAPTURES: 1, wire.LEDGERS: 1}}
         if operation in ("precopy", "capture"):
             rows = {name: self._rows[name] for name in self._unreported.pop(server, ())}
-            fields |= {"rows": rows, "delta": wire.Delta(request.known, f"{request.known}+")}
+            fields["delta"] = wire.Delta(request.known, f"{request.known}+")
+            if self.servers[server].kind == "resource":
+                fields["revisions"] = {name: len(keys) for name, keys in rows.items()}
+            else:
+                fields["rows"] = rows
             if self.servers[server].kind == "agent":
                 fields["continuations"] = tuple(
-                    wire.Continuation(1, name, 0, name, f"call-{len(keys)}", {})
+                    wire.Continuation(
+                        1, name, 0, name, f"call-{len(keys)}", {"resource": len(keys)}
+                    )
                     for name, keys in rows.items()
                 )
         elif operation == "sync":
@@ -154,9 +175,13 @@ class Nodes(Participant):
         return msgspec.json.encode(wire.Report(phase, request.fence, instance="1", **fields))
 
 
-async def simulate(count: int, costs: Costs, repeats: int) -> list[tuple[Saved, float, float]]:
+async def simulate(
+    root: Path, count: int, costs: Costs, repeats: int
+) -> list[tuple[Saved, float, float]]:
     """Return each save after the first, with its pause and its whole duration in seconds."""
-    plane, barrier, saves = MemoryDataPlane(), AsyncBarrier(), []
+    plane = LogDataPlane(root)
+    barrier = AsyncBarrier()
+    saves = []
     nodes = Nodes(count, costs, plane)
     gym = GymCoordinator(
         nodes.servers.values(), None, transport=httpx.MockTransport(nodes.respond_directly),
@@ -165,25 +190,26 @@ async def simulate(count: int, costs: Costs, repeats: int) -> list[tuple[Saved, 
     loader = ListLoader([{}] * (count * ROLLOUTS_PER_NODE // GROUP_SIZE))
     rl = RlController(plane, barrier, gym, loader, group_size=GROUP_SIZE)
     with (
-        temporary_folder() as folder,
         patch.object(os, "fsync", lambda _: time.sleep(FSYNC_S)),
         patch.object(placement, "home", _home),
     ):
-        store = FolderStore(folder / "root")
+        store = FolderStore(root)
         store.reported_parts = frozenset({ClusterGym.name})
-        parts = [ClusterGym([gym]), ClusterDataPlanePart(plane), Controller(rl), nodes]
+        parts = [ClusterGym([gym]), LogPart(plane), Controller(rl), nodes]
         engine = Engine(config_of(None), store, parts, barrier=barrier)
         while await rl.draw():
             pass
         async with rl.mutation("dispatch") as permit:
             for name in list(rl.ledger.unsent()):
                 nodes.agent_of[name] = rl.ledger.dispatch(permit, name).server
-        await nodes.take_turns([*nodes.agent_of] * TURNS)
+        await engine.open()
+        nodes.take_turns([*nodes.agent_of] * TURNS, SHORT_TURN)
         for _ in range(1 + repeats):
             began_s, saved = time.perf_counter(), await engine.save()
-            if not isinstance(saved, Saved) or saved.left_out:
+            if not isinstance(saved, Saved) or saved.left_out or "recover" in saved.facts["gym"]:
                 raise RuntimeError(f"A simulated save did not save every rollout: {saved}")
             saves.append((saved, saved.pause_s - nodes.playing_s, time.perf_counter() - began_s))
         await engine.close()
     await gym.close()
+    await plane.close()
     return saves[1:]

@@ -135,6 +135,13 @@ LAYOUTS = {
         "fsyncs. 1% of the rollouts take a turn after the precopy. `save` is the whole save.",
         ("nodes", "rollouts", "pause", *PAUSED_PHASES, "save"),
     ),
+    "saturation": Layout(
+        "A job on Ray: what saturates first on {nodes:,} nodes",
+        "The CPU time of a turn is measured on real Ray, with {rollouts} rollouts of {turns} turns "
+        "of the reference job. It includes saves, and leaves out what an idle job uses. At `turns "
+        "a second` in the whole job, each of these processes would fill one core.",
+        ("process", "count", "ms a turn", "turns a second"),
+    ),
     "parked": Layout(
         "Parked rollouts of {size_kb} kB on {agents} agent servers",
         "Times in seconds. `save` is the first save, including the precopy; `held` is its commit, "

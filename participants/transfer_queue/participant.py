@@ -37,7 +37,7 @@ from quiesce.participants.data_plane.participant import (
     snapshot_id,
 )
 from quiesce.participants.data_plane.plane import CAPTURE, TRAIN, Tag, batches
-from quiesce.participants.data_plane.records import RowRecord, TypedRecord, parse_content
+from quiesce.participants.data_plane.records import RowRecord, SavedRows, TypedRecord, parse_content
 from quiesce.participants.transfer_queue import columns
 from quiesce.participants.transfer_queue.columns import Stored
 from quiesce.participants.transfer_queue.contents import (
@@ -344,8 +344,9 @@ class TransferQueueRows(_OnTransferQueue):
     async def _load(self, restore: Restore) -> dict[str, dict[str, Location]] | None:
         """Verify the saved files, load their rows, and return where each record is stored."""
         # Verify the files again, because rows may hold pickles and time has passed since the store
-        # did so.
-        await restore.in_thread(partial(_read_to_the_end, restore.saved()))
+        # did so. A row log has no pickles.
+        if not SavedRows(restore.saved(), snapshot_id(restore)).is_logged:
+            await restore.in_thread(partial(_read_to_the_end, restore.saved()))
         self._checksums.clear()
         return await super()._load(restore)
 

@@ -11,9 +11,11 @@ daemon thread, each with a timeout.
 from __future__ import annotations
 
 import asyncio
+import pickle
 import threading
 from collections.abc import (
     AsyncIterator,
+    Callable,
     Container,
     Coroutine,
     Hashable,
@@ -21,11 +23,14 @@ from collections.abc import (
     Mapping,
     Sequence,
 )
+from functools import partial
 from typing import Any, TypeVar
 
 import transfer_queue as tq
 import zmq
+from omegaconf import OmegaConf
 from tensordict import TensorDict
+from transfer_queue.interface import _maybe_create_tq_client
 from transfer_queue.storage.simple_storage import StorageKeyNotFoundError
 
 from quiesce.participants.data_plane.packed import (
@@ -36,8 +41,16 @@ from quiesce.participants.data_plane.packed import (
     unpack_row,
 )
 from quiesce.participants.data_plane.participant import Listing
-from quiesce.participants.data_plane.plane import CAPTURE, TRAIN, Row, Tag, batches, check_row
-from quiesce.participants.transfer_queue import calls, cells, columns
+from quiesce.participants.data_plane.plane import (
+    CAPTURE,
+    TRAIN,
+    CaptureSink,
+    Row,
+    Tag,
+    batches,
+    check_row,
+)
+from quiesce.participants.transfer_queue import calls, cells, columns, writers
 from quiesce.participants.transfer_queue.columns import (
     OBJECT,
     PACKED_SHAPE,
@@ -89,6 +102,20 @@ class TransferQueuePlane:
         if not self._loop.is_closed():
             self._loop.call_soon_threadsafe(self._loop.stop)
             self._thread.join()
+
+    @property
+    def _sink_factory(self) -> Callable[[str], CaptureSink]:
+        """How a job's policy servers write to this queue."""
+        client, backend = tq.get_client(), self.topology.backend
+        addresses = OmegaConf.create(
+            {
+                "controller": {"zmq_info": client._controller},
+                "backend": {"storage_backend": backend, backend: client.storage_manager.config},
+            },
+            flags={"allow_objects": True},
+        )
+        connect = partial(_connect_without_ray, addresses, self.topology, self._timeout_s)
+        return partial(writers.open_sink, pickle.dumps(connect))
 
     # -- DataPlane -----------------------------------------------------------------------------
 
@@ -415,6 +442,12 @@ class TransferQueuePlane:
             ) from None
         except (RuntimeError, zmq.ZMQError) as error:
             raise OSError(f"TransferQueue failed to {what}: {error}") from error
+
+
+def _connect_without_ray(addresses: Any, topology: Topology, timeout_s: float) -> CaptureSink:
+    # `tq.init` would make each server a Ray driver, which takes over SIGTERM and dies with Ray.
+    _maybe_create_tq_client(addresses)
+    return TransferQueuePlane(topology, timeout_s)
 
 
 async def _list_stored_tags(partition: str | None) -> dict[str, dict[str, Tag]]:

@@ -42,6 +42,8 @@ from quiesce.jobs.tools import Tools
 from quiesce.jobs.weights import paused_for_weights, set_policy_version
 from quiesce.participants.controller.loader import IfOther
 from quiesce.participants.controller.steps import Task
+from quiesce.participants.data_plane.participant import DataPlanePart
+from quiesce.participants.data_plane.plane import DataPlane
 from quiesce.participants.histories.archive import FOLDER
 from quiesce.participants.rollouts.json_values import finite, to_builtins
 from quiesce.participants.rollouts.model_apis.api import Action
@@ -90,6 +92,8 @@ class Job:
         workers: How many processes run agents.
         cluster: "ray" runs the servers on the Ray cluster of this node. The head's address, or a
             `RayCluster` with more options, works too. By default they run on this machine.
+        data_plane: A TransferQueue to hold the tokens, from `quiesce.transfer_queue.start` or
+            `connect`, or the participant that saves it. No other job may use it.
         api_key: The key to send to the model server with calls that have none of their own.
         timeout_s: The time limit of each rollout. Pauses and waits for a server do not count.
             A step returns a rollout that exceeds it as failed, whatever `on_error` is.
@@ -133,6 +137,7 @@ class Job:
         concurrency: int = 256,
         workers: int = 1,
         cluster: RayCluster | str | None = None,
+        data_plane: DataPlane | DataPlanePart | None = None,
         api_key: str | None = None,
         timeout_s: float | None = None,
         on_error: OnError = "retry",
@@ -168,7 +173,7 @@ class Job:
                 "write_ahead needs a folder that all nodes share. Turn it off, or pass "
                 "cluster=RayCluster(shared_folder=True)."
             )
-        self._runtime = Runtime(self._store, specs, config_of(config), cluster)
+        self._runtime = Runtime(self._store, specs, config_of(config), cluster, data_plane)
         self._loader = None if tasks is None else VersionedLoader(tasks, epochs, if_other)
         self._capacity = Capacity(agent, self._concurrency, workers, is_local=not cluster)
         self._limits = {"max_start_overs": max_start_overs, "max_masked": max_masked}

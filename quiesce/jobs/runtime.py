@@ -17,13 +17,13 @@ from quiesce.fsm.ports.logs import logger
 from quiesce.fsm.ports.outcome import Anchor, PauseFailed, Restored, RestoreFailed, Unavailable
 from quiesce.fsm.ports.participant import Participant
 from quiesce.fsm.ports.store import Store
-from quiesce.jobs.cluster.parts import ClusterDataPlanePart
 from quiesce.jobs.cluster.settings import RayCluster
 from quiesce.jobs.controllers import JobController
 from quiesce.jobs.errors import Preempted
 from quiesce.jobs.growth import DiskWarning
 from quiesce.jobs.launcher import START_TIMEOUT_S, Launcher
 from quiesce.jobs.local_launcher import LocalLauncher
+from quiesce.jobs.queues import queue_part, reserving_queue
 from quiesce.jobs.servers import ServerSpec
 from quiesce.participants.controller.participant import Controller
 from quiesce.participants.data_plane.barrier import AsyncBarrier
@@ -64,7 +64,7 @@ def default_backend(
         from quiesce.jobs.cluster.launcher import RayLauncher
     except ModuleNotFoundError as error:
         raise missing_extra("A job on a cluster", "cluster", error) from error
-    return RayLauncher(cluster, specs, root, store), ClusterDataPlanePart(MemoryDataPlane())
+    return RayLauncher(cluster, specs, root, store), _default_rows(store, root)
 
 
 def _default_rows(store: Store, root: Path) -> DataPlanePart:
@@ -86,6 +86,7 @@ class Runtime:
         specs: Sequence[ServerSpec],
         config: EngineConfig,
         cluster: RayCluster | None = None,
+        data_plane: object = None,
     ) -> None:
         if not isinstance(root := getattr(store, "root", None), Path):
             raise ValueError(
@@ -94,6 +95,9 @@ class Runtime:
             )
         self.root = root
         self.launcher, self._plane_part = BACKEND.get()(store, root, specs, cluster)
+        self._has_queue = data_plane is not None
+        if self._has_queue:
+            self._plane_part = queue_part(data_plane, cluster)
         self.plane = self._plane_part.plane
         self.barrier = AsyncBarrier()
         self._store = store
@@ -102,9 +106,13 @@ class Runtime:
 
     async def __aenter__(self) -> Self:
         """Prepare the servers without starting them. They are stopped on exit."""
-        if isinstance(self.plane, LogDataPlane):
-            self._stack.push_async_callback(self.plane.close)
-        await self._stack.enter_async_context(self.launcher.connected(self.plane))
+        async with contextlib.AsyncExitStack() as stack:
+            if self._has_queue:
+                stack.enter_context(reserving_queue())
+            if isinstance(self.plane, LogDataPlane):
+                stack.push_async_callback(self.plane.close)
+            await stack.enter_async_context(self.launcher.connected(self.plane))
+            self._stack = stack.pop_all()
         self.gym = self.launcher.gym
         return self
 

@@ -25,6 +25,7 @@ DISK = "/srv"  # where each node mounts its own tmpfs
 BIN = Path(sys.executable).parent
 S3_PORT, GCS_PORT = 9000, 6379
 RELAY = "ray::Relay"  # The name of the relay's process.
+APPENDER = "ray::Appender"
 USER_FILES = ("tests/cluster_jobs/trainer.py", "tests/jobs/agents.py", "benchmarks/workload.py")
 CLONE_NEWNET = 0x40000000
 
@@ -120,10 +121,12 @@ class Cluster:
         self._stack.callback(node.close)
         return node
 
-    def start(self, size):
+    def start(self, size, *head_options):
         """Start a new Ray cluster on new machines."""
         self.head = self._new_node()
-        self.head.start_ray("--head", f"--port={GCS_PORT}", "--include-dashboard=false")
+        self.head.start_ray(
+            "--head", f"--port={GCS_PORT}", "--include-dashboard=false", *head_options
+        )
         self.head.wait_for_ray()
         self.nodes = [self.head]
         for _ in range(size - 1):

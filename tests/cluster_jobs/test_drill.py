@@ -53,7 +53,7 @@ def test_the_samples_equal_those_of_an_undisturbed_job(cluster, model):
     for node in cluster.nodes:
         node.close()
     wait_until(lambda: not model.held)
-    cluster.start(2)
+    cluster.start(2, "--num-cpus=0")
     model.release()
     trainer = Trainer(cluster, "disturbed", model, f"{bucket}, workers=2")
     trainer.call(f"play({TASKS})")

@@ -9,7 +9,7 @@ from pathlib import Path
 import httpx
 import pytest
 
-from tests.cluster_jobs.nodes import GCS_PORT, RELAY, Trainer
+from tests.cluster_jobs.nodes import APPENDER, GCS_PORT, RELAY, Trainer
 from tests.fresh import REPOSITORY
 from tests.jobs.agents import TOOL
 from tests.jobs.model import wait_until
@@ -70,6 +70,28 @@ def test_the_job_survives_killed_relays_during_a_step_and_a_weight_update(cluste
     assert not list(trainer.root.glob(".transfer/*"))
 
 
+def test_turns_continue_while_the_trainer_holds_the_gil(model, start):
+    model.holds = lambda _, turn: turn >= 1
+    trainer = start("workers=2, config={'snapshot_attempt_interval_s': 1e4}")
+    trainer.call(f"play({TASKS})")
+    wait_until(lambda: len(model.held) == len(RESULTS))
+    assert trainer.call("hold_gil()") == "holding"
+    model.release()
+    wait_until(lambda: model.calls.total() == 4 * len(RESULTS))
+    trainer.call("")
+    play_the_rest(trainer, model)
+
+
+def test_a_killed_appender_costs_no_turn(cluster, model, start):
+    play_two_turns(trainer := start(), model)
+    cluster.head.signal(APPENDER, signal.SIGSTOP)
+    model.release()
+    wait_until(lambda: model.calls.total() == 3 * len(RESULTS))
+    cluster.head.signal(APPENDER, signal.SIGKILL)
+    play_the_rest(trainer, model)
+    assert not model.repeated
+
+
 def test_replaced_servers_that_keep_running_change_no_result(cluster, model, start):
     extra = cluster.add_node()
     play_two_turns(trainer := start("workers=3"), model)
@@ -105,9 +127,9 @@ def test_workers_are_removed_and_added_while_rollouts_play(cluster, model, start
 def test_every_port_needs_the_token_which_is_in_no_command_line_or_file(cluster, model, start):
     play_two_turns(trainer := start(), model)
     token = trainer.call("job._runtime.launcher._settings.token").encode()
-    urls = trainer.call("[it.url for it in job._runtime.launcher._addresses.values()]")
+    urls = trainer.call("[it.url for it in job._runtime.launcher._addresses.values() if it.url]")
     with httpx.Client(timeout=None, trust_env=False) as client:
-        assert [client.post(f"{url}/add").status_code for url in urls] == [401] * 6
+        assert [client.post(f"{url}/add").status_code for url in urls] == [401] * 5
     for node in cluster.nodes:
         files = [f"/proc/{pid}/{it}" for pid in node.processes() for it in ("cmdline", "environ")]
         search = ["grep", "-rlsF", "-f", "-", *files, f"{node.disk}/", node.log]

@@ -4,6 +4,7 @@ Only the head has this script and the modules `agents` and `workload`.
 """
 
 import asyncio
+import ctypes
 import inspect
 import json
 import secrets
@@ -94,6 +95,11 @@ class Commands:
         async with self.job.new_weights():
             self.reply("paused")
             await to_daemon(sys.stdin.readline)
+
+    def hold_gil(self):
+        """Reply, and let no thread run until the next line of input, which must be empty."""
+        self.reply("holding")
+        ctypes.PyDLL(None).read(0, ctypes.create_string_buffer(1), 1)
 
     def drain(self, address):
         """Drain a node with the request that Ray's autoscaler and `ray drain-node` send."""

@@ -5,10 +5,12 @@ from __future__ import annotations
 from tests.mutants.safeguard import Safeguard
 
 NETWORK = "quiesce/jobs/cluster/network.py"
+APPENDER = "quiesce/jobs/cluster/rows.py"
 TRANSFER = "storage/parts/transfer.py"
 OF_NETWORK = "tests/unit/quiesce/jobs/cluster/test_network.py"
 OF_TRANSFER = "tests/unit/storage/parts/test_transfer.py"
 OF_FAN_OUT = "tests/unit/participants/gym/client/test_fan_out.py"
+OF_APPENDER = "tests/unit/quiesce/jobs/cluster/test_rows.py"
 OF_PARTS = "tests/unit/quiesce/jobs/cluster/test_parts.py"
 
 # fmt: off
@@ -43,9 +45,15 @@ ROWS = (
     Safeguard("storage/folder/draft.py", " if f.path.startswith(folders)", "",
               "C8: the seal still checks the other parts",
               f"{OF_PARTS}::test_only_a_reported_part_is_sealed_without_checking_its_files"),
-    Safeguard("quiesce/jobs/cluster/parts.py", "self.plane.clone()", "self.plane",
+    Safeguard("participants/data_plane/log_participant.py", "[partition].copy()", "[partition]",
               "C9: rows that change after the release are saved as they were at the cut",
               f"{OF_PARTS}::test_the_rows_are_saved_and_checked_as_they_were_at_the_cut"),
+    Safeguard(APPENDER, " or number <= self._last_batch[relay]", "",
+              "C11: a late batch overwrites no newer row",
+              f"{OF_APPENDER}::test_a_late_batch_overwrites_no_newer_row"),
+    Safeguard(APPENDER, "self._last_batch = {relay", "self._last_batch |= {relay",
+              "C11: a replaced relay writes no row",
+              f"{OF_APPENDER}::test_a_relay_writes_only_while_it_is_admitted"),
     Safeguard("participants/gym/client/failover.py", " and await self._reset_stale_caches(server)", "",
               "U11: a policy server that missed an update resets its caches before it is used",
               "tests/jobs/test_job.py::test_a_policy_server_that_missed_an_update_resets_its_cache_on_recovery"),

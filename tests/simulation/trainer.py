@@ -4,13 +4,15 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import copy
+from functools import partial
 
 from attrs import define, field
 
 from quiesce import Anchor, AsyncBarrier, Config, Engine, FolderStore, PauseFailed, Refused
 from quiesce.controller import Controller, DataPlanePart, ListLoader, RlController, RolloutPump
 from quiesce.gym import Gym, GymCoordinator, GymServer
-from quiesce.jobs.cluster.parts import ClusterDataPlanePart, ClusterGym
+from quiesce.jobs.cluster.parts import ClusterGym
 from tests.gym_support import relays_to
 from tests.harness.network import url_of
 from tests.harness.processes import Process
@@ -70,6 +72,16 @@ async def until_death(process: Process, work):
     return task.result() if task.done() else None
 
 
+class DeferredRows(DataPlanePart):
+    """Checks and writes a plane in memory after the release, as `LogPart` does with its index."""
+
+    async def cut(self, attempt):
+        at_cut = copy.copy(self)  # It shares the record of what earlier snapshots hold.
+        at_cut.plane = self.plane.clone()
+        self._restored = {}
+        return await attempt.after_release(partial(DataPlanePart.cut, at_cut, attempt))
+
+
 class SimulatedTrainer:
     def __init__(self, cluster: SimulatedCluster, disk: Disk, witnesses=lambda _: ()) -> None:
         self.cluster, self.disk, setup = cluster, disk, cluster.setup
@@ -93,7 +105,7 @@ class SimulatedTrainer:
             prepare_timeout_s=40, lease_s=lease_s, renew_every_s=lease_s / 3, restore_timeout_s=40,
             drain=setup.drain, release_at=setup.release_at, keep_latest=3,
         )  # fmt: skip
-        gym, rows = (ClusterGym, ClusterDataPlanePart) if setup.has_relays else (Gym, DataPlanePart)
+        gym, rows = (ClusterGym, DeferredRows) if setup.has_relays else (Gym, DataPlanePart)
         parts = [gym([self.actor]), rows(self.plane), Controller(self.rl)]
         self.engine = Engine(
             config, store, [*parts, *witnesses(self)], barrier=barrier, anchor=lambda: self.anchor

@@ -28,6 +28,7 @@ from quiesce.fsm.ports.logs import logger
 from quiesce.fsm.ports.outcome import SnapshotRejected, Unavailable
 from quiesce.fsm.ports.store import Store
 from quiesce.jobs.cluster import nodes
+from quiesce.jobs.cluster.appender import AppenderActor
 from quiesce.jobs.cluster.network import JobNetwork, ServerAddress
 from quiesce.jobs.cluster.parts import ClusterGym
 from quiesce.jobs.cluster.relay import Relay, RelayDirectory, RelaySettings, actor_name
@@ -35,7 +36,8 @@ from quiesce.jobs.cluster.settings import RayCluster
 from quiesce.jobs.cluster.transfer import RelayConnection, RelayTransfer
 from quiesce.jobs.errors import JobError
 from quiesce.jobs.launcher import START_TIMEOUT_S, Launcher
-from quiesce.jobs.servers import TRAINER, ServerSpec, placeholder_url, server_at
+from quiesce.jobs.servers import TRAINER, ServerSpec, placeholder_url, server_at, sink_factory_of
+from quiesce.participants.data_plane.log_plane import LogDataPlane
 from quiesce.participants.data_plane.plane import CaptureSink
 from quiesce.participants.error_log import ThrottledLog
 from quiesce.participants.gym.client.actor import GymCoordinator
@@ -110,6 +112,7 @@ class RayLauncher(Launcher):
         shared_root = root if cluster.shared_folder else None
         self._settings = RelaySettings(token, cluster.scratch, shared_root, variables, sys.argv)
         self._shards = list[_Shard]()
+        self._appender: AppenderActor | None = None
         self._addresses, self._connections = (
             dict[str, ServerAddress](),
             dict[str, RelayConnection](),
@@ -133,8 +136,19 @@ class RayLauncher(Launcher):
         """Join the cluster, and stop all servers after the block. `sink` gets captured tokens."""
         await to_daemon(nodes.connect, self._cluster.address, self.root)
         self._own_node = ray.get_runtime_context().get_node_id()
-        app = self._network.guard(TRAINER, receiver(sink, self._settings.token))
-        async with serving(app, 0, ray.util.get_node_ip_address()) as url:
+        self._writer = sink.writer if isinstance(sink, LogDataPlane) else None
+        async with contextlib.AsyncExitStack() as stack:
+            url = ""  # Servers admit the trainer because it is in the table, even without a port.
+            if (factory := sink_factory_of(sink)) is None:
+                app = self._network.guard(TRAINER, receiver(sink, self._settings.token))
+                listener = serving(app, 0, ray.util.get_node_ip_address())
+                url = await stack.enter_async_context(listener)
+            else:
+                runtime_env = self._cluster.actor_options.get("runtime_env")
+                self._appender = AppenderActor(self._writer, self._own_node, runtime_env)
+                stack.push_async_callback(self._appender.stop)
+                queue = factory if self._writer is None else None
+                self._settings = evolve(self._settings, appender=self._appender.handle, queue=queue)
             self._addresses = {TRAINER: ServerAddress(TRAINER, url)}
             try:
                 yield self
@@ -150,6 +164,8 @@ class RayLauncher(Launcher):
         """
         await to_daemon(shutil.rmtree, self.root / CACHES, True)  # A killed trainer leaves them.
         await self._add(self._specs)
+        if self._appender is not None:
+            await self._appender.check()
         try:
             await self.gym.until_up(REACH_TIMEOUT_S)
         except Unavailable as error:
@@ -157,7 +173,8 @@ class RayLauncher(Launcher):
             raise JobError(f"{error.detail}. {advice}") from error
 
     def participant(self) -> Gym:
-        return ClusterGym([self.gym])
+        # Other planes than the log are read in the pause, and need the checked reports by then.
+        return Gym([self.gym]) if self._writer is None else ClusterGym([self.gym])
 
     async def notices(self) -> list[Notice]:
         return [await to_daemon(ray_drain)]
@@ -377,6 +394,8 @@ class RayLauncher(Launcher):
                 if shard.connection is not None:
                     self._addresses |= {name: shard.addresses[name] for name in shard.names}
                     self._connections |= dict.fromkeys(shard.names, shard.connection)
+            if self._appender is not None:
+                self._appender.admit({connection.id for connection in self._connections.values()})
             await self._network.refresh()
             table: Any = ray.put(self._addresses)
             sends = [to.relay.set_addresses(version, table) for to in {*self._connections.values()}]

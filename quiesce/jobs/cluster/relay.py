@@ -11,6 +11,7 @@ import socket
 import sys
 import time
 from collections.abc import Mapping, Sequence
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -21,15 +22,17 @@ from quiesce.fsm.ports.daemons import to_daemon
 from quiesce.fsm.ports.secrets import bearer
 from quiesce.fsm.ports.store import FileEntry
 from quiesce.jobs import worker_monitor
+from quiesce.jobs.cluster import rows
 from quiesce.jobs.cluster.network import NodeNetwork, ServerAddress
 from quiesce.jobs.errors import JobError
 from quiesce.jobs.interpreter import InterpreterSettings
 from quiesce.jobs.local_launcher import SupervisorProcess
-from quiesce.jobs.servers import ServerContext, ServerSpec, placeholder_url
+from quiesce.jobs.servers import ServerContext, ServerSpec, SinkFactory, placeholder_url
 from quiesce.participants import open_files
 from quiesce.participants.gym.client import fan_out, tls
 from quiesce.participants.gym.client.connections import MinimalClient
 from quiesce.participants.gym.client.failover import READ_TIMEOUT_S
+from quiesce.participants.gym.client.ray_handle import RemoteActor
 from quiesce.participants.sandbox.port import SandboxError
 from quiesce.participants.sandbox.scratch import LockedFolder, Scratch
 from quiesce.storage.bucket.tails import Tail
@@ -49,6 +52,8 @@ class RelaySettings:
     Attributes:
         shared_root: The trainer's root if the nodes have it too, and otherwise None.
         argv: The trainer's command line, which its script may parse when a worker imports it.
+        appender: The handle of the `Appender`, unless the data plane is in the trainer's memory.
+        queue: How policy servers open the job's TransferQueue, if it has one.
     """
 
     token: str = field(repr=False)
@@ -57,6 +62,8 @@ class RelaySettings:
     environment: Mapping[str, str] = field(repr=False)
     argv: Sequence[str] = field(repr=False)
     interpreter: InterpreterSettings = field(factory=InterpreterSettings)
+    appender: Any = None
+    queue: SinkFactory | None = field(default=None, repr=False)
 
 
 def actor_name(relay_id: str) -> str:
@@ -109,11 +116,20 @@ class Relay:
             for spec in specs
         }
         unused = NodeNetwork(folder.path, relay_id, settings.token)  # A used one cannot be pickled.
+        sink_factory = None
+        if settings.appender is not None:
+            appender = RemoteActor(settings.appender, "the appender")
+            forwarder = rows.RowForwarder(relay_id, appender.append)
+            await self._stack.enter_async_context(forwarder.listening(folder.path))
+            sink_factory = partial(rows.open_sink, folder.path, settings.queue)
         context = ServerContext(
-            settings.shared_root or self._root, unused, settings.token,
+            settings.shared_root or self._root,
+            unused,
+            settings.token,
             has_private_root=settings.shared_root is None,
             is_on_cluster=True,
-        )  # fmt: skip
+            sink_factory=sink_factory,
+        )
         self._supervisor = SupervisorProcess(specs, context, settings.interpreter)
         self._stack.push_async_callback(self._supervisor.stop)
         self._host = ray.util.get_node_ip_address()

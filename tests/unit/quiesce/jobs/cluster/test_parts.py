@@ -4,8 +4,8 @@ import pytest
 
 from quiesce import Aborted, Config, Engine, FolderStore, Participant, Saved
 from quiesce.fsm.ports.store import FileEntry
-from quiesce.jobs.cluster.parts import ClusterDataPlanePart
-from quiesce.participants.data_plane.memory import MemoryDataPlane
+from quiesce.participants.data_plane.log_participant import LogPart
+from quiesce.participants.data_plane.log_plane import LogDataPlane
 from quiesce.participants.data_plane.plane import CAPTURE
 
 
@@ -36,13 +36,14 @@ class Gym(Participant):
 
 
 async def save(store, release_at="cut", **options):
-    plane = MemoryDataPlane()
-    parts = [Gym(plane, **options), ClusterDataPlanePart(plane)]
+    plane = LogDataPlane(store.root)
+    parts = [Gym(plane, **options), LogPart(plane)]
     engine = Engine(Config(release_at=release_at), store, parts)
     try:
         return await engine.save()
     finally:
         await engine.close()
+        await plane.close()
 
 
 @pytest.mark.parametrize("release_at", ["cut", "publish"])

@@ -1,0 +1,82 @@
+"""Runs the `Appender` on the trainer's node, and tells it which relays are current (C11)."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import Iterable
+from typing import Any
+
+import ray
+from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
+
+from quiesce.fsm.ports.daemons import to_daemon
+from quiesce.fsm.ports.logs import logger
+from quiesce.fsm.ports.outcome import Unavailable
+from quiesce.jobs.cluster.rows import Appender
+from quiesce.jobs.errors import JobError
+from quiesce.participants.error_log import ThrottledLog
+from quiesce.participants.gym.client.client import cancel_all
+from quiesce.participants.gym.client.ray_handle import RemoteActor
+from quiesce.storage.parts.shared_log import LogWriter
+
+ADMIT_EVERY_S = 1.0
+
+
+class AppenderActor:
+    """The trainer's handle on the appender, which Ray restarts whenever it dies."""
+
+    def __init__(self, writer: LogWriter | None, node: str, runtime_env: object) -> None:
+        actor_class: Any = ray.remote(Appender)
+        self.handle = actor_class.options(
+            num_cpus=0,  # A head often has none.
+            max_restarts=-1,
+            scheduling_strategy=NodeAffinitySchedulingStrategy(node, soft=False),
+            runtime_env=runtime_env,
+        ).remote(writer)
+        self._remote = RemoteActor(self.handle, "the appender")
+        self._writer = writer
+        self._relays: list[str] = []
+        self._changed = asyncio.Event()
+        self._admitting = asyncio.create_task(self._keep_admitting())
+
+    async def check(self) -> None:
+        """Wait until the appender runs and has found the job's folder. Raises JobError."""
+        await to_daemon(self._create_folder)
+        try:
+            await self._remote.check_folder()
+        except (Unavailable, OSError) as error:
+            raise JobError(
+                f"The Ray actor that writes the job's tokens could not start: {error}\nRay's "
+                "workers on the trainer's node need quiesce, and access to the job's folder. Run "
+                "the trainer as Ray's user, and in its container."
+            ) from None
+
+    def _create_folder(self) -> None:
+        if self._writer is not None:
+            with self._writer.opened_folder(create=True):
+                pass
+
+    def admit(self, relays: Iterable[str]) -> None:
+        self._relays = list(relays)
+        self._changed.set()
+
+    async def _keep_admitting(self) -> None:
+        """Send the relays when they change, and also regularly, because a restart forgets them."""
+        errors = ThrottledLog(logger("quiesce.job"))
+        while True:
+            self._changed.clear()
+            try:
+                await self._remote.admit(self._relays)
+            except Unavailable as error:
+                then = "Rollouts wait until Ray has restarted it."
+                errors.record("The actor that writes the job's tokens is down", error, then)
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(ADMIT_EVERY_S):
+                    await self._changed.wait()
+
+    async def stop(self) -> None:
+        try:
+            await cancel_all([self._admitting])
+        finally:
+            ray.kill(self.handle)

@@ -1,0 +1,58 @@
+"""Checks the TransferQueue that a job was given as its data plane."""
+
+from __future__ import annotations
+
+import contextlib
+import sys
+import threading
+from collections.abc import Iterator
+
+from quiesce.jobs.cluster.settings import RayCluster
+from quiesce.jobs.errors import JobError
+from quiesce.participants.data_plane.participant import DataPlanePart
+
+_IN_USE = threading.Lock()  # All planes of a process are connected to the same queue.
+
+
+def queue_part(data_plane: object, cluster: RayCluster | None) -> DataPlanePart:
+    """Return the participant that saves `Job(data_plane=...)`. Raises ValueError."""
+    wrong_type = ValueError(
+        "data_plane must be what start() or connect() of quiesce.transfer_queue returns, or a "
+        f"TransferQueue or TransferQueueRows of that, not {data_plane!r:.80}."
+    )
+    if "transfer_queue" not in sys.modules:
+        raise wrong_type
+    from quiesce.participants.transfer_queue.participant import TransferQueue, TransferQueueRows
+    from quiesce.participants.transfer_queue.plane import TransferQueuePlane
+
+    part = data_plane
+    if isinstance(part, TransferQueuePlane):
+        part = TransferQueueRows(part)
+    if not isinstance(part, TransferQueue | TransferQueueRows):
+        raise wrong_type
+    if not isinstance(part.plane, TransferQueuePlane):
+        raise wrong_type
+    if part.plane._loop.is_closed():
+        raise ValueError("data_plane has been closed. Get another one from start() or connect().")
+    if (backend := part.plane.topology.backend) != "SimpleStorage":
+        raise ValueError(f"A job needs a TransferQueue with SimpleStorage, not with {backend}.")
+    if isinstance(part, TransferQueue) and cluster is not None and not cluster.shared_folder:
+        raise ValueError(
+            "TransferQueue's own checkpoint needs a folder that all nodes share. Pass the plane "
+            "itself as data_plane, or pass cluster=RayCluster(shared_folder=True)."
+        )
+    return part
+
+
+@contextlib.contextmanager
+def reserving_queue() -> Iterator[None]:
+    """Keep this process's other jobs out of its queue. Raises JobError if one is using it."""
+    if not _IN_USE.acquire(blocking=False):
+        raise JobError(
+            "Another job is using this TransferQueue, and the two would overwrite each other's "
+            "rows. End that job first, or leave out data_plane."
+        )
+    try:
+        yield
+    finally:
+        _IN_USE.release()
