@@ -63,7 +63,8 @@ class LogPart(DataPlanePart):
                 index_name(partition), rows, self._restored.pop(partition, None)
             )
             for key in stale:
-                write(key, msgspec.to_builtins(rows[key].record))
+                # `to_builtins` would keep tuples, which take the writer much longer to check.
+                write(key, msgspec.json.decode(msgspec.json.encode(rows[key].record)))
             segments.update(chain.from_iterable(map(attrgetter("segments"), rows.values())))
         for segment in sorted(segments, key=attrgetter("file.path")):
             self.plane.reader.link_into(cast("PartFolder", part), segment)
