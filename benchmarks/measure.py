@@ -116,7 +116,7 @@ def reading_floor_s(files: list[Path]) -> float:
             data = path.read_bytes()
             hashlib.sha256(data)
             for line in data.splitlines():
-                json.loads(line)
+                json.loads(line.removeprefix(b"#"))
 
     return median_of(read)
 

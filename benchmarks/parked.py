@@ -58,7 +58,7 @@ async def _measured(trainer: Job, fleet: Fleet, made_of: Template) -> tuple[floa
     floor_s = writing_floor_s(trainer.root.parent, size_bytes)
     await fleet.begin([f"new{n}" for n in range(max(1, fleet.size.rollouts // 100))])
     second = await trainer.save()
-    reading_s = reading_floor_s([file for file in second.files if file.suffix == ".jsonl"])
+    reading_s = reading_floor_s([file for file in second.files if file.suffix != ".json"])
     park_all(fleet, made_of, ())  # free these rollouts before the restore loads them again
     restore = await restored(trainer, fleet.size)
     return (

@@ -17,6 +17,7 @@ from benchmarks.measure import (
     Memory,
     Stretch,
     cpu_s_of,
+    file_sizes,
     reading_floor_s,
     watched,
     writing_floor_s,
@@ -66,7 +67,7 @@ class Save:
     Attributes:
         cpu_s: The CPU time during the pause, by process id.
         serving_stall_s: The longest stall of the event loop before the pause.
-        new_bytes: The size of the files that no earlier snapshot has.
+        new_bytes: How many of its bytes no earlier snapshot has.
     """
 
     saved: Saved
@@ -74,11 +75,7 @@ class Save:
     serving_stall_s: float
     whole: Stretch
     folder: Path
-
-    @property
-    def new_bytes(self) -> int:
-        found = (file.stat() for file in self.folder.rglob("*") if file.is_file())
-        return sum(status.st_size for status in found if status.st_nlink == 1)
+    new_bytes: int
 
     @property
     def files(self) -> list[Path]:
@@ -115,6 +112,7 @@ class Job:
         )
 
     async def save(self) -> Save:
+        before = file_sizes(*self.root.glob("snapshot_*"))
         async with watched() as stretch:
             self.stopwatch.watched = stretch
             saved = await self.engine.save()
@@ -122,7 +120,8 @@ class Job:
             raise RuntimeError(f"The measured save did not succeed: {saved}")
         folder = self.root / saved.snapshot
         watch = self.stopwatch
-        return Save(saved, watch.cpu_s, watch.serving_stall_s, stretch, folder)
+        new = sum(size - before.get(file, 0) for file, size in file_sizes(folder).items())
+        return Save(saved, watch.cpu_s, watch.serving_stall_s, stretch, folder, new)
 
     async def close(self) -> None:
         await self.fleet.stop()
@@ -156,7 +155,7 @@ async def growth(sizes: Sequence[Size], repeats: int) -> list[Table]:
             pauses.rows.append((size.rollouts, *await _after_one_percent(trainer, repeats)))
             last = await trainer.save()
             restore = await restored(trainer, size)
-            reading_s = reading_floor_s([file for file in last.files if file.suffix == ".jsonl"])
+            reading_s = reading_floor_s([file for file in last.files if file.suffix != ".json"])
         row = (
             size_bytes / 1e6,
             first.saved.pause_s * MS,

@@ -34,7 +34,7 @@ from quiesce.participants.controller.state import (
 from quiesce.participants.controller.training_rows import owner_of
 from quiesce.participants.data_plane.participant import INSPECTED
 from quiesce.participants.data_plane.plane import CAPTURE
-from quiesce.storage.format import names as file_names
+from quiesce.storage.parts.part import has_records
 
 SETTLE_S = 5.0
 INDEX = "index"  # {"records": {name: how many}, "counts": {...}}
@@ -280,7 +280,7 @@ def _write(part: PartWriter, records: Records, documents: Mapping[str, Any]) -> 
 def _read(saved: SavedPart) -> tuple[_Index, dict[str, list[Any]]]:
     """Return the index and all records that it lists. Raise ValueError if one is missing."""
     files = {entry.path.rpartition("/")[2] for entry in saved.files()}
-    if f"{INDEX}.json" in files or bookkeeping.NAME not in map(file_names.records_in, files):
+    if f"{INDEX}.json" in files or not has_records(saved, bookkeeping.NAME):
         index = strict.read(_Index, saved.document(INDEX), f"{INDEX}.json")
         records = {name: list(saved.records(name)) for name in index.records}
     else:

@@ -22,7 +22,7 @@ from quiesce.participants.data_plane.packed import PackedRow
 from quiesce.participants.data_plane.plane import TRAIN, Tag
 from quiesce.participants.data_plane.tokens import Chunk
 from quiesce.storage.format.jsontext import loads
-from quiesce.storage.parts.part import SavedFolder, reject
+from quiesce.storage.parts.part import SavedFolder, has_records, reject
 
 T = TypeVar("T")
 
@@ -79,8 +79,7 @@ class SavedRows:
 
         Snapshots of earlier releases lack the file of shared token ids.
         """
-        files = (f"/{name}.jsonl", f"/{name}.index.jsonl")
-        return any(entry.path.endswith(files) for entry in self.saved.files())
+        return has_records(self.saved, name)
 
     @property
     def is_logged(self) -> bool:

@@ -57,8 +57,7 @@ from quiesce.participants.gym.servers.resource import sessions
 from quiesce.participants.gym.servers.runs.saved import read_part as checked_agent
 from quiesce.participants.gym.shutdowns import ServerShutdowns
 from quiesce.participants.gym.versions import VersionHistory, WeightsLog
-from quiesce.storage.format import names
-from quiesce.storage.parts.part import carry_files
+from quiesce.storage.parts.part import carry_files, has_records
 
 log = logger("quiesce.gym")
 T = TypeVar("T")
@@ -853,17 +852,15 @@ def _summarize_part(saved: SavedPart) -> Mapping[str, Any]:
 
 def _reports(saved: SavedPart) -> dict[str, wire.Report]:
     """Validate each server's snapshot files, and return a report of their contents by name."""
-    parts: dict[tuple[str, str], set[str | None]] = {}
-    for entry in saved.files():
-        kind, server, file = placement.split_path(entry.path)
-        parts.setdefault((kind, server), set()).add(names.records_in(file))
     reports: dict[str, wire.Report] = {}
-    for (kind, server), found in parts.items():
+    for kind, server in dict.fromkeys(
+        placement.split_path(file.path)[:2] for file in saved.files()
+    ):
+        place = f"{kind}/{server}"
         records, read_and_check = _PART_READERS.get(kind, ("", None))
-        if kind == "agent" and programs.SAVE_POINTS in found:
+        if kind == "agent" and has_records(saved, f"{place}/{programs.SAVE_POINTS}"):
             read_and_check = programs.read_part
-        if read_and_check is not None and records in found:
-            place = f"{kind}/{server}"
+        if read_and_check is not None and has_records(saved, f"{place}/{records}"):
             try:
                 _, reports[server] = read_and_check(partial(_read, saved, place))
             except ValueError as error:

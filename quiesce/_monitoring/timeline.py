@@ -118,7 +118,8 @@ def spans_to_json(trace: Trace | None) -> list[dict[str, Any]]:
     first_s = min((span.at_s for span in found), default=0.0)
     found.sort(key=lambda span: (span.at_s, depth(span), -span.took_s))
     return [
-        asdict(span) | {"at_s": round(span.at_s - first_s, 6), "took_s": round(span.took_s, 6)}
+        asdict(span, filter=lambda field, value: value != field.default)
+        | {"at_s": round(span.at_s - first_s, 6), "took_s": round(span.took_s, 6)}
         for span in found
     ]
 

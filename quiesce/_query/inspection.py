@@ -68,8 +68,8 @@ OURS: dict[str, type[Participant]] = {
 # Paths that only the built-in participants write. A third-party participant may use the same name.
 OUR_FILES = {
     "gym": re.compile(r"gym/(agent|policy|resource)/"),
-    "controller": re.compile(r"controller/(index\.json|bookkeeping[.-])"),
-    "data_plane": re.compile(r"data_plane/(train|capture|transfer_queue)"),
+    "controller": re.compile(r"controller/(index\.json|bookkeeping[.-]|records-)"),
+    "data_plane": re.compile(r"data_plane/(train|capture|transfer_queue|records-)"),
     "local_rollouts": re.compile(r"local_rollouts/schedule\.json"),
 }
 Inspect = Callable[[SavedPart], Mapping[str, Any]]

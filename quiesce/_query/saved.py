@@ -44,8 +44,8 @@ from quiesce.participants.local.exchange import exported
 from quiesce.participants.rollouts.journal import Kind
 from quiesce.participants.transfer_queue.contents import CHECKPOINT
 from quiesce.storage.folder.reader import open_snapshot, read_manifest
-from quiesce.storage.format import names
 from quiesce.storage.format.manifest import Manifest, check_formats
+from quiesce.storage.parts.part import has_records
 
 # -- training rows and token-capture rows --------------------------------------------------------
 
@@ -130,12 +130,9 @@ def _servers_with(gym: SavedPart, kind: str, records: str) -> list[_ServerFolder
     third-party server may save in another format.
     """
     files = (placement.split_path(entry.path) for entry in gym.files())
-    found = {
-        name
-        for file_kind, name, file in files
-        if (file_kind, names.records_in(file)) == (kind, records)
-    }
-    return [_ServerFolder(gym, kind, name) for name in sorted(found)]
+    servers = sorted({name for file_kind, name, _ in files if file_kind == kind})
+    found = (name for name in servers if has_records(gym, f"{kind}/{name}/{records}"))
+    return [_ServerFolder(gym, kind, name) for name in found]
 
 
 def _saved_sessions(server: _ServerFolder) -> Iterator[dict[str, Any]]:

@@ -94,6 +94,8 @@ class Runtime:
                 f"not {store!r:.80}."
             )
         self.root = root
+        if isinstance(store, FolderStore):
+            store._saves_often = True
         self.launcher, self._plane_part = BACKEND.get()(store, root, specs, cluster)
         self._has_queue = data_plane is not None
         if self._has_queue:

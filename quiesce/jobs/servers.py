@@ -211,6 +211,7 @@ class ServerSpec:
         os.environ.update(self.environment)
         build: Callable[[str, ServerContext], ControlPlane] = loads(self.builder)
         app = build(self.name, context)
+        app.gate.expect_frequent_saves()
         if context.has_private_root:
             app.gate.use_private_root()
         return app

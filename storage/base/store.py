@@ -640,7 +640,10 @@ class BaseStore(Store, Generic[D]):
         for snapshot in old:
             self._root.check_newest()
             log.info("pruning %s", snapshot)
-            self._root.delete_folder(snapshot, durably=True)
+            self._delete(snapshot)
+
+    def _delete(self, snapshot: str) -> None:
+        self._root.delete_folder(snapshot, durably=True)
 
     def _verified_at_open(self) -> str | None:
         """Verify the newest snapshot that `open` found, and return its id if it is safely on disk.

@@ -353,7 +353,7 @@ class BucketRoot(Root):
         try:
             yield folder
         finally:
-            self._delete(folder)
+            self.delete_trash(folder)
 
     def _fetch_pack(self, name: str, packs: Path) -> None:
         """Download a pack into the folder `packs`, if it exists."""

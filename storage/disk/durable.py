@@ -287,6 +287,13 @@ def link(fd: int, name: str, directory_fd: int) -> bool:
     return True
 
 
+def is_linked_as(fd: int, name: str, directory_fd: int) -> bool:
+    """Return whether a directory is known to hold this open file under `name`."""
+    with contextlib.suppress(OSError):
+        return os.path.samestat(os.lstat(name, dir_fd=directory_fd), os.fstat(fd))
+    return False
+
+
 def read_open_file(fd: int, path: object, limit_bytes: int = sys.maxsize) -> Iterator[bytes]:
     """Yield an open file's content in chunks, from the beginning up to `limit_bytes`."""
     offset = 0
@@ -296,10 +303,11 @@ def read_open_file(fd: int, path: object, limit_bytes: int = sys.maxsize) -> Ite
             offset += len(chunk)
 
 
-def has_name(fd: int) -> bool:
-    """Return whether an open file is known to have a name, which linking it again requires."""
+def is_named_file(fd: int, size_bytes: int) -> bool:
+    """Return whether an open file has at least this size, and a name, which linking requires."""
     with contextlib.suppress(OSError):
-        return os.fstat(fd).st_nlink > 0
+        status = os.fstat(fd)
+        return status.st_nlink > 0 and status.st_size >= size_bytes
     return False
 
 
@@ -365,10 +373,10 @@ def open_file(name: str, directory_fd: int) -> int:
 
 
 def is_own_file(fd: int, size_bytes: int) -> bool:
-    """Return whether this is a file of that size whose mode this process may set."""
+    """Return whether this is a file of at least that size whose mode this process may set."""
     status = os.fstat(fd)
     is_own = status.st_uid == os.geteuid()
-    return is_own and stat.S_ISREG(status.st_mode) and status.st_size == size_bytes
+    return is_own and stat.S_ISREG(status.st_mode) and status.st_size >= size_bytes
 
 
 def read_file(path: Path | str, limit_bytes: int, directory_fd: int | None = None) -> bytes:
@@ -393,6 +401,16 @@ def remove_below(root: Path, parts: tuple[str, ...]) -> None:
         error_context("delete", root.joinpath(*parts)),
     ):
         os.unlink(parts[-1], dir_fd=fd)
+
+
+def remove_empty_below(root: Path, parts: tuple[str, ...]) -> None:
+    """Delete the directory `root/parts...` if it is empty, without following a link."""
+    with (
+        closing(open_below(root, parts[:-1])) as fd,
+        error_context("delete", root.joinpath(*parts)),
+        _ignoring((errno.ENOTEMPTY, errno.EEXIST)),
+    ):
+        os.rmdir(parts[-1], dir_fd=fd)
 
 
 def stat_path(path: Path) -> os.stat_result:

@@ -82,17 +82,29 @@ def set_modes(path: Path, mode: int, opened_fd: int | None = None) -> None:
         durable.set_fd_mode(fd, mode)
 
 
-def fsync_tree(path: Path, skip: Collection[str] = ()) -> None:
-    """Fsync `path` and every directory below it, except for its children named in `skip`."""
-    run_all(directory_fsyncs(path, skip=skip))
+def fsync_tree(path: Path) -> None:
+    """Fsync `path` and every directory below it."""
+    run_all(directory_fsyncs(path))
 
 
-def directory_fsyncs(
-    path: Path, *others: Path, skip: Collection[str] = ()
-) -> list[Callable[[], None]]:
-    """Return one fsync function for each of `path`, the directories below it, and `others`."""
-    below = (directory for _, directory, _ in _walk(path, skip=skip))
-    return [partial(durable.fsync_directory, directory) for directory in (*below, *others)]
+def directory_fsyncs(path: Path) -> list[Callable[[], None]]:
+    """Return one fsync function for `path`, and one for each directory below it."""
+    return [partial(durable.fsync_directory, directory) for _, directory, _ in _walk(path)]
+
+
+def subfolders(path: Path, skip: Collection[str] = ()) -> dict[str, set[str]]:
+    """Return the names of each directory's subdirectories, by relative path, deepest first.
+
+    The key of `path` itself is "". Its children that are named in `skip` are left out.
+    """
+    found: dict[str, set[str]] = {
+        "/".join(directory.parts[len(path.parts) :]): set()
+        for _, directory, _ in _walk(path, skip=skip)
+    }
+    for folder in filter(None, found):
+        parent, _, name = folder.rpartition("/")
+        found[parent].add(name)
+    return found
 
 
 def files_below(
@@ -101,7 +113,7 @@ def files_below(
     """Return the size in bytes of every file below `path`, by relative path.
 
     A symlink, FIFO or other special file raises OSError if `strict`, and is otherwise listed as
-    `NOT_A_FILE`. `opened_fd` is as for `set_modes`, and `skip` as for `fsync_tree`.
+    `NOT_A_FILE`. `opened_fd` is as for `set_modes`, and `skip` as for `subfolders`.
     """
     found = (
         file for files, _, _ in _walk(path, opened_fd, strict=strict, skip=skip) for file in files

@@ -5,7 +5,10 @@ from __future__ import annotations
 import asyncio
 import errno
 import hashlib
+import threading
 from collections.abc import Awaitable, Callable, Mapping, MutableSet
+from functools import partial
+from itertools import count
 from pathlib import Path
 from typing import Any, Self
 
@@ -19,14 +22,15 @@ from quiesce.storage.disk import durable, tree
 from quiesce.storage.disk.tree import run_all
 from quiesce.storage.folder.reader import manifest_bytes
 from quiesce.storage.folder.root import Root
+from quiesce.storage.folder.spare import Spare
 from quiesce.storage.format import names
 from quiesce.storage.format.jsontext import line
-from quiesce.storage.parts.log import SegmentedRecords, SegmentWriter
-from quiesce.storage.parts.part import PartFolder
+from quiesce.storage.parts.log import SMALL_BYTES, RecordBatch, RecordLog
+from quiesce.storage.parts.part import BUFFER_BYTES, PartFolder
 
 log = logger("quiesce.storage")
 
-MAX_LOGS = 32  # per part, because each log holds files open
+LogKey = tuple[str, int]  # a part, and how many of its writers came before in the same save
 
 POLL_EVERY_S = 1.0
 # These errors mean that the final name holds nothing, or something that is not our snapshot.
@@ -41,9 +45,12 @@ class FolderDraft(BaseDraft):
 
     Attributes:
         parts: The store's set of parts that may still be written, which it drops when it closes.
-        logs: The store's logs, shared by all snapshots, by "<part>/<name>".
+        logs: The store's logs, shared by all snapshots.
         used_logs: The keys in `logs` that this snapshot uses.
         compacted: The keys in `logs` that were already considered for compaction in this save.
+        small_bytes: Keyed records up to this size are written in full, as a plain file.
+        spare: What the folder held when it was taken over from a pruned snapshot.
+        synced_parts: The parts whose directories this process has fsynced.
         reported_parts: The parts that sealing does not look at, because their files are known to
             be as reported, and fsynced (C8).
     """
@@ -53,12 +60,15 @@ class FolderDraft(BaseDraft):
         root: Path,
         fence: Fence,
         parts: MutableSet[PartFolder],
-        logs: dict[str, SegmentedRecords],
+        logs: dict[LogKey, RecordLog],
     ) -> None:
         super().__init__(fence)
         self.root, self.parts, self.logs = root, parts, logs
-        self.used_logs: set[str] = set()
-        self.compacted: set[str] = set()
+        self.used_logs: set[LogKey] = set()
+        self.compacted: set[LogKey] = set()
+        self.small_bytes = SMALL_BYTES
+        self.spare = Spare()
+        self.synced_parts: set[str] = set()
         self.reported_parts = frozenset[str]()
 
     @property
@@ -80,10 +90,18 @@ class FolderDraft(BaseDraft):
         return tree.files_below(self.path, skip=self.reported_parts) | reported
 
     def write_manifest(self, data: bytes) -> None:
-        """Write the manifest, then fsync all directories of the draft."""
+        """Write the manifest, then fsync the directories that are not known to be durable."""
         durable.write_file(self.path / names.MANIFEST, data)
         durable.crash_point("manifest_written")
-        tree.fsync_tree(self.path, self.reported_parts)
+        # A third-party server's folder is fsynced here too, in case its writer has not done so.
+        logs = (file.path for file in self.files if names.segment_of(file.path))
+        synced = self.synced_parts | {path.rpartition("/")[0] for path in logs}
+        due = [
+            self.path / folder
+            for folder, children in tree.subfolders(self.path, self.reported_parts).items()
+            if not self.spare.is_durable(folder, children, is_synced=folder in synced)
+        ]
+        run_all([partial(durable.fsync_directory, folder) for folder in due])
         durable.crash_point("sealed")
 
 
@@ -97,8 +115,10 @@ class FolderPart(PartFolder):
     def __init__(self, draft: FolderDraft, part: str) -> None:
         super().__init__(draft.root, draft.name, part)
         self._draft = draft
-        self._logs: list[SegmentedRecords] = []
-        self._writing: dict[SegmentedRecords, SegmentWriter] = {}
+        self._log_key: LogKey | None = None
+        self._log: RecordLog | None = None
+        self._batches: dict[str, RecordBatch] = {}  # by collection, what is not in the log yet
+        self._using_log = threading.Lock()
         self._cancelled = False
 
     def keyed(
@@ -109,40 +129,51 @@ class FolderPart(PartFolder):
         `versions` has the current version of each record in the collection `name`. Unchanged
         records are reused from the previous save, or from the snapshot that `restored` describes.
         """
-        if len(self._logs) == MAX_LOGS:
-            return self._unshared(name, versions)
-        self._draft.used_logs.add(place := f"{self._part}/{name}")
-        self._logs.append(log := self._draft.logs.setdefault(place, SegmentedRecords(name)))
-        if self._cancelled:  # The log may belong to the next writer by now.
-            raise OSError(errno.ECANCELED, "writing this part was cancelled", place)
-        if restored is not None:
-            log.continue_from(restored)
+        self._check_not_cancelled()
+        path = self._checked_path(f"{name}.jsonl")
+        if name in self._batches:
+            raise FileExistsError(errno.EEXIST, "this part already has these records", path)
+        self._batches[name] = batch = RecordBatch()
 
         def write(key: str, record: Any) -> None:
-            writing = self._writing.get(log) or self._begin_segment(log)
-            writing.add(key, versions[key], line(record, f"{name}.jsonl"))
+            self._check_not_cancelled()
+            batch.add(key, versions[key], line(record, f"{name}.jsonl"))
+            if batch.size_bytes >= BUFFER_BYTES:
+                self._flush(name)
 
+        with self._using_log:
+            log = self._log or self._take_log()
+            records = log.collection(name, self._draft.small_bytes)
+            if restored is not None:
+                log.continue_from(name, restored)
+            return records.stale(versions), write
+
+    def _take_log(self) -> RecordLog:
+        """Take the log out of the store. Only a writer that finishes puts it back (F1.4)."""
+        keys = ((self._part, number) for number in count())
+        self._log_key = key = next(key for key in keys if key not in self._draft.used_logs)
+        self._draft.used_logs.add(key)
+        self._log = log = self._draft.logs.pop(key, None) or RecordLog(self._root)
         # Compact at most once per save, so that after a precopy it stays out of the pause.
-        compact = place not in self._draft.compacted
-        self._draft.compacted.add(place)
-        return log.stale(versions, compact=compact), write
+        log.plan(compact=key not in self._draft.compacted)
+        self._draft.compacted.add(key)
+        return log
 
-    def _unshared(
-        self, name: str, versions: Mapping[str, Any]
-    ) -> tuple[list[str], Callable[[str, Any], None]]:
-        """Return all keys as needing to be written, and a function that appends to `<name>.jsonl`.
+    def _check_not_cancelled(self) -> None:
+        self._lock.check()
+        if self._cancelled:
+            raise OSError(errno.ECANCELED, "writing this part was cancelled", self._part)
 
-        It is used when records cannot be reused from the previous snapshot.
-        """
-        append = self.records(name)
-        return list(versions), lambda _, record: append(record)
-
-    def _begin_segment(self, log: SegmentedRecords) -> SegmentWriter:
-        """Return a writer for a new file of the records that changed since the last save."""
-        self._writing[log] = writing = log.writing(self.unnamed())
-        if self._cancelled:  # `_abandon` may have run meanwhile and missed this segment.
-            writing.drop()
-        return writing
+    def _flush(self, name: str) -> None:
+        """Append a collection's buffered records to the log."""
+        assert self._log is not None
+        try:
+            with self._using_log, self._lock:
+                self._log.append(name, self._batches[name])
+        except OSError:
+            self.drop()  # A caller that catches the error must not finish the part (F1.4).
+            raise
+        self._batches[name].clear()
 
     async def __aenter__(self) -> Self:
         self._draft.begin_part(self._part)
@@ -171,22 +202,20 @@ class FolderPart(PartFolder):
         except BaseException as problem:
             self._fail_part(f"closing {self.path.name} ended with {problem!r}")
             raise
+        if self._log_key is not None and self._log is not None:
+            self._draft.logs[self._log_key] = self._log
+            self._log = None
 
     def finish(self) -> tuple[FileEntry, ...]:
         """Link the shared record files into the part, fsync it, and return its entries."""
-        self._end_segments()
-        for log in self._logs:
-            log.link_into(self)
+        for name in self._batches:
+            self._flush(name)
+        if self._log is not None:
+            self._log.link_into(self, self._batches)
         files = super().finish()
-        for log in self._logs:
-            log.forget_if_small()
-        self._logs.clear()
+        if self._has_changed:
+            self._draft.synced_parts.add(self._part)
         return files
-
-    def _end_segments(self) -> None:
-        """Fsync the files of changed records, so that this and later snapshots can link them."""
-        run_all([writing.end for writing in self._writing.values()])
-        self._writing.clear()  # Dropping the last reference closes the files.
 
     def _fail_part(self, why: str) -> None:
         """Mark the whole draft as failed, and stop writing this part."""
@@ -199,36 +228,30 @@ class FolderPart(PartFolder):
         A thread that is still writing fails at its next record.
         """
         self._cancelled = True
-        abandoned = self._logs[:]
-        for log in abandoned:
-            self._draft.logs.pop(f"{self._part}/{log.name}", None)
         # Close the files in a thread, because a hung disk must not block the event loop.
-        asyncio.get_running_loop().run_in_executor(DAEMONS, self._close, abandoned)
+        asyncio.get_running_loop().run_in_executor(DAEMONS, self._close)
 
-    def _close(self, abandoned: list[SegmentedRecords]) -> None:
-        """Close all files without an fsync. The next save rewrites the `abandoned` records."""
-        for writing in list(self._writing.values()):
-            writing.drop()
+    def _close(self) -> None:
+        """Close all files without an fsync."""
         self.drop()
-        self._writing.clear()
-        for log in abandoned:
-            log.forget()
+        with self._using_log:
+            if self._log is not None:
+                self._log.close()
 
 
 class _FolderPrecopy(FolderPart):
     """Writes record files before rollouts pause. The snapshot links them later."""
 
-    def _unshared(self, *_: Any) -> tuple[list[str], Callable[[str, Any], None]]:
-        """Return no keys to write, and a function that does nothing.
-
-        Records that cannot be shared between snapshots cannot be written before the pause either.
-        """
-        return [], lambda *_: None
+    async def _end(self, error: BaseException | None) -> None:
+        self._draft.used_logs -= {self._log_key}  # The part's next writer continues this log.
+        await super()._end(error)
 
     def finish(self) -> tuple[FileEntry, ...]:
-        """Fsync the record files that were written ahead. None joins the snapshot yet."""
-        self._end_segments()
-        self._logs.clear()
+        """Append the records that were written ahead. No file joins the snapshot yet."""
+        for name in self._batches:
+            self._flush(name)
+        if self._log is not None:
+            self._log.sync_ahead()
         self.drop()
         return ()
 

@@ -411,14 +411,18 @@ class Root(BaseRoot):
         With `durably`, the rename is fsynced first. Anything that cannot be deleted now is left for
         `empty_trash` or the next start.
         """
-        trash = self._to_trash(name)
+        trash = self.retire(name) if durably else self._to_trash(name)
         if trash is None:
             return False
-        if durably:
+        self.delete_trash(trash)
+        return True
+
+    def retire(self, name: str) -> Path | None:
+        """Durably rename a folder to a trash name and return that path, or None if it is gone."""
+        if (trash := self._to_trash(name)) is not None:
             durable.fsync_root(self.path)
             durable.crash_point("pruned_to_trash")
-        self._delete(trash)
-        return True
+        return trash
 
     def _to_trash(self, name: str) -> Path | None:
         """Rename a folder to a trash name and return that path, or None if it is gone."""
@@ -430,7 +434,7 @@ class Root(BaseRoot):
         durable.crash_point("claimed")
         return trash
 
-    def _delete(self, trash: Path) -> None:
+    def delete_trash(self, trash: Path) -> None:
         """Delete a trash folder, or log the error and leave it for `empty_trash`."""
         try:
             tree.remove_tree(trash)
@@ -489,14 +493,14 @@ class Root(BaseRoot):
         try:
             durable.rename_noreplace(tried, trash)
         except OSError as error:
-            self._delete(tried)
+            self.delete_trash(tried)
             raise OSError(
                 error.errno,
                 f"folders cannot be renamed here ({error.strerror}), and publishing is one rename: "
                 f"put the snapshot root on a local or POSIX file system",
                 str(self.path),
             ) from error
-        self._delete(trash)
+        self.delete_trash(trash)
 
     def _sweep(self) -> None:
         """Delete the unpublished snapshots and the half-deleted folders of earlier processes.
@@ -513,7 +517,7 @@ class Root(BaseRoot):
         if trash := list(filter(names.is_trash, durable.names_in(self.path))):
             durable.fsync_root(self.path)
             for name in trash:
-                self._delete(self.path / name)
+                self.delete_trash(self.path / name)
 
 
 @contextlib.contextmanager

@@ -24,19 +24,21 @@ from quiesce.fsm.ports.store import Fence, LogAccess, Publication
 from quiesce.storage.base.store import BaseStore
 from quiesce.storage.disk import durable
 from quiesce.storage.folder.access import Access
-from quiesce.storage.folder.draft import FolderDraft, Publisher
+from quiesce.storage.folder.draft import FolderDraft, LogKey, Publisher
 from quiesce.storage.folder.key import load_key
 from quiesce.storage.folder.location import root_path
 from quiesce.storage.folder.root import Root, read_records
+from quiesce.storage.folder.spare import Spare
 from quiesce.storage.format import names
 from quiesce.storage.format.manifest import normalized
-from quiesce.storage.parts.log import SegmentedRecords
+from quiesce.storage.parts.log import SMALL_BYTES, RecordLog
 from quiesce.storage.parts.part import PartFolder
 
 log = logger("quiesce.storage")
 T = TypeVar("T")
 
 CLOSE_WAIT_S = 10.0
+_MAX_REUSABLE = 16
 
 
 class DiskExecutor:
@@ -120,6 +122,7 @@ class FolderStore(BaseStore[FolderDraft]):
     _drafts = FolderDraft
     _root: Root
     reported_parts = frozenset[str]()  # A job on a cluster sets this for its drafts.
+    _saves_often = False  # A job sets this, so that its snapshots share all they can (F8.9).
 
     def __init__(
         self,
@@ -131,8 +134,10 @@ class FolderStore(BaseStore[FolderDraft]):
     ) -> None:
         path = root_path(root)
         super().__init__(Root(path, access, load_key(key, path)), keep_latest)
-        self._logs: dict[str, SegmentedRecords] = {}
-        self._unused: set[str] = set()  # logs that the last snapshot did not use
+        self._logs: dict[LogKey, RecordLog] = {}
+        self._spare: tuple[Path, Spare] | None = None
+        self._reusable: dict[str, set[str]] = {}  # by recently sealed snapshot, oldest first
+        self._unused: set[LogKey] = set()  # logs that the last snapshot did not use
         self._executor = DiskExecutor()
         self._publisher = Publisher(self._root, self._run)
 
@@ -171,7 +176,10 @@ class FolderStore(BaseStore[FolderDraft]):
         """
         for task in self._publishing:
             task.cancel()
-        if left := await self._executor.end(self._publishing, CLOSE_WAIT_S):
+        ending: list[asyncio.Task[Any]] = [*self._publishing]
+        if self._reusable:
+            ending.append(asyncio.create_task(self._run(self._drop_spare), name="prune"))
+        if left := await self._executor.end(ending, CLOSE_WAIT_S):
             log.warning(
                 "Closed the store and unlocked %s while this work was still running: %s",
                 self.root,
@@ -188,13 +196,25 @@ class FolderStore(BaseStore[FolderDraft]):
             raise FileExistsError(
                 errno.EEXIST, names.foreign_ids_message([draft.id]), str(self.root)
             )
-        durable.make_directory(draft.path, self._root.modes.directory)
+        draft.small_bytes = 0 if self._saves_often else SMALL_BYTES
+        spare, self._spare = self._spare, None
+        if spare is not None and durable.exists(spare[0]):
+            durable.rename_noreplace(spare[0], draft.path)
+            draft.spare = spare[1]
+        else:
+            durable.make_directory(draft.path, self._root.modes.directory)
         durable.crash_point("begun")
         return draft
 
     def _seal(self, draft: FolderDraft, body: Mapping[str, Any]) -> None:
         """Write the manifest, and stop caching record files that two saves in a row did not use."""
+        paths = {file.path for file in draft.files}
+        draft.spare.trim(draft.path, paths)
         super()._seal(draft, body)
+        # Only a plain folder on one host is reused. Buckets and relays fill theirs in other ways.
+        if self._saves_often and type(self._root) is Root and not self.reported_parts:
+            recent = list(self._reusable.items())[-_MAX_REUSABLE:]
+            self._reusable = dict([*recent, (draft.id, set(filter(names.is_append_only, paths)))])
         unused = self._logs.keys() - draft.used_logs
         for name in unused & self._unused:
             self._logs.pop(name, None)  # Two snapshots in a row did not use this log.
@@ -209,6 +229,28 @@ class FolderStore(BaseStore[FolderDraft]):
         self._root.empty_trash()
         super()._prune(kept_anchors, keep)
 
+    def _delete(self, snapshot: str) -> None:
+        """Delete a snapshot, except for the directories and links that the next save can reuse."""
+        wanted = self._reusable.pop(snapshot, set()) & self._reusable.get(
+            self._durable or "", set()
+        )
+        if self._spare is not None or not wanted:
+            super()._delete(snapshot)
+        elif (path := self._root.retire(snapshot)) is not None:
+            try:
+                spare = Spare.of(path)
+                # A copy would take up space, and no writer could reuse it.
+                spare.trim(path, {it for it in wanted if durable.stat_path(path / it).st_nlink > 1})
+                self._spare = path, spare
+            except OSError:
+                self._root.delete_trash(path)
+
+    def _drop_spare(self) -> None:
+        spare, self._spare = self._spare, None
+        self._reusable = {}
+        if spare is not None:
+            self._root.delete_trash(spare[0])
+
     def _begin_restore(self, chosen: str | None) -> None:
         """Begin a restore, and stop reusing the record files of earlier saves.
 
@@ -216,4 +258,5 @@ class FolderStore(BaseStore[FolderDraft]):
         """
         # Restored records may have the same keys and versions as logged ones, but other content.
         self._logs.clear()
+        self._drop_spare()
         super()._begin_restore(chosen)

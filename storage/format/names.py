@@ -26,6 +26,7 @@ _TRASH = re.compile(f"trash_(?:snapshot_{_NUMBERS}|tmp_{_NUMBERS}_[0-9a-f]{{8}})
 _PART = re.compile(r"[A-Za-z0-9_][A-Za-z0-9_.-]{0,127}")
 _MAX_DEPTH = 16
 _SEGMENT = re.compile(r"(.+?)(?:-[0-9]{6,12}|\.index)?\.jsonl")
+_LOG_SEGMENT = re.compile(r"records-([0-9a-f]{12})-([0-9]{6,12})\.log")
 LARGEST = 10**12 - 1  # the maximum incarnation and sequence in an id
 
 Order = tuple[int, int]  # (incarnation, sequence): greater is newer
@@ -181,8 +182,12 @@ def split_path(path: str) -> tuple[str, ...]:
 
 
 def is_append_only(path: str) -> bool:
-    """Return whether a snapshot's file may grow, so that its entry covers only its beginning."""
-    return path.endswith(".log")
+    """Return whether a snapshot's file may grow, so that its entry covers only its beginning.
+
+    These are the files of record logs and of the row log. A user's `train.log` is not one, because
+    code that opens it by its path would read bytes that no digest covers.
+    """
+    return path.endswith(".log") and (path.startswith("data_plane/") or bool(segment_of(path)))
 
 
 def covered_bytes(entry: FileEntry, found_bytes: int) -> int:
@@ -190,13 +195,19 @@ def covered_bytes(entry: FileEntry, found_bytes: int) -> int:
     return min(found_bytes, entry.size_bytes) if is_append_only(entry.path) else found_bytes
 
 
-def segment_name(records: str, number: int) -> str:
-    """Return the name of one of the files that hold these records: `journals-000003.jsonl`."""
-    return f"{records}-{number:06}.jsonl"
+def segment_name(log: str, number: int) -> str:
+    """Return the name of one file of a record log: `records-5f0c1a9e77b2-000003.log`."""
+    return f"records-{log}-{number:06}.log"
+
+
+def segment_of(path: str) -> tuple[str, int] | None:
+    """Return the log and number of a record log's file, or None for any other file."""
+    match = _LOG_SEGMENT.fullmatch(path.rpartition("/")[2])
+    return (match[1], int(match[2])) if match else None
 
 
 def index_name(records: str) -> str:
-    """Return the name of the index that lists these records' files and their obsolete lines."""
+    """Return the name of the index in which earlier releases list these records' files."""
     return f"{records}.index.jsonl"
 
 

@@ -1,19 +1,24 @@
 """Keyed records that snapshots share, so that unchanged records are not written again (F8).
 
-    journals-000004.jsonl   a segment, which is complete, fsynced, hashed and never appended to
-    journals.index.jsonl    the list of segments, and their dead (replaced or deleted) lines
+A writer appends the changed records of all its collections to one file, the head of its log. A save
+adds an index line, fsyncs the head, and hard-links it and the earlier segments. So every snapshot
+is self-contained, and a save needs one fsync if a record changed, and otherwise none.
 
-A segment starts as an anonymous open file, and each snapshot hard-links it. So every snapshot is
-self-contained, and a crashed process leaves no segment that a later one could mistake for valid.
+A segment starts as an anonymous open file, and only the process that created it appends to it.
 """
 
 from __future__ import annotations
 
+import errno
+import hashlib
+import secrets
 import weakref
-from collections.abc import Mapping
+from collections import Counter, defaultdict
+from collections.abc import Collection, Mapping
 from io import BytesIO
 from itertools import accumulate, compress, filterfalse, repeat
 from operator import ne
+from pathlib import Path
 from typing import Any
 
 from attrs import define, field
@@ -21,12 +26,14 @@ from attrs import define, field
 from quiesce.fsm.ports.outcome import SnapshotRejected
 from quiesce.fsm.ports.store import FileEntry, RestoredRecords
 from quiesce.storage.disk import durable
-from quiesce.storage.disk.durable import CancellableLock
 from quiesce.storage.format import names
-from quiesce.storage.parts.part import HashingWriter, PartFolder, SavedFolder
+from quiesce.storage.parts import log_index
+from quiesce.storage.parts.part import BUFFER_BYTES, Data, PartFolder, SavedFolder
 
-SMALL_BYTES = 1 << 17  # A log up to this size is rewritten for each snapshot, as one plain file.
-MAX_SEGMENTS = 8
+SMALL_BYTES = 1 << 17  # By default, a collection up to this size is rewritten as one plain file.
+SEGMENT_BYTES = 1 << 23  # A head of this size is closed. A reader holds the head in memory.
+SLACK_BYTES = 1 << 17  # Less obsolete data than this is not worth a new head.
+MAX_SEGMENTS = 12
 _UNKNOWN, _GONE = object(), object()  # sentinels that equal no version
 
 
@@ -41,13 +48,9 @@ class RecordBatch:
 
     def add(self, key: str, version: Any, line: bytes) -> None:
         """Append an encoded record to the buffer, and track its key and version."""
-        self.note(key, version, self._data.write(line))
-
-    def note(self, key: str, version: Any, length: int) -> None:
-        """Track a record's key, version and length in bytes, without buffering its content."""
         self.keys.append(key)
         self.versions.append(version)
-        self.lengths.append(length)
+        self.lengths.append(self._data.write(line))
 
     @property
     def size_bytes(self) -> int:
@@ -65,29 +68,55 @@ class RecordBatch:
         self._data.seek(0)
 
 
-@define(eq=False)
 class _Segment:
-    """An immutable file of records. `dead` maps each obsolete line's offset to its length."""
+    """An open file of records. It owns `fd`, and `restored` describes what that already holds."""
 
-    number: int
-    fd: int
-    entry: FileEntry  # as recorded when the segment was written
-    dead: dict[int, int] = field(factory=dict)
-    dead_bytes: int = 0
-    linked: bool = False
-
-    def __attrs_post_init__(self) -> None:
-        weakref.finalize(self, durable.close, self.fd)  # No thread can be reading it by then.
+    def __init__(self, name: str, fd: int, restored: FileEntry | None = None) -> None:
+        self.name = name
+        self.size_bytes = restored.size_bytes if restored else 0
+        self.unsynced_bytes = 0
+        self.is_retiring = False  # whether this save rewrites its records
+        self._restored = restored
+        self._hash = hashlib.sha256()
+        self._was_linked = False
+        self._fd = fd
+        self._close = weakref.finalize(self, durable.close, fd)  # No thread can use it by then.
 
     @property
-    def wasteful(self) -> bool:
-        """Whether this record file should be rewritten: it is mostly obsolete, or cannot be linked.
+    def is_lost(self) -> bool:
+        """Whether the file was truncated, or cannot be linked because its snapshots are deleted."""
+        return self._was_linked and not durable.is_named_file(self._fd, self.size_bytes)
 
-        It cannot be hard-linked once all of its snapshots are deleted, as after an aborted save.
-        """
-        return 2 * self.dead_bytes > self.entry.size_bytes or (
-            self.linked and not durable.has_name(self.fd)
-        )
+    def append(self, data: Data) -> None:
+        durable.write_all(self._fd, data, self.name)
+        if len(data) >= BUFFER_BYTES:
+            durable.begin_writeback(self._fd, self.size_bytes, len(data))
+        self._hash.update(data)
+        self.size_bytes += len(data)
+        self.unsynced_bytes += len(data)
+
+    def sync(self) -> None:
+        if self.unsynced_bytes:
+            durable.crash_point("file_written")
+            # Some FUSE file systems store data only when a descriptor is closed.
+            durable.fsync_and_close(durable.duplicate(self._fd, self.name), self.name)
+            self.unsynced_bytes = 0
+
+    def link_into(self, part: PartFolder) -> None:
+        self.sync()
+        entry = self._restored or FileEntry(self.name, self.size_bytes, self._hash.hexdigest())
+        copy = part.link_or_copy(self.name, self._fd, entry)
+        if copy is None:
+            self._was_linked = True
+            return
+        with durable.closing(copy):
+            if part.finish_file(self.name).sha256 != entry.sha256:
+                raise OSError(errno.EIO, "the file changed on disk after it was written", self.name)
+            if part.can_link(copy):  # NFS links only files that have a name.
+                self._close()
+                self._fd = durable.duplicate(copy, self.name)
+                self._close = weakref.finalize(self, durable.close, self._fd)
+                self._was_linked = True
 
 
 # (segment, offset, length), as a plain tuple because there is one per record.
@@ -95,38 +124,30 @@ _At = tuple[_Segment, int, int]
 
 
 class SegmentedRecords:
-    """Keyed records in immutable files (segments), which successive snapshots share.
+    """One collection of a `RecordLog`. It tracks where the newest record of each key is."""
 
-    It tracks which segment holds the newest record of each key, and is not thread-safe.
-
-    `link_into` does disk I/O. A log of at most `small_bytes` is not shared between snapshots.
-    """
-
-    def __init__(self, name: str, small_bytes: int = SMALL_BYTES) -> None:
-        self.name, self._small_bytes = name, small_bytes
-        self._at: dict[str, _At] = {}
-        self._versions: dict[str, Any] = {}  # has the same keys as `_at`
-        self._segments: list[_Segment] = []
-        self._number = 0
+    def __init__(self, small_bytes: int) -> None:
+        self._small_bytes = small_bytes
+        self._versions: dict[str, Any] = {}
+        self._lines: dict[str, bytes] = {}  # the records, as long as they are small
+        self._at: dict[str, _At] = {}  # the records otherwise
+        self._live_bytes = Counter[_Segment]()
+        self._edges = defaultdict[_Segment, set[int]](set)  # of the ranges that hold live records
+        self._indexed: dict[_Segment, set[int]] = {}  # the edges according to the head's index
 
     def stale(
-        self,
-        versions: Mapping[str, Any],
-        dirty_keys: dict[str, None] | None = None,
-        *,
-        compact: bool = False,
+        self, versions: Mapping[str, Any], dirty_keys: dict[str, None] | None = None
     ) -> list[str]:
-        """Return the keys that must be written, because no segment has their current version.
+        """Return the keys that must be written, because they changed or are being compacted.
 
         Args:
             versions: The current version of every record. Keys that it lacks are dropped.
             dirty_keys: The keys that may be new, changed or deleted, or None to check all. It is
                 updated in place to hold only the keys that are still stale.
-            compact: Also return the keys in segments that are due for compaction.
         """
         if dirty_keys is None:
             dirty_keys = dict.fromkeys(self._changed(versions))
-        elif not self._at:  # Nothing was written yet, or the log was reset.
+        elif not self._versions:  # Nothing was written yet, or the log was reset.
             dirty_keys.update(dict.fromkeys(versions))
         # Avoid a Python-level loop, because there may be hundreds of thousands of keys.
         known = map(self._versions.get, dirty_keys, repeat(_UNKNOWN))
@@ -135,14 +156,12 @@ class SegmentedRecords:
         )
         stale = dict.fromkeys(key for key in differ if key in versions)
         for key in differ:
-            if key not in versions and key in self._at:
+            if key not in versions and key in self._versions:
                 self._drop(key)
         dirty_keys.clear()
         dirty_keys.update(stale)
-        if compact and (to_compact := self._segments_to_compact()):
-            stale |= dict.fromkeys(
-                key for key, at in self._at.items() if at[0].number in to_compact
-            )
+        if any(segment.is_retiring for segment in self._live_bytes):
+            stale |= dict.fromkeys(key for key, at in self._at.items() if at[0].is_retiring)
         return list(stale)
 
     def _changed(self, versions: Mapping[str, Any]) -> list[str]:
@@ -154,154 +173,222 @@ class SegmentedRecords:
             changed += filterfalse(versions.__contains__, self._versions)
         return changed
 
-    def _segments_to_compact(self) -> frozenset[int]:
-        """Return the numbers of the record files to merge into a new one.
+    @property
+    def _is_plain(self) -> bool:
+        return bool(self._small_bytes) and not self._at
 
-        Files that are mostly obsolete or cannot be hard-linked are always merged. If there are too
-        many files, the two smallest are merged too. More follow in order of size, until one is much
-        larger than those before it combined. This way an unchanged record is rewritten only a few
-        times, however many saves there are.
-        """
-        to_compact = {segment.number for segment in self._segments if segment.wasteful}
-        if len(self._segments) >= MAX_SEGMENTS:
-            by_size = sorted(self._segments, key=lambda segment: segment.entry.size_bytes)
-            smaller_bytes = by_size[1].entry.size_bytes
-            for segment in by_size:
-                if segment.entry.size_bytes > smaller_bytes:
-                    break
-                to_compact.add(segment.number)
-                smaller_bytes += segment.entry.size_bytes
-        return frozenset(to_compact)
+    def _hold(self, batch: RecordBatch) -> bool:
+        """Take the records into memory if the collection stays small, or else return False."""
+        size_bytes = batch.size_bytes + sum(map(len, self._lines.values()))
+        if not self._is_plain or size_bytes > self._small_bytes:
+            return False
+        self._lines.update(
+            zip(batch.keys, map(BytesIO(batch.data).read, batch.lengths), strict=True)
+        )
+        self._versions.update(zip(batch.keys, batch.versions, strict=True))
+        return True
 
-    def continue_from(self, restored: RestoredRecords) -> None:
-        """Reuse the restored snapshot's record files, so that the next save writes only changes.
-
-        Nothing happens if this object already has record files. If the restored files cannot be
-        used, all records are written again (F8.7).
-        """
-        if self._segments or not isinstance(restored.saved, SavedFolder):
-            return
-        segments: dict[str, _Segment] = {}
-        try:
-            for file, dead in restored.saved.segments(restored.name).items():
-                fd, entry = restored.saved.open_file(file)
-                self._number += 1
-                segment = _Segment(self._number, fd, entry, dead, sum(dead.values()), linked=True)
-                if not durable.is_own_file(fd, entry.size_bytes):
-                    return
-                segments[entry.path] = segment
-        except (OSError, SnapshotRejected):
-            return
-        live_bytes = {
-            path: loaded.entry.size_bytes - loaded.dead_bytes for path, loaded in segments.items()
-        }
-        used = [segment for path, segment in segments.items() if live_bytes[path]]
-        for _, location in restored.records.values():
-            live_bytes[location.path] -= location.length
-        if any(live_bytes.values()):  # A line without a key could never be marked as dead.
-            return
-        self._segments = used
-        for key, (version, (path, offset, length)) in restored.records.items():
-            self._at[key], self._versions[key] = (segments[path], offset, length), version
-
-    def writing(self, fd: int) -> SegmentWriter:
-        """Return a writer for a new file of changed records. `fd` is an open anonymous file."""
-        self._number += 1
-        return SegmentWriter(self, self._number, fd)
-
-    def _add_segment(self, segment: _Segment, written: RecordBatch) -> None:
-        """Register a finished record file, and mark older copies of its records as obsolete.
-
-        `written` has the key, version and length of each of its records.
-        """
-        if written.keys:
-            self._segments.append(segment)
-        for key in self._at.keys() & written.keys:
+    def _append(self, head: _Segment, batch: RecordBatch) -> None:
+        """Write the records to `head`, after those that were held in memory."""
+        if self._lines:
+            held = RecordBatch()
+            for key, line in self._lines.items():
+                held.add(key, self._versions[key], line)
+            self._lines = {}
+            self._append(head, held)
+        for key in self._at.keys() & batch.keys:
             self._drop(key)
-        begins = accumulate(written.lengths, initial=0)
-        places = zip(repeat(segment), begins, written.lengths, strict=False)
-        self._at.update(zip(written.keys, places, strict=True))
-        self._versions.update(zip(written.keys, written.versions, strict=True))
-
-    def link_into(self, part: PartFolder) -> None:
-        """Hard-link or copy all record files into a participant's folder of a snapshot.
-
-        If there are several files, or some records were since replaced or deleted, an index file is
-        added. It tells readers which files to read and which lines to skip.
-        """
-        alone = len(self._segments) <= 1 and not any(segment.dead for segment in self._segments)
-        index = None if alone else part.records(names.index_name(self.name).removesuffix(".jsonl"))
-        if not self._segments:
-            part.create(f"{self.name}.jsonl")
-        for segment in self._segments:
-            file = f"{self.name}.jsonl" if alone else names.segment_name(self.name, segment.number)
-            copy = part.link_or_copy(file, segment.fd, segment.entry)
-            if copy is not None:
-                weakref.finalize(segment, durable.close, copy)
-                segment.fd = copy  # The copy has a name, so the next snapshot can link it.
-            segment.linked = True
-            if index is not None:
-                index({"file": file, "dead": [list(at) for at in segment.dead.items()]})
-
-    def forget_if_small(self) -> None:
-        """Stop reusing the record files if they are small enough to rewrite for each snapshot."""
-        if self.size_bytes <= self._small_bytes:
-            self.forget()
-
-    def forget(self) -> object:
-        """Drop all segments, so that every record is written again.
-
-        Call this after an error, when the content on disk is unknown (F1.4). The returned object
-        only keeps the old files open, so the caller decides when they close by releasing it.
-        """
-        forgotten = self._at, self._segments
-        self._at, self._segments, self._versions = {}, [], {}
-        return forgotten
+        offset = head.size_bytes
+        head.append(batch.data)
+        self._mark(head, offset, batch.size_bytes, +1)
+        places = zip(
+            repeat(head), accumulate(batch.lengths, initial=offset), batch.lengths, strict=False
+        )
+        self._at.update(zip(batch.keys, places, strict=True))
+        self._versions.update(zip(batch.keys, batch.versions, strict=True))
 
     def _drop(self, key: str) -> None:
-        """Mark a key's record as obsolete, and drop its segment if no live record is left."""
-        segment, offset, length = self._at.pop(key)
+        """Mark a key's record as obsolete."""
         del self._versions[key]
-        segment.dead[offset] = length
-        segment.dead_bytes += length
-        if segment.dead_bytes == segment.entry.size_bytes:
-            self._segments.remove(segment)
+        if self._lines.pop(key, None) is None:
+            self._mark(*self._at.pop(key), -1)
+
+    def _mark(self, segment: _Segment, offset: int, length: int, sign: int) -> None:
+        """Add a range to the live ones, or remove it if `sign` is negative."""
+        self._edges[segment] ^= {offset, offset + length}
+        self._live_bytes[segment] += sign * length
+        if not self._live_bytes[segment]:
+            del self._live_bytes[segment], self._edges[segment]
+
+    def _index_changes(self) -> dict[str, list[int]]:
+        """Return the edges that have appeared or disappeared since the last call, by file."""
+        changes = {}
+        for segment in self._indexed | self._edges:
+            edges, indexed = self._edges.get(segment, set()), self._indexed.pop(segment, set())
+            if edges != indexed:
+                changes[segment.name] = sorted(edges ^ indexed)
+                indexed = edges.copy()
+            if indexed:
+                self._indexed[segment] = indexed
+        return changes
+
+
+class RecordLog:
+    """One writer's collections of keyed records, in files that successive snapshots share.
+
+    It is not thread-safe. After an OSError it must not be used again, because the content of its
+    files beyond what snapshots hold is then unknown (F1.4).
+    """
+
+    def __init__(self, root: Path) -> None:
+        self._root = root
+        self._id = secrets.token_hex(6)  # A path in a snapshot never gets other content.
+        self._number = 0
+        self._collections: dict[str, SegmentedRecords] = {}
+        self._segments: list[_Segment] = []
+        self._head: _Segment | None = None
+        self._indexed = set[str]()  # the collections that the head's index names
+        self._last_appended = ""
 
     @property
-    def size_bytes(self) -> int:
-        """The total size of the segment files, including obsolete lines."""
-        return sum(segment.entry.size_bytes for segment in self._segments)
+    def has_files(self) -> bool:
+        return bool(self._segments)
 
+    def collection(self, name: str, small_bytes: int) -> SegmentedRecords:
+        """Return a collection. While it has at most `small_bytes`, snapshots do not share it."""
+        if name not in self._collections:
+            self._collections[name] = SegmentedRecords(small_bytes)
+        return self._collections[name]
 
-class SegmentWriter:
-    """Writes one file of records (a segment). It can be dropped while another thread writes."""
+    def plan(self, *, compact: bool) -> None:
+        """Choose the segments whose records count as stale in the write that now begins.
 
-    def __init__(self, log: SegmentedRecords, number: int, fd: int) -> None:
-        self._log, self._number, self._written = log, number, RecordBatch()
-        self._lock = CancellableLock(lambda: file.drop())  # noqa: PLW0108  there is no file yet
-        self._file = file = HashingWriter(fd, f"{log.name}.jsonl", self._lock)
+        These are the ones that are mostly obsolete or lost. If there are too many segments, the two
+        smallest are merged too. More follow in order of size, until one is much larger than those
+        before it combined. This way an unchanged record is rewritten only a few times.
+        """
+        live_bytes = self._live_bytes()
+        for segment in self._segments:
+            slack_bytes = SLACK_BYTES if segment is self._head else 0
+            is_wasteful = segment.size_bytes > 2 * live_bytes[segment] + slack_bytes
+            segment.is_retiring = compact and (is_wasteful or segment.is_lost)
+        closed = [segment for segment in self._segments if segment is not self._head]
+        if compact and len(closed) >= MAX_SEGMENTS:
+            closed.sort(key=lambda segment: segment.size_bytes)
+            smaller_bytes = closed[1].size_bytes
+            for segment in closed:
+                if segment.size_bytes > smaller_bytes:
+                    break
+                segment.is_retiring = True
+                smaller_bytes += segment.size_bytes
+        if self._head is not None and self._head.is_retiring:
+            self._head = None
 
-    def add(self, key: str, version: Any, line: bytes) -> None:
-        """Append one encoded record to the segment, and track its key and version."""
-        self._file.write(line)
-        self._written.note(key, version, len(line))
+    def continue_from(self, name: str, restored: RestoredRecords) -> None:
+        """Reuse the restored snapshot's files, so that the next save writes only changes.
 
-    def add_all(self, lines: RecordBatch) -> None:
-        """Append a batch of encoded records to the segment."""
-        self._file.write(lines.data)
-        self._written.keys += lines.keys
-        self._written.versions += lines.versions
-        self._written.lengths += lines.lengths
+        Nothing happens if the collection already has records. If the restored files cannot be used,
+        all records are written again (F8.7).
+        """
+        records, saved = self._collections[name], restored.saved
+        locations = [location for _, location in restored.records.values()]
+        paths = sorted({location.path for location in locations})
+        is_small = sum(location.length for location in locations) <= records._small_bytes
+        if records._versions or is_small or len(paths) > 2 * MAX_SEGMENTS:
+            return
+        if not isinstance(saved, SavedFolder):
+            return
+        try:
+            segments = {path: self._restored_segment(saved, path) for path in paths}
+        except (OSError, SnapshotRejected):
+            return
+        for key, (version, (path, offset, length)) in restored.records.items():
+            records._at[key] = segments[path], offset, length
+            records._versions[key] = version
+            records._mark(segments[path], offset, length, +1)
 
-    def end(self) -> None:
-        """Fsync the segment and add it to the log. If this raises OSError, it is never added."""
-        with self._lock:
-            fd = self._file.duplicate_fd()
-            # Close it now, since a later close might block the event loop.
-            with durable.close_on_error(fd):
-                segment = _Segment(self._number, fd, self._file.finish())
-            self._log._add_segment(segment, self._written)
+    def _restored_segment(self, saved: SavedFolder, path: str) -> _Segment:
+        """Return a restored file as a closed segment, which several collections may use."""
+        fd, entry = saved.open_file(path.rpartition("/")[2])
+        segment = _Segment(self._next_name(), fd, entry)
+        if not durable.is_own_file(fd, entry.size_bytes):
+            raise OSError(errno.EPERM, "the file is truncated or belongs to another user", path)
+        for known in self._segments:
+            if known._restored == entry:
+                return known
+        self._segments.append(segment)
+        self._head = None  # Readers take the segment with the highest number for the head.
+        return segment
 
-    def drop(self) -> None:
-        """Cancel the writing. Safe to repeat, from any thread, and after `end`."""
-        self._lock.cancel()
+    def append(self, name: str, batch: RecordBatch) -> None:
+        """Add records to a collection. They replace earlier ones that have the same keys."""
+        records = self._collections[name]
+        if batch.keys and not records._hold(batch):
+            # Large collections get files of their own, since reading one hashes all of its files.
+            may_switch = name != self._last_appended and len(self._segments) < MAX_SEGMENTS
+            continued = None if may_switch else self._head
+            records._append(continued or self._head_with_room(), batch)
+            self._last_appended = name
+
+    def sync_ahead(self) -> None:
+        """Fsync whatever would take long to fsync in a save's pause."""
+        for segment in self._segments:
+            if segment.unsynced_bytes >= BUFFER_BYTES:
+                segment.sync()
+
+    def link_into(self, part: PartFolder, used: Collection[str]) -> None:
+        """Add the collections named in `used` to a snapshot, and forget all others."""
+        shared = {}
+        for name in used:
+            if (records := self._collections[name])._is_plain:
+                part.create(f"{name}.jsonl").write(b"".join(records._lines.values()))
+            else:
+                shared[name] = records
+        self._collections = shared
+        if self._indexed - shared.keys():
+            self._head = None  # An index line cannot remove a collection.
+        live = set(self._live_bytes())
+        if shared:
+            head = self._head_with_room()
+            changes = {name: records._index_changes() for name, records in shared.items()}
+            if any(changes.values()) or self._indexed != shared.keys():
+                head.append(log_index.encode(changes))
+                self._indexed = set(shared)
+            live.add(head)
+        else:
+            self._head = None
+        self._segments = [segment for segment in self._segments if segment in live]
+        for segment in self._segments:
+            segment.link_into(part)
+        self.forget_small()
+
+    def forget_small(self) -> None:
+        """Forget the records of small collections, which each save rewrites in full."""
+        for records in self._collections.values():
+            if records._live_bytes.total() <= records._small_bytes:
+                for key in list(records._versions):
+                    records._drop(key)
+
+    def close(self) -> None:
+        """Close the files in this thread, except for one that another thread is still using."""
+        self._collections = {}
+        self._segments = []
+        self._head = None
+
+    def _head_with_room(self) -> _Segment:
+        if self._head is None or self._head.size_bytes >= SEGMENT_BYTES:
+            # On NFS the file has a temporary name, which must not end up in a snapshot (F8.6).
+            with durable.closing(durable.open_below(self._root, ())) as root_fd:
+                self._head = _Segment(self._next_name(), durable.unnamed_file(root_fd, self._root))
+            self._segments.append(self._head)
+            self._indexed = set()
+            for records in self._collections.values():
+                records._indexed = {}
+        return self._head
+
+    def _next_name(self) -> str:
+        self._number += 1
+        return names.segment_name(self._id, self._number)
+
+    def _live_bytes(self) -> Counter[_Segment]:
+        return sum((records._live_bytes for records in self._collections.values()), Counter())

@@ -10,21 +10,23 @@ from __future__ import annotations
 import errno
 import hashlib
 from collections.abc import Callable, Iterable, Iterator, Mapping
-from functools import partial
+from functools import cached_property, partial
 from pathlib import Path
 from typing import Any, NoReturn, Self
 
 from attrs import evolve, frozen
 
 from quiesce.fsm.ports.outcome import SnapshotRejected
-from quiesce.fsm.ports.store import FileEntry, Location
+from quiesce.fsm.ports.store import FileEntry, Location, SavedPart
 from quiesce.fsm.ports.strict import BadInput, read
 from quiesce.storage.disk import durable, tree
 from quiesce.storage.disk.durable import CancellableLock, begin_writeback
 from quiesce.storage.disk.tree import run_all, run_parallel
 from quiesce.storage.format import names
 from quiesce.storage.format.jsontext import appender, line, loads, strict_loads
+from quiesce.storage.parts import log_index
 
+_TRIAL_LINK = ".trial"
 Data = bytes | bytearray | memoryview
 BUFFER_BYTES = 1 << 20
 
@@ -99,7 +101,7 @@ class HashingWriter:
 
 @frozen
 class Segment:
-    """One line of an index. `dead` holds the `[offset, length]` of obsolete lines (F8)."""
+    """A line of an earlier release's index. `dead` has the `[offset, length]` of obsolete lines."""
 
     file: str
     dead: tuple[tuple[int, int], ...]
@@ -132,7 +134,7 @@ class PartFolder:
 
     Use it as in `with PartFolder(root, folder, "gym/agent/agent0") as part: ...`.
 
-    Leaving the context fsyncs the files and the directories up to the snapshot's folder. `files`
+    Leaving the context fsyncs the files, and the part's directories if they have changed. `files`
     then holds the entries, with paths relative to that folder. An error inside the context leaves
     unregistered files behind. New files and folders inherit the unpublished folder's access (F7).
 
@@ -154,6 +156,7 @@ class PartFolder:
         self._files: dict[str, _PartFile] = {}
         self._open: list[_PartFile] = []
         self._entries: dict[str, FileEntry] = {}
+        self._has_changed = False
 
     @property
     def path(self) -> Path:
@@ -188,15 +191,6 @@ class PartFolder:
         data = line(value, f"{name}.json")
         self.create(f"{name}.json").write(data)
 
-    def unnamed(self) -> int:
-        """Create an anonymous file that `link_or_copy` can link later, and return its descriptor.
-
-        The file is created outside the snapshot's folder. On NFS it has a temporary name, which
-        must not end up in a snapshot (F8.6).
-        """
-        with self._lock, durable.closing(durable.open_below(self._root, ())) as root_fd:
-            return durable.unnamed_file(root_fd, self._root)
-
     def link_or_copy(self, name: str, fd: int, written: FileEntry) -> int | None:
         """Add an fsynced file to the part, by a hard link or else by copying it.
 
@@ -205,7 +199,7 @@ class PartFolder:
         """
         path = self._checked_path(name)
         with self._lock:
-            if durable.link(fd, name, self._fd):
+            if self._link(name, fd):
                 self._entries[path] = evolve(written, path=path)
                 return None
         copy = self.create(name)
@@ -214,13 +208,39 @@ class PartFolder:
         with self._lock:
             return copy.duplicate_fd()
 
+    def _link(self, name: str, fd: int) -> bool:
+        """Link a file, or return False. A reused folder may have the link already (F8.9)."""
+        if names.is_append_only(f"{self._part}/{name}"):
+            if durable.is_linked_as(fd, name, self._fd):
+                return True
+            if durable.exists(self.path / name):
+                durable.remove_below(self._root, (*self._parts, name))
+        self._has_changed = True
+        return durable.link(fd, name, self._fd)
+
+    def can_link(self, fd: int) -> bool:
+        """Return whether this open file can be hard-linked, by trying it."""
+        with self._lock:
+            if is_linked := durable.link(fd, _TRIAL_LINK, self._fd):
+                durable.remove_below(self._root, (*self._parts, _TRIAL_LINK))
+        return is_linked
+
+    def finish_file(self, name: str) -> FileEntry:
+        """Fsync and register one file before the part finishes, and return its entry."""
+        path = self._checked_path(name)
+        with self._lock:
+            self._entries[path] = self._files[path].finish()
+            self._open.remove(self._files.pop(path))
+        return self._entries[path]
+
     def adopt(self) -> None:
         """Hash, fsync and register files that other code wrote below `path`. Refuses symlinks."""
         with self._lock:
+            self._has_changed = True
             tree.set_modes(self.path, durable.inherited_mode(self._fd), self._fd)
             for name in tree.files_below(self.path, self._fd):
                 path = f"{self._part}/{name}"
-                if path not in self._files and path not in self._entries:
+                if not (path in self._files or path in self._entries or names.segment_of(name)):
                     self._entries[path] = self._hash_and_fsync(path, self.path / name)
 
     def finish(self) -> tuple[FileEntry, ...]:
@@ -234,10 +254,7 @@ class PartFolder:
                         files.clear()
                     file.open()  # It must exist before its folder is fsynced.
                     files.append(file.finish)
-                above = (self._parts[:depth] for depth in range(1, len(self._parts)))
-                folders = tree.directory_fsyncs(
-                    self.path, *(self._root.joinpath(*folder) for folder in above)
-                )
+                folders = tree.directory_fsyncs(self.path) if self._has_changed else []
                 entries += run_all([*files, *folders])
                 self._files.clear()
                 self._entries |= {entry.path: entry for entry in entries if entry is not None}
@@ -285,6 +302,7 @@ class PartFolder:
                     errno.EEXIST, "this part already has a file of that name", path
                 )
             self._files[path] = file = _PartFile(self, path, self._lock)
+            self._has_changed = True
         return file
 
     def open_descriptor(self, file: _PartFile, path: str, *, new: bool) -> int:
@@ -323,6 +341,15 @@ class PartFolder:
         return FileEntry(path, size_bytes, digest.hexdigest())
 
 
+@frozen
+class _SavedLogs:
+    """The record logs in one folder: their heads' content by path, and their collections."""
+
+    folder: str
+    heads: dict[str, bytes]
+    collections: dict[str, log_index.Edges]
+
+
 class SavedFolder:
     """Reads one participant's folder of a published snapshot, and checks digests as it reads.
 
@@ -339,6 +366,7 @@ class SavedFolder:
         self._root, self._snapshot, self._part = Path(root), snapshot, part
         self._parts = (snapshot, *names.split_path(part))
         self._entries = {e.path: e for e in files if e.path.startswith(f"{part}/")}
+        self._logs = _SavedLogs("", {}, {})  # of the folder that was read last
 
     @property
     def path(self) -> Path:
@@ -354,10 +382,47 @@ class SavedFolder:
 
     def located(self, name: str) -> Iterator[tuple[Any, Location]]:
         """Yield each record written under this name, with its file and byte range."""
-        for file, dead in self.segments(name).items():
-            yield from self._records(file, dead)
+        folder, slash, collection = name.rpartition("/")
+        logs = self._logs_in(folder + slash)
+        if collection not in logs.collections:
+            for file, dead in self._plain_files(name).items():
+                yield from self._records(file, dead)
+            return
+        for file, edges in logs.collections[collection].items():
+            try:
+                entry = self._entry(folder + slash + file)
+                head = logs.heads.get(entry.path)
+                chunks = self._content(entry) if head is None else [head]
+                for offset, text in log_index.lines_in(chunks, edges):
+                    yield loads(text), Location(entry.path, offset, len(text))
+            except (ValueError, RecursionError) as error:
+                raise SnapshotRejected(self._snapshot, logs.folder + file, str(error)) from error
 
-    def segments(self, name: str) -> dict[str, dict[int, int]]:
+    def _logs_in(self, below: str) -> _SavedLogs:
+        """Read and verify the heads in a subfolder, which is "" or ends with a slash."""
+        folder = f"{self._part}/{below}"
+        if (logs := self._logs).folder == folder:
+            return logs
+        logs = _SavedLogs(folder, {}, {})
+        for path in self._heads.get(folder, {}).values():
+            logs.heads[path] = b"".join(self._content(self._entries[path]))
+            try:
+                logs.collections.update(log_index.decode(logs.heads[path]))
+            except ValueError as error:
+                raise SnapshotRejected(self._snapshot, path, str(error)) from error
+        self._logs = logs
+        return logs
+
+    @cached_property
+    def _heads(self) -> dict[str, dict[str, str]]:
+        """The path of each record log's last segment, by folder and log."""
+        heads: dict[str, dict[str, str]] = {}
+        segments = ((at, path) for path in self._entries if (at := names.segment_of(path)))
+        for (log, _), path in sorted(segments):
+            heads.setdefault(path[: path.rfind("/") + 1], {})[log] = path
+        return heads
+
+    def _plain_files(self, name: str) -> dict[str, dict[int, int]]:
         """Return the files that hold the records saved under `name`, and the lines to skip in each.
 
         Those lines, given as {offset: length}, are records that were later replaced or deleted.
@@ -422,6 +487,17 @@ class SavedFolder:
     def _content(self, entry: FileEntry) -> Iterator[bytes]:
         """Yield a file's bytes, then raise `SnapshotRejected` if its size or digest is wrong."""
         return verified_chunks(self._root, self._snapshot, entry)
+
+
+def has_records(saved: SavedPart, name: str) -> bool:
+    """Return whether `saved.records(name)` exists. Raises `SnapshotRejected`."""
+    files = f"{name}.jsonl", names.index_name(name)
+    if not isinstance(saved, SavedFolder):
+        return any(entry.path.endswith(f"/{file}") for entry in saved.files() for file in files)
+    if any(f"{saved._part}/{file}" in saved._entries for file in files):
+        return True
+    folder, slash, collection = name.rpartition("/")
+    return collection in saved._logs_in(folder + slash).collections
 
 
 def carry_files(root: Path, snapshot: str, draft: str, files: Iterable[FileEntry]) -> None:

@@ -48,6 +48,7 @@ class FileCache:
     """Snapshot files by digest, as hard links in a hidden folder of a root.
 
     It also retains unfinished downloads, so a transfer that is interrupted continues where it was.
+    Of a record log that has grown, only the new end is downloaded.
     All methods do blocking I/O, are thread-safe, and raise OSError.
 
     Args:
@@ -58,6 +59,7 @@ class FileCache:
         self._root, self._folder = root, root / CACHES / name
         self._complete, self._downloads = set[str](), dict[str, _Download]()
         self._growing = set[str]()
+        self._logs: dict[str, tuple[str, _Download]] = {}  # by path, with the name in the cache
         self._lock = threading.Lock()
 
     def read(self, folder: str, ranges: Sequence[ByteRange]) -> list[bytes]:
@@ -84,6 +86,7 @@ class FileCache:
         """Return the next batch of ranges to download, which is empty once all files are here."""
         ranges, room_bytes = [], BATCH_BYTES
         with self._lock:
+            self._continue_logs(files)
             for digest, file in {_digest_of(file): file for file in files}.items():
                 if room_bytes and digest not in self._complete:
                     offset = self._downloads.get(digest, _Download()).size_bytes
@@ -110,6 +113,7 @@ class FileCache:
     def retain(self, files: Sequence[FileEntry]) -> None:
         """Delete everything from the cache except these files."""
         with self._lock:
+            self._continue_logs(files)
             for digest in {*self._complete, *self._downloads} - {file.sha256 for file in files}:
                 self._evict(digest)
 
@@ -117,7 +121,23 @@ class FileCache:
         """Delete the cache's folder. Errors are ignored."""
         with self._lock, contextlib.suppress(OSError):
             self._complete, self._downloads = set(), {}
+            self._logs = {}
             remove_tree(self._folder)
+
+    def _continue_logs(self, files: Sequence[FileEntry]) -> None:
+        """Let the download of each log that has grown start from what is already here."""
+        for file in files:
+            is_known = _digest_of(file) in self._complete or file.sha256 in self._downloads
+            if is_known or file.path not in self._logs:
+                continue
+            name, download = self._logs[file.path]
+            cached = self._folder / name
+            with contextlib.suppress(FileNotFoundError):
+                if durable.stat_path(cached).st_size == download.size_bytes < file.size_bytes:
+                    durable.rename_noreplace(cached, self._folder / file.sha256)
+                    self._logs[file.path] = file.sha256, download
+                    self._downloads[file.sha256] = download
+                    self._evict(name)
 
     def _append(self, cache_fd: int, received: ByteRange, data: bytes) -> None:
         """Add one range to its file. After an error, that file's download starts over."""
@@ -142,6 +162,9 @@ class FileCache:
         except OSError:
             self._evict(name)
             raise
+        if names.segment_of(file.path):
+            self._logs[file.path] = name, download
+            self._growing.add(name)
         if is_last:
             self._downloads.pop(name, None)
             self._complete.add(name)
@@ -170,6 +193,7 @@ class FileCache:
     def _evict(self, digest: str) -> None:
         self._complete.discard(digest)
         self._growing.discard(digest)
+        self._logs = {path: log for path, log in self._logs.items() if log[0] != digest}
         self._downloads.pop(digest, None)
         with contextlib.suppress(FileNotFoundError):
             durable.remove_file(self._folder / digest)

@@ -173,7 +173,7 @@ def test_a_program_gets_its_large_file_back(store, cluster, model, start, tmp_pa
     connections = "job._runtime.launcher._connections.values()"
     wait_until(lambda: store == "disk" or trainer.call(f"all(it.uploads for it in {connections})"))
     assert trainer.finish() == 0
-    files = max(trainer.root.glob("snapshot_*")).rglob("contents*")
+    files = max(trainer.root.glob("snapshot_*")).glob("gym/agent/*/*/*.log")
     assert any(file.stat().st_size > 40_000_000 for file in files) == (store == "disk")
 
     wait_until(lambda: not model.held)
@@ -235,6 +235,6 @@ def test_the_kuberay_example_saves_when_every_node_gets_sigterm(cluster, model):
     for node in cluster.nodes:
         node.terminate_ray()
     assert trainer.wait() != 0
-    journals = cluster.head.disk.glob("data/rollouts/snapshot_*/gym/agent/*/*/journals.jsonl")
-    lines = [line for file in journals for line in file.read_text().splitlines()]
+    journals = cluster.head.disk.glob("data/rollouts/snapshot_*/gym/agent/*/*/*.log")
+    lines = [line for file in journals for line in file.read_text().splitlines() if line[0] != "#"]
     assert len({json.loads(line)["rollout_id"] for line in lines}) == 4

@@ -19,7 +19,7 @@ from attrs import evolve, frozen
 
 from quiesce.cli import main
 from quiesce.fsm.ports.outcome import Saved
-from quiesce.storage.parts.log import SegmentedRecords
+from quiesce.storage.parts.log import SMALL_BYTES
 from tests.gym_world import Upstream
 from tests.harness.job import (
     CONFIG,
@@ -40,14 +40,21 @@ SAVES, BETWEEN_S = 3, 3.7  # Only `prompt 1` completes a turn just before the la
 class ThreeSpeeds(InProcessJob):
     config, ahead = evolve(CONFIG, drain="none"), len(SPEEDS_S)
     tasks: Sequence[dict[str, Any]] = [{"say": say.decode()} for say in SPEEDS_S]
+    small_bytes = 0
 
     def _app(self, name: str) -> Any:
         return _at_its_speed(Upstream().app) if name == MODEL else super()._app(name)
 
     def _server(self, *of: Any) -> Any:
         server = super()._server(*of)
-        server.gate._writer._small_bytes = 0
+        server.gate._writer._small_bytes = self.small_bytes
         return server
+
+
+class PlainFiles(ThreeSpeeds):
+    """Saves each collection as a file of its own, which a test can edit."""
+
+    small_bytes = SMALL_BYTES
 
 
 def _at_its_speed(model: Any) -> Any:
@@ -91,17 +98,17 @@ class SavedJob:
 
 
 def with_saved_job(
-    root: Path, test: Callable[[SavedJob], Awaitable[None]], kind: type[InProcessJob] = ThreeSpeeds
+    root: Path, test: Callable[[SavedJob], Awaitable[None]], kind: type[ThreeSpeeds] = ThreeSpeeds
 ) -> None:
     """Run a test on a freshly saved snapshot."""
 
     async def on_it() -> None:
         await test(await _saved(kind(root)))
 
-    simulated(on_it)
+    simulated(on_it, kind.small_bytes)
 
 
-def simulated(test: Callable[[], Coroutine[Any, Any, None]]) -> None:
+def simulated(test: Callable[[], Coroutine[Any, Any, None]], small_bytes: int = 0) -> None:
     """Run a test that uses this module's jobs in simulated time."""
     prompts = range(len(SPEEDS_S))
     results = {f"p{prompt}_g{n}": result_of(prompt) for prompt in prompts for n in range(GROUP)}
@@ -109,14 +116,14 @@ def simulated(test: Callable[[], Coroutine[Any, Any, None]]) -> None:
     try:
         with (
             mock.patch.object(scenarios, "RESULTS", results),
-            mock.patch.object(SegmentedRecords.__init__, "__defaults__", (0,)),
+            mock.patch("quiesce.storage.folder.store.SMALL_BYTES", small_bytes),
         ):
             run(test(), seed=1)
     finally:
         logging.disable(logging.NOTSET)
 
 
-async def _saved(job: InProcessJob) -> SavedJob:
+async def _saved(job: ThreeSpeeds) -> SavedJob:
     trainer = job.start_trainer()
     await trainer.restore()
     for _ in range(SAVES):
@@ -128,8 +135,9 @@ async def _saved(job: InProcessJob) -> SavedJob:
     files = {
         path.relative_to(folder).as_posix(): path for path in folder.rglob("*") if path.is_file()
     }
-    assert any(".index." in name for name in files), "no segments"
-    assert any(path.stat().st_nlink > 1 for path in files.values()), "no hard links"
+    if not job.small_bytes:
+        assert any(name.endswith(".log") for name in files), "no segments"
+        assert any(path.stat().st_nlink > 1 for path in files.values()), "no hard links"
     return SavedJob(job, folder, {name: path.read_bytes() for name, path in files.items()})
 
 

@@ -63,6 +63,7 @@ class StoreWorkload:
     async def open(self) -> None:
         await self.store.close()
         self.store = FolderStore(self.root, keep_latest=1)
+        self.store._saves_often = True
         await self.store.open()
 
     async def restore(self) -> None:
@@ -108,7 +109,7 @@ class StoreWorkload:
         async with draft.part("foreign") as part:
             (part.path / "checkpoint.bin").write_bytes(bytes(10_000))
             part.adopt()
-        async with draft.part("shared") as part:
+        async with draft.part("shared/below") as part:
             versions = {str(key): 0 if key else self._saves for key in range(20)}
             stale, write = part.keyed("journals", versions)
             for key in stale:

@@ -38,6 +38,8 @@ def truncated(content: dict[str, bytes]) -> Iterator[Damage]:
 
 def appended(content: dict[str, bytes]) -> Iterator[Damage]:
     for file, data in content.items():
+        if file.endswith(".log"):  # A snapshot holds only its beginning.
+            continue
         for more in (b"\n", b"\0", data.splitlines(keepends=True)[-1] if data else b"{}\n"):
             yield file, lambda path, more=more: path.write_bytes(path.read_bytes() + more)
 

@@ -28,6 +28,7 @@ pytestmark = pytest.mark.timeout(3600)  # This allows for running all cases.
 
 LIVES = {
     "saves": "open restore save save prune discard hand_over save",
+    "reused folders": "open restore save save prune save prune save prune",
     "died in between": "open restore save save die open restore save prune",
     "went back": "open restore save save go_back save prune",
 }

@@ -121,8 +121,8 @@ async def test_a_rollout_saved_in_increments_resumes_with_the_same_result(tmp_pa
     for turn in range(3, SHORT, 3):
         await job.play_to(turn)
         snapshot, reports = await job.save()
-    [journals] = (tmp_path / snapshot).rglob("journals.index.jsonl")
-    assert '"part"' in "".join(one.read_text() for one in journals.parent.glob("journals-*"))
+    logs = (tmp_path / snapshot).glob("gym/agent/*/*.log")
+    assert any('"part"' in log.read_text() for log in logs)
     for _ in range(SHORT):
         job.model.turns.release()
     result = (await whole).json()["result"]

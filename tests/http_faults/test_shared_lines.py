@@ -13,7 +13,7 @@ from quiesce import Config, Saved
 from quiesce._query.inspection import verify
 from quiesce.fsm.running.timing import now_s
 from quiesce.participants.gym.protocol import wire
-from quiesce.participants.gym.servers.hold import chunked_records
+from quiesce.participants.gym.servers.hold import chunked_records, writing
 from quiesce.participants.gym.servers.resource.server import ResourceServer
 from quiesce.participants.replay.scheduler import Scheduler
 from tests.gym_world import TOKEN, Counter
@@ -53,13 +53,16 @@ class SharingJob(InProcessJob):
 
     def gym_files(self, saved: Saved) -> dict[int, Path]:
         """Return the snapshot's record files, by inode."""
-        paths = (self.root / saved.snapshot).glob("gym/*/*/*.jsonl")
-        listings = ("continuations.jsonl", "finished.jsonl", ".index.jsonl")
-        return {path.stat().st_ino: path for path in paths if not path.name.endswith(listings)}
+        paths = (self.root / saved.snapshot).glob("gym/*/*/*.log")
+        return {path.stat().st_ino: path for path in paths}
 
 
 @pytest.mark.parametrize("precopy", [True, False])
-def test_the_first_save_after_a_restore_does_not_rewrite_saved_calls(tmp_path, precopy):
+def test_the_first_save_after_a_restore_does_not_rewrite_saved_calls(
+    tmp_path, monkeypatch, precopy
+):
+    monkeypatch.setattr(writing, "SMALL_BYTES", 0)
+
     async def main() -> None:
         job = SharingJob(tmp_path / "root")
         await scenarios.busy(job)
@@ -70,7 +73,9 @@ def test_the_first_save_after_a_restore_does_not_rewrite_saved_calls(tmp_path, p
         after = job.gym_files(await job.save(precopy=precopy))
         assert before.keys() <= after.keys()
         new = [after[inode].read_bytes() for inode in after.keys() - before.keys()]
-        assert not [data for data in new if b"call-" in data or b'"state"' in data]
+        assert not [
+            data for data in new if b'"call":' in data or b"/call-" in data or b'"state"' in data
+        ]
         await job.crash()
         await scenarios.finish(job)
 
@@ -81,6 +86,7 @@ def test_the_first_save_after_a_restore_does_not_rewrite_saved_calls(tmp_path, p
 @pytest.mark.parametrize("seed", range(12))
 def test_any_series_of_saves_and_restores_gives_the_same_rows(tmp_path, monkeypatch, seed):
     chance = random.Random(seed)
+    monkeypatch.setattr(writing, "SMALL_BYTES", 0)
     monkeypatch.setattr(chunked_records, "LONG_BYTES", chance.choice([0, 150, 1500]))
     monkeypatch.setattr(SharingJob, "replays_sessions", seed % 2)
     release_at = chance.choice(["cut", "publish"])

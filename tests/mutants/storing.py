@@ -22,6 +22,7 @@ OF_FOLDER = "tests/unit/storage/folder/test_root_and_retention.py"
 OF_STORE = "tests/unit/storage/test_every_store.py"
 OF_PART = "tests/unit/storage/parts/test_part.py"
 OF_LOG = "tests/unit/storage/parts/test_log.py"
+OF_FREQUENT = "tests/unit/storage/folder/test_frequent_saves.py"
 OF_DURABLE = "tests/unit/storage/disk/test_durable.py"
 OF_SYSTEMS = "tests/unit/storage/folder/test_file_systems.py"
 OF_CHOICE = "tests/unit/storage/format/test_selection.py"
@@ -50,9 +51,9 @@ ROWS = (
               "F5.2: no link is followed below the root",
               f"{OF_DURABLE}::test_open_below_follows_no_link"),
 
-    Safeguard(LOG, "self._lock.cancel()", "self._file.drop()",
+    Safeguard(LOG, "self._segments = []", "[it._close() for it in self._segments]",
               "F6.10: no file is closed under a thread that writes it",
-              f"{OF_LOG}::test_a_dropped_segment_is_not_closed_during_a_write"),
+              f"{OF_LOG}::test_a_closed_log_keeps_its_file_open_until_a_write_has_ended"),
     Safeguard(BASE_ROOT, "            self.release()\n            raise", "            raise",
               "F6.1: a start that failed does not keep the root locked",
               "tests/unit/storage/folder/test_lock.py::"
@@ -78,15 +79,19 @@ ROWS = (
               "(one is _UNKNOWN for one in known)",
               "F8.1: records that changed since the last snapshot are rewritten",
               f"{OF_LOG}::test_only_changed_records_are_written_and_all_records_are_read"),
-    Safeguard(LOG, "segment.dead[offset] = length", "pass",
+    Safeguard(LOG, "self._mark(*self._at.pop(key), -1)", "self._at.pop(key)",
               "F8.2: a replaced record is no longer live",
               f"{OF_LOG}::test_only_changed_records_are_written_and_all_records_are_read"),
-    Safeguard(LOG, "{segment.number for segment in self._segments if segment.wasteful}", "set()",
+    Safeguard(LOG, "is_wasteful or segment.is_lost", "segment.is_lost",
               "F8.5: a segment of mostly dead records is compacted",
               f"{OF_LOG}::test_the_live_records_of_a_mostly_stale_segment_are_rewritten"),
-    Safeguard(LOG, "self._segments = used", "return",
+    Safeguard(LOG, "records._versions or is_small", "True",
               "F8.7: the first save after a restore shares the restored segments",
               f"{OF_ROWS}::test_unchanged_rows_are_not_written_again_even_after_a_restore"),
+    Safeguard("storage/folder/spare.py", "children == self.folders.get(folder)",
+              "folder in self.folders",
+              "F8.9: a reused directory is fsynced if it has changed",
+              f"{OF_FREQUENT}::test_a_save_fsyncs_exactly_what_has_changed"),
     Safeguard(DRAFT, "def _fail_part(self, _: str)", "def _unused(self, _: str)",
               "F8.8: a precopy that fails does not fail the save",
               f"{OF_ROWS}::test_a_precopy_that_fails_does_not_fail_the_save"),
@@ -130,7 +135,7 @@ ROWS = (
     Safeguard(STORE, 'own.fail(f"sealing', '(lambda _: None)(f"sealing',
               "F1.4: a seal that failed is not tried again",
               f"{OF_PUBLISH}::test_a_failed_seal_is_not_tried_again"),
-    Safeguard(DRAFT, "tree.fsync_tree(self.path, self.reported_parts)", "pass",
+    Safeguard(DRAFT, "for folder in due", "for folder in ()",
               "F1.2: every directory is fsynced before the rename",
               f"{OF_FOLDER}::test_publishing_writes_and_fsyncs_in_a_crash_safe_order"),
     Safeguard(STORE, "if own.publishing is None:", "if True:",

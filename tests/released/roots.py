@@ -22,7 +22,9 @@ from quiesce import Anchor
 from quiesce.participants.gym.protocol import wire
 from quiesce.participants.gym.servers.nemo.sessions import SESSION_ID
 from quiesce.participants.gym.servers.nemo.wrapping import NemoSettings, resource_server
-from quiesce.storage.format.names import MANIFEST, records_in
+from quiesce.storage.folder.reader import read_manifest
+from quiesce.storage.format.names import MANIFEST, records_in, segment_of
+from quiesce.storage.parts.part import SavedFolder
 from quiesce.testing import ToolCall
 from tests.crashes.saved_job import SavedJob, ThreeSpeeds, with_saved_job
 from tests.gym_world import TOKEN
@@ -91,6 +93,12 @@ def form(root: Path) -> set[str]:
         kind = "index" if ".index." in path.name else records_in(path.name) or path.name
         place = path.parent.relative_to(snapshot) / str(kind)
         found.update(line for value in values for line in _lines(value, str(place)))
+    files = read_manifest(snapshot).files
+    for part in {file.path.rpartition("/")[0] for file in files if segment_of(file.path)}:
+        saved = SavedFolder(root, snapshot.name, part, files)
+        for name in saved._logs_in("").collections:
+            found.add(f"{part}/{name}: in a log")
+            found.update(*(_lines(value, f"{part}/{name}") for value in saved.records(name)))
     return found
 
 

@@ -54,7 +54,7 @@ async def uncut(worker, replies):
 
 def has_saved_tokens(root):
     with contextlib.suppress(FileNotFoundError):  # Old snapshots are being pruned.
-        ledgers = root.glob("snapshot_*/gym/policy/policy/0/ledger.jsonl")
+        ledgers = root.glob("snapshot_*/gym/policy/policy/0/*.log")
         return any(b'"ids.1.0"' in path.read_bytes() for path in ledgers)
     return False
 

@@ -80,7 +80,10 @@ def service_at(path: str) -> str:
 def has_ledger(files: Iterable[FileEntry]) -> bool:
     """Return whether a policy server saved a list of its model calls. Third-party ones need not."""
     found = (split_path(entry.path) for entry in files)
-    return any(kind == "policy" and names.records_in(file) == "ledger" for kind, _, file in found)
+    return any(
+        kind == "policy" and (names.segment_of(file) or names.records_in(file) == "ledger")
+        for kind, _, file in found
+    )
 
 
 def parts_of(

@@ -23,6 +23,7 @@ from quiesce.fsm.tables import hold
 from quiesce.fsm.tables.hold import HOLD
 from quiesce.participants.gym.protocol import placement, recovery, wire
 from quiesce.participants.testing.conformance.rules import ConformanceRule
+from quiesce.storage.format.names import is_append_only
 
 TIMEOUT_S = 30.0
 ROOT = "conformance"
@@ -437,9 +438,10 @@ class ServerConformance:
         served.reach(hold.STAGED)
         served.report("resume", activate=True)
         STAGED.must(served.phase() == hold.OPEN)
-        before = {file.path for file in served.files}
+        before = served.files
         served.save()
-        STAGED.must({file.path for file in served.files} == before, "another part after a restore")
+        differing = {file.path for file in before} ^ {file.path for file in served.files}
+        STAGED.must(all(map(is_append_only, differing)), "another part after a restore")
 
     def test_without_a_restore_nothing_is_activated(self, served: Served) -> None:
         """Check that a request to activate restored state gets a 409 if none was loaded."""
@@ -453,7 +455,7 @@ class ServerConformance:
         if not served.files:
             pytest.skip("its part has no files")
         damaged = served.root / served.snapshot / served.files[0].path
-        damaged.write_bytes(damaged.read_bytes() + b"{}\n")
+        damaged.write_bytes(b"{}\n" + damaged.read_bytes())
         served.reach(hold.FENCED)
         response = served.ask("restore")
         STAGED.must(refusal(response) == (409, wire.BAD_STATE), refusal(response))

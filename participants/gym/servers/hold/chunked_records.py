@@ -15,7 +15,7 @@ from attrs import define, field, frozen
 
 from quiesce.participants.gym.protocol.deltas import TrackedDict
 
-LONG_BYTES = 1 << 12  # a line above this size is closed instead of being rewritten
+LONG_BYTES = 1 << 9  # a line above this size is closed instead of being rewritten
 BULKY_BYTES = 1 << 15  # a line above this size is written once more when it is closed, if trimmed
 
 

@@ -146,6 +146,10 @@ class ServerGate:
         self._staged_lines: dict[str, SavedLines] = {}
         self._writing: asyncio.Task[wire.Report] | None = None
 
+    def expect_frequent_saves(self) -> None:
+        """Let snapshots share even small records, so that a save writes only changes (F8.9)."""
+        self._writer.share_small_records()
+
     def use_private_root(self) -> None:
         """Declare that this server's snapshot folder is not shared with the trainer.
 

@@ -48,10 +48,13 @@ class KeyedRecords:
     Attributes:
         versions: The version of every record in the part. It changes whenever the record does.
         line: Serializes one record now, and returns its version and bytes. It raises if it cannot.
+        may_drift: Whether user code might change a record but not its version. Every save then
+            writes all records while they are small.
     """
 
     versions: TrackedDict[Any]
     line: Callable[[str], tuple[Any, bytes]]
+    may_drift: bool = False
 
     def read(self) -> list[Any]:
         """Return every record as it would be read back from disk."""

@@ -1,6 +1,6 @@
 """Writes a Gym server's part: as much as possible before the pause, and the rest in it (H4).
 
-Per-rollout records are stored in a `SegmentedRecords`, which carries over those that have not
+Per-rollout records are stored in a `RecordLog`, which carries over those that have not
 changed since the last snapshot. A rollout that cannot be serialized is left out, and the others are
 still saved.
 """
@@ -10,12 +10,14 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import threading
-from collections.abc import Callable, Mapping
+from collections.abc import AsyncIterator, Callable, Mapping
+from functools import partial
 from pathlib import Path
 from typing import Any
 
 from attrs import evolve, frozen
 
+from quiesce.fsm.ports.daemons import DAEMONS, to_daemon
 from quiesce.fsm.ports.logs import logger
 from quiesce.fsm.ports.outcome import BadValue, Refused
 from quiesce.fsm.ports.store import FileEntry, RestoredRecords
@@ -32,10 +34,10 @@ from quiesce.participants.gym.servers.hold.part import (
     run_disk_io,
 )
 from quiesce.storage.disk import durable
-from quiesce.storage.disk.tree import remove_tree, run_parallel
+from quiesce.storage.disk.tree import remove_tree
 from quiesce.storage.format import names
 from quiesce.storage.format.jsontext import line
-from quiesce.storage.parts.log import SMALL_BYTES, RecordBatch, SegmentedRecords, SegmentWriter
+from quiesce.storage.parts.log import SMALL_BYTES, RecordBatch, RecordLog
 from quiesce.storage.parts.part import PartFolder
 
 log = logger("quiesce.gym.writing")
@@ -52,7 +54,7 @@ Syncing = asyncio.Task[tuple[FileEntry, ...]]
 class Writer:
     """Writes one server's state into the folder `place` of each snapshot.
 
-    Records of up to `small_bytes` in total are written again each time, as in `SegmentedRecords`.
+    A collection of up to `small_bytes` is written again each time, as one plain file.
     """
 
     def __init__(
@@ -63,13 +65,19 @@ class Writer:
         self.creates_drafts = False  # In a shared root, only the trainer creates them (F5.4).
         self._last_draft: str | None = None
         self._sender: DeltaSender | None = None  # tracks what the trainer already knows
-        self._logs: dict[str, SegmentedRecords] = {}
+        self._log = RecordLog(root)
+        self._is_log_outdated = False
+        self._has_compacted = False  # since the last commit
         self._dirty: dict[str, Changes] = {}  # by file, the keys that changed since it was written
         # restored lines that no log has adopted yet
         self._restored: dict[str, RestoredRecords] = {}
         self._warned = frozenset[str]()  # rollouts that were logged as left out, and still are
         self._lock = asyncio.Lock()
         self._stop_precopy = threading.Event()
+
+    def share_small_records(self) -> None:
+        """Append even small collections to the log, which suits frequent saves (F8.9)."""
+        self._small_bytes = 0
 
     def continue_from(self, files: Mapping[str, SavedLines], activated: Mapping[str, Any]) -> None:
         """Let the next snapshot reuse unchanged records of the one that was restored (F8.7).
@@ -78,6 +86,7 @@ class Writer:
         rollout.
         """
         self._restored = {}
+        self._is_log_outdated = True
         if self._lock.locked():  # A write from before the restore still uses the part's lines.
             return
         for name, lines in files.items():
@@ -102,7 +111,7 @@ class Writer:
 
     async def _precopy(self, message: wire.Precopy) -> wire.Report:
         """Write the changed records of idle rollouts before a pause, and return the report."""
-        async with self._lock:
+        async with self._using_log():
             self._stop_precopy = stop = threading.Event()
             with gc_control.collections_deferred():
                 slicer = _TimeSlicer(stop)
@@ -110,8 +119,9 @@ class Writer:
                     if slicer.is_due():
                         await slicer.yield_to_loop()
                 export = self._part.ahead(message)
-                export, _ = await self._write_segments(export, slicer, compact=True)
-                await run_disk_io(self._forget_small, self._root)
+                export, rest = await self._serialize(export, slicer, is_ahead=True)
+                if rest:
+                    await run_disk_io(_append_ahead, self._root, self._log, rest)
                 return self._delta_report(export, message)
 
     async def commit(
@@ -156,24 +166,36 @@ class Writer:
         `on_report` is called as soon as the state is serialized, before it is on disk. Setting
         `stop_serializing` or `stop_writing` aborts the stage that it names.
         """
-
-        def report(saved: PartExport) -> None:
-            on_report(self._delta_report(saved, message))
-
         self._stop_precopy.set()
-        async with self._lock:
+        async with self._using_log():
             if export.without is not None:
                 export = export.without(())  # the precopy may have left more out meanwhile
+            slicer = _TimeSlicer(stop_serializing)
+            export, rest = await self._serialize(export, slicer, is_ahead=False)
+            on_report(self._delta_report(export, message))
+            write = partial(self._write, log=self._log, rest=rest)
+            return await run_disk_io(write, self._root, message.folder, export, stop_writing)
+
+    @contextlib.asynccontextmanager
+    async def _using_log(self) -> AsyncIterator[None]:
+        """Use the log exclusively. After a restore or an error, a new one begins (F1.4)."""
+        async with self._lock:
+            if self._is_log_outdated:
+                self._is_log_outdated = False
+                self._begin_new_log()
             try:
-                export, small_files = await self._write_segments(
-                    export, _TimeSlicer(stop_serializing), report
-                )
-                return await run_disk_io(
-                    self._write, self._root, message.folder, export, small_files, stop_writing
-                )
-            except OSError:
-                await run_disk_io(self._forget, self._root)
+                yield
+            except Refused:
                 raise
+            except BaseException:
+                self._begin_new_log()
+                raise
+
+    def _begin_new_log(self) -> None:
+        old, self._log = self._log, RecordLog(self._root)
+        # Close the files in a thread, because a hung disk must not block the event loop.
+        if old.has_files:
+            asyncio.get_running_loop().run_in_executor(DAEMONS, old.close)
 
     def _delta_report(self, export: PartExport, message: wire.Precopy) -> wire.Report:
         """Return the export's report, with only the list entries that the trainer does not have."""
@@ -185,31 +207,26 @@ class Writer:
 
     # -- on the event loop ---------------------------------------------------------------------
 
-    async def _write_segments(
-        self,
-        export: PartExport,
-        slicer: _TimeSlicer,
-        on_serialized: Callable[[PartExport], None] = lambda _: None,
-        *,
-        compact: bool = False,
+    async def _serialize(
+        self, export: PartExport, slicer: _TimeSlicer, *, is_ahead: bool
     ) -> tuple[PartExport, dict[str, RecordBatch]]:
-        """Write changed records to new files (segments), skipping unserializable rollouts.
-
-        Args:
-            on_serialized: Called when all lines are serialized, before they are fsynced.
-            compact: True for the early write before the pause, which also compacts old segments.
+        """Serialize the changed records, skipping rollouts for which that fails.
 
         Returns:
-            `export` without the skipped rollouts, and the lines of each file that is small enough
-            to write whole. A plain file takes one fsync less than a segment.
+            `export` without those rollouts, and by collection the lines that the log still lacks.
         """
+        self._log.plan(compact=is_ahead or not self._has_compacted)
+        self._has_compacted = is_ahead
         while True:
-            failed = dict[str, str]()
-            small_files = await self._try_write_segments(
-                export, slicer, failed, on_serialized, compact=compact
-            )
+            failed, rest = dict[str, str](), dict[str, RecordBatch]()
+            for name, keyed in export.records.items():
+                if isinstance(keyed, KeyedRecords):
+                    records = _Serializer(keyed, export.is_idle, failed)
+                    lines = await self._add_changed(name, records, slicer, is_ahead=is_ahead)
+                    if lines is not None:
+                        rest[name] = lines
             if not failed:
-                return export, small_files
+                return export, rest
             export = self._without(export, failed)
 
     def _without(self, export: PartExport, failed: Mapping[str, str]) -> PartExport:
@@ -226,105 +243,67 @@ class Writer:
         self._warned |= failed.keys()
         return evolve(export.without(failed), is_idle=export.is_idle)
 
-    async def _try_write_segments(
-        self,
-        export: PartExport,
-        slicer: _TimeSlicer,
-        failed: dict[str, str],
-        on_serialized: Callable[[PartExport], None],
-        *,
-        compact: bool,
-    ) -> dict[str, RecordBatch]:
-        """Try once to write the segments, adding rollouts that fail to serialize to `failed`."""
-        small_files, segments = dict[str, RecordBatch](), _Segments(self._root)
-        try:
-            for name, keyed in export.records.items():
-                if isinstance(keyed, KeyedRecords):
-                    log, records = (
-                        await self._record_log(name, keyed),
-                        _Serializer(keyed, export.is_idle, failed),
-                    )
-                    lines = await self._add_changed(segments, log, records, slicer, compact=compact)
-                    if lines is not None:
-                        small_files[name] = lines
-            if not failed:
-                on_serialized(export)
-            await segments.end()
-        except BaseException:
-            await segments.drop()
-            raise
-        return small_files
-
-    async def _record_log(self, name: str, keyed: KeyedRecords) -> SegmentedRecords:
-        """Return the incremental writer of the snapshot file `name`, creating it on first use.
-
-        After a restore, it continues from the restored file's records.
-        """
-        if name not in self._logs:
-            self._logs[name] = SegmentedRecords(name, self._small_bytes)
+    async def _stale_keys(self, name: str, keyed: KeyedRecords) -> list[str]:
+        """Return the keys of a collection that neither the log nor the restored snapshot has."""
+        records = self._log.collection(name, SMALL_BYTES if keyed.may_drift else self._small_bytes)
+        if name not in self._dirty:
             self._dirty[name] = keyed.versions.changes()
         if (restored := self._restored.pop(name, None)) is not None:
             self._dirty[name].update(dict.fromkeys([*restored.records, *keyed.versions.entries]))
-            self._logs[name] = await run_disk_io(self._restored_log, self._root, restored)
-        return self._logs[name]
+            await to_daemon(self._log.continue_from, name, restored)
+        return records.stale(keyed.versions.entries, self._dirty[name])
 
     async def _add_changed(
-        self,
-        new: _Segments,
-        log: SegmentedRecords,
-        records: _Serializer,
-        slicer: _TimeSlicer,
-        *,
-        compact: bool,
+        self, name: str, records: _Serializer, slicer: _TimeSlicer, *, is_ahead: bool
     ) -> RecordBatch | None:
-        """Serialize one snapshot file's changed records, and start writing them to `new`.
+        """Serialize a collection's changed records, while a thread appends each full batch.
 
-        If the whole file is small, return its records instead, and otherwise None. During the pause
-        nothing changes, so the records describe one instant even though this yields to the event
-        loop. During a precopy, busy rollouts are skipped.
+        Return the last batch, or None if nothing changed. During the pause nothing changes, so the
+        records describe one instant even though this yields to the event loop. During a precopy,
+        busy rollouts are skipped.
         """
-        stale = log.stale(records.keyed.versions.entries, self._dirty[log.name], compact=compact)
-        is_complete, lines = not log.size_bytes, RecordBatch()
-        for key in stale:
-            if slicer.is_due():
-                await slicer.yield_to_loop()
-            if records.can_serialize(key):
-                if (serialized := records.line(key)) is not None:
-                    lines.add(key, *serialized)
-                    slicer.long = len(serialized[1]) > LONG_BYTES
-            elif not compact:
-                raise Refused(
-                    wire.BUSY,
-                    f"Cannot write {log.name}.jsonl, because the record of {key} is still "
-                    "changing. This save fails.",
-                )
-            if lines.size_bytes >= BATCH_BYTES:
-                lines, is_complete = await new.add(log, lines), False
-        if is_complete and lines.size_bytes <= self._small_bytes:
-            return lines
-        if lines.keys:
-            await new.add(log, lines)
-        return None
+        if not (stale := await self._stale_keys(name, records.keyed)):
+            return None
+        lines, full = RecordBatch(), RecordBatch()
+        appending: asyncio.Task[None] | None = None
+        try:
+            for key in stale:
+                if slicer.is_due():
+                    await slicer.yield_to_loop()
+                if records.can_serialize(key):
+                    if (serialized := records.line(key)) is not None:
+                        lines.add(key, *serialized)
+                        slicer.long = len(serialized[1]) > LONG_BYTES
+                elif not is_ahead:
+                    raise Refused(
+                        wire.BUSY,
+                        f"Cannot write {name}.jsonl, because the record of {key} is still "
+                        "changing. This save fails.",
+                    )
+                if lines.size_bytes >= BATCH_BYTES:
+                    if appending is not None:
+                        await appending
+                    lines, full = full, lines
+                    lines.clear()
+                    appending = asyncio.create_task(
+                        run_disk_io(_append, self._root, self._log, {name: full})
+                    )
+        finally:
+            if appending is not None:
+                await appending
+        return lines
 
     # -- in a thread ---------------------------------------------------------------------------
-
-    def _restored_log(self, _: Path, restored: RestoredRecords) -> SegmentedRecords:
-        """Reset a snapshot file's incremental writer, and return a replacement for it.
-
-        The replacement treats the records in `restored` as already written.
-        """
-        self._logs[restored.name].forget()
-        log = SegmentedRecords(restored.name, self._small_bytes)
-        log.continue_from(restored)
-        return log
 
     def _write(
         self,
         root: Path,
         folder: str,
         export: PartExport,
-        small_files: dict[str, RecordBatch],
         stop: threading.Event,
+        *,
+        log: RecordLog,
+        rest: Mapping[str, RecordBatch],
     ) -> tuple[FileEntry, ...]:
         """Write the server's files into a snapshot folder, and return their entries."""
         target = PartFolder(root, folder, self._place)
@@ -333,18 +312,18 @@ class Writer:
         if target.sealed:
             raise Refused(wire.CONFLICT, f"{folder}: {names.SEALED}")
         with target as part:
+            keyed = []
             for name, rows in export.records.items():
                 _raise_if_stopped(stop)
-                if name in small_files:
-                    part.create(f"{name}.jsonl").write(small_files[name].data)
-                elif isinstance(rows, KeyedRecords):
-                    self._logs[name].link_into(part)
+                if isinstance(rows, KeyedRecords):
+                    keyed.append(name)
                 else:
                     write = part.create(f"{name}.jsonl").write
                     for row in rows:
                         _raise_if_stopped(stop)
                         write(_line(row, name))
-        self._forget_small(root)
+            _append(root, log, rest)
+            log.link_into(part, keyed)
         return part.files
 
     def _create_draft(self, root: Path, folder: str) -> None:
@@ -358,88 +337,16 @@ class Writer:
                 remove_tree(root / previous / self._place)
         durable.close(durable.open_below(root, (folder,), make_from=0))
 
-    def _forget_small(self, _: Path) -> None:
-        """Stop tracking the saved records of small files, which each save rewrites in full."""
-        for log in self._logs.values():
-            log.forget_if_small()
 
-    def _forget(self, _: Path) -> None:
-        """Forget what was written, as the disk's contents are unknown after an I/O error (F1.4)."""
-        for log in self._logs.values():
-            log.forget()
+def _append(_: Path, log: RecordLog, batches: Mapping[str, RecordBatch]) -> None:
+    for name, batch in batches.items():
+        log.append(name, batch)
 
 
-class _Segments:
-    """New files of changed records, which a thread writes while the event loop serializes more.
-
-    They take effect once `end` has returned. After an error, none of them does.
-    """
-
-    def __init__(self, root: Path) -> None:
-        self._root = root
-        self._writings: dict[SegmentedRecords, SegmentWriter] = {}
-        self._last: asyncio.Task[None] | None = None
-        self._before = RecordBatch()
-
-    async def add(self, log: SegmentedRecords, lines: RecordBatch) -> RecordBatch:
-        """Start to write these lines, once the previous batch is written. Raises OSError.
-
-        Returns an empty buffer for the next batch.
-        """
-        await self._start_in_background(self._add, log, lines)
-        before, self._before = self._before, lines
-        before.clear()
-        return before
-
-    async def end(self) -> None:
-        """Finish and fsync all segments."""
-        await self._start_in_background(self._end)
-        await self._wait_for_write()
-
-    async def _start_in_background(self, work: Callable[..., None], *arguments: Any) -> None:
-        """Wait for the previous write, and then start `work` in the background."""
-        await self._wait_for_write()
-        self._last = asyncio.create_task(run_disk_io(work, self._root, *arguments))
-
-    async def _wait_for_write(self) -> None:
-        """Wait for the write in progress, if any, and raise its error."""
-        last, self._last = self._last, None
-        if last is not None:
-            await last
-
-    async def drop(self) -> None:
-        """Discard all segments after an error."""
-        if self._last is not None:
-            await asyncio.wait([self._last])
-            self._last.exception()  # ignored, because another error is being raised
-        if self._writings:
-            await run_disk_io(self._drop, self._root)
-
-    # -- in a thread ---------------------------------------------------------------------------
-
-    def _add(self, root: Path, log: SegmentedRecords, lines: RecordBatch) -> None:
-        """Write the lines to this log's new segment file, creating it on first use."""
-        if log not in self._writings:
-            self._writings[log] = log.writing(_new_file(root))
-        self._writings[log].add_all(lines)
-
-    def _end(self, _: Path) -> None:
-        """Finish and fsync all segment files, in parallel."""
-        run_parallel([writing.end for writing in self._writings.values()])
-
-    def _drop(self, _: Path) -> None:
-        """Discard all unfinished segment files."""
-        for writing in self._writings.values():
-            writing.drop()
-
-
-def _new_file(root: Path) -> int:
-    """Create an unnamed file in the root, and return its descriptor."""
-    directory_fd = durable.open_below(root, ())
-    try:
-        return durable.unnamed_file(directory_fd, root)
-    finally:
-        durable.close(directory_fd)
+def _append_ahead(root: Path, log: RecordLog, batches: Mapping[str, RecordBatch]) -> None:
+    _append(root, log, batches)
+    log.sync_ahead()
+    log.forget_small()
 
 
 @frozen

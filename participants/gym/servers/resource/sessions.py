@@ -373,7 +373,8 @@ class SessionsPart(ExportCache):
         """Return the sessions' records and revisions for a snapshot."""
         counts = _counts(self._revisions.entries, self._restarts)
         report = wire.Report("", counts=counts, restarts=tuple(self._restarts.values()))
-        records = {"sessions": KeyedRecords(self._lines.versions, self._lines.line)}
+        may_drift = self._mode == "export"
+        records = {"sessions": KeyedRecords(self._lines.versions, self._lines.line, may_drift)}
         without = None if self._shared else self.without
         return PartExport(records, report, {"revisions": self._revisions}, without=without)
 

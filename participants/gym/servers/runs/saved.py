@@ -65,7 +65,7 @@ class AgentPart(ExportCache):
         super().__init__(rollouts)
         self._rollouts, self._saves_runs = rollouts, saves_runs
         self._runs: dict[str, ServerRun | SavedRun] = {}
-        self._lines: dict[str, bytes] = {}  # the serialized continuation of each run
+        self._lines = TrackedDict[bytes]()  # the serialized continuation of each run
         # A copy of each journal with its version, because a run may move on while it is written.
         self._records: dict[str, tuple[Any, Record]] = {}
         self._journals = GrowingRecords[Record](self._records.__getitem__, self._journal_line)
@@ -105,7 +105,7 @@ class AgentPart(ExportCache):
     def _forget(self, name: str) -> None:
         """Remove the rollout from what is saved."""
         self._runs.pop(name, None)
-        self._lines.pop(name, None)
+        self._lines.drop(name)
         self._records.pop(name, None)
         self._journals.drop(name)
         for table in (self._results, *self._lists.values()):
@@ -127,7 +127,8 @@ class AgentPart(ExportCache):
             self._results.drop(name)
             self._lists["finished"].drop(name)
             continuation = continuation_of(run)
-            self._runs[name], self._lines[name] = run, trusted_json_line(continuation)
+            self._runs[name] = run
+            self._lines.put(name, trusted_json_line(continuation))
             self._records[name] = version, run.record()
             self._journals.put(name, version)
             self._lists["continuations"].put(name, continuation)
@@ -153,8 +154,9 @@ class AgentPart(ExportCache):
     def export(self) -> PartExport:
         """Return the unfinished runs and the unacknowledged results for a snapshot."""
         runs, results = self._runs, self._results.entries
+        lines = self._lines.entries
         records: dict[str, Iterable[Any] | KeyedRecords] = {
-            "continuations": [b"".join(self._lines.values())],
+            "continuations": KeyedRecords(self._lines, lambda name: (lines[name], lines[name])),
             "journals": KeyedRecords(self._journals.versions, self._journals.line),
             "finished": KeyedRecords(
                 self._results,

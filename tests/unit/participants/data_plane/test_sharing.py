@@ -15,7 +15,6 @@ from quiesce.controller import CAPTURE, TRAIN, DataPlanePart, MemoryDataPlane
 from quiesce.participants.data_plane import encoding
 from quiesce.participants.data_plane.packed import pack_row, unpack_row
 from quiesce.participants.data_plane.tokens import PrefixTree
-from quiesce.storage.parts.log import SegmentedRecords
 from tests.unit.participants.data_plane.rows import capture_rows, rows
 from tests.unit.participants.data_plane.test_carried import Histories, Keeps, Plane
 
@@ -152,7 +151,7 @@ async def test_unchanged_rows_are_not_written_again_even_after_a_restore(tmp_pat
         size_bytes, _ = await job.save()
         assert await job.save() == (size_bytes, 0)
     async with restored(tmp_path) as job:
-        assert await job.save() == (size_bytes, 0)
+        assert (await job.save())[1] < 300  # an index line
         assert job.plane.read == job.plane.read_in_pause == []
         *_, (key, row) = capture_rows("p1", 31, 1, per_turn=300).items()
         await job.plane.put(key, row)
@@ -206,7 +205,7 @@ def test_every_snapshot_restores_what_the_plane_held(kind, saves):
             assert await content(last.plane) == expected
 
     with tempfile.TemporaryDirectory() as root, pytest.MonkeyPatch.context() as patch:
-        patch.setattr(SegmentedRecords, "forget_if_small", lambda _: None)
+        patch.setattr("quiesce.storage.folder.store.FolderStore._saves_often", True)
         asyncio.run(check(Path(root)))
 
 

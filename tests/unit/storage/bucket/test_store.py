@@ -269,8 +269,9 @@ async def test_cancelling_a_save_stops_its_upload(
 
 @pytest.mark.usefixtures("_unpacked")
 async def test_data_is_deleted_with_the_last_snapshot_that_refers_to_it(
-    objects: Objects, tmp_path: Path
+    objects: Objects, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    monkeypatch.setattr("quiesce.storage.parts.log.SEGMENT_BYTES", 10_000)
     store = await started(objects, tmp_path / "one", keep_latest=1)
     turns = {f"p{number}": 0 for number in range(500)}
     first = await save_turns(store, turns)

@@ -41,11 +41,11 @@ def sent(monkeypatch):
 
 async def sealed(store, files):
     draft = await store.begin(await store.fence())
-    (draft.path / "tq").mkdir()
+    (draft.path / "data_plane").mkdir()
     for name, data in files.items():
         later = b"appended later" if name.endswith(".log") else b""
-        (draft.path / "tq" / name).write_bytes(data + later)
-        draft.note((FileEntry(f"tq/{name}", len(data), hashlib.sha256(data).hexdigest()),))
+        (draft.path / "data_plane" / name).write_bytes(data + later)
+        draft.note((FileEntry(f"data_plane/{name}", len(data), hashlib.sha256(data).hexdigest()),))
     await store.seal(draft, body())
     return draft
 
@@ -62,7 +62,7 @@ def downloaded(objects, tmp_path, snapshot):
     root = BucketRoot(folder, "private", requests.Bucket(objects))
     root.refresh()
     root.check(root.manifest(snapshot))
-    return {file.name: file.read_bytes() for file in (folder / snapshot).glob("tq/*")}
+    return {file.name: file.read_bytes() for file in (folder / snapshot).glob("data_plane/*")}
 
 
 def size_of(objects, chosen):

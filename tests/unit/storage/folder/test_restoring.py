@@ -75,7 +75,7 @@ async def test_a_save_does_not_hide_damage_to_a_shared_segment(tmp_path):
     store = await root_with(tmp_path, 0)
     turns = {f"p{number}": 0 for number in range(200)}
     first = await save_turns(store, turns)
-    with (tmp_path / first / "tq/rows.jsonl").open("r+b") as segment:
+    with next((tmp_path / first).glob("tq/*.log")).open("r+b") as segment:
         segment.write(b"?")
     second = await save_turns(store, turns)
     await store.close()

@@ -13,11 +13,16 @@ from quiesce.fsm.ports.store import FileEntry
 from quiesce.storage.disk import durable
 from quiesce.storage.folder.reader import verify_snapshot
 from quiesce.storage.folder.store import FolderStore
+from quiesce.storage.format import names
 from quiesce.storage.parts.part import PartFolder, verified_chunks
 
 BODY: dict[str, Any] = {"topology": {}, "config": {}, "anchor": None, "formats": {}, "facts": {}}
 NAME = "000001.log"
-ENTRY = FileEntry(f"rows/{NAME}", 6, hashlib.sha256(b"first\n").hexdigest())
+ENTRY = FileEntry(f"data_plane/{NAME}", 6, hashlib.sha256(b"first\n").hexdigest())
+
+
+def test_a_log_file_of_user_code_is_checked_in_full() -> None:
+    assert names.covered_bytes(FileEntry("notes/train.log", 6, ENTRY.sha256), 9) == 9
 
 
 @pytest.mark.parametrize("has_links", [True, False])
@@ -32,7 +37,7 @@ async def test_a_snapshot_ignores_what_is_appended_but_not_what_is_cut_off(
     draft = await store.begin(await store.fence())
     with (tmp_path / NAME).open("w+b", buffering=0) as log:
         log.write(b"first\nsecond\n")
-        with PartFolder(root, draft.name, "rows") as part:
+        with PartFolder(root, draft.name, "data_plane") as part:
             if (copy := part.link_or_copy(NAME, log.fileno(), ENTRY)) is not None:
                 durable.close(copy)
         draft.note(part.files)

@@ -8,10 +8,13 @@ import shutil
 from pathlib import Path
 
 import pytest
+from hypothesis import given
+from hypothesis import strategies as st
 
 from quiesce.fsm.ports.outcome import SnapshotRejected
 from quiesce.storage.disk import durable
-from quiesce.storage.parts.log import MAX_SEGMENTS, SegmentedRecords
+from quiesce.storage.parts import log, log_index
+from quiesce.storage.parts.log import MAX_SEGMENTS, RecordBatch, RecordLog
 from quiesce.storage.parts.part import PartFolder, SavedFolder
 
 PART = "gym/agent/a0"
@@ -23,33 +26,31 @@ class Writer:
     segments are carried over to the next snapshot."""
 
     def __init__(self, root: Path) -> None:
-        self.root, self.log, self.saves = root, SegmentedRecords("turns", small_bytes=0), 0
+        self.root = root
+        self.log = RecordLog(root)
+        self.saves = 0
 
     def ahead(self, records: dict[str, int]) -> None:
-        directory_fd = durable.open_below(self.root, ())
-        self._write(records, durable.unnamed_file(directory_fd, self.root), compact=True)
-        durable.close(directory_fd)
+        self._write(records, compact=True)
 
     def save(self, records: dict[str, int]) -> str:
         self.saves += 1
         snapshot, draft = (f"{kind}_000001-{self.saves:06}" for kind in ("snapshot", "tmp"))
         (self.root / f"{draft}_abcdef01").mkdir()
         with PartFolder(self.root, f"{draft}_abcdef01", PART) as part:
-            self._write(records, part.unnamed())
-            self.log.link_into(part)
+            self._write(records)
+            self.log.link_into(part, ["turns"])
         (self.root / f"{draft}_abcdef01").rename(self.root / snapshot)
         self.files = part.files
         return snapshot
 
-    def _write(self, records: dict[str, int], fd: int, *, compact: bool = False) -> None:
-        self.written = self.log.stale(records, compact=compact)
-        writing = self.log.writing(fd)
-        try:
-            for key in self.written:
-                writing.add(key, records[key], _line(key, records[key]))
-            writing.end()
-        finally:
-            writing.drop()
+    def _write(self, records: dict[str, int], *, compact: bool = False) -> None:
+        self.log.plan(compact=compact)
+        self.written = self.log.collection("turns", small_bytes=0).stale(records)
+        batch = RecordBatch()
+        for key in self.written:
+            batch.add(key, records[key], _line(key, records[key]))
+        self.log.append("turns", batch)
 
     def read(self, snapshot: str) -> dict[str, int]:
         saved = SavedFolder(self.root, snapshot, PART, self.files)
@@ -63,7 +64,9 @@ def _line(key: str, value: int) -> bytes:
 
 
 @pytest.fixture
-def writer(tmp_path):
+def writer(tmp_path, monkeypatch):
+    monkeypatch.setattr(log, "SLACK_BYTES", 0)
+    monkeypatch.setattr(log, "SEGMENT_BYTES", 1000)
     return Writer(tmp_path)
 
 
@@ -71,7 +74,6 @@ def test_only_changed_records_are_written_and_all_records_are_read(writer):
     records = {f"r{n}": n for n in range(100)}
     writer.save(records)
     assert len(writer.written) == 100
-    assert [entry.path for entry in writer.files] == [f"{PART}/turns.jsonl"]
     records |= {"r3": 33, "new": 1}
     del records["r7"]
     snapshot = writer.save(records)
@@ -79,17 +81,16 @@ def test_only_changed_records_are_written_and_all_records_are_read(writer):
     assert writer.read(snapshot) == records
 
 
-def test_saving_no_records_writes_an_empty_file(writer):
+def test_a_collection_may_be_empty(writer):
     snapshot = writer.save({})
     assert writer.read(snapshot) == {}
-    assert [entry.path for entry in writer.files] == [f"{PART}/turns.jsonl"]
 
 
 def test_snapshots_share_unchanged_records_but_do_not_depend_on_each_other(writer, tmp_path):
     records = {f"r{n}": n for n in range(10)}
     first = writer.save(records)
     second = writer.save(records | {"r1": 0})
-    old, shared = (tmp_path / first / PART / "turns.jsonl", tmp_path / second / PART)
+    old, shared = (tmp_path / first / writer.files[0].path, tmp_path / second / PART)
     assert old.stat().st_ino in {file.stat().st_ino for file in shared.iterdir()}
     shutil.rmtree(tmp_path / first)
     assert writer.read(second) == records | {"r1": 0}
@@ -113,7 +114,7 @@ def test_a_save_is_complete_after_an_aborted_save_deleted_the_only_links(writer,
     assert writer.read(second) == records
     third = writer.save(records)  # This save links to the copy.
     inodes = [
-        (tmp_path / snapshot / PART / "turns.jsonl").stat().st_ino for snapshot in (second, third)
+        (tmp_path / snapshot / writer.files[0].path).stat().st_ino for snapshot in (second, third)
     ]
     assert inodes[0] == inodes[1]
 
@@ -136,7 +137,7 @@ def test_the_number_of_segments_and_their_wasted_space_stay_bounded(writer, tmp_
         folder = tmp_path / snapshot / PART
         assert len(list(folder.iterdir())) <= MAX_SEGMENTS + 2
         assert writer.read(snapshot) == records
-    size_bytes = sum(file.stat().st_size for file in folder.glob("turns-*"))
+    size_bytes = sum(file.stat().st_size for file in folder.glob("*.log"))
     assert size_bytes < 3 * sum(len(_line(*item)) for item in records.items())
 
 
@@ -155,32 +156,23 @@ def test_the_live_records_of_a_mostly_stale_segment_are_rewritten(writer):
     writer.save(records)
     writer.save(records | {f"r{n}": 1 for n in range(6)})
     writer.ahead(records | {f"r{n}": 1 for n in range(6)})
-    assert writer.written == ["r6", "r7", "r8", "r9"]
+    assert sorted(writer.written) == list(records)
 
 
 def test_damage_to_a_shared_segment_is_found_in_each_snapshot(writer, tmp_path):
     saved = [(writer.save({"r1": 1, "r2": r2}), writer.files) for r2 in (2, 3)]
-    file = tmp_path / saved[-1][0] / PART / "turns-000001.jsonl"
+    file = tmp_path / saved[-1][0] / writer.files[0].path
     file.write_bytes(file.read_bytes().replace(b"1}", b"7}"))
     for snapshot, files in saved:
-        with pytest.raises(SnapshotRejected, match=r"turns(-000001)?.jsonl: its SHA-256"):
+        with pytest.raises(SnapshotRejected, match=r"000001.log: its SHA-256"):
             list(SavedFolder(tmp_path, snapshot, PART, files).records("turns"))
 
 
-def test_a_segment_whose_fsync_failed_is_never_used(writer, monkeypatch):
-    """The next save writes the segment's records again (F1.4)."""
-    records = {"r1": 1}
-
-    def fail(fd: int, path: object) -> None:
-        durable.close(fd)
-        raise OSError(5, "as the test ordered")
-
-    with monkeypatch.context() as patched:
-        patched.setattr(durable, "fsync_and_close", fail)
-        with pytest.raises(OSError, match="as the test ordered"):
-            writer.save(records)
+def test_the_records_of_a_truncated_segment_are_written_again(writer, tmp_path):
+    records = {f"r{n}": n for n in range(10)}
+    (tmp_path / writer.save(records) / writer.files[0].path).write_bytes(b"")
+    writer.ahead(records)
     assert writer.read(writer.save(records)) == records
-    assert writer.written == ["r1"]
 
 
 def test_writing_ahead_creates_no_named_file_that_a_crash_could_leave_behind(writer, tmp_path):
@@ -188,22 +180,34 @@ def test_writing_ahead_creates_no_named_file_that_a_crash_could_leave_behind(wri
     assert list(tmp_path.iterdir()) == []
 
 
-def test_a_dropped_segment_is_not_closed_during_a_write(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_a_closed_log_keeps_its_file_open_until_a_write_has_ended(writer, monkeypatch):
     """Otherwise another file could reuse the descriptor's number and receive the write."""
-    directory_fd = durable.open_below(tmp_path, ())
-    fd = durable.unnamed_file(directory_fd, tmp_path)
-    durable.close(directory_fd)
-    writing, open_then = SegmentedRecords("turns").writing(fd), list[bool]()
+    descriptors = []
 
     def write(fd: int, data: bytes, path: object) -> None:
-        writing.drop()  # The event loop does this when a deadline passes.
-        open_then.append(Path(f"/proc/self/fd/{fd}").exists())
+        writer.log.close()  # Another thread does this when a deadline passes.
+        descriptors.append(Path(f"/proc/self/fd/{fd}"))
+        assert descriptors[0].exists()
 
     monkeypatch.setattr(durable, "write_all", write)
-    writing.add("r1", 1, b"x" * (1 << 20))
-    assert open_then == [True]
-    assert not Path(f"/proc/self/fd/{fd}").exists()
-    with pytest.raises(OSError, match="cancelled"):
-        writing.add("r2", 1, b"x")
+    writer.ahead({"r1": 1})
+    assert not descriptors[0].exists()
+
+
+@given(st.lists(st.tuples(st.integers(0, 9), st.booleans())), st.integers(1, 30))
+def test_the_live_lines_are_found_wherever_chunks_end(lines, chunk_bytes):
+    data, edges, live = b"", set(), []
+    for length, is_live in lines:
+        line = b"x" * length + b"\n"
+        if is_live:
+            edges ^= {len(data), len(data + line)}
+            live.append((len(data), line))
+        data += line
+    chunks = [data[at : at + chunk_bytes] for at in range(0, len(data), chunk_bytes)]
+    assert list(log_index.lines_in(chunks, sorted(edges))) == live
+
+
+@pytest.mark.parametrize("edges", [[0], [0, 2], [0, 9], [6, 9]])
+def test_an_index_that_does_not_fit_its_file_is_refused(edges):
+    with pytest.raises(ValueError, match="its index"):
+        list(log_index.lines_in([b"{}\n{}\n"], edges))

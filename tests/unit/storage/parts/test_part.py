@@ -115,7 +115,7 @@ def written(root: Path) -> SavedFolder:
 def test_a_writer_makes_its_part_durable_itself(
     root: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """It fsyncs the files, then each directory up to the snapshot's, because no other host can do
+    """It fsyncs the files, then its own directories, because no other host can do
     that for this one (F1.1)."""
     seen: list[str] = []
 
@@ -128,7 +128,7 @@ def test_a_writer_makes_its_part_durable_itself(
         (part.path / "sub").mkdir()
         monkeypatch.setattr(os, "fsync", fsync)
     assert seen[0] == f"{PART}/state.json"
-    assert sorted(seen[1:]) == [".", "gym", "gym/agent", PART, f"{PART}/sub"]
+    assert sorted(seen[1:]) == [PART, f"{PART}/sub"]
 
 
 def test_entries_match_the_files_on_disk(root: Path) -> None:

@@ -105,3 +105,18 @@ def test_an_invalid_entry_writes_nothing(roots, change):
     with pytest.raises(OSError, match="Errno 22"):
         roots.copy("one", [evolve(file, **change)])
     assert not [path for path in roots.target.rglob("*") if path.is_file()]
+
+
+@pytest.mark.parametrize("has_links", [True, False])
+def test_only_the_new_end_of_a_log_is_transferred(roots, monkeypatch, has_links):
+    if not has_links:
+        monkeypatch.setattr(durable, "link", lambda *_: False)
+    one, other = (f"{part}/records-0123456789ab-000001.log" for part in "ab")
+    data = bytes(range(250))
+    assert roots.copy("0", roots.write("0", {one: data, other: data})) == 250
+    for save, sent_bytes in enumerate([252, 2, 2], start=1):  # At first, both are one cached file.
+        files = roots.write(str(save), {one: data + b"a" * save, other: data + b"b" * save})
+        roots.receiver.retain(files)
+        assert roots.copy(str(save), files) == sent_bytes
+    assert (roots.target / "0" / one).read_bytes().startswith(data)
+    assert len(list(roots.target.glob(f"{CACHES}/x/*"))) == 2

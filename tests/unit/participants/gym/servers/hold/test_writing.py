@@ -22,7 +22,7 @@ from quiesce.participants.gym.servers.hold import writing
 from quiesce.participants.gym.servers.hold.part import KeyedRecords, PartExport
 from quiesce.participants.gym.servers.hold.writing import Writer
 from quiesce.participants.testing.in_process import ByHost
-from quiesce.storage.parts.log import SegmentWriter
+from quiesce.storage.parts.log import RecordLog
 from tests.gym_world import (
     TIMED,
     TOKEN,
@@ -123,13 +123,13 @@ async def test_the_pause_does_not_rewrite_records_unchanged_since_the_precopy(
     for name in ROLLOUTS:
         job.world.start(name)
     await until(lambda: len(job.world.upstream.asked) == len(ROLLOUTS))
-    copied, add_all = [], SegmentWriter.add_all
+    copied, append = [], RecordLog.append
 
-    def noted(self, lines):
+    def noted(self, name, lines):
         copied.extend(lines.keys)
-        add_all(self, lines)
+        append(self, name, lines)
 
-    monkeypatch.setattr(SegmentWriter, "add_all", noted)
+    monkeypatch.setattr(RecordLog, "append", noted)
     told = (await job.precopy())["agent0"]
     assert {line.rollout_id for line in told.continuations} == set(copied) == set(ROLLOUTS)
     copied.clear()
@@ -161,7 +161,7 @@ async def test_lines_that_the_precopy_failed_to_write_are_written_by_the_save(
         job.world.start(name)
     await until(lambda: len(job.world.upstream.asked) == len(ROLLOUTS))
     with monkeypatch.context() as patched:
-        patched.setattr(SegmentWriter, "add_all", _full)
+        patched.setattr(RecordLog, "append", _full)
         with pytest.raises(Refused, match="No space left"):
             await job.precopy()
     snapshot, saved = await job.save(1)
@@ -196,4 +196,4 @@ async def test_a_rollout_that_is_removed_during_the_precopy_is_not_written(tmp_p
     """The precopy may still be running when the server refreshes its rollouts for the snapshot."""
     writer = Writer(tmp_path, "gym/agent/a0", Part(), small_bytes=0)
     await writer.precopy(wire.Precopy(fence=fence(0), **TIMED))
-    assert writer._logs["turns"]._at.keys() == {"a"}
+    assert writer._log._collections["turns"]._at.keys() == {"a"}

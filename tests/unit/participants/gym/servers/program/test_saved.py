@@ -27,12 +27,13 @@ async def writes_big_files(box):
 
 
 def stored_bytes(root):
-    files = [path.stat() for path in root.glob("snapshot_*/gym/agent/*/contents*")]
+    files = [path.stat() for path in root.glob("snapshot_*/gym/agent/*/*.log")]
     return sum({status.st_ino: status.st_size for status in files}.values())
 
 
 async def test_snapshots_share_unchanged_files_and_pruning_frees_the_rest(root, monkeypatch):
     monkeypatch.setattr(contents, "SLACK_BYTES", 0)
+    monkeypatch.setattr("quiesce.storage.parts.log.SEGMENT_BYTES", BIG)
     store = FolderStore(root, keep_latest=2)
     async with ProgramServerHarness(
         root, DictSandbox(writes_big_files), turns=8, store=store
