@@ -28,6 +28,7 @@ INTEGRATION = (
     "tests/http_faults/",
     "tests/integration/",
     "tests/jobs/test_drill.py",
+    "tests/jobs/test_idle.py",
     "tests/jobs/test_job.py",
     "tests/jobs/test_kills.py",
     "tests/jobs/test_repeated_effects.py",

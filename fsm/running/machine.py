@@ -7,6 +7,7 @@ asynchronous one swallows outside cancellation and drops queued events (specs/ad
 from __future__ import annotations
 
 import logging
+from functools import lru_cache
 
 from transitions import Machine as _Machine
 
@@ -25,10 +26,7 @@ class IllegalEvent(RuntimeError):
 
 
 class _Model:
-    """The object on which `transitions` stores the state.
-
-    It defines nothing, because an existing attribute would keep the library from binding its own.
-    """
+    """The object on which `transitions` stores the state."""
 
     state: str
 
@@ -40,17 +38,8 @@ class Machine:
         self.table = table
         self.fired: list[Row] = []
         self._model = _Model()
-        self._machine = _Machine(
-            self._model,
-            states=list(table.states),
-            initial=table.initial,
-            transitions=[_transition(row) for row in table.rows()],
-            auto_transitions=False,
-            send_event=True,
-            queued=False,
-            ignore_invalid_triggers=False,
-            model_override=False,
-        )
+        self._model.state = table.initial
+        self._machine = _compiled(tuple(table.states), tuple(table.rows()))
 
     @property
     def state(self) -> str:
@@ -71,10 +60,25 @@ class Machine:
         source = self.state
         if self.table.next(source, event) is None:
             raise IllegalEvent(self.table.name, source, event)
-        self._machine.dispatch(event)
+        self._machine.events[event].trigger(self._model)
         row = Row(source, event, self.state)
         self.fired.append(row)
         return row
+
+
+@lru_cache
+def _compiled(states: tuple[str, ...], rows: tuple[Row, ...]) -> _Machine:
+    """Return the library's form of a table. It is slow to build, and has no state of its own."""
+    return _Machine(
+        None,
+        states=list(states),
+        initial=None,
+        transitions=[_transition(row) for row in rows],
+        auto_transitions=False,
+        send_event=True,
+        queued=False,
+        ignore_invalid_triggers=False,
+    )
 
 
 def _transition(row: Row) -> dict[str, str | None]:

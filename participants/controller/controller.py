@@ -35,12 +35,19 @@ from attrs import evolve
 
 from quiesce.fsm.ports.logs import logger
 from quiesce.fsm.ports.outcome import Anchor, InvariantError, Refused, Unavailable
+from quiesce.fsm.ports.store import Fence
 from quiesce.fsm.tables.rollout import OWN_FAILURES, ErrorPolicy
 from quiesce.participants.cancellation import CallCanceller
 from quiesce.participants.controller import restoring
 from quiesce.participants.controller.arrays import with_arrays
 from quiesce.participants.controller.cleanup import AckOutbox, Reconciler
-from quiesce.participants.controller.costs import UNUSED, Costs, count_tokens, live_turns
+from quiesce.participants.controller.costs import (
+    UNUSED,
+    Costs,
+    capture_keys,
+    count_tokens,
+    live_turns,
+)
 from quiesce.participants.controller.dispatch import (
     ChangeNotifier,
     DispatchGate,
@@ -212,6 +219,7 @@ class RlController:
         self.rollbacks: Rollbacks = ()  # the restores that lost weights (U13)
         self._describe_prompt: Callable[[int], str] = "prompt {}".format
         self._loader_records: Callable[[], Sequence[Any]] = lambda: [self.loader.state_dict()]
+        self._seen_progress: object = None
         self._masking = asyncio.Lock()  # Siblings can fail at the same time.
 
     # -- rollouts ------------------------------------------------------------------------------
@@ -246,7 +254,7 @@ class RlController:
         entry, incarnation = self.ledger.get(rollout_id), self.incarnation
         if entry is None:
             return None
-        server = await self._gate_of(rollout_id).wait_for_server(*await self.candidates(entry))
+        server = await self._wait_for_server(entry)
         async with self.change("dispatch", incarnation) as permit:
             entry = self.ledger.get(rollout_id)
             if permit is None or entry is None or entry.state != "reserved":
@@ -260,6 +268,9 @@ class RlController:
             ):
                 self.ledger.note_reason(permit, rollout_id, RUN_NOT_SAVED)
             return request
+
+    async def _wait_for_server(self, entry: LedgerEntry) -> str:
+        return await self._gate_of(entry.rollout_id).wait_for_server(*await self.candidates(entry))
 
     def _gate_of(self, rollout_id: str) -> DispatchGate:  # noqa: ARG002
         """Return the gate at which the runs of this rollout wait."""
@@ -923,6 +934,10 @@ class RlController:
             return None if self.ledger.sent() or self.ledger._side else self.barrier.mutations
         return self.barrier.mutations, self._turns()
 
+    async def _servers_are_unchanged(self, saved: Fence) -> bool:  # noqa: ARG002
+        """Return whether all servers are known to be as this save found them."""
+        return False
+
     # -- ChecksAnchors ---------------------------------------------------------------------------
 
     def anchor_saved(self, anchor: Anchor | None) -> None:
@@ -949,11 +964,17 @@ class RlController:
         """
         if self.gate.closed:
             return
-        ledger, keys = self.ledger, list(await self.plane.keys(CAPTURE))
+        ledger = self.ledger
+        keys = await capture_keys(self.plane)
+        seen = ledger, self.barrier.mutations, keys
+        if seen == self._seen_progress:
+            return
         sample = keys[:: len(keys) // SAMPLE_ROWS + 1]
         tokens = await count_tokens(self.plane, sample)
         if ledger is self.ledger and not self.gate.closed:
-            turns = live_turns(self._without_shared_rows(keys), ledger.entries())
+            self._seen_progress = seen
+            own = self._without_shared_rows(keys) if self.forks.count else keys
+            turns = live_turns(own, ledger._unfinished_entries())
             self.costs.record_progress(turns, tokens / (len(sample) or 1))
             self.recoveries.record_turns(keys, ledger)
 

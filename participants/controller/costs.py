@@ -8,6 +8,8 @@ from __future__ import annotations
 
 from collections import Counter, defaultdict
 from collections.abc import Collection, Iterable, Mapping, Sized
+from itertools import repeat
+from operator import itemgetter
 from typing import Literal
 
 from attrs import field, frozen
@@ -159,13 +161,21 @@ def live_turns(keys: Iterable[str], entries: Iterable[LedgerEntry]) -> int:
 
     `keys` has the storage key of every recorded model call.
     """
-    by_run = Counter(key.partition("/")[0] for key in keys)
+    by_run = Counter(map(itemgetter(0), map(str.partition, keys, repeat("/"))))
     return sum(
         by_run[capture_key(entry.rollout_id, run)]
         for entry in entries
         if entry.unfinished
         for run in range(entry.lineage, entry.attempt_index + 1)
     )
+
+
+async def capture_keys(plane: DataPlane) -> list[str]:
+    """Return the keys of all capture rows, without the cost of their tags where possible."""
+    if isinstance(plane, LogDataPlane):
+        await plane.catch_up()
+        return list(plane.index[CAPTURE])
+    return list(await plane.keys(CAPTURE))
 
 
 async def count_tokens(plane: DataPlane, keys: Collection[str]) -> int:

@@ -67,6 +67,7 @@ class Controller(Participant):
     ) -> None:
         self.rl, self.calls, self.ack_limit_s = rl, frozenset(calls), ack_limit_s
         self._saved: tuple[object, ...] | None = None  # fence, changes and anchor of the last cut
+        self._saved_mutations = 0
         self._before: Records | None = None  # the bookkeeping that a restore replaced
         self._gave_up_waiting: Fence | None = None  # the last save whose wait failed (L13)
 
@@ -82,6 +83,21 @@ class Controller(Participant):
         unchanged = seen is not None and self._saved == (attempt.last_saved, seen, attempt.anchor)
         if unchanged and not attempt.independent:
             raise Skip(SkipReason.NOTHING_CHANGED)
+        if seen is None and attempt._is_periodic and await self._all_rollouts_wait(attempt):
+            raise Skip(SkipReason.NOTHING_CHANGED)
+
+    async def _all_rollouts_wait(self, attempt: Attempt) -> bool:
+        """Return whether the last snapshot has the rollouts in flight as they are now (S7)."""
+        rl = self.rl
+        names = {each.name for rank in attempt._operation.ranks for each in rank}
+        if not isinstance(rl, RlController) or names != {self.name, "gym", "data_plane"}:
+            return False  # Other participants cannot tell whether they have changed.
+        return (
+            attempt.last_saved is not None
+            and self._saved == (attempt.last_saved, None, attempt.anchor)
+            and self._saved_mutations == rl.barrier.mutations
+            and await rl._servers_are_unchanged(attempt.last_saved)
+        )
 
     async def precopy(self, attempt: Attempt) -> None:
         """Before the save pauses anything, wait for rollouts that are moving off a lost server."""
@@ -139,6 +155,7 @@ class Controller(Participant):
             self._saved = None  # An absent server may have changes that no snapshot has yet.
         facts = {**index, "_settled": list(cut.settled), "_train": list(cut.train)}
         if isinstance(self.rl, RlController):
+            self._saved_mutations = self.rl.barrier.mutations
             facts["_open"] = self.rl.ledger.unfinished().keys()
         return facts | ({"restarts": unsaved} if unsaved else {})
 

@@ -116,6 +116,7 @@ class Gym(Participant):
         self._root: Path | None = None  # known from a restore, if saves may carry parts (L17)
         self._previous: str | None = None  # the snapshot to carry parts from, or "" at the start
         self._shares_state = False
+        self._merger = merge.CommitMerger()
 
     async def describe(self) -> Mapping[str, Any]:
         """Return the properties of each service that must be the same at a restore.
@@ -264,7 +265,7 @@ class Gym(Participant):
     ) -> Facts:
         """Check the servers' reports against each other, and return the facts of the save."""
         with _refusing_foreign_files():
-            return await offload_if_long(reports, lambda: merge.commit_facts(reports, outlooks))
+            return await offload_if_long(reports, lambda: self._merger.facts(reports, outlooks))
 
     @contextlib.asynccontextmanager
     async def _syncing(self, attempt: Attempt) -> AsyncIterator[None]:

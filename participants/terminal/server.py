@@ -352,10 +352,13 @@ class TerminalServer(Part[SavedTerminal]):
     def blockers(self) -> list[str]:
         return []
 
-    def before_ahead(self, _: wire.Precopy) -> Iterator[None]:
+    def tracks_all_changes(self) -> bool:
+        return True
+
+    def before_ahead(self, _: wire.Control) -> Iterator[None]:
         return map(self._refresh, list(self._open))
 
-    def ahead(self, _: wire.Precopy) -> PartExport:
+    def ahead(self, _: wire.Control) -> PartExport:
         for name in {*self._open, *self._exported.entries}:
             self._refresh(name)
         points = {name: saved.log.point for name, saved in self._exported.entries.items()}

@@ -29,7 +29,16 @@ from quiesce._monitoring.history import HISTORY, deleted_latest_snapshot, rotate
 from quiesce._monitoring.timeline import spans_to_json
 from quiesce.fsm.ports import participant
 from quiesce.fsm.ports.logs import logger
-from quiesce.fsm.ports.outcome import Aborted, Cause, NotPaused, Paused, Restored, Saved, Skipped
+from quiesce.fsm.ports.outcome import (
+    Aborted,
+    Cause,
+    NotPaused,
+    Paused,
+    Restored,
+    Saved,
+    Skipped,
+    SkipReason,
+)
 from quiesce.fsm.ports.token import RestoreToken
 from quiesce.fsm.running.engine import SnapshotEngine
 from quiesce.fsm.running.execution import Activity
@@ -138,6 +147,8 @@ class StatusReporter(participant.Observer):
         self._last: dict[str, Any] | None = None
         self._monitor_task: asyncio.Task[None] | None = None
         self._inside = False
+        self._is_periodic = False  # whether the timer began the latest operation
+        self._shows_rest = False  # whether the status file has neither an activity nor an error
         self._has_root = False
         self._raised: str | None = None
         self._blocked_s = 0.0
@@ -169,6 +180,7 @@ class StatusReporter(participant.Observer):
     def ended(self, outcome: Outcome) -> None:
         """Append an outcome to the history, and write the status."""
         self._has_root = True
+        previous = self._last
         self._last = outcome_to_json(outcome)
         staying = None if self._engine.activity() is None else self._engine.last_trace
         self.accounts.ended(outcome, staying)
@@ -177,6 +189,9 @@ class StatusReporter(participant.Observer):
             self._blocked_s = 0.0
         for listener in self.listeners:
             listener(outcome)
+        is_idle = isinstance(outcome, Skipped) and outcome.reason is SkipReason.NOTHING_CHANGED
+        if is_idle and self._is_periodic and self._last == previous and self._shows_rest:
+            return  # An idle job writes nothing.
         if self._root is not None:
             entry = self._last | {"at": time.time()}
             if isinstance(outcome, Restored):
@@ -225,6 +240,7 @@ class StatusReporter(participant.Observer):
     async def watching(self) -> AsyncIterator[None]:
         """Keep the status file current during an operation, and while servers stay paused."""
         self._inside, self._raised, trace = True, None, self._engine.last_trace
+        self._is_periodic = asyncio.current_task() is self._engine._timer_task
         if self._root is not None and not self._has_root:
             self._take_over_costs(self._root)
         if self._monitor_task is None:
@@ -258,8 +274,9 @@ class StatusReporter(participant.Observer):
     async def _monitor(self) -> None:
         """Until the engine is idle, rewrite the status and log slow steps and event loop stalls."""
         logged_s = 0.0
-        while True:
+        if not self._is_periodic:  # Most periodic saves end before anyone could read of them.
             self._write()
+        while True:
             late_s = await _sleep_and_measure_delay(REFRESH_EVERY_S)
             activity = self._engine.activity()
             if activity is not None and late_s > BLOCKED_S:
@@ -267,6 +284,7 @@ class StatusReporter(participant.Observer):
                 log.warning("%s: %s", activity.label, BLOCKED.format(late_s))
             if activity is None and not self._inside:
                 break
+            self._write()
             if activity is None or activity.since_s < LOG_EVERY_S:
                 logged_s = 0.0
             elif activity.since_s - logged_s >= LOG_EVERY_S:
@@ -291,7 +309,9 @@ class StatusReporter(participant.Observer):
         begun = self._has_root or self._engine.activity() is not None
         self._has_root = begun and not self._engine.handed_over
         if self._root is not None and self._has_root:
-            self._disk.run(partial(self._replace, self._root, json.dumps(self.status() | changes)))
+            status = self.status() | changes
+            is_written = self._disk.run(partial(self._replace, self._root, json.dumps(status)))
+            self._shows_rest = is_written and not (status["now"] or status["raised"])
 
     def _replace(self, root: Path, status: str) -> None:
         """Replace the status file atomically. A write error is only logged."""

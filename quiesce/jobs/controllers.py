@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Iterable, Mapping, Sequence
 from functools import partial
 from typing import Any
@@ -11,9 +11,11 @@ from attrs import evolve, field, frozen
 
 from quiesce.fsm.ports import strict
 from quiesce.fsm.ports.logs import logger
+from quiesce.fsm.ports.store import Fence
 from quiesce.fsm.tables.rollout import POLICIES, ErrorPolicy
 from quiesce.jobs.errors import SetupError
 from quiesce.jobs.model_check import ModelCheck
+from quiesce.jobs.pacing import Pacer
 from quiesce.jobs.results import Group, as_played, assemble, groups_of
 from quiesce.jobs.sent_mark import SentMark
 from quiesce.participants.controller.bookkeeping import LazyRecords
@@ -29,6 +31,7 @@ from quiesce.participants.controller.steps import StepRollouts, Task
 from quiesce.participants.data_plane.log_plane import LogDataPlane
 from quiesce.participants.data_plane.packed import get_packed
 from quiesce.participants.data_plane.plane import CAPTURE, TRAIN, Row
+from quiesce.participants.gym.client.actor import GymCoordinator
 from quiesce.participants.gym.protocol.wire import RunReply, RunRequest, describe_reason
 from quiesce.participants.histories.forking import ForkPoint
 from quiesce.participants.rollouts.trained_models import TrainedModels, model_of
@@ -95,8 +98,21 @@ class JobController(RlController):
         self._policy = policy
         self._start_overs = Counter[str]()
         self._describe_prompt = "task {}".format
+        self._pacers = defaultdict[tuple[str, DispatchGate], Pacer](Pacer)
         self._open_gate = DispatchGate()
         self._open_gate.open()
+
+    async def _wait_for_server(self, entry: LedgerEntry) -> str:
+        gate = self._gate_of(entry.rollout_id)
+
+        async def until_absorbed() -> None:
+            await gate.wait_open()
+            if isinstance(self.gym, GymCoordinator):
+                await self.gym._until_responsive(entry.server)
+
+        if entry.expect != "recovery":  # Saves wait until those have a server again (L13).
+            await self._pacers[entry.server, gate].admit(until_absorbed)
+        return await super()._wait_for_server(entry)
 
     def _error_policy(self) -> ErrorPolicy:
         return self._policy
@@ -126,6 +142,9 @@ class JobController(RlController):
             return cut
         batches = LazyRecords(self.side_batches)
         return evolve(cut, records={**cut.records, "side_batches": batches})
+
+    async def _servers_are_unchanged(self, saved: Fence) -> bool:
+        return isinstance(self.gym, GymCoordinator) and await self.gym._is_unchanged(saved)
 
     def _note_sending(self, entry: LedgerEntry) -> bool:
         return self.sent_mark.advance(entry)

@@ -126,6 +126,7 @@ class LocalLauncher(Launcher):
                 for spec in self._specs
             ]
             self.gym = GymCoordinator(servers, token, run_token=token)
+            self.gym._trust_placement()
             self.gym._liveness.is_busy = partial(to_daemon, worker_monitor.is_busy, sockets.folder)
             stack.push_async_callback(self.gym.close)
             yield self

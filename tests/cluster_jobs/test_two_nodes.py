@@ -13,7 +13,7 @@ from tests.cluster_jobs.nodes import APPENDER, GCS_PORT, RELAY, Trainer
 from tests.fresh import REPOSITORY
 from tests.jobs.agents import TOOL
 from tests.jobs.model import wait_until
-from tests.jobs.support import expected, tasks_of
+from tests.jobs.support import expected, tasks_of, turns_saved_at_rest
 
 pytestmark = [pytest.mark.cluster, pytest.mark.timeout(600)]
 
@@ -146,9 +146,7 @@ def test_quiesce_run_continues_after_a_kill(cluster, model, worker):
     model.holds = lambda _, turn: turn >= 2
     cluster.head.run(*command, cwd="batch")
     wait_until(lambda: len(model.held) == len(RESULTS))
-    for _ in range(2):  # The first of these saves may have begun earlier.
-        before = set(folder.glob("run/snapshot_*"))
-        wait_until(lambda before=before: set(folder.glob("run/snapshot_*")) - before)
+    wait_until(lambda: turns_saved_at_rest(folder / "run") == 2 * len(RESULTS))
     assert worker.servers()
     cluster.head.signal("quiesce", signal.SIGKILL)
     wait_until(lambda: not (cluster.servers() or model.held))

@@ -12,6 +12,7 @@ import contextlib
 from collections import defaultdict
 from collections.abc import Callable, Coroutine, Iterable, Iterator, Mapping, Sequence
 from functools import partial
+from itertools import cycle
 from typing import Any, TypeVar
 
 import httpx
@@ -58,6 +59,8 @@ POLL_UP_S, UP_PAUSE_S = 5.0, 0.2  # the timeout and the delay for polling a serv
 POLL_PAUSE_S = 0.02  # between polls, to avoid a busy loop if a server responds at once
 # These codes mean that the hold has ended or never began, so a release has succeeded (H1, H3).
 ALREADY_RELEASED = frozenset({wire.STALE_FENCE, wire.LEASE_EXPIRED, wire.FOREIGN_ROOT})
+COMPARE_TIMEOUT_S = 0.5
+BACKLOG_TIMEOUT_S = 20.0
 OFFER_TIMEOUT_S = 60.0
 RELAY_WAIT_S = 2.0  # how long a stuck relay may delay a step of a pause
 UNPAUSED = frozenset({"precopy", "sync"})  # These may take long, and no rollout waits for them.
@@ -138,6 +141,7 @@ class GymCoordinator:
         self._attendance = Attendance(client, self._liveness)
         self._releasing: dict[str, tuple[Fence, asyncio.Task[None]]] = {}  # by server
         self._goes_back = False
+        self._last_changed = ""
         self._shutdowns = ShutdownWatcher(client, self._liveness)
         self._held_servers = _HeldServers()
         # The fence of the last precopy, and `Liveness.without_state` at that time.
@@ -150,8 +154,14 @@ class GymCoordinator:
         self._captured: dict[Fence, set[str]] = {}
         self._draft = ""  # the unpublished folder of the last commit
         self._receivers = defaultdict[str, DeltaReceiver](DeltaReceiver)
-        policies = (policy.name for policy in client.of("policy"))
+        policies = [policy.name for policy in client.of("policy")]
+        self._policies = cycle(policies)
+        self._indexed: object = None  # what the index was last built from
         self._index = PolicyIndex(policies, by_home=fan_out is not None)
+
+    def _trust_placement(self) -> None:
+        """Tell each policy server only of its own rollouts, as all agents are quiesce's (C6)."""
+        self._index = PolicyIndex((at.name for at in self._client.of("policy")), by_home=True)
 
     async def discover_checkpoint_capabilities(
         self, timeout_s: float, held: Fence | None = None
@@ -215,6 +225,27 @@ class GymCoordinator:
     async def _allow_absence(self, fence: Fence, occasion: Occasion, limit_s: float) -> None:
         """Let this save or pause continue without agent and resource servers that are late."""
         await self._attendance.begin(fence, occasion, limit_s)
+
+    async def _is_unchanged(self, saved: Fence) -> bool:
+        """Return whether every server promptly confirms that it is as this save found it (S7)."""
+        names = list(self._liveness.present())
+        if self._failover.writers.keys() != {*names} or any(
+            map(self._attendance.is_blocked, names)
+        ):
+            return False
+        message = wire.Control(fence=saved, label="status", timeout_s=COMPARE_TIMEOUT_S)
+        # A busy job needs only one request, to the server that had changed the last time.
+        names.sort(key=self._last_changed.__ne__)
+        for wave in names[:1], names[1:]:
+            try:
+                reports = await self._operate_all("status", wave, message)
+            except Refused:
+                return False
+            for name, report in reports.items():
+                if not report.counts.get(wire.UNCHANGED):
+                    self._last_changed = name
+                    return False
+        return True
 
     async def _fetch_saved(self, snapshot: str, files: Sequence[FileEntry]) -> None:
         """Ensure that these files of a published snapshot are in the trainer's root (C7)."""
@@ -509,7 +540,10 @@ class GymCoordinator:
         left_s = _countdown(message.timeout_s)
         both = await gather_or_cancel({"agent": collect("agent"), "resource": collect("resource")})
         agents = both["agent"] | self._attendance.carried(self._attendance.absent(message.fence))
-        self._index.update(merge.continuations(agents), self._liveness.were_lost)
+        claims = [(report.continuations, report.finished) for report in agents.values()]
+        if (indexed := (claims, set(self._liveness.were_lost))) != self._indexed:
+            self._index.update(merge.continuations(agents), self._liveness.were_lost)
+            self._indexed = indexed
         policies = merge.drop_false_lineage_lost(await collect("policy"))
         return both["agent"] | policies | both["resource"]
 
@@ -830,6 +864,14 @@ class GymCoordinator:
         if not (agents := self._client.of("agent")):
             raise Refused("unknown_server", "The list of servers has no agent server. Add one.")
         return tuple(agent.name for agent in agents)
+
+    async def _until_responsive(self, agent: str) -> None:
+        """Wait a limited time for a response from this agent server and from a policy server."""
+        for name in (agent, next(self._policies, agent)):
+            server = self._client.servers.get(name)
+            if server and name not in self._liveness.lost:
+                with contextlib.suppress(Refused):
+                    await self._client.capabilities(server, BACKLOG_TIMEOUT_S)
 
     async def run_rollout(self, server_name: str, request: wire.RunRequest) -> wire.RunReply:
         """Run one rollout on an agent server, without a time limit, and return its reply."""

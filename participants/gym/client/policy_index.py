@@ -9,11 +9,12 @@ from typing import TypeVar
 from attrs import evolve
 
 from quiesce.participants.gym.protocol import placement, wire
-from quiesce.participants.gym.protocol.deltas import DeltaSender, TrackedDict
+from quiesce.participants.gym.protocol.deltas import DeltaSender, TrackedDict, by_rollout
 
 P = TypeVar("P", bound=wire.Precopy)
 
 CACHED_HOMES = 1 << 19
+FEW_REPLICAS = 4  # For so few, a cache that outlives its rollouts is not worth its memory.
 
 
 class PolicyIndex:
@@ -33,7 +34,8 @@ class PolicyIndex:
         self._services = list(placement.services(self._shares).values()) if by_home else []
         self._changed = self._all.changes() if by_home else {}
         self._were_lost = frozenset[str]()
-        self._homes = lru_cache(CACHED_HOMES if by_home else 0)(self._find_homes)
+        is_slow = by_home and len(self._shares) > FEW_REPLICAS
+        self._homes = lru_cache(CACHED_HOMES if is_slow else 0)(self._find_homes)
 
     def expect(self, rollout_id: str) -> None:
         """Find a new rollout's homes now. That takes a hash per replica, too long for a pause."""
@@ -41,7 +43,7 @@ class PolicyIndex:
 
     def update(self, lines: Iterable[wire.Continuation], were_lost: Set[str]) -> None:
         """Replace the continuations. `were_lost` has all servers that were ever declared lost."""
-        self._all.replace_all({line.rollout_id: line for line in lines})
+        self._all.replace_all(by_rollout(tuple(lines)))
         for name in self._shares.keys() & (were_lost - self._were_lost):
             self._changed.update(dict.fromkeys(self._shares[name].entries))
         self._were_lost = frozenset(were_lost)

@@ -7,9 +7,9 @@ If the two differ, the complete lists are sent. So a restart on either side cost
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Mapping
-from itertools import compress
-from operator import is_not
+from collections.abc import Iterator, Mapping, Sequence
+from itertools import compress, filterfalse
+from operator import attrgetter, is_not
 from typing import Any, Generic, TypeVar
 from uuid import uuid4
 
@@ -70,12 +70,19 @@ class TrackedDict(Generic[V]):
         Values are compared by identity first, so this is fast if the caller reuses unchanged ones.
         """
         old, self.entries = self.entries, dict(entries)
-        others = compress(entries, map(is_not, map(old.get, entries), entries.values()))
-        for name in [name for name in others if name not in old or old[name] != entries[name]]:
+        for name in changed_names(old, self.entries):
             self.mark_dirty(name)
-        if not old.keys() <= entries.keys():
-            for name in old.keys() - entries.keys():
-                self.mark_dirty(name)
+
+
+def changed_names(old: Mapping[str, V], new: Mapping[str, V]) -> list[str]:
+    """Return the added, changed and removed names, without a Python loop over identical values."""
+    others = compress(new, map(is_not, map(old.get, new), new.values()))
+    names = [name for name in others if name not in old or old[name] != new[name]]
+    return [*names, *filterfalse(new.__contains__, old)]
+
+
+def by_rollout(lines: Sequence[V]) -> dict[str, V]:
+    return dict(zip(map(attrgetter("rollout_id"), lines), lines, strict=True))
 
 
 TrackedDicts = Mapping[str, TrackedDict[Any]]  # by the name of the list, such as "rows"
@@ -152,9 +159,7 @@ def lists_of(report: wire.Report) -> Lists:
     These are the fields of which a server may send only the changes.
     """
     lists: Lists = {name: getattr(report, name) for name in MAPPINGS}
-    return lists | {
-        name: {line.rollout_id: line for line in getattr(report, name)} for name in TUPLES
-    }
+    return lists | {name: by_rollout(getattr(report, name)) for name in TUPLES}
 
 
 def with_lists(
@@ -168,6 +173,23 @@ def with_lists(
     fields: dict[str, Any] = {name: dict(lists[name]) for name in MAPPINGS if name in lists}
     fields |= {name: tuple(lists[name].values()) for name in TUPLES if name in lists}
     return evolve(report, **fields, delta=delta)
+
+
+def changed_rollouts(old: wire.Report, new: wire.Report) -> Iterator[str]:
+    """Yield the rollouts whose entries differ between two complete reports."""
+    for name in MAPPINGS + TUPLES:
+        both = getattr(old, name), getattr(new, name)
+        if both[0] != both[1]:
+            yield from changed_names(*(both if name in MAPPINGS else map(by_rollout, both)))
+
+
+def only(rollouts: Mapping[str, None], report: wire.Report) -> wire.Report:
+    """Return the report without the entries of other rollouts."""
+    lists = {
+        name: {key: entries[key] for key in filter(rollouts.__contains__, entries)}
+        for name, entries in lists_of(report if rollouts else wire.Report("")).items()
+    }
+    return with_lists(report, lists, report.delta)
 
 
 def expand_report(report: wire.Report, receiver: DeltaReceiver) -> wire.Report:

@@ -16,7 +16,7 @@ from attrs import evolve, field, frozen
 from quiesce.fsm.ports import strict
 from quiesce.fsm.ports.outcome import left_out
 from quiesce.fsm.ports.store import Fence, FileEntry
-from quiesce.participants.gym.protocol import branching, forecast, placement, wire
+from quiesce.participants.gym.protocol import branching, deltas, forecast, placement, wire
 from quiesce.participants.gym.protocol.recovery import Outlook
 
 _NAME = attrgetter("rollout_id")
@@ -224,8 +224,7 @@ def commit_facts(reports: Reports, outlooks: Sequence[Outlook] = ()) -> dict[str
     Keys that start with "_" are only for later steps of the same save.
     """
     out = dict.fromkeys(_on_two_replicas(reports), wire.TWO_OWNERS) | restarts(reports)
-    ledgers = placement.has_ledger(file for report in reports.values() for file in report.files)
-    ledgers = ledgers or any(report.counts.get(wire.LEDGERS) for report in reports.values())
+    ledgers = _has_ledgers(reports)
     for code, rollouts in _contradictions(reports, out, ledgers=ledgers).items():
         out |= dict.fromkeys(rollouts, code)
     recover = _recoverable(reports, out)
@@ -243,13 +242,69 @@ def commit_facts(reports: Reports, outlooks: Sequence[Outlook] = ()) -> dict[str
         **({"displaced": displaced} if displaced else {}),
         **facts_for_controller(reports, outlooks),
         **forecast.facts(report.counts for report in reports.values()),
-        "continuations": _count_saved(out, (report.continuations for report in reports.values())),
-        "finished": _count_saved(out, (report.finished for report in reports.values())),
-        "sessions": sum(len(report.revisions) for report in reports.values()),
+        **_totals(reports, out),
         "restarts": out,
         "servers": sorted(reports),
         "_rows": rows(reports, out),
     }
+
+
+def _has_ledgers(reports: Reports) -> bool:
+    ledgers = placement.has_ledger(file for report in reports.values() for file in report.files)
+    return ledgers or any(report.counts.get(wire.LEDGERS) for report in reports.values())
+
+
+def _totals(reports: Reports, out: Mapping[str, str]) -> dict[str, int]:
+    return {
+        "continuations": _count_saved(out, (report.continuations for report in reports.values())),
+        "finished": _count_saved(out, (report.finished for report in reports.values())),
+        "sessions": sum(len(report.revisions) for report in reports.values()),
+    }
+
+
+class CommitMerger:
+    """Computes `commit_facts`, but checks only the rollouts that changed since the last save.
+
+    Each check concerns one rollout, so it still holds if that rollout's entries are the same. After
+    any irregularity, all rollouts are checked.
+    """
+
+    def __init__(self) -> None:
+        # It is replaced as a whole, because the thread of an aborted save may still be running.
+        self._last: tuple[Reports, dict[str, Any]] | None = None
+
+    def facts(self, reports: Reports, outlooks: Sequence[Outlook] = ()) -> dict[str, Any]:
+        last = self._last
+        facts = (last and _updated(*last, reports, outlooks)) or commit_facts(reports, outlooks)
+        self._last = (dict(reports), facts) if _is_regular(reports, facts) else None
+        return dict(facts)
+
+
+def _is_regular(reports: Reports, facts: Mapping[str, Any]) -> bool:
+    return not (any(map(facts.get, ("restarts", "recover", "carried"))) or _is_aligning(reports))
+
+
+def _updated(
+    before: Reports, known: Mapping[str, Any], reports: Reports, outlooks: Sequence[Outlook]
+) -> dict[str, Any] | None:
+    """Return the facts of `reports`, given the `known` ones of `before`, or None if in doubt."""
+    if [*before] != [*reports] or _has_ledgers(before) != _has_ledgers(reports):
+        return None
+    names = dict.fromkeys(
+        chain.from_iterable(map(deltas.changed_rollouts, before.values(), reports.values()))
+    )
+    if 2 * len(names) > len(known["_runs"]):
+        return None
+    narrowed = {server: deltas.only(names, report) for server, report in reports.items()}
+    facts = commit_facts(narrowed, outlooks)
+    if not _is_regular(reports, facts):
+        return None
+    for key in ("_runs", "_rows"):
+        gone = names.keys() - facts[key].keys()
+        facts[key] = known[key] | facts[key]
+        for name in gone:
+            facts[key].pop(name, None)
+    return facts | _totals(reports, {})
 
 
 def facts_for_controller(reports: Reports, outlooks: Sequence[Outlook]) -> dict[str, Any]:

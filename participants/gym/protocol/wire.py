@@ -64,6 +64,8 @@ TOKEN_COUNTS = (
     "calls_regenerated", "tokens_regenerated",
 )  # fmt: skip
 
+UNCHANGED = "unchanged"  # a count in the response to status: the save of its fence is current (S7)
+
 # Counts in the response to a release (H22).
 WAITED_US = "waited_us"  # the total waiting time of all calls that the hold has stopped
 LIVE_RUNS = "live_runs"  # the unfinished runs of an agent server

@@ -22,5 +22,5 @@ class ClusterGym(Gym):
     async def _merge(
         self, attempt: Attempt, reports: merge.Reports, outlooks: Sequence[Outlook], /
     ) -> Facts:
-        check = partial(asyncio.to_thread, merge.commit_facts, reports, outlooks)
+        check = partial(asyncio.to_thread, self._merger.facts, reports, outlooks)
         return await attempt.after_release(check) or merge.facts_for_controller(reports, outlooks)

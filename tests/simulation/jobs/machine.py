@@ -142,6 +142,7 @@ class SimulatedLauncher(Launcher):
         self._sink_factory = sink_factory_of(sink)
         servers = [GymServer(spec.kind, spec.name, url_of(spec.name)) for spec in self._specs]
         self.gym = GymCoordinator(servers, TOKEN, run_token=TOKEN, transport=machine.wire)
+        self.gym._trust_placement()
         try:
             yield self
         finally:

@@ -375,6 +375,9 @@ class AgentServer(RunServer[LoopRun]):
     def begin(self) -> None:
         """Do nothing when a pause starts, because each run stops at its own next call or event."""
 
+    def tracks_all_changes(self) -> bool:
+        return True
+
     def blockers(self) -> list[str]:
         """Return the ids of the rollouts whose calls a hold with drain="calls" still waits for."""
         if self.gate.holds_replies or self.mode == "restart_only":

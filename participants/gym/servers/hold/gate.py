@@ -30,6 +30,7 @@ from quiesce.fsm.tables.hold import HOLD
 from quiesce.participants.gym.protocol import placement, wire
 from quiesce.participants.gym.protocol.weights import HEADER as WEIGHTS_HEADER
 from quiesce.participants.gym.protocol.weights import WeightsState, pause_id
+from quiesce.participants.gym.servers.hold.baseline import Baseline
 from quiesce.participants.gym.servers.hold.part import (
     Part,
     PartExport,
@@ -143,6 +144,7 @@ class ServerGate:
         place = placement.part_folder(part.kind, placement.check_server(part.name))
         self._writer = Writer(self.root, place, part)
         self._syncing: dict[Fence, Syncing] = {}  # the background write of the last capture
+        self._baseline = Baseline()
         self._staged_lines: dict[str, SavedLines] = {}
         self._writing: asyncio.Task[wire.Report] | None = None
 
@@ -305,6 +307,16 @@ class ServerGate:
         """Report the pause's phase and the work that it waits for. This is allowed at any time."""
         self._expire_if_due()
         return self._report(blockers=self.part.blockers() if self.closed else ())
+
+    async def compare(self, message: wire.Control) -> wire.Report:
+        """Return the status, and say whether the message's save has all of this server (S7)."""
+        report = self.status()
+        is_at_rest = self.fence == message.fence and not (
+            self.closed or self._writer._lock.locked()
+        )
+        if is_at_rest and self._baseline.matches(self.part, message):
+            return evolve(report, counts={wire.UNCHANGED: 1})
+        return report
 
     # -- messages that are meant to be repeated ------------------------------------------------
 
@@ -616,6 +628,7 @@ class ServerGate:
     async def _commit(self, write: _Write, message: wire.Commit) -> wire.Report:
         """Export the server's state, save it with `write`, and mark the save as committed."""
         export = self.part.export(message)
+        self._baseline.reset(message.fence, export)
         self.moved = False
         self._writing = task = asyncio.create_task(write(message, export, self._hold_ended))
         report = await task

@@ -35,6 +35,7 @@ T = TypeVar("T")
 OTHER_ROOT = (
     "check that this server has the trainer's snapshot root, and that its volume is mounted"
 )
+AUDITED = 64  # the rollouts that each save checks for changes that were never marked
 _FIELDS = partial(asdict, recurse=False)
 Read = Callable[[str], Iterator[Any]]  # yields the records of a file, given its name without .jsonl
 
@@ -126,13 +127,17 @@ class Part(Protocol[T]):
             Refused: The state cannot be saved.
         """
 
-    def before_ahead(self, message: wire.Precopy) -> Iterator[None]:
+    def tracks_all_changes(self) -> bool:
+        """Return whether `ahead` shows every change now, so that a save may be skipped (S7)."""
+        return False
+
+    def before_ahead(self, message: wire.Control) -> Iterator[None]:
         """Collect the state that a save writes early, while the server is still running.
 
         The `ahead` hook then returns that state. Yield often, so that other tasks can run.
         """
 
-    def ahead(self, message: wire.Precopy) -> PartExport:
+    def ahead(self, message: wire.Control) -> PartExport:
         """Return the state to write before the pause. Busy rollouts may be missing (H11)."""
 
     def check(self, read: Read) -> tuple[dict[str, T], wire.Report]:
@@ -333,6 +338,7 @@ class ExportCache(ABC):
     def __init__(self, *sources: TrackedDict[Any]) -> None:
         self._sources = sources
         self._dirty = [source.changes() for source in sources]
+        self._unaudited: list[str] = []
         self._restarts: dict[str, wire.Restart] = {}
         self._unserializable: set[str] = set()  # rollouts whose current state cannot be serialized
 
@@ -372,11 +378,15 @@ class ExportCache(ABC):
                     self._force_refresh(name)
 
     def refresh_all(self, is_idle: IsIdle = lambda _: True) -> Iterator[None]:
-        """Refresh all idle rollouts before a pause, yielding after each one.
+        """Refresh all idle rollouts that may have changed, yielding after each one.
 
-        This also finds changes that were never marked.
+        The others take turns, which also finds changes that were never marked.
         """
-        for name in dict.fromkeys(chain(*[source.entries for source in self._sources])):
+        if not self._unaudited:
+            self._unaudited = [*dict.fromkeys(chain(*[each.entries for each in self._sources]))]
+        names = dict.fromkeys(chain(self._unaudited[:AUDITED], self._unserializable, *self._dirty))
+        del self._unaudited[:AUDITED]
+        for name in names:
             if not self._is_gone(name) and is_idle(name):
                 self._force_refresh(name)
             yield

@@ -150,12 +150,8 @@ def _is_control(path: str) -> bool:
 
 def _checkpoint_routes(gate: ServerGate) -> dict[str, Route]:
     """Return the routes of the save and restore operations, by path."""
-
-    async def status(_: wire.Control) -> wire.Report:
-        return gate.status()
-
     works: dict[str, Callable[[Any], Awaitable[wire.Report]]] = {
-        "status": status,
+        "status": gate.compare,
         "precopy": gate.precopy,
         "prepare": gate.prepare,
         "drain": gate.drain,

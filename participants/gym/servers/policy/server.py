@@ -724,9 +724,10 @@ class PolicyServer(Part[CallLedger]):
             await asyncio.sleep(0.001)
         return self.gate.status()
 
-    async def _status(self, _: wire.Control) -> wire.Report:
+    async def _status(self, message: wire.Control) -> wire.Report:
         """Report the pause state, with the counts of token rows and failed generations."""
-        return evolve(self.gate.status(), counts=dict(self._capture.counts))
+        report = await self.gate.compare(message)
+        return evolve(report, counts=report.counts | dict(self._capture.counts))
 
     async def _new_weights(self, message: weights.NewWeights) -> wire.Report:
         """Adopt the weight version that the trainer reports after an update (U8).
@@ -822,12 +823,16 @@ class PolicyServer(Part[CallLedger]):
         self._part.refresh_changed()
         return self._part.export()
 
-    def before_ahead(self, message: wire.Precopy) -> Iterator[None]:
+    def tracks_all_changes(self) -> bool:
+        return True
+
+    def before_ahead(self, message: wire.Control) -> Iterator[None]:
         """Refresh what is saved of each rollout before a pause, yielding after each one."""
-        self._update_continuations(message)
+        if isinstance(message, wire.Precopy):
+            self._update_continuations(message)
         yield from self._part.refresh_all()
 
-    def ahead(self, _: wire.Precopy) -> PartExport:
+    def ahead(self, _: wire.Control) -> PartExport:
         """Return the state to write before the pause, so that the pause is shorter."""
         return self._export()
 

@@ -776,11 +776,16 @@ class ResourceServer(Part[ResourceSession]):
         self._part.refresh_changed()
         return self._part.export()
 
-    def before_ahead(self, _: wire.Precopy) -> Iterator[None]:
+    def tracks_all_changes(self) -> bool:
+        """Return whether sessions change only in their calls. A codec may also export a clock."""
+        has_exports = self.mode == "export" and self._sessions.entries
+        return not (has_exports or self.isolation == "shared" or self._calls_without_rollout)
+
+    def before_ahead(self, _: wire.Control) -> Iterator[None]:
         """Refresh what is saved of each session before a pause, yielding after each one."""
         yield from self._part.refresh_all(self._is_idle)
 
-    def ahead(self, _: wire.Precopy) -> PartExport:
+    def ahead(self, _: wire.Control) -> PartExport:
         """Export the sessions, or none if a call might change any session."""
         self._part.refresh_changed(self._is_idle)
         return evolve(self._part.export(), is_idle=self._is_idle)

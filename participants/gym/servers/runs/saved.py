@@ -8,6 +8,8 @@ finished.jsonl        the results that have not been acknowledged yet
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Mapping, Sized
+from itertools import compress
+from operator import attrgetter, ne
 from typing import Any
 
 from attrs import frozen
@@ -69,6 +71,7 @@ class AgentPart(ExportCache):
         # A copy of each journal with its version, because a run may move on while it is written.
         self._records: dict[str, tuple[Any, Record]] = {}
         self._journals = GrowingRecords[Record](self._records.__getitem__, self._journal_line)
+        self._cached_at: dict[str, int] = {}  # the version of each journal
         self._aligning = set[str]()
         self._unrecorded = UnrecordedCounts()
         self._results = TrackedDict[wire.RunReply]()
@@ -95,6 +98,12 @@ class AgentPart(ExportCache):
         else:
             self._aligning.discard(name)
 
+    def mark_changed_journals(self) -> None:
+        """Mark the runs whose journals have changed, even if they have not reported it."""
+        now = map(attrgetter("journal.version"), self._runs.values())
+        for name in compress(self._runs, map(ne, now, map(self._cached_at.get, self._runs))):
+            self._rollouts.mark_dirty(name)
+
     def _start_over_reason(self, state: RolloutState) -> str | None:
         """Return the reason why the rollout cannot be saved, or None if it can."""
         if isinstance(state, RetainedResult):
@@ -108,6 +117,7 @@ class AgentPart(ExportCache):
         self._lines.drop(name)
         self._records.pop(name, None)
         self._journals.drop(name)
+        self._cached_at.pop(name, None)
         for table in (self._results, *self._lists.values()):
             table.drop(name)
 
@@ -131,6 +141,7 @@ class AgentPart(ExportCache):
             self._lines.put(name, trusted_json_line(continuation))
             self._records[name] = version, run.record()
             self._journals.put(name, version)
+            self._cached_at[name] = version[1]
             self._lists["continuations"].put(name, continuation)
             self._lists["rows"].put(name, run.journal.rows())
 

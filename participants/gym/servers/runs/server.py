@@ -89,6 +89,8 @@ class RunServer(Part[SavedRun | RetainedResult], Generic[R]):
         self.name, self._router = name, router
         self._run_admission = Admission(run_token, "run_token")
         self._rollouts = TrackedDict[RolloutState]()
+        self._live = set[str]()  # as of the last count
+        self._uncounted = self._rollouts.changes()
         # the last run of each ended rollout
         self._closed: OrderedDict[str, wire.RunId] = OrderedDict()
         self._oldest_incarnation = 0
@@ -463,18 +465,19 @@ class RunServer(Part[SavedRun | RetainedResult], Generic[R]):
     def freeze(self) -> None:
         """Do nothing, because runs stop making calls by themselves once the server is paused."""
 
-    def before_ahead(self, _: wire.Precopy) -> Iterator[None]:
+    def before_ahead(self, _: wire.Control) -> Iterator[None]:
         """Prepare the rollouts' state for `ahead`, which exports it before the pause.
 
         Yield after each rollout, so that the caller can let other tasks run.
         """
+        self._part.mark_changed_journals()
         yield from self._part.refresh_all()
 
-    def ahead(self, _: wire.Precopy) -> PartExport:
+    def ahead(self, _: wire.Control) -> PartExport:
         """Return the state to write before the pause."""
         return evolve(self.export(_), is_idle=lambda name: name in self._rollouts.entries)
 
-    def export(self, _: wire.Precopy) -> PartExport:
+    def export(self, _: wire.Control) -> PartExport:
         """Return each run as of its last boundary, and the results (H5)."""
         self._part.refresh_changed()
         return self._part.export()
@@ -507,7 +510,14 @@ class RunServer(Part[SavedRun | RetainedResult], Generic[R]):
 
     def live_runs(self) -> int:
         """Return the number of runs that have not ended."""
-        return sum(not run.over for run in self._runs())
+        for name in self._uncounted:
+            state = self._rollouts.entries.get(name)
+            if isinstance(state, ServerRun) and not state.over:
+                self._live.add(name)
+            else:
+                self._live.discard(name)
+        self._uncounted.clear()
+        return len(self._live)
 
     def _runs(self) -> list[ServerRun]:
         """Return the runs started in this process, without saved runs and finished results."""
