@@ -11,12 +11,7 @@ import functools
 import importlib.util
 import sys
 
-from quiesce.participants.replay.patches import (
-    asyncio_streams,
-    httpx_clients,
-    httpx_json,
-    httpx_responses,
-)
+from quiesce.participants.replay.patches import asyncio_streams, httpx_clients, httpx_responses
 
 
 def install() -> None:
@@ -26,7 +21,6 @@ def install() -> None:
     """
     httpx_clients.install()
     httpx_clients.install_responses()
-    httpx_json.install()
     httpx_responses.install()
     asyncio_streams.install()
     _install_websockets()
