@@ -71,7 +71,9 @@ async def put_row(
         found = _with_all_images(found, reply)
     calls = [] if logged else [with_current_columns(found[key]) for key in keys]
     try:
-        row = {MASKED: reply.end} if reply.is_outage else _call_assemble(assemble, calls, reply)
+        row: dict[str, Any] = (
+            {MASKED: reply.end} if reply.is_outage else _call_assemble(assemble, calls, reply)
+        )
         row |= {"rollout": entry.rollout_id, "group": entry.group, "prompt": entry.prompt, **more}
         row = with_rolled_back(row, rollbacks)
         row_digest = digest_by_value(

@@ -233,7 +233,7 @@ ROWS = (
     Safeguard(POLICY, "await gate.until(lambda: not gate.holds_replies)", "pass",
               "H5: with drain none no row is written before the release",
               f"{OF_POLICY}::test_drain_none_holds_back_row_and_reply_until_the_release"),
-    Safeguard(POLICY, "await self._capture.put(call.row, row, base)", "pass",
+    Safeguard(POLICY, "await self._capture.put(call.row, row, store)", "pass",
               "W7: a reply is sent only after its row is in the sink",
               f"{OF_POLICY}::test_the_row_is_in_the_sink_before_the_reply_is_sent"),
     Safeguard(POLICY, "await self.gate.until_open()\n        for", "for",

@@ -527,7 +527,8 @@ class PolicyServer(Part[CallLedger]):
         if isinstance(model_reply, ModelReply) and last != version:
             row = await self._capture.row(loop_request, model_reply, CallVersions(version, last))
         row = {"incarnation": caller.run.incarnation, **row}
-        await self._capture.put(call.row, row, partial(ledger.prompts.store, previous=after_row))
+        store = partial(ledger.prompts.store, previous=after_row)
+        await self._capture.put(call.row, row, store)
         ledger.omitted_images |= loop_request.omitted_images
         call.image_ids = frozenset(row["image_ids"].split())
         reply = _with_row(model_reply.reply, call)
