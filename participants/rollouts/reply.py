@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import functools
 import hashlib
+import itertools
 import json
 import re
 from collections.abc import Iterable
@@ -55,13 +56,16 @@ def reply_headers(raw: Iterable[tuple[bytes, bytes]]) -> tuple[tuple[str, str], 
 
     They are decoded as Latin-1, which preserves every byte.
     """
-    pairs = ((name.decode("latin-1").lower(), value.decode("latin-1")) for name, value in raw)
-    return tuple(
-        (name, value)
-        for name, value in pairs
-        if name not in _CONNECTION_HEADERS
-        and not (name == "content-encoding" and _is_decoded_by_httpx(value))
-    )
+    return tuple(filter(None, itertools.starmap(_reply_header, raw)))
+
+
+@functools.lru_cache(256)  # Most headers recur, so the replies in journals can share them.
+def _reply_header(raw_name: bytes, raw_value: bytes) -> tuple[str, str] | None:
+    name = raw_name.decode("latin-1").lower()
+    value = raw_value.decode("latin-1")
+    if name in _CONNECTION_HEADERS or (name == "content-encoding" and _is_decoded_by_httpx(value)):
+        return None
+    return name, value
 
 
 @functools.lru_cache(16)

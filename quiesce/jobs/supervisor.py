@@ -43,7 +43,11 @@ STOP = signal.SIGHUP
 POLL_S = 0.05
 STOP_TIMEOUT_S = 5.0
 MAX_BACKOFF_S = 10.0
-POLICY_GC_THRESHOLD = 10_000
+# At Python's thresholds, the objects of every call in flight are scanned twice before it ends. With
+# these, users' cycles are collected about as often as Python's older generations would be.
+GC_THRESHOLDS = (7_000, 2, 2)
+# A parsed reply has three lists or dicts for each token, and leaves no cycles.
+POLICY_GC_THRESHOLDS = (50_000, 2, 2)
 
 
 @define
@@ -191,6 +195,7 @@ class ServerSupervisor:
             monitor.record_faults()
             context = evolve(context, supervision=(monitor.record, monitor.findings))
         self._monitors.clear()  # This unmaps the records of the other workers.
+        gc.set_threshold(*POLICY_GC_THRESHOLDS if spec.kind == "policy" else GC_THRESHOLDS)
         try:
             if spec.model_access is not None:
                 spec.model_access.install()
@@ -203,10 +208,6 @@ class ServerSupervisor:
             self._report(f"The server {spec.name} could not start: {type(error).__name__}: {error}")
             return os.EX_CONFIG
         self._channel.close()
-        if spec.kind == "policy":
-            # A parsed reply has three lists or dicts for each token, and leaves no cycles. At
-            # Python's threshold, every reply would set off a collection.
-            gc.set_threshold(POLICY_GC_THRESHOLD)
         serve(*self._network.listener_of(spec.name, app), stop_signal=STOP)
         return 0
 
