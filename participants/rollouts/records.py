@@ -90,7 +90,7 @@ def _entry_record(entry: Entry, entries: Sequence[Entry], binary: bool) -> dict[
         record["outcome"] = _outcome_record(entry.outcome, entries, binary)
     if entry.request:
         record["request"] = [
-            _piece_record(item, entries) if type(item) is Excerpt else item
+            _piece_record(item, entries) if isinstance(item, Excerpt) else item
             for item in entry.request
         ]
     return record
@@ -265,7 +265,7 @@ class _Entry(Struct, gc=False):
         """
         route = recorded_route(self.route)  # earlier releases stored credentials
         request = [
-            outcomes.excerpt(*item) if type(item) is tuple else item for item in self.request
+            outcomes.excerpt(*item) if isinstance(item, tuple) else item for item in self.request
         ]
         return Entry(
             number,
