@@ -311,9 +311,7 @@ class ServerGate:
     async def compare(self, message: wire.Control) -> wire.Report:
         """Return the status, and say whether the message's save has all of this server (S7)."""
         report = self.status()
-        is_at_rest = self.fence == message.fence and not (
-            self.closed or self._writer._lock.locked()
-        )
+        is_at_rest = self.fence == message.fence and not (self.closed or self._writer.is_writing)
         if is_at_rest and self._baseline.matches(self.part, message):
             return evolve(report, counts={wire.UNCHANGED: 1})
         return report

@@ -75,6 +75,10 @@ class Writer:
         self._lock = asyncio.Lock()
         self._stop_precopy = threading.Event()
 
+    @property
+    def is_writing(self) -> bool:
+        return self._lock.locked()
+
     def share_small_records(self) -> None:
         """Append even small collections to the log, which suits frequent saves (F8.9)."""
         self._small_bytes = 0

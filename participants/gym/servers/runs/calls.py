@@ -258,6 +258,7 @@ class CallSender:
         finally:
             call.end_try(_work_in(report))
         router.reached.add(entry.server)
+        router.responses[server] += 1
         reply = Reply(response.status_code, reply_headers(response.headers.raw), content)
         if entry.call is not None and is_stream(response.headers):
             reply = correction.apply(reply)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import functools
+from collections import Counter
 from collections.abc import Callable, Iterable, Mapping
 from contextvars import Context
 
@@ -67,6 +68,7 @@ class ServiceRouter:
         self.unsaved = frozenset[str]()
         self.retries: Retries | None = None
         self.failing = set[str]()  # servers that have not responded since a call or probe failed
+        self.responses = Counter[str]()  # by server
         self._lost = frozenset[str]()
         self._displaced: dict[str, dict[str, str]] = {}  # the replacement, by rollout and service
         self._notifying = set[asyncio.Task[None]]()
@@ -159,10 +161,13 @@ class ServiceRouter:
             """Send one request, and record whether the server responded in time."""
             # Any response will do, so the refusal that it gets without a token is enough.
             request = httpx.Request("GET", join_url(self.urls[server], wire.CAPABILITIES.encode()))
-            try:
+            before = self.responses[server]
+            with contextlib.suppress(httpx.RequestError, TimeoutError):
                 async with asyncio.timeout(message.timeout_s):
                     await (await self.transports[server].handle_async_request(request)).aread()
-            except (httpx.RequestError, TimeoutError):
+                self.responses[server] += 1
+            # The probe may wait behind many calls, whose responses show that the link works.
+            if self.responses[server] == before:
                 self.failing.add(server)
             else:
                 self.failing.discard(server)
