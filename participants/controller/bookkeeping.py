@@ -16,6 +16,7 @@ from functools import cached_property
 from itertools import chain
 from typing import Any
 
+import attrs
 from attrs import frozen
 
 from quiesce.fsm.ports import strict
@@ -66,7 +67,7 @@ class _Encoded:
 @frozen
 class _Line:
     list: str
-    key: str
+    key: str = attrs.field(repr=False)
     after: str | None
     record: Any
 

@@ -10,7 +10,7 @@ from quiesce.participants.gym.protocol.deltas import Changes, TrackedDict
 from quiesce.participants.gym.servers.hold.part import KeyedRecords, Part, PartExport
 
 
-class Baseline:
+class CommitBaseline:
     """Watches the versions of a part's records and its lists, from one commit to the next."""
 
     def __init__(self) -> None:

@@ -30,7 +30,7 @@ from quiesce.fsm.tables.hold import HOLD
 from quiesce.participants.gym.protocol import placement, wire
 from quiesce.participants.gym.protocol.weights import HEADER as WEIGHTS_HEADER
 from quiesce.participants.gym.protocol.weights import WeightsState, pause_id
-from quiesce.participants.gym.servers.hold.baseline import Baseline
+from quiesce.participants.gym.servers.hold.baseline import CommitBaseline
 from quiesce.participants.gym.servers.hold.part import (
     Part,
     PartExport,
@@ -144,7 +144,7 @@ class ServerGate:
         place = placement.part_folder(part.kind, placement.check_server(part.name))
         self._writer = Writer(self.root, place, part)
         self._syncing: dict[Fence, Syncing] = {}  # the background write of the last capture
-        self._baseline = Baseline()
+        self._baseline = CommitBaseline()
         self._staged_lines: dict[str, SavedLines] = {}
         self._writing: asyncio.Task[wire.Report] | None = None
 
