@@ -248,6 +248,7 @@ class RecordLog:
         self._segments: list[_Segment] = []
         self._head: _Segment | None = None
         self._indexed = set[str]()  # the collections that the head's index names
+        self._index_end = 0  # the head's size after its last index line
         self._last_appended = ""
 
     @property
@@ -351,9 +352,12 @@ class RecordLog:
         if shared:
             head = self._head_with_room()
             changes = {name: records._index_changes() for name, records in shared.items()}
-            if any(changes.values()) or self._indexed != shared.keys():
+            # Records that were written ahead may be gone again, and then change no range.
+            has_grown = head.size_bytes != self._index_end
+            if has_grown or any(changes.values()) or self._indexed != shared.keys():
                 head.append(log_index.encode(changes))
                 self._indexed = set(shared)
+                self._index_end = head.size_bytes
             live.add(head)
         else:
             self._head = None

@@ -211,3 +211,9 @@ def test_the_live_lines_are_found_wherever_chunks_end(lines, chunk_bytes):
 def test_an_index_that_does_not_fit_its_file_is_refused(edges):
     with pytest.raises(ValueError, match="its index"):
         list(log_index.lines_in([b"{}\n{}\n"], edges))
+
+
+def test_a_record_that_was_written_ahead_may_be_gone_at_the_save(writer):
+    writer.save({"stays": 1})
+    writer._write({"stays": 1, "goes": 2})
+    assert writer.read(writer.save({"stays": 1})) == {"stays": 1}
