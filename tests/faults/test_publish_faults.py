@@ -78,7 +78,7 @@ def test_a_failed_seal_is_not_tried_again(tmp_path: Path) -> None:
         store = await root_with(tmp_path, 1)
         draft = await store.begin(await store.fence())
         with pytest.MonkeyPatch.context() as patch:
-            patch.setattr(tree, "fsync_tree", _raise)
+            patch.setattr(durable, "fsync_directory", _raise)
             with pytest.raises(OSError, match="injected"):
                 await store.seal(draft, body())
         (tmp_path / draft.name / "manifest.json").unlink()

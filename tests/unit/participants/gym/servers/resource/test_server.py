@@ -13,7 +13,9 @@ from starlette.responses import Response
 from quiesce.participants.gym.protocol import ends, wire
 from quiesce.participants.gym.servers.resource.server import ResourceServer
 from quiesce.participants.gym.servers.resource.sessions import MAX_ANSWERS
+from quiesce.storage.format.names import snapshot_name
 from quiesce.storage.parts.log import SMALL_BYTES
+from quiesce.storage.parts.part import SavedFolder
 from tests.gym_world import (
     TIMED,
     TOKEN,
@@ -24,7 +26,6 @@ from tests.gym_world import (
     drain,
     fence,
     folder_of,
-    lines,
     prepare,
     release,
     send,
@@ -438,8 +439,11 @@ def test_a_session_is_saved_again_while_a_call_without_a_rollout_is_in_flight(tm
             counts["p7_g2"] = count
             by = fence(number)
             await tools.held(by)
-            await tools.commit(by)
-            (saved,) = lines(tmp_path / folder_of(by) / "gym/resource/tools/sessions.jsonl")
+            files = (await tools.commit(by)).files
+            snapshot = (tmp_path / folder_of(by)).rename(tmp_path / snapshot_name(by)).name
+            (saved,) = SavedFolder(tmp_path, snapshot, "gym/resource/tools", files).records(
+                "sessions"
+            )
             assert saved["state"]["count"] == count
             await tools.control("resume", release(by))
         tools.counter.open.set()
