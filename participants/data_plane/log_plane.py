@@ -167,7 +167,8 @@ class LogDataPlane:
             [(key, row)] = rows.items()
             await self.put_joined(key, (), row, tag)
         else:
-            await self.import_rows(partition, rows, tag, defaultdict(LineEncoder))
+            shared = LineEncoder()  # These are usually the copies for a group of forks.
+            await self.import_rows(partition, rows, tag, defaultdict(lambda: shared))
 
     async def get_rows(self, partition: str, keys: Iterable[str]) -> dict[str, dict[str, Any]]:
         rows = await self.get_packed(partition, keys)

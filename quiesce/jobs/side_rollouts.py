@@ -203,13 +203,16 @@ class SideRollouts:
     async def _run(self, pump: JobPump, ids: Sequence[str], shared: Mapping[str, Row]) -> None:
         rl = self._rl
         servers = await rl.agents()
+        copies: dict[str, Row] = {}
         async with rl.mutation("draw") as permit:
             for index, rollout_id in enumerate(ids):
                 if rl.ledger.get(rollout_id) is None:
                     rl.ledger._reserve_side(permit, rollout_id, index, home(rollout_id, servers))
                 if (point := rl.side_tasks[rollout_id].point) and rl._is_unfinished(rollout_id):
                     rl.forks.points[rollout_id] = point
-                    await put_packed(rl.plane, CAPTURE, point.copies(rollout_id, shared), {})
+                    copies |= point.copies(rollout_id, shared)
+            if copies:
+                await put_packed(rl.plane, CAPTURE, copies, {})
         await pump.run(ids)
 
     def _is_open(self, rollout_id: str) -> bool:

@@ -11,7 +11,6 @@ from attrs import evolve
 
 from benchmarks.driver import Driver, driven
 from benchmarks.measure import file_sizes
-from benchmarks.trainer import MEMORY
 from benchmarks.workload import Shape
 
 SHORT = Shape(rollouts=1, turns=20, group_size=1, waiting_groups=0, observed_tokens=300)
@@ -68,7 +67,7 @@ async def test_ten_times_the_rollouts_cost_ten_times_as_much() -> None:
 
 async def test_unchanged_rollouts_and_training_rows_are_not_written_again() -> None:
     shape = Shape(rollouts=2, turns=40, group_size=2, waiting_groups=2)
-    async with driven(shape, further_turns=3, plane=MEMORY) as job:
+    async with driven(shape, further_turns=3) as job:
         await job.play(shape.turns)
         first = await job.save()
         await job.advance(shape.turns + 1)
@@ -81,16 +80,19 @@ async def test_unchanged_rollouts_and_training_rows_are_not_written_again() -> N
 
     assert first.size_bytes < 2 * shape.floor_bytes
     assert restored.size_bytes > second.size_bytes > first.size_bytes
-    assert max(second.new_bytes, restored.new_bytes) < first.size_bytes / 50 + OVERHEAD_BYTES
+    limit_bytes = first.size_bytes / 50 + OVERHEAD_BYTES
+    assert second.new_bytes < limit_bytes
+    # A new policy server logs the token ids of each live rollout's prompt once.
+    assert restored.new_bytes < limit_bytes + 4 * shape.tokens * shape.rollouts
 
 
 async def test_forks_share_the_prompts_of_their_parent() -> None:
     shape = evolve(SHORT, observed_tokens=3000)
-    async with driven(shape, plane=MEMORY) as job:
+    async with driven(shape) as job:
         await job.play(shape.turns)
         parent = await job.save()
         await job.fork("p0_g0", 8)
         forked = await job.save()
 
-    # Copying the prompts would take 9 times the space.
-    assert forked.part_bytes["data_plane"] < 3 * parent.part_bytes["data_plane"]
+    # The forks share one copy of the prompts. A copy for each would take 9 times the space.
+    assert forked.part_bytes["data_plane"] < 4 * parent.part_bytes["data_plane"]

@@ -27,7 +27,7 @@ ROWS = (
               "later.images[: len(earlier.images)] == earlier.images", "True",
               "T2: images are part of a token's context",
               f"{OF_SEQUENCES}::test_equal_placeholders_of_different_images_are_different_contexts"),
-    Safeguard(f"{CONTROLLER}/training_rows.py", "start + position", "position",
+    Safeguard("participants/data_plane/joining.py", "start + position", "position",
               "T2: positions are those of the whole row",
               f"{OF_SEQUENCES}::test_ids_mask_logprobs_and_versions_line_up"),
     Safeguard("participants/rollouts/journal.py", " if resumption.turns <= committed", "",
