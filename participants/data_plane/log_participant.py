@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections import defaultdict
 from collections.abc import Mapping
 from functools import partial
@@ -11,7 +12,9 @@ from typing import cast
 
 import msgspec
 
-from quiesce.fsm.ports.participant import Attempt, Facts, Restore
+from quiesce.fsm.ports.daemons import to_daemon
+from quiesce.fsm.ports.outcome import Skip, SkipReason
+from quiesce.fsm.ports.participant import Attempt, Facts, Pause, Restore
 from quiesce.fsm.ports.store import PartWriter, RestoredRecords
 from quiesce.participants.data_plane.log_lines import LineEncoder, index_name
 from quiesce.participants.data_plane.log_plane import LogDataPlane, LoggedRow
@@ -27,6 +30,8 @@ from quiesce.participants.data_plane.records import ChunkReferences, SavedRows
 from quiesce.storage.parts.part import PartFolder, SavedFolder
 from quiesce.storage.parts.shared_log import LogSegment
 
+DISK_TIMEOUT_S = 60.0
+
 Index = Mapping[str, Mapping[str, LoggedRow]]
 
 
@@ -38,12 +43,31 @@ class LogPart(DataPlanePart):
     def __init__(self, plane: LogDataPlane) -> None:
         super().__init__(plane)
         self._encoders = defaultdict[str, LineEncoder](LineEncoder)
+        self._suspects_disk = False
+
+    async def preflight(self, attempt: Attempt) -> None:  # noqa: ARG002
+        """Skip the save if the last one ended before its cut, and the disk is full.
+
+        Turns wait for that disk. Saves would blame their policy server, and never stop the job.
+        """
+        writer = self.plane.writer
+        try:
+            async with asyncio.timeout(DISK_TIMEOUT_S):
+                if self._suspects_disk and await to_daemon(writer.is_disk_full):
+                    raise Skip(SkipReason.NO_ROOM, f"the disk of {writer.folder} is full")
+        except TimeoutError:
+            raise Skip(SkipReason.NO_ROOM, f"the disk of {writer.folder} hangs") from None
+        self._suspects_disk = False
 
     async def precopy(self, attempt: Attempt) -> None:  # noqa: ARG002
         await self.plane.catch_up()
 
+    async def pause(self, attempt: Attempt) -> None:
+        self._suspects_disk |= not isinstance(attempt, Pause)
+
     async def cut(self, attempt: Attempt) -> Facts:
         """Copy the index. It is checked and written once rollouts have resumed."""
+        self._suspects_disk = False
         await self.plane.catch_up()
         index = {partition: self.plane.index[partition].copy() for partition in PARTITIONS}
 

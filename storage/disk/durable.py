@@ -287,7 +287,7 @@ def link(fd: int, name: str, directory_fd: int) -> bool:
     return True
 
 
-def is_linked_as(fd: int, name: str, directory_fd: int) -> bool:
+def is_linked_as(fd: int, name: str, directory_fd: int | None) -> bool:
     """Return whether a directory is known to hold this open file under `name`."""
     with contextlib.suppress(OSError):
         return os.path.samestat(os.lstat(name, dir_fd=directory_fd), os.fstat(fd))

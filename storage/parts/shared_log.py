@@ -30,6 +30,7 @@ from quiesce.storage.parts.part import PartFolder, SavedFolder
 
 SEGMENT_BYTES = 16 << 20
 _CHECKSUM_BYTES = 9
+_TRIAL_BYTES = 1 << 16
 
 OpenSegment = Callable[[str], int]
 
@@ -80,6 +81,18 @@ class LogWriter:
             self._close()
             self._fd = -1
             self._number = 0
+
+    def is_disk_full(self) -> bool:
+        """Find out by writing, because the free space shows neither quotas nor reserved blocks."""
+        try:
+            with (
+                self.opened_folder(create=True) as folder,
+                durable.closing(durable.unnamed_file(folder, self.folder)) as fd,
+            ):
+                durable.write_all(fd, bytes(_TRIAL_BYTES), self.folder)
+        except OSError as error:
+            return error.errno in (errno.ENOSPC, errno.EDQUOT)
+        return False
 
     def segment_name(self, number: int) -> str:
         return f"{self.name}-{number:06d}.log"
@@ -165,6 +178,9 @@ class LogReader:
         name = segment.file.path
         offset = segment.file.size_bytes
         limit = self._log.segment_bytes
+        # After a deletion, a writer may have given this name to a file with other lines.
+        if not durable.is_linked_as(self._fd, str(self._log.folder / self._log.name / name), None):
+            raise _damaged(name)
         if offset < limit:
             data = os.pread(self._fd, max(0, os.fstat(self._fd).st_size - offset), offset)
             start = 0
@@ -198,7 +214,8 @@ class LogReader:
 
     def link_into(self, part: PartFolder, segment: LogSegment) -> None:
         """Add what has been read of a segment to a snapshot, durably."""
-        file = segment.file
+        with self._lock:  # A read in progress has passed on lines that `file` does not cover yet.
+            file = segment.file
         with durable.closing(self.open_segment(file.path)) as fd:
             if segment.synced_bytes is None:  # A second fsync could succeed without writing.
                 _copy(fd, file, part.create(file.path).write)

@@ -2,16 +2,28 @@
 
 import asyncio
 import os
+import resource
 import signal
 import sys
 
-from quiesce import Job
+import pytest
+
+from quiesce import Job, TooManyFailures
 from quiesce.controller import DataPlanePart, MemoryDataPlane
 from quiesce.jobs import runtime
 from quiesce.participants.data_plane import log_plane
 from quiesce.rollouts import read
-from tests.jobs.model import wait_until
-from tests.jobs.support import expected, finish, options, python, tasks_of
+from quiesce.storage.parts.shared_log import LogWriter
+from tests.jobs.model import until, wait_until
+from tests.jobs.support import (
+    descendants,
+    expected,
+    finish,
+    options,
+    python,
+    tasks_of,
+    turns_saved_at_rest,
+)
 
 
 async def rows_and_archive(folder, url):
@@ -41,6 +53,24 @@ async def test_the_trainer_decodes_a_rollout_only_to_return_it(model, tmp_path, 
     async with Job(tmp_path, **options(model.url)) as job:
         await job.save()
     assert len(decoded) == 4
+
+
+async def test_a_disk_that_stays_full_stops_the_job(model, tmp_path, monkeypatch):
+    monkeypatch.setattr(LogWriter, "is_disk_full", lambda _: True)
+    config = {
+        "snapshot_attempt_interval_s": 0.05,
+        "prepare_timeout_s": 5,
+        "max_consecutive_failures": 2,
+    }
+    model.holds = lambda prompt, turn: True
+    with pytest.raises(TooManyFailures, match="is full"):
+        async with Job(tmp_path, **options(model.url, group_size=1, config=config)) as job:
+            playing = asyncio.create_task(job.play(1, tasks_of(1, 1)))
+            await until(lambda: model.held and turns_saved_at_rest(tmp_path) == 0)
+            pids = {name: pid for pid, name in descendants(os.getpid()).items()}
+            resource.prlimit(pids["policy/0"], resource.RLIMIT_FSIZE, (0, 0))
+            model.release()
+            await playing
 
 
 async def train(folder, url):

@@ -825,7 +825,8 @@ class PolicyServer(Part[CallLedger]):
         return self._part.export()
 
     def tracks_all_changes(self) -> bool:
-        return True
+        """Return False while a row is being stored, so that saves notice a sink that is stuck."""
+        return not self._capture.is_storing
 
     def before_ahead(self, message: wire.Control) -> Iterator[None]:
         """Refresh what is saved of each rollout before a pause, yielding after each one."""

@@ -14,6 +14,7 @@ from hypothesis import strategies as st
 
 from quiesce import Config, Engine, FolderStore, Saved
 from quiesce.controller import CAPTURE, TRAIN, MemoryDataPlane
+from quiesce.fsm.ports.outcome import AbortReason, SkipReason, Unavailable
 from quiesce.participants.data_plane import log_sink
 from quiesce.participants.data_plane.joining import join_calls
 from quiesce.participants.data_plane.log_lines import LineEncoder
@@ -170,6 +171,39 @@ async def test_a_turn_waits_for_a_full_disk(tmp_path, monkeypatch, caplog):
         await log_sink.LogSink(append).put("p0/call-1", {"token_ids": [1]})
         assert list(await plane.keys(CAPTURE)) == ["p0/call-1"]
     assert caplog.text.count("Rollouts wait") == 1
+
+
+async def test_a_log_that_was_deleted_and_begun_again_is_never_saved(tmp_path):
+    calls = capture_rows("p0", 1)
+    async with logged(tmp_path, 1 << 20) as (plane, engine):
+        await play(plane, calls)
+        await engine.save()
+        shutil.rmtree(plane.writer.folder)
+        plane.writer.close()
+        await play(plane, capture_rows("p1", 2))
+        assert not isinstance(await engine.save(), Saved)
+        with pytest.raises(OSError, match="restart the job"):
+            await plane.get_rows(CAPTURE, calls)
+    async with logged(tmp_path) as (plane, _):
+        assert await plane.get_rows(CAPTURE, calls) == calls
+
+
+async def test_a_full_disk_is_blamed_for_the_saves_that_its_turns_block(tmp_path, monkeypatch):
+    async def prepare(*_):
+        raise Unavailable("policy/0 cannot reach the data plane")
+
+    def write_all(*_):
+        raise OSError(errno.ENOSPC, "full")
+
+    async with logged(tmp_path) as (_, engine):
+        with monkeypatch.context() as patch:
+            patch.setattr(Histories, "prepare", prepare)
+            for _ in range(2):
+                assert (await engine.save()).reason is AbortReason.UNAVAILABLE
+            patch.setattr(durable, "write_all", write_all)
+            for _ in range(2):
+                assert (await engine.save()).reason is SkipReason.NO_ROOM
+        assert isinstance(await engine.save(), Saved)
 
 
 async def test_a_start_deletes_the_log_of_a_killed_trainer(tmp_path):
