@@ -19,6 +19,10 @@ T = TypeVar("T")
 START_TIMEOUT_S = 1800.0  # a tool may load a model; a server that fails is reported at once
 
 
+class LogOutOfReach(Exception):
+    """A launcher's processes cannot write to the row log in the trainer's folder."""
+
+
 class Launcher(ABC):
     """Runs the servers of a job. The defaults suit servers that stay on the trainer's machine.
 

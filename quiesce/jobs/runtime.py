@@ -21,7 +21,7 @@ from quiesce.jobs.cluster.settings import RayCluster
 from quiesce.jobs.controllers import JobController
 from quiesce.jobs.errors import Preempted
 from quiesce.jobs.growth import DiskWarning
-from quiesce.jobs.launcher import START_TIMEOUT_S, Launcher
+from quiesce.jobs.launcher import START_TIMEOUT_S, Launcher, LogOutOfReach
 from quiesce.jobs.local_launcher import LocalLauncher
 from quiesce.jobs.queues import queue_part, reserving_queue
 from quiesce.jobs.servers import ServerSpec
@@ -113,7 +113,13 @@ class Runtime:
                 stack.enter_context(reserving_queue())
             if isinstance(self.plane, LogDataPlane):
                 stack.push_async_callback(self.plane.close)
-            await stack.enter_async_context(self.launcher.connected(self.plane))
+            try:
+                await stack.enter_async_context(self.launcher.connected(self.plane))
+            except LogOutOfReach as error:
+                log.warning("%s Until then, they stay in the trainer's memory.", error)
+                self._plane_part = DataPlanePart(MemoryDataPlane())
+                self.plane = self._plane_part.plane
+                await stack.enter_async_context(self.launcher.connected(self.plane))
             self._stack = stack.pop_all()
         self.gym = self.launcher.gym
         return self

@@ -82,6 +82,12 @@ def test_turns_continue_while_the_trainer_holds_the_gil(model, start):
     play_the_rest(trainer, model)
 
 
+def test_tokens_go_to_the_trainer_if_ray_cannot_use_its_folder(model, start):
+    play_two_turns(trainer := start("**as_another_user(workers=2)"), model)
+    assert not (trainer.root / ".rows").exists()
+    play_the_rest(trainer, model)
+
+
 def test_a_killed_appender_costs_no_turn(cluster, model, start):
     play_two_turns(trainer := start(), model)
     cluster.head.signal(APPENDER, signal.SIGSTOP)

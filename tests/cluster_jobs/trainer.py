@@ -20,6 +20,7 @@ import workload
 import quiesce
 from quiesce.fsm.ports.daemons import to_daemon
 from quiesce.gym import step
+from quiesce.jobs.cluster import appender
 
 MODEL = sys.argv[1]
 UNPICKLABLE = threading.Lock()  # This forces workers to import this script.
@@ -53,6 +54,12 @@ def samples(groups):
 
 async def unfinished_turns(root):
     return [it.turns for it in quiesce.rollouts.read(root) if not it.finished]
+
+
+def as_another_user(**options):
+    """Return the options, and make the trainer's view of its folder differ from Ray's."""
+    appender.view_of = lambda _: ()
+    return options
 
 
 class Commands:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import os
 from collections.abc import Iterable
 from typing import Any
 
@@ -13,8 +14,9 @@ from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 from quiesce.fsm.ports.daemons import to_daemon
 from quiesce.fsm.ports.logs import logger
 from quiesce.fsm.ports.outcome import Unavailable
-from quiesce.jobs.cluster.rows import Appender
+from quiesce.jobs.cluster.rows import Appender, view_of
 from quiesce.jobs.errors import JobError
+from quiesce.jobs.launcher import LogOutOfReach
 from quiesce.participants.error_log import ThrottledLog
 from quiesce.participants.gym.client.client import cancel_all
 from quiesce.participants.gym.client.ray_handle import RemoteActor
@@ -41,21 +43,24 @@ class AppenderActor:
         self._admitting = asyncio.create_task(self._keep_admitting())
 
     async def check(self) -> None:
-        """Wait until the appender runs and has found the job's folder. Raises JobError."""
-        await to_daemon(self._create_folder)
+        """Wait until the appender runs. Raises `LogOutOfReach` or, without a log, `JobError`."""
+        error_class = JobError if self._writer is None else LogOutOfReach
         try:
-            await self._remote.check_folder()
+            if self._writer is None:
+                await self._remote.admit(())
+                return
+            # The job's folder is created later, when it is locked.
+            existing = filter(os.path.exists, self._writer.folder.parents)
+            folder = await to_daemon(next, existing)
+            if await self._remote.sees(folder, await to_daemon(view_of, folder)):
+                return
+            why = "it has another user or file system"
         except (Unavailable, OSError) as error:
-            raise JobError(
-                f"The Ray actor that writes the job's tokens could not start: {error}\nRay's "
-                "workers on the trainer's node need quiesce, and access to the job's folder. Run "
-                "the trainer as Ray's user, and in its container."
-            ) from None
-
-    def _create_folder(self) -> None:
-        if self._writer is not None:
-            with self._writer.opened_folder(create=True):
-                pass
+            why = str(error)
+        raise error_class(
+            f"A Ray actor on the trainer's node cannot write the job's tokens ({why}). Run the "
+            "trainer as Ray's user, and in its container."
+        )
 
     def admit(self, relays: Iterable[str]) -> None:
         self._relays = list(relays)

@@ -145,8 +145,10 @@ class RayLauncher(Launcher):
                 url = await stack.enter_async_context(listener)
             else:
                 runtime_env = self._cluster.actor_options.get("runtime_env")
-                self._appender = AppenderActor(self._writer, self._own_node, runtime_env)
-                stack.push_async_callback(self._appender.stop)
+                appender = AppenderActor(self._writer, self._own_node, runtime_env)
+                stack.push_async_callback(appender.stop)
+                await appender.check()
+                self._appender = appender
                 queue = factory if self._writer is None else None
                 self._settings = evolve(self._settings, appender=self._appender.handle, queue=queue)
             self._addresses = {TRAINER: ServerAddress(TRAINER, url)}
@@ -164,8 +166,6 @@ class RayLauncher(Launcher):
         """
         await to_daemon(shutil.rmtree, self.root / CACHES, True)  # A killed trainer leaves them.
         await self._add(self._specs)
-        if self._appender is not None:
-            await self._appender.check()
         try:
             await self.gym.until_up(REACH_TIMEOUT_S)
         except Unavailable as error:

@@ -35,6 +35,12 @@ _decode_positions = msgpack.Decoder(list[Position]).decode
 _decode_response = msgpack.Decoder(list[Position] | str).decode  # A text is an error.
 
 
+def view_of(folder: Path) -> tuple[int, ...]:
+    """Return what must be equal for two processes to share private files in this folder."""
+    status = folder.stat()
+    return os.geteuid(), status.st_dev, status.st_ino, os.access(folder, os.W_OK)
+
+
 class Appender:
     """The Ray actor on the trainer's node that writes the relays' batches, one at a time.
 
@@ -45,11 +51,9 @@ class Appender:
         self._writer = writer
         self._last_batch: dict[str, int] = {}  # by admitted relay
 
-    def check_folder(self) -> None:
-        """Raise OSError unless this process can open the folder that the trainer has created."""
-        if self._writer is not None:
-            with self._writer.opened_folder():
-                pass
+    def sees(self, folder: Path, view: tuple[int, ...]) -> bool:
+        """Return whether this process has the trainer's `view_of` a folder. Raises OSError."""
+        return view_of(folder) == view
 
     def admit(self, relays: Iterable[str]) -> None:
         """Accept only these relays. So a relay is locked out before its successor can write."""
