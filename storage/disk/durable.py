@@ -311,6 +311,13 @@ def is_named_file(fd: int, size_bytes: int) -> bool:
     return False
 
 
+def is_shorter(fd: int, size_bytes: int) -> bool:
+    """Return whether an open file is known to have less than this size."""
+    with contextlib.suppress(OSError):
+        return os.fstat(fd).st_size < size_bytes
+    return False
+
+
 def duplicate(fd: int, path: object) -> int:
     """Return a duplicate of the descriptor."""
     with error_context("open again", path):

@@ -101,8 +101,17 @@ class FolderDraft(BaseDraft):
             for folder, children in tree.subfolders(self.path, self.reported_parts).items()
             if not self.spare.is_durable(folder, children, is_synced=folder in synced)
         ]
+        due += self._above_reported_folders()
         run_all([partial(durable.fsync_directory, folder) for folder in due])
         durable.crash_point("sealed")
+
+    def _above_reported_folders(self) -> list[Path]:
+        """Return the directories of reported parts that no writer fsyncs, such as `gym/agent`."""
+        parts = tuple(f"{part}/" for part in self.reported_parts)
+        folders = {path.rpartition("/")[0] for path in self._files if path.startswith(parts)}
+        above = {parent for folder in folders for parent in Path(folder).parents[:-1]}
+        # One is missing if all of its files stay on their nodes (C7).
+        return [self.path / folder for folder in above if durable.exists(self.path / folder)]
 
 
 class FolderPart(PartFolder):

@@ -10,6 +10,7 @@ still finishes, and `close` waits for it before releasing the root.
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import errno
 import hmac
 import threading
@@ -22,7 +23,7 @@ from quiesce.fsm.ports.daemons import to_daemon
 from quiesce.fsm.ports.logs import logger
 from quiesce.fsm.ports.store import Fence, LogAccess, Publication
 from quiesce.storage.base.store import BaseStore
-from quiesce.storage.disk import durable
+from quiesce.storage.disk import durable, tree
 from quiesce.storage.folder.access import Access
 from quiesce.storage.folder.draft import FolderDraft, LogKey, Publisher
 from quiesce.storage.folder.key import load_key
@@ -185,7 +186,7 @@ class FolderStore(BaseStore[FolderDraft]):
                 self.root,
                 ", ".join(left),
             )
-        self._logs.clear()  # Open files would prevent unmounting the volume.
+        self._forget_logs()  # Open files would prevent unmounting the volume.
         self._root.release()
 
     def _new_draft(self, fence: Fence) -> FolderDraft:
@@ -237,13 +238,19 @@ class FolderStore(BaseStore[FolderDraft]):
         if self._spare is not None or not wanted:
             super()._delete(snapshot)
         elif (path := self._root.retire(snapshot)) is not None:
-            try:
+            with contextlib.suppress(OSError):
                 spare = Spare.of(path)
                 # A copy would take up space, and no writer could reuse it.
                 spare.trim(path, {it for it in wanted if durable.stat_path(path / it).st_nlink > 1})
-                self._spare = path, spare
-            except OSError:
+                # NFS only hides a file that a reader has open, and that would fail the seal (F8.6).
+                if tree.files_below(path).keys() == spare.files:
+                    self._spare = path, spare
+            if self._spare is None:
                 self._root.delete_trash(path)
+
+    def _forget_logs(self) -> None:
+        self._logs.clear()
+        self._logs = {}  # A late writer returns its log to the old dictionary.
 
     def _drop_spare(self) -> None:
         spare, self._spare = self._spare, None
@@ -257,6 +264,6 @@ class FolderStore(BaseStore[FolderDraft]):
         `chosen` is the id of the snapshot that the user explicitly asked for, if any.
         """
         # Restored records may have the same keys and versions as logged ones, but other content.
-        self._logs.clear()
+        self._forget_logs()
         self._drop_spare()
         super()._begin_restore(chosen)

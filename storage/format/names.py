@@ -187,7 +187,8 @@ def is_append_only(path: str) -> bool:
     These are the files of record logs and of the row log. A user's `train.log` is not one, because
     code that opens it by its path would read bytes that no digest covers.
     """
-    return path.endswith(".log") and (path.startswith("data_plane/") or bool(segment_of(path)))
+    folder, _, name = path.rpartition("/")
+    return name.endswith(".log") and (folder == "data_plane" or bool(segment_of(name)))
 
 
 def covered_bytes(entry: FileEntry, found_bytes: int) -> int:

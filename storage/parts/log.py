@@ -88,6 +88,9 @@ class _Segment:
         return self._was_linked and not durable.is_named_file(self._fd, self.size_bytes)
 
     def append(self, data: Data) -> None:
+        # Writing would leave a hole, which hides the damage from this save and all later ones.
+        if self._was_linked and durable.is_shorter(self._fd, self.size_bytes):
+            raise OSError(errno.EIO, "the file was truncated after it was written", self.name)
         durable.write_all(self._fd, data, self.name)
         if len(data) >= BUFFER_BYTES:
             durable.begin_writeback(self._fd, self.size_bytes, len(data))
@@ -384,7 +387,9 @@ class RecordLog:
             # On NFS the file has a temporary name, which must not end up in a snapshot (F8.6).
             with durable.closing(durable.open_below(self._root, ())) as root_fd:
                 self._head = _Segment(self._next_name(), durable.unnamed_file(root_fd, self._root))
-            self._segments.append(self._head)
+            # Saves that keep failing after their precopy would otherwise fill the disk.
+            live = self._live_bytes()
+            self._segments = [*(it for it in self._segments if it in live), self._head]
             self._indexed = set()
             for records in self._collections.values():
                 records._indexed = {}

@@ -128,6 +128,40 @@ async def test_a_log_is_not_used_again_after_a_disk_error(tmp_path, monkeypatch,
         assert len({file.name for file in tmp_path.rglob("*.log")}) == 2
 
 
+async def test_all_directories_of_a_reported_part_are_fsynced(tmp_path, monkeypatch):
+    synced = set()
+    monkeypatch.setattr(os, "fsync", lambda fd: synced.add(os.fstat(fd).st_ino))
+    async with saving(tmp_path) as saver:
+        saver.store.reported_parts = frozenset({"gym"})
+        synced.clear()
+        await saver.save(servers(2))
+    assert {folder.stat().st_ino for folder in tmp_path.glob("snapshot_*/**/")} <= synced
+
+
+async def test_a_reader_of_a_pruned_snapshot_on_nfs_fails_no_save(tmp_path, monkeypatch):
+    def hide(root, parts):
+        file = root.joinpath(*parts)
+        file.rename(file.with_name(".nfs0001"))
+
+    monkeypatch.setattr(durable, "remove_below", hide)
+    async with saving(tmp_path) as saver:
+        for turn in range(5):
+            assert await saver.save(servers(1, turn))
+
+
+async def test_a_writer_that_outlasts_a_restore_leaves_no_records_to_reuse(tmp_path):
+    async with saving(tmp_path) as saver:
+        store = saver.store
+        draft = await store.begin(await store.fence())
+        async with draft.precopy("part") as part:
+            _, write = part.keyed("a", {"r": 1})
+            write("r", ["r", "from before the restore"])
+            await store.discard(draft)
+            await store.begin_restore(None)
+            await store.restored(None)
+        assert await saver.save({"part": {"a": {"r": 1}}})
+
+
 @pytest.mark.parametrize("links", ["all", "of named files", "none"])
 @pytest.mark.parametrize("small_bytes", [0, 200])
 async def test_snapshots_hold_what_was_saved_and_space_is_reclaimed(

@@ -21,8 +21,9 @@ NAME = "000001.log"
 ENTRY = FileEntry(f"data_plane/{NAME}", 6, hashlib.sha256(b"first\n").hexdigest())
 
 
-def test_a_log_file_of_user_code_is_checked_in_full() -> None:
-    assert names.covered_bytes(FileEntry("notes/train.log", 6, ENTRY.sha256), 9) == 9
+@pytest.mark.parametrize("path", ["notes/train.log", "data_plane/checkpoint/000003.log"])
+def test_a_log_file_of_user_code_is_checked_in_full(path: str) -> None:
+    assert names.covered_bytes(FileEntry(path, 6, ENTRY.sha256), 9) == 9
 
 
 @pytest.mark.parametrize("has_links", [True, False])

@@ -217,3 +217,20 @@ def test_a_record_that_was_written_ahead_may_be_gone_at_the_save(writer):
     writer.save({"stays": 1})
     writer._write({"stays": 1, "goes": 2})
     assert writer.read(writer.save({"stays": 1})) == {"stays": 1}
+
+
+def test_saves_that_fail_after_their_precopy_do_not_pile_up_files(writer):
+    for turn in range(50):
+        writer.ahead(records := {f"r{n}": turn for n in range(100)})
+    links = [fd.resolve() for fd in Path("/proc/self/fd").iterdir()]
+    assert sum(link.parent == writer.root for link in links) <= 2
+    assert writer.read(writer.save(records)) == records
+
+
+def test_a_head_that_was_cut_off_is_not_appended_to(writer):
+    (head,) = (writer.root / writer.save({"a": 1})).rglob("*.log")
+    backup = head.read_bytes()
+    writer.save({"a": 1, "b": 2})
+    head.write_bytes(backup)
+    with pytest.raises(OSError, match="truncated"):
+        writer.save({"a": 1, "b": 2, "c": 3})
