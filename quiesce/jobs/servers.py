@@ -164,6 +164,8 @@ class ServerContext:
         supervision: For an agent or resource server, what it shares with its supervisor.
         sink_factory: How policy servers write to the data plane. With None, they send their rows
             to the trainer.
+        locate: Returns where a server runs. It is needed if the data plane cannot refuse the rows
+            of a policy server that has been replaced.
     """
 
     root: Path
@@ -173,6 +175,7 @@ class ServerContext:
     is_on_cluster: bool = False
     supervision: tuple[ActivityRecord, Findings] | None = None
     sink_factory: SinkFactory | None = None
+    locate: Callable[[str], object] | None = None
 
     def open_sink(self, server: str) -> CaptureSink:
         """Return the sink for the tokens that this policy server captures."""
@@ -481,6 +484,8 @@ class _Agent:
                     agent_server._router.max_blocked_s = dict.fromkeys(self.hosted_tools, limit_s)
         agent_server.trust_addresses()
         agent_server._router.unsaved = self.unsaved_tools
+        if context.locate is not None:
+            agent_server._router.locate = context.locate
         if has_retries:
             agent_server._router.retries = retries.Retries(waits_for_start=self.waits_for_start)
         note_choices(self.outside_urls, is_on_cluster=context.is_on_cluster)

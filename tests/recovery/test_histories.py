@@ -7,6 +7,7 @@ import asyncio
 import httpx
 import pytest
 
+from quiesce.participants.data_plane.plane import CAPTURE
 from quiesce.participants.gym.protocol.placement import home
 from quiesce.participants.gym.servers.runs.service_router import ServiceRouter
 from tests.gym_world import Counter
@@ -24,6 +25,21 @@ async def test_a_policy_server_that_wakes_up_late_overwrites_no_token(root):
     await asyncio.sleep(110.0)
     assert not job.trainer.working.done()
     frozen.go_on()
+    await job.finish()
+
+
+@simulated
+async def test_late_rows_of_a_policy_server_that_has_moved_overwrite_no_token(root):
+    job = Sampling(root)
+    job.servers["agent"]._router.locate = job.servers.get
+    await job.begin(then=0.5)
+    late = [call.row for call in job.servers["policy"]._in_flight]
+    assert late
+    job.replace("policy")
+    await asyncio.sleep(2 * MODEL_S)
+    plane = job.trainer.rl.plane
+    other, *_ = (await plane.get_rows(CAPTURE, await plane.keys(CAPTURE))).values()
+    await plane.put_rows(CAPTURE, dict.fromkeys(late, other), {})
     await job.finish()
 
 

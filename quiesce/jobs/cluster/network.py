@@ -168,8 +168,11 @@ class NodeNetwork:
 
     def runs_here(self, server: str) -> bool:
         """Return whether the table still assigns the server to this relay."""
+        return self.relay_of(server) == self._network.relay
+
+    def relay_of(self, server: str) -> str | None:
         address = self._read_addresses().get(server)
-        return address is not None and address.relay == self._network.relay
+        return None if address is None else address.relay
 
     def listener_of(self, server: str, app: App) -> tuple[App, str, int]:
         """Return the app behind the job's token, and the host and port that the table gives it."""

@@ -129,6 +129,7 @@ class Relay:
             has_private_root=settings.shared_root is None,
             is_on_cluster=True,
             sink_factory=sink_factory,
+            locate=None if settings.queue is None else unused.relay_of,
         )
         self._supervisor = SupervisorProcess(specs, context, settings.interpreter)
         self._stack.push_async_callback(self._supervisor.stop)

@@ -151,11 +151,12 @@ class CallSender:
 
     async def _send_to_policy(self, entry: Entry, request: httpx.Request) -> Outcome:
         """Get one answer of the model server, across pauses, aborts and lost policy servers."""
-        reached, failures, pauses_s = set[str](), 0, iter(RETRY_PAUSES_S)
+        reached, failures, pauses_s = dict[str, object](), 0, iter(RETRY_PAUSES_S)
         while True:
             await self._wait_at_gate(entry, lambda: not self._gate.closed)
             server = self._router.server_for(entry.server, self._run.rollout_id)
-            if reached - {server}:  # the earlier server may still write this call's row (L10)
+            target = {server: self._router.locate(server)}
+            if reached and reached != target:  # the earlier one may still write the row (L10)
                 raise await self._run.suspend(
                     wire.SERVER_LOST,
                     f"The model server {min(reached)} was declared lost during a call.",
@@ -166,7 +167,7 @@ class CallSender:
             failures += code == wire.GENERATION_FAILED
             # Retry a call that has no finished generation (W53).
             repeats = code in _NOT_GENERATED and failures < FAILED_GENERATIONS
-            reached |= set() if never_sent or code in _NOT_GENERATED else {server}
+            reached |= {} if never_sent or code in _NOT_GENERATED else target
             lost = isinstance(outcome, Failure) and not outcome.kind.endswith(_FINAL)
             lost = lost or (never_sent and self._is_server_known(entry))
             if code == wire.PARKED and self._gate.closed:

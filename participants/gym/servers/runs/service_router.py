@@ -38,6 +38,7 @@ class ServiceRouter:
         reached: The services that have been reached at least once.
         unsaved: The tools whose sessions a restored loop builds anew, by running again (H26).
         retries: Repeats failed calls in a job. Without it, agents get their errors (W82).
+        locate: Returns where a policy server runs. At another place, it counts as another (L10).
 
     Raises:
         ValueError: `policy` is not one of the services.
@@ -67,6 +68,7 @@ class ServiceRouter:
         self.max_blocked_s: Mapping[str, float] = {}
         self.unsaved = frozenset[str]()
         self.retries: Retries | None = None
+        self.locate: Callable[[str], object] = lambda _: None
         self.failing = set[str]()  # servers that have not responded since a call or probe failed
         self.responses = Counter[str]()  # by server
         self._lost = frozenset[str]()
