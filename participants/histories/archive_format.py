@@ -150,8 +150,16 @@ async def line_encoder(
 
 
 def _spliced_line(record: dict[str, Any], plane: LogDataPlane, calls: list[LoggedRow]) -> bytes:
-    start = json.dumps(record, separators=(",", ":"), check_circular=False).encode()[:-1]
-    return b'%b,"reply_prompts":[],"rows":%b,"chunks":%b}\n' % (start, *plane.encoded(calls))
+    rest = plane.encoded(calls)
+    return b'%b,"reply_prompts":[],"rows":%b,"chunks":%b}\n' % (_ascii_json(record)[:-1], *rest)
+
+
+def _ascii_json(record: dict[str, Any]) -> bytes:
+    """Encode parsed JSON. msgspec is much faster than `json`, but cannot escape to ASCII."""
+    with contextlib.suppress(UnicodeEncodeError):
+        if (data := msgspec.json.encode(record)).isascii():
+            return data
+    return json.dumps(record, separators=(",", ":")).encode()
 
 
 def decode_head(line: bytes) -> Head:

@@ -56,7 +56,9 @@ def reply_headers(raw: Iterable[tuple[bytes, bytes]]) -> tuple[tuple[str, str], 
 
     They are decoded as Latin-1, which preserves every byte.
     """
-    return tuple(filter(None, itertools.starmap(_reply_header, raw)))
+    # The pairs are new, because the collector never untracks a cached one that it has frozen.
+    pairs = filter(None, itertools.starmap(_reply_header, raw))
+    return tuple((name, value) for name, value in pairs)
 
 
 @functools.lru_cache(256)  # Most headers recur, so the replies in journals can share them.
