@@ -137,12 +137,13 @@ async def blocked_trainer(reference: Shape, seconds: int = 8) -> Figures:
 
 async def trainer_memory(reference: Shape) -> Figures:
     """Rollouts have the reference job's tokens in one turn, since tracing the memory is slow."""
-    shape = _with_rollouts(reference, 1, turns=1, observed_tokens=reference.tokens)
+    shape = _with_rollouts(reference, 1, turns=1, observed_tokens=reference.tokens, group_size=1)
     sizes = []
     async with _job(shape) as (trainer, _, _):
-        for _ in range(3):  # The first step fills pools and caches.
+        for step in range(3):  # The first step fills pools and caches.
             sizes.append(await trainer.call("allocated_bytes"))
-            await trainer.call("play", shape.tasks())
+            tasks = evolve(shape, rollouts=3 * shape.rollouts).tasks()
+            await trainer.call("play", tasks[step::3])
         return {"memory": (await trainer.call("allocated_bytes") - sizes[1]) / shape.rollouts / 2e3}
 
 
@@ -171,6 +172,9 @@ async def storage_traffic(reference: Shape, call_s: float = 10.0) -> Figures:
         model.call_s = call_s
         await trainer.call("start", shape.tasks())
         pairs = zip(await counts_after(2), await counts_after(4), strict=True)
+        model.hold_from(0)  # The model cannot be stopped in the middle of a call.
+        await trainer.wait_for(model.until_held(shape.rollouts))
+        model.call_s = 0.0
     saves, turns, fsyncs, written = (after - before for before, after in pairs)
     return {"fsyncs": fsyncs / saves, "bytes": written / turns / GENERATED_TOKENS}
 
