@@ -41,7 +41,7 @@ def before_writing(monkeypatch: pytest.MonkeyPatch, fault: Callable[[], Awaitabl
     run_disk_io = writing.run_disk_io
 
     async def faulty(work: Any, *arguments: Any) -> Any:
-        if work.__name__ == "_write":
+        if getattr(work, "func", work).__name__ == "_write":
             await fault()
         return await run_disk_io(work, *arguments)
 

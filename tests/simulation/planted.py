@@ -6,13 +6,14 @@ import inspect
 import textwrap
 
 from quiesce.batch import collector
-from quiesce.jobs import results, runtime
+from quiesce.jobs import runtime
 from quiesce.jobs.job import Job
 from quiesce.jobs.stream import Stream
-from quiesce.participants.controller import restoring, training_rows
+from quiesce.participants.controller import restoring
 from quiesce.participants.controller.cleanup import Reconciler
 from quiesce.participants.controller.controller import RlController
 from quiesce.participants.controller.recovery_steps import RecoverySteps
+from quiesce.participants.data_plane import joining, log_lines
 from quiesce.participants.gym.client.actor import GymCoordinator
 from quiesce.participants.gym.client.health import HealthChecker
 from quiesce.participants.gym.client.retire_queue import RetireQueue
@@ -22,7 +23,7 @@ from quiesce.participants.gym.servers.resource.sessions import CodecAdapter
 # Each edit has a function, a text in its source, and the text that replaces it.
 BUGS = {
     "wrong row: token_ids": [
-        (training_rows.assemble, "name] for call in calls", "name] for call in calls[1:]")
+        (joining.join_calls, "name] for call in calls", "name] for call in calls[1:]")
     ],
     "wrong row: states": [
         (CodecAdapter.try_import, "rollout_id, state)\n", "rollout_id, state[:-1])\n")
@@ -49,7 +50,7 @@ JOB_BUGS = {
     "wrong result: tool output": BUGS["wrong row: states"],
     "wrong versions": [(Job.new_weights.__wrapped__, "active, version)", "active, 0)")],
     "wrong reward": [(collector._result_row, "training_rows.reward(reply)", "1.0")],
-    "wrong tokens": [(results.assemble, "assemble(calls, reply)", "assemble(calls[1:], reply)")],
+    "wrong tokens": [(log_lines.read_rows, "in head.calls", "in head.calls[1:]")],
     "stale tokens": [(Stream.groups, "= count, max_staleness", "= count, max_staleness + 1")],
     "samples are missing": [(Stream.groups, "if not batch:", "if step > 1:")],
     "repeated work: model": [(runtime.config_of, "**DEFAULTS, ", "")],

@@ -20,6 +20,7 @@ from quiesce.jobs.serializing import loads
 from quiesce.jobs.servers import ServerContext, ServerSpec, placeholder_url
 from quiesce.participants.gym.protocol import wire
 from quiesce.participants.gym.protocol import work as work_reports
+from quiesce.participants.gym.servers.hold.routes import ControlPlane
 from quiesce.participants.gym.servers.http.asgi import App
 from quiesce.participants.rollouts.reply import call_number
 
@@ -60,14 +61,15 @@ class _Builder:
     def __call__(self, name: str, context: ServerContext) -> App:
         host = placeholder_url(name).removeprefix("http://")
         (self.folder / f"{host}.pid").write_text(str(os.getpid()))
-        app: App = loads(self.inner)(name, context)
+        app: ControlPlane = loads(self.inner)(name, context)
         return _StoppingPolicy(app, self.folder) if self.kind == "policy" else app
 
 
 class _StoppingPolicy:
     """A policy server that the chosen calls never reach, so that they cost nothing."""
 
-    def __init__(self, app: App, folder: Path) -> None:
+    def __init__(self, app: ControlPlane, folder: Path) -> None:
+        self.gate = app.gate
         self._app = app
         self._folder = folder
         self._in_flight = Counter[str]()
