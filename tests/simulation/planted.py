@@ -31,7 +31,7 @@ BUGS = {
     "wrong row: policy_version": [(Updates.current, "else self.version", "else 0")],
     "start-over": [(RecoverySteps.recall, "health = self._health", "return FAILED")],
     "a snapshot silently lacks a rollout": [
-        (restoring._entry_after_restore, "part is None", "True")
+        (restoring._entry_after_restore, "if part is None", "if True")
     ],
     "left out of a snapshot": [
         (RlController.until_recovered, 'not hasattr(self.gym, "recover")', "True"),
