@@ -269,6 +269,7 @@ class LogReader:
         with self._lock, contextlib.suppress(OSError):
             durable.close(self._fd)
             self._fd = -1
+            self._newest = None
             remove_tree(self._log.folder / self._log.name)
             self._log.folder.rmdir()
 

@@ -206,6 +206,13 @@ async def test_a_full_disk_is_blamed_for_the_saves_that_its_turns_block(tmp_path
         assert isinstance(await engine.save(), Saved)
 
 
+async def test_a_clean_up_that_outlasts_its_job_is_no_error(tmp_path):
+    async with logged(tmp_path) as (plane, _):
+        await plane.put("p0/call-1", {"token_ids": [1]})
+    await plane.clear(CAPTURE, await plane.keys(CAPTURE))
+    assert await plane.keys(CAPTURE) == {}
+
+
 async def test_a_start_deletes_the_log_of_a_killed_trainer(tmp_path):
     await play(LogDataPlane(tmp_path), capture_rows("p0", 1))
     async with logged(tmp_path) as (plane, _):
