@@ -31,7 +31,7 @@ from quiesce.participants.controller.controller import RETIRE_TIMEOUT_S
 from quiesce.participants.controller.dispatch import ChangeNotifier, call_gym
 from quiesce.participants.controller.recovery_steps import RecoverySteps
 from quiesce.participants.controller.steps import Task
-from quiesce.participants.controller.training_rows import digest, keys_by_rollout, with_rolled_back
+from quiesce.participants.controller.training_rows import digest, keys_by_rollout
 from quiesce.participants.data_plane.packed import put_packed, with_packed_lists
 from quiesce.participants.data_plane.plane import CAPTURE, Row
 from quiesce.participants.gym.protocol.branching import NOT_FORKABLE
@@ -198,7 +198,7 @@ class SideRollouts:
         finally:
             del self._playing[name]
         await self._release(name)
-        return [with_rolled_back(_without_group(rows[key]), rl.rollbacks) for key in batch.rollouts]
+        return [_without_group(rows[key]) for key in batch.rollouts]
 
     async def _run(self, pump: JobPump, ids: Sequence[str], shared: Mapping[str, Row]) -> None:
         rl = self._rl
