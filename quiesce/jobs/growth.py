@@ -63,7 +63,7 @@ class DiskWarning:
                 minutes = math.ceil(free_bytes / growth_bytes * window_s / 60)
                 log.warning(
                     "The disk of %s will be full in about %s: %s are free, and %s are added an "
-                    "hour. Saves will then fail. Free some space, checkpoint more often, or limit "
+                    "hour. The job then stops. Free some space, checkpoint more often, or limit "
                     "the finished rollouts with Archive(max_size=...) or --archive-size.",
                     self._root,
                     f"{minutes} min" if minutes < 120 else f"{minutes // 60} hours",
