@@ -48,7 +48,8 @@ async def test_ten_times_the_turns_cost_ten_times_as_much(asks_for_ids: bool) ->
     assert next_.new_bytes < long.size_bytes / 50 + OVERHEAD_BYTES
     # Every request and reply has the whole prompt, so a late turn does cost somewhat more.
     assert long_s["policy/0"] < 6 * short_s["policy/0"]
-    assert long_s["trainer"] < 4 * short_s["trainer"]
+    # Turns bypass the trainer, so its time is that of whichever health checks fall among them.
+    assert long_s["trainer"] < long_s["policy/0"]
 
 
 async def test_ten_times_the_rollouts_cost_ten_times_as_much() -> None:
