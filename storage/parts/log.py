@@ -14,7 +14,7 @@ import hashlib
 import secrets
 import weakref
 from collections import Counter, defaultdict
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Iterator, Mapping
 from io import BytesIO
 from itertools import accumulate, compress, filterfalse, repeat
 from operator import ne
@@ -60,6 +60,10 @@ class RecordBatch:
     def data(self) -> memoryview:
         """A view of the buffer, which must be released before the next `add`."""
         return self._data.getbuffer()[: self.size_bytes]
+
+    def lines(self) -> Iterator[tuple[str, bytes]]:
+        """Yield each key with a copy of its record."""
+        return zip(self.keys, map(BytesIO(self.data).read, self.lengths), strict=True)
 
     def clear(self) -> None:
         """Empty the batch but keep its buffer, since allocating takes longer than filling it."""
@@ -129,11 +133,13 @@ _At = tuple[_Segment, int, int]
 class SegmentedRecords:
     """One collection of a `RecordLog`. It tracks where the newest record of each key is."""
 
-    def __init__(self, small_bytes: int) -> None:
+    def __init__(self, small_bytes: int, *, may_drift: bool) -> None:
         self._small_bytes = small_bytes
+        self._may_drift = may_drift
         self._versions: dict[str, Any] = {}
         self._lines: dict[str, bytes] = {}  # the records, as long as they are small
         self._at: dict[str, _At] = {}  # the records otherwise
+        self._copies: dict[str, bytes] = {}  # of the records that were logged while they were few
         self._live_bytes = Counter[_Segment]()
         self._edges = defaultdict[_Segment, set[int]](set)  # of the ranges that hold live records
         self._indexed: dict[_Segment, set[int]] = {}  # the edges according to the head's index
@@ -177,6 +183,15 @@ class SegmentedRecords:
         return changed
 
     @property
+    def needs_comparing(self) -> bool:
+        """Whether records may change under one version, and are few enough to check them all."""
+        return self._may_drift and self._live_bytes.total() <= SMALL_BYTES
+
+    def is_stored(self, key: str, line: bytes) -> bool:
+        """Return whether the log is known to have exactly this line as the key's record."""
+        return self._copies.get(key) == line
+
+    @property
     def _is_plain(self) -> bool:
         return bool(self._small_bytes) and not self._at
 
@@ -185,9 +200,7 @@ class SegmentedRecords:
         size_bytes = batch.size_bytes + sum(map(len, self._lines.values()))
         if not self._is_plain or size_bytes > self._small_bytes:
             return False
-        self._lines.update(
-            zip(batch.keys, map(BytesIO(batch.data).read, batch.lengths), strict=True)
-        )
+        self._lines.update(batch.lines())
         self._versions.update(zip(batch.keys, batch.versions, strict=True))
         return True
 
@@ -209,10 +222,13 @@ class SegmentedRecords:
         )
         self._at.update(zip(batch.keys, places, strict=True))
         self._versions.update(zip(batch.keys, batch.versions, strict=True))
+        if self.needs_comparing:
+            self._copies.update(batch.lines())
 
     def _drop(self, key: str) -> None:
         """Mark a key's record as obsolete."""
         del self._versions[key]
+        self._copies.pop(key, None)
         if self._lines.pop(key, None) is None:
             self._mark(*self._at.pop(key), -1)
 
@@ -258,10 +274,15 @@ class RecordLog:
     def has_files(self) -> bool:
         return bool(self._segments)
 
-    def collection(self, name: str, small_bytes: int) -> SegmentedRecords:
-        """Return a collection. While it has at most `small_bytes`, snapshots do not share it."""
+    def collection(
+        self, name: str, small_bytes: int, *, may_drift: bool = False
+    ) -> SegmentedRecords:
+        """Return a collection. While it has at most `small_bytes`, snapshots do not share it.
+
+        `may_drift` says that a record may change although its version does not.
+        """
         if name not in self._collections:
-            self._collections[name] = SegmentedRecords(small_bytes)
+            self._collections[name] = SegmentedRecords(small_bytes, may_drift=may_drift)
         return self._collections[name]
 
     def plan(self, *, compact: bool) -> None:

@@ -8,12 +8,14 @@ from quiesce.fsm.ports.store import Fence
 from quiesce.participants.gym.protocol import wire
 from quiesce.participants.gym.protocol.deltas import Changes, TrackedDict
 from quiesce.participants.gym.servers.hold.part import KeyedRecords, Part, PartExport
+from quiesce.participants.gym.servers.hold.writing import Writer
 
 
 class CommitBaseline:
     """Watches the versions of a part's records and its lists, from one commit to the next."""
 
-    def __init__(self) -> None:
+    def __init__(self, writer: Writer) -> None:
+        self._writer = writer
         self._fence: Fence | None = None
         self._restarts = set[wire.Restart]()
         self._changes: dict[TrackedDict[Any], Changes] = {}
@@ -35,5 +37,7 @@ class CommitBaseline:
         for _ in part.before_ahead(message):
             if any(self._changes.values()):
                 return False
-        restarts = set(part.ahead(message).report.restarts)
-        return restarts == self._restarts and not any(self._changes.values())
+        export = part.ahead(message)
+        if set(export.report.restarts) != self._restarts or any(self._changes.values()):
+            return False
+        return not self._writer.has_drifted(export)

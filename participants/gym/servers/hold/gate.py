@@ -144,7 +144,7 @@ class ServerGate:
         place = placement.part_folder(part.kind, placement.check_server(part.name))
         self._writer = Writer(self.root, place, part)
         self._syncing: dict[Fence, Syncing] = {}  # the background write of the last capture
-        self._baseline = CommitBaseline()
+        self._baseline = CommitBaseline(self._writer)
         self._staged_lines: dict[str, SavedLines] = {}
         self._writing: asyncio.Task[wire.Report] | None = None
 

@@ -49,8 +49,8 @@ class KeyedRecords:
     Attributes:
         versions: The version of every record in the part. It changes whenever the record does.
         line: Serializes one record now, and returns its version and bytes. It raises if it cannot.
-        may_drift: Whether user code might change a record but not its version. Every save then
-            writes all records while they are small.
+        may_drift: Whether user code might change a record but not its version. While the records
+            are small, every save then serializes all of them, and writes those that differ.
     """
 
     versions: TrackedDict[Any]

@@ -37,7 +37,7 @@ from quiesce.storage.disk import durable
 from quiesce.storage.disk.tree import remove_tree
 from quiesce.storage.format import names
 from quiesce.storage.format.jsontext import line
-from quiesce.storage.parts.log import SMALL_BYTES, RecordBatch, RecordLog
+from quiesce.storage.parts.log import SMALL_BYTES, RecordBatch, RecordLog, SegmentedRecords
 from quiesce.storage.parts.part import PartFolder
 
 log = logger("quiesce.gym.writing")
@@ -82,6 +82,18 @@ class Writer:
     def share_small_records(self) -> None:
         """Append even small collections to the log, which suits frequent saves (F8.9)."""
         self._small_bytes = 0
+
+    def has_drifted(self, export: PartExport) -> bool:
+        """Return whether a save would write a record whose version has not changed."""
+        for name, keyed in export.records.items():
+            if isinstance(keyed, KeyedRecords) and keyed.may_drift:
+                stored = self._stored(name, keyed)
+                records = _Serializer(keyed, export.is_idle, {})
+                for key in keyed.versions.entries if stored.needs_comparing else ():
+                    serialized = records.line(key)
+                    if serialized is None or not stored.is_stored(key, serialized[1]):
+                        return True
+        return False
 
     def continue_from(self, files: Mapping[str, SavedLines], activated: Mapping[str, Any]) -> None:
         """Let the next snapshot reuse unchanged records of the one that was restored (F8.7).
@@ -247,9 +259,12 @@ class Writer:
         self._warned |= failed.keys()
         return evolve(export.without(failed), is_idle=export.is_idle)
 
+    def _stored(self, name: str, keyed: KeyedRecords) -> SegmentedRecords:
+        return self._log.collection(name, self._small_bytes, may_drift=keyed.may_drift)
+
     async def _stale_keys(self, name: str, keyed: KeyedRecords) -> list[str]:
         """Return the keys of a collection that neither the log nor the restored snapshot has."""
-        records = self._log.collection(name, SMALL_BYTES if keyed.may_drift else self._small_bytes)
+        records = self._stored(name, keyed)
         if name not in self._dirty:
             self._dirty[name] = keyed.versions.changes()
         if (restored := self._restored.pop(name, None)) is not None:
@@ -262,22 +277,29 @@ class Writer:
     ) -> RecordBatch | None:
         """Serialize a collection's changed records, while a thread appends each full batch.
 
-        Return the last batch, or None if nothing changed. During the pause nothing changes, so the
+        Return the last batch, or None if nothing is stale. During the pause nothing changes, so the
         records describe one instant even though this yields to the event loop. During a precopy,
         busy rollouts are skipped.
         """
-        if not (stale := await self._stale_keys(name, records.keyed)):
+        keys = await self._stale_keys(name, records.keyed)
+        stored = self._stored(name, records.keyed)
+        stale = set(keys)
+        if stored.needs_comparing and not is_ahead:
+            keys = list(records.keyed.versions.entries)
+        if not keys:
             return None
         lines, full = RecordBatch(), RecordBatch()
         appending: asyncio.Task[None] | None = None
         try:
-            for key in stale:
+            for key in keys:
                 if slicer.is_due():
                     await slicer.yield_to_loop()
                 if records.can_serialize(key):
                     if (serialized := records.line(key)) is not None:
-                        lines.add(key, *serialized)
-                        slicer.long = len(serialized[1]) > LONG_BYTES
+                        version, data = serialized
+                        if key in stale or not stored.is_stored(key, data):
+                            lines.add(key, version, data)
+                        slicer.long = len(data) > LONG_BYTES
                 elif not is_ahead:
                     raise Refused(
                         wire.BUSY,

@@ -777,9 +777,8 @@ class ResourceServer(Part[ResourceSession]):
         return self._part.export()
 
     def tracks_all_changes(self) -> bool:
-        """Return whether sessions change only in their calls. A codec may also export a clock."""
-        has_exports = self.mode == "export" and self._sessions.entries
-        return not (has_exports or self.isolation == "shared" or self._calls_without_rollout)
+        """Return whether only a session's own calls can change it."""
+        return not (self.isolation == "shared" or self._calls_without_rollout)
 
     def before_ahead(self, _: wire.Control) -> Iterator[None]:
         """Refresh what is saved of each session before a pause, yielding after each one."""
