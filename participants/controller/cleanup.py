@@ -9,12 +9,12 @@ from typing import Protocol, cast
 
 from quiesce.fsm.ports.logs import logger
 from quiesce.fsm.ports.outcome import Refused
+from quiesce.participants.controller.costs import capture_keys
 from quiesce.participants.controller.dispatch import CleanupCalls, DispatchGate, GymCalls, call_gym
 from quiesce.participants.controller.forks import ForkedGroups
 from quiesce.participants.controller.ledger import MutationPermit, RolloutLedger
 from quiesce.participants.controller.loader import Loader
-from quiesce.participants.controller.training_rows import owner_of
-from quiesce.participants.data_plane.plane import CAPTURE, DataPlane
+from quiesce.participants.data_plane.plane import CAPTURE, DataPlane, owner_of
 from quiesce.participants.error_log import ThrottledLog
 
 _log = logger("quiesce.controller")
@@ -154,7 +154,7 @@ class Reconciler:
                 await call_gym(self._gym.retire_on(ended, RECONCILE_TIMEOUT_S, incarnation))
             # Rollouts that are still in the ledger have their rows cleared through it.
             rows = [
-                key for key in await rl.plane.keys(CAPTURE) if self._has_left_ledger(owner_of(key))
+                key for key in await capture_keys(rl.plane) if self._has_left_ledger(owner_of(key))
             ]
             if rows:
                 async with rl.change("clear", incarnation) as permit:

@@ -361,7 +361,7 @@ class RlController:
             elif after_loss:
                 fresh.append(entry)
         if fresh:  # A run without turns was sent as the save began, and is waiting at its server.
-            with_turns = {key.partition("/")[0] for key in await self.plane.keys(CAPTURE)}
+            with_turns = {key.partition("/")[0] for key in await capture_keys(self.plane)}
             for entry in fresh:
                 if capture_key(entry.rollout_id, entry.attempt_index) in with_turns:
                     reasons[entry.rollout_id] = NOT_IN_GYM
@@ -484,7 +484,7 @@ class RlController:
         if not reply.resumptions.keys() >= {RAN_AGAIN, "went_back"}:
             return ()
         name = entry.rollout_id
-        rows = keys_by_rollout(await self.plane.keys(CAPTURE), [name])[name]
+        rows = keys_by_rollout(await capture_keys(self.plane), [name])[name]
         own = self._without_shared_rows(rows, [entry])
         return tuple(sorted(own.difference(entry.rows, reply.rows)))
 
@@ -512,7 +512,7 @@ class RlController:
             return
         async with self.mutation("start_over") as permit:
             name = entry.rollout_id
-            rows = keys_by_rollout(await self.plane.keys(CAPTURE), [name])[name]
+            rows = keys_by_rollout(await capture_keys(self.plane), [name])[name]
             # Earlier histories are already counted, and a fork reuses its shared turns.
             lost = set(rows).difference(entry.rows, self.forks.shared_rows([entry], rows))
             tokens = await count_tokens(self.plane, lost)
@@ -556,7 +556,7 @@ class RlController:
         incarnation = self.incarnation
         await self.gate.wait_open()
         async with self.change("drop", incarnation) as permit:
-            keys = await self.plane.keys(CAPTURE)
+            keys = await capture_keys(self.plane)
             # Read after the await, because a sibling may have dropped the group meanwhile.
             members = self.ledger.group(group)
             if permit is None or not members or members[0].is_closed:
@@ -676,7 +676,7 @@ class RlController:
             async with self.change("optimizer_commit", self.incarnation) as permit:
                 if permit is None:
                     raise restoring.stale_step_error(step)
-                rows = keys_by_rollout(await self.plane.keys(CAPTURE), members)
+                rows = keys_by_rollout(await capture_keys(self.plane), members)
                 named = {key for entry in self.ledger.uncleared() for key in entry.rows}
                 unused = set(chain.from_iterable(rows.values())) - named
                 tokens = await count_tokens(self.plane, unused)

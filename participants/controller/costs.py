@@ -174,7 +174,7 @@ async def capture_keys(plane: DataPlane) -> list[str]:
     """Return the keys of all capture rows, without the cost of their tags where possible."""
     if isinstance(plane, LogDataPlane):
         await plane.catch_up()
-        return list(plane.index[CAPTURE])
+        return list(plane.index[CAPTURE].rows)
     return list(await plane.keys(CAPTURE))
 
 

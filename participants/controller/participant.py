@@ -15,6 +15,7 @@ from quiesce.fsm.ports.participant import Attempt, Facts, Participant, Pause, Re
 from quiesce.fsm.ports.store import Fence, PartWriter, SavedPart
 from quiesce.participants.controller import bookkeeping
 from quiesce.participants.controller.controller import RlController
+from quiesce.participants.controller.costs import capture_keys
 from quiesce.participants.controller.ledger import references
 from quiesce.participants.controller.loader import OtherDataSet
 from quiesce.participants.controller.restoring import (
@@ -31,9 +32,8 @@ from quiesce.participants.controller.state import (
     RlState,
     Watched,
 )
-from quiesce.participants.controller.training_rows import owner_of
 from quiesce.participants.data_plane.participant import INSPECTED
-from quiesce.participants.data_plane.plane import CAPTURE
+from quiesce.participants.data_plane.plane import owner_of
 from quiesce.storage.parts.part import has_records
 
 SETTLE_S = 5.0
@@ -247,7 +247,7 @@ class Controller(Participant):
 
 async def _newer_than_their_part(rl: RlController, gym: Facts) -> dict[str, str]:
     """Return the rollouts with turns that began after their server's carried part (L17)."""
-    with_turns = set(map(owner_of, await rl.plane.keys(CAPTURE)))
+    with_turns = set(map(owner_of, await capture_keys(rl.plane)))
     reasons = {}
     for entry in rl.ledger.entries():
         if entry.server in gym["carried"] and entry.unfinished and not entry.starts_fresh:

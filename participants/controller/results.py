@@ -21,7 +21,7 @@ from quiesce.participants.controller.training_rows import (
     with_rolled_back,
 )
 from quiesce.participants.data_plane.joining import with_current_columns
-from quiesce.participants.data_plane.log_plane import LogDataPlane, LoggedRow
+from quiesce.participants.data_plane.log_plane import LogDataPlane
 from quiesce.participants.data_plane.packed import (
     PACKED_TYPES,
     PackedRow,
@@ -30,6 +30,7 @@ from quiesce.participants.data_plane.packed import (
     unpack_row,
 )
 from quiesce.participants.data_plane.plane import CAPTURE, TRAIN, DataPlane, Row
+from quiesce.participants.data_plane.row_index import LoggedRow
 from quiesce.participants.data_plane.tokens import TokenSpans
 from quiesce.participants.gym.protocol.wire import REPEATED_EFFECTS, RunReply, error_in
 from quiesce.participants.histories.history import History

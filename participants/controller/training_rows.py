@@ -4,21 +4,19 @@ from __future__ import annotations
 
 import hashlib
 import json
-import re
 from array import array
 from collections.abc import Iterable, Mapping, Sequence
+from operator import methodcaller
 from typing import Any, TypeVar
 
 from quiesce.fsm.ports.outcome import BadValue
 from quiesce.participants.data_plane.joining import join_calls
-from quiesce.participants.data_plane.plane import Row
+from quiesce.participants.data_plane.plane import Row, owner_of
 from quiesce.participants.gym.protocol.weights import UNKNOWN_VERSION
 from quiesce.participants.gym.protocol.wire import RESUMPTIONS, RunReply
 from quiesce.participants.rollouts.json_values import as_json, finite
 
-# A capture row's key is `<wire.capture_key>/<model call>`, as in `p7_g2/call-0` or
-# `p7_g2-a1/call-4`.
-_CAPTURE = re.compile(r"(?P<rollout>.+?)(-a[0-9]+)?/[^/]+")
+_FEW_ROLLOUTS = 64
 
 Rollbacks = Sequence[Sequence[int]]
 F = TypeVar("F")
@@ -28,16 +26,9 @@ JOINING_ASSEMBLERS: list[object] = []
 
 def owner(capture_row: str) -> str:
     """Return the rollout id in a key such as `p7_g2/call-0`, or raise ValueError."""
-    found = _CAPTURE.fullmatch(capture_row)
-    if found is None:
+    if not (rollout_id := owner_of(capture_row)):
         raise ValueError(f"{capture_row!r} is not the key of a token-capture row")
-    return found["rollout"]
-
-
-def owner_of(capture_row: str) -> str:
-    """Return the rollout id in a key such as `p7_g2/call-0`, or "" for any other key."""
-    match = _CAPTURE.fullmatch(capture_row)
-    return match["rollout"] if match else ""
+    return rollout_id
 
 
 def keys_by_rollout(
@@ -45,6 +36,8 @@ def keys_by_rollout(
 ) -> dict[str, tuple[str, ...]]:
     """Group keys such as `p7_g2/call-0` by these rollouts, and ignore those of others."""
     found: dict[str, list[str]] = {rollout_id: [] for rollout_id in rollouts}
+    if len(found) <= _FEW_ROLLOUTS:  # A large job has 100,000 keys, and `owner_of` is slow.
+        capture_rows = filter(methodcaller("startswith", tuple(found)), capture_rows)
     for key in capture_rows:
         if (own_keys := found.get(owner_of(key))) is not None:
             own_keys.append(key)

@@ -13,8 +13,6 @@ from itertools import chain
 from pathlib import Path
 from typing import Any
 
-import msgspec
-
 from quiesce.fsm.ports.daemons import to_daemon
 from quiesce.participants.data_plane.log_lines import (
     IndexRecord,
@@ -27,24 +25,12 @@ from quiesce.participants.data_plane.log_lines import (
 from quiesce.participants.data_plane.log_sink import GroupCommit, LogSink, in_own_thread
 from quiesce.participants.data_plane.packed import PackedRow, check_packed, unpack_row
 from quiesce.participants.data_plane.plane import CAPTURE, TRAIN, Row, Tag, check_row
-from quiesce.storage.parts.shared_log import (
-    SEGMENT_BYTES,
-    LogReader,
-    LogSegment,
-    LogWriter,
-    Position,
-)
+from quiesce.participants.data_plane.row_index import LoggedRow, RowIndex, reference
+from quiesce.storage.parts.shared_log import SEGMENT_BYTES, LogReader, LogWriter, Position
 
 FOLDER = ".rows"
 CLOSE_TIMEOUT_S = 5.0
 READ_ROWS = {TRAIN: 8, CAPTURE: 512}  # how many rows are parsed at once, which limits the memory
-
-
-class LoggedRow(msgspec.Struct, eq=False, gc=False):
-    """A reference to a row. The row stays readable as long as this object exists."""
-
-    record: IndexRecord
-    segments: tuple[LogSegment, ...]
 
 
 def _open_sink(writer: LogWriter, _server: str = "") -> LogSink:
@@ -57,13 +43,13 @@ class LogDataPlane:
     Every read first indexes the new lines, and the last line of a key counts.
 
     Attributes:
-        index: The rows by partition and key. Only the event loop may use it.
+        index: The rows by partition. Only the event loop may use it.
     """
 
     def __init__(self, root: Path, segment_bytes: int = SEGMENT_BYTES) -> None:
         self.writer = LogWriter(root.absolute() / FOLDER, secrets.token_hex(5), segment_bytes)
         self.reader = LogReader(self.writer)
-        self.index = defaultdict[str, dict[str, LoggedRow]](dict)
+        self.index = defaultdict[str, RowIndex](RowIndex)
         self._arrived = deque[tuple[str, str, LoggedRow | None]]()
         self._sink_factory = partial(_open_sink, self.writer)
         self._sink = _open_sink(self.writer)
@@ -79,11 +65,10 @@ class LogDataPlane:
         await self._follow(())
         while self._arrived:
             partition, key, row = self._arrived.popleft()
-            replaced = self.index[partition].pop(key, None)
-            if row is not None:
-                if replaced is not None:  # The rollout's later lines may use its tokens.
-                    row.segments = tuple({*row.segments, *replaced.segments})
-                self.index[partition][key] = row
+            if row is None:
+                self.index[partition].pop(key)
+            else:
+                self.index[partition].put(key, row)
 
     def _read_new(self, _: object) -> Sequence[Position]:
         self.reader.read_new(self._on_line)
@@ -92,24 +77,17 @@ class LogDataPlane:
     def _on_line(self, position: Position, line: bytes) -> None:
         head = head_of(line)
         try:
-            row = self.reference(IndexRecord(head.summary, position))
+            row = reference(IndexRecord(head.summary, position), self.reader.segment)
         except KeyError:  # Its rollout has ended, and the earlier turns are deleted.
             row = None
         self._arrived.append((head.partition, head.summary.key, row))
-
-    def reference(self, record: IndexRecord) -> LoggedRow:
-        """Retain the segments of a row. Raises KeyError if one is gone."""
-        segments = self.reader.segments((*record.summary.needs, record.position.segment))
-        # Rows share these strings, which would otherwise be most of the index.
-        record.summary.needs = tuple([segment.file.path for segment in segments[:-1]])
-        return LoggedRow(record, segments)
 
     async def find(self, partition: str, keys: Iterable[str]) -> list[LoggedRow]:
         """Return references to these rows. Raises KeyError if one is missing."""
         if keys := list(keys):
             await self.catch_up()
         try:
-            return list(map(self.index[partition].__getitem__, keys))
+            return list(map(self.index[partition].rows.__getitem__, keys))
         except KeyError as error:
             raise KeyError(f"partition {partition!r} has no row {error.args[0]!r}") from None
 
@@ -191,7 +169,7 @@ class LogDataPlane:
         await self.catch_up()
         return {
             key: {} if (tag := row.record.summary.tag) == "{}" else json.loads(tag)
-            for key, row in self.index[partition].items()
+            for key, row in self.index[partition].rows.items()
         }
 
     async def half_born(self, partition: str) -> list[str]:  # noqa: ARG002
@@ -201,4 +179,4 @@ class LogDataPlane:
         if keys := list(keys):
             await self.catch_up()
         for key in keys:
-            self.index[partition].pop(key, None)
+            self.index[partition].pop(key)

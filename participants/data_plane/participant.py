@@ -164,7 +164,9 @@ class DataPlanePart(Participant):
                 being written (`moved_during_cut`).
         """
         listing = await self._list()
-        incomplete = incomplete_rollouts(attempt, listing.train, listing.capture)
+        incomplete = incomplete_rollouts(
+            attempt, named_rows(attempt), listing.train, listing.capture
+        )
         if half_born := listing.uncommitted_names():
             _log.warning(
                 "These rows were only partly written when the snapshot was taken, so the save "
@@ -319,7 +321,7 @@ class DataPlanePart(Participant):
             versions = listing.versions.get(partition, {})
         elif partition == CAPTURE:
             # A capture row that a history names never changes again. Any other row may.
-            named = attempt.facts.get("gym", {}).get("_rows", {}).values()
+            named = named_rows(attempt).values()
             versions = {key: self._references for keys in named for key in keys}
         else:
             versions = {}
@@ -461,14 +463,26 @@ class DataPlanePart(Participant):
             await self.plane.clear(partition, batch)
 
 
+def named_rows(attempt: Attempt) -> Mapping[str, Sequence[str]]:
+    """Return the keys of the capture rows that the servers have saved for each rollout."""
+    named: Mapping[str, Sequence[str]] = attempt.facts.get("gym", {}).get("_rows", {})
+    return named
+
+
 def incomplete_rollouts(
-    attempt: Attempt, train: Mapping[str, object], capture: Mapping[str, object]
+    attempt: Attempt,
+    named: Mapping[str, Sequence[str]],
+    train: Mapping[str, object],
+    capture: Mapping[str, object],
 ) -> dict[str, str]:
-    """Return the unfinished rollouts that lack a row. Raise `Refused` if a finished one does."""
+    """Return the unfinished rollouts in `named` that lack a row.
+
+    Raises:
+        Refused: A finished rollout lacks its training row.
+    """
     ledger = attempt.facts.get("controller", {})
     if lost := list(filterfalse(train.__contains__, ledger.get("_train", ()))):
         raise row_missing(TRAIN, lost[0], "the ledger")
-    named = attempt.facts.get("gym", {}).get("_rows", {})
     if all(map(capture.__contains__, chain.from_iterable(named.values()))):
         return {}
     sealed = frozenset(ledger.get("_settled", ()))

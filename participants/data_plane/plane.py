@@ -6,6 +6,7 @@ row. Token-capture rows are in `capture`, under the key `<capture key>/<model ca
 
 from __future__ import annotations
 
+import re
 from collections.abc import Container, Iterable, Iterator, Mapping
 from contextlib import AbstractAsyncContextManager
 from itertools import islice, repeat
@@ -20,6 +21,9 @@ MAX_DIMENSIONS = 64  # per column, which is the limit for tensors
 _LIST_TYPES = list, tuple
 _NUMBER_TYPES = frozenset({int, float, bool})
 SCALAR_TYPES = _NUMBER_TYPES | {str}
+# A capture row's key is `<wire.capture_key>/<model call>`, as in `p7_g2/call-0` or
+# `p7_g2-a1/call-4`.
+_CAPTURE = re.compile(r"(?P<rollout>.+?)(-a[0-9]+)?/[^/]+")
 
 # Rows are plain data, so that a policy server needs no tensor library to capture a call.
 Row = Mapping[str, Any]
@@ -119,3 +123,9 @@ def batches(keys: Iterable[str]) -> Iterator[list[str]]:
     rest = iter(keys)
     while batch := list(islice(rest, BATCH_ROWS)):
         yield batch
+
+
+def owner_of(capture_row: str) -> str:
+    """Return the rollout id in a key such as `p7_g2/call-0`, or "" for any other key."""
+    match = _CAPTURE.fullmatch(capture_row)
+    return match["rollout"] if match else ""

@@ -18,9 +18,10 @@ import msgspec
 from attrs import evolve
 
 from quiesce.participants.data_plane import encoding
-from quiesce.participants.data_plane.log_plane import LogDataPlane, LoggedRow
+from quiesce.participants.data_plane.log_plane import LogDataPlane
 from quiesce.participants.data_plane.packed import PROMPT, pack_row, unpack_row
 from quiesce.participants.data_plane.plane import CAPTURE, DataPlane, Row
+from quiesce.participants.data_plane.row_index import LoggedRow
 from quiesce.participants.data_plane.tokens import Chunk, PrefixTree
 from quiesce.participants.gym.protocol.wire import RunReply
 from quiesce.participants.histories.conversation import tokens

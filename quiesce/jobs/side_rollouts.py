@@ -28,6 +28,7 @@ from quiesce.jobs.errors import JobError, RolloutsFailed, SetupError
 from quiesce.jobs.results import Group, Rollout, as_played
 from quiesce.participants.controller.cleanup import SEND_TIMEOUT_S
 from quiesce.participants.controller.controller import RETIRE_TIMEOUT_S
+from quiesce.participants.controller.costs import capture_keys
 from quiesce.participants.controller.dispatch import ChangeNotifier, call_gym
 from quiesce.participants.controller.recovery_steps import RecoverySteps
 from quiesce.participants.controller.steps import Task
@@ -231,7 +232,7 @@ class SideRollouts:
         """Remove a batch's rollouts from the ledger, the servers and the data plane."""
         rl = self._rl
         async with rl.mutation("drop") as permit:
-            keys = await rl.plane.keys(CAPTURE)
+            keys = await capture_keys(rl.plane)
             if (batch := rl.side_batches.pop(name, None)) is None:
                 return
             rows = keys_by_rollout(keys, batch.rollouts)

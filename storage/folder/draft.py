@@ -131,12 +131,17 @@ class FolderPart(PartFolder):
         self._cancelled = False
 
     def keyed(
-        self, name: str, versions: Mapping[str, Any], restored: RestoredRecords | None = None
+        self,
+        name: str,
+        versions: Mapping[str, Any],
+        restored: RestoredRecords | None = None,
+        _dirty_keys: dict[str, None] | None = None,
     ) -> tuple[list[str], Callable[[str, Any], None]]:
         """Return the keys of the records that changed, and a function `write(key, record)`.
 
         `versions` has the current version of each record in the collection `name`. Unchanged
         records are reused from the previous save, or from the snapshot that `restored` describes.
+        A caller that knows which keys may have changed since its last finished part passes those.
         """
         self._check_not_cancelled()
         path = self._checked_path(f"{name}.jsonl")
@@ -155,7 +160,7 @@ class FolderPart(PartFolder):
             records = log.collection(name, self._draft.small_bytes)
             if restored is not None:
                 log.continue_from(name, restored)
-            return records.stale(versions), write
+            return records.stale(versions, _dirty_keys), write
 
     def _take_log(self) -> RecordLog:
         """Take the log out of the store. Only a writer that finishes puts it back (F1.4)."""

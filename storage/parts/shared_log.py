@@ -157,9 +157,9 @@ class LogReader:
         self._digest = hashlib.sha256()
         self._lock = threading.Lock()
 
-    def segments(self, names: Iterable[str]) -> tuple[LogSegment, ...]:
-        """Return these segments, and so retain them. Raises KeyError if one is gone."""
-        return tuple(map(self._segments.__getitem__, names))
+    def segment(self, name: str) -> LogSegment:
+        """Return a segment, and so retain it. Raises KeyError if it is gone."""
+        return self._segments[name]
 
     def read_new(self, on_line: Callable[[Position, bytes], None]) -> None:
         """Pass on each intact line that is new, in order. Then delete the unused segments."""

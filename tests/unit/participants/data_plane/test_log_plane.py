@@ -7,6 +7,7 @@ import os
 import shutil
 import tempfile
 from pathlib import Path
+from unittest import mock
 
 import pytest
 from hypothesis import given, settings
@@ -21,6 +22,7 @@ from quiesce.participants.data_plane.log_lines import LineEncoder
 from quiesce.participants.data_plane.log_participant import LogPart
 from quiesce.participants.data_plane.log_plane import LogDataPlane
 from quiesce.storage.disk import durable
+from quiesce.storage.folder.draft import FolderDraft, FolderPart
 from tests.conformance.test_data_plane import KeepsEverything
 from tests.unit.participants.data_plane.rows import capture_rows
 from tests.unit.participants.data_plane.test_carried import Histories
@@ -30,7 +32,9 @@ from tests.unit.participants.data_plane.test_sharing import changes, content, fi
 @contextlib.asynccontextmanager
 async def logged(root, segment_bytes=3000):
     plane = LogDataPlane(root, segment_bytes)
-    engine = Engine(Config(), FolderStore(root), [Histories(), LogPart(plane), KeepsEverything()])
+    store = FolderStore(root)
+    store._saves_often = True  # as in a job
+    engine = Engine(Config(), store, [Histories(), LogPart(plane), KeepsEverything()])
     try:
         await engine.restore(if_none="start")
         yield plane, engine
@@ -51,23 +55,35 @@ def size_of_log(root):
     return sum(path.stat().st_size for path in root.glob(".rows/*/*"))
 
 
-@settings(max_examples=20)
-@given(st.lists(st.tuples(changes, changes, st.booleans()), max_size=3))
-def test_a_restore_gives_the_rows_of_the_last_save(attempts):
-    async def apply(plane, changed):
-        for partition, key, row in changed:
-            if row is None:
-                await plane.clear(partition, [key])
-            else:
-                await plane.put_rows(partition, {key: row}, {"columns": len(row)})
+async def apply(plane, changed):
+    for partition, key, row in changed:
+        if row is None:
+            await plane.clear(partition, [key])
+        else:
+            await plane.put_rows(partition, {key: row}, {"columns": len(row)})
 
+
+async def save_failing_in(engine, place):
+    with mock.patch.object(*place, autospec=True, side_effect=OSError(errno.EIO, "failed")):
+        assert not isinstance(await engine.save(), Saved)
+
+
+FAILURES = [(LogPart, "_unchecked"), (FolderPart, "finish"), (FolderDraft, "write_manifest")]
+saves = st.lists(st.tuples(changes, st.sampled_from([None, *FAILURES])), min_size=1, max_size=2)
+
+
+@settings(max_examples=12)
+@given(st.lists(st.tuples(saves, changes, st.booleans()), max_size=3))
+def test_a_restore_gives_the_rows_of_the_last_save(attempts):
     async def check(root):
         reference = MemoryDataPlane()
-        for saved, lost, restores_in_place in [*attempts, ([], [], False)]:
+        for steps, lost, restores_in_place in [*attempts, ([], [], False)]:
             async with logged(root) as (plane, engine):
                 assert await content(plane) == await content(reference)
-                await apply(reference, saved)
-                await apply(plane, saved)
+                for changed, failure in steps:
+                    await apply(reference, changed)
+                    await apply(plane, changed)
+                    await (save_failing_in(engine, failure) if failure else engine.save())
                 assert isinstance(await engine.save(), Saved)
                 await apply(plane, lost)
                 if restores_in_place:
@@ -77,6 +93,33 @@ def test_a_restore_gives_the_rows_of_the_last_save(attempts):
 
     with tempfile.TemporaryDirectory() as root:
         asyncio.run(check(Path(root)))
+
+
+@pytest.mark.parametrize("failure", FAILURES)
+async def test_a_save_has_the_changes_that_a_failed_one_had_seen(tmp_path, failure):
+    calls = capture_rows("p0", 2)
+    async with logged(tmp_path) as (plane, engine):
+        await play(plane, lost := capture_rows("p1", 2))
+        await engine.save()
+        await play(plane, calls)
+        await plane.clear(CAPTURE, lost)
+        await save_failing_in(engine, failure)
+        await engine.save()
+    async with logged(tmp_path) as (plane, _):
+        assert await plane.get_rows(CAPTURE, await plane.keys(CAPTURE)) == calls
+
+
+async def test_every_save_leaves_out_the_rollouts_that_lack_a_row(tmp_path):
+    async with logged(tmp_path) as (plane, engine):
+        [gym] = (each for each in engine.participants if isinstance(each, Histories))
+        for name in ("p0", "p1", "p2"):
+            await play(plane, calls := capture_rows(name, 2))
+            gym.named[name] = tuple(calls)
+        assert not (await engine.save()).left_out
+        await plane.clear(CAPTURE, gym.named["p0"][:1])
+        gym.named["p1"] += ("p1/never-stored",)
+        for _ in range(2):
+            assert (await engine.save()).left_out.keys() == {"p0", "p1"}
 
 
 @pytest.mark.parametrize("has_links", [True, False])
@@ -98,7 +141,8 @@ async def test_a_training_row_outlives_its_calls_and_its_snapshot(tmp_path, monk
         await plane.clear(TRAIN, ["p0"])
         saved = await engine.save()
         await plane.catch_up()
-        assert size_of_log(tmp_path) == saved.size_bytes == 0
+        assert size_of_log(tmp_path) == 0
+        assert saved.size_bytes < 100  # an empty index
 
 
 async def test_a_call_retains_the_earlier_lines_that_have_its_prompt(tmp_path):
