@@ -27,6 +27,7 @@ from benchmarks.workload import GENERATED_TOKENS, Shape
 
 RELEASE = "8ccfb996"
 IDLE_SAVES = 8
+PERIODIC_SAVES = 4
 Figures = dict[str, float]
 
 
@@ -43,7 +44,8 @@ TARGETS = {
     "reading": Target("Trainer's CPU per turn, to read the batch (ms)"),
     "blocked": Target("Turns missed while the trainer holds the GIL (%)", 10),
     "memory": Target("Trainer's memory per rollout since the checkpoint (kB)", 2),
-    "idle": Target("CPU of a save without changes (ms)", 1 / 15, True),
+    "idle": Target("CPU of a save without changes, `job.save()` (ms)", 1 / 15, True),
+    "periodic": Target("CPU of a save without changes, periodic (ms)", 1 / 15, True),
     "fsyncs": Target("fsyncs per save, 8 workers", 40),
     "bytes": Target("Bytes written per generated token, 8 workers", 96),
     "screens": Target("CPU per turn with screenshots, against no job", 2),
@@ -156,7 +158,10 @@ async def idle_save(reference: Shape) -> Figures:
         before = await trainer.call("save")
         with trainer.cpu_s() as used_s:
             saves = [await trainer.call("save") for _ in range(IDLE_SAVES)][-1] - before
-    return {"idle": used_s["all"] * MS / saves}
+        await trainer.call("until_periodic", 1)
+        with trainer.cpu_s() as periodic_s:
+            await trainer.call("until_periodic", PERIODIC_SAVES)
+    return {"idle": used_s["all"] * MS / saves, "periodic": periodic_s["all"] * MS / PERIODIC_SAVES}
 
 
 async def storage_traffic(reference: Shape, call_s: float = 10.0) -> Figures:

@@ -70,6 +70,12 @@ class JobTrainer:
             raise RuntimeError(f"The save has failed: {outcome}")
         return sum(self._saves)
 
+    async def until_periodic(self, count: int) -> None:
+        """Wait until this many further saves have ended or were skipped."""
+        goal = len(self._saves) + count
+        while len(self._saves) < goal:  # noqa: ASYNC110
+            await asyncio.sleep(0.1)
+
     async def hold_gil(self, seconds: int) -> None:
         await self.save()  # No other save begins right after it.
         ctypes.PyDLL(None).sleep(seconds)
