@@ -13,6 +13,13 @@ def test_the_table_holds(on_error):
     assert explore(FailureModel(on_error)).problem == ""
 
 
+def test_every_transition_is_taken():
+    models = [FailureModel(on_error) for on_error in POLICIES]
+    for model in models:
+        explore(model)
+    assert {row for model in models for _, row in model.rows_fired} == set(ROLLOUT.rows())
+
+
 @pytest.mark.parametrize(
     ("state", "moves", "problem"),
     [

@@ -69,7 +69,8 @@ class FailureModel:
 
     def moves(self, world: Life) -> Iterator[tuple[str, Life]]:
         step = self._table.states[world.state].step
-        for event, after in self._results_of(step, world) if step else ():
+        late = ((event, world) for event in self._table.events)  # An end must ignore them all.
+        for event, after in self._results_of(step, world) if step else late:
             row = Row(world.state, event, self._table.next(world.state, event) or "")
             self.rows_fired.add((self._table.name, row))
             yield f"{row} {after.ended_as}", after._replace(state=row.target)
