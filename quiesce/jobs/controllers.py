@@ -107,7 +107,7 @@ class JobController(RlController):
 
         async def until_absorbed() -> None:
             await gate.wait_open()
-            if isinstance(self.gym, GymCoordinator):
+            if isinstance(self.gym, GymCoordinator) and gate.allows(entry.server):
                 await self.gym._until_responsive(entry.server)
 
         if entry.expect != "recovery":  # Saves wait until those have a server again (L13).

@@ -61,6 +61,7 @@ POLL_PAUSE_S = 0.02  # between polls, to avoid a busy loop if a server responds 
 ALREADY_RELEASED = frozenset({wire.STALE_FENCE, wire.LEASE_EXPIRED, wire.FOREIGN_ROOT})
 COMPARE_TIMEOUT_S = 0.5
 BACKLOG_TIMEOUT_S = 20.0
+POLICY_TRIES = 20
 OFFER_TIMEOUT_S = 60.0
 RELAY_WAIT_S = 2.0  # how long a stuck relay may delay a step of a pause
 UNPAUSED = frozenset({"precopy", "sync"})  # These may take long, and no rollout waits for them.
@@ -156,6 +157,7 @@ class GymCoordinator:
         self._receivers = defaultdict[str, DeltaReceiver](DeltaReceiver)
         policies = [policy.name for policy in client.of("policy")]
         self._policies = cycle(policies)
+        self._quick_policy = ""
         self._indexed: object = None  # what the index was last built from
         self._index = PolicyIndex(policies, by_home=fan_out is not None)
 
@@ -866,12 +868,23 @@ class GymCoordinator:
         return tuple(agent.name for agent in agents)
 
     async def _until_responsive(self, agent: str) -> None:
-        """Wait a limited time for a response from this agent server and from a policy server."""
-        for name in (agent, next(self._policies, agent)):
-            server = self._client.servers.get(name)
-            if server and name not in self._liveness.lost:
-                with contextlib.suppress(Refused):
-                    await self._client.capabilities(server, BACKLOG_TIMEOUT_S)
+        """Wait a limited time for a response from this agent server and from a policy server.
+
+        Policy servers share the load evenly, so any one will do. One that hangs is passed over.
+        """
+        await self._responds(agent, BACKLOG_TIMEOUT_S)
+        for _ in range(POLICY_TRIES):
+            if await self._responds(self._quick_policy, BACKLOG_TIMEOUT_S / POLICY_TRIES):
+                return
+            self._quick_policy = next(self._policies, "")
+
+    async def _responds(self, name: str, timeout_s: float) -> bool:
+        server = self._client.servers.get(name)
+        if server and name not in self._liveness.lost:
+            with contextlib.suppress(Refused):
+                await self._client.capabilities(server, timeout_s)
+                return True
+        return False
 
     async def run_rollout(self, server_name: str, request: wire.RunRequest) -> wire.RunReply:
         """Run one rollout on an agent server, without a time limit, and return its reply."""
