@@ -148,7 +148,6 @@ class StatusReporter(participant.Observer):
         self._monitor_task: asyncio.Task[None] | None = None
         self._inside = False
         self._is_periodic = False  # whether the timer began the latest operation
-        self._shows_rest = False  # whether the status file has neither an activity nor an error
         self._has_root = False
         self._raised: str | None = None
         self._blocked_s = 0.0
@@ -190,9 +189,9 @@ class StatusReporter(participant.Observer):
         for listener in self.listeners:
             listener(outcome)
         is_idle = isinstance(outcome, Skipped) and outcome.reason is SkipReason.NOTHING_CHANGED
-        if is_idle and self._is_periodic and self._last == previous and self._shows_rest:
-            return  # An idle job writes nothing.
-        if self._root is not None:
+        # An idle job still writes its status, whose age tells other hosts that it is alive.
+        is_repeated = is_idle and self._is_periodic and self._last == previous
+        if self._root is not None and not is_repeated:
             entry = self._last | {"at": time.time()}
             if isinstance(outcome, Restored):
                 self._disk.run(partial(_warn_if_latest_deleted, self._root, outcome.snapshot))
@@ -309,9 +308,7 @@ class StatusReporter(participant.Observer):
         begun = self._has_root or self._engine.activity() is not None
         self._has_root = begun and not self._engine.handed_over
         if self._root is not None and self._has_root:
-            status = self.status() | changes
-            is_written = self._disk.run(partial(self._replace, self._root, json.dumps(status)))
-            self._shows_rest = is_written and not (status["now"] or status["raised"])
+            self._disk.run(partial(self._replace, self._root, json.dumps(self.status() | changes)))
 
     def _replace(self, root: Path, status: str) -> None:
         """Replace the status file atomically. A write error is only logged."""

@@ -1,6 +1,7 @@
-"""A job whose rollouts all wait writes nothing, and saves again when one moves."""
+"""A job whose rollouts all wait writes only its status, and saves again when one moves."""
 
 import asyncio
+import json
 
 import pytest
 from starlette.applications import Starlette
@@ -24,7 +25,12 @@ async def until_idle(outcomes):
 
 
 def stamps(root):
-    return {path: path.stat().st_mtime_ns for path in root.glob("[!.t]*")}  # without the trash
+    paths = set(root.glob("[!.t]*")) - {root / "status.json"}  # without the trash
+    return {path: path.stat().st_mtime_ns for path in paths}
+
+
+def written_at(root):
+    return json.loads((root / "status.json").read_text())["written_at"]
 
 
 async def test_periodic_saves_are_skipped_only_while_all_rollouts_wait(tmp_path, model):
@@ -41,8 +47,12 @@ async def test_periodic_saves_are_skipped_only_while_all_rollouts_wait(tmp_path,
             assert saved_turns(tmp_path) == [turns, turns]
         await until(lambda: turns_saved_at_rest(tmp_path) == 4)
         before = None
-        while before != (before := stamps(tmp_path)):  # The status gets the last turn a bit later.
+        while before != (before := stamps(tmp_path)):
             await until_idle(outcomes)
+        for _ in range(5):  # A reader on another host takes an old status for a dead trainer.
+            earlier = written_at(tmp_path)
+            await until(lambda earlier=earlier: written_at(tmp_path) != earlier)
+        assert stamps(tmp_path) == before
         assert isinstance(await job.save(), Saved)
         model.release()
         (group,) = await playing
