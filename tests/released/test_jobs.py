@@ -8,7 +8,8 @@ import pytest
 from attrs import evolve
 
 from quiesce.rollouts import read
-from tests.released import kept, named, unpack
+from tests.fresh import REPOSITORY
+from tests.released import kept, named, record_jobs, unpack
 from tests.released.jobs import Recording, finish_and_check, read_lines, running
 from tests.released.model import Model
 from tests.sandboxes import needs_bubblewrap
@@ -25,6 +26,15 @@ JOBS = [
 def test_a_killed_job_continues(archive: Path, tmp_path: Path) -> None:
     unpack(archive, tmp_path)
     finish_and_check(tmp_path)
+
+
+@pytest.mark.parametrize("name", ["play", "bucket"])
+def test_a_killed_job_of_this_checkout_continues_from_an_archive(name: str, tmp_path: Path) -> None:
+    """Unreleased formats may still change, so their archives are not committed."""
+    record_jobs.play_and_kill(record_jobs.JOBS[name], tmp_path / "killed", REPOSITORY)
+    record_jobs.archive_job(tmp_path / "killed", REPOSITORY, tmp_path / "job.tar.xz")
+    unpack(tmp_path / "job.tar.xz", tmp_path / "unpacked")
+    finish_and_check(tmp_path / "unpacked")
 
 
 @pytest.mark.parametrize("archive", LOCAL, ids=named)
