@@ -218,6 +218,27 @@ def _reachable(chunk_keys: list[str], rows: Mapping[str, Mapping[str, Tag]]) -> 
     return reachable
 
 
+async def _overwritten(
+    partition: str, tags: Mapping[str, Tag], stored: Mapping[str, RowCell]
+) -> list[str]:
+    """Return the keys whose cell and tag are from different puts, although no put is in progress.
+
+    TransferQueue cannot refuse a message of a writer that has died or given up.
+    """
+    versions = {key: cells.version_of(tag) for key, tag in tags.items() if PIN not in tag}
+    suspects = [
+        key for key in versions if key not in stored or stored[key].version != versions[key]
+    ]
+    if not suspects:
+        return []
+    now = (await calls.find(partition, suspects)).tags
+    return [
+        key
+        for key, tag in now.items()
+        if PIN not in tag and cells.is_packed(tag) and cells.version_of(tag) == versions[key]
+    ]
+
+
 @frozen(eq=False)
 class _Put:
     """A queued write of rows, with the future on which its caller waits."""
@@ -232,7 +253,8 @@ class PackedRows:
     """Stores each row in TransferQueue as one value, sharing blocks of token ids (chunks).
 
     Attributes:
-        unreadable: The versions of rows whose chunks other code deleted, bypassing the plane.
+        unreadable: The versions of rows that a late write has hit, or whose chunks other code
+            has deleted.
         released: How many references to chunks this plane has dropped since its last sweep.
     """
 
@@ -270,18 +292,22 @@ class PackedRows:
 
         Returns:
             The lookup of all rows that exist, and the decoded rows by key. A row whose token ids
-            are missing is not decoded.
+            are missing, or that a late write has hit, is not decoded.
         """
         found = await calls.find(partition, keys)
         packed = [key for key, tag in found.tags.items() if cells.is_packed(tag)]
         lookup = found if len(packed) == len(found.tags) else None
-        stored = [
-            RowCell(*fields)
-            for fields in (await calls.read_cells(partition, packed, lookup)).values()
-        ]
-        chunks = await self._fetch_chunks({key for cell in stored for key in cell.chunk_ids})
+        stored = {
+            key: RowCell(*fields)
+            for key, fields in (await calls.read_cells(partition, packed, lookup)).items()
+        }
+        for key in await _overwritten(partition, {key: found.tags[key] for key in packed}, stored):
+            self.unreadable.add(cells.version_of(found.tags[key]))
+            stored.pop(key, None)
+        wanted = {key for cell in stored.values() for key in cell.chunk_ids}
+        chunks = await self._fetch_chunks(wanted)
         rows, seen = {}, list[tuple[WitnessRow, Mapping[str, Chunk]]]()
-        for cell in stored:
+        for cell in stored.values():
             if (row := cell.row(chunks)) is None:
                 self.unreadable.add(cells.version_of(found.tags[cell.key]))
                 continue
@@ -360,7 +386,9 @@ class PackedRows:
         chunks = {key: chunks_of(row) for key, (_, row) in rows.items()}
         plan = self._index.plan(chunk for row_chunks in chunks.values() for chunk in row_chunks)
         stored = [RowCell.of(key, row, plan.keys) for key, (_, row) in rows.items()]
-        if plan.keys and not await self._pin_and_write_chunks(partition, found, stored, plan):
+        # The pin also tells readers that a cell may be newer than its tag.
+        needs_pin = plan.keys or any(map(cells.is_packed, found.tags.values()))
+        if needs_pin and not await self._pin_and_write_chunks(partition, found, stored, plan):
             return False
         await calls.write_cells(found, list(map(cells.encode, stored)))
         tags = []

@@ -426,6 +426,49 @@ async def test_a_row_with_damaged_tokens_is_never_read_and_does_not_stop_saves(
     assert (facts["capture_rows"], facts["half_born"]) == (1, ["capture/a/0", "capture/a/1"])
 
 
+@pytest.mark.parametrize("late", ["write_cells", "write_tags"])
+@pytest.mark.parametrize("successor", ["r", "other"])
+async def test_a_row_that_a_late_write_hits_is_never_read_and_does_not_stop_saves(
+    new_plane: NewPlane,
+    store: FolderStore,
+    monkeypatch: pytest.MonkeyPatch,
+    late: str,
+    successor: str,
+) -> None:
+    write, sent = getattr(calls, late), list[tuple[Any, ...]]()
+    with monkeypatch.context() as patch:
+        patch.setattr(calls, late, lambda *message: sent.append(message) or write(*message))
+        await play(new_plane(), "r", range(1))
+    plane = new_plane()
+    await plane.clear(CAPTURE, ["r/0"])
+    [key] = await play(plane, successor, range(1), IDS[::-1])
+    await play(plane, "untouched", range(1))
+    # TransferQueue addresses rows by an index, which it reuses for other keys.
+    place = await calls.find(CAPTURE, [key])
+    await write(*(place if isinstance(part, calls.KeyLookup) else part for part in sent[-1]))
+    with pytest.raises(KeyError):
+        await new_plane().get_rows(CAPTURE, [key])
+    assert (await save(store, TransferQueueRows(plane)))["half_born"] == [f"capture/{key}"]
+    await play(plane, successor, range(1))
+    assert await plane.get_rows(CAPTURE, [key]) == {key: call(0)}
+
+
+@pytest.mark.parametrize("row", [call(1), {"reward": 1.0}])
+async def test_a_row_stays_readable_while_it_is_overwritten(
+    new_plane: NewPlane, monkeypatch: pytest.MonkeyPatch, row: dict[str, Any]
+) -> None:
+    writer, reader, write_cells, read = new_plane(), new_plane(), calls.write_cells, list[Any]()
+
+    async def write_and_read(*message: Any) -> None:
+        await write_cells(*message)
+        read.append(await reader.get_rows(CAPTURE, ["r/0"]))
+
+    await play(writer, "r", range(1))
+    monkeypatch.setattr(calls, "write_cells", write_and_read)
+    await writer.put_capture("r/0", row, None)
+    assert read[-1] == {"r/0": row}
+
+
 async def test_finishing_lists_keys_only_when_many_tokens_are_unused(
     new_plane: NewPlane, monkeypatch: pytest.MonkeyPatch
 ) -> None:
