@@ -110,7 +110,7 @@ class Runtime:
         """Prepare the servers without starting them. They are stopped on exit."""
         async with contextlib.AsyncExitStack() as stack:
             if self._has_queue:
-                stack.enter_context(reserving_queue())
+                await stack.enter_async_context(reserving_queue())
             if isinstance(self.plane, LogDataPlane):
                 stack.push_async_callback(self.plane.close)
             try:

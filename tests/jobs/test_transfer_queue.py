@@ -149,6 +149,36 @@ async def test_two_jobs_cannot_share_a_queue(plane, model, tmp_path):
                 pass
 
 
+async def test_a_job_gets_the_queue_of_another_process_only_once_that_is_killed(
+    plane, undisturbed, model, tmp_path
+):
+    model.holds = lambda _, turn: turn >= 2
+    address = ray.get_runtime_context().gcs_address
+    with python("-c", TRAINER, address, model.url, cwd=tmp_path) as trainer:
+        await until(lambda: trainer.poll() or saved_turns(tmp_path / "run") == [2] * 4)
+        assert trainer.poll() is None, trainer.stderr.read()
+        rows = await plane.keys(CAPTURE)
+        with pytest.raises(JobError, match="Another job"):
+            async with Job(tmp_path / "default", data_plane=plane, **options(model.url)):
+                pass
+        assert len(rows) == 8
+        assert await plane.keys(CAPTURE) == rows
+        servers = descendants(trainer.pid)
+    model.release()
+    async with Job(tmp_path / "run", data_plane=plane, **options(model.url)) as job:
+        assert samples(await job.play(1, TASKS)) == undisturbed
+    wait_until_gone(servers)
+
+
+async def test_a_new_job_ignores_the_rows_that_another_has_left(
+    plane, undisturbed, model, tmp_path
+):
+    async with Job(tmp_path / "first", data_plane=plane, **options(model.url)) as job:
+        await job.play(1, tasks_of(7, turns=6))
+    async with Job(tmp_path / "second", data_plane=plane, **options(model.url)) as job:
+        assert samples(await job.play(1, TASKS)) == undisturbed
+
+
 def test_an_unusable_data_plane_is_refused_at_once(plane, model, tmp_path):
     closed = transfer_queue.connect()
     closed.close()
