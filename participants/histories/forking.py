@@ -143,7 +143,10 @@ def check_forkable(parent: History, kind: Kind) -> None:
     """Raise `Refused` unless rollouts of this kind can continue the parent's history."""
     recorder, journal = RECORDERS[parent.journal.kind], parent.journal
     if journal == NO_JOURNAL:
-        why = "Its calls were not saved. Set keep_rollouts to fork finished rollouts."
+        why = (
+            "Its calls were not saved, or the archive's limit has deleted them. "
+            "Set keep_rollouts, or raise that limit, to fork finished rollouts."
+        )
     elif (journal.kind == "local") != (kind == "local"):
         how = "quiesce.local.play(..., parent=...)" if kind == "loop" else "a Job or a Runner"
         why = f"Fork {recorder.rollouts} with {how}."
