@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import contextlib
 import json
+import shutil
+import tempfile
 from collections.abc import Collection, Iterator, Mapping
 from functools import partial
 from importlib.util import find_spec
@@ -45,7 +47,7 @@ from quiesce.participants.rollouts.journal import Kind
 from quiesce.participants.transfer_queue.contents import CHECKPOINT
 from quiesce.storage.folder.reader import open_snapshot, read_manifest
 from quiesce.storage.format.manifest import Manifest, check_formats
-from quiesce.storage.parts.part import has_records
+from quiesce.storage.parts.part import SavedFolder, has_records
 
 # -- training rows and token-capture rows --------------------------------------------------------
 
@@ -158,24 +160,47 @@ def _saved_sessions(server: _ServerFolder) -> Iterator[dict[str, Any]]:
 
 
 def rollouts_in(
-    snapshot: Path, key: bytes | None, warn: Warn, *, forkable: bool
+    snapshot: Path, key: bytes | None, warn: Warn, *, forkable: bool, copies: bool = False
 ) -> list[StoredHistory]:
     """Return all rollouts in a snapshot.
 
     Args:
         forkable: Also load each model call's tokens and the tool sessions, which forks need.
+        copies: Read a temporary copy, which a running job cannot prune meanwhile.
 
     Raises:
         SnapshotRejected: The snapshot cannot be used.
         OSError: Reading failed.
     """
     manifest = read_manifest(snapshot, key)
+    root = snapshot.parent
     try:
-        return _Snapshot(manifest, snapshot.parent, forkable).rollouts(warn)
+        with _copied(manifest, root) if copies else contextlib.nullcontext(root) as source:
+            return _Snapshot(manifest, source, forkable).rollouts(warn)
     except SnapshotRejected as error:
         raise error.of(manifest.id) from error
     except ValueError as error:
         raise SnapshotRejected(manifest.id, "its rollouts", str(error)) from error
+
+
+@contextlib.contextmanager
+def _copied(manifest: Manifest, root: Path) -> Iterator[Path]:
+    """Yield a temporary root with the snapshot's built-in parts. Missing files stay missing."""
+    with tempfile.TemporaryDirectory(prefix="quiesce-") as temporary:
+        with contextlib.ExitStack() as stack:
+            sources = {}
+            for entry in manifest.files:  # Opening takes no time, and open files outlive a prune.
+                part, _, file = entry.path.partition("/")
+                if part in inspection.OURS:
+                    with contextlib.suppress(FileNotFoundError):
+                        fd, _ = SavedFolder(root, manifest.id, part, [entry]).open_file(file)
+                        sources[entry.path] = stack.enter_context(open(fd, "rb"))
+            for path, source in sources.items():
+                target = Path(temporary, manifest.id, path)
+                target.parent.mkdir(parents=True, exist_ok=True)
+                with target.open("wb") as copy:
+                    shutil.copyfileobj(source, copy)
+        yield Path(temporary)
 
 
 class _Snapshot:

@@ -118,14 +118,16 @@ class Search:
 
     def _read_root(self, root: str, snapshot: str | None, key: bytes | None) -> None:
         """Load a snapshot's rollouts and list the archive files, retrying if it is pruned."""
-        for _ in range(TRIES):
+        for tried in range(TRIES):
             with fetched_root(root, key, "newest", snapshot) as where:
                 self._one_snapshot = where.snapshot is not None
                 self.snapshot = where.snapshot or load_catalog(where.root, key).newest
                 try:
                     if self.snapshot is not None:
                         folder = where.root / self.snapshot
-                        self.saved = rollouts_in(folder, key, self._warn, forkable=self._forkable)
+                        self.saved = rollouts_in(
+                            folder, key, self._warn, forkable=self._forkable, copies=tried > 0
+                        )
                 except SnapshotRejected:
                     if os.path.lexists(folder):
                         raise

@@ -9,6 +9,7 @@ import sys
 import pytest
 
 from quiesce import Job, TooManyFailures
+from quiesce._query import saved
 from quiesce.controller import DataPlanePart, MemoryDataPlane
 from quiesce.jobs import runtime
 from quiesce.participants.data_plane import log_plane
@@ -53,6 +54,30 @@ async def test_the_trainer_decodes_a_rollout_only_to_return_it(model, tmp_path, 
     async with Job(tmp_path, **options(model.url)) as job:
         await job.save()
     assert len(decoded) == 4
+
+
+async def test_a_fork_finds_its_parent_if_every_read_outlasts_its_snapshot(
+    model, tmp_path, monkeypatch
+):
+    rollouts = saved._Snapshot.rollouts
+    loop = asyncio.get_running_loop()
+
+    def read_slowly(snapshot, warn):
+        while (tmp_path / snapshot._manifest.id).exists():
+            asyncio.run_coroutine_threadsafe(job.save(), loop).result()
+        return rollouts(snapshot, warn)
+
+    async with Job(tmp_path, **options(model.url, group_size=1)) as job:
+        [[parent]] = await job.play(1, tasks_of(1, 1))
+        model.holds = lambda prompt, turn: prompt.startswith("s2")
+        playing = asyncio.create_task(job.play(2, tasks_of(2, 1)))
+        await until(lambda: model.held)
+        monkeypatch.setattr(saved._Snapshot, "rollouts", read_slowly)
+        [fork] = await job.fork(parent, 2)
+        model.release()
+        await playing
+    assert fork.result == parent.result
+    assert fork.row["token_ids"] == parent.row["token_ids"]
 
 
 async def test_a_disk_that_stays_full_stops_the_job(model, tmp_path, monkeypatch):
