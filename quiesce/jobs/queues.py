@@ -2,23 +2,13 @@
 
 from __future__ import annotations
 
-import asyncio
 import contextlib
 import sys
 from collections.abc import AsyncIterator
-from functools import partial
-from typing import Any
 
-from quiesce.fsm.ports.daemons import to_daemon
 from quiesce.jobs.cluster.settings import RayCluster
 from quiesce.jobs.errors import JobError
 from quiesce.participants.data_plane.participant import DataPlanePart
-
-# Ray takes a moment to notice that a trainer was killed, and much longer for a lost node.
-TRIES = 20
-RETRY_EVERY_S = 0.25
-LOST_NODE_TIMEOUT_S = 180.0
-_NAME = {"name": "quiesce_job", "namespace": "transfer_queue"}  # A Ray cluster has one queue.
 
 
 def queue_part(data_plane: object, cluster: RayCluster | None) -> DataPlanePart:
@@ -53,40 +43,15 @@ def queue_part(data_plane: object, cluster: RayCluster | None) -> DataPlanePart:
 
 @contextlib.asynccontextmanager
 async def reserving_queue() -> AsyncIterator[None]:
-    """Keep other jobs out of this Ray cluster's queue. Raises JobError if one is using it.
+    """Keep other jobs out of this Ray cluster's queue. Raises JobError if one is using it."""
+    from quiesce.participants.transfer_queue.reservation import reserve
 
-    The reservation is the name of an idle actor, which Ray removes when this process dies.
-    """
-    import ray
-
-    reservation = await _reserve()
+    if (release := await reserve()) is None:
+        raise JobError(
+            "Another job is using this TransferQueue, and the two would overwrite each other's "
+            "rows. End that job first, or leave out data_plane."
+        )
     try:
         yield
     finally:
-        ray.kill(reservation)
-
-
-async def _reserve() -> Any:
-    import ray
-    from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
-
-    class Reservation:
-        """It is local so that Ray pickles it by value, and its process imports nothing."""
-
-    actor_class: Any = ray.remote(Reservation)
-    here = NodeAffinitySchedulingStrategy(ray.get_runtime_context().get_node_id(), soft=True)
-    options = actor_class.options(**_NAME, num_cpus=0, max_restarts=-1, scheduling_strategy=here)
-    with contextlib.suppress(TimeoutError):
-        async with asyncio.timeout(LOST_NODE_TIMEOUT_S):
-            for _ in range(TRIES):
-                with contextlib.suppress(ValueError):  # The name is taken.
-                    return await to_daemon(options.remote)
-                # If the other job's node is lost, this returns only when Ray has noticed that.
-                with contextlib.suppress(ValueError, ray.exceptions.RayError):
-                    other = await to_daemon(partial(ray.get_actor, **_NAME))
-                    await other.__ray_ready__.remote()
-                await asyncio.sleep(RETRY_EVERY_S)
-    raise JobError(
-        "Another job is using this TransferQueue, and the two would overwrite each other's "
-        "rows. End that job first, or leave out data_plane."
-    )
+        release()
