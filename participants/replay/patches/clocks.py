@@ -29,6 +29,7 @@ from typing import Any
 
 from quiesce.participants.replay.clock_and_random import ClockAndRandom
 from quiesce.participants.replay.context import CURRENT, SESSION, STEP_GENERATORS
+from quiesce.participants.replay.patches.late_imports import PatchingFinder
 from quiesce.participants.replay.patches.replacing import Wrap, replace
 from quiesce.participants.replay.seeding import Library
 from quiesce.participants.rollouts.journal import SINGLE_STREAM_SEED_CHARS
@@ -118,11 +119,20 @@ def install(seed: str = "") -> None:
         # Code that imported numpy itself would lose its seed when the next run patched it. But a
         # history with a single stream was recorded that way.
         if "numpy" in sys.modules or len(seed) != SINGLE_STREAM_SEED_CHARS:
-            # `default_rng()` needs no patch, because it gets its seed from `secrets`.
-            with contextlib.suppress(ImportError):
-                module = importlib.import_module("numpy.random")
-                replace(*_random_patches(module, module.mtrand._rand, "numpy"))
+            _NUMPY_FINDER.install()
+            if "numpy.random" in sys.modules:
+                with contextlib.suppress(ImportError):  # This waits for a thread's import of it.
+                    _patch_numpy(importlib.import_module("numpy.random"))
         _install_gc_callbacks()
+
+
+def _patch_numpy(module: Any) -> None:
+    # `default_rng()` needs no patch, because it gets its seed from `secrets`.
+    replace(*_random_patches(module, module.mtrand._rand, "numpy"))
+
+
+# Importing numpy takes 20 MB and a thread for each core, which most agents and tools can be spared.
+_NUMPY_FINDER = PatchingFinder({"numpy": None, "numpy.random": _patch_numpy})
 
 
 def _stdlib_patches() -> Iterator[tuple[Any, str, Wrap]]:
