@@ -11,7 +11,7 @@ from attrs import evolve
 from quiesce.participants.data_plane.plane import Row
 from quiesce.participants.gym.protocol.wire import RunReply
 from quiesce.participants.histories.history import History, requests_of
-from quiesce.participants.rollouts.images import ImageIds, images_in
+from quiesce.participants.rollouts.images import ImageIds, image_json, images_in
 from quiesce.participants.rollouts.json_values import json_of, mapping
 
 
@@ -26,7 +26,8 @@ def filled_rows(rows: Mapping[str, Row], images: Mapping[str, Any]) -> dict[str,
     filled = dict(rows)
     for key, row in rows.items():
         if (ids := omitted_images(row)) and all(name in images for name in ids):
-            filled[key] = {**row, "new_images": json.dumps({name: images[name] for name in ids})}
+            column = image_json({name: images[name] for name in ids}).decode()
+            filled[key] = {**row, "new_images": column}
     return filled
 
 

@@ -5,9 +5,11 @@ from __future__ import annotations
 import hashlib
 import json
 import re
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from itertools import chain, islice
 from typing import Any
+
+import msgspec
 
 # The types of content parts that a chat template replaces with placeholder tokens.
 _PART_TYPES = frozenset(
@@ -56,7 +58,26 @@ def may_have_image(text: str) -> bool:
 
 def image_id(image: Any) -> str:
     """Return a digest of an image's JSON, which identifies it across calls."""
-    return hashlib.sha256(json.dumps(image, sort_keys=True).encode()).hexdigest()[:32]
+    return hashlib.sha256(image_json(image, sort_keys=True)).hexdigest()[:32]
+
+
+def image_json(value: Any, *, sort_keys: bool = False) -> bytes:
+    """Encode a parsed JSON value exactly as `json.dumps` does, but faster if it has long texts."""
+    return b"".join(_json_pieces(value, sort_keys))
+
+
+def _json_pieces(value: Any, sort_keys: bool) -> Iterator[bytes]:
+    if isinstance(value, dict) and value:
+        before = "{"
+        for name in sorted(value) if sort_keys else value:
+            yield f"{before}{json.dumps(name)}: ".encode()
+            yield from _json_pieces(value[name], sort_keys)
+            before = ", "
+        yield b"}"
+    elif isinstance(value, str) and value.isascii() and "\x7f" not in value:
+        yield msgspec.json.encode(value)  # It would not escape the other characters.
+    else:
+        yield json.dumps(value, sort_keys=sort_keys).encode()
 
 
 class ImageIds:

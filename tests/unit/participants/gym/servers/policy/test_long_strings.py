@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 from unittest.mock import patch
 
-from hypothesis import given
+from hypothesis import example, given
 from hypothesis import strategies as st
 
 from quiesce.participants.gym.servers.policy import long_strings
@@ -23,6 +23,19 @@ def test_any_series_of_bodies_is_parsed_as_without_the_cache(bodies):
     with patch.multiple(long_strings, MIN_BYTES=8, SAMPLE_CHARS=0):
         for body in map(str.encode, bodies * 2):
             assert strings.parse(body, json_of) == json_of(body)
+
+
+@given(
+    st.recursive(
+        st.text(st.characters(max_codepoint=128)) | st.text() | st.floats() | st.none(),
+        lambda inner: st.lists(inner) | st.dictionaries(st.text(), inner),
+    ),
+    st.booleans(),
+)
+@example({"b": "".join(map(chr, range(127))), "a": {"\x7f": "\x7f", "": {}}}, True)
+def test_an_image_is_encoded_as_json_dumps_does(image, sort_keys):
+    expected = json.dumps(image, sort_keys=sort_keys).encode()
+    assert images.image_json(image, sort_keys=sort_keys) == expected
 
 
 def test_an_image_is_decoded_and_hashed_once():
