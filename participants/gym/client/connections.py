@@ -40,7 +40,7 @@ from quiesce.participants.rollouts.reply import UNCOMPRESSED
 
 NEXT_ADDRESS_S = 0.25  # the delay before a host's next address is tried in parallel
 RETRY_PAUSE_S = 0.5  # before the second retry of connecting; it doubles for each further one
-FIRST_WRITE_BYTES = 1 << 17  # of a body, which are copied to be sent with its head
+JOINED_BYTES = 1 << 18  # A body up to this size is copied, to be sent together with its head.
 WRITE_BYTES = 1 << 20  # at once, because asyncio copies all that the socket does not take
 MAX_UNREAD_CHUNKS = 4  # beyond this, reading pauses until the consumer catches up
 # A run is one request that may take hours, and a machine that loses power does not close its
@@ -225,9 +225,10 @@ class _Protocol(asyncio.Protocol):
         if (encoded := plain_http.encode_request(request)) is None:
             return False
         head, body = encoded
-        await self._write(head + body[:FIRST_WRITE_BYTES], timeout_s)
-        for at in range(FIRST_WRITE_BYTES, len(body), WRITE_BYTES):
-            await self._write(memoryview(body)[at : at + WRITE_BYTES], timeout_s)
+        is_short = sum(map(len, body)) <= JOINED_BYTES
+        for piece in [b"".join([head, *body])] if is_short else [head, *body]:
+            for at in range(0, len(piece), WRITE_BYTES):
+                await self._write(memoryview(piece)[at : at + WRITE_BYTES], timeout_s)
         return True
 
     def _plain_response(
@@ -371,22 +372,30 @@ async def read_content(response: httpx.Response) -> bytes:
     return await response.aread()
 
 
+class _CompleteRequest(httpx.Request):
+    """A request that counts as read, but joins its body only when `content` is used."""
+
+    @functools.cached_property
+    def _content(self) -> bytes:  # type: ignore[override]
+        assert isinstance(self.stream, httpx.ByteStream)
+        return b"".join(self.stream)
+
+
 def complete_request(
     method: str,
     url: httpx.URL,
     headers: plain_http.Headers,
-    body: bytes,
+    body: plain_http.Pieces,
     extensions: Mapping[str, Any],
 ) -> httpx.Request:
     """Build a request as httpx does from `content`, but faster. `headers` must have no Host."""
     headers = [(b"Host", url.netloc), *headers]
     has_length = b"content-length" in [name.lower() for name, _ in headers]
-    if not has_length and (body or method in ("POST", "PUT", "PATCH")):
-        headers.append((b"Content-Length", b"%d" % len(body)))
-    stream = httpx.ByteStream(body)
-    request = httpx.Request(method, url, headers=headers, stream=stream, extensions=extensions)
-    request._content = body
-    return request
+    size_bytes = sum(map(len, body))
+    if not has_length and (size_bytes or method in ("POST", "PUT", "PATCH")):
+        headers.append((b"Content-Length", b"%d" % size_bytes))
+    stream = plain_http.SplitBody(body)
+    return _CompleteRequest(method, url, headers=headers, stream=stream, extensions=extensions)
 
 
 def _is_ip_address(host: str) -> bool:
@@ -530,7 +539,7 @@ class MinimalClient:
         """Send a request and read its complete response. Raises httpx.RequestError."""
         extensions = {"timeout": TIMEOUT.as_dict()}
         pairs = httpx.Headers(self._headers | headers).raw
-        request = complete_request(method, _parse_url(url), pairs, body or b"", extensions)
+        request = complete_request(method, _parse_url(url), pairs, [body or b""], extensions)
         response = await self.transport.handle_async_request(request)
         response.request = request
         try:

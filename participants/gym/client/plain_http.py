@@ -7,6 +7,8 @@ known length, and its connection stays open. Any other message, valid or not, is
 from __future__ import annotations
 
 import re
+from collections.abc import Sequence
+from functools import cached_property
 from typing import NamedTuple
 
 import httpx
@@ -14,6 +16,7 @@ import httpx
 MAX_HEAD_BYTES = 100 * 1024
 
 Headers = list[tuple[bytes, bytes]]
+Pieces = Sequence[bytes | memoryview]
 
 _METHODS = frozenset({"GET", "POST", "PUT", "PATCH", "DELETE"})
 _SPECIAL_HEADERS = frozenset({b"expect", b"transfer-encoding", b"upgrade"})
@@ -31,18 +34,31 @@ class ResponseHead(NamedTuple):
     body_bytes: int
 
 
-def encode_request(request: httpx.Request) -> tuple[bytes, bytes] | None:
+class SplitBody(httpx.ByteStream):
+    """A request body in pieces, which are joined only for a transport that cannot send them."""
+
+    def __init__(self, pieces: Pieces) -> None:
+        self.pieces = pieces
+
+    @cached_property
+    def _stream(self) -> bytes:  # type: ignore[override]
+        return b"".join(self.pieces)
+
+
+def encode_request(request: httpx.Request) -> tuple[bytes, Pieces] | None:
     """Return the head and the body as h11 would send them, or None if they are not plain."""
-    if type(request.stream) is not httpx.ByteStream or request.method not in _METHODS:
+    stream = request.stream
+    if type(stream) not in (httpx.ByteStream, SplitBody) or request.method not in _METHODS:
         return None
-    body = b"".join(request.stream)
+    assert isinstance(stream, httpx.ByteStream)
+    body = stream.pieces if isinstance(stream, SplitBody) else list(stream)
     headers = request.headers.raw
     target = request.url.raw_path
     lines = b"".join([b"%b: %b\r\n" % header for header in headers])
     is_plain = (
         lines.startswith((b"Host: ", b"host: "))
         and _HEADER.findall(lines) == headers  # so no name or value can add a line
-        and _body_bytes(headers, default=b"0") == len(body)
+        and _body_bytes(headers, default=b"0") == sum(map(len, body))
         and _TARGET.fullmatch(target)
     )
     if not is_plain:

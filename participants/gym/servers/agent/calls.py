@@ -714,4 +714,4 @@ def _outgoing_request(url: httpx.URL, request: httpx.Request, body: bytes) -> ht
     headers = replace_headers(
         request.headers.raw, UNCOMPRESSED, without=(b"host", b"transfer-encoding")
     )
-    return complete_request(request.method, url, headers, body, request.extensions)
+    return complete_request(request.method, url, headers, [body], request.extensions)

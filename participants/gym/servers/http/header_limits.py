@@ -21,6 +21,7 @@ from quiesce.participants.gym.servers.http import limits
 from quiesce.participants.gym.servers.http.asgi import App, json_response
 
 LONG_READ_BYTES = limits.MIB  # Each read of a long body takes several passes of the event loop.
+LONG_PIECE_BYTES = 1 << 16  # At this size, uvicorn stops reading until the app has the piece.
 
 
 def configuration(app: Any, **more: Any) -> uvicorn.Config:
@@ -202,6 +203,11 @@ else:
 
         def on_body(self, body: bytes) -> None:
             self._buffered_bytes = 0
+            # uvicorn would copy the piece into a bytearray and out again, whereas appending to b""
+            # copies nothing. With many small chunks in one read, bytes would take quadratic time.
+            is_alone = len(body) > LONG_PIECE_BYTES and not self.cycle.body
+            if is_alone and b"transfer-encoding" not in dict(self.headers):
+                self.cycle.body = b""  # type: ignore[assignment]
             super().on_body(body)
 
         def on_message_complete(self) -> None:

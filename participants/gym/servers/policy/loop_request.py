@@ -10,6 +10,7 @@ from typing import Any
 
 from attrs import frozen
 
+from quiesce.participants.gym.client.plain_http import Pieces
 from quiesce.participants.gym.servers.policy.prompt_ids import IN_REQUEST, PromptParser
 from quiesce.participants.rollouts.images import NESTED, ImageIds, images_in
 from quiesce.participants.rollouts.json_values import mapping
@@ -99,12 +100,12 @@ class LoopRequest:
     is_trained: bool = True
     omitted_images: Mapping[str, Any] = {}
 
-    def body_with(self, fields: Mapping[str, Any]) -> bytes:
-        """Return the body of a JSON object with these fields added or replaced."""
+    def body_with(self, fields: Mapping[str, Any]) -> Pieces:
+        """Return the pieces of the body, a JSON object, with these fields added or replaced."""
         body, are_new = self.body, self.options and self.options.keys().isdisjoint(fields)
         if are_new and body.startswith(b'{"') and body.endswith(b"}"):
-            return b"".join([memoryview(body)[:-1], b", ", json.dumps(fields)[1:].encode()])
-        return self.parser.dumps(self.parser.parse_request(body) | fields).encode()
+            return [memoryview(body)[:-1], b", " + json.dumps(fields)[1:].encode()]
+        return [self.parser.dumps(self.parser.parse_request(body) | fields).encode()]
 
 
 def read_request(

@@ -10,6 +10,7 @@ from typing import Any, TypeVar
 from attrs import frozen
 
 from quiesce.fsm.ports.logs import logger
+from quiesce.participants.gym.client.plain_http import Pieces
 from quiesce.participants.gym.servers.policy.loop_request import LoopRequest
 from quiesce.participants.gym.servers.policy.prompt_ids import PromptParser
 from quiesce.participants.rollouts.model_apis.api import ModelApi
@@ -42,7 +43,7 @@ class ModelRequest:
         added: The capture fields that were added to the agent loop's request.
     """
 
-    body: bytes
+    body: Pieces
     format: ModelApi
     parser: PromptParser
     extra: frozenset[str] = frozenset()
@@ -106,7 +107,7 @@ def with_capture_fields(request: LoopRequest, wanted: Mapping[str, Any]) -> Mode
     The returned request's body is unchanged if they add nothing, or if it is not a JSON object.
     """
     api, options = request.format, request.options
-    unchanged = ModelRequest(request.body, api, request.parser)
+    unchanged = ModelRequest([request.body], api, request.parser)
     if options is None:
         return unchanged
     own, more = frozenset(_set_fields(options)), _merged(options, wanted)

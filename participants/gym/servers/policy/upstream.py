@@ -32,6 +32,7 @@ from quiesce.participants.gym.client.connections import (
     no_cookies,
     with_login,
 )
+from quiesce.participants.gym.client.plain_http import Pieces
 from quiesce.participants.gym.client.urls import base_url
 from quiesce.participants.gym.protocol import weights, wire, work
 from quiesce.participants.gym.protocol.blame import is_rejection
@@ -239,7 +240,7 @@ class Upstream:
         headers = [pair for pair in request.headers.raw if not pair[0].startswith(b"content-")]
         headers.append((b"content-type", b"application/json"))
         method, url = "GET" if body is None else "POST", self._url_at_root(path)
-        send = partial(self._send_to, method, url, headers, body or b"")
+        send = partial(self._send_to, method, url, headers, [body or b""])
         try:
             return await self._with_retries(send, lambda: True)
         except httpx.RequestError as error:
@@ -272,7 +273,7 @@ class Upstream:
 
     async def _open(self, request: Request, body: bytes) -> httpx.Response:
         """Send a request, retrying if that is safe, and return the unread response."""
-        send = partial(self._send, request, body)
+        send = partial(self._send, request, [body])
         # Other requests may have effects, such as loading weights. They are sent only once, on a
         # new connection.
         harmless = request.method == "GET" or api_of(request.scope["path"]) is not UNKNOWN
@@ -398,7 +399,7 @@ class Upstream:
         async with aclosing(await self._send(request, sent.body, new_connection)) as response:
             return await read(response, self._head_of(response), sent, stream)
 
-    async def _send(self, request: Request, body: bytes, new_connection: bool) -> httpx.Response:
+    async def _send(self, request: Request, body: Pieces, new_connection: bool) -> httpx.Response:
         """Send a request to the model server once, and return the unread response."""
         url = self._url_of(request)
         return await self._send_to(request.method, url, request.headers.raw, body, new_connection)
@@ -408,7 +409,7 @@ class Upstream:
         method: str,
         url: httpx.URL,
         headers: list[tuple[bytes, bytes]],
-        body: bytes,
+        body: Pieces,
         new_connection: bool,
     ) -> httpx.Response:
         headers = [pair for pair in headers if pair[0].decode("latin-1") not in _OURS]

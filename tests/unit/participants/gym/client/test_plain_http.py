@@ -28,7 +28,7 @@ def test_plain_requests_are_encoded_as_h11_does() -> None:
             client = h11.Connection(h11.CLIENT)
             head = h11.Request(method="PUT", target="/b", headers=headers)
             events = (head, h11.Data(body), h11.EndOfMessage())
-            assert b"".join(encoded) == b"".join(map(client.send, events))
+            assert b"".join([encoded[0], *encoded[1]]) == b"".join(map(client.send, events))
             assert client.our_state is h11.DONE
     assert plain > 30
 

@@ -176,10 +176,11 @@ def test_the_include_list_of_a_responses_request_is_extended(tmp_path):
     asked = with_capture_fields(
         read_request(known.path, b'{"include": ["x"]}', PromptParser()), known.asks[0]
     )
-    assert json.loads(asked.body)["include"] == ["x", "message.output_text.logprobs"]
+    body = b"".join(asked.body)
+    assert json.loads(body)["include"] == ["x", "message.output_text.logprobs"]
     assert "logprobs" in asked.extra
-    own = with_capture_fields(read_request(known.path, asked.body, PromptParser()), known.asks[0])
-    assert (own.body, own.extra) == (asked.body, frozenset())
+    own = with_capture_fields(read_request(known.path, body, PromptParser()), known.asks[0])
+    assert (own.body, own.extra) == ([body], frozenset())
 
 
 def test_a_request_is_resent_without_the_fields_that_the_upstream_rejects(tmp_path, caplog):
@@ -205,10 +206,8 @@ def test_an_invalid_request_is_refused_in_the_form_that_the_loop_sent(tmp_path):
 
 @pytest.mark.parametrize("body", [b"not json", b"[]", b"", b"[" * 100_000])
 def test_a_request_that_is_not_a_json_object_is_forwarded_unchanged(body):
-    assert (
-        with_capture_fields(read_request(CHAT, body, PromptParser()), {"logprobs": True}).body
-        == body
-    )
+    sent = with_capture_fields(read_request(CHAT, body, PromptParser()), {"logprobs": True})
+    assert sent.body == [body]
 
 
 # -- replies that lack something --------------------------------------------------------------
@@ -345,6 +344,6 @@ def test_non_finite_logprobs_are_replaced_and_recorded_separately(tmp_path):
 
 def test_stripping_fields_from_an_event_keeps_its_other_lines():
     event = b'event: x\nid: 7\ndata: {"choices": [{"token_ids": [1]}]}\n\n'
-    asked = ModelRequest(b"", api_of(CHAT), PromptParser(), frozenset({"token_ids"}))
+    asked = ModelRequest([], api_of(CHAT), PromptParser(), frozenset({"token_ids"}))
     less = asked.stripped(sse.text_of(event), sse.data_of(event))
     assert sse.with_text(event, less) == b'event: x\nid: 7\ndata: {"choices": [{}]}\n\n'
