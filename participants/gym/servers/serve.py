@@ -96,7 +96,7 @@ def serve(
     with listener, hidden_from_children(), runs as runner, stalls.watching(runner.get_loop()):
         server = uvicorn.Server(config)
         if stop_signal is not None:
-            _stop_at(stop_signal, server)
+            _stop_at(stop_signal, server, runner.get_loop())
         if delay is not None:
             _delay_sigterm(delay, server, runner.get_loop())
         runner.run(server.serve(sockets=[listener]))
@@ -129,17 +129,26 @@ def _delay_sigterm(delay: ShutdownDelay, server: Any, loop: asyncio.AbstractEven
     server.handle_exit = lambda number, _frame: contextvars.Context().run(handle_exit, number)
 
 
-def _stop_at(number: int, server: Any) -> None:
+def _stop_at(number: int, server: Any, loop: asyncio.AbstractEventLoop) -> None:
     """Make the signal `number` the only one that stops the uvicorn server."""
+    stopped = loop.create_future()
 
     def stop(*_: object) -> None:
         """Silence logging, and make the server exit without waiting for requests."""
         logging.disable()  # every request in flight would log its cancellation
         server.config.timeout_graceful_shutdown, server.should_exit = 0, True
+        if not loop.is_closed():
+            contextvars.Context().run(loop.call_soon_threadsafe, stopped.cancel)
+
+    async def main_loop() -> None:
+        """Update the Date header every second. uvicorn's own loop would wake ten times as often."""
+        while not await server.on_tick(0):
+            await asyncio.wait([stopped], timeout=1)
 
     async def shutdown(sockets: Any = None) -> None:
         disconnect_all(server)
         await type(server).shutdown(server, sockets)
 
     server.capture_signals, server.shutdown = contextlib.nullcontext, shutdown
+    server.main_loop = main_loop
     signal.signal(number, stop)
