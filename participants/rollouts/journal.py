@@ -42,7 +42,8 @@ STEP = "step"  # `Entry.server` of a recorded step, which runs inside the agent'
 REPLY, TIMER, JOB_EVENT, WAKE_UP = "reply", "timer", "job", "wake_up"  # kinds of events
 SEED_BYTES = 33
 # A seed of this length marks a history in which `random.seed` also seeds `os.urandom`, and reaches
-# no other thread. The mark is in the seed because forks and rebuilt sessions inherit only that.
+# no other thread. Its requests are also hashed in one piece. The mark is in the seed because forks
+# and rebuilt sessions inherit only that.
 SINGLE_STREAM_SEED_CHARS = 64
 SHARED = "shared-"  # marks the key of a row that a fork copied from its parent: `child/shared-3`
 SUPPLIED = "x-quiesce-given", "yes"  # the header of a reply supplied in place of the model's

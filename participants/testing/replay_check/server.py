@@ -32,7 +32,7 @@ from quiesce.participants.rollouts.journal import (
     Failure,
     Journal,
 )
-from quiesce.participants.rollouts.reply import Reply, body_digest
+from quiesce.participants.rollouts.reply import Reply
 from quiesce.participants.rollouts.resume import ResumePlan
 from quiesce.participants.testing.replay_check.containment import (
     DryJobs,
@@ -195,9 +195,8 @@ class ReplayTransport(JournalTransport):
         def describe_call() -> IssuedCall:
             """Describe this request for the report of a mismatch."""
             path = recorded_route(route.decode("ascii"))
-            return IssuedCall(
-                (server, request.method, path, body_digest(body)), recorded_body(body)
-            )
+            digest = self._digests.digest(body)
+            return IssuedCall((server, request.method, path, digest), recorded_body(body))
 
         return self._issue_checked(
             describe_call, partial(super()._issue, server, route, request, body)

@@ -175,7 +175,8 @@ class JournalTransport(httpx.AsyncBaseTransport):
         self._gate = gate
         self._router = router
         self._addresses = AddressResolver(run, router)
-        self._bodies, self._digests = Patcher(), BodyDigests()
+        self._bodies = Patcher()
+        self._digests = BodyDigests(run.journal.beginning.seed)
         self._known_bodies = 0  # `_bodies` has seen the requests up to this call
         self.calls = OutgoingCalls(run, gate, router)
 
