@@ -138,7 +138,7 @@ def _stop_at(number: int, server: Any, loop: asyncio.AbstractEventLoop) -> None:
         logging.disable()  # every request in flight would log its cancellation
         server.config.timeout_graceful_shutdown, server.should_exit = 0, True
         if not loop.is_closed():
-            contextvars.Context().run(loop.call_soon_threadsafe, stopped.cancel)
+            contextvars.Context().run(lambda: loop.call_soon_threadsafe(stopped.cancel))
 
     async def main_loop() -> None:
         """Update the Date header every second. uvicorn's own loop would wake ten times as often."""

@@ -207,7 +207,7 @@ else:
             # copies nothing. With many small chunks in one read, bytes would take quadratic time.
             is_alone = len(body) > LONG_PIECE_BYTES and not self.cycle.body
             if is_alone and b"transfer-encoding" not in dict(self.headers):
-                self.cycle.body = b""  # type: ignore[assignment]
+                self.cycle.body = b""
             super().on_body(body)
 
         def on_message_complete(self) -> None:
