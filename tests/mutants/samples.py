@@ -9,6 +9,8 @@ POLICY, RUNS, AGENT = (f"{GYM}/servers/{folder}" for folder in ("policy", "runs"
 OF_FAILURES = f"tests/unit/{POLICY}/test_failures.py"
 OF_SEQUENCES = f"tests/unit/{CONTROLLER}/test_trajectory.py"
 OF_UPDATES, OF_VERSIONS = "tests/samples/test_updates.py", "tests/samples/test_versions.py"
+DIGESTS = "participants/replay/digests.py"
+OF_DIGESTS = "tests/unit/participants/replay/test_digests.py"
 
 # fmt: off
 ROWS = (
@@ -111,5 +113,19 @@ ROWS = (
               "W79: the failure of a model on another host is no outage",
               "tests/unit/participants/replay/test_other_hosts.py"
               "::test_an_overloaded_judge_gets_the_clients_request_once"),
+    Safeguard(DIGESTS, " or not body.startswith(earlier, start)", "",
+              "W9: a slice's hash is reused only for the same bytes",
+              f"{OF_DIGESTS}::test_sliced_digests_are_equal_only_for_equal_bodies"),
+    Safeguard(DIGESTS, "start.to_bytes(8) + digest", "digest",
+              "W9: a digest covers the places of its slices",
+              f"{OF_DIGESTS}::test_a_sliced_digest_depends_on_where_its_slices_are"),
+    Safeguard(DIGESTS, "len(seed) > SINGLE_STREAM_SEED_CHARS", "True",
+              "W9: a released journal keeps its digests",
+              f"{OF_DIGESTS}::test_a_request_with_a_long_string_is_replayed"),
+    Safeguard("participants/replay/patches/late_imports.py",
+              "Context().run(self._loader.exec_module, module)", "self._loader.exec_module(module)",
+              "W9: the first import of numpy uses up no entropy of a run",
+              "tests/unit/participants/replay/patches/test_late_imports.py"
+              "::test_a_first_import_of_numpy_changes_no_random_number"),
 )
 # fmt: on
