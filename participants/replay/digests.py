@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import hashlib
 from collections.abc import Iterator
+from typing import NamedTuple
 
 from quiesce.participants.rollouts.deltas import match_length
 from quiesce.participants.rollouts.journal import SINGLE_STREAM_SEED_CHARS
@@ -19,6 +20,13 @@ SLICE_BYTES = 1 << 14  # Saved digests depend on this.
 SAMPLE_STEP = 1021
 
 
+class _Slice(NamedTuple):
+    start: int
+    end: int
+    sample: bytes
+    digest: bytes
+
+
 class BodyDigests:
     """Computes the digests of one history's requests, and skips what the previous long one had.
 
@@ -28,7 +36,8 @@ class BodyDigests:
 
     def __init__(self, seed: str) -> None:
         self._hashes_slices = len(seed) > SINGLE_STREAM_SEED_CHARS
-        self._slices: dict[bytes, tuple[memoryview, bytes]] = {}  # with their hashes, by a sample
+        self._sliced = memoryview(b"")  # the last body that had slices
+        self._slices: list[_Slice] = []
         self._last = memoryview(b"")
         # hash states after 0, 1, ... blocks of the last long body
         self._states = [hashlib.sha256()]
@@ -43,8 +52,8 @@ class BodyDigests:
         """
         if len(body) < 2 * BLOCK_BYTES:
             return body_digest(body)
-        if self._hashes_slices and (starts := list(_slice_starts(body))):
-            sliced = self._sliced_digest(body, starts)
+        if self._hashes_slices and (slices := self._slices_of(body)):
+            sliced = self._sliced_digest(body, slices)
             return body_digest(body) if sliced != expected and may_name_the_run(body) else sliced
         plain = self._sha256(body)
         if plain != expected:
@@ -53,25 +62,40 @@ class BodyDigests:
             self._searched_bytes = len(body)
         return plain
 
-    def _sliced_digest(self, body: bytes, starts: list[int]) -> str:
-        """Hash the place and the hash of each slice, and then the hash of the remaining bytes."""
-        total = hashlib.blake2b(digest_size=32)  # With SHA-256, some short body would collide.
-        view = memoryview(body)
-        slices = {}
-        rest = []
-        end = 0
-        for start in starts:
-            rest.append(view[end:start])
+    def _slices_of(self, body: bytes) -> list[_Slice]:
+        """Return the body's slices, and hash only those that the last sliced body lacks."""
+        last = self._sliced
+        shared = match_length(
+            0, min(len(last), len(body)), lambda a, b: body.startswith(last[a:b], a)
+        )
+        slices = [each for each in self._slices if each.end <= shared]
+        by_sample = {each.sample: each for each in self._slices}
+        for start in _slice_starts(body, slices[-1].end if slices else 0):
             end = start + SLICE_BYTES
             sample = body[start:end:SAMPLE_STEP]
-            earlier, digest = self._slices.get(sample, (None, b""))
-            if earlier is None or not body.startswith(earlier, start):
-                digest = hashlib.sha256(view[start:end]).digest()
-            slices[sample] = view[start:end], digest
-            total.update(start.to_bytes(8) + digest)
-        self._slices = slices
-        total.update(self._sha256(b"".join([*rest, view[end:]])).encode())
-        return total.hexdigest()
+            known = by_sample.get(sample)
+            if known and body.startswith(last[known.start : known.end], start):
+                digest = known.digest
+            else:
+                digest = hashlib.sha256(body[start:end]).digest()
+            slices.append(_Slice(start, end, sample, digest))
+        if slices:
+            self._sliced = memoryview(body)
+            self._slices = slices
+        return slices
+
+    def _sliced_digest(self, body: bytes, slices: list[_Slice]) -> str:
+        """Hash the place and the hash of each slice, and then the hash of the remaining bytes."""
+        parts = []
+        rest = []
+        done = 0
+        for start, end, _, digest in slices:
+            parts.append(start.to_bytes(8) + digest)
+            rest.append(body[done:start])
+            done = end
+        parts.append(self._sha256(b"".join([*rest, body[done:]])).encode())
+        # With SHA-256 here, the body that consists of these parts would have the same digest.
+        return hashlib.blake2b(b"".join(parts), digest_size=32).hexdigest()
 
     def _sha256(self, body: bytes) -> str:
         """Return the body's SHA-256, reusing the work for blocks shared with the last body."""
@@ -93,9 +117,8 @@ class BodyDigests:
         return state.hexdigest()
 
 
-def _slice_starts(body: bytes) -> Iterator[int]:
+def _slice_starts(body: bytes, at: int) -> Iterator[int]:
     """Yield where each slice begins. It has no quote, and follows a quote or another slice."""
-    at = 0
     while at + SLICE_BYTES <= len(body):
         if (quote := body.rfind(b'"', at, at + SLICE_BYTES)) >= 0:
             at = quote + 1

@@ -113,8 +113,11 @@ ROWS = (
               "W79: the failure of a model on another host is no outage",
               "tests/unit/participants/replay/test_other_hosts.py"
               "::test_an_overloaded_judge_gets_the_clients_request_once"),
-    Safeguard(DIGESTS, " or not body.startswith(earlier, start)", "",
+    Safeguard(DIGESTS, " and body.startswith(last[known.start : known.end], start)", "",
               "W9: a slice's hash is reused only for the same bytes",
+              f"{OF_DIGESTS}::test_sliced_digests_are_equal_only_for_equal_bodies"),
+    Safeguard(DIGESTS, "if each.end <= shared", "if each.start <= shared",
+              "W9: only the slices within an unchanged prefix are taken over",
               f"{OF_DIGESTS}::test_sliced_digests_are_equal_only_for_equal_bodies"),
     Safeguard(DIGESTS, "start.to_bytes(8) + digest", "digest",
               "W9: a digest covers the places of its slices",
