@@ -11,7 +11,7 @@ from collections.abc import Iterator
 from typing import NamedTuple
 
 from quiesce.participants.rollouts.deltas import match_length
-from quiesce.participants.rollouts.journal import SINGLE_STREAM_SEED_CHARS
+from quiesce.participants.rollouts.journal import UNSLICED_SEED_CHARS
 from quiesce.participants.rollouts.reply import body_digest, may_name_the_run
 
 BLOCK_BYTES = 8192
@@ -35,7 +35,7 @@ class BodyDigests:
     """
 
     def __init__(self, seed: str) -> None:
-        self._hashes_slices = len(seed) > SINGLE_STREAM_SEED_CHARS
+        self._hashes_slices = len(seed) > UNSLICED_SEED_CHARS
         self._sliced = memoryview(b"")  # the last body that had slices
         self._slices: list[_Slice] = []
         self._last = memoryview(b"")

@@ -40,11 +40,11 @@ _untrack = ctypes.PYFUNCTYPE(None, ctypes.py_object)(("PyObject_GC_UnTrack", cty
 Kind = Literal["loop", "program", "local"]
 STEP = "step"  # `Entry.server` of a recorded step, which runs inside the agent's process
 REPLY, TIMER, JOB_EVENT, WAKE_UP = "reply", "timer", "job", "wake_up"  # kinds of events
-SEED_BYTES = 33
+SEED_BYTES = 34
 # A seed of this length marks a history in which `random.seed` also seeds `os.urandom`, and reaches
-# no other thread. Its requests are also hashed in one piece. The mark is in the seed because forks
-# and rebuilt sessions inherit only that.
+# no other thread. The mark is in the seed because forks and rebuilt sessions inherit only that.
 SINGLE_STREAM_SEED_CHARS = 64
+UNSLICED_SEED_CHARS = 66  # Up to this length, a seed marks a history that hashes requests unsliced.
 SHARED = "shared-"  # marks the key of a row that a fork copied from its parent: `child/shared-3`
 SUPPLIED = "x-quiesce-given", "yes"  # the header of a reply supplied in place of the model's
 MAX_QUOTED_CALLS = 16  # how many recent replies a request is searched for repeats of

@@ -18,7 +18,7 @@ from tests.gym_world import GymHarness, fence
 from tests.unit.participants.replay.test_steps import ASK, restored, saved_at_the_model
 
 OLD_SEED = "ab" * 32
-SEED = "ab" * 33
+SEED = "ab" * 34
 MEMBERS = st.tuples(
     st.sampled_from(["a", "b", "c", "_ng_", "_ng_rollout_id", "_ng_attempt_index"]),
     st.integers(0, 300).map("x".__mul__),
@@ -76,7 +76,7 @@ def test_pictures_that_have_only_moved_are_not_hashed_again():
     assert not hashing.called
 
 
-@pytest.mark.parametrize("seed_bytes", [len(OLD_SEED) // 2, journal.SEED_BYTES])
+@pytest.mark.parametrize("seed_bytes", [32, 33, journal.SEED_BYTES])
 async def test_a_request_with_a_long_string_is_replayed(tmp_path, monkeypatch, seed_bytes):
     async def loop(task, http):
         await http.post("http://policy/v1/chat/completions", json=ASK | {"a": "x" * 50_000})
@@ -84,7 +84,7 @@ async def test_a_request_with_a_long_string_is_replayed(tmp_path, monkeypatch, s
 
     with monkeypatch.context() as release:
         release.setattr(journal, "SEED_BYTES", seed_bytes)
-        if seed_bytes != len(SEED) // 2:
+        if seed_bytes < len(SEED) // 2:
             release.setattr(digests.BodyDigests, "digest", lambda _, body, __: body_digest(body))
         world = GymHarness(tmp_path, loop)
         running, snapshot, saved = await saved_at_the_model(world)
