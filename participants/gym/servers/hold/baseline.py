@@ -40,4 +40,4 @@ class CommitBaseline:
         export = part.ahead(message)
         if set(export.report.restarts) != self._restarts or any(self._changes.values()):
             return False
-        return not self._writer.has_drifted(export)
+        return not self._writer.may_have_drifted(export, message.timeout_s)

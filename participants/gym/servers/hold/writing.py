@@ -22,6 +22,7 @@ from quiesce.fsm.ports.logs import logger
 from quiesce.fsm.ports.outcome import BadValue, Refused
 from quiesce.fsm.ports.store import FileEntry, RestoredRecords
 from quiesce.fsm.running import gc_control
+from quiesce.fsm.running.timing import now_s
 from quiesce.participants.gym.protocol import wire
 from quiesce.participants.gym.protocol.deltas import Changes, DeltaSender, with_lists
 from quiesce.participants.gym.servers.hold.chunked_records import rollout_of
@@ -83,8 +84,12 @@ class Writer:
         """Append even small collections to the log, which suits frequent saves (F8.9)."""
         self._small_bytes = 0
 
-    def has_drifted(self, export: PartExport) -> bool:
-        """Return whether a save would write a record whose version has not changed."""
+    def may_have_drifted(self, export: PartExport, timeout_s: float) -> bool:
+        """Return whether a save might write a record whose version has not changed.
+
+        A slow codec blocks the event loop, so this gives up once the caller has stopped waiting.
+        """
+        deadline_s = now_s() + timeout_s
         for name, keyed in export.records.items():
             if isinstance(keyed, KeyedRecords) and keyed.may_drift:
                 stored = self._stored(name, keyed)
@@ -92,6 +97,8 @@ class Writer:
                 for key in keyed.versions.entries if stored.needs_comparing else ():
                     serialized = records.line(key)
                     if serialized is None or not stored.is_stored(key, serialized[1]):
+                        return True
+                    if now_s() >= deadline_s:
                         return True
         return False
 

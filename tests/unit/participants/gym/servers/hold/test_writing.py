@@ -7,6 +7,8 @@ from __future__ import annotations
 
 import asyncio
 import errno
+import math
+import threading
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
@@ -197,3 +199,23 @@ async def test_a_rollout_that_is_removed_during_the_precopy_is_not_written(tmp_p
     writer = Writer(tmp_path, "gym/agent/a0", Part(), small_bytes=0)
     await writer.precopy(wire.Precopy(fence=fence(0), **TIMED))
     assert writer._log._collections["turns"]._at.keys() == {"a"}
+
+
+async def test_a_comparison_of_exports_ends_when_its_caller_stops_waiting(tmp_path):
+    exported = []
+    versions = TrackedDict[int]()
+    for name in ROLLOUTS:
+        versions.put(name, 1)
+
+    def line(name):
+        exported.append(name)
+        return 1, b"{}\n"
+
+    export = PartExport({"sessions": KeyedRecords(versions, line, may_drift=True)}, wire.Report(""))
+    writer = Writer(tmp_path, "gym/resource/tools", Part(), small_bytes=0)
+    (tmp_path / folder_of(fence(1))).mkdir()
+    await writer.commit(commit(fence(1)), export, threading.Event())
+    assert not writer.may_have_drifted(export, timeout_s=math.inf)
+    exported.clear()
+    assert writer.may_have_drifted(export, timeout_s=0)
+    assert len(exported) == 1
