@@ -88,7 +88,7 @@ class LogPart(DataPlanePart):
             incomplete = incomplete_rollouts(attempt, unchecked, index[TRAIN], index[CAPTURE])
             async with attempt.part() as part:
                 writer = cast("FolderPart", part)
-                await attempt.in_thread(partial(self._write, writer, index, changed, segments))
+                await attempt.in_thread(partial(self._write_log, writer, index, changed, segments))
             self._changed = {partition: set() for partition in PARTITIONS}
             self._complete = {name: keys for name, keys in named.items() if name not in incomplete}
             return {"restarts": incomplete}
@@ -107,7 +107,7 @@ class LogPart(DataPlanePart):
             if name in owners or self._complete.get(name) != keys
         }
 
-    def _write(
+    def _write_log(
         self,
         part: FolderPart,
         index: Index,
