@@ -30,6 +30,10 @@ class CommitBaseline:
                 self._changes[tracked] = tracked.changes()
             self._changes[tracked].clear()
 
+    def forget(self) -> None:
+        """Match nothing until the next `reset`."""
+        self._fence = None
+
     def matches(self, part: Part[Any], message: wire.Control) -> bool:
         """Return whether the part is certainly the one that the message's save committed."""
         if message.fence != self._fence or not part.tracks_all_changes():

@@ -295,6 +295,7 @@ class ServerGate:
         self._expire_if_due()
         if self.closed:
             raise self._wrong_phase("precopy")
+        self._baseline.forget()  # The log may get lines that no snapshot has.
         return self._report(await self._writer.precopy(message))
 
     async def check_root(self, message: wire.Control) -> wire.Report:

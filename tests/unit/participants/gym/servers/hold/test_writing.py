@@ -219,3 +219,13 @@ async def test_a_comparison_of_exports_ends_when_its_caller_stops_waiting(tmp_pa
     exported.clear()
     assert writer.may_have_drifted(export, timeout_s=0)
     assert len(exported) == 1
+
+
+async def test_no_save_is_skipped_after_a_precopy_that_no_commit_has_followed(tmp_path):
+    job = PrecopyHarness(tmp_path)
+    await job.save(1)
+    gate = job.world.servers["resource"].gate
+    status = wire.Control(fence=fence(1), **TIMED)
+    assert (await gate.compare(status)).counts.get(wire.UNCHANGED)
+    await job.precopy()
+    assert not (await gate.compare(status)).counts.get(wire.UNCHANGED)
