@@ -35,9 +35,6 @@ class RolloutPump:
             over on the next server. A repeated request joins the run in flight, so this is safe.
         retry_delay_s: The delay before the first retry. It doubles with each further one.
         sleep: Replaces `asyncio.sleep` in tests.
-
-    Attributes:
-        last_refusal: Why the current `run` last dropped a group.
     """
 
     _stop_error: type[Refused] = Refused
@@ -63,7 +60,11 @@ class RolloutPump:
         self._running: dict[str, asyncio.Task[None]] = {}
         self._changes = rl.bell
         self._samples = rl.group_size
-        self.last_refusal = ""
+
+    @property
+    def last_refusal(self) -> str:
+        """Why the current `run` last dropped a group."""
+        return self._driver.last_drop
 
     @property
     def troubles(self) -> dict[str, int]:
@@ -87,7 +88,6 @@ class RolloutPump:
                 `gave_up`.
         """
         self._driver.reset(self._error_policy())
-        self.last_refusal = ""
         try:
             async with asyncio.TaskGroup() as tasks:
                 cleaning = tasks.create_task(self._keep_cleaning_up())
@@ -240,7 +240,6 @@ class RolloutPump:
         try:
             await self._driver.drive(rollout_id)
         finally:
-            self.last_refusal = self._driver.last_drop
             self._free_slot(rollout_id)
 
     def _free_slot(self, rollout_id: str) -> None:

@@ -305,6 +305,7 @@ class Stream:
 
     async def _give_up(self, step: int) -> NoReturn:
         """Requeue the tasks of unfinished groups, and raise JobError for repeated failures."""
+        cause = self._pump.last_refusal  # A pump that starts again meanwhile forgets it.
         # Redraw unfinished groups, or their errors would still count after the agent is fixed.
         playing = [
             group for group in self.rl.waiting_groups() if group not in self.rl.replay.buffered
@@ -312,7 +313,7 @@ class Stream:
         await self._redraw(playing, "the others keep failing")
         raise JobError(
             f"Step {step} cannot get a full batch, because its rollouts keep failing. Their tasks "
-            f"are played again when the stream continues. {self._pump.last_refusal}"
+            f"are played again when the stream continues. {cause}"
         )
 
     def _keep_pumping(self) -> None:
