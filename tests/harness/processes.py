@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import heapq
+import inspect
 import os
 import random
 import tempfile
@@ -20,6 +21,7 @@ from pathlib import Path
 from typing import Any, Literal
 
 from attrs import define, field
+from starlette.middleware.exceptions import ExceptionMiddleware
 
 from quiesce.participants.testing.virtual_time import VirtualTimeLoop
 
@@ -138,6 +140,20 @@ class ProcessLoop(VirtualTimeLoop):
 
         self.call_later(DISK_S, work)
         return done
+
+
+def answer_errors_without_threads() -> None:
+    """Make old releases of Starlette build a 404 on the event loop, as newer ones do.
+
+    They use a thread, for which virtual time does not wait.
+    """
+    build = ExceptionMiddleware.http_exception
+
+    async def on_the_loop(*arguments: Any) -> Any:
+        return build(*arguments)
+
+    if not inspect.iscoroutinefunction(build):
+        ExceptionMiddleware.http_exception = on_the_loop
 
 
 def run(main: Coroutine[Any, Any, Any], seed: int, kind: type[ProcessLoop] = ProcessLoop) -> None:

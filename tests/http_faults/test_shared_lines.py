@@ -13,9 +13,10 @@ from quiesce import Config, Saved
 from quiesce._query.inspection import verify
 from quiesce.fsm.running.timing import now_s
 from quiesce.participants.gym.protocol import wire
-from quiesce.participants.gym.servers.hold import chunked_records, writing
+from quiesce.participants.gym.servers.hold import chunked_records
 from quiesce.participants.gym.servers.resource.server import ResourceServer
 from quiesce.participants.replay.scheduler import Scheduler
+from quiesce.storage.parts import log
 from tests.gym_world import TOKEN, Counter
 from tests.harness.job import MODEL_S, InProcessJob
 from tests.harness.processes import run
@@ -61,7 +62,7 @@ class SharingJob(InProcessJob):
 def test_the_first_save_after_a_restore_does_not_rewrite_saved_calls(
     tmp_path, monkeypatch, precopy
 ):
-    monkeypatch.setattr(writing, "SMALL_BYTES", 0)
+    monkeypatch.setattr(log, "SMALL_BYTES", 0)
 
     async def main() -> None:
         job = SharingJob(tmp_path / "root")
@@ -86,7 +87,7 @@ def test_the_first_save_after_a_restore_does_not_rewrite_saved_calls(
 @pytest.mark.parametrize("seed", range(12))
 def test_any_series_of_saves_and_restores_gives_the_same_rows(tmp_path, monkeypatch, seed):
     chance = random.Random(seed)
-    monkeypatch.setattr(writing, "SMALL_BYTES", 0)
+    monkeypatch.setattr(log, "SMALL_BYTES", 0)
     monkeypatch.setattr(chunked_records, "LONG_BYTES", chance.choice([0, 150, 1500]))
     monkeypatch.setattr(SharingJob, "replays_sessions", seed % 2)
     release_at = chance.choice(["cut", "publish"])

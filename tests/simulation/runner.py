@@ -15,7 +15,7 @@ from collections.abc import Callable, Iterator
 from msgspec import structs
 
 from quiesce.participants.gym.servers.program import server as program_server
-from tests.harness.processes import Process, ProcessLoop, disk
+from tests.harness.processes import Process, ProcessLoop, answer_errors_without_threads, disk
 from tests.simulation.agents import serving_in_memory
 from tests.simulation.cases import Case, Event, Setup
 from tests.simulation.cluster import Wire
@@ -74,6 +74,7 @@ def warm_up() -> None:
     """Import and generate code once, so that no child process has to."""
     # This comes first, so that the product's own patch of the clock wraps it.
     time.monotonic = _monotonic
+    answer_errors_without_threads()
     events = Event(1, "save"), Event(2, "fork"), Event(6, "crash"), Event(7, "restart")
     logging.disable()
     for style in ("stream", "program"):
