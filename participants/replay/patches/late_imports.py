@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import sys
+import threading
 from collections.abc import Callable, Mapping
 from contextvars import Context
 from importlib.machinery import ModuleSpec
@@ -23,14 +24,23 @@ class PatchingFinder:
 
     def __init__(self, patches: Mapping[str, Patch | None]) -> None:
         self._patches = patches
+        self._finding = set[tuple[int, str]]()  # Another hook may ask all hooks in turn.
 
     def install(self) -> None:
         if self not in sys.meta_path:
             sys.meta_path.insert(0, self)
 
     def find_spec(self, name: str, path: Any, target: Any = None) -> ModuleSpec | None:
-        if name not in self._patches:
+        search = threading.get_ident(), name
+        if name not in self._patches or search in self._finding:
             return None
+        self._finding.add(search)
+        try:
+            return self._patching_spec(name, path, target)
+        finally:
+            self._finding.remove(search)
+
+    def _patching_spec(self, name: str, path: Any, target: Any) -> ModuleSpec | None:
         for finder in sys.meta_path[sys.meta_path.index(self) + 1 :]:
             spec = finder.find_spec(name, path, target) if hasattr(finder, "find_spec") else None
             if spec is not None:

@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+import importlib
 import subprocess
 import sys
 
 import pytest
+
+from quiesce.participants.replay.patches.late_imports import PatchingFinder
 
 SESSION = """
 import asyncio, os, sys
@@ -40,3 +43,18 @@ def test_a_first_import_of_numpy_changes_no_random_number(statement):
     was_loaded, drawn = printed("", statement)
     assert was_loaded == "False"
     assert printed("import numpy.random", statement) == ["True", drawn]
+
+
+def test_a_module_is_patched_once_beside_a_hook_that_asks_all_others(tmp_path, monkeypatch):
+    class Delegating:
+        def find_spec(self, *search):
+            others = [finder for finder in sys.meta_path if finder is not self]
+            return next(filter(None, (finder.find_spec(*search) for finder in others)), None)
+
+    (tmp_path / "imported_late.py").touch()
+    monkeypatch.syspath_prepend(tmp_path)
+    monkeypatch.setattr(sys, "meta_path", [Delegating(), *sys.meta_path])
+    patched = []
+    PatchingFinder({"imported_late": patched.append}).install()
+    importlib.import_module("imported_late")
+    assert patched == [sys.modules.pop("imported_late")]
