@@ -81,7 +81,8 @@ class OverdueWarning:
                 max(ages_s.values()),
                 f"the rollouts on {', '.join(old)}",
                 "Snapshots reuse the old state of servers that do not respond. Look for blocking "
-                "code in the agent or tool, and move it to a thread.",
+                "code in the agent or tool, and move it to a thread. If they are only busy, give "
+                "the job more workers or CPUs.",
             )
 
     def _cause(self, age_s: float) -> str:
