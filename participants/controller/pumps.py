@@ -66,6 +66,10 @@ class RolloutPump:
         """Why the current `run` last dropped a group."""
         return self._driver.last_drop
 
+    @last_refusal.setter
+    def last_refusal(self, reason: str) -> None:
+        self._driver.last_drop = reason
+
     @property
     def troubles(self) -> dict[str, int]:
         """For each failing server, how many requests returned no result."""
