@@ -99,6 +99,7 @@ __all__ = [
     "Restored",
     "Rollout",
     "RolloutsFailed",
+    "Sampling",
     "SaveOutcome",
     "Saved",
     "SavedPart",
@@ -130,6 +131,7 @@ _LAZY_NAMES = {  # a name, and the module that defines it
     "CommandResult": "quiesce.participants.terminal.client",
     "Job": "quiesce.jobs.job",
     "Rollout": "quiesce.jobs.results",
+    "Sampling": "quiesce.participants.rollouts.sampling",
     "Terminal": "quiesce.participants.terminal.client",
     "TerminalAgent": "quiesce.jobs.agents",
     "Tool": "quiesce.jobs.tools",
@@ -155,6 +157,7 @@ if TYPE_CHECKING:
     from quiesce.jobs.results import Rollout
     from quiesce.jobs.tools import Tool
     from quiesce.jobs.verifiers_agent import VerifiersAgent
+    from quiesce.participants.rollouts.sampling import Sampling
     from quiesce.participants.terminal.client import CommandResult, Terminal
 else:
 

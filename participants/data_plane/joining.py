@@ -11,6 +11,8 @@ from quiesce.participants.data_plane.packed import PACKED_TYPES, concatenate
 from quiesce.participants.data_plane.plane import Row
 
 _IMAGE_COLUMNS = ("image_ids", "new_images")  # in a capture row
+_UNKNOWN = {"model": "", "sampling": "{}", "logprobs_mode": ""}  # of an earlier release's call
+_OBJECT_COLUMNS = ("fields", "sampling")  # Each call has a JSON object.
 
 
 def with_current_columns(call: Row) -> Row:
@@ -19,10 +21,11 @@ def with_current_columns(call: Row) -> Row:
     A restored rollout can have both old and new rows. Rows that quiesce did not write are returned
     unchanged.
     """
-    if "model" in call or not {"choice_lengths", "policy_version"} <= call.keys():
+    is_current = _UNKNOWN.keys() <= call.keys()
+    if is_current or not {"choice_lengths", "policy_version"} <= call.keys():
         return call
     if "span_versions" in call:
-        return {"model": "", **call}
+        return {**_UNKNOWN, **call}
     version, tokens = call["policy_version"], sum(call["choice_lengths"])
     return {
         "finish_reason": "",
@@ -34,7 +37,7 @@ def with_current_columns(call: Row) -> Row:
         "image_ids": "",
         "new_images": "{}",
         "fields": "{}",
-        "model": "",
+        **_UNKNOWN,
         **call,
     }
 
@@ -59,6 +62,11 @@ def _per_call_columns(calls: Sequence[Row]) -> dict[str, Any]:
     logprob_counts = [len(call["logprobs"]) for call in calls]
     starts = accumulate(logprob_counts, initial=0)
     experts = (choice for call in calls for choice in json.loads(call["routed_experts"]))
+    objects = {
+        name: json.dumps([json.loads(call[name]) for call in calls])
+        for name in _OBJECT_COLUMNS
+        if name in calls[0]
+    }
     return {
         "choice_counts": [len(call["choice_lengths"]) for call in calls],
         "prompt_counts": [len(call["prompt_lengths"]) for call in calls],
@@ -69,7 +77,7 @@ def _per_call_columns(calls: Sequence[Row]) -> dict[str, Any]:
             for position in call["nonfinite_at"]
         ],
         "routed_experts": json.dumps(list(experts)),
-        "fields": json.dumps([json.loads(call["fields"]) for call in calls]),
+        **objects,
     }
 
 

@@ -19,6 +19,7 @@ from quiesce.jobs.servers import ServerSpec, model_urls, server_specs
 from quiesce.jobs.tools import Tool
 from quiesce.jobs.variables import BASE_URL, DEFAULT_KEY, ModelAccess, value_in_dotenv
 from quiesce.participants.gym.protocol.placement import service_of
+from quiesce.participants.rollouts.sampling import checked_sampling
 from quiesce.participants.rollouts.trained_models import TrainedModels
 from quiesce.participants.terminal.client import SERVICE as TERMINAL
 from quiesce.participants.terminal.images import SandboxKind
@@ -35,6 +36,7 @@ class BatchSettings:
 
     models: tuple[str, ...] = ()
     trained_models: tuple[str, ...] = ()
+    sampling: dict[str, float] = field(factory=dict)
     agent: str | None = None
     tools: dict[str, str] = field(factory=dict)
     tool_modes: dict[str, str] = field(factory=dict)
@@ -71,7 +73,7 @@ class BatchSettings:
         specs = server_specs(
             agent=self._agent(), model=self.models, tools=self._tools(), workers=workers,
             api_key=self.api_key(), timeout_s=self.timeout_s,
-            trained_models=self.trained().names,
+            trained_models=self.trained().names, sampling=checked_sampling(self.sampling),
             agent_options=agent_options,
             policy_options={"tokens": "wanted" if self.token_ids else "given"},
             waits_for_start=False,

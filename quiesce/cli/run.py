@@ -54,6 +54,14 @@ def _parse_name_value(text: str) -> tuple[str, str]:
     return name, value
 
 
+def _parse_name_number(text: str) -> tuple[str, float]:
+    name, _, value = text.partition("=")
+    try:
+        return name, float(value)
+    except ValueError:
+        raise argparse.ArgumentTypeError("write it as NAME=NUMBER, such as top_p=0.95") from None
+
+
 def _add_agent_arguments(parser: argparse.ArgumentParser) -> None:
     add = parser.add_argument
     add("--agent", metavar="MODULE:FUNCTION", help="a function of a task, async or blocking")
@@ -67,6 +75,13 @@ def _add_agent_arguments(parser: argparse.ArgumentParser) -> None:
         action="append",
         metavar="NAME",
         help="the policy's name, if its server also has a judge or a user; repeat it for several",
+    )
+    add(
+        "--sampling",
+        action="append",
+        type=_parse_name_number,
+        metavar="NAME=NUMBER",
+        help="replace a parameter in the policy's calls, such as temperature=0; repeat it for more",
     )
     add("--api-key-env", metavar="NAME", help="the variable with its key (default: OPENAI_API_KEY)")
     add(

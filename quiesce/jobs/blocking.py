@@ -23,6 +23,7 @@ from quiesce.jobs.results import Group, Rollout
 from quiesce.jobs.runtime import default_notices
 from quiesce.participants.controller.steps import Task
 from quiesce.participants.rollouts.model_apis.api import Action
+from quiesce.participants.rollouts.sampling import Sampling
 
 T = TypeVar("T")
 
@@ -110,12 +111,14 @@ class BlockingJob:
         """Change the number of agent workers of a job on a cluster. See `Job.resize`."""
         self.call(lambda: self._job.resize(workers))
 
-    def evaluate(self, tasks: Iterable[Task], *, samples: int = 1) -> list[Group]:
+    def evaluate(
+        self, tasks: Iterable[Task], *, samples: int = 1, sampling: Sampling | None = None
+    ) -> list[Group]:
         """Play rollouts that belong to no step. See `Job.evaluate`.
 
         To evaluate during training, call it in another thread.
         """
-        return self.call(lambda: self._job.evaluate(tasks, samples=samples))
+        return self.call(lambda: self._job.evaluate(tasks, samples=samples, sampling=sampling))
 
     def fork(
         self,

@@ -34,6 +34,7 @@ from quiesce.participants.data_plane.plane import CAPTURE, TRAIN, Row
 from quiesce.participants.gym.client.actor import GymCoordinator
 from quiesce.participants.gym.protocol.wire import RunReply, RunRequest, describe_reason
 from quiesce.participants.histories.forking import ForkPoint
+from quiesce.participants.rollouts.sampling import Parameters, checked_sampling
 from quiesce.participants.rollouts.trained_models import TrainedModels, model_of
 
 log = logger("quiesce.job")
@@ -70,6 +71,7 @@ class SideTask:
     task: dict[str, Any] = field(repr=False)
     point: ForkPoint | None = None
     during_pause: str = ""
+    sampling: Parameters = field(factory=dict)
 
 
 class JobPump(RolloutPump):
@@ -82,6 +84,7 @@ class JobController(RlController):
     Attributes:
         checkpoint_step: The step of the trainer's checkpoint, if the trainer has said so. It is
             ahead of the snapshot after a crash between the two.
+        sampling: The job's sampling parameters. Snapshots record them, to notice a change.
     """
 
     checkpoint_step: int | None = None
@@ -91,6 +94,8 @@ class JobController(RlController):
     ) -> None:
         super().__init__(*parts, **{"assemble": assemble, **options})
         self.model_check = ModelCheck(TrainedModels())
+        self.sampling: Parameters = {}
+        self._saved_sampling: Parameters = {}
         self.sent_mark = SentMark()
         self.archive = self._archive
         self.side_batches: dict[str, SideBatch] = {}
@@ -130,14 +135,17 @@ class JobController(RlController):
 
     def _request(self, entry: LedgerEntry) -> RunRequest:
         request = super()._request(entry)
-        side = self.side_tasks.get(entry.rollout_id)
-        return evolve(request, during_pause=side.during_pause) if side else request
+        if (side := self.side_tasks.get(entry.rollout_id)) is None:
+            return request
+        return evolve(request, during_pause=side.during_pause, sampling=dict(side.sampling))
 
     def _extra_columns(self, entry: LedgerEntry, reply: RunReply) -> Mapping[str, Any]:
         return {**super()._extra_columns(entry, reply), **end_columns(reply, entry)}
 
     def state(self) -> RlCut:
         cut = super().state()
+        if self.sampling:
+            cut = evolve(cut, records={**cut.records, "sampling": [self.sampling]})
         if not self.side_batches:
             return cut
         batches = LazyRecords(self.side_batches)
@@ -186,7 +194,10 @@ class JobController(RlController):
                 raise OtherDataSet(f"it was saved by {saved}, and cannot be continued by {ours}")
         records = (state or {}).get("side_batches", ())
         batches = [strict.read(SideBatch, record, "an evaluation or fork") for record in records]
+        [record] = (state or {}).get("sampling", [{}])
+        sampling = checked_sampling(record)
         loaded = await super().load(state, found)
+        self._saved_sampling = sampling
         self.side_batches = {batch.name: batch for batch in batches}
         return loaded
 
@@ -199,6 +210,10 @@ class JobController(RlController):
         """Return the restored groups that were drawn with another `group_size`."""
         groups = self.waiting_groups()
         return [group for group in groups if len(self.ledger.group(group)) != self.group_size]
+
+    def groups_of_other_sampling(self) -> list[str]:
+        """Return the restored groups, if they were played with another `sampling`."""
+        return [] if self._saved_sampling == self.sampling else self.waiting_groups()
 
     async def groups_of_other_models(self) -> list[str]:
         """Return the restored groups, if they were played with other `trained_models`."""
@@ -261,6 +276,7 @@ class Steps(StepRollouts):
                 await self.rl.drop(group, OTHER_PROMPTS)
         await self._redraw(self.rl.groups_of_other_size(), "group_size")
         await self._redraw(await self.rl.groups_of_other_models(), "trained_models")
+        await self._redraw(self.rl.groups_of_other_sampling(), "sampling")
 
     async def _redraw(self, groups: Sequence[str], option: str) -> None:
         if groups:

@@ -47,6 +47,7 @@ from quiesce.participants.data_plane.plane import DataPlane
 from quiesce.participants.histories.archive import FOLDER
 from quiesce.participants.rollouts.json_values import finite, to_builtins
 from quiesce.participants.rollouts.model_apis.api import Action
+from quiesce.participants.rollouts.sampling import Sampling, checked_sampling
 from quiesce.participants.rollouts.trained_models import TrainedModels
 from quiesce.storage.base.store import BaseStore
 from quiesce.storage.folder.store import FolderStore
@@ -80,6 +81,8 @@ class Job:
         model: The base URL of the model server, as the agent calls it, or a list of several.
         trained_models: The models that you train, as the agent names them. `*` matches any text.
             Other models on that server, such as a judge, are not trained on. The default is all.
+        sampling: Parameters such as `{"temperature": 1.0}`, which replace the agent's own in each
+            call to a trained model. If they change in a restart, saved groups are played again.
         tools: For each name or URL that the agent calls, an ASGI app, its 'module:name', the URL of
             a running server, or a `Tool`.
         group_size: How many rollouts each task gets.
@@ -128,6 +131,7 @@ class Job:
         agent: Agent,
         model: str | Sequence[str],
         trained_models: str | Sequence[str] | None = None,
+        sampling: Sampling | None = None,
         tools: Tools | None = None,
         group_size: int = 1,
         tasks: Sequence[Task] | None = None,
@@ -162,10 +166,12 @@ class Job:
         if timeout_s is not None and (finite(to_builtins(timeout_s)) or 0) <= 0:
             raise ValueError(f"timeout_s must be a positive number, not {timeout_s!r:.80}.")
         self._trained = TrainedModels.of(trained_models)
+        self._sampling = checked_sampling(sampling)
         specs = server_specs(
             agent=agent, model=model, tools={} if tools is None else tools, api_key=api_key,
             workers=_at_least(1, "workers", workers), trained_models=self._trained.names,
             agent_options=agent_options, policy_options=policy_options, timeout_s=timeout_s,
+            sampling=self._sampling,
         )  # fmt: skip
         cluster = cluster_of(cluster)
         if cluster and not cluster.shared_folder and agent_options.get("write_ahead"):
@@ -375,7 +381,9 @@ class Job:
         finally:
             await running.source.rl.refresh_agents()
 
-    async def evaluate(self, tasks: Iterable[Task], *, samples: int = 1) -> list[Group]:
+    async def evaluate(
+        self, tasks: Iterable[Task], *, samples: int = 1, sampling: Sampling | None = None
+    ) -> list[Group]:
         """Play rollouts that belong to no step, and return a group of them for each task.
 
         To evaluate during training, call it in a separate asyncio task. Inside
@@ -388,6 +396,8 @@ class Job:
         Args:
             tasks: Dicts of JSON values.
             samples: How many rollouts each task gets.
+            sampling: Parameters to change for these rollouts, such as `{"temperature": 0}`. The
+                job's other parameters still apply.
 
         Raises:
             RolloutsFailed: Some have failed, and `on_error` is not "return".
@@ -398,7 +408,10 @@ class Job:
         tasks = _task_list(tasks)
         samples = _at_least(1, "samples", samples)
         self._capacity.check(len(tasks) * samples)
-        return await side_rollouts.evaluate(tasks, samples, raises=self._on_error != "return")
+        raises = self._on_error != "return"
+        return await side_rollouts.evaluate(
+            tasks, samples, checked_sampling(sampling), raises=raises
+        )
 
     async def fork(
         self,
@@ -463,6 +476,7 @@ class Job:
             archive = runtime.root / FOLDER if self._keep_rollouts else None
             source = self._source(archive)
             source.rl.model_check = ModelCheck(self._trained)
+            source.rl.sampling = self._sampling
             engine = await runtime.open(
                 source.rl,
                 participants=self._participants,

@@ -20,6 +20,7 @@ from quiesce.participants.data_plane.packed import PackedRow, unpack_row
 from quiesce.participants.data_plane.plane import Row
 from quiesce.participants.gym.protocol.wire import RunReply
 from quiesce.participants.rollouts.json_values import as_json
+from quiesce.participants.rollouts.sampling import Sampling
 
 log = logger("quiesce.job")
 _END_COLUMNS = {
@@ -112,6 +113,12 @@ class Rollout:
     def trajectories(self) -> list[Trajectory]:
         """Its token sequences, with masks, logprobs and weight versions. Most rollouts have one."""
         return trajectories(self.packed_row)
+
+    @property
+    def sampling(self) -> list[Sampling]:
+        """The sampling parameters of each model call, as far as they are known."""
+        column = self.packed_row.get("sampling")
+        return list(json.loads(column)) if column else [{} for _ in range(self.turns)]
 
     @property
     def rolled_back(self) -> bool:

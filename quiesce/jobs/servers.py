@@ -239,6 +239,7 @@ def server_specs(
     api_key: str | None = None,
     timeout_s: float | None = None,
     trained_models: Sequence[str] = (),
+    sampling: Mapping[str, float] = {},
     agent_options: Mapping[str, Any] = {},
     policy_options: Mapping[str, Any] = {},
     waits_for_start: bool = True,
@@ -260,8 +261,9 @@ def server_specs(
     elif not isinstance(agent, str | TerminalAgent):
         loop_of(agent)
 
-    if "trained_models" in policy_options:
-        raise ValueError("Pass trained_models to the job itself, and not in policy_options.")
+    for name in ("trained_models", "sampling"):
+        if name in policy_options:
+            raise ValueError(f"Pass {name} to the job itself, and not in policy_options.")
     if trained_models:
         policy_options = {**policy_options, "trained_models": trained_models}
         if isinstance(agent, CommandAgent):
@@ -273,7 +275,7 @@ def server_specs(
     policies = models * -(-workers // len(models))
     urls = {f"policy/{number}": url for number, url in enumerate(policies)}
     token_mode = "off" if policy_options.get("tokens") == "given" else "auto"
-    policy_options = {"token_mode": token_mode, **policy_options}
+    policy_options = {"token_mode": token_mode, "sampling": sampling, **policy_options}
     check_choice("token_mode", policy_options["token_mode"], generation.TokenMode)
     specs = []
     for name, url in urls.items():

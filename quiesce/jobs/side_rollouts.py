@@ -44,6 +44,7 @@ from quiesce.participants.histories.runner import new_rollout_id
 from quiesce.participants.rollouts.json_values import as_json
 from quiesce.participants.rollouts.model_apis.api import Action
 from quiesce.participants.rollouts.reply import Reply
+from quiesce.participants.rollouts.sampling import Parameters
 
 log = logger("quiesce.job")
 # A call that is cancelled because the job ends must keep its rollouts for the last snapshot.
@@ -104,11 +105,15 @@ class SideRollouts:
             task.cancel()
         await asyncio.gather(*tasks, return_exceptions=True)
 
-    async def evaluate(self, tasks: Sequence[Task], samples: int, *, raises: bool) -> list[Group]:
+    async def evaluate(
+        self, tasks: Sequence[Task], samples: int, sampling: Parameters, *, raises: bool
+    ) -> list[Group]:
         """Play `samples` rollouts of each task, and return a group for each task."""
         sent = [as_json(task, "task", f"task {n} is not JSON") for n, task in enumerate(tasks)]
         members = [
-            SideTask(f"task {index} of the evaluation", with_generation(task, sample))
+            SideTask(
+                f"task {index} of the evaluation", with_generation(task, sample), sampling=sampling
+            )
             for index, task in enumerate(sent)
             for sample in range(samples)
         ]
@@ -166,6 +171,9 @@ class SideRollouts:
     ) -> list[Row]:
         """Play or continue the rollouts of one call, and return their rows."""
         rl = self._rl
+        # Without parameters, a call keeps the name under which earlier releases saved it.
+        if sampling := {**rl.sampling, **members[0].sampling}:
+            arguments = [arguments, sampling]
         call = digest([arguments, self._step, self._version, rl.model_check.trained.names])
         # A trainer may evaluate several models on the same tasks at one step.
         self._calls[call] += 1

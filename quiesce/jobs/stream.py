@@ -213,6 +213,7 @@ class Stream:
             await self._redraw(self.rl.waiting_groups(), "they may have been trained on")
         await self._redraw(self.rl.groups_of_other_size(), "group_size has changed")
         await self._redraw(await self.rl.groups_of_other_models(), "trained_models has changed")
+        await self._redraw(self.rl.groups_of_other_sampling(), "sampling has changed")
 
     def set_version(self, version: int) -> None:
         """Record that the model servers now have the weights of this step."""

@@ -109,6 +109,10 @@ ROWS = (
               "W78: a call to a model that the job does not name is no turn",
               "tests/jobs/test_trained_models.py"
               "::test_a_call_to_another_model_is_unchanged_and_is_no_turn"),
+    Safeguard("participants/rollouts/model_apis/api.py", "(sampling_in(own) | known)",
+              "(known | sampling_in(own))",
+              "W90: a row has the parameters that were sent, and not the agent's",
+              "tests/jobs/test_sampling.py::test_each_api_gets_the_parameters_that_it_has"),
     Safeguard(f"{RUNS}/outages.py", " and not entry.is_other_host", "",
               "W79: the failure of a model on another host is no outage",
               "tests/unit/participants/replay/test_other_hosts.py"

@@ -49,6 +49,7 @@ MODEL_ERROR = "x-quiesce-model-error"  # in a policy server's reply: it failed d
 RESENT = "x-quiesce-resent"  # a lost policy server may have begun to generate this call
 SAMPLED_AGAIN = "x-quiesce-sampled-again"  # in a policy server's reply: it replaces a lost sample
 DURING_PAUSE = "x-quiesce-during-pause"  # `RunRequest.during_pause` of the calling run
+SAMPLING = "x-quiesce-sampling"  # `RunRequest.sampling` of the calling run, as JSON
 STATELESS = "x-quiesce-stateless"  # from the trainer: the stateless services, comma-separated
 # A route of policy servers. It cancels the model call that the request's headers identify.
 ABANDON = "/x-quiesce/abandon"
@@ -115,6 +116,7 @@ _OPTIONAL = frozenset(
         "go_back",
         "during_pause",
         "after_repair",
+        "sampling",
         "journal",
         "resumptions",
         "other_models",
@@ -446,7 +448,7 @@ def _task(value: Mapping[str, Any]) -> dict[str, Any]:
 class RunRequest:
     """The body of POST /run, which asks an agent server to run a rollout.
 
-    The last five fields are sent only if they are set.
+    The last six fields are sent only if they are set.
 
     Attributes:
         rollout_id: The rollout's id.
@@ -464,6 +466,7 @@ class RunRequest:
         during_pause: The pause during which this run may proceed while others are held (U12).
         after_repair: For `recovery`, whether a run that has failed is replayed, instead of
             answering with its error again (O4).
+        sampling: Parameters for this run's model calls, which replace the policy server's (W90).
     """
 
     rollout_id: str
@@ -478,6 +481,7 @@ class RunRequest:
     go_back: bool = False
     during_pause: str = ""
     after_repair: bool = False
+    sampling: dict[str, float] = field(factory=dict)
 
     @property
     def run(self) -> RunId:

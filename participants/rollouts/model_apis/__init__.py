@@ -45,6 +45,7 @@ UNKNOWN = evolve(
     asks=({},),
     stream_asks=(),
     brought={},
+    sampling_names=frozenset(),
     hint=f"replies of {PATHS} are captured; call one of them",
     is_last=lambda event: any(known.is_last(event) for known in APIS),
     has_failed=lambda event: any(known.has_failed(event) for known in APIS),

@@ -12,6 +12,7 @@ from attrs import define, field, frozen
 
 from quiesce.participants.rollouts.json_values import mapping
 from quiesce.participants.rollouts.model_apis.content import Message
+from quiesce.participants.rollouts.sampling import NEUTRAL, Parameters, sampling_in
 
 DONE = "[DONE]"
 ABORT, ERROR = "abort", "error"  # the finish reasons of a generation that did not finish
@@ -173,6 +174,9 @@ class ModelApi:
         has_failed: Returns whether an event or a reply reports an error.
         hides_aborts: Whether some servers of this API report an aborted generation as finished.
         always_streams: Whether replies are streamed even if the request does not set `stream`.
+        sampling_field: The request field that holds the sampling parameters, if they are nested.
+        sampling_names: The sampling parameters that the API has.
+        spell_sampling: Rewrites the object with those parameters as the API's servers need it.
     """
 
     name: str
@@ -197,6 +201,26 @@ class ModelApi:
     has_failed: Callable[[Any], bool] = has_error
     hides_aborts: bool = False
     always_streams: bool = False
+    sampling_field: str = ""
+    sampling_names: frozenset[str] = frozenset(NEUTRAL)
+    spell_sampling: Callable[[dict[str, Any]], dict[str, Any]] = dict
+
+    def with_sampling(
+        self, request: Mapping[str, Any], sampling: Parameters
+    ) -> tuple[dict[str, Any], Parameters]:
+        """Return the fields that set `sampling` in a request, and all parameters that it then has.
+
+        Parameters that this API lacks are left out of both.
+        """
+        known = {name: sampling[name] for name in sampling if name in self.sampling_names}
+        own = request.get(self.sampling_field) if self.sampling_field else request
+        found = (sampling_in(own) | known).items()
+        parameters = {name: value for name, value in found if name in self.sampling_names}
+        if not (self.sampling_field and known):
+            return known, parameters
+        if isinstance(own, list):  # SGLang takes an object for each prompt of a batch.
+            return {self.sampling_field: [{**mapping(one), **known} for one in own]}, parameters
+        return {self.sampling_field: self.spell_sampling({**mapping(own), **known})}, parameters
 
     def streams(self, request: Mapping[str, Any]) -> bool:
         """Return whether the reply to this request is streamed."""

@@ -126,4 +126,5 @@ API = ModelApi(
     asks=({LOGPROB_OPTION: True}, {}),
     brought=dict.fromkeys(META_FIELDS, frozenset({LOGPROB_OPTION})),
     hint="is it an SGLang server?",
+    sampling_field="sampling_params",
 )

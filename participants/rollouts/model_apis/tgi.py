@@ -19,8 +19,10 @@ from quiesce.participants.rollouts.model_apis.content import (
     Message,
     message_of_choice,
 )
+from quiesce.participants.rollouts.sampling import NEUTRAL
 
 TEXT = "generated_text"
+_WARPERS = ("temperature", "top_p", "top_k")  # TGI samples if one is set, or else `do_sample`.
 
 
 def outputs(reply: Any) -> list[Output]:
@@ -44,6 +46,14 @@ def fold(events: Sequence[Any]) -> Any:
 def strip(reply: Any, names: frozenset[str], _first: Any) -> None:
     """Remove these fields from a reply or an event, in place."""
     fields.strip(reply, names)
+
+
+def spell_sampling(parameters: dict[str, Any]) -> dict[str, Any]:
+    """Leave out the values that TGI rejects: temperature 0, top_p 1 and top_k -1."""
+    temperature = parameters.get("temperature")
+    unset = [name for name in _WARPERS if temperature == 0 or parameters.get(name) == NEUTRAL[name]]
+    spelled = {name: value for name, value in parameters.items() if name not in unset}
+    return spelled if temperature is None else spelled | {"do_sample": temperature != 0}
 
 
 def messages(reply: Any) -> list[Message]:
@@ -90,5 +100,8 @@ API = ModelApi(
     stream_asks=({},),  # each event includes its token anyway
     hint="TGI gives them for a request that has `parameters`",
     is_last=lambda event: mapping(event).get(TEXT) is not None,
+    sampling_field="parameters",
+    sampling_names=frozenset({*_WARPERS, "repetition_penalty", "frequency_penalty"}),
+    spell_sampling=spell_sampling,
 )
 STREAM = evolve(API, name="TGI's generate_stream", path="/generate_stream", always_streams=True)

@@ -17,4 +17,5 @@ API = evolve(
     asks=({"sampling_params": {"logprobs": 1}}, {}),
     brought={"logprobs": frozenset({"sampling_params:logprobs"})},
     hint="vLLM gives them for a request that has `sampling_params`",
+    sampling_field="sampling_params",
 )

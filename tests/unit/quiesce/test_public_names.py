@@ -17,7 +17,7 @@ PUBLIC = {
         "AbortReason Aborted Anchor AsyncBarrier Attempt BlockingEngine Cause Config Elsewhere "
         "Engine Fault FolderStore InvariantError MemoryParticipant MemoryStore NotReleased "
         "Participant QuiesceError RayCluster Refused "
-        "Restore RestoreFailed RestoreToken Restored SaveOutcome "
+        "Restore RestoreFailed RestoreToken Restored Sampling SaveOutcome "
         "Saved SavedPart Skip SkipReason Skipped SnapshotRejected TooManyFailures "
         "Unavailable Unresolved Unresponsive "
         "ActivePause BlockingPause NotPaused Pause PauseFailed Paused "

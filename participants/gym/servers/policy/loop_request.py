@@ -8,7 +8,7 @@ from collections.abc import Container, Iterable, Mapping, Sequence
 from itertools import repeat
 from typing import Any
 
-from attrs import frozen
+from attrs import field, frozen
 
 from quiesce.participants.gym.client.plain_http import Pieces
 from quiesce.participants.gym.servers.policy.prompt_ids import IN_REQUEST, PromptParser
@@ -17,6 +17,7 @@ from quiesce.participants.rollouts.json_values import mapping
 from quiesce.participants.rollouts.model_apis import api_of
 from quiesce.participants.rollouts.model_apis.api import ModelApi
 from quiesce.participants.rollouts.model_apis.fields import TEXTS, first_ids, text_length
+from quiesce.participants.rollouts.sampling import Parameters
 from quiesce.participants.rollouts.trained_models import TrainedModels, model_of
 
 _SOURCES = ("request", "reply")
@@ -87,6 +88,7 @@ class LoopRequest:
         model: The model that the agent named, before any override.
         is_trained: Whether the job trains that model. If not, the request is sent unchanged (W78).
         omitted_images: The new images that its row leaves to the journal, by id.
+        sampling: The sampling parameters that it sets.
     """
 
     body: bytes
@@ -99,6 +101,7 @@ class LoopRequest:
     model: str = ""
     is_trained: bool = True
     omitted_images: Mapping[str, Any] = {}
+    sampling: Parameters = field(factory=dict)
 
     def body_with(self, fields: Mapping[str, Any]) -> Pieces:
         """Return the pieces of the body, a JSON object, with these fields added or replaced."""
@@ -115,6 +118,7 @@ def read_request(
     overrides: Mapping[str, str] = {},
     stored_images: Container[str] = (),
     *,
+    sampling: Mapping[str, float] = {},
     trained: TrainedModels | None = None,
     image_ids: ImageIds | None = None,
     omits_images: bool = False,
@@ -127,17 +131,21 @@ def read_request(
         parser: The rollout's parser, which reuses the token ids of earlier prompts.
         overrides: Fields to set in the request.
         stored_images: The ids of the images that an earlier row of the rollout has.
-        trained: The models to which `overrides` apply. The default is all.
+        sampling: Sampling parameters that replace the request's own.
+        trained: The models to which `overrides` and `sampling` apply. The default is all.
         image_ids: Knows the images of the rollout's previous request.
         omits_images: Whether the row gets only the ids of its new images.
     """
     data = parser.parse_request(body)
     model = model_of(mapping(data))
     is_trained = trained is None or trained.includes(model)
-    if overrides and is_trained and isinstance(data, dict):
-        data |= overrides
+    api = api_of(path, data)
+    sampling_fields, parameters = api.with_sampling(mapping(data), sampling)
+    changes = {**overrides, **sampling_fields}
+    if is_trained and isinstance(data, dict) and not changes.items() <= data.items():
+        data |= changes
         body = parser.dumps(data).encode()
-    fields, api = mapping(data), api_of(path, data)
+    fields = mapping(data)
     chars, images = _measured(fields, api.prompt)
     large = {name: bool(fields[name]) for name in (api.prompt, "tools") if name in fields}
     ids = (image_ids or ImageIds()).of(images)
@@ -156,6 +164,7 @@ def read_request(
         omitted_images=omitted,
         model=model,
         is_trained=is_trained,
+        sampling=parameters,
     )
 
 

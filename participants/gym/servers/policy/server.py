@@ -67,6 +67,7 @@ from quiesce.participants.gym.servers.policy.model_time import TIMER, ModelTime,
 from quiesce.participants.gym.servers.policy.replicas import ModelReplicas
 from quiesce.participants.gym.servers.policy.reply_stream import ReplyStream
 from quiesce.participants.gym.servers.policy.response_parser import ModelReply
+from quiesce.participants.gym.servers.policy.sampler import Sampler
 from quiesce.participants.gym.servers.policy.tokens.generation import (
     NOT_SERVED,
     CallAttempt,
@@ -78,6 +79,7 @@ from quiesce.participants.gym.servers.policy.updates import Freezer, Updates
 from quiesce.participants.gym.servers.policy.upstream import Upstream
 from quiesce.participants.rollouts.json_values import mapping
 from quiesce.participants.rollouts.reply import Reply, body_digest, call_id, reply_headers
+from quiesce.participants.rollouts.sampling import Sampling
 from quiesce.participants.rollouts.trained_models import (
     MAX_NAME_CHARS,
     OTHER_MODEL,
@@ -119,6 +121,7 @@ class PolicyServer(Part[CallLedger]):
         keep_fields: Further fields to capture, such as "request.temperature" or "reply.usage".
         trained_models: The models whose calls are turns. The default is all. Calls to others are
             forwarded unchanged, and their tokens are not captured.
+        sampling: Parameters that replace the agent's own in each call to a trained model.
         inner: An httpx transport to use instead of the network.
     """
 
@@ -141,12 +144,14 @@ class PolicyServer(Part[CallLedger]):
         versioned_fields: Mapping[str, str] | None = None,
         keep_fields: Iterable[str] = (),
         trained_models: ModelNames = None,
+        sampling: Sampling | None = None,
         inner: httpx.AsyncBaseTransport | None = None,
     ) -> None:
         check_choice("tokens", tokens, Tokens)
         check_choice("token_mode", token_mode, TokenMode)
         self.name = name
         self._trained = TrainedModels.of(trained_models)
+        self._sampler = Sampler(name, sampling)
         self._first_models: set[str] = set()  # at most two
         self._capture = Capture(name, sink, tokens=tokens, keep_fields=keep_fields)
         self._generator = TokenGenerator(
@@ -486,6 +491,7 @@ class PolicyServer(Part[CallLedger]):
         gate, version = self.gate.seen_by(caller.during_pause), self._updates.current()
         after, after_row = call_in(request.headers, wire.AFTER), request.headers.get(wire.ROW, "")
         is_turn = generates(request.scope)
+        sampling = self._sampler.parameters_for(request.headers)
         async with self._abortable() if is_turn else contextlib.nullcontext():
             loop_request = await offload_if(
                 len(body) > LONG_REQUEST_BYTES,
@@ -493,7 +499,7 @@ class PolicyServer(Part[CallLedger]):
                     read_request, request.scope["path"] if is_turn else "", body,
                     ledger.prompts.parser, self._updates.versioned_fields() if is_turn else {},
                     ledger.images_up_to(after, after_row), trained=self._trained,
-                    image_ids=ledger.prompts.image_ids,
+                    sampling=sampling, image_ids=ledger.prompts.image_ids,
                     omits_images=wire.HOLDS_IMAGES in request.headers,
                 ),
             )  # fmt: skip
@@ -526,7 +532,9 @@ class PolicyServer(Part[CallLedger]):
         last = self._updates.current() if last is None else last
         if isinstance(model_reply, ModelReply) and last != version:
             row = await self._capture.row(loop_request, model_reply, CallVersions(version, last))
-        row = {"incarnation": caller.run.incarnation, **row}
+        self._sampler.warn_of_unapplied(request.scope["path"], loop_request, sampling)
+        columns = self._sampler.columns(loop_request)
+        row = {"incarnation": caller.run.incarnation, **row, **columns}
         store = partial(ledger.prompts.store, previous=after_row)
         await self._capture.put(call.row, row, store)
         ledger.omitted_images |= loop_request.omitted_images

@@ -82,7 +82,8 @@ _LOST = (httpx.ReadError, httpx.WriteError, httpx.RemoteProtocolError)
 _OURS = frozenset(
     {
         wire.ROLLOUT, wire.RUN, wire.LINEAGE, wire.CALL, wire.AFTER, correction.HEADER,
-        wire.DURING_PAUSE, wire.DIGEST, wire.HOLDS_IMAGES, weights.HEADER, work.HEADER,
+        wire.DURING_PAUSE, wire.DIGEST, wire.HOLDS_IMAGES, wire.SAMPLING, weights.HEADER,
+        work.HEADER,
         "x-quiesce-within",  # other releases send it
         "host", "content-length", "keep-alive", *UNCOMPRESSED,
         # The body is forwarded in one piece.

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import itertools
+import json
 import re
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping
 from functools import partial
@@ -307,6 +308,8 @@ class CallSender:
             headers |= {wire.CALL: entry.call, correction.HEADER: "yes", work.HEADER: "yes"}
             if entry.call in run.interrupted_calls:
                 headers[wire.RESENT] = "yes"
+            if run.sampling:
+                headers[wire.SAMPLING] = json.dumps(run.sampling)
             if self._gate.weights is not None:
                 headers[weights.HEADER] = self._gate.weights.encoded()
             if (after := journal.after()) is not None:

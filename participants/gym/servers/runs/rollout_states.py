@@ -58,6 +58,7 @@ class ServerRun:
         self.refusal: Refused | None = None  # why it was cancelled, if it was
         self.plan, self.with_journal = plan, request.with_journal
         self.during_pause = request.during_pause
+        self.sampling = request.sampling
         self.aligned = (
             plan.sessions != "rebuild_first"
         )  # whether its sessions match its journal (B3)

@@ -120,7 +120,7 @@ def test_the_row_is_in_the_sink_before_the_reply_is_sent(tmp_path):
             "policy_version": 3, "prompt_chars": 5, "completion_chars": 14,
             "min_policy_version": 3, "span_versions": [3], "span_lengths": [1], "incarnation": 1,
             "finish_reason": "", "routed_experts": "[null]", "image_ids": "", "new_images": "{}",
-            "fields": "{}", "model": "",
+            "fields": "{}", "model": "", "sampling": "{}", "logprobs_mode": "",
         }  # fmt: skip
 
     run(tmp_path, main)
