@@ -7,6 +7,8 @@
 #
 #SBATCH --job-name=quiesce
 #SBATCH --ntasks=1
+#SBATCH --cpus-per-task=4
+#SBATCH --mem=16G
 #SBATCH --time=4:00:00
 #SBATCH --signal=TERM@120
 #SBATCH --requeue
@@ -17,7 +19,8 @@ ending=
 trap 'ending=yes' TERM
 
 # A preemption signals only job steps, so the trainer must be one.
-srun python train.py "$@"
+# Slurm 22.05 does not pass the number of CPUs on to srun.
+srun --cpus-per-task="$SLURM_CPUS_PER_TASK" python train.py "$@"
 status=$?
 
 # 143 means that SIGTERM stopped the trainer. Slurm would not requeue it before a time limit.

@@ -7,6 +7,7 @@ torchrun kills the ranks after `--shutdown-timeout`, so keep that above `--grace
 
 import argparse
 import signal
+from datetime import timedelta
 from functools import partial
 from pathlib import Path
 
@@ -16,11 +17,14 @@ import torch.distributed as dist
 
 import quiesce
 
+# The other ranks wait while rank 0 plays. By default torch gives up after 10 or 30 minutes.
+PLAY_TIMEOUT = timedelta(days=7)
 
-def broadcast(value=None):
+
+def broadcast(ranks, value=None):
     """Return rank 0's value on every rank."""
     box = [value]
-    dist.broadcast_object_list(box)
+    dist.broadcast_object_list(box, src=0, group=ranks)
     return box[0]
 
 
@@ -32,7 +36,7 @@ def train(baseline, rewards):
     return baseline - 0.5 * gradient
 
 
-def lead(args):
+def lead(args, ranks):
     """Play each step's rollouts, and send them to the other ranks."""
     args.folder.mkdir(exist_ok=True)
     with quiesce.BlockingJob(
@@ -48,29 +52,30 @@ def lead(args):
         for step in range(job.step + 1, args.steps + 1):
             groups = job.play(step, blackjack.tasks_of(step))
             rewards = [0.0 if one.error else one.reward for group in groups for one in group]
-            baseline = train(*broadcast((baseline, rewards)))
+            baseline = train(*broadcast(ranks, (baseline, rewards)))
             job.checkpoint(partial(torch.save, baseline, args.folder / f"step_{step}.pt"))
             print(f"step {step}: baseline {baseline:.6f}", flush=True)
 
 
-def follow():
+def follow(ranks):
     """Train on what rank 0 sends, until it sends None."""
     # If this rank died, rank 0 could hang in a collective, where it cannot handle its own signal.
     signal.signal(signal.SIGTERM, lambda *_: None)
-    while (batch := broadcast()) is not None:
+    while (batch := broadcast(ranks)) is not None:
         train(*batch)
 
 
 def main(args):
     dist.init_process_group("gloo")
+    ranks = dist.new_group(backend="gloo", timeout=PLAY_TIMEOUT)
     try:
         if dist.get_rank() == 0:
-            lead(args)
-            broadcast(None)
+            lead(args, ranks)
+            broadcast(ranks, None)
         else:
-            follow()
+            follow(ranks)
     except quiesce.Preempted:
-        broadcast(None)
+        broadcast(ranks, None)
         raise
     finally:
         dist.destroy_process_group()

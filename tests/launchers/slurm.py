@@ -30,7 +30,7 @@ MessageTimeout=100
 KillWait=300
 PreemptType=preempt/partition_prio
 PreemptMode=REQUEUE
-NodeName=node NodeHostname={host} NodeAddr=127.0.0.1 CPUs=1
+NodeName=node NodeHostname={host} NodeAddr=127.0.0.1 CPUs=4 RealMemory=16384
 PartitionName=low Nodes=node PriorityTier=1 GraceTime=300 Default=YES
 PartitionName=high Nodes=node PriorityTier=2
 """
