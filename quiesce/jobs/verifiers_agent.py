@@ -24,12 +24,13 @@ from quiesce.participants.gym.servers.agent.external import (
 )
 from quiesce.participants.gym.servers.http.asgi import to_response
 from quiesce.participants.gym.servers.http.listening import serving
+from quiesce.participants.rollouts.json_values import json_of, mapping, mappings
 
 log = logger("quiesce.job")
 
 # The job adds the model's key, so no header with a credential reaches the journal.
 _FORWARDED_HEADERS = ("content-type", "anthropic-version", "anthropic-beta", "openai-beta")
-_INFRASTRUCTURE_ERRORS = ("SandboxError", "InterceptionError", "TunnelError")
+_INFRASTRUCTURE_ERRORS = ("SandboxError", "InterceptionError", "TunnelError", "ToolsetError")
 # verifiers accepts a trace that stopped so, although its reward is missing or incomplete.
 _INFRASTRUCTURE_TIMEOUTS = ("setup_timeout", "finalize_timeout", "scoring_timeout")
 UNSEEN_TURN = "the episode stopped waiting for a model reply that had already become a turn"
@@ -164,12 +165,25 @@ class VerifiersAgent:
 async def _first_model(episode: ExternalEpisode) -> str:
     request = EpisodeRequest("GET", "/v1/models", {}, b"", is_turn=False)
     reply = await episode.call_model(request)
-    try:
-        return str(json.loads(reply.body)["data"][0]["id"])
-    except (ValueError, LookupError, TypeError):
+    models = mappings(mapping(json_of(reply.body)).get("data"))
+    if not (models and models[0].get("id")):
         raise ValueError(
             f"The model server lists no model (HTTP {reply.status}). Pass VerifiersAgent a `model`."
-        ) from None
+        )
+    name = str(models[0]["id"])
+    if any(model.get("parent") for model in models):
+        _warn_of_adapters(name)
+    return name
+
+
+@functools.cache
+def _warn_of_adapters(model: str) -> None:
+    """Warn once. An adapter is not chosen, since it may be a judge or an older policy."""
+    log.warning(
+        "The model server has LoRA adapters, but VerifiersAgent calls the first model that it "
+        "lists, %r. If you train an adapter, pass its name as VerifiersAgent(model=...).",
+        model,
+    )
 
 
 def _error_of(played: Any) -> Exception:

@@ -1,6 +1,7 @@
 """Unmodified environments of verifiers.v1, with its harnesses and tool servers as processes."""
 
 import asyncio
+import json
 import pickle
 import sys
 from pathlib import Path
@@ -10,6 +11,7 @@ import pytest
 
 import quiesce
 from quiesce.gym import Outage
+from quiesce.jobs.verifiers_agent import _first_model
 from quiesce.testing import ToolCall, check_loop
 from tests.environments.drill import EXAMPLES, drill
 
@@ -96,6 +98,30 @@ def test_only_the_agents_own_timeout_gives_a_reward(stage, monkeypatch):
     else:
         with pytest.raises(Outage, match=f"{stage}_timeout"):
             asyncio.run(play)
+
+
+def test_a_tool_server_that_cannot_start_is_an_outage(monkeypatch):
+    from verifiers.v1 import ToolsetError
+
+    def fail(*_, **__):
+        raise ToolsetError("The server did not report its port.")
+
+    monkeypatch.syspath_prepend(NOTES["path"])
+    chat = {"runtime": {"type": "subprocess"}, "harness": {"id": "null"}}
+    agent = quiesce.VerifiersAgent({"taskset": {"id": "notebook-env"}, "agent": chat}, model="m")
+    monkeypatch.setattr("verifiers.v1.rollout.serve_tools", fail)
+    with pytest.raises(Outage, match="ToolsetError"):
+        asyncio.run(agent._play(NOTES["tasks"][0], SimpleNamespace(clocks_s=lambda: (0, 0))))
+
+
+@pytest.mark.parametrize("adapters", [[], [{"id": "red", "parent": "base"}]])
+def test_the_default_model_causes_one_warning_if_the_server_has_adapters(adapters, caplog):
+    async def call_model(_request):
+        return SimpleNamespace(body=json.dumps({"data": [{"id": "base"}, *adapters]}).encode())
+
+    for _ in range(2):
+        assert asyncio.run(_first_model(SimpleNamespace(call_model=call_model))) == "base"
+    assert len(caplog.records) == len(adapters)
 
 
 @pytest.mark.parametrize("part", ["class", "data", "config", "answer"])
