@@ -3,10 +3,13 @@
 from __future__ import annotations
 
 import json
+from collections.abc import Mapping
 from datetime import datetime, timedelta
 from typing import Any
 
+from quiesce.participants.data_plane.packed import unpack_row
 from quiesce.participants.histories.conversation import Conversation, Turn
+from quiesce.participants.histories.history import History, turns_of
 from quiesce.participants.rollouts.model_apis.content import (
     ASSISTANT,
     Message,
@@ -19,11 +22,36 @@ SCHEMA_VERSION = "ATIF-v1.7"
 _SOURCES = {"system": "system", "developer": "system", ASSISTANT: "agent"}
 
 
-def trajectory(conversation: Conversation, agent: str, reward: float | None) -> dict[str, Any]:
-    """Return the ATIF document of a conversation, which must have at least one turn."""
+def token_metrics(history: History) -> dict[int, dict[str, Any]]:
+    """Return ATIF's fields for the captured tokens of each turn that has any, by its number."""
+    found = {}
+    for number, entry in enumerate(turns_of(history.journal), 1):
+        row = unpack_row(history.rows.get(entry.row or "", {}))
+        if not row.get("token_ids") or "token_ids" in row["missing"].split():
+            continue
+        length = row["choice_lengths"][0]  # A step has only the first choice.
+        has_logprobs = not any(position < length for position in row["nonfinite_at"])
+        found[number] = _present(
+            prompt_token_ids=row["prompt_token_ids"][: row["prompt_lengths"][0]] or None,
+            completion_token_ids=row["token_ids"][:length],
+            logprobs=row["logprobs"][:length] if has_logprobs and row["logprobs"] else None,
+        )
+    return found
+
+
+def trajectory(
+    conversation: Conversation,
+    agent: str,
+    reward: float | None,
+    captured: Mapping[int, Mapping[str, Any]] = {},
+) -> dict[str, Any]:
+    """Return the ATIF document of a conversation, which must have at least one turn.
+
+    `captured` is the result of `token_metrics`, if the document should have token ids.
+    """
     steps = _Steps(conversation["began"])
     for turn in conversation["turns"]:
-        steps.add_turn(turn)
+        steps.add_turn(turn, captured.get(turn["turn"], {}))
     document = _present(
         schema_version=SCHEMA_VERSION,
         session_id=conversation["rollout_id"],
@@ -55,7 +83,7 @@ class _Steps:
         self._began = None if began is None else datetime.fromisoformat(began)
         self._replies: dict[int | None, dict[str, Any]] = {}  # by turn
 
-    def add_turn(self, turn: Turn) -> None:
+    def add_turn(self, turn: Turn, captured: Mapping[str, Any]) -> None:
         # Models reuse the ids of tool calls, so results are matched within their own conversation.
         callers = [self._replies.get(turn["continues"], {})]
         messages = turn["messages"] or []
@@ -76,7 +104,7 @@ class _Steps:
         self._replies[turn["turn"]] = self._add(
             {**reply, "role": ASSISTANT},
             timestamp=self._timestamp(turn),
-            metrics=None if turn["given"] else metrics,
+            metrics=None if turn["given"] else {**metrics, **captured},
             llm_call_count=None if turn["given"] else 1,
             is_copied_context=turn["given"] or turn["shared"] or None,
             extra=_present(

@@ -37,7 +37,7 @@ def add_source(parser: argparse.ArgumentParser) -> None:
     )
 
 
-def search(args: argparse.Namespace) -> Search:
+def search(args: argparse.Namespace, *, with_rows: bool = False) -> Search:
     """Return a `Search` of the rollouts that the arguments point to.
 
     `Search.saved` lists the rollouts as the snapshot has them, even if they have ended since.
@@ -45,7 +45,8 @@ def search(args: argparse.Namespace) -> Search:
     # Imported here because it loads every participant, which other commands do not need.
     from quiesce._query.search import Search
 
-    return Search(args.root, args.snapshot, args.key, partial(print_problem, args.command.name))
+    warn = partial(print_problem, args.command.name)
+    return Search(args.root, args.snapshot, args.key, warn, forkable=with_rows)
 
 
 def newest_runs(args: argparse.Namespace) -> Iterator[StoredHistory]:
@@ -53,9 +54,11 @@ def newest_runs(args: argparse.Namespace) -> Iterator[StoredHistory]:
     return search(args).newest()
 
 
-def find_run(args: argparse.Namespace, rollout_id: str) -> StoredHistory:
+def find_run(
+    args: argparse.Namespace, rollout_id: str, *, with_rows: bool = False
+) -> StoredHistory:
     """Return one run: the newest for `p7_g2`, or run 1 for `p7_g2@1`. Raises `Failed`."""
-    source = search(args)
+    source = search(args, with_rows=with_rows)
     if (history := source.one(rollout_id)) is not None:
         return history
     ids = [run.head.rollout_id for run in source.runs()]

@@ -5,10 +5,14 @@ from __future__ import annotations
 import argparse
 import re
 from itertools import islice
+from typing import TYPE_CHECKING
 
 from quiesce._query.locations import OK, USAGE, Failed, path_of
 from quiesce.cli.command import MAX_LINES, Command, print_json, print_lines
-from quiesce.cli.finding import add_source, find_run
+from quiesce.cli.finding import StoredHistory, add_source, find_run
+
+if TYPE_CHECKING:
+    from quiesce.participants.histories.conversation import Conversation
 
 END_TURNS = 5  # shown at each end of a long rollout
 NO_END = 10**9
@@ -42,6 +46,9 @@ def _arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument(
         "--format", choices=["atif"], help="print the whole rollout in Harbor's trajectory format"
     )
+    parser.add_argument(
+        "--token-ids", action="store_true", help="add token ids and logprobs to --format atif"
+    )
 
 
 def _run(args: argparse.Namespace) -> int:
@@ -50,21 +57,20 @@ def _run(args: argparse.Namespace) -> int:
     # not need.
     from quiesce.cli.transcript import Screen, missing_calls_note, page, sections, summary
     from quiesce.fsm.ports.logs import counted
-    from quiesce.participants.histories.atif import trajectory
     from quiesce.participants.histories.conversation import conversation
 
     if args.format and (args.turns or args.html):
         raise Failed("--format atif prints the whole rollout. Remove --turns and --html.", USAGE)
+    if args.token_ids and not args.format:
+        raise Failed("--token-ids needs --format atif.", USAGE)
     file = None if args.html is None else path_of(args.html)
-    found = find_run(args, args.id)
+    found = find_run(args, args.id, with_rows=args.token_ids)
     readable = conversation(found.history)
     if note := missing_calls_note(found):
         readable["notes"] = [note]
     name, count = readable["rollout_id"], len(readable["turns"])
     if args.format:
-        if not count:
-            raise Failed(" ".join([f"{name} has no turn to export.", *readable["notes"]]))
-        print_json(trajectory(readable, found.history.agent or "agent", found.reward))
+        _print_atif(found, readable, with_tokens=args.token_ids)
         return OK
     wanted = args.turns or [range(NO_END)]
     turns = [number for number in range(1, count + 1) if any(number in some for some in wanted)]
@@ -90,6 +96,18 @@ def _run(args: argparse.Namespace) -> int:
         while some := list(islice(lines, MAX_LINES)):
             print_lines(some)
     return OK
+
+
+def _print_atif(found: StoredHistory, readable: Conversation, *, with_tokens: bool) -> None:
+    from quiesce.participants.histories.atif import token_metrics, trajectory
+
+    name = readable["rollout_id"]
+    if not readable["turns"]:
+        raise Failed(" ".join([f"{name} has no turn to export.", *readable["notes"]]))
+    captured = token_metrics(found.history) if with_tokens else {}
+    if with_tokens and not captured:
+        raise Failed(f"{name} has no captured tokens. Leave out --token-ids.")
+    print_json(trajectory(readable, found.history.agent or "agent", found.reward, captured))
 
 
 ROLLOUT = Command("rollout", "show one rollout as a conversation", _arguments, _run, signed=True)

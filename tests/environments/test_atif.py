@@ -4,12 +4,14 @@ import json
 
 import pytest
 
+from quiesce import Job
 from quiesce.cli import main
 from quiesce.participants.histories.atif import trajectory
 from quiesce.participants.histories.conversation import conversation
 from quiesce.rollouts import read
 from quiesce.testing import ToolCall
 from tests.environments.drill import drill
+from tests.jobs.model import Model
 from tests.released import HERE, unpack
 from tests.unit.participants.histories.sample_histories import played
 from tests.unit.participants.histories.test_atif import interleaved
@@ -52,6 +54,17 @@ def test_a_killed_job_exports_the_same_steps_as_an_undisturbed_one(tmp_path, cap
         steps[name] = [step.model_dump(exclude={"timestamp"}) for step in document.steps]
     assert steps["killed"] == steps["undisturbed"]
     assert [result.content for result in document.steps[2].observation.results] == ["b", "c"]
+
+
+async def test_a_jobs_tokens_are_exported_on_request(tmp_path, capsys):
+    with Model().running() as model:
+        async with Job(tmp_path, agent=echo, model=model.url) as job:
+            [[rollout]] = await job.play(1, [{}])
+    assert main(["rollout", str(tmp_path), rollout.id, "--format", "atif", "--token-ids"]) == 0
+    [tokens], metrics = rollout.trajectories, validated(capsys.readouterr().out).steps[-1].metrics
+    assert metrics.prompt_token_ids == list(tokens.prompt_ids)
+    assert metrics.completion_token_ids == list(tokens.completion_ids)
+    assert metrics.logprobs == list(tokens.logprobs)
 
 
 @pytest.mark.parametrize("stream", [False, True])

@@ -3,8 +3,9 @@
 import json
 
 import pytest
+from attrs import evolve
 
-from quiesce.participants.histories.atif import trajectory
+from quiesce.participants.histories.atif import token_metrics, trajectory
 from quiesce.participants.histories.conversation import conversation
 from tests.unit.participants.histories.sample_histories import history_of, model_call, says
 
@@ -55,6 +56,28 @@ def test_copied_context_and_orphaned_tool_results_are_marked():
     *_, copied, orphan, reply = steps()
     assert (copied["is_copied_context"], "is_copied_context" in reply) == (True, False)
     assert (orphan["source"], orphan["extra"]) == ("user", {"role": "tool"})
+
+
+def test_a_turn_has_the_tokens_of_its_first_choice_unless_they_are_missing():
+    row = {
+        "prompt_token_ids": [1, 2],
+        "prompt_lengths": [2],
+        "token_ids": [7, 8, 9],
+        "choice_lengths": [2, 1],
+        "logprobs": [-0.1, -0.2, -9999.0],
+        "nonfinite_at": [2],
+        "missing": "",
+    }
+    rows = [row, row | {"nonfinite_at": [0]}, row | {"missing": "token_ids"}]
+    journal = interleaved().journal
+    entries = tuple(evolve(entry, row=str(entry.number)) for entry in journal.entries)
+    history = evolve(
+        interleaved(),
+        journal=evolve(journal, entries=entries),
+        rows=dict(zip("123", rows, strict=True)),
+    )
+    ids = {"prompt_token_ids": [1, 2], "completion_token_ids": [7, 8]}
+    assert token_metrics(history) == {1: ids | {"logprobs": [-0.1, -0.2]}, 2: ids}
 
 
 @pytest.mark.parametrize("ids", [("c0",), ("c0", "c1"), (None, None)])
