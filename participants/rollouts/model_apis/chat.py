@@ -19,13 +19,15 @@ from quiesce.participants.rollouts.model_apis.content import (
 )
 
 IDS, META, PROMPT = "return_token_ids", "return_meta_info", "return_prompt_token_ids"
-ALL_OPTIONS = dict.fromkeys(("logprobs", IDS, META, PROMPT), True)
+VERSIONS = "return_weight_versions"
+ALL_OPTIONS = dict.fromkeys(("logprobs", IDS, META, PROMPT, VERSIONS), True)
 BROUGHT = {
     "logprobs": frozenset({"logprobs"}),
     "token_ids": frozenset({IDS}),
     "response_token_ids": frozenset({IDS}),
     "prompt_token_ids": frozenset({IDS, PROMPT}),
     "meta_info": frozenset({META}),
+    "weight_versions": frozenset({VERSIONS}),
 }
 # SGLang rejects the other id fields for streams. These make it send the ids in an extra last event.
 SGLEXT_OPTIONS = {name: f"return_{name}_in_sglext" for name in ("input_ids", "output_ids")}

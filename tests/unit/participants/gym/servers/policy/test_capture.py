@@ -189,7 +189,14 @@ def test_a_request_is_resent_without_the_fields_that_the_upstream_rejects(tmp_pa
     answers = policy.ask({"a": 1}, {"a": 2})
     assert [answer.status_code for answer in answers] == [200, 200]
     assert [sorted(asked) for asked in policy.upstream.asked] == [
-        ["a", "logprobs", "return_meta_info", "return_prompt_token_ids", "return_token_ids"],
+        [
+            "a",
+            "logprobs",
+            "return_meta_info",
+            "return_prompt_token_ids",
+            "return_token_ids",
+            "return_weight_versions",
+        ],
         ["a", "logprobs"],
         ["a", "logprobs"],  # The second request omits the rejected fields from the start.
     ]

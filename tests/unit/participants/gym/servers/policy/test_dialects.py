@@ -117,6 +117,18 @@ async def test_a_proxied_reply_has_the_same_nulls_and_events_as_a_direct_one(
     assert (row["token_ids"], row["logprobs"]) == (ids, [-0.5] * len(ids))
 
 
+@pytest.mark.parametrize("asked", [{}, STREAM])
+async def test_a_chat_has_the_weight_versions_that_vllm_reports(row_of, asked):
+    def model(asked):
+        reply = vllm(asked)
+        last, length = (reply[-2], 2) if asked.get("stream") else (reply, 1)
+        spans = [{"version": "5", "start": 0, "end": length}]
+        last["choices"][0]["weight_versions"] = asked.get("return_weight_versions") and spans
+        return reply
+
+    assert (await row_of(model, asked))["policy_version"] == 5
+
+
 @pytest.mark.parametrize(
     ("head", "when_asked", "none"),
     [
