@@ -218,7 +218,7 @@ test-vllm: .venv/test $(GYM_VENV)/ready .venv-vllm/ready ## Kill and restore a j
 # It needs no SGLang, but a parallel target must not install that while vLLM runs.
 test-weight-updates: .venv/test .venv-vllm/sglang ## Test updates and interrupted replies on real vLLM
 	QUIESCE_MODEL_SERVERS=vllm $(ON_LOOPBACK) $(BIN)/pytest tests/vllm/test_weight_updates.py \
-		tests/vllm/test_token_mode.py $(ARGS)
+		tests/vllm/test_token_mode.py tests/vllm/test_logprobs.py $(ARGS)
 
 bench-token-mode: .venv/test .venv-vllm/ready ## Measure tokens redone and CPU per token on real vLLM
 	$(ON_LOOPBACK) $(BIN)/python -m tests.vllm.token_costs

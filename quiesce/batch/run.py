@@ -31,6 +31,7 @@ from quiesce.jobs.archiving import Archive, ArchiveRetention
 from quiesce.jobs.cluster.settings import RayCluster
 from quiesce.jobs.errors import JobError
 from quiesce.jobs.model_check import ModelCheck
+from quiesce.jobs.replica_check import check_replicas
 from quiesce.jobs.runtime import Runtime, config_of, default_notices
 from quiesce.storage.folder.store import FolderStore
 
@@ -183,6 +184,7 @@ class BatchRun:
                 scanning.result()
             scan.pause()  # it would take half of the interpreter's time from the start-up
             self._check_folder()
+            await check_replicas(self._settings.models, self._settings.api_key())
             async with self._runtime:
                 await self._play(scan, scanning)
         finally:

@@ -8,6 +8,7 @@ import inspect
 import os
 from collections import deque
 from collections.abc import AsyncIterator, Callable, Iterable, Mapping, Sequence
+from functools import partial
 from pathlib import Path
 from types import TracebackType
 from typing import Any, Literal, Self
@@ -33,6 +34,7 @@ from quiesce.jobs.cluster.settings import RayCluster, cluster_of
 from quiesce.jobs.controllers import Steps
 from quiesce.jobs.growth import CheckpointWarning
 from quiesce.jobs.model_check import ModelCheck
+from quiesce.jobs.replica_check import check_replicas
 from quiesce.jobs.results import Group, Rollout
 from quiesce.jobs.runtime import Runtime, config_of, default_notices
 from quiesce.jobs.servers import server_specs
@@ -78,7 +80,7 @@ class Job:
         agent: A function of a task, async or blocking, that returns a reward or a result with
             `reward` in it. It runs in worker processes. A 'module:name', a `TerminalAgent`, a
             `CommandAgent` or a `VerifiersAgent` works too.
-        model: The base URL of the model server, as the agent calls it, or a list of several.
+        model: The base URL of the model server, as the agent calls it, or a list of replicas.
         trained_models: The models that you train, as the agent names them. `*` matches any text.
             Other models on that server, such as a judge, are not trained on. The default is all.
         sampling: Parameters such as `{"temperature": 1.0}`, which replace the agent's own in each
@@ -117,7 +119,7 @@ class Job:
 
     Raises:
         ValueError: An argument is wrong, or the agent or a tool cannot be sent to a worker.
-        JobError: On entering, a server could not start.
+        JobError: On entering, a server could not start, or those in `model` serve different models.
         SnapshotRejected: On entering, the snapshot is damaged or belongs to another kind of job.
     """
 
@@ -173,6 +175,7 @@ class Job:
             agent_options=agent_options, policy_options=policy_options, timeout_s=timeout_s,
             sampling=self._sampling,
         )  # fmt: skip
+        self._check_replicas = partial(check_replicas, model, api_key)
         cluster = cluster_of(cluster)
         if cluster and not cluster.shared_folder and agent_options.get("write_ahead"):
             raise ValueError(
@@ -471,6 +474,7 @@ class Job:
     @contextlib.asynccontextmanager
     async def _run(self) -> AsyncIterator[None]:
         """Start the servers, restore, and save periodically while the block runs."""
+        await self._check_replicas()
         async with self._runtime as runtime, contextlib.AsyncExitStack() as stack:
             stack.callback(self._note, "exit")
             archive = runtime.root / FOLDER if self._keep_rollouts else None

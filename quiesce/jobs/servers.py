@@ -99,14 +99,15 @@ class HostedApi(httpx.AsyncBaseTransport):
         await self._inner.aclose()
 
     def _add_key(self, request: httpx.Request) -> None:
-        """Add the API key in OpenAI's or Anthropic's header, unless the request has its own."""
+        """Add the API key, unless the request has its own.
+
+        Anthropic reads `x-api-key`, but vLLM reads only `authorization`, for Messages too.
+        """
         if self._api_key is None or _key_of(request) not in ("", NO_KEY):
             return
         if "x-api-key" in request.headers or "anthropic-version" in request.headers:
             request.headers["x-api-key"] = self._api_key
-            request.headers.pop("authorization", None)
-        else:
-            request.headers["authorization"] = f"Bearer {self._api_key}"
+        request.headers["authorization"] = f"Bearer {self._api_key}"
 
     def _warn_of_placeholder(self) -> None:
         if not self._has_warned_of_key:
@@ -274,8 +275,13 @@ def server_specs(
     # Each model server gets the same number of policy servers, and so the same load.
     policies = models * -(-workers // len(models))
     urls = {f"policy/{number}": url for number, url in enumerate(policies)}
-    token_mode = "off" if policy_options.get("tokens") == "given" else "auto"
-    policy_options = {"token_mode": token_mode, "sampling": sampling, **policy_options}
+    needs_tokens = policy_options.get("tokens") != "given"
+    policy_options = {
+        "token_mode": "auto" if needs_tokens else "off",
+        "check_logprobs": needs_tokens,
+        "sampling": sampling,
+        **policy_options,
+    }
     check_choice("token_mode", policy_options["token_mode"], generation.TokenMode)
     specs = []
     for name, url in urls.items():
@@ -302,7 +308,6 @@ def server_specs(
         for number in range(workers):
             specs.append(ServerSpec("resource", f"{TERMINAL}/{number}", builder))
             urls[f"{TERMINAL}/{number}"] = f"http://{TERMINAL}"
-    needs_tokens = policy_options.get("tokens") != "given"
     hosted = [name for name, tool in named.items() if tool.app is not None]
     outside = models + [tool.url for tool in named.values() if tool.url and tool.app is None]
     builder = dumps(

@@ -35,7 +35,7 @@ async def post(transport, **headers):
     [
         ({}, {"authorization": f"Bearer {KEY}"}),
         ({"authorization": "Bearer unused"}, {"authorization": f"Bearer {KEY}"}),
-        ({"x-api-key": "unused"}, {"x-api-key": KEY}),
+        ({"x-api-key": "unused"}, {"x-api-key": KEY, "authorization": f"Bearer {KEY}"}),
         ({"authorization": "Bearer mine"}, {"authorization": "Bearer mine"}),
     ],
 )

@@ -77,6 +77,7 @@ class Servers(contextlib.ExitStack):
             "reasoning": lambda: _vllm_with_reasoning(port),
             "worker0": lambda: _vllm_for_training(port),
             "worker1": lambda: _vllm_for_training(port),
+            "processed": lambda: _vllm_with_processed_logprobs(port, self._folder / "version0"),
             "router": lambda: _router(port, [self.url("worker0"), self.url("worker1")]),
             "litellm": lambda: _litellm(port, self.url("vllm"), self._folder / "litellm.yaml"),
             "sglang": lambda: _sglang(port, self._folder),
@@ -157,6 +158,13 @@ def _vllm_for_training(port: int) -> Program:
     plain = _vllm(port, CONTEXT_TOKENS)
     arguments = [*plain.arguments, "--enable-prefix-caching", "--enable-prompt-tokens-details"]
     return evolve(plain, arguments=arguments, env={**plain.env, "VLLM_SERVER_DEV_MODE": "1"})
+
+
+def _vllm_with_processed_logprobs(port: int, model: Path) -> Program:
+    """Return vLLM with the logprobs that it samples by. The caller has written its model."""
+    base = _vllm_for_training(port)
+    arguments = [*base.arguments, f"--model={model}", "--logprobs-mode=processed_logprobs"]
+    return evolve(base, arguments=arguments)
 
 
 def _vllm_with_reasoning(port: int) -> Program:

@@ -113,6 +113,14 @@ ROWS = (
               "(known | sampling_in(own))",
               "W90: a row has the parameters that were sent, and not the agent's",
               "tests/jobs/test_sampling.py::test_each_api_gets_the_parameters_that_it_has"),
+    Safeguard("participants/gym/servers/policy/logprobs_probe.py",
+              'owner not in ("vllm", "sglang")', "False",
+              "W91: the probe generates nothing on a hosted API",
+              "tests/unit/participants/gym/servers/policy/test_logprobs_probe.py"
+              "::test_nothing_is_generated_on_a_hosted_api_or_unasked"),
+    Safeguard("quiesce/jobs/replica_check.py", "one.names.isdisjoint(other.names)", "False",
+              "W92: servers with different models are refused",
+              "tests/jobs/test_replica_check.py::test_a_run_refuses_different_models"),
     Safeguard(f"{RUNS}/outages.py", " and not entry.is_other_host", "",
               "W79: the failure of a model on another host is no outage",
               "tests/unit/participants/replay/test_other_hosts.py"

@@ -1,26 +1,52 @@
-"""Decides with which parameters a call is sampled, and records them in its row (W90)."""
+"""Decides with which parameters a call is sampled, and records them in its row (W90, W91)."""
 
 from __future__ import annotations
 
+import asyncio
 import json
+import math
+from collections import defaultdict
 from collections.abc import Mapping
+
+from attrs import define, field
 
 from quiesce.fsm.ports.logs import logger
 from quiesce.fsm.ports.outcome import Refused
+from quiesce.fsm.running.timing import now_s
 from quiesce.participants.gym.protocol import wire
+from quiesce.participants.gym.servers.policy.logprobs_probe import IGNORED, ServerSampling, probe
 from quiesce.participants.gym.servers.policy.loop_request import LoopRequest
-from quiesce.participants.rollouts.sampling import Parameters, Sampling, checked_sampling
+from quiesce.participants.gym.servers.policy.tokens.interface import Send
+from quiesce.participants.gym.servers.policy.upstream import Upstream
+from quiesce.participants.rollouts.sampling import NEUTRAL, Parameters, Sampling, checked_sampling
 
 log = logger("quiesce.gym.policy")
+
+PROBE_TIMEOUT_S = 15.0
+PROBE_EVERY_S = 60.0  # while the probe finds nothing
+PROBE_UNREACHABLE_EVERY_S = 1.0
+_USUAL_DEFAULTS = ("temperature", "top_p", "top_k")  # what models set in generation_config.json
+_VLLM_FLAG = "Start vLLM with --logprobs-mode processed_logprobs"
+
+
+@define
+class _Probing:
+    """What is known of one model server, and when to probe it if that is nothing."""
+
+    found: ServerSampling | None = None
+    due_s: float = -math.inf
+    first_try: asyncio.Lock = field(factory=asyncio.Lock)
 
 
 class Sampler:
     """The sampling of one policy server. The arguments are those of `PolicyServer`."""
 
-    def __init__(self, name: str, sampling: Sampling | None) -> None:
+    def __init__(self, name: str, sampling: Sampling | None, *, check_logprobs: bool) -> None:
         self._name = name
         self._sampling = checked_sampling(sampling)
-        self._warned = set[str]()
+        self._checks_logprobs = check_logprobs
+        self._servers = defaultdict[Upstream, _Probing](_Probing)
+        self._warned = set[tuple[str, ...]]()
 
     def parameters_for(self, headers: Mapping[str, str]) -> Parameters:
         """Return the parameters to set in the call that has these headers. Raises Refused."""
@@ -31,20 +57,92 @@ class Sampler:
         except ValueError as error:
             raise Refused(wire.BAD_REQUEST, f"header {wire.SAMPLING} is invalid: {error}") from None
 
-    def columns(self, request: LoopRequest) -> dict[str, str]:
-        """Return the columns of a capture row that say how its tokens were sampled."""
-        return {"sampling": json.dumps(request.sampling), "logprobs_mode": ""}
+    async def probe_if_due(self, upstream: Upstream, send: Send) -> None:
+        """Find out how a model server samples, unless that is known. A failure is not raised.
 
-    def warn_of_unapplied(self, path: str, request: LoopRequest, wanted: Parameters) -> None:
-        """Warn once for each API that lacks some of the `wanted` parameters."""
-        if names := sorted(wanted.keys() - request.sampling.keys()):
+        Call it within a rollout's call. Then `send` has the agent's key, and a weight update waits
+        for the probe or aborts it.
+        """
+        server = self._servers[upstream]
+        if not self._checks_logprobs or server.found is not None:
+            return
+        async with server.first_try:  # Other calls wait only for the first answer.
+            if server.due_s == -math.inf:
+                await _probe(server, send)
+                return
+        if server.found is None and now_s() >= server.due_s:
+            server.due_s = now_s() + PROBE_EVERY_S
+            await _probe(server, send)
+
+    def forget(self, upstream: Upstream) -> None:
+        """Probe a lost model server again, because it may restart with other flags."""
+        server = self._servers[upstream]
+        if server.found is not None:
+            self._servers[upstream] = _Probing()
+
+    def known_of(self, upstream: Upstream) -> ServerSampling:
+        return self._servers[upstream].found or ServerSampling()
+
+    def columns(
+        self, request: LoopRequest, wanted: Parameters, server: ServerSampling
+    ) -> dict[str, str]:
+        """Return the columns that say how a call was sampled, and warn if that is not as it seems.
+
+        `wanted` has the parameters that were to be set in the request.
+        """
+        defaults = server.defaults
+        if server.mode and request.format.sampling_field:
+            defaults = NEUTRAL  # The generate routes ignore the model's generation_config.json.
+        parameters = {**(defaults or {}), **request.sampling}
+        if names := [name for name in wanted if parameters.get(name) != wanted[name]]:
             self._warn_once(
-                request.format.name,
-                f"The job cannot set {', '.join(names)} in calls to {path}, because it knows no "
-                "such field in that API. Set them as defaults of the model server.",
+                ("unapplied", request.format.name),
+                f"Cannot set {', '.join(names)} in the API that the agent calls "
+                f"({request.format.path or 'an unknown one'}). Set that on the model server.",
             )
+        self._check_logprobs(parameters, server)
+        return {"sampling": json.dumps(parameters), "logprobs_mode": server.mode}
 
-    def _warn_once(self, topic: str, message: str) -> None:
+    def _check_logprobs(self, parameters: Parameters, server: ServerSampling) -> None:
+        """Warn if the logprobs are not of the distribution that these parameters sample from."""
+        if server.mode == "logits":
+            self._warn_once(
+                ("logits",), f"The model server reports logits instead of logprobs. {_VLLM_FLAG}."
+            )
+        if parameters.get("temperature") == 0:  # Greedy calls are for evaluation.
+            return
+        ignored = IGNORED.get(server.mode, ())
+        used = [name for name in ignored if parameters.get(name, NEUTRAL[name]) != NEUTRAL[name]]
+        unknown = [name for name in _USUAL_DEFAULTS if name in ignored and name not in parameters]
+        if not (names := used or unknown):
+            return
+        if used:
+            values = {name: parameters[name] for name in used}
+            cause = f"Tokens are sampled with {values}"
+        else:
+            cause = f"The model's generation_config.json may set {', '.join(unknown)}"
+        neutral = {name: NEUTRAL[name] for name in names}
+        self._warn_once(
+            ("logprobs", *names),
+            f"{cause}, which the model server's logprobs do not reflect. The logprobs in the rows "
+            "are then not those that the tokens were sampled with. "
+            + (f"{_VLLM_FLAG}, or give" if server.mode == "raw" else "Give")
+            + f" the job sampling={neutral}.",
+        )
+
+    def _warn_once(self, topic: tuple[str, ...], message: str) -> None:
         if topic not in self._warned:
             self._warned.add(topic)
             log.warning("%s: %s", self._name, message)
+
+
+async def _probe(server: _Probing, send: Send) -> None:
+    pause_s = PROBE_EVERY_S
+    try:
+        async with asyncio.timeout(PROBE_TIMEOUT_S):
+            server.found = await probe(send)
+    except Refused:
+        pause_s = PROBE_UNREACHABLE_EVERY_S
+    except Exception:  # The transport may be user code.
+        log.debug("Could not find out which logprobs a model server reports.", exc_info=True)
+    server.due_s = now_s() + pause_s

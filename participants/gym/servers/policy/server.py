@@ -122,6 +122,9 @@ class PolicyServer(Part[CallLedger]):
         trained_models: The models whose calls are turns. The default is all. Calls to others are
             forwarded unchanged, and their tokens are not captured.
         sampling: Parameters that replace the agent's own in each call to a trained model.
+        check_logprobs: Whether to find out which logprobs vLLM or SGLang reports, by generating
+            three tokens. Rows then record that, and logprobs that ignore the sampling cause a
+            warning.
         inner: An httpx transport to use instead of the network.
     """
 
@@ -145,13 +148,14 @@ class PolicyServer(Part[CallLedger]):
         keep_fields: Iterable[str] = (),
         trained_models: ModelNames = None,
         sampling: Sampling | None = None,
+        check_logprobs: bool = False,
         inner: httpx.AsyncBaseTransport | None = None,
     ) -> None:
         check_choice("tokens", tokens, Tokens)
         check_choice("token_mode", token_mode, TokenMode)
         self.name = name
         self._trained = TrainedModels.of(trained_models)
-        self._sampler = Sampler(name, sampling)
+        self._sampler = Sampler(name, sampling, check_logprobs=check_logprobs)
         self._first_models: set[str] = set()  # at most two
         self._capture = Capture(name, sink, tokens=tokens, keep_fields=keep_fields)
         self._generator = TokenGenerator(
@@ -508,6 +512,7 @@ class PolicyServer(Part[CallLedger]):
             model_reply = await self._generate(
                 caller, ledger, call, request, loop_request, replica=replica, version=version
             )
+            server = self._sampler.known_of(self._replicas.upstreams[replica])
         if isinstance(model_reply, TokenReply):
             row = self._capture.row_of_tokens(loop_request, model_reply.reply, model_reply.output)
             row = {**row, **model_reply.columns}
@@ -532,8 +537,7 @@ class PolicyServer(Part[CallLedger]):
         last = self._updates.current() if last is None else last
         if isinstance(model_reply, ModelReply) and last != version:
             row = await self._capture.row(loop_request, model_reply, CallVersions(version, last))
-        self._sampler.warn_of_unapplied(request.scope["path"], loop_request, sampling)
-        columns = self._sampler.columns(loop_request)
+        columns = self._sampler.columns(loop_request, sampling, server)
         row = {"incarnation": caller.run.incarnation, **row, **columns}
         store = partial(ledger.prompts.store, previous=after_row)
         await self._capture.put(call.row, row, store)
@@ -635,6 +639,8 @@ class PolicyServer(Part[CallLedger]):
         )  # fmt: skip
         try:
             async with self._freezer.thawed() if evaluating else contextlib.nullcontext():
+                if loop_request.is_trained and generates(request.scope):
+                    await self._sampler.probe_if_due(attempt.upstream, attempt.send)
                 timer.run_if(True)
                 try:
                     if not loop_request.is_trained:
@@ -646,6 +652,7 @@ class PolicyServer(Part[CallLedger]):
         except Refused as refusal:
             if refusal.code != wire.UNREACHABLE:
                 raise
+            self._sampler.forget(attempt.upstream)
             may_continue = generates(request.scope) and (
                 self._generator.is_on or attempt.has_prefix
             )

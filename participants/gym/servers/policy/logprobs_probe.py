@@ -1,0 +1,102 @@
+"""Finds out which logprobs a model server reports, and how it samples by default (W91)."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Mapping
+from typing import Any, Literal
+
+from attrs import frozen
+
+from quiesce.fsm.ports.outcome import Refused
+from quiesce.participants.gym.protocol import wire
+from quiesce.participants.gym.servers.policy.tokens.interface import Send
+from quiesce.participants.rollouts.json_values import finite, json_of, mapping, mappings
+from quiesce.participants.rollouts.sampling import NEUTRAL, Parameters, sampling_in
+
+LogprobsMode = Literal["processed", "temperature", "raw", "logits", ""]
+# For each mode, the sampling parameters that its logprobs do not reflect.
+IGNORED: Mapping[LogprobsMode, tuple[str, ...]] = {
+    "processed": (),
+    "temperature": ("top_p", "top_k", "min_p"),
+    "raw": tuple(NEUTRAL),
+}
+PROMPT = "A random word:"  # No model is sure of the next token.
+ZERO = 1e-3  # A logprob that is closer to 0 is that of a certain token.
+NOISE = 0.2  # Equal requests may get logprobs that differ by this much.
+
+
+@frozen
+class ServerSampling:
+    """How a model server samples.
+
+    Attributes:
+        mode: Which logprobs it reports, or "" if that is unknown.
+        defaults: The parameters for a request that sets none, or None if they are unknown.
+    """
+
+    mode: LogprobsMode = ""
+    defaults: Parameters | None = None
+
+
+async def probe(send: Send) -> ServerSampling | None:
+    """Generate three tokens on vLLM or SGLang, and none on other servers, which may bill them.
+
+    Returns None if a later try may find out more. Raises Refused if the server is not up.
+    """
+    listed = await _json(send, "/v1/models")
+    model = next(iter(mappings(listed.get("data"))), {})
+    owner = model.get("owned_by") if model.get("max_model_len") else None
+    if owner not in ("vllm", "sglang"):
+        return ServerSampling() if model else None
+    if (plain := await _best_logprob(send, model.get("id"))) is None:
+        return None
+    truncated = await _best_logprob(send, model.get("id"), top_k=1)
+    hot = await _best_logprob(send, model.get("id"), temperature=2)
+    if truncated is None or hot is None:
+        return None
+    return ServerSampling(_mode(plain, truncated, hot), await _defaults(send, owner))
+
+
+def _mode(plain: float, truncated: float, hot: float) -> LogprobsMode:
+    """Tell the mode from the best token's logprob, and the same with top_k 1 and temperature 2."""
+    if plain > ZERO:
+        return "logits"
+    if plain > -ZERO:
+        return ""
+    if abs(truncated) < ZERO:
+        return "processed"
+    return "temperature" if abs(hot - plain) > NOISE else "raw"
+
+
+async def _best_logprob(send: Send, model: object, **sampling: float) -> float | None:
+    """Return the logprob of the most probable token after `PROMPT`, if the server gives one."""
+    request = {
+        "model": model,
+        "prompt": PROMPT,
+        "max_tokens": 1,
+        "logprobs": 1,
+        "return_tokens_as_token_ids": True,  # Two tokens with the same text would share a key.
+    }
+    reply = await _json(send, "/v1/completions", {**request, **NEUTRAL, **sampling})
+    choice = next(iter(mappings(reply.get("choices"))), {})
+    best = next(iter(mappings(mapping(choice.get("logprobs")).get("top_logprobs"))), {})
+    return max((value for value in map(finite, best.values()) if value is not None), default=None)
+
+
+async def _defaults(send: Send, owner: object) -> Parameters | None:
+    """Return the default parameters, which may come from the model's generation_config.json."""
+    if owner == "sglang":
+        is_neutral = (await _json(send, "/server_info")).get("sampling_defaults") == "openai"
+        return NEUTRAL if is_neutral else None
+    chat = {"messages": [{"role": "user", "content": PROMPT}]}
+    rendered = (await _json(send, "/v1/chat/completions/render", chat)).get("sampling_params")
+    return None if rendered is None else {**NEUTRAL, **sampling_in(rendered)}
+
+
+async def _json(send: Send, path: str, body: object = None) -> Mapping[str, Any]:
+    """Return the JSON object of a route, or an empty one if the server rejects the request."""
+    response = await send(path, None if body is None else json.dumps(body).encode())
+    if response.status_code in (502, 503):
+        raise Refused(wire.UNREACHABLE, f"The model server is not ready for {path}.")
+    return mapping(json_of(response.content)) if response.is_success else {}

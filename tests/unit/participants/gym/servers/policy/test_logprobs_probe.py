@@ -1,0 +1,150 @@
+"""A policy server finds out which logprobs its model server reports (W91)."""
+
+import asyncio
+import json
+import math
+
+import pytest
+from starlette.requests import Request
+from starlette.responses import JSONResponse, Response
+
+from quiesce.participants.gym.servers.policy import sampler
+from quiesce.participants.rollouts.sampling import NEUTRAL
+from tests.gym_world import GymHarness
+
+LOGITS = [3.0, 2.0, 1.0, 0.0]
+CHAT, COMPLETIONS, MODELS = "/v1/chat/completions", "/v1/completions", "/v1/models"
+
+
+class Server:
+    """A model server with four tokens. `odd` has the responses that replace those of some paths."""
+
+    def __init__(self, mode, owner="vllm", defaults=None, odd=None):
+        self.mode = mode
+        self.owner = owner
+        self.defaults = defaults
+        self.odd = odd or {}
+        self.paths = []
+
+    def best_logprob(self, body):
+        temperature = body["temperature"] if self.mode in ("processed", "temperature") else 1
+        kept = 1 if self.mode == "processed" and body["top_k"] == 1 else len(LOGITS)
+        total = sum(math.exp(logit / temperature) for logit in LOGITS[:kept])
+        return LOGITS[0] / temperature - (0 if self.mode == "logits" else math.log(total))
+
+    async def respond(self, request):
+        path = request.url.path
+        if path in self.odd:
+            return self.odd[path]
+        if path == MODELS:
+            model = {"id": "policy", "owned_by": self.owner, "max_model_len": 99}
+            return JSONResponse({"data": [model]})
+        if path == COMPLETIONS:
+            best = {"token_id:0": self.best_logprob(await request.json())}
+            return JSONResponse({"choices": [{"logprobs": {"top_logprobs": [best]}}]})
+        if path == CHAT:
+            choice = {"token_ids": [7], "logprobs": {"content": [{"logprob": -0.5}]}}
+            return JSONResponse({"choices": [choice]})
+        if self.defaults is None:
+            return Response(status_code=404)
+        return JSONResponse({"sampling_params": self.defaults, "sampling_defaults": "openai"})
+
+    async def app(self, scope, receive, send):
+        self.paths.append(scope["path"])
+        response = await self.respond(Request(scope, receive))
+        await response(scope, receive, send)
+
+
+def world_of(root, server, **policy):
+    async def loop(_, http):
+        for _ in range(2):
+            body = {"model": "policy", "messages": [{"role": "user", "content": "Hi"}]}
+            (await http.post(f"http://policy{CHAT}", json=body)).raise_for_status()
+        return {"reward": 1.0}
+
+    return GymHarness(root, loop, server, policy={"check_logprobs": True, **policy})
+
+
+def modes(world):
+    return [row["logprobs_mode"] for row in world.sink.rows.values()]
+
+
+@pytest.mark.parametrize(
+    ("server", "sampling", "warning"),
+    [
+        (("processed", "vllm", {"top_k": 20}), {"temperature": 0.5}, None),
+        (("raw", "vllm", {}), {}, None),
+        (("raw", "vllm", {}), {"temperature": 0.5}, "'temperature': 0.5"),
+        (("raw", "vllm", {"top_k": 20}), {}, "'top_k': 20"),
+        (("raw", "vllm", {"top_k": 20}), {"top_k": 0}, None),
+        (("raw", "vllm", {"top_k": 20}), {"temperature": 0}, None),
+        (("raw", "vllm", None), {"temperature": 1}, "generation_config.json"),
+        (("raw", "vllm", None), {"temperature": 1, "top_p": 1, "top_k": 0}, None),
+        (("temperature", "sglang", {}), {"temperature": 0.5}, None),
+        (("temperature", "sglang", {}), {"top_p": 0.9}, "'top_p': 0.9"),
+        (("temperature", "sglang", None), {}, "generation_config.json"),
+        (("logits", "vllm", {}), {}, "logits"),
+    ],
+)
+async def test_the_mode_is_recorded_and_a_mismatch_warns_once(
+    tmp_path, caplog, server, sampling, warning
+):
+    server = Server(*server)
+    world = world_of(tmp_path, server, sampling=sampling)
+    await asyncio.gather(world.run("p0_g0"), world.run("p0_g1"))
+    assert modes(world) == [server.mode] * 4
+    assert server.paths.count(COMPLETIONS) == 3
+    assert [warning in message for message in caplog.messages] == [True] * bool(warning)
+
+
+async def test_a_row_has_the_servers_defaults_and_none_of_the_probes_tokens(tmp_path):
+    server = Server("processed", defaults={"temperature": 0.6, "top_k": 20})
+    world = world_of(tmp_path, server, sampling={"temperature": 0.9})
+    assert (await world.run()).turns == len(world.sink.rows) == 2
+    for row in world.sink.rows.values():
+        assert json.loads(row["sampling"]) == NEUTRAL | {"temperature": 0.9, "top_k": 20}
+        assert list(row["token_ids"]) == [7]
+
+
+@pytest.mark.parametrize(
+    ("owner", "policy", "paths"),
+    [
+        ("openai", {}, [MODELS]),
+        ("vllm", {"check_logprobs": False}, []),
+        ("vllm", {"trained_models": "another"}, []),
+    ],
+)
+async def test_nothing_is_generated_on_a_hosted_api_or_unasked(tmp_path, owner, policy, paths):
+    server = Server("raw", owner)
+    await world_of(tmp_path, server, **policy).run()
+    assert server.paths == [*paths, CHAT, CHAT]
+
+
+async def hang(*_):
+    await asyncio.Event().wait()
+
+
+@pytest.mark.parametrize("path", [MODELS, COMPLETIONS])
+@pytest.mark.parametrize(
+    "response",
+    [
+        Response(status_code=401),
+        Response(status_code=500),
+        Response(status_code=503),
+        Response("<html>"),
+        JSONResponse({"data": 3, "choices": [{"logprobs": {"top_logprobs": [{"a": None}]}}]}),
+        hang,
+    ],
+)
+async def test_a_failed_probe_costs_no_call_and_is_repeated(tmp_path, monkeypatch, path, response):
+    for name in ("PROBE_EVERY_S", "PROBE_UNREACHABLE_EVERY_S"):
+        monkeypatch.setattr(sampler, name, 0.0)
+    server = Server("processed", odd={path: response})
+    world = world_of(tmp_path, server)
+    with monkeypatch.context() as patch:
+        if response is hang:
+            patch.setattr(sampler, "PROBE_TIMEOUT_S", 0.01)
+        await world.run("p0_g0")
+    server.odd.clear()
+    await world.run("p0_g1")
+    assert modes(world) == ["", "", "processed", "processed"]
