@@ -201,7 +201,7 @@ test-trl: .venv-trl/ready ## Kill and restore trl's GRPO trainer; SHORT=1 omits 
 		.venv-trl/bin/python -m tests.trl $(if $(SHORT),--short) $(ARGS)
 
 # Prints the table of docs/guide/trainers.md. SHORT=1 omits one kill, and the runs without quiesce.
-TRAINERS ?= tinker tinker_async skyrl verl
+TRAINERS ?= tinker tinker_async skyrl verl verl_job
 TRAINER_ENV = .venv-$(if $(filter skyrl,$1),skyrl,trainers)
 test-trainers: $(foreach t,$(TRAINERS),$(call TRAINER_ENV,$t)/ready) ## Kill and restore tinker-cookbook, SkyRL and verl, without GPUs
 	@echo "| Trainer | Killed while | Turns redone | Tokens redone | Seconds to first new turn |"

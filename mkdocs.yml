@@ -87,6 +87,7 @@ nav:
           - guide/terminal-tasks.md
       - Keep your trainer's loop:
           - guide/local-rollouts.md
+          - guide/verl.md
           - guide/trainers.md
           - guide/trl.md
       - Work with saved rollouts:

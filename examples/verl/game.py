@@ -45,5 +45,9 @@ def game(index: int) -> dict[str, Any]:
         "data_source": "cards",
         "prompt": [{"role": "user", "content": rules}],
         "reward_model": {"ground_truth": TARGET},
-        "extra_info": {"index": index, "tools_kwargs": {"play": {"seed": index}}},
+        "extra_info": {
+            "index": index,
+            "cards": TURNS - 1,
+            "tools_kwargs": {"play": {"seed": index}},
+        },
     }

@@ -10,16 +10,16 @@ import json
 import sys
 from pathlib import Path
 
-from game import TURNS, game
+from game import game
 from hydra import compose, initialize_config_module
 from verl.trainer import main_ppo
 
-HERE = Path(__file__).resolve().parent
 GAMES = 12
 QUIESCE = [
-    "+actor_rollout_ref.rollout.agent.agent_loop_manager_class=rollouts.Manager",
-    f"actor_rollout_ref.rollout.agent.agent_loop_config_path={HERE}/loops.yaml",
-    "actor_rollout_ref.rollout.agent.default_agent_loop=saved_tool_agent",
+    "+actor_rollout_ref.rollout.agent.agent_loop_manager_class=quiesce.verl.JobManager",
+    "+quiesce.agent=agent:play",
+    "+quiesce.tools.table=agent:table",
+    "+quiesce.failed_reward=-2",
 ]
 JOB = [
     "algorithm.adv_estimator=grpo",
@@ -34,9 +34,6 @@ JOB = [
     "actor_rollout_ref.rollout.tensor_model_parallel_size=1",
     "actor_rollout_ref.rollout.checkpoint_engine.backend=nccl",
     "actor_rollout_ref.rollout.agent.num_workers=2",
-    f"actor_rollout_ref.rollout.multi_turn.tool_config_path={HERE}/tools.yaml",
-    f"actor_rollout_ref.rollout.multi_turn.max_assistant_turns={TURNS}",
-    f"reward.custom_reward_function.path={HERE}/game.py",
     "trainer.v1.trainer_mode=separate_async",
     "trainer.v1.separate_async.parameter_sync_step=1",
     "trainer.n_gpus_per_node=1",
@@ -55,9 +52,9 @@ def main(folder: Path, model: str, *overrides: str) -> None:
         path.write_text("".join(json.dumps(game(index)) + "\n" for index in indexes))
         settings.append(f"data.{split}_files={path}")
     with initialize_config_module("verl.trainer.config", version_base=None):
-        config = compose("ppo_trainer", [*JOB, *QUIESCE, *settings, *overrides])
+        config = compose("ppo_trainer", [*JOB, *settings, *overrides])
     main_ppo.main(config)
 
 
 if __name__ == "__main__":
-    main(Path(sys.argv[1]).resolve(), *sys.argv[2:])
+    main(Path(sys.argv[1]).resolve(), sys.argv[2], *QUIESCE, *sys.argv[3:])

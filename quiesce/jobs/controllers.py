@@ -50,17 +50,19 @@ _KINDS = {"steps": "job.play()", "versions": "job.stream()", "task_file_drawn": 
 
 @frozen
 class SideBatch:
-    """The saved record of one call to `Job.evaluate` or `Job.fork`.
+    """The saved record of one call to `Job.evaluate` or `Job.fork`, or of a submitted group.
 
     Attributes:
         name: It is the same when the trainer repeats the call after a crash.
         newest_version: The newest weights that its rollouts may have used.
+        is_submitted: Whether the trainer trains on it, and so says when to forget it.
     """
 
     name: str
     step: int
     newest_version: int
     rollouts: tuple[str, ...]
+    is_submitted: bool = False
 
 
 @frozen
@@ -277,6 +279,14 @@ class Steps(StepRollouts):
         await self._redraw(self.rl.groups_of_other_size(), "group_size")
         await self._redraw(await self.rl.groups_of_other_models(), "trained_models")
         await self._redraw(self.rl.groups_of_other_sampling(), "sampling")
+
+    async def saved(self, step: int) -> None:
+        """Release the steps up to this checkpoint. A trainer that submits its groups has none."""
+        if self.rl.replay.claims:
+            await super().saved(step)
+        else:
+            async with self.rl.mutation("draw") as permit:
+                self.rl.ledger.begin(permit, step)
 
     async def _redraw(self, groups: Sequence[str], option: str) -> None:
         if groups:

@@ -518,6 +518,14 @@ class Job:
         # A trainer that never calls `new_weights` may load this step's weights at any time.
         self._running.side_rollouts.advance(step, None if self._has_sent_weights else step)
 
+    def _submitted_groups(self, step: int) -> SideRollouts:
+        """Move on to `step`, for a trainer that submits its groups instead of playing steps."""
+        side_rollouts = self._check_running().side_rollouts
+        self._step = step
+        self._checkpoint_warning.check(step - self._checkpoints[-1])
+        side_rollouts.advance(step, None)
+        return side_rollouts
+
     @property
     def _is_running(self) -> bool:
         return self._state in ("running", "updating")

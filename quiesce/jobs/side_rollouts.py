@@ -1,7 +1,8 @@
 """Evaluations and forks: rollouts that play on a job's servers, and belong to no training step.
 
 They are in the ledger, so snapshots save them. After a restore they wait until the trainer makes
-the same call again (O5).
+the same call again (O5). A trainer that composes its batches itself, as verl does, submits its
+groups here too.
 """
 
 from __future__ import annotations
@@ -65,11 +66,14 @@ class SideRollouts:
         self._calls = Counter[str]()  # equal calls at this step, by the digest of their arguments
         self._playing: dict[str, asyncio.Task[None]] = {}  # by the name of the batch
         self._releases: set[asyncio.Task[None]] = set()
+        self._advanced = ChangeNotifier()
 
     async def start(self, step: int) -> None:
         """Continue from the checkpoint of `step`, without what later weights have sampled."""
         self._step = self._version = step
         for batch in list(self._rl.side_batches.values()):
+            if batch.is_submitted:
+                continue
             # If an equal call had returned, the trainer may or may not repeat it. These rollouts
             # could then go to the call for another model.
             call, number = batch.name.rsplit(".", 1)
@@ -90,8 +94,9 @@ class SideRollouts:
         for name, batch in batches.items():
             if name in self._playing:
                 batches[name] = evolve(batch, newest_version=max(version, batch.newest_version))
-            elif batch.step < step:
+            elif batch.step < step and not batch.is_submitted:
                 self._release_soon(name)
+        self._advanced.notify()
 
     def keep_all(self) -> None:
         """Keep the rollouts of cancelled calls too, because the job's end has cancelled those."""
@@ -123,6 +128,38 @@ class SideRollouts:
         if raises:
             _raise_failures(groups, members)
         return groups
+
+    async def submit(self, name: str, task: Task, samples: int, sampling: Parameters) -> Group:
+        """Play or continue the training group with this name, which stays until `forget`.
+
+        After a restore, it first waits until training has caught up with the weights that it has
+        used. Failed rollouts are returned.
+        """
+        batches = self._rl.side_batches
+        while name in batches and batches[name].newest_version > self._version:
+            await self._advanced.next_event().wait()
+        members = [
+            SideTask("a task of the trainer", with_generation(task, sample), sampling=sampling)
+            for sample in range(samples)
+        ]
+        new = SideBatch(name, self._step, self._version, (), is_submitted=True)
+        rows = await self._play_batch(new, members, new_rollout_id, {}, raises=False)
+        self._rl.model_check.check_step(rows)
+        return [Rollout.of(row, task) for row in rows]
+
+    def first_step(self, name: str) -> int:
+        """Return the step in which the group with this name began, or begins now."""
+        batch = self._rl.side_batches.get(name)
+        return self._step if batch is None else min(batch.step, self._step)
+
+    async def forget(self, up_to_step: int | None, keep: Collection[str]) -> None:
+        """Remove the submitted groups that began by this step, or all, apart from `keep`."""
+        names = [
+            name
+            for name, batch in self._rl.side_batches.items()
+            if batch.is_submitted and (up_to_step is None or batch.step <= up_to_step)
+        ]
+        await self._release(*(name for name in names if name not in keep))
 
     async def fork(
         self,
@@ -179,11 +216,35 @@ class SideRollouts:
         self._calls[call] += 1
         while (name := f"{call}.{self._calls[call]}") in self._playing:
             self._calls[call] += 1
+        new = SideBatch(name, self._step, self._version, ())
+        try:
+            rows = await self._play_batch(new, members, new_id, shared, raises=raises)
+        except SetupError:
+            self._calls[call] -= 1  # The next equal call continues these rollouts.
+            raise
+        except BaseException:
+            self._release_soon(name)
+            raise
+        await self._release(name)
+        return rows
+
+    async def _play_batch(
+        self,
+        new: SideBatch,
+        members: Sequence[SideTask],
+        new_id: Callable[[], str],
+        shared: Mapping[str, Row],
+        *,
+        raises: bool,
+    ) -> list[Row]:
+        """Play the batch `new`, or continue the saved one of its name, and return its rows."""
+        rl = self._rl
+        name = new.name
         if pause := enclosing_pause():
             members = [evolve(member, during_pause=pause_id(pause)) for member in members]
-        batch = rl.side_batches.get(name) or SideBatch(name, self._step, self._version, ())
+        batch = rl.side_batches.get(name, new)
         ids = [old if self._is_open(old) else new_id() for old in batch.rollouts]
-        if ids:
+        if ids and not batch.is_submitted:
             log.info("Continuing the saved rollouts of an evaluation or a fork.")
         batch = evolve(batch, rollouts=tuple(ids or (new_id() for _ in members)))
         rl.side_batches[name] = batch
@@ -198,15 +259,8 @@ class SideRollouts:
             if not all(map(self._is_open, batch.rollouts)):
                 raise JobError(pump.last_refusal or "The job was restored. Repeat the call.")
             rows = await rl._training_rows(batch.rollouts)
-        except SetupError:
-            self._calls[call] -= 1  # The next equal call continues these rollouts.
-            raise
-        except BaseException:
-            self._release_soon(name)
-            raise
         finally:
             del self._playing[name]
-        await self._release(name)
         return [_without_group(rows[key]) for key in batch.rollouts]
 
     async def _run(self, pump: JobPump, ids: Sequence[str], shared: Mapping[str, Row]) -> None:
@@ -236,23 +290,25 @@ class SideRollouts:
         self._releases.add(task)
         task.add_done_callback(self._releases.discard)
 
-    async def _release(self, name: str) -> None:
-        """Remove a batch's rollouts from the ledger, the servers and the data plane."""
+    async def _release(self, *names: str) -> None:
+        """Remove these batches' rollouts from the ledger, the servers and the data plane."""
         rl = self._rl
         async with rl.mutation("drop") as permit:
             keys = await capture_keys(rl.plane)
-            if (batch := rl.side_batches.pop(name, None)) is None:
+            batches = [rl.side_batches.pop(name) for name in names if name in rl.side_batches]
+            ids = tuple(rollout_id for batch in batches for rollout_id in batch.rollouts)
+            if not ids:
                 return
-            rows = keys_by_rollout(keys, batch.rollouts)
-            gate = rl._gate_of(batch.rollouts[0])
-            for rollout_id in batch.rollouts:
+            rows = keys_by_rollout(keys, ids)
+            gate = rl._gate_of(ids[0])
+            for rollout_id in ids:
                 rl.side_tasks.pop(rollout_id, None)
                 rl.forks.points.pop(rollout_id, None)
                 if self._is_open(rollout_id):
                     rl.ledger.drop(permit, rollout_id, "", rows)
         await gate.wait_open()
         with contextlib.suppress(Refused):  # That server merely keeps its sessions for longer.
-            await call_gym(rl.gym.retire(batch.rollouts, RETIRE_TIMEOUT_S, rl.incarnation))
+            await call_gym(rl.gym.retire(ids, RETIRE_TIMEOUT_S, rl.incarnation))
         await rl.tend()
 
 

@@ -3,7 +3,8 @@
     python -m tests.trainers.drill NAME [--short] [--keep FOLDER]
 
 The module in_NAME in this folder has `live(probe)`, which runs one attempt of the example on the
-stand-in model. Every batch of the killed run must equal that of an uninterrupted run.
+stand-in model. Every batch of the killed run must equal that of an uninterrupted run. A module
+that cannot run without quiesce has a `drill` of its own instead.
 """
 
 import argparse
@@ -79,13 +80,17 @@ def redone(*lives):
     return len(again), sum(told["tokens"] for told in again), seconds
 
 
-def check(whole, lives):
+def check_batches(whole, lives):
     expected = {told["step"]: told["rows"] for told in of("learns", whole)}
     assert list(expected) == list(range(1, STEPS + 1))
-    assert all(len(rows) == GROUPS * SIBLINGS for rows in expected.values())
     assert {told["step"] for told in of("learns", *lives)} == set(expected)
     for told in of("learns", *lives):
         assert told["rows"] == expected[told["step"]], f"the batch of step {told['step']} differs"
+
+
+def check(whole, lives):
+    check_batches(whole, lives)
+    assert all(len(told["rows"]) == GROUPS * SIBLINGS for told in of("learns", whole))
     for life in lives:
         # A rollout may have been saved between its model call and its environment step.
         moves, turns = len(of("move", life)), len(of("turn", life))
@@ -98,6 +103,14 @@ def check(whole, lives):
         assert not lost, f"finished turns were generated again: {lost}"
         newest |= dict(turns)
     assert of("move", whole), "no move was observed"
+
+
+def check_no_warnings(folder):
+    said = (folder / "log.txt").read_text(errors="replace")
+    warnings = re.findall(
+        ".*(?:starts over|Stopped waiting|are not saved|are not used|was recorded).*", said
+    )
+    assert not warnings, warnings
 
 
 def check_bypass_is_reported(live, folder):
@@ -123,24 +136,26 @@ def imported(name):
 def drill(name, folder, *, short):
     module = imported(name)
     kills = [kill for kill in KILLS if not (short and kill[0] == "checkpointing")]
+    if hasattr(module, "drill"):
+        return module.drill(folder, kills, short=short)
     # The reference run has no kills and no quiesce, which also shows that recording has no effect.
     (whole,) = run(module.live, folder / "whole", [None], quiesce=False)
     runs = {"quiesce": run(module.live, folder / "quiesce", [*kills, None], quiesce=True)}
     check(whole, runs["quiesce"])
-    said = (folder / "quiesce" / "log.txt").read_text(errors="replace")
-    warnings = re.findall(
-        ".*(?:starts over|Stopped waiting|are not saved|are not used|was recorded).*", said
-    )
-    assert not warnings, warnings
+    check_no_warnings(folder / "quiesce")
     if not short:
         runs["alone"] = run(module.live, folder / "alone", [*kills, None], quiesce=False)
         check_bypass_is_reported(module.live, folder / "bypassed")
     if hasattr(module, "check_glue"):
         asyncio.run(module.check_glue(folder / "glue"))
+    return print_costs(module.TITLE, kills, runs.values())
+
+
+def print_costs(title, kills, runs):
     for number, (doing, step) in enumerate(kills):
-        costs = [redone(*lives[: number + 2]) for lives in runs.values()]
+        costs = [redone(*lives[: number + 2]) for lives in runs]
         cells = (" / ".join(map(str, figures)) for figures in zip(*costs, strict=True))
-        print("|", " | ".join([module.TITLE, f"{doing}, step {step}", *cells]), "|", flush=True)
+        print("|", " | ".join([title, f"{doing}, step {step}", *cells]), "|", flush=True)
 
 
 def main():

@@ -1,54 +1,27 @@
-"""examples/verl on verl's own `main_ppo`, with stand-ins for its groups of GPU workers."""
+"""verl's own agent loop under the glue of examples/verl."""
 
-import copy
 import os
 import signal
-import sys
 import traceback
-from functools import cached_property
-from importlib.metadata import version
-from pathlib import Path
 from types import SimpleNamespace
 from unittest.mock import MagicMock
 
-from quiesce.demo import local_ray
+from tests.trainers import verl_world
 
-# Ray reads these on import. Workers in their own process groups would survive the kill.
-os.environ.update(local_ray.environment(), RAY_process_group_cleanup_enabled="0")
-os.environ.update(RAY_enable_worker_prestart="0", RAY_prestart_worker_first_driver="0")
-sys.path.insert(0, str(Path(__file__).parents[2] / "examples" / "verl"))
-
-import datasets
+# isort: split
 import game
 import ray
 import rollouts
 import train
-import transfer_queue as tq
+import train_own_loop
 from verl.experimental.agent_loop.tool_agent_loop import ToolAgentLoop
-from verl.experimental.reward_loop import RewardLoopWorker
-from verl.trainer import main_ppo
-from verl.trainer.ppo.v1 import PPOTrainer, trainer_base, trainer_separate_async
 from verl.utils import hf_tokenizer
 from verl.workers.rollout.llm_server import FullyAsyncLLMServerClient
 from verl.workers.rollout.replica import TokenOutput
 
-from tests.trainers import warm_workers
 from tests.trainers.stand_in import CHECKPOINT_EVERY, GROUPS, SIBLINGS, Model
 
-TITLE = f"verl {version('verl')}"
-ROW = ["prompts", "responses", "response_mask", "rollout_log_probs", "rm_scores", "advantages"]
-SETTINGS = [
-    # This skips the forward pass for the old log probabilities.
-    "algorithm.rollout_correction.bypass_mode=true",
-    "data.shuffle=false",
-    "data.dataloader_num_workers=0",
-    "data.filter_overlong_prompts=false",
-    "transfer_queue.backend.SimpleStorage.num_data_storage_units=1",
-]
-ALONE = [
-    "actor_rollout_ref.rollout.agent.agent_loop_manager_class=null",
-    "actor_rollout_ref.rollout.agent.default_agent_loop=tool_agent",
-]
+TITLE = verl_world.TITLE
 
 
 @ray.remote
@@ -102,55 +75,9 @@ class Client(FullyAsyncLLMServerClient):
         )
 
 
-class Rewards:
-    """A stand-in for the handle of verl's reward worker. The worker runs in the calling process."""
-
-    def __init__(self, config):
-        self.config = config
-
-    @cached_property
-    def compute_score(self):
-        worker = RewardLoopWorker(self.config)
-        return SimpleNamespace(remote=lambda data: worker.compute_score(copy.deepcopy(data)))
-
-
-def stand_ins(gpus):
-    """Return stand-ins for the GPU components of `PPOTrainer`, keyed by their imported names."""
-
-    def update_actor(batch):
-        data = tq.kv_batch_get(batch.keys, batch.partition_id, select_fields=ROW)
-        columns = [[row.tolist() for row in data[name].unbind()] for name in ROW]
-        ray.get(gpus.learn.remote(list(zip(*columns, strict=True))))
-        return {"metrics": {"mfu": [0.0]}}
-
-    def servers(config, **_):
-        manager = MagicMock(get_client=lambda client_cls: Client(config, gpus))
-        manager.global_load_balancer.add_servers.remote.return_value = []
-        manager.global_load_balancer.remove_servers.remote.return_value = []
-        return manager
-
-    actor = MagicMock(_dispatch_info={"actor": [0]}, update_actor=update_actor)
-    actor.save_checkpoint = lambda path, *_, **__: ray.get(gpus.save.remote(Path(path, "w")))
-    actor.load_checkpoint = lambda local_path, **_: ray.get(gpus.load.remote(Path(local_path, "w")))
-    pools = MagicMock(resource_pool_dict={"all": "all"}, get_resource_pool=lambda _: "all")
-    pools.get_n_gpus.return_value = 1
-    workers = MagicMock(spawn=lambda prefix_set: dict.fromkeys(prefix_set, actor))
-    weights = MagicMock(update_weights=lambda _: ray.get(gpus.sync.remote()))
-    return {
-        "ResourcePoolManager": lambda **_: pools,
-        "create_colocated_worker_cls": MagicMock(),
-        "RayWorkerGroup": lambda **_: workers,
-        "CheckpointEngineManager": lambda **_: weights,
-        "LLMServerManager": MagicMock(create=servers),
-        "RewardLoopManager": lambda config, **_: MagicMock(
-            reward_loop_worker_handles=[Rewards(config)]
-        ),
-    }
-
-
 def watch(probe):
     """Patch verl and the example to report to the probe, in this process and its forks."""
-    run, move, fit = ToolAgentLoop.run, game.Table.move, PPOTrainer.fit
+    run, move = ToolAgentLoop.run, game.Table.move
 
     def seeded(loop, sampling_params, **row):
         return run(loop, sampling_params | {"seed": [row["index"], row["session_id"]]}, **row)
@@ -169,50 +96,20 @@ def watch(probe):
         probe.move()
         return move(*arguments)
 
-    def saved(global_step, **_):
-        probe.reached("saving", global_step)
-
-    def begun(trainer, manager):
-        buffer, sample = trainer.replay_buffer, trainer.replay_buffer.sample
-
-        def in_order(**wanted):
-            """Sort the rows, because their completion order would change how advantages round."""
-            batch, metrics = sample(**wanted)
-            batch.reorder(sorted(range(len(batch)), key=batch.keys.__getitem__))
-            return batch, metrics
-
-        buffer.sample, buffer.poll_interval = in_order, 0.02
-        if not probe.quiesce:
-            trainer.checkpoint_callback.on_save = saved
-        ray.get([worker.__ray_ready__.remote() for worker in manager.agent_loop_workers])
-        probe.begins()
-        fit(trainer, manager)
-
-    ToolAgentLoop.run, game.Table.move, PPOTrainer.fit = seeded, told, begun
+    ToolAgentLoop.run, game.Table.move = seeded, told
     rollouts.Job, rollouts.Loop.run = Ticking, strict
-    probe.watch_saves()
-
-
-def run_here(config, task_runner_class):
-    task_runner_class.__ray_actor_class__().run(config)
+    verl_world.watch_trainer(probe)
 
 
 def live(probe):
     watch(probe)
-    datasets.config.HF_DATASETS_CACHE = probe.folder / "datasets"
-    os.environ.update(local_ray.private_home(probe.folder))
-    ray.init(
-        address="local",
-        num_cpus=12,
-        include_dashboard=False,
-        object_store_memory=200 * 2**20,
-        runtime_env={"py_executable": warm_workers.serve()},
-        _temp_dir=str(probe.folder / "ray"),
+    verl_world.start_ray(probe)
+    gpus = Gpus.remote(probe)
+    replacements = verl_world.stand_ins(
+        gpus,
+        servers=lambda config, **_: {"get_client": lambda client_cls: Client(config, gpus)},
+        weights=lambda **_: MagicMock(update_weights=lambda _: ray.get(gpus.sync.remote())),
     )
-    for name, stand_in in stand_ins(Gpus.remote(probe)).items():
-        for module in (trainer_base, trainer_separate_async):
-            setattr(module, name, stand_in)
-    main_ppo.run_ppo = run_here
-    overrides = SETTINGS if probe.quiesce else SETTINGS + ALONE
-    train.main(probe.folder, str(probe.folder / "model"), *overrides)
-    ray.shutdown()
+    alone = ["actor_rollout_ref.rollout.agent.default_agent_loop=tool_agent"]
+    glue = train_own_loop.QUIESCE if probe.quiesce else alone
+    verl_world.train_on(probe, replacements, [*train_own_loop.LOOP, *glue])

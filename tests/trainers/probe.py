@@ -38,9 +38,9 @@ class Probe:
         """Log that imports and Ray's startup are done. Nothing has been restored or loaded yet."""
         self.tell("begins")
 
-    def turn(self, group, member, turn, tokens):
+    def turn(self, group, member, turn, tokens, **facts):
         """Log that the model has generated a turn with this many tokens."""
-        self.tell("turn", turn=[group, member, turn], tokens=tokens)
+        self.tell("turn", turn=[group, member, turn], tokens=tokens, **facts)
 
     def move(self):
         """Log that an environment step was actually executed."""

@@ -60,19 +60,21 @@ class Model:
 
     async def sample(self, group, member, turn, prompt_ids):
         """Return a card from 1 to 9 and its logprob. The caller reports it with `probe.turn`."""
-        step = group // GROUPS + 1
-        async with self.changed:
-            if turn >= TURNS // 2:
-                self.half_done.add((group, member))
-                self.changed.notify_all()
-            await self.changed.wait_for(lambda: self._is_due(step, turn))
+        await self.until_due(group, member, turn)
         async with self.saving:  # Wait for the snapshot, because a real turn takes longer than one.
             self.turns += 1
             if self.snapshot and self.turns % SNAPSHOT_EVERY_TURNS == 0:
                 await self.snapshot()
-        self.probe.reached("generating", step, turn)
+        self.probe.reached("generating", group // GROUPS + 1, turn)
         number = int(digest(self.served["weights"], group, member, list(prompt_ids)), 16)
         return number % 9 + 1, -(number % 1000 + 1) / 1024
+
+    async def until_due(self, group, member, turn):
+        async with self.changed:
+            if turn >= TURNS // 2:
+                self.half_done.add((group, member))
+                self.changed.notify_all()
+            await self.changed.wait_for(lambda: self._is_due(group // GROUPS + 1, turn))
 
     def _is_due(self, step, turn):
         if not self.ahead:

@@ -24,16 +24,18 @@ PLACES = {
         "quiesce/demo",
         "quiesce/jobs/cluster",
         "quiesce/_engine/preemption",
+        "quiesce/_verl/manager",
     ),
     "starlette": (
         *(SERVERS, "participants/terminal/server", "participants/testing"),
         *("quiesce/_harbor", "quiesce/demo", "quiesce/jobs"),
     ),
-    "tensordict": ("participants/transfer_queue",),
+    "tensordict": ("participants/transfer_queue", "quiesce/_verl/manager"),
     "torch": ("participants/transfer_queue",),
-    "transfer_queue": ("participants/transfer_queue",),
+    "transfer_queue": ("participants/transfer_queue", "quiesce/_verl/manager"),
     "transitions": ("fsm/running/machine",),
     "uvicorn": (SERVERS, "participants/testing/in_process"),
+    "verl": ("quiesce/_verl/manager",),
 }
 # Modules with decision logic never wait, read a clock or touch a file.
 PURE = ("fsm/tables", "fsm/ports/outcome", "fsm/running/machine", "fsm/running/trace")

@@ -52,6 +52,7 @@ PUBLIC = {
     "quiesce.transfer_queue": (
         "TransferQueue TransferQueuePlane TransferQueueRows TransferQueueSink connect start stop"
     ),
+    "quiesce.verl": "MODEL_URL",
 }
 UNDOCUMENTED = {"SaveOutcome", "Records", "Row", "CAPTURE", "TRAIN"}  # Aliases and constants.
 

@@ -1,0 +1,1 @@
+"""Runs a `Job` inside verl. `quiesce.verl` is the public module."""

@@ -1,0 +1,328 @@
+"""verl's agent loop manager, whose rollouts a `Job` plays."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import itertools
+from collections import defaultdict
+from collections.abc import Awaitable, Callable, Iterator, Sequence
+from functools import partial
+from typing import Any
+
+import ray
+import transfer_queue as tq
+from hydra.utils import instantiate
+from omegaconf import OmegaConf
+from tensordict import NonTensorData, NonTensorStack
+from verl.experimental.agent_loop import AgentLoopOutput
+from verl.trainer.ppo.v1 import AgentLoopManagerTQ, PPOTrainer
+from verl.trainer.ppo.v1.agent_loop_tq import AgentLoopWorkerTQ
+from verl.utils.checkpoint.checkpoint_manager import find_latest_ckpt_path
+
+from quiesce._verl.rows import Output, outputs_of
+from quiesce._verl.settings import GREEDY, Settings
+from quiesce.fsm.ports.logs import logger
+from quiesce.jobs.blocking import BlockingJob
+from quiesce.jobs.results import Group
+from quiesce.jobs.side_rollouts import SideRollouts
+from quiesce.participants.controller.steps import Task
+from quiesce.participants.controller.training_rows import digest_by_value
+from quiesce.participants.rollouts.json_values import as_json
+
+log = logger("quiesce.job")
+
+Prompt = dict[str, Any]  # a row of the data set, with the fields that verl adds
+# These differ from one start to the next, or are no part of the data.
+_NOT_IN_TASK = ("uid", "global_steps", "validate", "dummy_tensor", "__rollout_n__", "__do_sample__")
+_PARTITION = "quiesce"
+_POSITIONS = "positions"
+
+
+class JobManager(AgentLoopManagerTQ):  # type: ignore[misc]
+    """Plays verl's prompts in a `Job`, which the section `quiesce` of verl's settings describes.
+
+    Raises:
+        ValueError: A setting is wrong, or is not supported.
+    """
+
+    def __init__(self, config: Any, *others: Any, **named: Any) -> None:
+        options = instantiate(config.get("quiesce") or {}, _convert_="all")
+        resolved: Any = OmegaConf.to_container(config, resolve=True)
+        self._settings = Settings.of(resolved, options)
+        super().__init__(config, *others, **named)
+        self.agent_loop_workers_class = ray.remote(RowWriter)
+        self._training: _Training | None = None
+
+    def generate_sequences(self, prompts: Any) -> None:
+        """Start the rollouts of these prompts. Each finished group is put in TransferQueue."""
+        if self._training is None:
+            raise ValueError(
+                "quiesce.verl.JobManager works only inside PPOTrainer.fit, where it can follow the "
+                "weights. If your trainer overrides that method, call it with super()."
+            )
+        rows = [
+            {name: _item(column, index) for name, column in prompts.items()}
+            for index in range(len(prompts))
+        ]
+        if "validate" in prompts:
+            self._training.validate(rows)
+        else:
+            self._training.submit(rows)
+
+    @contextlib.contextmanager
+    def _serving(self, trainer: Any) -> Iterator[None]:
+        """Run the job on the trainer's rollout servers, from the checkpoint that it has loaded."""
+        settings = self._settings
+        is_separate = settings.mode == "separate_async"
+        servers = trainer.standalone_server_manager if is_separate else trainer.llm_server_manager
+        urls = [f"http://{address}/v1" for address in servers.get_addresses()]
+        job = BlockingJob(model=urls, step=trainer.global_steps, **settings.job_options)
+        with job, contextlib.ExitStack() as hold:
+            self._training = _Training(trainer, job, hold, settings, self.agent_loop_workers)
+            try:
+                yield
+            finally:
+                self._training = None
+
+
+def _fit(trainer: Any, agent_loop_manager: Any, fit: Any = PPOTrainer.fit) -> Any:
+    is_ours = isinstance(agent_loop_manager, JobManager)
+    with agent_loop_manager._serving(trainer) if is_ours else contextlib.nullcontext():
+        return fit(trainer, agent_loop_manager)
+
+
+# verl tells a manager nothing of its trainer, and calls this method right after creating one.
+PPOTrainer.fit = _fit
+
+
+class _Training:
+    """Follows one call of `PPOTrainer.fit`: its prompts, weight updates and checkpoints.
+
+    verl's uids are random, so a group is named by its task and its position among all prompts. An
+    asynchronous trainer checkpoints TransferQueue with its data loader, so the positions are kept
+    there. A synchronous one begins each step with no prompts, so its positions count from the step.
+
+    Args:
+        hold: Keeps the rollouts paused while the servers sleep or get new weights.
+        writers: The handles of `RowWriter` actors.
+    """
+
+    def __init__(
+        self,
+        trainer: Any,
+        job: BlockingJob,
+        hold: contextlib.ExitStack,
+        settings: Settings,
+        writers: Sequence[Any],
+    ) -> None:
+        self._trainer = trainer
+        self._job = job
+        self._hold = hold
+        self._settings = settings
+        self._writers = itertools.cycle(writers)
+        saved = tq.kv_list().get(_PARTITION, {}).get(_POSITIONS, {})
+        self._next_position: int = saved.get("next", 0)
+        self._positions: dict[str, int] = dict(saved.get("in_flight", {}))  # by uid
+        self._in_flight: dict[str, str] = {}  # the names of groups that verl lacks, by uid
+        self._needed: set[str] = set()  # those that this step's checkpoint may lack
+        self._has_checkpoint = False
+        self._tasks: set[asyncio.Task[None]] = set()
+        self._error: BaseException | None = None
+        self._groups = self._move_to(trainer.global_steps)
+
+        is_fresh = settings.fresh_rollouts
+        if _goes_back(trainer) if is_fresh is None else is_fresh:
+            job.call(lambda: self._groups.forget(up_to_step=None, keep=()))
+        with job.new_weights():  # verl has loaded them already
+            pass
+        _wrap(trainer, "on_sample_end", self._sample_end)
+        _wrap(trainer, "on_step_end", self._step_end)
+        _wrap(trainer.checkpoint_callback, "on_save", self._checkpoint_saved)
+        # verl calls this while it waits for groups, which it would otherwise do for ever.
+        _wrap(trainer.replay_buffer, "_sync_metadata_from_transfer_queue", self._raising)
+
+    def _move_to(self, step: int) -> SideRollouts:
+        return self._job._read(lambda: self._job._job._submitted_groups(step))
+
+    def submit(self, prompts: Sequence[Prompt]) -> None:
+        """Start or continue a training group for each prompt."""
+        step = self._trainer.global_steps
+        is_sync = self._settings.mode == "sync"
+        if is_sync and step != self._job.step:
+            self._next_position = 0
+        plays = []
+        for prompt in prompts:
+            uid = prompt["uid"]
+            if uid not in self._positions:  # After a resume, verl sends unfinished ones again.
+                self._positions[uid] = self._next_position
+                self._next_position += 1
+            task = _task_of(prompt)
+            size = int(prompt.get("__rollout_n__", self._settings.group_size))
+            sampling = {} if prompt.get("__do_sample__", True) else GREEDY
+            place = [step if is_sync else 0, self._positions[uid]]
+            identity = [place, task, size, sampling, self._settings.recipe]
+            name = digest_by_value(identity, "task")
+            self._in_flight[uid] = name
+            plays.append(partial(self._play, prompt, name, task, size, sampling))
+        self._positions = {
+            uid: position for uid, position in self._positions.items() if uid in self._in_flight
+        }
+        positions = {"next": self._next_position, "in_flight": self._positions}
+        tq.kv_put(_POSITIONS, _PARTITION, tag=positions)
+        self._move_to(step)
+        self._start(plays)
+
+    def validate(self, prompts: Sequence[Prompt]) -> None:
+        """Start or continue the validation of these prompts."""
+        by_size = defaultdict[int, list[Prompt]](list)
+        # verl shuffles them, and the job continues an evaluation only if its order is the same.
+        for prompt in sorted(prompts, key=lambda prompt: digest_by_value(_task_of(prompt), "task")):
+            size = prompt.get("__rollout_n__", self._settings.validation_group_size)
+            by_size[int(size)].append(prompt)
+        plays = [partial(self._evaluate, some, size) for size, some in by_size.items()]
+        self._start(plays)
+
+    def _start(self, plays: Sequence[Callable[[], Awaitable[None]]]) -> None:
+        """Run these functions in the job's thread, without waiting for them."""
+
+        async def run(play: Callable[[], Awaitable[None]]) -> None:
+            try:
+                await play()
+            except Exception as error:  # noqa: BLE001  raised in the trainer's thread
+                self._error = self._error or error
+
+        async def start() -> None:
+            for play in plays:
+                task = asyncio.create_task(run(play))
+                self._tasks.add(task)
+                task.add_done_callback(self._tasks.discard)
+
+        self._job.call(start)
+
+    async def _play(
+        self, prompt: Prompt, name: str, task: Task, size: int, sampling: dict[str, int]
+    ) -> None:
+        self._job._job._capacity.check(len(self._in_flight) * size)
+        # verl resets the age of a prompt that it sends again, but this one keeps its tokens.
+        step = self._groups.first_step(name)
+        tag = {"status": "running", "global_steps": step}
+        await tq.async_kv_put(key=prompt["uid"], partition_id="train", tag=tag)
+        group = await self._groups.submit(name, task, size, sampling)
+        await self._deliver({**prompt, "global_steps": step}, group, "train", step - 1)
+        del self._in_flight[prompt["uid"]]
+
+    async def _evaluate(self, prompts: Sequence[Prompt], size: int) -> None:
+        tasks = [_task_of(prompt) for prompt in prompts]
+        sampling: Any = self._settings.validation_sampling
+        groups = await self._job._job.evaluate(tasks, samples=size, sampling=sampling)
+        await asyncio.gather(
+            *(
+                self._deliver(prompt, group, "val", prompt["global_steps"])
+                for prompt, group in zip(prompts, groups, strict=True)
+            )
+        )
+
+    async def _deliver(self, prompt: Prompt, group: Group, partition: str, version: int) -> None:
+        rollouts = [outputs_of(rollout, self._settings, version) for rollout in group]
+        await next(self._writers).put_group.remote(prompt, rollouts, partition)
+
+    # Each hook runs in the trainer's thread, around the method of verl that it wraps.
+
+    @contextlib.contextmanager
+    def _raising(self) -> Iterator[None]:
+        self._job.call(partial(asyncio.sleep, 0))  # This raises if the job has stopped.
+        if self._error is not None:
+            raise self._error
+        yield
+
+    @contextlib.contextmanager
+    def _sample_end(self) -> Iterator[None]:
+        self._needed = set(self._in_flight.copy().values())
+        self._job.save()
+        if self._settings.mode != "separate_async":  # The servers are about to sleep.
+            self._pause()
+        yield
+
+    @contextlib.contextmanager
+    def _checkpoint_saved(self) -> Iterator[None]:
+        yield
+        self._has_checkpoint = True  # Its snapshot must wait until the rollouts continue.
+
+    @contextlib.contextmanager
+    def _step_end(self) -> Iterator[None]:
+        if self._settings.mode == "separate_async":
+            self._pause()
+        yield
+        self._hold.close()
+        if self._has_checkpoint:
+            self._has_checkpoint = False
+            self._job.checkpoint()
+            self._job.call(partial(self._groups.forget, self._job.step, self._needed))
+
+    def _pause(self) -> None:
+        """Hold the rollouts, because HTTP calls bypass the gate that protects verl's servers."""
+        settings = self._settings
+        pause = self._job.new_weights(
+            generations=settings.generations, timeout_s=settings.pause_timeout_s
+        )
+        self._hold.enter_context(pause)
+
+
+class RowWriter:
+    """An actor in which verl's own agent loop worker scores rollouts and writes their rows."""
+
+    def __init__(self, *arguments: Any) -> None:
+        self._worker = AgentLoopWorkerTQ.__ray_actor_class__(*arguments)
+
+    async def put_group(
+        self, prompt: Prompt, rollouts: Sequence[Sequence[Output]], partition: str
+    ) -> None:
+        """Write a group's rows, and then its status. A rollout without outputs has failed."""
+        hidden = ("validate", "__rollout_n__", "__do_sample__")
+        fields = {name: value for name, value in prompt.items() if name not in hidden}
+
+        async def put(member: int, outputs: Sequence[Output]) -> bool:
+            if not outputs:
+                return False
+            parsed = [AgentLoopOutput(**output) for output in outputs]
+            row = {**fields, "session_id": member}
+            try:
+                # verl scores only the last output, and would pad its text to fit the others.
+                await self._worker._compute_score(parsed[-1:], row)
+            except ray.exceptions.RayTaskError as error:
+                name = outputs[0]["extra_fields"]["rollout"]
+                log.warning("%s is left out, because verl could not score it: %s", name, error)
+                return False
+            await self._worker._agent_loop_postprocess(parsed, partition == "val", **row)
+            return True
+
+        written = await asyncio.gather(*itertools.starmap(put, enumerate(rollouts)))
+        status = "finished" if all(written) else "failure"
+        await tq.async_kv_put(key=prompt["uid"], partition_id=partition, tag={"status": status})
+
+
+def _item(column: Any, index: int) -> Any:
+    if isinstance(column, NonTensorStack):
+        return column[index].data
+    return column.data if isinstance(column, NonTensorData) else column[index]
+
+
+def _task_of(prompt: Prompt) -> Task:
+    fields = {name: prompt[name] for name in sorted(prompt) if name not in _NOT_IN_TASK}
+    task: Task = as_json(fields, "task", "a row of verl's data set is not JSON")
+    return task
+
+
+def _goes_back(trainer: Any) -> bool:
+    """Return whether the user has chosen to leave the training after the loaded checkpoint."""
+    settings = trainer.config.trainer
+    if settings.resume_mode != "resume_path":
+        return bool(settings.resume_mode == "disable")
+    latest = find_latest_ckpt_path(settings.default_local_dir)
+    return latest is not None and int(latest.rsplit("_", 1)[1]) > trainer.global_steps
+
+
+def _wrap(owner: object, method: str, hook: Callable[[], Any]) -> None:
+    """Run each call of this object's method inside the context manager that `hook` returns."""
+    setattr(owner, method, hook()(getattr(owner, method)))

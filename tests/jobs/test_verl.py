@@ -1,0 +1,235 @@
+"""The parts of `quiesce.verl` that need no verl. `make test-trainers` has the rest."""
+
+import asyncio
+import json
+import sys
+
+import pytest
+
+import quiesce.verl
+from quiesce import Job, JobError
+from quiesce._verl.rows import outputs_of
+from quiesce._verl.settings import MODEL, ROLLOUT, VLLM, Settings
+from quiesce.jobs.results import Rollout
+from tests.jobs.support import expected, options
+
+CONFIG = {
+    "trainer.use_v1": True,
+    "trainer.default_local_dir": "run",
+    "trainer.v1.trainer_mode": "separate_async",
+    "trainer.v1.separate_async.num_warmup_batches": 1.5,
+    "data.train_batch_size": 64,
+    f"{ROLLOUT}.name": "vllm",
+    f"{ROLLOUT}.n": 8,
+    f"{ROLLOUT}.agent.num_workers": 3,
+    f"{ROLLOUT}.prompt_length": 3,
+    f"{ROLLOUT}.response_length": 4,
+    f"{ROLLOUT}.temperature": 0.7,
+    f"{ROLLOUT}.top_p": 1,
+    f"{ROLLOUT}.top_k": -1,
+    f"{ROLLOUT}.val_kwargs": {"temperature": 0, "top_p": 0.5, "top_k": 5, "n": 2},
+}
+
+
+def settings(changes=(), **section):
+    config = {}
+    for path, value in (CONFIG | dict(changes)).items():
+        *parents, name = path.split(".")
+        parent = config
+        for key in parents:
+            parent = parent.setdefault(key, {})
+        parent[name] = value
+    return Settings.of(config, {"agent": "agent:play", **section})
+
+
+def rollout(*calls, result=None, **columns):
+    """Return a rollout whose calls each have a prompt, the sampled ids and their version."""
+    result = {"reward": 0.5} if result is None else result
+    sampled = [token for _, ids, _ in calls for token in ids]
+    row = {
+        "rollout": "r1",
+        "result": json.dumps(result),
+        "turns": len(calls),
+        "prompt_token_ids": [token for prompt, _, _ in calls for token in prompt],
+        "prompt_lengths": [len(prompt) for prompt, _, _ in calls],
+        "token_ids": sampled,
+        "choice_lengths": [len(ids) for _, ids, _ in calls],
+        "logprobs": [-token / 8 for token in sampled],
+        "policy_version": [version for _, _, version in calls],
+    }
+    reward = {"reward": result["reward"]} if "reward" in result else {}
+    return Rollout.of(row | reward | columns, {})
+
+
+def tokens(outputs):
+    return [(one["prompt_ids"], one["response_ids"], one["response_mask"]) for one in outputs]
+
+
+def test_the_manager_says_what_to_install(monkeypatch):
+    monkeypatch.setitem(sys.modules, "ray", None)
+    with pytest.raises(ModuleNotFoundError, match="pip install 'verl"):
+        _ = quiesce.verl.JobManager
+
+
+def test_the_job_follows_verls_settings_and_the_users():
+    read = settings(timeout_s=5, failed_reward=-1, policy_options={"tokens": "required"})
+    assert read.validation_sampling == {
+        "temperature": 0,
+        "top_p": 0.5,
+        "top_k": 5,
+        "repetition_penalty": 1,
+    }
+    assert read.job_options | {"folder": str(read.job_options["folder"])} == {
+        "folder": "run/quiesce",
+        "agent": "agent:play",
+        "workers": 3,
+        "concurrency": 1280,
+        "timeout_s": 5,
+        "on_error": "return",
+        "sampling": {"temperature": 0.7, "top_p": 1, "top_k": -1, "repetition_penalty": 1},
+        "policy_options": {"reset_cache": False, "tokens": "required"},
+    }
+
+
+@pytest.mark.parametrize(
+    ("changes", "remedy"),
+    [
+        ({"trainer.use_v1": False}, {}),
+        ({"trainer.v1.trainer_mode": "mine"}, {}),
+        ({f"{ROLLOUT}.name": "sglang"}, {}),
+        ({f"{ROLLOUT}.disaggregation.enabled": True}, {}),
+        ({f"{ROLLOUT}.enable_rollout_routing_replay": True}, {}),
+        ({"trainer.v1.separate_async.hybrid_rollout.enable_switch": True}, {}),
+        ({"distillation.enabled": True}, {}),
+        ({f"{MODEL}.lora_rank": 8}, {f"{MODEL}.lora.merge": True}),
+        ({f"{MODEL}.lora.rank": 8}, {f"{MODEL}.lora.merge": True}),
+        ({f"{MODEL}.custom_chat_template": "t"}, {f"{VLLM}.chat_template": "t"}),
+        (
+            {"data.apply_chat_template_kwargs": {"enable_thinking": False}},
+            {f"{VLLM}.default_chat_template_kwargs": {"enable_thinking": False}},
+        ),
+        ({"reward.reward_model.enable": True}, {"reward.reward_model.enable_resource_pool": True}),
+    ],
+)
+def test_an_unsupported_setting_is_refused_with_the_one_to_change(changes, remedy):
+    [name] = remedy or changes
+    with pytest.raises(ValueError, match=name):
+        settings(changes)
+    if remedy:
+        assert settings(changes | remedy).mode == "separate_async"
+
+
+@pytest.mark.parametrize(
+    "section",
+    [
+        {"agent": None},
+        {"group_size": 4},
+        {"on_error": "retry"},
+        {"time_out": 1},
+        {"failed_reward": "low"},
+        {"generations": "freeze"},
+        {"pause_timeout_s": "soon"},
+        {"fresh_rollouts": "no"},
+    ],
+)
+def test_a_wrong_key_of_the_section_is_named(section):
+    with pytest.raises(ValueError, match=f"quiesce.{next(iter(section))}"):
+        settings(**section)
+
+
+def test_each_sequence_gets_the_reward_and_the_last_call_comes_last():
+    calls = ([1], [8], 4), ([2], [7], -1), ([1, 8, 3], [6], 5)
+    result = {"reward": 0.5, "acc": True, "note": "text"}
+    aside, main = outputs = outputs_of(rollout(*calls, result=result), settings(), 3)
+    assert tokens(outputs) == [([2], [7], [1]), ([1], [8, 3, 6], [1, 0, 1])]
+    assert main["response_logprobs"] == [-1.0, 0.0, -0.75]
+    assert aside["reward_score"] == main["reward_score"] == 0.5
+    assert main["extra_fields"]["reward_extra_info"] == {"acc": 1.0}
+    fields = [one["extra_fields"] for one in outputs]
+    assert [(one["min_global_steps"], one["max_global_steps"]) for one in fields] == [
+        (3, 3),
+        (4, 5),
+    ]
+
+
+def test_a_rollout_without_a_reward_is_left_to_verls_reward_function():
+    [output] = outputs_of(rollout(([1], [8], 0), result={"sum": 3}), settings(), 0)
+    assert (output["reward_score"], output["extra_fields"]["result"]) == (None, {"sum": 3})
+
+
+@pytest.mark.parametrize(
+    ("calls", "kept", "is_truncated"),
+    [
+        ([([1, 2, 3], [8, 8, 8, 8], 0)], [([1, 2, 3], [8, 8, 8, 8], [1, 1, 1, 1])], False),
+        ([([1], [8] * 5, 0)], [([1], [8] * 4, [1] * 4)], True),
+        ([([1], [8], 0), ([1, 8, 2, 2, 2], [7], 1)], [([1], [8], [1])], True),
+        ([([1] * 5, [8] * 3, 0)], [([1] * 5, [8] * 2, [1] * 2)], True),
+        ([([2], [7], 0), ([1] * 7, [8], 0)], [([2], [7], [1])], True),
+        ([([1] * 7, [8], 0)], [], True),
+    ],
+)
+def test_length_limits_cut_the_response_and_never_the_prompt(calls, kept, is_truncated, caplog):
+    outputs = outputs_of(rollout(*calls), settings(), 0)
+    assert tokens(outputs) == kept
+    assert all(one["extra_fields"]["truncated"] == is_truncated for one in outputs)
+    assert all(one["extra_fields"]["max_global_steps"] == 0 for one in outputs)
+    assert len(caplog.records) == is_truncated
+
+
+@pytest.mark.parametrize(
+    ("end", "calls", "failed_reward", "rewards"),
+    [
+        ("agent_error", [([1], [8], 0)], None, []),
+        ("timeout", [([1], [8], 0)], 0, [0]),
+        ("lost", [([1], [8], 0)], 0, []),
+        ("agent_error", [], 0, []),
+    ],
+)
+def test_a_failed_rollout_is_logged_and_scored_only_on_request(
+    end, calls, failed_reward, rewards, caplog
+):
+    failed = rollout(*calls, end=end, error="it broke")
+    outputs = outputs_of(failed, settings(failed_reward=failed_reward), 0)
+    assert [output["reward_score"] for output in outputs] == rewards
+    assert "it broke" in caplog.text
+
+
+def test_a_rollout_with_images_is_refused():
+    images = {"images": '["data:"]', "image_indices": [0], "image_counts": [1]}
+    with pytest.raises(JobError, match="images"):
+        outputs_of(rollout(([1], [8], 0), **images), settings(), 0)
+
+
+@pytest.mark.integration
+async def test_submitted_groups_stay_until_forgotten_and_wait_for_their_weights(
+    model, tmp_path, caplog
+):
+    async def submit(job, step, name):
+        group = await job._submitted_groups(step).submit(name, {"name": name}, 2, {})
+        assert [one.result for one in group] == [expected({"name": name}, n) for n in range(2)]
+        return [one.id for one in group]
+
+    async def update(job):
+        async with job.new_weights():
+            pass
+
+    async with Job(tmp_path, **options(model.url)) as job:
+        played = {}
+        for step, name in enumerate(["trained", "next", "later"], 1):
+            played[name] = await submit(job, step, name)
+            if step == 1:
+                await job.checkpoint()
+                await job._submitted_groups(step).forget(step, keep=())
+            await update(job)
+    async with Job(tmp_path, step=1, **options(model.url)) as job:
+        await update(job)
+        later = asyncio.create_task(submit(job, 2, "later"))
+        assert await submit(job, 2, "next") == played["next"]
+        assert not model.repeated
+        assert await submit(job, 2, "trained") != played["trained"]
+        assert not later.done(), "the weights of step 2 have sampled it"
+        await update(job)
+        assert await later == played["later"]
+        await job.checkpoint()
+    assert {prompt for prompt, _ in model.repeated} == {"trained/0", "trained/1"}
+    assert "has not committed" not in caplog.text

@@ -1,0 +1,210 @@
+"""`quiesce.verl` with the agent of examples/verl, in each of verl's trainer modes."""
+
+import json
+import os
+from collections import defaultdict
+from functools import partial
+from random import Random
+from unittest.mock import MagicMock
+
+from tests.trainers import verl_world
+
+# isort: split
+import game
+import ray
+import train
+from verl.utils.tracking import Tracking
+
+from quiesce.verl import JobManager  # noqa: F401  imported once, for all attempts
+from tests.trainers import drill as harness
+from tests.trainers import verl_agent, verl_servers
+from tests.trainers.drill import of
+from tests.trainers.stand_in import CHECKPOINT_EVERY, GROUPS, SIBLINGS, STEPS, TURNS
+from tests.trainers.verl_servers import FAILING_GAME, FAILING_MEMBER, LAST_TURN, LONG_GAME
+
+ROLLOUT = "actor_rollout_ref.rollout"
+RESPONSE_LENGTH = 400
+VALIDATIONS = 2  # for each game
+FAILED_REWARD = -2  # as in the example
+SETTINGS = [
+    f"data.max_response_length={RESPONSE_LENGTH}",
+    f"{ROLLOUT}.agent.num_workers=1",
+    f"{ROLLOUT}.val_kwargs.n={VALIDATIONS}",
+    *(f"{ROLLOUT}.{name}={value}" for name, value in verl_servers.TRAINING.items()),
+    f"quiesce.agent={verl_agent.__name__}:play",
+    "+quiesce.tools.schedule._target_=quiesce.Tool",
+    "+quiesce.tools.schedule.mode=stateless",
+]
+MODES = {
+    # Here verl's reward function scores, and failed rollouts are left out.
+    "sync": [
+        f"quiesce.agent={verl_agent.__name__}:play_unscored",
+        f"reward.custom_reward_function.path={verl_agent.__file__}",
+        "quiesce.failed_reward=null",
+    ],
+    "colocate_async": [],
+    "separate_async": [],
+}
+
+
+def live(mode, overrides, probe):
+    verl_world.watch_trainer(probe)
+    Tracking.log = lambda _, data, step: probe.tell("logs", step=step, data=floats(data))
+    verl_world.start_ray(probe)
+    gpus = ray.remote(verl_servers.Servers).remote(probe, ahead=mode != "sync")
+    schedule, *addresses = ray.get([gpus.listen.remote() for _ in range(verl_servers.REPLICAS + 1)])
+
+    def servers(worker_group=None, **_):
+        is_used = (worker_group is None) == (mode == "separate_async")
+        return {"get_addresses": lambda: addresses if is_used else [], "get_client": lambda **_: 0}
+
+    def weights(config, **_):
+        is_used = (config.backend != "naive") == (mode == "separate_async")
+        return verl_servers.Weights(gpus) if is_used else MagicMock()
+
+    settings = [
+        *train.QUIESCE,
+        *SETTINGS,
+        f"+quiesce.tools.schedule.url=http://{schedule}",
+        f"trainer.v1.trainer_mode={mode}",
+        *MODES[mode],
+        *overrides,
+    ]
+    verl_world.train_on(probe, verl_world.stand_ins(gpus, servers, weights), settings)
+
+
+def floats(metrics):
+    return {name: float(value) for name, value in metrics.items() if name.startswith("val-")}
+
+
+def reward_of(index, cards):
+    total = 0
+    for card in cards:
+        total += card + Random(f"{index} {total}").randint(1, 9)
+    return -abs(total - game.TARGET) / game.TARGET
+
+
+def expected_rows(mode, step, life):
+    """Build a step's rows from what the model has generated, without any code of quiesce."""
+    rollouts = defaultdict(list)
+    for told in of("turn", life):
+        group, member, _ = told["turn"]
+        if group // GROUPS + 1 == step:
+            rollouts[group % train.GAMES, member].append(told)
+    assert [len(turns) for turns in rollouts.values()] == [LAST_TURN + 1] * GROUPS * SIBLINGS
+    for (index, member), turns in rollouts.items():
+        reward = reward_of(index, [turn["card"] for turn in turns])
+        if (index, member) == (FAILING_GAME, FAILING_MEMBER):
+            if mode == "sync":
+                continue
+            reward = FAILED_REWARD
+        # The agent does not send the reasoning of turn 1 back, so turn 2 begins another sequence.
+        sequences = [turns[:2], turns[2:]] if index == verl_servers.SPLIT_GAME else [turns]
+        yield from (row_of(sequence, reward) for sequence in sequences)
+
+
+def row_of(turns, reward):
+    start = len(turns[0]["prompt"])
+    turns = [turn for turn in turns if len(turn["prompt"]) < start + RESPONSE_LENGTH]
+    logprobs = []
+    for turn in turns:
+        logprobs += [0.0] * (len(turn["prompt"]) - start - len(logprobs))
+        logprobs += [turn["logprob"]] * len(turn["ids"])
+    logprobs = logprobs[:RESPONSE_LENGTH]
+    return {
+        "prompts": turns[0]["prompt"],
+        "responses": (turns[-1]["prompt"] + turns[-1]["ids"])[start:][:RESPONSE_LENGTH],
+        "response_mask": [int(logprob != 0) for logprob in logprobs],
+        "rollout_log_probs": logprobs,
+        "rm_scores": [0.0] * (len(logprobs) - 1) + [reward],
+        "versions": [turns[0]["version"], turns[-1]["version"]],
+    }
+
+
+def comparable(row):
+    scores = [round(score, 4) + 0.0 for score in row["rm_scores"]]  # verl has them as float32
+    return json.dumps(row | {"rm_scores": scores, "advantages": None}, sort_keys=True)
+
+
+def check_rows(mode, life):
+    """Check an attempt that has generated all the tokens that it trains on."""
+    for told in of("learns", life):
+        expected = expected_rows(mode, told["step"], life)
+        assert sorted(map(comparable, told["rows"])) == sorted(map(comparable, expected)), (
+            f"the rows of step {told['step']} are not what the model has generated"
+        )
+    assert all(told["sampling"] == verl_servers.TRAINING for told in of("turn", life))
+
+
+def check_validation(life):
+    calls = of("validates", life)
+    assert all(told["sampling"] == verl_servers.VALIDATION for told in calls)
+    indexes = range(train.GAMES, train.GAMES + 2)
+    per_validation = len(indexes) * VALIDATIONS * (LAST_TURN + 1)
+    steps = range(0, STEPS + 1, 4)
+    assert [told["version"] for told in calls] == sorted([*steps] * per_validation)
+    mean = sum(reward_of(index, [4] * (LAST_TURN + 1)) for index in indexes) / len(indexes)
+    logged = {told["step"]: told["data"] for told in of("logs", life) if told["data"]}
+    assert list(logged) == list(steps)
+    for metrics in logged.values():
+        [reward] = [metrics[name] for name in metrics if f"/reward/mean@{VALIDATIONS}" in name]
+        assert abs(reward - mean) < 1e-6
+
+
+def check_work_is_kept(kills, lives):
+    """Check that no turn is repeated which was finished when verl last sampled a batch."""
+    for number, (doing, step) in enumerate(kills, 1):
+        sampled = step - 1 if doing == "generating" else step
+        again = set(harness.turns_in(lives[number]))
+        for told in of("turn", *lives[:number]):
+            group, _, turn = told["turn"]
+            # The schedule samples the first half of the next step's rollouts ahead of time.
+            is_ahead = group // GROUPS == sampled > told["version"] and turn < TURNS // 2
+            if group // GROUPS < sampled or is_ahead:
+                assert tuple(told["turn"]) not in again, f"{told['turn']} was generated again"
+
+
+def check_going_back(mode, folder):
+    step = STEPS - CHECKPOINT_EVERY
+    back = [
+        "trainer.resume_mode=resume_path",
+        f"trainer.resume_from_path={folder}/global_step_{step}",
+    ]
+    (folder / "life_0.jsonl").rename(folder / "whole.jsonl")
+    (life,) = harness.run(partial(live, mode, back), folder, [None], quiesce=True)
+    assert [told["step"] for told in of("learns", life)] == list(range(step + 1, STEPS + 1))
+    check_rows(mode, life)
+
+
+def check_error_stops_verl(mode, folder):
+    broken = [f"quiesce.agent={verl_agent.__name__}:call_another_model"]
+    ending = ""
+    try:
+        harness.run(partial(live, mode, broken), folder, [None], quiesce=True)
+    except AssertionError as error:
+        ending = str(error)
+    assert "SetupError" in ending, ending
+    assert ending.endswith("exit 1"), ending
+
+
+def drill(folder, kills, *, short):
+    # The short drill has only the mode in which rollouts span the servers' sleep.
+    default = "colocate_async" if short else " ".join(MODES)
+    for mode in os.environ.get("VERL_MODES", default).split():
+        attempt = partial(live, mode, [])
+        (whole,) = harness.run(attempt, folder / mode / "whole", [None], quiesce=True)
+        check_rows(mode, whole)
+        check_validation(whole)
+        said = (folder / mode / "whole" / "log.txt").read_text(errors="replace")
+        assert ("is left out" if mode == "sync" else "gets quiesce.failed_reward") in said
+        assert "exceeds verl's length limits" in said, f"game {LONG_GAME} is too short"
+        lives = harness.run(attempt, folder / mode / "killed", [*kills, None], quiesce=True)
+        harness.check_batches(whole, lives)
+        harness.check_no_warnings(folder / mode / "killed")
+        assert "has not committed" not in (folder / mode / "killed" / "log.txt").read_text()
+        check_work_is_kept(kills, lives)
+        assert not of("exposed", whole, *lives), "a model call met an abort or a sleeping server"
+        if not short:
+            check_going_back(mode, folder / mode / "whole")
+            check_error_stops_verl(mode, folder / mode / "broken")
+        harness.print_costs(f"{verl_world.TITLE}, `Job`, {mode}", kills, [lives])
