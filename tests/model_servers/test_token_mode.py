@@ -146,7 +146,7 @@ def answered(call, reply):
 async def tokens(servers, server):
     async with httpx.AsyncClient(base_url=servers.url(server), timeout=None) as http:
         client = TokenClient(http)
-        client.api = await detect(client.send, append_only=True)
+        client.api = await (await detect(client.send, append_only=True)).prove(client.send)
         yield client
 
 

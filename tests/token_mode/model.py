@@ -27,6 +27,11 @@ class Sampled(NamedTuple):
     host: str
 
 
+def paused_stream():
+    event = sse.event_of({"error": {"message": "Generation is paused.", "code": 503}})
+    return httpx.Response(200, headers={"content-type": "text/event-stream"}, content=event)
+
+
 class Models(httpx.AsyncBaseTransport):
     """Fake model servers. A token's id is its index in `sampled`, and its logprob is minus that id.
 
@@ -36,6 +41,7 @@ class Models(httpx.AsyncBaseTransport):
         stale: Maps a host to the policy version that it serves instead of `version`.
         reports_versions: Whether a request's last event has its version, as with vLLM.
         unparsable: Maps a token id to the status with which the parser fails on it.
+        turns_away: How many more generations begin with the error of a paused vLLM.
         paused: The hosts that were told to pause. A pause of any host stops them all.
     """
 
@@ -45,6 +51,7 @@ class Models(httpx.AsyncBaseTransport):
         self.stale, self.resets, self.running = {}, [], asyncio.Event()
         self.reports_versions, self.paused = False, set()
         self.unparsable = {}
+        self.turns_away = 0
         self.running.set()
 
     async def handle_async_request(self, request):
@@ -60,6 +67,9 @@ class Models(httpx.AsyncBaseTransport):
         if path == "/parse":
             status = max(self.unparsable.get(token, 200) for token in body["ids"])
             return httpx.Response(status, json={})
+        if self.turns_away and path in ("/generate", "/v1/chat/completions"):
+            self.turns_away -= 1
+            return paused_stream()
         if path == "/generate":
             headers = {"content-type": "text/event-stream"}
             return httpx.Response(200, headers=headers, content=self._events(host, **body))
@@ -117,6 +127,9 @@ async def detect(send, *, append_only):
 class ModelsApi:
     append_only: bool
 
+    async def prove(self, send):
+        return self
+
     async def render(self, send, path, request, previous):
         response = await send("/render")
         if "n" in request.options or not response.is_success:
@@ -138,6 +151,8 @@ class ModelsCall:
 
     def parse_event(self, data):
         event = json.loads(data)
+        if "error" in event:
+            return TokenChunk(finish_reason="error")
         versions = tuple(VersionSpan(*span) for span in event.pop("versions", ()))
         return TokenChunk(**event, versions=versions)
 

@@ -232,3 +232,17 @@ async def test_weight_update_checks_include_the_model_server_that_rollouts_moved
     await updates.after_update(prepare(fence(1)))
     assert updates.is_superseded("old")
     assert await updates.is_replacement_paused()
+
+
+@pytest.mark.parametrize("has_token_routes", [True, False])
+async def test_a_call_that_a_paused_server_turns_away_is_no_second_sample(
+    tmp_path, has_token_routes
+):
+    policy = TokenPolicy(tmp_path)
+    policy.models.has_token_routes = has_token_routes
+    policy.models.turns_away = 1
+    assert wire.ROW not in (await policy.call(stream=True)).headers
+    reply = await policy.call()
+    assert wire.SAMPLED_AGAIN not in reply.headers
+    assert list(policy.row["token_ids"]) == list(range(LENGTH))
+    assert not policy.server._capture.counts["token_mode_fallbacks"]

@@ -203,6 +203,16 @@ async def test_tokens_wait_for_a_model_server_that_restarts(root):
     assert await job.audit() == 0
 
 
+@simulated
+async def test_tokens_wait_for_a_model_server_that_the_trainer_has_paused(root):
+    job = TokenJob(root, hosts="ab")
+    job.models.faults = {9: "abort"}
+    await job.play(1)
+    job.models.turns_away = 30
+    assert await job.audit() == 0
+    assert (job.models.turns_away, job.counts["token_mode_fallbacks"]) == (0, 0)
+
+
 @pytest.mark.parametrize(("mode", "wasted"), [("auto", 0), ("off", 5 * ROLLOUTS)])
 @simulated
 async def test_a_rollout_moves_once_when_its_model_server_is_lost(root, monkeypatch, mode, wasted):

@@ -11,7 +11,7 @@ from attrs import evolve
 
 from quiesce.participants.gym.servers.policy.loop_request import read_request
 from quiesce.participants.gym.servers.policy.prompt_ids import PromptParser
-from quiesce.participants.gym.servers.policy.tokens.append_only import find_end_of_turn, next_prompt
+from quiesce.participants.gym.servers.policy.tokens.append_only import find_turn_ends, next_prompt
 from quiesce.participants.gym.servers.policy.tokens.detection import detect
 from quiesce.participants.gym.servers.policy.tokens.interface import (
     PreviousTurn,
@@ -29,6 +29,8 @@ from quiesce.participants.rollouts.model_apis.content import message
 from quiesce.participants.rollouts.reply import UNPARSABLE
 
 END = "$"
+ENDS = frozenset([ord(END)])
+OPENERS = {"user": "¿", "assistant": "¡", "tool": "§", "system": "¶"}  # as in GLM's template
 
 
 def ids_of(text):
@@ -36,14 +38,15 @@ def ids_of(text):
 
 
 async def decode(ids):
-    return "".join(map(chr, ids)).replace(END, "")
+    return "".join(char for char in map(chr, ids) if char not in (END, *OPENERS.values()))
 
 
 def template(user=END, assistant=END):
     async def render(messages):
         ends = {"user": user, "assistant": assistant}
         return ids_of(
-            "".join(f"{m['role'][0]}:{m['content']}{ends[m['role']]}" for m in messages) + "a:"
+            "".join(f"{m['role'][0]}:{m['content']}{ends.get(m['role'], END)}" for m in messages)
+            + "a:"
         )
 
     return render
@@ -55,7 +58,7 @@ async def prompt_for(texts, previous=None):
     ]
     ids = await template()(items)
     return await next_prompt(
-        items, ids, previous, template(), end_of_turn=ord(END), context_tokens=40, limit=9
+        items, ids, previous, template(), turn_ends=ENDS, context_tokens=40, limit=9
     )
 
 
@@ -85,13 +88,46 @@ async def test_only_an_unchanged_history_is_appended_to(sampled, history, prompt
 
 
 @pytest.mark.parametrize(
-    ("user", "assistant", "found"), [("$\n", "$\n", ord(END)), ("]", END, None), ("\n", "\n", None)]
+    ("user", "assistant", "found"), [("$\n", "$\n", ENDS), ("]", END, set()), ("\n", "\n", set())]
 )
-async def test_a_template_must_end_each_message_with_one_special_token(
+async def test_a_template_must_end_each_message_with_a_special_token(
     user, assistant, found, caplog
 ):
-    assert await find_end_of_turn(template(user, assistant), decode) == found
-    assert bool(caplog.records) == (found is None)
+    assert await find_turn_ends(template(user, assistant), decode) == found
+    assert bool(caplog.records) == (not found)
+
+
+async def test_a_template_must_end_tool_calls_like_other_replies():
+    async def render(messages):
+        parts = [f"{m['content']}{END}{'call|' * ('tool_calls' in m)}" for m in messages]
+        return ids_of("".join(parts))
+
+    assert not await find_turn_ends(render, decode)
+
+
+@pytest.mark.parametrize(
+    ("sampled", "role", "prompt"),
+    [
+        ("YES¿", "user", "¿q¡(YES¿r¡("),
+        ("YES§", "tool", "¿q¡(YES§r¡("),
+        ("YES", "system", "¿q¡(YES¶r¡("),
+        pytest.param("YES§", "user", "¿q¡)yes¿r¡(", id="another role follows"),
+    ],
+)
+async def test_a_reply_may_end_by_opening_the_next_message(sampled, role, prompt):
+    async def render(messages):
+        text = "".join(OPENERS[m["role"]] + m["content"] for m in messages)
+        return ids_of(text.replace("¡", "¡)") + "¡(")
+
+    async def prompt_of(items, previous):
+        limits = {"turn_ends": await find_turn_ends(render, decode), "context_tokens": 40}
+        return await next_prompt(items, await render(items), previous, render, limit=9, **limits)
+
+    turns = [("user", "q"), ("assistant", "yes"), (role, "r")]
+    history = [{"role": role, "content": text} for role, text in turns]
+    first, mark = await prompt_of(history[:1], None)
+    previous = PreviousTurn(first + ids_of(sampled), mark.memo(message("assistant", "yes")))
+    assert (await prompt_of(history, previous))[0] == ids_of(prompt)
 
 
 async def test_tool_calls_that_the_stream_parser_misses_in_a_single_chunk_are_still_found():
@@ -105,6 +141,23 @@ async def test_tool_calls_that_the_stream_parser_misses_in_a_single_chunk_are_st
     parser = VllmParser(send, {"stream": True, "tools": [{}]}, {}, [1], msgspec.Raw(b"[1]"), True)
     parsed, _, _ = await parser.parse(TokenChunk([5, 6], finish_reason="stop"))
     assert [call.name for call in parsed.calls] == ["look"]
+
+
+@pytest.mark.parametrize(("reason", "arguments"), [("length", '{"a": "b'), ("stop", "{}")])
+async def test_a_call_that_is_cut_stays_open_in_a_stream(reason, arguments):
+    async def send(path, body):
+        streams = json.loads(body).get("stream")
+        function = {"name": "look", "arguments": '{"a": "b' if streams else "{}"}
+        parsed = {"tool_calls": [{"index": 0, "id": "a", "function": function}]}
+        choices = [{"index": 0, "delta": parsed, "message": parsed}]
+        reply = {"choices": choices, "chunk": {"choices": choices}, "stream_state": {}}
+        return httpx.Response(200, json=reply)
+
+    sampling = {"skip_special_tokens": False}
+    request = {"stream": True, "tools": [{}]}
+    parser = VllmParser(send, request, sampling, [1], msgspec.Raw(b"[1]"), True)
+    parsed, _, _ = await parser.parse(TokenChunk([5, 6], finish_reason=reason))
+    assert [call.arguments for call in parsed.calls] == [arguments]
 
 
 async def test_a_stream_survives_text_that_only_the_other_parser_rejects():
@@ -133,16 +186,14 @@ async def test_the_error_for_a_server_with_default_settings_names_the_missing_fl
         await detect(send, append_only=False)
 
 
-HERMES, QWEN3 = r"<tool_call>\n(.*)\n</tool_call>", r"<think>(\w*)(?:</think>)?"
+HERMES = r"<tool_call>\n(.*)\n</tool_call>"
 
 
-def vllm_with(tools, reasoning):
-    """Return the `send` function of a fake vLLM. Each parser is a regex, or None if absent."""
+def vllm_with(tools):
+    """Return the `send` function of a fake vLLM. Its tool parser is a regex, or None if absent."""
 
     def parse(ids):
         text, parsed = "".join(map(chr, ids)), {}
-        if reasoning and (found := re.search(reasoning, text)):
-            text, parsed["reasoning"] = text.replace(found[0], ""), found[1]
         if tools and (found := re.search(tools, text)):
             text, call = text.replace(found[0], ""), json.loads(found[1])
             function = call | {"arguments": json.dumps(call["arguments"])}
@@ -151,8 +202,6 @@ def vllm_with(tools, reasoning):
 
     async def send(path, body=b"{}"):
         request = json.loads(body)
-        if "tools" in request and not tools:
-            return httpx.Response(400, text="tool choice requires --tool-call-parser to be set")
         if path == "/v1/models":
             reply = {"data": [{"id": "demo", "owned_by": "vllm", "max_model_len": 99}]}
         elif path == "/tokenize":
@@ -162,30 +211,10 @@ def vllm_with(tools, reasoning):
             choices = [{"index": 0, key: parse(generated["choices"][0]["token_ids"])}]
             reply = {"choices": choices, "chunk": {"choices": choices}, "stream_state": {}}
         else:
-            reply = {"token_ids": [1], "sampling_params": {}, "reasoning_parser_kwargs": reasoning}
+            reply = {"token_ids": [1], "sampling_params": {}}
         return httpx.Response(200, json=reply)
 
     return send
-
-
-@pytest.mark.parametrize("tools", [None, HERMES])
-@pytest.mark.parametrize("reasoning", [None, QWEN3])
-async def test_the_tested_parsers_get_token_mode(tools, reasoning):
-    assert (await detect(vllm_with(tools, reasoning), append_only=False)).model == "demo"
-
-
-@pytest.mark.parametrize(
-    ("tools", "reasoning"),
-    [
-        pytest.param(r"\[TOOL_CALLS](.*)", None, id="other calls"),
-        pytest.param(HERMES, r"\[THINK](.*)", id="other reasoning"),
-        pytest.param(r"\n" + HERMES, QWEN3, id="drops white space"),
-        pytest.param(HERMES, r"<think>(.*)</think>", id="misreads a short reply"),
-    ],
-)
-async def test_other_parsers_turn_token_mode_off(tools, reasoning):
-    with pytest.raises(Unsupported, match="parsers must be"):
-        await detect(vllm_with(tools, reasoning), append_only=False)
 
 
 async def vllm_call(send, path, *, stream=False):
@@ -199,7 +228,7 @@ async def vllm_call(send, path, *, stream=False):
     [("{}", 200), ("null", 200), ('"ls"', 400), ("[]", 400), (r'{"a": "\ud800"}', 400)],
 )
 async def test_a_message_whose_arguments_are_no_object_is_an_error_with_tokens(arguments, status):
-    send = vllm_with(HERMES, None)
+    send = vllm_with(HERMES)
     ids = list(ids_of(f'<tool_call>\n{{"name": "sh", "arguments": {arguments}}}\n</tool_call>$'))
     call = await vllm_call(send, MESSAGES)
     written = await call.write_reply(send, TokenChunk(ids, finish_reason="stop"))
@@ -210,7 +239,7 @@ async def test_a_message_whose_arguments_are_no_object_is_an_error_with_tokens(a
 @pytest.mark.parametrize("path", WRITERS)
 @pytest.mark.parametrize("stream", [False, True])
 async def test_the_error_of_a_vllm_parser_is_passed_on_in_each_api(path, stream):
-    send = vllm_with(HERMES, None)
+    send = vllm_with(HERMES)
     call = await vllm_call(send, path, stream=stream)
     failure = RouteFailed("/derender", httpx.Response(500, json={"error": {"message": "bad"}}))
     reply = (await call.write_unparsable(send, TokenChunk([5]), failure)).reply
@@ -228,7 +257,7 @@ async def test_sglang_leaves_unparsable_calls_as_text_but_fails_on_reasoning(par
     async def send(path, body):
         return httpx.Response(200 if path == "/detokenize" else 500, json={"text": "<tool_call>\n"})
 
-    api = SglangApi({parser: "qwen"}, 99, 0, None)
+    api = SglangApi({parser: "qwen"}, 99, 0, frozenset())
     call = SglangCall(api, {"tools": [{}]}, None, False, None, ids_of("q"))
     generated = TokenChunk([5, 6], finish_reason="stop")
     with pytest.raises(RouteFailed) as failure:
@@ -257,9 +286,9 @@ async def test_appending_leaves_room_for_the_reply(server, limit, reasoning, max
         reply = {"tokens": ids, "token_ids": ids, "sampling_params": sampling}
         return httpx.Response(200, json=reply)
 
-    api = SglangApi({}, 99, 0, ord(END))
+    api = SglangApi({}, 99, 0, ENDS)
     if server == "vllm":
-        api = evolve(await detect(vllm_with(None, None), append_only=False), end_of_turn=ord(END))
+        api = evolve(await detect(vllm_with(None), append_only=False), turn_ends=ENDS)
     first, mark = await prompt_for(["q"])
     previous = PreviousTurn(
         first + ids_of(" " * reasoning + "y$"), mark.memo(message("assistant", "y"))

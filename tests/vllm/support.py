@@ -48,9 +48,14 @@ async def load(client, folder):
     await post(client, "/collective_rpc", method="reload_weights", kwargs=kwargs)
 
 
-async def generated_tokens(client):
+async def read_metrics(client, *names):
     metrics = (await client.get("/metrics")).text
-    return float(re.search(r"(?m)^vllm:generation_tokens_total\S* (.*)", metrics)[1])
+    return [float(re.search(rf"(?m)^vllm:{name}{{\S* (.*)", metrics)[1]) for name in names]
+
+
+async def generated_tokens(client):
+    [total] = await read_metrics(client, "generation_tokens_total")
+    return total
 
 
 async def one_call(task, http):

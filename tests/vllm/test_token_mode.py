@@ -16,15 +16,13 @@ from tests.vllm.support import (
     TOLERANCE,
     assert_same_tokens,
     direct,
-    generated_tokens,
-    in_mid_generation,
     job,
     kill_job,
     load,
     logprobs_of,
     post,
+    read_metrics,
     trainer,
-    until_generated,
 )
 
 PREFIX = 64  # This many tokens are generated before a test intervenes.
@@ -52,6 +50,29 @@ async def uncut(worker, replies):
     return replies[0]
 
 
+async def unfinished(worker):
+    """Return how many requests are running, and the tokens of all that have not finished."""
+    names = ("num_requests_running", "generation_tokens_total", "request_generation_tokens_sum")
+    running, total, finished = await read_metrics(worker, *names)
+    return running, total - finished
+
+
+async def until_prefix(worker, before):
+    """Wait until a reply has `PREFIX` tokens. The replies of token mode's proof are shorter."""
+    while True:
+        running, tokens = await unfinished(worker)
+        if running == 1 and tokens >= before + PREFIX:
+            return
+        await asyncio.sleep(0.05)
+
+
+async def in_mid_reply(worker, playing):
+    _, before = await unfinished(worker)
+    task = asyncio.create_task(playing)
+    await until_prefix(worker, before)
+    return task
+
+
 def has_saved_tokens(root):
     with contextlib.suppress(FileNotFoundError):  # Old snapshots are being pruned.
         ledgers = root.glob("snapshot_*/gym/policy/policy/0/*.log")
@@ -60,10 +81,11 @@ def has_saved_tokens(root):
 
 
 async def test_a_job_that_is_killed_in_mid_reply_continues(tmp_path, worker, uncut):
-    body, before = BODY | {"stream": True}, await generated_tokens(worker)
+    body = BODY | {"stream": True}
+    _, before = await unfinished(worker)
     try:
         with trainer(tmp_path, worker, body) as process:
-            await until_generated(worker, before + PREFIX)
+            await until_prefix(worker, before)
             await post(worker, "/pause?mode=keep")
             while not has_saved_tokens(tmp_path / "run"):  # noqa: ASYNC110
                 await asyncio.sleep(0.1)
@@ -81,7 +103,7 @@ async def test_a_job_that_is_killed_in_mid_reply_continues(tmp_path, worker, unc
 
 async def test_a_reply_that_vllm_aborts_continues(tmp_path, worker, uncut):
     async with job(tmp_path, worker.base_url, token_mode="auto") as (_, play, counts):
-        playing = await in_mid_generation(worker, play(BODY), PREFIX)
+        playing = await in_mid_reply(worker, play(BODY))
         await post(worker, "/pause?mode=abort")
         await post(worker, "/resume")
         _, row = await playing
@@ -94,7 +116,7 @@ async def test_an_aborting_update_continues_on_the_new_weights(
     tmp_path, worker, uncut, checkpoints, checkpoint
 ):
     async with job(tmp_path, worker.base_url, token_mode="auto") as (engine, play, _):
-        playing = await in_mid_generation(worker, play(BODY), PREFIX)
+        playing = await in_mid_reply(worker, play(BODY))
         async with engine.paused("weights", generations="abort") as held:
             await load(worker, checkpoints[checkpoint])
             await held.set_policy_version(1)
@@ -116,7 +138,7 @@ async def test_another_replica_continues_the_reply_of_a_killed_one(tmp_path, ser
         httpx.AsyncClient(base_url=urls[0], timeout=LIMIT_S) as doomed,
         job(tmp_path, urls, token_mode="auto") as (_, play, counts),
     ):
-        playing = await in_mid_generation(doomed, play(BODY), PREFIX)
+        playing = await in_mid_reply(doomed, play(BODY))
         servers.kill("worker1")
         _, row = await playing
     assert_same_tokens(row, uncut)

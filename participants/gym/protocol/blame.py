@@ -157,6 +157,11 @@ def is_rejection(status: int, error: str) -> bool:
     return blame == REQUEST or (blame == UNKNOWN and real_status(status, error) in (400, 415, 422))
 
 
+def is_turned_away(status: int, error: str) -> bool:
+    """Return whether a model server takes no requests for now, as while a trainer has paused it."""
+    return real_status(status, error) == 503 or '"overloaded_error"' in error
+
+
 def may_lack_route(status: int) -> bool:
     """Return whether servers or gateways answer this way on a route that they do not offer."""
     return status in (401, 403, 404, 405, 501)

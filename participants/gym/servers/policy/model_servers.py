@@ -118,6 +118,7 @@ class ModelServer:
     ) -> None:
         self._client, self._url, self._routes = client, url, routes
         self._may_be_router = may_be_router
+        self._may_report_pauses = True
         self._samples = ROUTER_SAMPLES if may_be_router else 1
         self.name = f"the model server {redacted_url(str(url))}"
 
@@ -152,7 +153,17 @@ class ModelServer:
 
     async def is_paused(self) -> bool:
         """Return whether the server reports that it is paused, or False if it cannot tell."""
-        return True in await self._pause_states(1)
+        if self._routes is not None:
+            return True in await self._pause_states(1)
+        if not self._may_report_pauses:
+            return False
+        try:  # A trainer can pause vLLM without telling quiesce.
+            state = await self._call("GET", "/is_paused", timeout_s=LOOKUP_TIMEOUT_S)
+        except CallFailed as error:
+            self._may_report_pauses = not error.is_final
+            return False
+        self._may_report_pauses = "is_paused" in state
+        return state.get("is_paused") is True
 
     async def responds(self) -> bool:
         """Return whether the server is up. One that rejects the request or its key is."""

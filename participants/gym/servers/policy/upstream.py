@@ -35,7 +35,7 @@ from quiesce.participants.gym.client.connections import (
 from quiesce.participants.gym.client.plain_http import Pieces
 from quiesce.participants.gym.client.urls import base_url
 from quiesce.participants.gym.protocol import weights, wire, work
-from quiesce.participants.gym.protocol.blame import is_rejection
+from quiesce.participants.gym.protocol.blame import is_rejection, is_turned_away
 from quiesce.participants.gym.protocol.ends import RETRY_PAUSES_S
 from quiesce.participants.gym.protocol.model_routes import generates
 from quiesce.participants.gym.protocol.offload import offload_if_long
@@ -475,6 +475,10 @@ async def _reporting_loss(
         on_lost()
     if (error := model_reply.error) is not None:
         has_broken = model_reply.reply.status in _BROKEN and not _names_a_field(error, sent)
+        # A paused vLLM begins a stream with its error.
+        first_event = next(iter(model_reply.events or ()), None)
+        if model_reply.format.has_failed(first_event) and is_turned_away(200, error):
+            has_broken = False
         if has_broken or _NONFINITE in error.lower():
             on_lost()
     return model_reply

@@ -8,8 +8,10 @@ from __future__ import annotations
 
 import hashlib
 import json
+import operator
 from array import array
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Sequence
+from contextlib import suppress
 from itertools import takewhile
 from typing import Any, NamedTuple
 
@@ -17,6 +19,7 @@ from attrs import frozen
 
 from quiesce.fsm.ports.logs import logger
 from quiesce.participants.gym.servers.policy.tokens.interface import PreviousTurn, Unsupported
+from quiesce.participants.rollouts.model_apis.chat import tool_call
 from quiesce.participants.rollouts.model_apis.content import (
     ASSISTANT,
     Message,
@@ -29,33 +32,59 @@ log = logger("quiesce.gym.policy.tokens")
 
 RenderMessages = Callable[[list[Any]], Awaitable[Sequence[int]]]
 _QUESTION = {"role": "user", "content": "x"}
+CALL_ID = "a1b2c3d4e"  # Mistral's templates insist on nine characters.
+SAMPLE_CALL = tool_call(CALL_ID, "look", '{"at": 1}')
 
 
-async def find_end_of_turn(
+async def find_turn_ends(
     render: RenderMessages, decode: Callable[[Sequence[int]], Awaitable[str]]
-) -> int | None:
-    """Return the special token that follows each message. Warn if the chat template has none.
+) -> frozenset[int]:
+    """Return the special tokens that follow messages. Warn if the chat template has none.
 
+    ChatML has one such token. In GLM's template, it is the token that opens the next message.
     `decode` must skip special tokens.
     """
 
-    async def rendered(question: str, answer: str) -> Sequence[int]:
-        return await render(
-            [_QUESTION | {"content": question}, {"role": ASSISTANT, "content": answer}, _QUESTION]
-        )
+    async def rendered(question: str, answer: str, after: Any, **more: Any) -> list[int]:
+        reply = {"role": ASSISTANT, "content": answer, **more}
+        return list(await render([_QUESTION | {"content": question}, reply, after]))
 
-    base, followers = await rendered("a", "a"), set[int]()
-    for other in (await rendered("b", "a"), await rendered("a", "b")):
-        pairs = zip(reversed(base), reversed(other), strict=False)
-        common_suffix = list(takewhile(lambda pair: pair[0] == pair[1], pairs))
-        followers.add(base[-len(common_suffix)])
-    if len(followers) == 1 and not await decode([*followers]):
-        return followers.pop()
+    plain = await rendered("a", "a", _QUESTION)
+    ends = {
+        _follower(plain, await rendered("b", "a", _QUESTION)),
+        _follower(plain, await rendered("a", "b", _QUESTION)),
+    }
+    for role in ("tool", "system"):
+        after = {"role": role, "content": "x", "tool_call_id": CALL_ID}
+        with suppress(Unsupported):  # The template may not allow that role here.
+            ends.add(_follower(await rendered("a", "a", after), await rendered("a", "b", after)))
+    calling = plain
+    with suppress(Unsupported):
+        calling = await rendered("a", "a", _QUESTION, tool_calls=[SAMPLE_CALL])
+    ends_calls = _last_message(calling, ends) == _last_message(plain, ends)
+    if ends_calls and not await decode([*ends]):
+        return frozenset(ends)
     log.warning(
-        "Append-only tokens are off, because the chat template does not end user and assistant "
-        'messages with the same special token. Use another template, or token_mode="auto".'
+        "Append-only tokens are off, because the chat template does not follow each message with "
+        'a special token. Use another template, or token_mode="auto".'
     )
-    return None
+    return frozenset()
+
+
+def common_length(first: Iterable[int], second: Iterable[int]) -> int:
+    """Return the length of the common prefix."""
+    return len(list(takewhile(bool, map(operator.eq, first, second))))
+
+
+def _follower(first: list[int], second: list[int]) -> int:
+    """Return the token after the last one in which two prompts differ."""
+    return first[-common_length(reversed(first), reversed(second))]
+
+
+def _last_message(ids: list[int], ends: set[int]) -> list[int]:
+    """Return what follows the last turn end but one."""
+    positions = [0, 0, *(position for position, token in enumerate(ids) if token in ends)]
+    return ids[positions[-2] + 1 :]
 
 
 class HistoryMark(NamedTuple):
@@ -84,18 +113,18 @@ async def next_prompt(
     previous: PreviousTurn | None,
     render: RenderMessages,
     *,
-    end_of_turn: int | None,
+    turn_ends: frozenset[int],
     context_tokens: int,
     limit: int | None,
 ) -> tuple[array[int], HistoryMark | None]:
     """Return the prompt for messages that render to `ids`, and their mark for the next call.
 
-    Without `end_of_turn`, nothing is appended. A new sequence starts unless the context has room
+    Without `turn_ends`, nothing is appended. A new sequence starts unless the context has room
     for the request's token `limit`, or without one, for half of what `ids` would leave (G11).
     """
-    if end_of_turn is None:
+    if not turn_ends:
         return ids, None
-    history = _RenderedHistory(items if isinstance(items, list) else [items], ids, end_of_turn)
+    history = _RenderedHistory(items if isinstance(items, list) else [items], ids, turn_ends)
     mark = history.mark()
     appended = await history.appended_to(previous, render) if mark and previous else ids
     room = context_tokens - len(appended)
@@ -110,11 +139,11 @@ class _RenderedHistory:
 
     items: list[Any]
     ids: array[int]
-    end_of_turn: int
+    turn_ends: frozenset[int]
 
     def mark(self) -> HistoryMark | None:
         """Return None if the reply would not be a turn of its own."""
-        if not self.items or _is_reply(self.items[-1]) or self.end_of_turn not in self.ids:
+        if not self.items or _is_reply(self.items[-1]) or self.turn_ends.isdisjoint(self.ids):
             return None
         return HistoryMark(
             len(self.items), self._header_start(), len(self.ids), _digest(self.ids.tobytes())
@@ -134,20 +163,25 @@ class _RenderedHistory:
             return self.ids
         try:
             turns = await self._count_turns(reply_items, render)
-            for _ in range(turns):
-                length = self.ids.index(self.end_of_turn, length) + 1
-        except (Unsupported, ValueError):
+        except Unsupported:
             return self.ids
-        is_closed = previous.ids[-1] == self.end_of_turn  # A reply that was cut short is not.
-        return previous.ids + self.ids[length - (not is_closed) :] if turns > 0 else self.ids
+        ends = [at for at, token in enumerate(self.ids[length:], length) if token in self.turn_ends]
+        if not 0 < turns <= len(ends):
+            return self.ids
+        rest = self.ids[ends[turns - 1] :]
+        if previous.ids[-1] not in self.turn_ends:  # The reply was cut short.
+            return previous.ids + rest
+        # The model may have opened a tool's message, although a user's follows.
+        return previous.ids + rest[1:] if previous.ids[-1] == rest[0] else self.ids
 
     def _header_start(self) -> int:
-        return len(self.ids) - self.ids[::-1].index(self.end_of_turn)
+        header = takewhile(lambda token: token not in self.turn_ends, reversed(self.ids))
+        return len(self.ids) - len(list(header))
 
     async def _count_turns(self, reply_items: list[Any], render: RenderMessages) -> int:
-        """Count a reply's end-of-turn tokens. It may have several items, or quote that token."""
+        """Count a reply's turn ends. It may have several items, or quote such a token."""
         question, answered, followed = [
-            (await render([_QUESTION, *rest])).count(self.end_of_turn)
+            sum(token in self.turn_ends for token in await render([_QUESTION, *rest]))
             for rest in ([], reply_items, [*reply_items, _QUESTION])
         ]
         # Otherwise the count depends on what follows, as when dropped reasoning quotes the token.

@@ -25,6 +25,7 @@ from quiesce.fsm.ports.logs import logger
 from quiesce.fsm.ports.outcome import Refused
 from quiesce.fsm.running.timing import now_s
 from quiesce.participants.gym.protocol import wire
+from quiesce.participants.gym.protocol.blame import is_turned_away
 from quiesce.participants.gym.protocol.model_routes import generates
 from quiesce.participants.gym.servers.policy.capture import (
     POLICY_VERSION,
@@ -48,6 +49,7 @@ from quiesce.participants.gym.servers.policy.tokens.interface import (
     WrittenReply,
 )
 from quiesce.participants.gym.servers.policy.tokens.progress import CallProgress, RolloutTokens
+from quiesce.participants.gym.servers.policy.tokens.proof import Differs, proven
 from quiesce.participants.gym.servers.policy.upstream import Upstream, content_of
 from quiesce.participants.rollouts.model_apis import sse
 from quiesce.participants.rollouts.model_apis.api import ABORT, DONE, ERROR, Output, VersionSpan
@@ -60,7 +62,9 @@ CALLS, FALLBACKS, CONTINUED, TOKENS_CONTINUED, REGENERATED, TOKENS_REGENERATED =
 NOT_SERVED = "token mode does not serve it"
 
 DETECT_TIMEOUT_S = 30.0
+PROVE_TIMEOUT_S = 300.0  # Its requests wait in the same queue in which the calls would wait.
 DETECT_EVERY_S = 60.0  # A server without token routes may be replaced by one that has them.
+PROVE_EVERY_S = 3600.0  # If proofs were frequent, one could pass by chance.
 KEEP_ALIVE_S = 1.0
 MAX_LOGGED = 64  # distinct messages, each of which is logged once
 # Request fields that name a session or a run, and those that the prompt's ids already cover.
@@ -195,18 +199,19 @@ class TokenGenerator:
 
     async def _detected(self, call: CallAttempt) -> TokenApi | None:
         """Return the model server's token routes, if it has any. Finding out needs a call's key."""
-        if not self._should_detect(call):
-            return self._api
         try:
-            async with self._detecting:
-                if not self._was_unreachable:
-                    return await self._detect(call) if self._should_detect(call) else self._api
-            return await self._detect(call)  # Calls to an unreachable server must not queue.
-        except Refused:
-            self._was_unreachable = True
-            if call.has_prefix:
+            while self._should_detect(call):
+                if self._was_unreachable:  # Calls to an unreachable server must not queue.
+                    await call.send("/v1/models")
+                    self._was_unreachable = False
+                async with self._detecting:
+                    if self._should_detect(call) and not self._was_unreachable:
+                        return await self._detect(call)
+        except Refused as refusal:
+            self._was_unreachable = refusal.code == wire.UNREACHABLE
+            if call.has_prefix or not self._was_unreachable:
                 raise
-            return None
+        return self._api
 
     def _should_detect(self, call: CallAttempt) -> bool:
         """A call with tokens checks for itself, since an earlier check may have met an outage."""
@@ -219,9 +224,12 @@ class TokenGenerator:
             self._detect_at_s = now_s() + DETECT_EVERY_S
         try:
             async with asyncio.timeout(None if call.has_prefix else DETECT_TIMEOUT_S):
-                self._api = await detect(call.send, append_only=self._mode == "append_only")
+                api = await detect(call.send, append_only=self._mode == "append_only")
+            async with asyncio.timeout(None if call.has_prefix else PROVE_TIMEOUT_S):
+                self._api = await proven(api, call.send)
         except (Unsupported, TimeoutError) as error:
-            self._detect_at_s = now_s() + DETECT_EVERY_S
+            pause_s = PROVE_EVERY_S if isinstance(error, Differs) else DETECT_EVERY_S
+            self._detect_at_s = now_s() + pause_s
             level = logging.DEBUG if isinstance(error, UnknownServer) else logging.INFO
             self._log_once(
                 f"Token mode is off for {server}: {str(error) or 'it did not answer in time'}.",
@@ -353,6 +361,8 @@ async def _chunks(
     An agent that streams receives comments meanwhile, so that its read timeout does not expire.
     The finished reply replaces them (W15).
     """
+    if response.status_code == httpx.codes.SERVICE_UNAVAILABLE:
+        raise _turned_away(call)
     if not (response.is_success and sse.is_stream(response.headers)):
         raise Unsupported(f"generating from tokens returned status {response.status_code}")
     request = call.loop_request
@@ -382,10 +392,20 @@ def _parsed(call: CallAttempt, rendered: RenderedCall, data: bytes) -> TokenChun
     if len(chunk.ids) != len(chunk.logprobs):
         raise Unsupported("the model server did not send a logprob for each token")
     if chunk.finish_reason == ERROR:
+        if is_turned_away(200, data.decode(errors="replace")):
+            raise _turned_away(call)
         if not call.has_prefix:  # The request may be at fault, and the agent should get that error.
             raise Unsupported("generating from tokens failed")
         raise Refused(wire.GENERATION_FAILED, "the model server ended the generation with an error")
     return chunk
+
+
+def _turned_away(call: CallAttempt) -> Refused:
+    """Return the refusal that has a call sent again, although nothing was sampled in vain (G3)."""
+    progress = call.tokens.progress.get(call.number)
+    if progress is not None and not (progress.ids or progress.is_regenerated):
+        del call.tokens.progress[call.number]
+    return Refused(wire.GENERATION_ABORTED, "the model server takes no requests for now")
 
 
 def _token_reply(

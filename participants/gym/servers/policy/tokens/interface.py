@@ -131,6 +131,13 @@ class RenderedCall(Protocol):
 class TokenApi(Protocol):
     """The routes by which one kind of model server takes and returns tokens."""
 
+    async def prove(self, send: Send) -> TokenApi:
+        """Compare a few replies with direct ones, and return the API that gives the same (G14).
+
+        Raises:
+            Unsupported: It says what has differed.
+        """
+
     async def render(
         self, send: Send, path: str, request: LoopRequest, previous: PreviousTurn | None
     ) -> RenderedCall:

@@ -14,6 +14,8 @@ from quiesce.participants.rollouts.reply import Reply
 T = TypeVar("T")
 JsonObject = dict[str, Any]
 CHAT = "/v1/chat/completions"
+MESSAGES = "/v1/messages"
+RESPONSES = "/v1/responses"
 
 
 def encode(value: Any) -> bytes:

@@ -19,7 +19,7 @@ from quiesce.participants.data_plane.tokens import TOKEN_TYPE
 from quiesce.participants.gym.servers.policy.loop_request import LoopRequest
 from quiesce.participants.gym.servers.policy.tokens.append_only import (
     HistoryMark,
-    find_end_of_turn,
+    find_turn_ends,
     next_prompt,
 )
 from quiesce.participants.gym.servers.policy.tokens.interface import (
@@ -31,6 +31,7 @@ from quiesce.participants.gym.servers.policy.tokens.interface import (
     Unsupported,
     WrittenReply,
 )
+from quiesce.participants.gym.servers.policy.tokens.proof import CHAT_PROBES, compare, run_trials
 from quiesce.participants.gym.servers.policy.tokens.routes import (
     CHAT,
     JsonObject,
@@ -93,12 +94,12 @@ _EVENTS = msgspec.json.Decoder(_SglangEvent)
 
 @frozen
 class SglangApi:
-    """The token routes of an SGLang server. `end_of_turn` is set if prompts are append-only."""
+    """The token routes of an SGLang server. `turn_ends` is empty unless prompts are append-only."""
 
     settings: Mapping[str, Any]
     context_tokens: int
     end_think_id: int
-    end_of_turn: int | None
+    turn_ends: frozenset[int]
 
     @classmethod
     async def connect(
@@ -115,13 +116,19 @@ class SglangApi:
         end_think = await tokenize(send, END_THINK)
         if settings.get("reasoning_parser") and len(end_think) != 1:
             raise Unsupported(f"the model has no token for {END_THINK}")
-        end_of_turn = None
+        turn_ends = frozenset[int]()
         if append_only:
-            end_of_turn = await find_end_of_turn(
+            turn_ends = await find_turn_ends(
                 lambda stub: _prompt_ids(send, {"messages": stub}),
                 lambda ids: _decode(send, ids, skip_special_tokens=True),
             )
-        return cls(settings, models[0]["max_model_len"], end_think[-1], end_of_turn)
+        return cls(settings, models[0]["max_model_len"], end_think[-1], turn_ends)
+
+    async def prove(self, send: Send) -> SglangApi:
+        """Compare a few replies with direct ones. Raises Unsupported."""
+        for trial in await run_trials(self, send, CHAT_PROBES):
+            await compare(self, send, trial, _details)
+        return self
 
     async def render(
         self, send: Send, path: str, request: LoopRequest, previous: PreviousTurn | None
@@ -140,7 +147,7 @@ class SglangApi:
         ids, mark = await next_prompt(
             options.pop("messages"), ids, previous,
             lambda stub: _prompt_ids(send, options | {"messages": stub}),
-            end_of_turn=self.end_of_turn, context_tokens=self.context_tokens, limit=limit,
+            turn_ends=self.turn_ends, context_tokens=self.context_tokens, limit=limit,
         )  # fmt: skip
         thinks = (
             bool(self.settings.get("reasoning_parser"))
@@ -148,6 +155,10 @@ class SglangApi:
             and self.end_think_id not in ids[-2:]  # A template turns thinking off by closing it.
         )
         return SglangCall(self, options, mark, thinks, limit, ids)
+
+
+def _details(_direct: JsonObject, ids: Sequence[int], reason: str) -> JsonObject:
+    return {"matched": ids[-1] if reason == "stop" else None}
 
 
 def _check_options(options: JsonObject) -> None:

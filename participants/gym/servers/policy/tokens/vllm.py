@@ -8,14 +8,19 @@ from contextlib import suppress
 from typing import Any, Protocol
 
 import msgspec
-from attrs import define, frozen
+from attrs import define, evolve, frozen
 
 from quiesce.participants.data_plane.tokens import TOKEN_TYPE
 from quiesce.participants.gym.servers.policy.loop_request import LoopRequest
-from quiesce.participants.gym.servers.policy.tokens import vllm_chat, vllm_messages, vllm_responses
+from quiesce.participants.gym.servers.policy.tokens import (
+    vllm_chat,
+    vllm_messages,
+    vllm_proof,
+    vllm_responses,
+)
 from quiesce.participants.gym.servers.policy.tokens.append_only import (
     HistoryMark,
-    find_end_of_turn,
+    find_turn_ends,
     next_prompt,
 )
 from quiesce.participants.gym.servers.policy.tokens.interface import (
@@ -27,8 +32,11 @@ from quiesce.participants.gym.servers.policy.tokens.interface import (
     Unsupported,
     WrittenReply,
 )
+from quiesce.participants.gym.servers.policy.tokens.proof import Differs, Trial, compare, run_trials
 from quiesce.participants.gym.servers.policy.tokens.routes import (
     CHAT,
+    MESSAGES,
+    RESPONSES,
     JsonObject,
     encode,
     json_reply,
@@ -49,19 +57,16 @@ from quiesce.participants.rollouts.model_apis import api_of
 from quiesce.participants.rollouts.model_apis.api import DONE, ERROR, VersionSpan
 from quiesce.participants.rollouts.reply import as_unparsable
 
-GENERATE, MESSAGES, RESPONSES = "/inference/v1/generate", "/v1/messages", "/v1/responses"
+GENERATE = "/inference/v1/generate"
 # Sampling parameters that tell generated tokens from the prompt, or may do so (G5).
 STATEFUL = (
     "structured_outputs", "frequency_penalty", "presence_penalty", "bad_words",
     "repetition_detection", "extra_args", "watermarking",
 )  # fmt: skip
 STATEFUL_EVEN_IF_ZERO = ("seed", "thinking_token_budget")
+DECODING = ("skip_special_tokens", "spaces_between_special_tokens")
 DEFAULT_MAX_TOKENS = 16  # Render omits parameters that have their default value.
 STUB = {"messages": [{"role": "user", "content": "x"}]}
-# A reply in the formats of the parsers qwen3 and hermes, which are the tested ones (G14).
-SAMPLE_REASONING = "<think>Why</think>"
-SAMPLE_CALL = '<tool_call>\n{"name": "look", "arguments": {"at": 1}}\n</tool_call>'
-SAMPLE_TOOL = {"type": "function", "function": {"name": "look", "parameters": {"type": "object"}}}
 
 
 class ReplyWriter(Protocol):
@@ -124,7 +129,9 @@ class VllmApi:
         model: The name in its replies. `aliases` are all the names of that model.
         think_ids: The tokens `<think>` and `</think>`, if the model has them.
         can_disable_thinking: Whether the chat template knows the reasoning effort "none".
-        end_of_turn: The token after each message, if prompts are append-only.
+        turn_ends: The tokens that follow messages, if prompts are append-only.
+        markers: The tokens that its streaming parsers need one at a time.
+        hides_cuts: Whether a cut reply can end like a complete one, as in vLLM 0.32.
     """
 
     model: str
@@ -134,7 +141,9 @@ class VllmApi:
     stores_responses: bool
     think_ids: Sequence[int]
     can_disable_thinking: bool
-    end_of_turn: int | None
+    turn_ends: frozenset[int]
+    markers: frozenset[int] = frozenset()
+    hides_cuts: bool = False
 
     @classmethod
     async def connect(
@@ -152,7 +161,7 @@ class VllmApi:
         # A server with a store looks for the previous response. Any other rejects `background`.
         stored = {"input": "x", "background": True, "previous_response_id": "resp_none"}
         think_ids = await tokenize(send, "<think></think>")
-        api = cls(
+        return cls(
             model=models[0]["id"],
             aliases=frozenset(model["id"] for model in models if not model.get("parent")),
             context_tokens=models[0]["max_model_len"],
@@ -160,50 +169,43 @@ class VllmApi:
             stores_responses=(await send(RESPONSES, encode(stored))).status_code != 400,
             think_ids=think_ids if len(think_ids) == 2 else (),
             can_disable_thinking=await _can_disable_thinking(send),
-            end_of_turn=await _end_of_turn(send) if append_only else None,
+            turn_ends=await _turn_ends(send) if append_only else frozenset(),
         )
-        await api._check_parsers(send)
-        return api
 
-    async def _check_parsers(self, send: Send) -> None:
-        """Raise Unsupported unless each parser that the server has reads a sample correctly (G14).
+    async def prove(self, send: Send) -> VllmApi:
+        """Compare a few replies with direct ones. Raises Unsupported."""
+        trials = await run_trials(self, send, vllm_proof.probes(self.model))
+        api = evolve(self, hides_cuts=vllm_proof.hides_cuts(trials))
+        await vllm_proof.check_stop_reason(api, send, trials)
+        sample = await vllm_proof.sample_reply(send)
+        with suppress(Differs):
+            return await api._compared(send, trials, sample)
+        # More requests for each stream, which parsers need that look for one marker at a time.
+        markers = await vllm_proof.markers_in(send, sample)
+        api = evolve(api, markers=frozenset([*markers, *self.think_ids]))
+        return await api._compared(send, trials, sample)
 
-        vLLM does not name its tool parser. With others, derender can differ from a direct call: it
-        drops their tool call ids, and ignores how they adjust the request.
-        """
-        request: JsonObject = STUB | {"chat_template_kwargs": {"enable_thinking": True}}
-        with_tools = request | {"tools": [SAMPLE_TOOL]}
-        response = await send(f"{CHAT}/render", encode(with_tools))
-        has_tools = "--tool-call-parser" not in response.text  # Its error asks for that flag.
-        request = with_tools if has_tools else request
-        rendered = await post(send, f"{CHAT}/render", request, JsonObject)
-        has_reasoning = rendered.get("reasoning_parser_kwargs") is not None
-        sample = SAMPLE_REASONING * has_reasoning + "Yes\n" + SAMPLE_CALL * has_tools
-        parts = ("Why" * has_reasoning, "Yes\n", [("look", {"at": 1})] * has_tools)
-        cases = [(False, sample, parts), (True, sample, parts)]
-        if has_reasoning:  # Some streaming parsers leave the tag in reasoning that is cut short.
-            cases.append((True, "<think>Why", ("Why", "", [])))
-        for stream, text, expected in cases:
-            options, sampling = request | {"stream": stream}, rendered["sampling_params"]
-            parser = self.parser(send, options, sampling, rendered["token_ids"])
-            with suppress(Unsupported):  # A parser may fail on another format.
-                message, _, _ = await parser.parse(TokenChunk(await tokenize(send, text)))
-                calls = [(call.name, call.input) for call in message.calls]
-                # Some tokenizers put a space before the text.
-                texts = [(part or "").lstrip(" ") for part in (message.reasoning, message.content)]
-                if (*texts, calls) == expected:
-                    continue
-            raise Unsupported(
-                "vLLM's parsers must be hermes for tools and qwen3 for reasoning, or none"
-            )
+    async def _compared(
+        self, send: Send, trials: Sequence[Trial], sample: vllm_proof.SampleReply | None
+    ) -> VllmApi:
+        for trial in trials:
+            await compare(self, send, trial, vllm_proof.details)
+        if sample is not None:
+            parser = self.parser(send, sample.request, sample.sampling, sample.prompt_ids)
+            await vllm_proof.check_parsers(parser, sample, hides_cuts=self.hides_cuts)
+        return self
 
     def parser(
         self, send: Send, request: JsonObject, sampling: Mapping[str, Any], prompt: Sequence[int]
     ) -> VllmParser:
         """Return the parser for the reply to a chat request."""
         prompt_json = msgspec.Raw(encode(list(prompt)))
+        end_think = self.think_ids[1] if self.think_ids else None
+        # Parsers adjust these options of a request, which derender expects to have happened.
+        request = request | {name: sampling.get(name, True) for name in DECODING}
+        request.pop("stop", None)  # Derender rejects stop strings in a stream.
         return VllmParser(
-            send, request, sampling, prompt, prompt_json, self.has_parsers, *self.think_ids[1:]
+            send, request, sampling, prompt, prompt_json, self.has_parsers, end_think, self.markers
         )
 
     async def render(
@@ -235,15 +237,15 @@ class VllmApi:
         prompt_ids, mark = await next_prompt(
             fields.pop(key), ids, previous,
             lambda stub: _prompt_ids(send, path, fields | {key: stub}),
-            end_of_turn=self.end_of_turn, context_tokens=self.context_tokens, limit=limit,
+            turn_ends=self.turn_ends, context_tokens=self.context_tokens, limit=limit,
         )  # fmt: skip
         if mark:
             max_tokens = min(max_tokens, self.context_tokens - len(prompt_ids))
         return VllmCall(self, path, fields, chat_request, rendered, mark, prompt_ids, max_tokens)
 
 
-async def _end_of_turn(send: Send) -> int | None:
-    return await find_end_of_turn(
+async def _turn_ends(send: Send) -> frozenset[int]:
+    return await find_turn_ends(
         lambda stub: _prompt_ids(send, CHAT, {"messages": stub}),
         lambda ids: decode(send, ids, skip_special_tokens=True),
     )
@@ -390,6 +392,7 @@ class VllmCall:
             if request.get("logprobs")
             else None,
             routed_experts=generated.routed_experts,
+            hides_cuts=api.hides_cuts,
         )
 
     async def _count_reasoning(

@@ -37,9 +37,8 @@ def chat_options(request: JsonObject) -> JsonObject:
 def finish_reason(generation: ParsedGeneration, tool_choice: Any, *, streamed: bool) -> str:
     """Return a chat completion's finish reason. A call of a named tool ends with "stop"."""
     has_stopped, has_calls = generation.finish_reason == "stop", bool(generation.message.calls)
-    if streamed:
-        called = has_calls and has_stopped
-    else:
+    called = has_calls and has_stopped
+    if generation.hides_cuts and not streamed:
         called = has_stopped if tool_choice == "required" else has_calls
     return "tool_calls" if called and not mapping(tool_choice) else generation.finish_reason
 

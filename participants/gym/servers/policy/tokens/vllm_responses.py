@@ -98,7 +98,8 @@ def events(request: JsonObject, generation: ParsedGeneration) -> Iterator[Any]:
     ]
     for index, item in enumerate(response["output"]):
         stream += (event | {"output_index": index} for event in _item_events(item))
-    stream.append({"type": "response.completed", "response": response})
+    status = "completed" if generation.hides_cuts else response["status"]
+    stream.append({"type": f"response.{status}", "response": response})
     return (event | {"sequence_number": number} for number, event in enumerate(stream))
 
 
