@@ -97,7 +97,7 @@ test-all: ## Run every case of every suite except test-vllm and test-latest, whi
 	$(MAKE) --no-print-directory --keep-going test test-integration test-faults test-http-faults test-agents \
 		test-environments test-libraries test-verifiers \
 		mutants check docs types test-install test-stores test-nemo-gym slow test-trl test-trainers \
-		test-model-servers test-routers test-weight-updates test-hosts test-cluster test-launchers soak $(THEN) \
+		test-model-servers test-routers test-weight-updates test-vllm-release test-hosts test-cluster test-launchers soak $(THEN) \
 	$(MAKE) --no-print-directory --keep-going test-programs test-terminal HARNESSES=all $(THEN) \
 	$(MAKE) --no-print-directory test-nemo-gym GYM=0.7 $(END)
 
@@ -219,6 +219,15 @@ test-vllm: .venv/test $(GYM_VENV)/ready .venv-vllm/ready ## Kill and restore a j
 test-weight-updates: .venv/test .venv-vllm/sglang ## Test updates and interrupted replies on real vLLM
 	QUIESCE_MODEL_SERVERS=vllm $(ON_LOOPBACK) $(BIN)/pytest tests/vllm/test_weight_updates.py \
 		tests/vllm/test_token_mode.py tests/vllm/test_logprobs.py $(ARGS)
+
+# VLLM=vllm@0.36.0 tests that release instead of the pinned one.
+build/vllm/%/ready: tests/vllm/releases.py .venv-vllm/ready | .venv/test
+	$(BIN)/python -m tests.vllm.releases $(subst @,==,$*) $(@D)
+	touch $@
+
+test-vllm-release: .venv/test .venv-vllm/ready $(VLLM:%=build/vllm/%/ready) ## Test vLLM's parsers over a scripted worker
+	QUIESCE_MODEL_SERVERS=vllm $(VLLM:%=QUIESCE_VLLM_RELEASE=$(CURDIR)/build/vllm/%) $(ON_LOOPBACK) \
+		$(BIN)/pytest tests/vllm/test_releases.py $(ARGS)
 
 bench-token-mode: .venv/test .venv-vllm/ready ## Measure tokens redone and CPU per token on real vLLM
 	$(ON_LOOPBACK) $(BIN)/python -m tests.vllm.token_costs

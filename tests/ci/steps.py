@@ -74,6 +74,7 @@ STEPS = (
     Step("test-environments", SLOW, 60, skips=BASE),
     Step("test-model-servers", SLOW, 300, args=HALF, skips=""),
     Step("test-weight-updates", SLOW, 240, args=HALF, skips=""),
+    Step("test-vllm-release", SLOW, 360, args=HALF, skips=""),
     Step("test-routers", SLOW, 150, make="WORKERS=sglang", args=HALF, skips=""),
     Step("test-verifiers", SLOW, 60, skips=BASE),
     Step("test-libraries", SLOW, 120, skips=""),
@@ -88,7 +89,7 @@ STEPS = (
     Step("test-lowest", SLOW, 300, args="--one-in 8", skips=BASE),
     Step("test-newest", RELEASE, 960, skips=BASE),
     Step("test-vllm", RELEASE, 600, skips=""),
-    Step("test-latest", RELEASE, 1200, make=NEW_PYTHON),
+    Step("test-latest", RELEASE, 2100, make=NEW_PYTHON),
 )
 SLOW_SUITES_PER_RUN = 3
 

@@ -18,7 +18,14 @@ from typing import IO
 
 from requirements import lock
 from tests.fresh import REPOSITORY
-from tests.latest.integrations import INTEGRATIONS, NPM, Integration, lock_file
+from tests.latest.integrations import (
+    INTEGRATIONS,
+    NPM,
+    OVER_VLLM,
+    VLLM_RELEASES,
+    Integration,
+    lock_file,
+)
 
 OUTPUT = REPOSITORY / "build" / "latest"
 PASSED = "passed"
@@ -64,7 +71,7 @@ def repin(integration: Integration, version: str, checkout: Path, log: IO[str]) 
 
 
 def check(integration: Integration, log: IO[str]) -> tuple[str, str]:
-    """Return the newest version, and how its drill ended."""
+    """Return the version that was tried, and how its drill ended."""
     version, failure, checkout = "?", "not found", REPOSITORY
     # Without MAKEFLAGS and ARGS, the drills do not inherit the ARGS of `make test-latest`.
     env = {name: value for name, value in os.environ.items() if name not in ("MAKEFLAGS", "ARGS")}
@@ -74,8 +81,10 @@ def check(integration: Integration, log: IO[str]) -> tuple[str, str]:
         subprocess.check_call(command, shell=True, cwd=checkout, env=env, stdout=log, stderr=log)
 
     try:
-        version, failure = newest_release(integration, log), "does not install"
-        if version != integration.pinned:
+        version = integration.version or newest_release(integration, log)
+        env["RELEASE"] = version
+        failure = "does not install"
+        if version != integration.pinned and integration.group != OVER_VLLM:
             checkout = copy_checkout()
             repin(integration, version, checkout, log)
         run(f"make {integration.environments}")
@@ -88,7 +97,7 @@ def check(integration: Integration, log: IO[str]) -> tuple[str, str]:
 
 
 def main(arguments: list[str]) -> int:
-    known = {one.title.lower().replace(" ", "-"): one for one in INTEGRATIONS}
+    known = {one.title.lower().replace(" ", "-"): one for one in (*INTEGRATIONS, *VLLM_RELEASES)}
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("names", nargs="*", type=str.lower, help="default: all integrations")
     names = parser.parse_args(arguments).names or list(known)
@@ -97,7 +106,7 @@ def main(arguments: list[str]) -> int:
     if "ON_LOOPBACK" not in os.environ:
         parser.error("Use `make test-latest`, which keeps the drills off the network.")
     OUTPUT.mkdir(parents=True, exist_ok=True)
-    print("| Integration | Pinned | Newest | Result |\n| --- | --- | --- | --- |", flush=True)
+    print("| Integration | Pinned | Tried | Result |\n| --- | --- | --- | --- |", flush=True)
     status = 0
     for name in names:
         with (OUTPUT / f"{name}.log").open("w") as log:

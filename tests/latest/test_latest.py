@@ -36,6 +36,7 @@ def test_every_test_named_in_a_drill_exists():
     ("environments", "drill", "result"),
     [
         ("ready", "grep -q codex@99.0 requirements/npm.mk", "passed"),
+        ("ready", "test $RELEASE = 99.0", "passed"),
         ("ready", "false", "failed"),
         ("unknown", "true", "does not install"),
     ],
@@ -50,6 +51,7 @@ def test_a_newer_release_is_tried_in_a_copy(
     (tmp_path / "requirements" / "npm.mk").write_text(f"NPM := @openai/codex@{pinned}\n")
     monkeypatch.setenv("ON_LOOPBACK", "")
     monkeypatch.setattr(latest, "INTEGRATIONS", [codex])
+    monkeypatch.setattr(latest, "VLLM_RELEASES", [])
     monkeypatch.setattr(latest, "OUTPUT", tmp_path)
     monkeypatch.setattr(latest, "copy_checkout", lambda: tmp_path)
     monkeypatch.setattr(latest, "newest_release", lambda *_: "99.0")

@@ -62,7 +62,7 @@ class Servers(contextlib.ExitStack):
     def port(self, name: str) -> int:
         if name not in self._ports:
             [port] = free_ports(1)
-            self.enter_context(self._running(name, self._program(name, port), port))
+            self.enter_context(self.running(name, self._program(name, port), port))
             self._ports[name] = port
         return self._ports[name]
 
@@ -75,9 +75,14 @@ class Servers(contextlib.ExitStack):
         return {
             "vllm": lambda: _vllm(port, self._max_tokens),
             "reasoning": lambda: _vllm_with_reasoning(port),
+<<<<<<< HEAD
             "worker0": lambda: _vllm_for_training(port),
             "worker1": lambda: _vllm_for_training(port),
             "processed": lambda: _vllm_with_processed_logprobs(port, self._folder / "version0"),
+=======
+            "worker0": lambda: vllm_for_training(port),
+            "worker1": lambda: vllm_for_training(port),
+>>>>>>> d323403d (Test vLLM's releases and parsers over a scripted worker)
             "router": lambda: _router(port, [self.url("worker0"), self.url("worker1")]),
             "litellm": lambda: _litellm(port, self.url("vllm"), self._folder / "litellm.yaml"),
             "sglang": lambda: _sglang(port, self._folder),
@@ -87,7 +92,7 @@ class Servers(contextlib.ExitStack):
         }[name]()
 
     @contextlib.contextmanager
-    def _running(self, name: str, program: Program, port: int) -> Iterator[None]:
+    def running(self, name: str, program: Program, port: int) -> Iterator[None]:
         group, python = ProcessGroup(self._folder), str(program.venv / "bin" / "python")
         env = {**ENVIRONMENT, **program.env}
         arguments = map(str, program.arguments)
@@ -153,7 +158,7 @@ def _vllm(port: int, max_tokens: int) -> Program:
     return Program(f"{PROGRAMS}.vllm_server", arguments, env, WITH_TORCH)
 
 
-def _vllm_for_training(port: int) -> Program:
+def vllm_for_training(port: int) -> Program:
     """Return vLLM with its prefix cache and the routes for weight updates enabled."""
     plain = _vllm(port, CONTEXT_TOKENS)
     arguments = [*plain.arguments, "--enable-prefix-caching", "--enable-prompt-tokens-details"]
@@ -169,7 +174,7 @@ def _vllm_with_processed_logprobs(port: int, model: Path) -> Program:
 
 def _vllm_with_reasoning(port: int) -> Program:
     """Return vLLM with the model of programs/reasoning_model.py, and no grammar for tools."""
-    base = _vllm_for_training(port)
+    base = vllm_for_training(port)
     replaced = ("--model", "--served", "--chat", "--max-model", "--tool-strict", "--over", "--hf")
     arguments = [
         *(argument for argument in base.arguments if not str(argument).startswith(replaced)),

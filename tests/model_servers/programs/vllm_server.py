@@ -5,9 +5,9 @@ would be cut in different places.
 """
 
 import asyncio
+import runpy
 
 if __name__ == "__main__":  # vLLM's other processes import this module.
-    from vllm.entrypoints.launchers.api_server.entry import main
     from vllm.v1.engine import async_llm
 
     class OneByOne(async_llm.RequestOutputCollector):
@@ -23,4 +23,9 @@ if __name__ == "__main__":  # vLLM's other processes import this module.
             return await super().get()
 
     async_llm.RequestOutputCollector = OneByOne
-    main()
+    try:
+        from vllm.entrypoints.launchers.api_server.entry import main
+    except ModuleNotFoundError:  # The releases that some trainers pin have it elsewhere.
+        runpy.run_module("vllm.entrypoints.openai.api_server", run_name="__main__")
+    else:
+        main()
