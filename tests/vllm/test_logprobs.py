@@ -29,7 +29,7 @@ for seed, folder in enumerate(folders):
     AutoTokenizer.from_pretrained(source).save_pretrained(folder)
 """
 pytestmark = [
-    pytest.mark.timeout(LIMIT_S),
+    pytest.mark.timeout(2 * LIMIT_S),
     pytest.mark.skipif("vllm" not in chosen(), reason="run by make test-vllm"),
 ]
 

@@ -14,10 +14,7 @@ from quiesce import Job
 from tests.model_servers.servers import MODEL
 from tests.vllm.support import generated_tokens, load, post, until_generated
 
-SAMPLING = {
-    "temperature": 0.7,
-    "top_p": 0.9,
-}  # top_k is left to the model's generation_config.json.
+SAMPLING = {"temperature": 0.7, "top_p": 0.9}  # top_k is left to the model's default.
 TURNS = 4
 GROUP_SIZE = 4
 REPLY_TOKENS = 100
