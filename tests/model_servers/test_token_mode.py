@@ -11,8 +11,10 @@ import pytest
 
 from quiesce.participants.gym.servers.policy.loop_request import read_request
 from quiesce.participants.gym.servers.policy.prompt_ids import PromptParser
+from quiesce.participants.gym.servers.policy.tokens import generation
 from quiesce.participants.gym.servers.policy.tokens.detection import detect
 from quiesce.participants.gym.servers.policy.tokens.interface import PreviousTurn, TokenChunk
+from quiesce.participants.gym.servers.policy.tokens.proof import proven
 from quiesce.participants.rollouts.model_apis import api_of, sse
 from quiesce.participants.rollouts.model_apis.api import DONE
 from tests.model_servers.calls import COMMON
@@ -53,8 +55,19 @@ def cases(**names):
     return pytest.mark.parametrize(("server", "call"), found)
 
 
+@pytest.fixture(scope="module")
+def proofs():
+    return {}
+
+
 @pytest.fixture
-async def ways(servers, server, tmp_path):
+async def ways(servers, server, tmp_path, proofs, monkeypatch):
+    async def proven_once(api, send):
+        if server not in proofs:
+            proofs[server] = await proven(api, send)
+        return proofs[server]
+
+    monkeypatch.setattr(generation, "proven", proven_once)
     async with ways_to(servers.url(server), tmp_path, token_mode="auto") as found:
         yield found
 
@@ -146,7 +159,7 @@ def answered(call, reply):
 async def tokens(servers, server):
     async with httpx.AsyncClient(base_url=servers.url(server), timeout=None) as http:
         client = TokenClient(http)
-        client.api = await (await detect(client.send, append_only=True)).prove(client.send)
+        client.api = await detect(client.send, append_only=True)
         yield client
 
 
