@@ -75,14 +75,9 @@ class Servers(contextlib.ExitStack):
         return {
             "vllm": lambda: _vllm(port, self._max_tokens),
             "reasoning": lambda: _vllm_with_reasoning(port),
-<<<<<<< HEAD
-            "worker0": lambda: _vllm_for_training(port),
-            "worker1": lambda: _vllm_for_training(port),
-            "processed": lambda: _vllm_with_processed_logprobs(port, self._folder / "version0"),
-=======
             "worker0": lambda: vllm_for_training(port),
             "worker1": lambda: vllm_for_training(port),
->>>>>>> d323403d (Test vLLM's releases and parsers over a scripted worker)
+            "processed": lambda: _vllm_with_processed_logprobs(port, self._folder / "version0"),
             "router": lambda: _router(port, [self.url("worker0"), self.url("worker1")]),
             "litellm": lambda: _litellm(port, self.url("vllm"), self._folder / "litellm.yaml"),
             "sglang": lambda: _sglang(port, self._folder),
@@ -167,7 +162,7 @@ def vllm_for_training(port: int) -> Program:
 
 def _vllm_with_processed_logprobs(port: int, model: Path) -> Program:
     """Return vLLM with the logprobs that it samples by. The caller has written its model."""
-    base = _vllm_for_training(port)
+    base = vllm_for_training(port)
     arguments = [*base.arguments, f"--model={model}", "--logprobs-mode=processed_logprobs"]
     return evolve(base, arguments=arguments)
 
