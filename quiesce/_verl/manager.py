@@ -239,6 +239,7 @@ class _Training:
     @contextlib.contextmanager
     def _sample_end(self) -> Iterator[None]:
         self._needed = set(self._in_flight.copy().values())
+        self._move_to(self._trainer.global_steps)  # verl can skip a step's rollouts
         self._job.save()
         if self._settings.mode != "separate_async":  # The servers are about to sleep.
             self._pause()

@@ -49,7 +49,6 @@ class Settings:
 
     mode: str
     job_options: dict[str, Any]
-    sampling: Parameters
     validation_sampling: Parameters
     group_size: int
     validation_group_size: int
@@ -95,13 +94,18 @@ class Settings:
         return cls(
             mode=mode,
             job_options=job_options,
-            sampling=_sampling(rollout),
             validation_sampling=_sampling(rollout["val_kwargs"]),
             group_size=rollout["n"],
             validation_group_size=rollout["val_kwargs"]["n"],
             prompt_length=rollout["prompt_length"],
             response_length=rollout["response_length"],
-            recipe=[_get(config, f"{MODEL}.path"), batch_size, trainer],
+            recipe=[
+                _get(config, f"{MODEL}.path"),
+                options.get("trained_models"),
+                job_options["sampling"],
+                batch_size,
+                trainer,
+            ],
             failed_reward=failed_reward,
             fresh_rollouts=fresh_rollouts,
             generations=generations,

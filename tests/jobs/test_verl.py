@@ -91,6 +91,18 @@ def test_the_job_follows_verls_settings_and_the_users():
     }
 
 
+def test_saved_groups_fit_only_a_run_that_samples_and_batches_alike():
+    others = [
+        settings({f"{ROLLOUT}.temperature": 1}),
+        settings({f"{MODEL}.path": "another"}),
+        settings({"data.train_batch_size": 32}),
+        settings({"trainer.v1.separate_async.num_warmup_batches": 1}),
+        settings(trained_models="policy"),
+    ]
+    assert settings().recipe == settings(workers=1).recipe
+    assert settings().recipe not in [other.recipe for other in others]
+
+
 @pytest.mark.parametrize(
     ("changes", "remedy"),
     [

@@ -113,3 +113,4 @@ def live(probe):
     alone = ["actor_rollout_ref.rollout.agent.default_agent_loop=tool_agent"]
     glue = train_own_loop.QUIESCE if probe.quiesce else alone
     verl_world.train_on(probe, replacements, [*train_own_loop.LOOP, *glue])
+    ray.shutdown()

@@ -4,6 +4,7 @@ import json
 import os
 from collections import defaultdict
 from functools import partial
+from pathlib import Path
 from random import Random
 from unittest.mock import MagicMock
 
@@ -45,13 +46,33 @@ MODES = {
     "colocate_async": [],
     "separate_async": [],
 }
+# A program in a sandbox plays without a schedule, and verl drops groups whose rewards are equal.
+PROGRAM = [
+    "~quiesce.tools",
+    "~quiesce.agent",
+    "+quiesce.agent._target_=quiesce.CommandAgent",
+    "+quiesce.agent.command='python3 ask.py {index} {generation}'",
+    f"+quiesce.agent.image={Path(__file__).with_name('verl_program')}",
+    "+quiesce.agent.check='grep -q [1-4] card'",
+    "++algorithm.filter_groups={enable: true, metric: reward}",
+    "trainer.v1.separate_async.parameter_sync_step=2",
+    "data.train_batch_size=4",
+    "trainer.save_freq=2",
+]
 
 
 def live(mode, overrides, probe):
     verl_world.watch_trainer(probe)
     Tracking.log = lambda _, data, step: probe.tell("logs", step=step, data=floats(data))
     verl_world.start_ray(probe)
-    gpus = ray.remote(verl_servers.Servers).remote(probe, ahead=mode != "sync")
+    ray.get(ray.remote(max_retries=0)(train_in_worker).remote(mode, overrides, probe))
+    ray.shutdown()
+
+
+def train_in_worker(mode, overrides, probe):
+    """Run verl's task runner in a worker of Ray, where `main_ppo` puts it too."""
+    is_ahead = mode != "sync" and overrides != PROGRAM
+    gpus = ray.remote(verl_servers.Servers).remote(probe, ahead=is_ahead)
     schedule, *addresses = ray.get([gpus.listen.remote() for _ in range(verl_servers.REPLICAS + 1)])
 
     def servers(worker_group=None, **_):
@@ -187,24 +208,56 @@ def check_error_stops_verl(mode, folder):
     assert ending.endswith("exit 1"), ending
 
 
+def check_program(folder):
+    """Without a schedule no two runs are equal, so check each row on its own."""
+    attempt = partial(live, "separate_async", PROGRAM)
+    # The stand-in counts updates, and each of verl's six steps has two.
+    lives = harness.run(attempt, folder, [("training", 7), None], quiesce=True)
+    generated = {
+        json.dumps([told["prompt"], told["ids"], told["logprob"], told["version"] // 2]): told
+        for told in of("turn", *lives)
+    }
+    updates = {told["step"]: told["rows"] for told in of("learns", *lives)}
+    assert list(updates) == list(range(1, STEPS + 1))
+    for update, rows in updates.items():
+        rewards = defaultdict(set)
+        for row in rows:
+            logprob, version = row["rollout_log_probs"][0], row["versions"][0]
+            # No generation is trained on twice.
+            told = generated.pop(json.dumps([row["prompts"], row["responses"], logprob, version]))
+            assert version <= (update - 1) // 2, "a row comes from the weights of a later step"
+            assert row["rm_scores"][-1] == (told["card"] <= 4)
+            rewards[told["turn"][0] % train.GAMES].add(row["rm_scores"][-1])
+        assert len(rows) == GROUPS * SIBLINGS
+        assert all(len(both) == 2 for both in rewards.values())
+    assert not of("exposed", *lives)
+
+
+def check_mode(mode, folder, kills, *, short):
+    attempt = partial(live, mode, [])
+    (whole,) = harness.run(attempt, folder / "whole", [None], quiesce=True)
+    check_rows(mode, whole)
+    check_validation(whole)
+    said = (folder / "whole" / "log.txt").read_text(errors="replace")
+    assert ("is left out" if mode == "sync" else "gets quiesce.failed_reward") in said
+    assert "exceeds verl's length limits" in said, f"game {LONG_GAME} is too short"
+    lives = harness.run(attempt, folder / "killed", [*kills, None], quiesce=True)
+    harness.check_batches(whole, lives)
+    harness.check_no_warnings(folder / "killed")
+    assert "has not committed" not in (folder / "killed" / "log.txt").read_text()
+    check_work_is_kept(kills, lives)
+    assert not of("exposed", whole, *lives), "a model call met an abort or a sleeping server"
+    if not short:
+        check_going_back(mode, folder / "whole")
+        check_error_stops_verl(mode, folder / "broken")
+    harness.print_costs(f"{verl_world.TITLE}, `Job`, {mode}", kills, [lives])
+
+
 def drill(folder, kills, *, short):
     # The short drill has only the mode in which rollouts span the servers' sleep.
-    default = "colocate_async" if short else " ".join(MODES)
-    for mode in os.environ.get("VERL_MODES", default).split():
-        attempt = partial(live, mode, [])
-        (whole,) = harness.run(attempt, folder / mode / "whole", [None], quiesce=True)
-        check_rows(mode, whole)
-        check_validation(whole)
-        said = (folder / mode / "whole" / "log.txt").read_text(errors="replace")
-        assert ("is left out" if mode == "sync" else "gets quiesce.failed_reward") in said
-        assert "exceeds verl's length limits" in said, f"game {LONG_GAME} is too short"
-        lives = harness.run(attempt, folder / mode / "killed", [*kills, None], quiesce=True)
-        harness.check_batches(whole, lives)
-        harness.check_no_warnings(folder / mode / "killed")
-        assert "has not committed" not in (folder / mode / "killed" / "log.txt").read_text()
-        check_work_is_kept(kills, lives)
-        assert not of("exposed", whole, *lives), "a model call met an abort or a sleeping server"
-        if not short:
-            check_going_back(mode, folder / mode / "whole")
-            check_error_stops_verl(mode, folder / mode / "broken")
-        harness.print_costs(f"{verl_world.TITLE}, `Job`, {mode}", kills, [lives])
+    default = "colocate_async" if short else " ".join([*MODES, "program"])
+    for case in os.environ.get("VERL_CASES", default).split():
+        if case == "program":
+            check_program(folder / case)
+        else:
+            check_mode(case, folder / case, kills, short=short)

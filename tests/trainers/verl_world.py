@@ -145,4 +145,3 @@ def train_on(probe, replacements, overrides):
             setattr(module, name, stand_in)
     main_ppo.run_ppo = run_here
     train.main(probe.folder, str(probe.folder / "model"), *SETTINGS, *overrides)
-    ray.shutdown()
