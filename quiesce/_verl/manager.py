@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import itertools
-from collections import defaultdict
+from collections import Counter, defaultdict
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 from functools import partial
 from typing import Any
@@ -35,6 +35,7 @@ log = logger("quiesce.job")
 Prompt = dict[str, Any]  # a row of the data set, with the fields that verl adds
 # These differ from one start to the next, or are no part of the data.
 _NOT_IN_TASK = ("uid", "global_steps", "validate", "dummy_tensor", "__rollout_n__", "__do_sample__")
+_COUNTS = ("rollouts", "failed", "left_out", "truncated")
 _PARTITION = "quiesce"
 _POSITIONS = "positions"
 
@@ -129,6 +130,7 @@ class _Training:
         self._has_checkpoint = False
         self._tasks: set[asyncio.Task[None]] = set()
         self._error: BaseException | None = None
+        self._counts = Counter[str]()  # of the training rollouts since verl last logged
         self._groups = self._move_to(trainer.global_steps)
 
         is_fresh = settings.fresh_rollouts
@@ -141,6 +143,8 @@ class _Training:
         _wrap(trainer.checkpoint_callback, "on_save", self._checkpoint_saved)
         # verl calls this while it waits for groups, which it would otherwise do for ever.
         _wrap(trainer.replay_buffer, "_sync_metadata_from_transfer_queue", self._raising)
+        sync_metrics = trainer._consume_sync_metrics
+        trainer._consume_sync_metrics = lambda: sync_metrics() | job._read(self._take_metrics)
 
     def _move_to(self, step: int) -> SideRollouts:
         return self._job._read(lambda: self._job._job._submitted_groups(step))
@@ -225,7 +229,19 @@ class _Training:
 
     async def _deliver(self, prompt: Prompt, group: Group, partition: str, version: int) -> None:
         rollouts = [outputs_of(rollout, self._settings, version) for rollout in group]
-        await next(self._writers).put_group.remote(prompt, rollouts, partition)
+        left_out = await next(self._writers).put_group.remote(prompt, rollouts, partition)
+        if partition == "train":
+            self._counts.update(
+                rollouts=len(group),
+                failed=sum(rollout.error is not None for rollout in group),
+                left_out=left_out,
+                truncated=sum(rows[0]["extra_fields"]["truncated"] for rows in rollouts if rows),
+            )
+
+    def _take_metrics(self) -> dict[str, float]:
+        metrics: dict[str, float] = {name: self._counts.pop(name, 0) for name in _COUNTS}
+        metrics |= {f"costs/{name}": cost for name, cost in self._job._job.costs.items()}
+        return {f"quiesce/{name}": value for name, value in metrics.items()}
 
     # Each hook runs in the trainer's thread, around the method of verl that it wraps.
 
@@ -278,8 +294,8 @@ class RowWriter:
 
     async def put_group(
         self, prompt: Prompt, rollouts: Sequence[Sequence[Output]], partition: str
-    ) -> None:
-        """Write a group's rows, and then its status. A rollout without outputs has failed."""
+    ) -> int:
+        """Write a group's rows and then its status. Return how many rollouts have no rows."""
         hidden = ("validate", "__rollout_n__", "__do_sample__")
         fields = {name: value for name, value in prompt.items() if name not in hidden}
 
@@ -301,6 +317,7 @@ class RowWriter:
         written = await asyncio.gather(*itertools.starmap(put, enumerate(rollouts)))
         status = "finished" if all(written) else "failure"
         await tq.async_kv_put(key=prompt["uid"], partition_id=partition, tag={"status": status})
+        return written.count(False)
 
 
 def _item(column: Any, index: int) -> Any:

@@ -2,7 +2,7 @@
 
 import json
 import os
-from collections import defaultdict
+from collections import Counter, defaultdict
 from functools import partial
 from pathlib import Path
 from random import Random
@@ -21,7 +21,7 @@ from tests.trainers import drill as harness
 from tests.trainers import verl_agent, verl_servers
 from tests.trainers.drill import of
 from tests.trainers.stand_in import CHECKPOINT_EVERY, GROUPS, SIBLINGS, STEPS, TURNS
-from tests.trainers.verl_servers import FAILING_GAME, FAILING_MEMBER, LAST_TURN, LONG_GAME
+from tests.trainers.verl_servers import FAILING_GAME, FAILING_MEMBER, LAST_TURN
 
 ROLLOUT = "actor_rollout_ref.rollout"
 RESPONSE_LENGTH = 400
@@ -95,7 +95,8 @@ def train_in_worker(mode, overrides, probe):
 
 
 def floats(metrics):
-    return {name: float(value) for name, value in metrics.items() if name.startswith("val-")}
+    names = [name for name in metrics if name.startswith(("val-", "quiesce/"))]
+    return {name: float(metrics[name]) for name in names}
 
 
 def reward_of(index, cards):
@@ -165,11 +166,25 @@ def check_validation(life):
     steps = range(0, STEPS + 1, 4)
     assert [told["version"] for told in calls] == sorted([*steps] * per_validation)
     mean = sum(reward_of(index, [4] * (LAST_TURN + 1)) for index in indexes) / len(indexes)
-    logged = {told["step"]: told["data"] for told in of("logs", life) if told["data"]}
+    logged = {
+        told["step"]: value
+        for told in of("logs", life)
+        for name, value in told["data"].items()
+        if name.endswith(f"/reward/mean@{VALIDATIONS}")
+    }
     assert list(logged) == list(steps)
-    for metrics in logged.values():
-        [reward] = [metrics[name] for name in metrics if f"/reward/mean@{VALIDATIONS}" in name]
-        assert abs(reward - mean) < 1e-6
+    assert all(abs(reward - mean) < 1e-6 for reward in logged.values())
+
+
+def check_metrics(mode, life):
+    totals = Counter()
+    for told in of("logs", life):
+        totals.update(told["data"])
+    epochs = STEPS * GROUPS // train.GAMES
+    assert totals["quiesce/rollouts"] == STEPS * GROUPS * SIBLINGS
+    assert totals["quiesce/failed"] == epochs
+    assert totals["quiesce/left_out"] == (epochs if mode == "sync" else 0)
+    assert totals["quiesce/truncated"] == epochs * SIBLINGS
 
 
 def check_work_is_kept(kills, lives):
@@ -238,9 +253,7 @@ def check_mode(mode, folder, kills, *, short):
     (whole,) = harness.run(attempt, folder / "whole", [None], quiesce=True)
     check_rows(mode, whole)
     check_validation(whole)
-    said = (folder / "whole" / "log.txt").read_text(errors="replace")
-    assert ("is left out" if mode == "sync" else "gets quiesce.failed_reward") in said
-    assert "exceeds verl's length limits" in said, f"game {LONG_GAME} is too short"
+    check_metrics(mode, whole)
     lives = harness.run(attempt, folder / "killed", [*kills, None], quiesce=True)
     harness.check_batches(whole, lives)
     harness.check_no_warnings(folder / "killed")
