@@ -77,6 +77,7 @@ nav:
           - guide/concepts.md
       - Run rollouts:
           - guide/job.md
+          - guide/recipes.md
           - guide/run.md
           - guide/cluster.md
           - guide/agents.md

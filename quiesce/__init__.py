@@ -61,6 +61,7 @@ __all__ = [
     "AbortReason",
     "Aborted",
     "ActivePause",
+    "AgentOptions",
     "Anchor",
     "Archive",
     "AsyncBarrier",
@@ -72,6 +73,7 @@ __all__ = [
     "CommandAgent",
     "CommandResult",
     "Config",
+    "ConfigOptions",
     "Elsewhere",
     "Engine",
     "Estimate",
@@ -88,6 +90,7 @@ __all__ = [
     "Pause",
     "PauseFailed",
     "Paused",
+    "PolicyOptions",
     "Preempted",
     "Preemption",
     "QuiesceError",
@@ -126,10 +129,13 @@ _LAZY_MODULES = (
     "spans", "testing", "transfer_queue",
 )  # fmt: skip
 _LAZY_NAMES = {  # a name, and the module that defines it
+    "AgentOptions": "quiesce.jobs.options",
     "BlockingJob": "quiesce.jobs.blocking",
     "CommandAgent": "quiesce.jobs.agents",
     "CommandResult": "quiesce.participants.terminal.client",
+    "ConfigOptions": "quiesce.jobs.options",
     "Job": "quiesce.jobs.job",
+    "PolicyOptions": "quiesce.jobs.options",
     "Rollout": "quiesce.jobs.results",
     "Sampling": "quiesce.participants.rollouts.sampling",
     "Terminal": "quiesce.participants.terminal.client",
@@ -154,6 +160,7 @@ if TYPE_CHECKING:
     from quiesce.jobs.agents import CommandAgent, TerminalAgent
     from quiesce.jobs.blocking import BlockingJob
     from quiesce.jobs.job import Job
+    from quiesce.jobs.options import AgentOptions, ConfigOptions, PolicyOptions
     from quiesce.jobs.results import Rollout
     from quiesce.jobs.tools import Tool
     from quiesce.jobs.verifiers_agent import VerifiersAgent

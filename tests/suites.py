@@ -31,6 +31,7 @@ INTEGRATION = (
     "tests/jobs/test_idle.py",
     "tests/jobs/test_job.py",
     "tests/jobs/test_kills.py",
+    "tests/jobs/test_recipes.py",
     "tests/jobs/test_repeated_effects.py",
     "tests/jobs/test_run.py",
     "tests/jobs/test_scripts.py",

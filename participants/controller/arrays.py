@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Any, Literal, NamedTuple, Protocol
 
 from quiesce.fsm.ports.importing import missing_extra
 from quiesce.fsm.ports.parsing import check_choice
+from quiesce.participants.controller.marks import MARKS, marks_of
 from quiesce.participants.controller.trajectory import Trajectory, trajectories
 from quiesce.participants.data_plane.packed import PROMPT, PackedRow, as_tokens
 from quiesce.participants.data_plane.plane import Row
@@ -21,6 +22,8 @@ if TYPE_CHECKING:
 
 Side = Literal["right", "left"]
 
+# The columns that mark single calls. A batch has each for the sampled tokens of those calls.
+_PER_CALL = ("rolled_back", "shared")
 # The arrays that have one item for each token: their type, and the value where none applies.
 _PER_TOKEN = {
     "input_ids": ("int64", 0),
@@ -29,6 +32,7 @@ _PER_TOKEN = {
     "logprobs": ("float32", 0.0),
     "policy_versions": ("int64", UNKNOWN_VERSION),
     "calls": ("int64", -1),
+    **dict.fromkeys(_PER_CALL, ("bool", False)),
 }
 
 
@@ -48,6 +52,7 @@ class _Sequence(NamedTuple):
     prompt_length: int
     row_index: int
     reward: float
+    marks: dict[str, bool]
 
 
 def padded_batch(
@@ -158,14 +163,14 @@ def _sequences(rows: Iterable[Row | HasRow], need_logprobs: bool) -> Iterator[_S
                 "the values of a dict of rows, or the rollouts of all groups in one list."
             )
         reward = float(row.get("reward", "nan"))
+        marks = marks_of(row)
         for trajectory in trajectories(row, need_logprobs=need_logprobs):
             length = len(trajectory.prompt_ids) + len(trajectory.completion_ids)
-            yield _Sequence(
-                _per_token(trajectory, length), length, len(trajectory.prompt_ids), index, reward
-            )
+            tokens = _per_token(trajectory, length, row)
+            yield _Sequence(tokens, length, len(trajectory.prompt_ids), index, reward, marks)
 
 
-def _per_token(trajectory: Trajectory, length: int) -> dict[str, Array]:
+def _per_token(trajectory: Trajectory, length: int, row: Row) -> dict[str, Array]:
     """Return a trajectory's ids, mask, logprobs and so on, as arrays with one item per token."""
     np, start = _import_numpy(), len(trajectory.prompt_ids)
     tokens = {name: np.full(length, fill, kind) for name, (kind, fill) in _PER_TOKEN.items()}
@@ -177,17 +182,25 @@ def _per_token(trajectory: Trajectory, length: int) -> dict[str, Array]:
     tokens["loss_mask"][start:], tokens["logprobs"][start:] = trajectory.mask, trajectory.logprobs
     tokens["calls"][start:] = trajectory.calls
     tokens["policy_versions"][start:] = trajectory.policy_versions or UNKNOWN_VERSION
+    is_sampled = tokens["loss_mask"] == 1
+    for name in _PER_CALL:
+        if any(of_calls := row.get(name, ())):
+            tokens[name][is_sampled] = np.array(of_calls, "bool")[tokens["calls"][is_sampled]]
     return tokens
 
 
 def _per_sequence(sequences: list[_Sequence]) -> dict[str, Array]:
-    """Return the arrays that have one item per sequence: lengths, row indices and rewards."""
+    """Return the arrays that have one item per sequence: lengths, rows, rewards and marks."""
     np = _import_numpy()
     return {
         "lengths": np.array([sequence.length for sequence in sequences], "int64"),
         "prompt_lengths": np.array([sequence.prompt_length for sequence in sequences], "int64"),
         "row_indices": np.array([sequence.row_index for sequence in sequences], "int64"),
         "rewards": np.array([sequence.reward for sequence in sequences], "float32"),
+        **{
+            f"is_{name}": np.array([sequence.marks[name] for sequence in sequences], "bool")
+            for name in MARKS
+        },
     }
 
 

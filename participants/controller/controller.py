@@ -119,8 +119,8 @@ from quiesce.participants.histories.live import (
     fetch_history,
     with_plain_rows,
 )
-from quiesce.participants.rollouts.json_values import as_json
 from quiesce.participants.rollouts.model_apis.api import Action
+from quiesce.participants.rollouts.tagged_values import task_as_json
 
 _log = logger("quiesce.controller")
 
@@ -825,7 +825,7 @@ class RlController:
     def _prompt_of(self, parent: History, point: ForkPoint) -> int:
         """Return the parent's prompt index, or raise `Refused` if forks could not be trained on."""
         prompt, generation = parent.prompt, point.task.get("generation")
-        if prompt is None or as_json(self._task(prompt, generation), "task") != point.task:
+        if prompt is None or task_as_json(self._task(prompt, generation)) != point.task:
             why = "Its task is not in this controller's loader. Fork it with a Runner."
         elif not parent.rows.keys() >= set(point.rows):
             why = "Its token-capture rows were not loaded. Read it with forkable=True."

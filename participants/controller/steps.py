@@ -16,15 +16,15 @@ from quiesce.fsm.ports import strict
 from quiesce.fsm.ports.logs import logger
 from quiesce.fsm.ports.outcome import Refused
 from quiesce.fsm.ports.pause_block import enclosing_pause
+from quiesce.participants.controller import training_rows
 from quiesce.participants.controller.bookkeeping import SplitRecord
 from quiesce.participants.controller.controller import RlController
 from quiesce.participants.controller.dispatch import GymCalls
 from quiesce.participants.controller.pumps import RolloutPump
 from quiesce.participants.controller.restoring import GAVE_UP, OTHER_PROMPTS, RESTORED
-from quiesce.participants.controller.training_rows import digest_by_value
 from quiesce.participants.data_plane.plane import Barrier, DataPlane
 from quiesce.participants.gym.protocol.branching import NOT_FORKABLE
-from quiesce.participants.rollouts.json_values import as_json
+from quiesce.participants.rollouts.tagged_values import task_as_json
 
 _log = logger("quiesce.controller")
 Task = Mapping[str, Any]
@@ -77,7 +77,14 @@ class StepPosition:
 
 def _digests(tasks: Sequence[Task]) -> tuple[str, ...]:
     """Return a digest of each task's content."""
-    return tuple(digest_by_value(task, "task") for task in tasks)
+    return tuple(map(_digest, tasks))
+
+
+def _digest(task: Task) -> str:
+    try:
+        return training_rows.digest(task)
+    except (TypeError, ValueError):
+        return training_rows.digest(task_as_json(task))
 
 
 class StepLoader:
@@ -112,7 +119,7 @@ class StepLoader:
         self._position.steps[str(step)] = prompts
         numbers = prompts.numbers
         # Copy them, because the trainer may edit its tasks before the last sibling has started.
-        self._tasks = {n: as_json(task, "task") for n, task in zip(numbers, tasks, strict=True)}
+        self._tasks = {n: task_as_json(task) for n, task in zip(numbers, tasks, strict=True)}
         self._to_draw = [number for number in numbers if number not in drawn]
         return numbers
 
@@ -283,7 +290,7 @@ class StepRollouts:
                 "use quiesce.rollouts.Runner.", step,
             )  # fmt: skip
         for number, task in enumerate(tasks):
-            as_json(task, "task", f"task {number} of step {step} is not JSON")
+            task_as_json(task, f"task {number} of step {step} is not JSON")
         await self._drop(step, self._loader.outdated(step, tasks))
         self.rl.losses.step_requested(step)
         async with self.rl.mutation("draw") as permit:  # Draw all of the step's prompts or none.

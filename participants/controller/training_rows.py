@@ -15,6 +15,7 @@ from quiesce.participants.data_plane.plane import Row, owner_of
 from quiesce.participants.gym.protocol.weights import UNKNOWN_VERSION
 from quiesce.participants.gym.protocol.wire import RESUMPTIONS, RunReply
 from quiesce.participants.rollouts.json_values import as_json, finite
+from quiesce.participants.rollouts.tagged_values import untagged
 
 _FEW_ROLLOUTS = 64
 
@@ -99,7 +100,7 @@ def assemble(calls: Sequence[Row], reply: RunReply) -> dict[str, Any]:
     row |= {f"{kind}_at": list(reply.resumptions.get(kind, ())) for kind in RESUMPTIONS}
     if reply.other_models or "model" in row:
         row["other_models"] = json.dumps(reply.other_models)
-    result = json.dumps(reply.result, sort_keys=True)
+    result = json.dumps(untagged(reply.result), sort_keys=True)
     return row | {"reward": reward(reply), "turns": reply.turns, "result": result}
 
 

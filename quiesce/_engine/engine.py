@@ -48,6 +48,11 @@ class Engine(SnapshotEngine):
             and `called_by` name an unknown participant or form a cycle.
     """
 
+    _saves_off_warning = (
+        "periodic snapshots are off, so only save() and exclusive() take one: set "
+        'Config(snapshot_attempt_interval_s="auto"), or the interval from `quiesce plan`'
+    )
+
     def __init__(
         self,
         config: EngineConfig,
@@ -251,10 +256,7 @@ class Engine(SnapshotEngine):
                 snapshot,
             )
         if self.config.snapshot_attempt_interval_s is None:
-            log.warning(
-                "periodic snapshots are off, so only save() and exclusive() take one: set "
-                'Config(snapshot_attempt_interval_s="auto"), or the interval from `quiesce plan`'
-            )
+            log.warning("%s", self._saves_off_warning)
 
     async def _save_periodically(self) -> None:
         """Save at the configured interval until cancelled."""

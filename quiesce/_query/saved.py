@@ -44,6 +44,7 @@ from quiesce.participants.local import records as local_records
 from quiesce.participants.local.catch_up import group_of
 from quiesce.participants.local.exchange import exported
 from quiesce.participants.rollouts.journal import Kind
+from quiesce.participants.rollouts.tagged_values import result_as_json
 from quiesce.participants.transfer_queue.contents import CHECKPOINT
 from quiesce.storage.folder.reader import open_snapshot, read_manifest
 from quiesce.storage.format.manifest import Manifest, check_formats
@@ -98,7 +99,7 @@ def _with_training_row(found: StoredHistory, row: Row) -> StoredHistory:
 def _result(row: Row) -> Any:
     """Return the result stored in a training row, or else only its reward, or else None."""
     with contextlib.suppress(KeyError, TypeError, ValueError):
-        return json.loads(row["result"])
+        return result_as_json(json.loads(row["result"]), "")
     return {"reward": row["reward"]} if "reward" in row else None
 
 

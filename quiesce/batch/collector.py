@@ -31,6 +31,7 @@ from quiesce.participants.gym.protocol.wire import (
 from quiesce.participants.histories import archive
 from quiesce.participants.histories.conversation import tokens
 from quiesce.participants.histories.history import History
+from quiesce.participants.rollouts.tagged_values import untagged
 
 ALREADY_FINISHED, FALSE_START = "already_finished", "false_start"  # why restored work is discarded
 MAX_FALSE_STARTS = 8
@@ -211,11 +212,13 @@ def _is_false_start(reply: RunReply) -> bool:
 def _result_row(calls: Sequence[Row], reply: RunReply) -> dict[str, Any]:
     """Build a rollout's row for the results file: reward, error, token counts and result."""
     counts: Mapping[str, Any] = tokens(History.of_reply(reply))
+    # Strict readers of JSON refuse NaN, so it becomes null.
+    result = json.loads(json.dumps(untagged(reply.result)), parse_constant=lambda _: None)
     row = {
         "turns": reply.turns,
         "prompt_tokens": counts["prompt"] or 0,
         "generated_tokens": counts["generated"] or 0,
-        "result": json.dumps(reply.result),
+        "result": json.dumps(result),
         "model": json.dumps([call["model"] for call in calls]),
         "other_models": json.dumps(reply.other_models),
         **{mark: mark in reply.resumptions for mark in MARKS},

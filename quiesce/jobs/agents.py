@@ -28,6 +28,7 @@ from quiesce.participants.gym.servers.agent.server import Loop
 from quiesce.participants.gym.servers.program.command_line import Command, arguments_of, filled
 from quiesce.participants.replay import executing
 from quiesce.participants.rollouts.json_values import to_builtins
+from quiesce.participants.rollouts.tagged_values import task_as_json
 from quiesce.participants.sandbox import bubblewrap
 from quiesce.participants.sandbox.port import (
     CommandSandbox,
@@ -266,7 +267,7 @@ def _terminal_loop(agent: TerminalAgent, timeout_s: float | None) -> Loop:
                 "The agent's clean_copy applies only to a Harbor task's verifier, and this task "
                 "has no verifier. Pass clean_copy to terminal.exec instead."
             )
-        connection, result = TerminalConnection(http, dict(task)), None
+        connection, result = TerminalConnection(http, task_as_json(task)), None
         terminal = Terminal(connection, harbor.get("user"))
         tool = terminal if inspect.iscoroutinefunction(function) else BlockingTerminal(terminal)
         limit_s = timeout_s or harbor.get("timeout_s")

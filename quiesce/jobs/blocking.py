@@ -18,9 +18,11 @@ from quiesce.fsm.ports.outcome import SaveOutcome
 from quiesce.fsm.ports.participant import Generations
 from quiesce.fsm.ports.pause_block import inside_pause
 from quiesce.fsm.running.pause_steps import ActivePause
+from quiesce.jobs.group_filter import Keep
 from quiesce.jobs.job import Job
 from quiesce.jobs.results import Group, Rollout
 from quiesce.jobs.runtime import default_notices
+from quiesce.jobs.skipped_updates import CALLER
 from quiesce.participants.controller.steps import Task
 from quiesce.participants.rollouts.model_apis.api import Action
 from quiesce.participants.rollouts.sampling import Sampling
@@ -67,15 +69,26 @@ class BlockingJob:
         """What crashes and outages have cost so far. See `Job.costs`."""
         return self._read(lambda: self._job.costs)
 
+    def metrics(self, groups: Iterable[Group] | None = None) -> dict[str, float]:
+        """Return the figures of the last step as a flat dict. See `Job.metrics`."""
+        return self._read(lambda: self._job.metrics(groups))
+
     def play(self, step: int, tasks: Iterable[Task]) -> list[Group]:
         """Play the rollouts of one step, and return a group for each task. See `Job.play`."""
         return self.call(lambda: self._job.play(step, tasks))
 
-    def stream(self, groups_per_step: int, *, max_staleness: int = 1) -> Iterator[list[Group]]:
+    def stream(
+        self, groups_per_step: int, *, max_staleness: int = 1, keep: Keep | None = None
+    ) -> Iterator[list[Group]]:
         """Yield the groups of each step while later rollouts keep playing. See `Job.stream`."""
-        steps = self._job.stream(groups_per_step, max_staleness=max_staleness)
+        steps = self._job.stream(groups_per_step, max_staleness=max_staleness, keep=keep)
         while (groups := self.call(lambda: anext(steps, None))) is not None:
             yield groups
+
+    def skip_update(self, *, step: int | None = None) -> None:
+        """Say that a step has left the weights as they were. See `Job.skip_update`."""
+        skipped = self.step if step is None else step
+        self._read(lambda: self._job.skip_update(step=skipped))
 
     @contextlib.contextmanager
     def new_weights(
@@ -141,7 +154,10 @@ class BlockingJob:
         if not self._ready.done():
             raise ValueError("The job is not running. Use it inside `with BlockingJob(...)`.")
 
+        caller = threading.current_thread()
+
         async def run() -> T:
+            CALLER.set(caller)
             return await function()
 
         future, coroutine = Future[T](), run()

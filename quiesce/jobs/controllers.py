@@ -18,6 +18,7 @@ from quiesce.jobs.model_check import ModelCheck
 from quiesce.jobs.pacing import Pacer
 from quiesce.jobs.results import Group, as_played, assemble, groups_of
 from quiesce.jobs.sent_mark import SentMark
+from quiesce.jobs.step_metrics import Durations
 from quiesce.participants.controller.bookkeeping import LazyRecords
 from quiesce.participants.controller.controller import RlController
 from quiesce.participants.controller.dispatch import DispatchGate
@@ -45,7 +46,12 @@ _BIAS = (
     'never penalizes the failure. Pass on_error="return" to the Job to receive such rollouts.'
 )
 # Each kind of job has its own key in the state of its loader.
-_KINDS = {"steps": "job.play()", "versions": "job.stream()", "task_file_drawn": "`quiesce run`"}
+_KINDS = {
+    "steps": "job.play()",
+    "read_by_step": "job.stream() with an iterable of tasks",
+    "versions": "job.stream()",
+    "task_file_drawn": "`quiesce run`",
+}
 
 
 @frozen
@@ -100,6 +106,7 @@ class JobController(RlController):
         self._saved_sampling: Parameters = {}
         self.sent_mark = SentMark()
         self.archive = self._archive
+        self.durations: Durations | None = None
         self.side_batches: dict[str, SideBatch] = {}
         self.side_tasks: dict[str, SideTask] = {}  # by rollout id
         self._policy = policy
@@ -157,7 +164,14 @@ class JobController(RlController):
         return isinstance(self.gym, GymCoordinator) and await self.gym._is_unchanged(saved)
 
     def _note_sending(self, entry: LedgerEntry) -> bool:
+        if self.durations is not None and entry.starts_fresh and not entry.is_side:
+            self.durations.begin(entry.rollout_id)
         return self.sent_mark.advance(entry)
+
+    async def finish(self, request: RunRequest, reply: RunReply) -> bool:
+        if self.durations is not None:
+            self.durations.end(request.rollout_id)
+        return await super().finish(request, reply)
 
     async def start_over(self, request: RunRequest, reason: str, *, counted: bool = True) -> None:
         """Start a rollout over, and warn of the 1st, 10th, 100th and so on for each reason."""
@@ -276,9 +290,9 @@ class Steps(StepRollouts):
         for prompt, group in self._groups(step).items():
             if not self._loader.has(prompt):
                 await self.rl.drop(group, OTHER_PROMPTS)
-        await self._redraw(self.rl.groups_of_other_size(), "group_size")
-        await self._redraw(await self.rl.groups_of_other_models(), "trained_models")
-        await self._redraw(self.rl.groups_of_other_sampling(), "sampling")
+        await self.redraw(self.rl.groups_of_other_size(), "group_size has changed")
+        await self.redraw(await self.rl.groups_of_other_models(), "trained_models has changed")
+        await self.redraw(self.rl.groups_of_other_sampling(), "sampling has changed")
 
     async def saved(self, step: int) -> None:
         """Release the steps up to this checkpoint. A trainer that submits its groups has none."""
@@ -288,10 +302,9 @@ class Steps(StepRollouts):
             async with self.rl.mutation("draw") as permit:
                 self.rl.ledger.begin(permit, step)
 
-    async def _redraw(self, groups: Sequence[str], option: str) -> None:
+    async def redraw(self, groups: Sequence[str], why: str) -> None:
+        """Drop these groups, so that their steps play them again, and log `why`."""
         if groups:
-            log.warning(
-                "%d saved groups will be played again, because %s has changed.", len(groups), option
-            )
+            log.warning("%d saved groups will be played again, because %s.", len(groups), why)
         for group in groups:
             await self.rl.drop(group, REDRAWN)

@@ -7,11 +7,11 @@ import contextlib
 import inspect
 import os
 from collections import deque
-from collections.abc import AsyncIterator, Callable, Iterable, Mapping, Sequence
+from collections.abc import AsyncIterator, Callable, Iterable, Sequence
 from functools import partial
 from pathlib import Path
 from types import TracebackType
-from typing import Any, Literal, Self
+from typing import Any, Literal, Self, cast
 
 from attrs import frozen
 
@@ -25,21 +25,30 @@ from quiesce.fsm.ports.participant import Generations, IfDiverged, Participant
 from quiesce.fsm.ports.pause_block import enclosing_pause
 from quiesce.fsm.ports.store import Store
 from quiesce.fsm.running.pause_steps import ActivePause
+from quiesce.fsm.running.timing import now_s
 from quiesce.fsm.tables.job import JOB, JOB_STEP
 from quiesce.fsm.tables.rollout import POLICIES
 from quiesce.jobs.agents import Agent
 from quiesce.jobs.archiving import Archive, ArchiveRetention
 from quiesce.jobs.capacity import Capacity
+from quiesce.jobs.checkpoints import Checkpoints
 from quiesce.jobs.cluster.settings import RayCluster, cluster_of
 from quiesce.jobs.controllers import Steps
+from quiesce.jobs.group_filter import Keep
 from quiesce.jobs.growth import CheckpointWarning
+from quiesce.jobs.iterable_tasks import IterableController, IterableLoader
 from quiesce.jobs.model_check import ModelCheck
+from quiesce.jobs.options import AgentOptions, ConfigOptions, PolicyOptions
 from quiesce.jobs.replica_check import check_replicas
 from quiesce.jobs.results import Group, Rollout
 from quiesce.jobs.runtime import Runtime, config_of, default_notices
 from quiesce.jobs.servers import server_specs
 from quiesce.jobs.side_rollouts import SideRollouts, saved_history
-from quiesce.jobs.stream import Stream, StreamController, VersionedLoader
+from quiesce.jobs.skipped_updates import SkipDetector
+from quiesce.jobs.step_metrics import Durations, group_metrics, step_metrics
+from quiesce.jobs.stream import Stream
+from quiesce.jobs.stream_controller import StreamController, StreamLoader, VersionedLoader
+from quiesce.jobs.task_reader import is_list, task_list
 from quiesce.jobs.tools import Tools
 from quiesce.jobs.weights import paused_for_weights, set_policy_version
 from quiesce.participants.controller.loader import IfOther
@@ -66,6 +75,7 @@ class _Running:
     engine: Engine
     source: Steps | Stream
     side_rollouts: SideRollouts
+    checkpoints: Checkpoints
 
 
 class Job:
@@ -88,11 +98,14 @@ class Job:
         tools: For each name or URL that the agent calls, an ASGI app, its 'module:name', the URL of
             a running server, or a `Tool`.
         group_size: How many rollouts each task gets.
-        tasks: The data set of an asynchronous trainer, for `stream`. Leave it out to use `play`.
+        tasks: The data set for `stream`: a list, any iterable, or a sampler that also has
+            `state_dict` and `load_state_dict`. Leave it out to use `play`.
         epochs: How many times `stream` goes through `tasks`. None means forever.
         if_other: What a restore does if `tasks` has changed, as for `ListLoader`.
         step: The step of the checkpoint that you have loaded, if you choose it yourself. By default
             the job chooses, and `job.step` tells you which one to load.
+        fresh_rollouts: Whether to play the tasks of all saved rollouts again. Set it when you go
+            back to an earlier `step` on purpose, and do not want what the abandoned weights played.
         concurrency: The maximum number of training rollouts that play at once.
         workers: How many processes run agents.
         cluster: "ray" runs the servers on the Ray cluster of this node. The head's address, or a
@@ -110,7 +123,8 @@ class Job:
         keep_rollouts: Whether to keep finished rollouts in the folder, to read or fork them.
             An `Archive` limits their size or age, or moves them to a bucket.
         if_diverged: What to do with a saved rollout that the agent no longer reproduces.
-        config: Keys of `Config` to change, or a complete `Config` in place of the job's defaults.
+        config: Keys of `Config` to change, such as `{"keep_latest": 3}`. A `Config` object replaces
+            all of the job's defaults, including its periodic saves.
         participants: Additional state to save in the same snapshots.
         notices: What announces a preemption. The default is SIGTERM with 30 seconds of grace.
         policy_options: Additional arguments of `PolicyServer`, such as `pause_routes`. In a job,
@@ -136,10 +150,11 @@ class Job:
         sampling: Sampling | None = None,
         tools: Tools | None = None,
         group_size: int = 1,
-        tasks: Sequence[Task] | None = None,
+        tasks: Iterable[Task] | None = None,
         epochs: int | None = 1,
         if_other: IfOther = "raise",
         step: int | None = None,
+        fresh_rollouts: bool = False,
         concurrency: int = 256,
         workers: int = 1,
         cluster: RayCluster | str | None = None,
@@ -151,11 +166,11 @@ class Job:
         max_masked: int = 0,
         keep_rollouts: bool | Archive = True,
         if_diverged: IfDiverged = "start_over",
-        config: EngineConfig | Mapping[str, Any] | None = None,
+        config: EngineConfig | ConfigOptions | None = None,
         participants: Iterable[Participant] = (),
         notices: Sequence[Notice] | None = None,
-        policy_options: Mapping[str, Any] = {},
-        agent_options: Mapping[str, Any] = {},
+        policy_options: PolicyOptions = {},  # noqa: B006  It is never changed.
+        agent_options: AgentOptions = {},  # noqa: B006
     ) -> None:
         self._store: Store = (
             FolderStore(os.fspath(folder)) if isinstance(folder, str | os.PathLike) else folder
@@ -183,7 +198,7 @@ class Job:
                 "cluster=RayCluster(shared_folder=True)."
             )
         self._runtime = Runtime(self._store, specs, config_of(config), cluster, data_plane)
-        self._loader = None if tasks is None else VersionedLoader(tasks, epochs, if_other)
+        self._loader = None if tasks is None else _loader_of(tasks, epochs, if_other)
         self._capacity = Capacity(agent, self._concurrency, workers, is_local=not cluster)
         self._limits = {"max_start_overs": max_start_overs, "max_masked": max_masked}
         self._keep_rollouts, self._if_diverged = keep_rollouts, if_diverged
@@ -195,6 +210,10 @@ class Job:
         self._version = self._step  # the weights version that rollouts are labelled with
         self._play_task: asyncio.Task[Any] | None = None  # the task that called `play` last
         self._has_sent_weights = False
+        self._fresh_rollouts = fresh_rollouts
+        self._skip_detector = SkipDetector()
+        self._durations = Durations()
+        self._step_metrics: dict[str, float] = {}
         self._state = JOB.initial
         self._step_state = JOB_STEP.initial
 
@@ -222,6 +241,19 @@ class Job:
         accounts = self.engine._watch.accounts
         return accounts.costs.totals() | accounts.forecast.totals()
 
+    def metrics(self, groups: Iterable[Group] | None = None) -> dict[str, float]:
+        """Return a flat dict for a logger such as wandb, with the figures of the last step.
+
+        It has the step's rewards, lengths, ends, marks, staleness and durations, the mean of each
+        number in its results, and `costs`. docs/guide/recipes.md lists the keys.
+
+        Args:
+            groups: Describe these instead, such as those of an evaluation.
+        """
+        if groups is not None:
+            return group_metrics(list(groups))
+        return self._step_metrics | {f"costs/{name}": cost for name, cost in self.costs.items()}
+
     async def play(self, step: int, tasks: Iterable[Task]) -> list[Group]:
         """Play the rollouts of one step, and return a group of them for each task.
 
@@ -230,17 +262,18 @@ class Job:
 
         Args:
             step: `job.step + 1`. Steps count from 1, because step 0 is the model before training.
-            tasks: Dicts of JSON values.
+            tasks: Dicts, which may hold arrays, bytes, dates and images besides JSON values. A dict
+                of two or more columns works too.
 
         Raises:
-            ValueError: It is not the next step, or a task is not a dict of JSON values.
+            ValueError: It is not the next step, or a task has a value that cannot be sent.
             Refused: A rollout kept failing. Call it again to repeat only that group, or
                 leave its task out.
             SetupError: A key, a model's name or a bug fails every task alike.
             JobError: The limit on open files is too low for so many rollouts at once, or the agent
                 calls none of `trained_models`.
         """
-        source, tasks = self._check_running().source, _task_list(tasks)
+        source, tasks = self._check_running().source, task_list(tasks)
         if not isinstance(source, Steps):
             raise ValueError("This job was given `tasks`, so get its rollouts from job.stream().")
         _check_not_paused("play")
@@ -253,17 +286,19 @@ class Job:
         self._capacity.check(len(tasks) * self._group_size)
         self._play_task = asyncio.current_task()
         self._note("play")
+        began_s = now_s()
         try:
-            groups = await source.groups(step, tasks)
-            # Save now, because the trainer may next block the event loop and so the periodic saves.
-            await self.save()
+            async with self._running.checkpoints.next_step():
+                groups = await source.groups(step, tasks)
+                # The trainer may next block the event loop, and so the periodic saves.
+                await self.save()
         finally:
             self._note("played")
-        self._set_step(step)
+        self._set_step(step, groups, began_s)
         return groups
 
     async def stream(
-        self, groups_per_step: int, *, max_staleness: int = 1
+        self, groups_per_step: int, *, max_staleness: int = 1, keep: Keep | None = None
     ) -> AsyncIterator[list[Group]]:
         """Yield the groups of each step, while the rollouts of later steps keep playing.
 
@@ -275,6 +310,8 @@ class Job:
             groups_per_step: How many groups a step gets.
             max_staleness: How many steps the weights that sampled a token may lag behind the
                 weights that are trained on it. With 0, training is on-policy.
+            keep: A function of a finished group. If it returns false, the group is dropped and
+                another task is drawn, until the step is full. It runs in the job's event loop.
 
         Raises:
             ValueError: The job was created without `tasks`.
@@ -285,14 +322,37 @@ class Job:
             raise ValueError("job.stream() needs a data set. Pass it to Job(tasks=...).")
         count = _at_least(1, "groups_per_step", groups_per_step)
         max_staleness = _at_least(0, "max_staleness", max_staleness)
+        if keep is not None and not callable(keep):
+            raise ValueError(f"keep must be a function of a group, not {keep!r:.80}.")
         self._capacity.check(source.most_rollouts(count, max_staleness))
         while True:
             _check_not_paused("stream")
-            if (groups := await source.groups(self._step + 1, count, max_staleness)) is None:
+            step = self._step + 1
+            began_s = now_s()
+            async with self._running.checkpoints.next_step():
+                if source.lacks_weights(step, max_staleness):
+                    await self._skip_if_no_update_comes(source)
+                groups = await source.groups(step, count, max_staleness, keep)
+            if groups is None:
                 return
-            self._set_step(self._step + 1)
+            self._set_step(step, groups, began_s)
+            self._skip_detector.note_step()
             source.warn_if_blocked()
             yield groups
+
+    def skip_update(self, *, step: int | None = None) -> None:
+        """Say that `job.step` has left the weights as they were, in place of `new_weights`.
+
+        A stream then does not wait for that step's weights. No rollout is paused, and tokens keep
+        the label of the last update. With `play`, it is not needed.
+
+        Args:
+            step: The step that was skipped, if you play the next step while you train.
+        """
+        source = self._check_running().source
+        skipped = self._trained_step(step)
+        if isinstance(source, Stream):
+            source.skip_updates([skipped])
 
     @contextlib.asynccontextmanager
     async def new_weights(
@@ -318,6 +378,7 @@ class Job:
             PauseFailed: The rollouts could not be held, and the block has not run.
         """
         running, version = self._check_running(), self._trained_step(step)
+        self._skip_detector.note_update()
         async with paused_for_weights(running.engine, generations, timeout_s) as active:
             self._note("update")
             self._has_sent_weights = True
@@ -397,7 +458,7 @@ class Job:
         that no checkpoint has.
 
         Args:
-            tasks: Dicts of JSON values.
+            tasks: As for `play`.
             samples: How many rollouts each task gets.
             sampling: Parameters to change for these rollouts, such as `{"temperature": 0}`. The
                 job's other parameters still apply.
@@ -408,7 +469,7 @@ class Job:
         """
         side_rollouts = self._check_running().side_rollouts
         self._check_not_updating("evaluate")
-        tasks = _task_list(tasks)
+        tasks = task_list(tasks)
         samples = _at_least(1, "samples", samples)
         self._capacity.check(len(tasks) * samples)
         raises = self._on_error != "return"
@@ -481,6 +542,7 @@ class Job:
             source = self._source(archive)
             source.rl.model_check = ModelCheck(self._trained)
             source.rl.sampling = self._sampling
+            source.rl.durations = self._durations
             engine = await runtime.open(
                 source.rl,
                 participants=self._participants,
@@ -499,7 +561,7 @@ class Job:
             async with runtime.running(
                 engine, default_notices() if self._notices is None else self._notices
             ):
-                self._running = _Running(engine, source, side_rollouts)
+                self._running = _Running(engine, source, side_rollouts, Checkpoints(engine))
                 self._note("restored")
                 try:
                     yield
@@ -512,8 +574,21 @@ class Job:
         self._state = JOB.next(self._state, event) or self._state
         self._step_state = JOB_STEP.next(self._step_state, event) or self._step_state
 
-    def _set_step(self, step: int) -> None:
+    async def _skip_if_no_update_comes(self, stream: Stream) -> None:
+        if await self._skip_detector.has_skipped(self._step):
+            log.warning(
+                "Step %d has a checkpoint but no job.new_weights(), so the stream takes the "
+                "weights of step %d to be unchanged. Call job.skip_update() to say so without a "
+                "wait. If they have changed, the next rollouts are staler than max_staleness.",
+                *(self._step, self._version),
+            )
+            stream.skip_updates(range(self._version + 1, self._step + 1))
+
+    def _set_step(self, step: int, groups: list[Group], began_s: float) -> None:
+        """Move on to the step whose groups the trainer has waited for since `began_s`."""
         self._step = step
+        durations_s = self._durations.take(groups, self._running.source.rl.ledger.get)
+        self._step_metrics = step_metrics(groups, step, durations_s, now_s() - began_s)
         self._checkpoint_warning.check(step - self._checkpoints[-1])
         # A trainer that never calls `new_weights` may load this step's weights at any time.
         self._running.side_rollouts.advance(step, None if self._has_sent_weights else step)
@@ -544,9 +619,8 @@ class Job:
         }
         if self._loader is None:
             return Steps(*parts, concurrency=self._concurrency, **options)
-        return Stream(
-            StreamController(*parts, self._loader, **options), concurrency=self._concurrency
-        )
+        kind = IterableController if isinstance(self._loader, IterableLoader) else StreamController
+        return Stream(kind(*parts, self._loader, **options), concurrency=self._concurrency)
 
     async def _restore(self, runtime: Runtime, engine: Engine, source: Steps | Stream) -> None:
         """Restore the snapshot for the trainer's checkpoint, if any, and continue from its step."""
@@ -556,6 +630,7 @@ class Job:
         def up_to_step(anchor: Anchor) -> bool:
             return anchor.step <= self._step
 
+        goes_back = step is not None and max(await self._saved_steps(), default=step) > step
         try:
             restored = await runtime.restore(
                 engine,
@@ -568,28 +643,60 @@ class Job:
             raise
         if step is None and restored.anchor is not None:
             self._step = self._version = restored.anchor.step
-        saved_steps = await self._store.anchor_steps() if isinstance(self._store, BaseStore) else []
+        saved_steps = await self._saved_steps()
         self._checkpoints.clear()
         self._checkpoints.extend(
             [*(saved for saved in saved_steps if saved < self._step), self._step]
         )
         await source.start(self._step)
+        if self._fresh_rollouts:
+            await source.redraw(source.rl.waiting_groups(), "fresh_rollouts is set")
+        elif goes_back and (saved_groups := source.rl.waiting_groups()):
+            log.warning(
+                "The job goes back to step %d, and the next steps get %d saved groups, which the "
+                "abandoned weights may have played. To play their tasks again, pass "
+                "fresh_rollouts=True.",
+                *(self._step, len(saved_groups)),
+            )
+
+    async def _saved_steps(self) -> Sequence[int]:
+        """Return the steps of the checkpoints that have a snapshot."""
+        return await self._store.anchor_steps() if isinstance(self._store, BaseStore) else []
 
     @contextlib.asynccontextmanager
     async def _checkpointing(self, step: int | None) -> AsyncIterator[list[SaveOutcome]]:
-        """Block saves while the trainer writes its checkpoint of `step`, then take a snapshot.
+        """Let the trainer write its checkpoint of `step`, then take a snapshot.
 
         The yielded list receives the outcome of that save when the block ends.
         """
-        running, step = self._check_running(), self._trained_step(step)
-        if isinstance(running.source, Stream):
-            # If only the checkpoint survives a crash, a snapshot must know which groups it used.
-            await self.save()
-        async with running.engine.exclusive("checkpoint") as outcomes:
+        running = self._check_running()
+        # A checkpoint may be written in the background. So it shows that the trainer lags behind
+        # `job.step` only if its weights have not been sent yet.
+        trained = None if step is None else self._played_step(step)
+        if trained is None or self._version < trained < self._step:
+            trained = self._trained_step(step)
+        source = running.source
+
+        async def prepare() -> None:
+            if isinstance(source, Stream):
+                await source.rl.prepare_checkpoint(trained)
+                # If only the checkpoint survives a crash, a snapshot must know its groups.
+                await self.save()
+
+        async def commit() -> None:
+            if trained > self._checkpoints[-1]:
+                await source.saved(trained)
+                self._checkpoints.append(trained)
+
+        async with running.checkpoints.writing(prepare, commit) as outcomes:
             yield outcomes
-            if step > self._checkpoints[-1]:
-                await running.source.saved(step)
-                self._checkpoints.append(step)
+        self._skip_detector.note_checkpoint(trained)
+
+    def _played_step(self, requested: object) -> int:
+        step = _at_least(self._checkpoints[-1], "step", requested)
+        if step > self._step:
+            raise ValueError(f"Step {step} has not been played. The last one is {self._step}.")
+        return step
 
     def _trained_step(self, requested: int | None) -> int:
         """Return the step that the trainer's weights belong to: `requested`, or else `job.step`.
@@ -598,16 +705,14 @@ class Job:
         play during training. `job.step` may then be ahead of the weights.
         """
         if requested is not None:
-            step = _at_least(self._checkpoints[-1], "step", requested)
-            if step > self._step:
-                raise ValueError(f"Step {step} has not been played. The last one is {self._step}.")
+            step = self._played_step(requested)
             self._note("older" if step < self._step else "last")
             return step
         in_background = self._play_task not in (None, asyncio.current_task())
         if self._step_state != "in_step" or (in_background and self._step > self._version + 1):
             raise ValueError(
-                "job.play() runs in another asyncio task, so the job cannot tell which step has "
-                "been trained. Pass step=... to new_weights() and checkpoint()."
+                "Steps are played ahead of training, as in another asyncio task, so the job cannot "
+                "tell which step has been trained. Pass step=... to new_weights() and checkpoint()."
             )
         return self._step
 
@@ -633,12 +738,12 @@ def _at_least(least: int, name: str, argument: object) -> int:
     return value
 
 
-def _task_list(tasks: Iterable[Task]) -> list[Task]:
-    """Return the tasks as a list. Raises ValueError unless they are one or more dicts."""
-    listed = [] if isinstance(tasks, Mapping | str) else list(tasks)
-    if not listed or not all(hasattr(task, "keys") for task in listed):
-        raise ValueError(f"tasks must be a list of one or more dicts, not {tasks!r:.80}.")
-    return listed
+def _loader_of(tasks: Iterable[Task], epochs: int | None, if_other: IfOther) -> StreamLoader:
+    if is_list(tasks):
+        return VersionedLoader(cast("Sequence[Task]", tasks), epochs, if_other)
+    return IterableLoader(
+        tasks, None if epochs is None else _at_least(1, "epochs", epochs), if_other
+    )
 
 
 def _check_not_paused(method: str) -> None:

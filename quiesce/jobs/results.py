@@ -19,8 +19,8 @@ from quiesce.participants.controller.trajectory import Trajectory, trajectories
 from quiesce.participants.data_plane.packed import PackedRow, unpack_row
 from quiesce.participants.data_plane.plane import Row
 from quiesce.participants.gym.protocol.wire import RunReply
-from quiesce.participants.rollouts.json_values import as_json
 from quiesce.participants.rollouts.sampling import Sampling
+from quiesce.participants.rollouts.tagged_values import task_as_json, untagged
 
 log = logger("quiesce.job")
 _END_COLUMNS = {
@@ -152,12 +152,12 @@ def as_played(given: Mapping[str, Any], sent: Mapping[str, Any]) -> Mapping[str,
     unchanged = {}
     for key, value in dict(given).items():
         with contextlib.suppress(BadValue):
-            [(name, converted)] = as_json({key: value}, "task").items()
+            [(name, converted)] = task_as_json({key: value}).items()
             if name in sent and json.dumps(converted) == json.dumps(sent[name]):
                 unchanged[name] = key, value
     if len(unchanged) == len(sent) == len(dict(given)):
         return given
-    return dict(unchanged.get(name, (name, value)) for name, value in sent.items())
+    return dict(unchanged.get(name) or (name, untagged(sent[name])) for name in sent)
 
 
 def groups_of(rows: Sequence[Row], tasks: Mapping[str, Mapping[str, Any]]) -> list[Group]:
@@ -191,7 +191,7 @@ def assemble(calls: Sequence[Row], reply: RunReply) -> dict[str, Any]:
         return training_rows.assemble(calls, reply)
     row = training_rows.assemble(calls, evolve(reply, result={"reward": 0.0}))
     del row["reward"]
-    return row | {"result": json.dumps(reply.result, sort_keys=True)}
+    return row | {"result": json.dumps(untagged(reply.result), sort_keys=True)}
 
 
 def has_reward(result: object) -> bool:

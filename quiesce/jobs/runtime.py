@@ -3,11 +3,14 @@
 from __future__ import annotations
 
 import contextlib
+import json
 import threading
 from collections.abc import AsyncIterator, Callable, Mapping, Sequence
 from contextvars import ContextVar
 from pathlib import Path
 from typing import Any, Self
+
+from attrs import asdict
 
 from quiesce._engine.engine import Engine
 from quiesce._engine.preemption import Notice, Signal
@@ -52,6 +55,22 @@ def config_of(config: EngineConfig | Mapping[str, Any] | None) -> EngineConfig:
     if isinstance(config, EngineConfig):
         return config
     return EngineConfig.from_mapping({**DEFAULTS, **(config or {})})
+
+
+def _saves_off_warning(config: EngineConfig) -> str:
+    """Return a warning with the argument that has the same settings, and saves periodically."""
+    usual = asdict(EngineConfig())
+    changed = {
+        key: value
+        for key, value in asdict(config).items()
+        if value not in (usual[key], DEFAULTS.get(key))
+    }
+    line = f"Pass config={json.dumps(changed)}" if changed else "Leave out `config`"
+    return (
+        "Periodic saves are off, so a crash loses all turns of the rollouts that are playing. A "
+        f"Config object replaces all of a job's defaults, and a dict only its own keys. {line} to "
+        "turn them on."
+    )
 
 
 def default_backend(
@@ -145,6 +164,7 @@ class Runtime:
             self._config, self._store, [*ours, *participants],
             barrier=self.barrier, anchor=anchor, kept_anchors=kept_anchors,
         )  # fmt: skip
+        engine._saves_off_warning = _saves_off_warning(self._config)
         self._stack.push_async_callback(engine.close)
         await engine.open()
         rl.sent_mark.open(self.root, modes_for(getattr(self._store, "access", "private")).file)

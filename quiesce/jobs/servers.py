@@ -20,6 +20,7 @@ from quiesce.fsm.ports.logs import logger
 from quiesce.fsm.ports.parsing import check_choice
 from quiesce.fsm.ports.secrets import MIN_KEY_CHARS, bearer, redacted_url
 from quiesce.jobs.agents import Agent, CommandAgent, TerminalAgent, loop_of, program_options
+from quiesce.jobs.options import check_keys
 from quiesce.jobs.proxies import OutboundTransport, note_choices
 from quiesce.jobs.sandboxes import SAVE_POINTS, sandbox_for
 from quiesce.jobs.serializing import Serializer, loads
@@ -265,6 +266,9 @@ def server_specs(
     for name in ("trained_models", "sampling"):
         if name in policy_options:
             raise ValueError(f"Pass {name} to the job itself, and not in policy_options.")
+    check_keys("policy_options", policy_options, PolicyServer)
+    agent_server = ProgramServer if isinstance(agent, CommandAgent) else AgentServer
+    check_keys("agent_options", agent_options, agent_server, "call_retries")
     if trained_models:
         policy_options = {**policy_options, "trained_models": trained_models}
         if isinstance(agent, CommandAgent):

@@ -42,10 +42,10 @@ from quiesce.participants.gym.protocol.weights import pause_id
 from quiesce.participants.histories.forking import ForkPoint, actions_for
 from quiesce.participants.histories.history import History, turns_of
 from quiesce.participants.histories.runner import new_rollout_id
-from quiesce.participants.rollouts.json_values import as_json
 from quiesce.participants.rollouts.model_apis.api import Action
 from quiesce.participants.rollouts.reply import Reply
 from quiesce.participants.rollouts.sampling import Parameters
+from quiesce.participants.rollouts.tagged_values import task_as_json, untagged
 
 log = logger("quiesce.job")
 # A call that is cancelled because the job ends must keep its rollouts for the last snapshot.
@@ -114,7 +114,7 @@ class SideRollouts:
         self, tasks: Sequence[Task], samples: int, sampling: Parameters, *, raises: bool
     ) -> list[Group]:
         """Play `samples` rollouts of each task, and return a group for each task."""
-        sent = [as_json(task, "task", f"task {n} is not JSON") for n, task in enumerate(tasks)]
+        sent = [task_as_json(task, f"task {n} is not JSON") for n, task in enumerate(tasks)]
         members = [
             SideTask(
                 f"task {index} of the evaluation", with_generation(task, sample), sampling=sampling
@@ -192,7 +192,7 @@ class SideRollouts:
         members = [SideTask(f"a fork of {point.parent}", point.task, point)] * len(actions)
         new_id = partial(new_rollout_id, point.parent)
         rows = await self._play(arguments, members, new_id, shared, raises=raises)
-        group = [Rollout.of(row, parent.task or {}) for row in rows]
+        group = [Rollout.of(row, untagged(parent.task or {})) for row in rows]
         if raises:
             _raise_failures([group], members)
         return group

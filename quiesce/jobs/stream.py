@@ -3,186 +3,20 @@
 from __future__ import annotations
 
 import asyncio
-import bisect
-import contextlib
-import json
-from collections.abc import Collection, Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterable, Iterator, Sequence
 from functools import partial
-from typing import Any, NoReturn
+from typing import NoReturn
 
-from attrs import evolve, frozen
-
-from quiesce.fsm.ports import strict
 from quiesce.fsm.ports.logs import logger
-from quiesce.jobs.controllers import REDRAWN, JobController, JobPump, with_generation
+from quiesce.jobs.controllers import JobPump
 from quiesce.jobs.errors import JobError, SetupError
-from quiesce.jobs.results import Group, as_played, groups_of
-from quiesce.participants.controller.bookkeeping import LazyRecords
-from quiesce.participants.controller.ledger import LedgerEntry
-from quiesce.participants.controller.loader import IfOther, ListLoader
-from quiesce.participants.controller.restoring import GAVE_UP, ControllerState
-from quiesce.participants.controller.state import Found, Loaded, Records, RlCut
-from quiesce.participants.controller.steps import Task
-from quiesce.participants.gym.protocol.wire import RunReply, RunRequest
-from quiesce.participants.rollouts.json_values import as_json
+from quiesce.jobs.group_filter import GroupFilter, Keep
+from quiesce.jobs.results import Group
+from quiesce.jobs.stream_controller import StreamController
 
 log = logger("quiesce.job")
 
 MAX_BLOCKED_S = 10.0
-MAX_FAILED_GROUPS = 16  # this many failures in a row point to the agent, not to a task
-# A finished group keeps its task in its first row.
-TASK_COLUMN = "group_task"
-
-
-class VersionedLoader(ListLoader):
-    """Hands out tasks, and records the weights version each group of rollouts started with."""
-
-    def __init__(self, tasks: Sequence[Task], epochs: int | None, if_other: IfOther) -> None:
-        super().__init__(tasks, epochs, if_other=if_other)
-        # Pairs of a group number and the weights version that applies from that group on.
-        self._version_starts: list[tuple[int, int]] = []
-
-    def groups_within(self, limit: int) -> int:
-        """Return how many groups all epochs have together, but at most `limit`."""
-        return limit if self._epochs is None else min(limit, self._epochs * self._position.length)
-
-    def note_version(self, version: int) -> None:
-        """Record that groups are drawn with this version from now on."""
-        self._version_starts = [first for first in self._version_starts if first[0] < self.drawn]
-        self._version_starts.append((self.drawn, version))
-
-    def version_of(self, number: int) -> int:
-        """Return the version of the weights with which group `number` was drawn."""
-        position = bisect.bisect_right(self._version_starts, number, key=lambda first: first[0])
-        return self._version_starts[max(position - 1, 0)][1]
-
-    def forget_before(self, number: int) -> None:
-        """Discard the version records that only groups before `number` need."""
-        while len(self._version_starts) > 1 and self._version_starts[1][0] <= number:
-            del self._version_starts[0]
-
-    def state_dict(self) -> dict[str, Any]:
-        """Return the position in the data set, and the weights version each group started with."""
-        return {**super().state_dict(), "versions": list(map(list, self._version_starts))}
-
-    def load_state_dict(self, state: Mapping[str, Any]) -> None:
-        """Restore the position in the data set, and the weights version each group started with."""
-        super().load_state_dict({key: state[key] for key in state if key != "versions"})
-        self._version_starts = [(number, version) for number, version in state.get("versions", ())]
-
-
-@frozen
-class _GroupTask:
-    """The task that all rollouts of a group play, as JSON text."""
-
-    group: str
-    task: str
-
-
-class StreamController(JobController):
-    """Notices when groups keep failing, so that a broken agent does not use up the data set.
-
-    It reads each group's task once and saves it, because a data set may give another row each time.
-
-    Attributes:
-        is_failing: While true, no group is drawn, and the tasks of failed groups are put back.
-        lacks_claims: Whether the trainer's checkpoint has steps whose groups the snapshot does not
-            record.
-    """
-
-    def __init__(self, *parts: Any, **options: Any) -> None:
-        super().__init__(*parts, **options)
-        self.failed: list[int] = []  # prompts that failed since a rollout last finished
-        self.is_failing = self.lacks_claims = False
-        self._sent_tasks: dict[str, _GroupTask] = {}  # by group
-        self._given_tasks: dict[str, Task] = {}  # the same, as this process read them
-
-    async def played_groups(self, step: int) -> list[Group]:
-        """Return the groups that a step has claimed, with the tasks that they played."""
-        rows = [dict(row) for row in (await self.packed_rows(step)).values()]
-        self.model_check.check_step(rows)
-        texts = {row["group"]: row.pop(TASK_COLUMN) for row in rows if TASK_COLUMN in row}
-        groups = self.replay.claimed_by(step) or ()
-        tasks = {group: self._played_task(group, texts.get(group)) for group in groups}
-        return groups_of(rows, tasks)
-
-    def _played_task(self, group: str, text: str | None) -> Task:
-        entry = self.ledger.group(group)[0]
-        # The rows of older snapshots have no task.
-        sent = self._read_once(entry) if text is None else json.loads(text)
-        if group not in self._given_tasks:
-            # After a restore, the data set only supplies the types of the values.
-            with contextlib.suppress(Exception):
-                self._given_tasks[group] = self.loader.task(entry.prompt)
-        return as_played(self._given_tasks.pop(group, sent), sent)
-
-    def _extra_columns(self, entry: LedgerEntry, reply: RunReply) -> Mapping[str, Any]:
-        columns = super()._extra_columns(entry, reply)
-        if entry.generation == 0 and entry.group in self._sent_tasks:
-            return {**columns, TASK_COLUMN: self._sent_tasks[entry.group].task}
-        return columns
-
-    def _task_of(self, entry: LedgerEntry) -> dict[str, Any]:
-        if entry.is_side:
-            return super()._task_of(entry)
-        return with_generation(self._read_once(entry), entry.generation)
-
-    def _read_once(self, entry: LedgerEntry) -> Task:
-        """Return a copy of the group's task, which the first call reads from the data set."""
-        if entry.group not in self._sent_tasks:
-            given = self.loader.task(entry.prompt)
-            text = json.dumps(as_json(given, "task"))
-            self._sent_tasks[entry.group] = _GroupTask(entry.group, text)
-            self._given_tasks[entry.group] = given
-        task: Task = json.loads(self._sent_tasks[entry.group].task)
-        return task
-
-    def state(self) -> RlCut:
-        """Return the state for a snapshot, and forget the tasks that are no longer needed."""
-        for group in list(self._sent_tasks):
-            if not any(entry.unfinished for entry in self.ledger.group(group)):
-                del self._sent_tasks[group]
-        for group in list(self._given_tasks):
-            if all(entry.is_closed for entry in self.ledger.group(group)):
-                del self._given_tasks[group]
-        cut = super().state()
-        tasks = LazyRecords(self._sent_tasks)
-        return evolve(cut, records={**cut.records, "tasks": tasks})
-
-    async def load(self, state: Records | None, found: Found | None) -> Loaded:
-        """Restore the controller's saved state, and check it against the trainer's checkpoint.
-
-        Sets `lacks_claims` if the checkpoint includes a step for which the snapshot does not say
-        which groups were trained on.
-        """
-        if state is not None and found is not None and self.checkpoint_step is not None:
-            ahead = range((found.anchor_step or 0) + 1, self.checkpoint_step + 1)
-            self.lacks_claims = None in map(ControllerState.read(state).queue.claimed_by, ahead)
-        records = (state or {}).get("tasks", ())  # Older snapshots have no tasks.
-        tasks = [strict.read(_GroupTask, record, "a group's task") for record in records]
-        loaded = await super().load(state, found)
-        self._sent_tasks = {task.group: task for task in tasks}
-        self._given_tasks = {}
-        return loaded
-
-    async def finish(self, request: RunRequest, reply: RunReply) -> bool:
-        """Record the agent's `reply` to a rollout `request`, which ends any run of failures."""
-        self.failed.clear()
-        return await super().finish(request, reply)
-
-    def _note_drop(self, prompt: int, reason: str) -> None:
-        """Count a group dropped for repeated failures, and stop drawing after too many."""
-        if reason == GAVE_UP:
-            self.failed.append(prompt)
-            if self.is_failing or len(self.failed) >= MAX_FAILED_GROUPS:
-                self.stop_drawing()
-
-    def stop_drawing(self) -> None:
-        """Stop starting new groups, and put the failed groups' tasks back in the loader."""
-        self.is_failing = True
-        while self.failed:
-            self.loader.put_back(self.failed.pop(0))
-        self.bell.notify()
 
 
 class Stream:
@@ -194,53 +28,77 @@ class Stream:
     """
 
     def __init__(self, rl: StreamController, *, concurrency: int) -> None:
-        assert isinstance(rl.loader, VersionedLoader)
         self.rl, self._loader = rl, rl.loader
         self._pump = _AdmittingPump(self, concurrency)
         self._pumping: asyncio.Task[None] | None = None
         self._step = self._version = self._groups_per_step = self._max_staleness = 0
+        self._filter = GroupFilter(rl)
+        self._loaded_version = 0
+        self._skipped: set[int] = set()  # the later steps that have not changed the weights
         self._warned = False
 
     async def start(self, step: int) -> None:
         """Continue from the checkpoint of this step, and requeue the tasks of unusable groups."""
         self._step = step
         self.set_version(step)
+        await self.rl.start(step)
         if self.rl.lacks_claims:
             log.warning(
                 "No snapshot records which groups the checkpoint of step %d was trained on. Some "
                 "tasks may be trained on a second time, with new rollouts.", step,
             )  # fmt: skip
-            await self._redraw(self.rl.waiting_groups(), "they may have been trained on")
-        await self._redraw(self.rl.groups_of_other_size(), "group_size has changed")
-        await self._redraw(await self.rl.groups_of_other_models(), "trained_models has changed")
-        await self._redraw(self.rl.groups_of_other_sampling(), "sampling has changed")
+            await self.redraw(self.rl.waiting_groups(), "they may have been trained on")
+        await self.redraw(self.rl.groups_of_other_size(), "group_size has changed")
+        await self.redraw(await self.rl.groups_of_other_models(), "trained_models has changed")
+        await self.redraw(self.rl.groups_of_other_sampling(), "sampling has changed")
 
     def set_version(self, version: int) -> None:
         """Record that the model servers now have the weights of this step."""
-        self._version = version
-        self._loader.note_version(version)
+        self._loaded_version = version
+        self._skipped = {step for step in self._skipped if step > version}
+        # The weights lag by one update less for each step that has skipped its own.
+        self._version = version + len(self._skipped)
+        self._loader.versions.note(self._loader.drawn, self._version)
         self.rl.bell.notify()
 
-    async def groups(self, step: int, count: int, max_staleness: int) -> list[Group] | None:
+    def skip_updates(self, steps: Iterable[int]) -> None:
+        """Record that these steps have left the weights as they were."""
+        self._skipped.update(steps)
+        self.set_version(self._loaded_version)
+
+    def lacks_weights(self, step: int, max_staleness: int) -> bool:
+        """Return whether the loaded weights are too old to sample anything for this step."""
+        return step - 1 - self._version > max_staleness
+
+    async def groups(
+        self, step: int, count: int, max_staleness: int, keep: Keep | None
+    ) -> list[Group] | None:
         """Wait for the groups of this step. Return None if the tasks have run out."""
+        self.rl.note_trained(step - 1)
         self._groups_per_step, self._max_staleness = count, max_staleness
         self.rl.is_failing = False
-        if step - 1 - self._version > max_staleness:
+        if self.lacks_weights(step, max_staleness):
             log.warning(
                 "Step %d waits for job.new_weights(). The model servers have the weights of step "
-                "%d, and max_staleness is %d.", step, self._version, max_staleness,
-            )  # fmt: skip
+                "%d, and max_staleness is %d. If a step leaves the weights as they are, call "
+                "job.skip_update().",
+                *(step, self._loaded_version, max_staleness),
+            )
         self.rl.bell.notify()
         while True:
             changed = self.rl.bell.next_event()
-            await self._redraw(self._misfits(step), "they do not fit max_staleness any more")
+            await self.redraw(self._misfits(step), "they do not fit max_staleness any more")
             self._keep_pumping()
+            self._filter.keep_running(keep, count)
             if (batch := self._batch(step)) is not None:
                 break
             if self.rl.is_failing:
                 await self._give_up(step)
+            if self.rl.error is not None:
+                raise self.rl.error
             await changed.wait()
         if not batch:
+            self._filter.note_end()
             return None
         await self.rl.claim(step, batch)
         self._step = step
@@ -251,10 +109,11 @@ class Stream:
         await self.rl.commit(step, partial(asyncio.sleep, 0))
         entries = self.rl.ledger.entries()
         numbers = (_number_of(entry.group) for entry in entries if not entry.is_side)
-        self._loader.forget_before(min(numbers, default=self._loader.drawn))
+        self._loader.versions.forget_before(min(numbers, default=self._loader.drawn))
 
     async def stop(self) -> None:
-        """Cancel the background task that sends out rollouts, and wait for it."""
+        """Cancel the background tasks, and wait for them."""
+        await self._filter.stop()
         if self._pumping is not None:
             self._pumping.cancel()
             await asyncio.gather(self._pumping, return_exceptions=True)
@@ -284,25 +143,25 @@ class Stream:
         steps_ahead = self._version + self._max_staleness + 1 - self._step
         claimed = sum(len(groups) for step, groups in self._claims() if step <= self._step)
         has_room = self.rl.open_groups - claimed < steps_ahead * self._groups_per_step
-        return has_room and not self.rl.is_failing
+        return has_room and not self.rl.is_failing and self.rl.error is None
 
     def may_play(self, group: str) -> bool:
         """Return whether the loaded weights are at least as new as those the group started with.
 
         A restore can go back to older weights. The group then waits until training has caught up.
         """
-        return self._loader.version_of(_number_of(group)) <= self._version
+        return self._loader.versions.of(_number_of(group)) <= self._version
 
     def _claims(self) -> Iterator[tuple[int, Sequence[str]]]:
         """Iterate over each step that has claimed groups for training, with those groups."""
         return ((int(step), groups) for step, groups in self.rl.replay.claims.items())
 
-    async def _redraw(self, groups: Sequence[str], why: str) -> None:
+    async def redraw(self, groups: Sequence[str], why: str) -> None:
         """Drop these groups and queue their tasks to be played again, logging `why`."""
         if groups:
             log.warning("%d groups are played again, because %s.", len(groups), why)
         for group in groups:
-            await self.rl.drop(group, REDRAWN, put_back=True)
+            await self.rl.redraw(group)
 
     async def _give_up(self, step: int) -> NoReturn:
         """Requeue the tasks of unfinished groups, and raise JobError for repeated failures."""
@@ -311,7 +170,7 @@ class Stream:
         playing = [
             group for group in self.rl.waiting_groups() if group not in self.rl.replay.buffered
         ]
-        await self._redraw(playing, "the others keep failing")
+        await self.redraw(playing, "the others keep failing")
         raise JobError(
             f"Step {step} cannot get a full batch, because its rollouts keep failing. Their tasks "
             f"are played again when the stream continues. {cause}"
@@ -355,7 +214,7 @@ class Stream:
         if rl.failed and not due and self._loader.exhausted and step == 1:
             rl.stop_drawing()  # every task has failed
         size = min(per_step, len(due)) if self._loader.exhausted else per_step
-        ready = [group for group in rl.replay.buffered if self.may_play(group)]
+        ready = list(filter(self.may_play, self._filter.accepted()))
         # The order of finishing comes first, because a restore keeps it: a step that is trained
         # again then gets the same groups.
         for batch in (ready[:size], sorted(ready, key=due.__getitem__)[:size]):
@@ -367,7 +226,7 @@ class Stream:
 
     def _due_step(self, group: str) -> int:
         """Return the last step that may train on this group."""
-        return self._loader.version_of(_number_of(group)) + self._max_staleness + 1
+        return self._loader.versions.of(_number_of(group)) + self._max_staleness + 1
 
 
 def _number_of(group: str) -> int:

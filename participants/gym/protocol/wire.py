@@ -23,7 +23,7 @@ from quiesce.participants.gym.protocol.ends import (
     RunError,
     end_of,
 )
-from quiesce.participants.rollouts.json_values import as_json
+from quiesce.participants.rollouts.tagged_values import task_as_json
 
 SCHEMA_VERSION = 1
 PREFIX = "/ng-control/v1"
@@ -440,7 +440,7 @@ def _task(value: Mapping[str, Any]) -> dict[str, Any]:
 
     As a converter of `RunRequest`, it covers every sender.
     """
-    task: dict[str, Any] = as_json(value, "task")
+    task: dict[str, Any] = task_as_json(value)
     return task
 
 

@@ -65,6 +65,7 @@ from quiesce.participants.replay.scope import Scope
 from quiesce.participants.replay.thread_jobs import ThreadCancelled
 from quiesce.participants.rollouts.journal import ReplayMismatch
 from quiesce.participants.rollouts.resume import ResumePlan
+from quiesce.participants.rollouts.tagged_values import untagged
 from quiesce.participants.rollouts.unrecorded import EVENT, Unrecorded, rerun_reason
 
 log = logger("quiesce.gym.agent")
@@ -321,7 +322,7 @@ class AgentServer(RunServer[LoopRun]):
         try:
             async with httpx.AsyncClient(transport=transport, timeout=None) as http, scope:
                 with watchdog.watching(run, scope) if watchdog else contextlib.nullcontext():
-                    return await self._loop(run.task, http), None
+                    return await self._loop(untagged(run.task), http), None
         except (asyncio.CancelledError, ThreadCancelled):
             return None, RunError(AGENT_ERROR, "CancelledError")
         except RunFailed as failure:

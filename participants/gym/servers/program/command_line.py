@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 import os
 import re
 import shlex
@@ -13,6 +12,7 @@ from typing import Any
 from attrs import frozen
 
 from quiesce.fsm.ports.parsing import suggestion
+from quiesce.participants.rollouts.tagged_values import as_text
 from quiesce.participants.sandbox.port import Launch
 
 # Clients refuse to start without an API key, although the gateway needs none.
@@ -48,7 +48,7 @@ def filled(text: str, values: Mapping[str, Any], quote: Callable[[str], str] = s
                 f"placeholders are {', '.join(values)}. Write {{{found[0]}}} for literal braces"
             )
         value = values[found[2]]
-        return quote(value if isinstance(value, str) else json.dumps(value))
+        return quote(value if isinstance(value, str) else as_text(value))
 
     return _FIELD.sub(value_of, text)
 

@@ -63,6 +63,7 @@ from quiesce.participants.gym.servers.runs.service_router import ServiceRouter
 from quiesce.participants.rollouts.journal import Journal, ReplayMismatch, other_models
 from quiesce.participants.rollouts.recorder import RECORDERS
 from quiesce.participants.rollouts.resume import ResumePlan
+from quiesce.participants.rollouts.tagged_values import untagged
 from quiesce.participants.rollouts.trained_models import ModelNames, TrainedModels
 from quiesce.participants.sandbox.contents import Contents
 from quiesce.participants.sandbox.failures import (
@@ -387,8 +388,9 @@ class ProgramServer(RunServer[ProgramRun]):
                     await asyncio.wait_for(_wait_for_exit(probe, program), probe.timeout_s)
             if ended := run.exit:  # The tests may have run the agent's code.
                 env = command_env(launch)
+                task = untagged(run.task)
                 await self._result(
-                    Finished(run.task, ended.code, ended.output, program, None, probe.name, env)
+                    Finished(task, ended.code, ended.output, program, None, probe.name, env)
                 )
         except DEATHS:
             return True
@@ -486,8 +488,9 @@ class ProgramServer(RunServer[ProgramRun]):
                 self.counts[f"ended_by_{limit}"] += 1
             run.exit = ended
             env = command_env(launch)
+            task = untagged(run.task)
             return await self._result(
-                Finished(run.task, ended.code, ended.output, program, limit, attempt.name, env)
+                Finished(task, ended.code, ended.output, program, limit, attempt.name, env)
             )
         except ReplayMismatch as mismatch:
             if attempt.live.is_set():  # its journal has advanced, so no other way can be tried

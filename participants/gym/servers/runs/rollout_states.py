@@ -17,9 +17,9 @@ from quiesce.participants.gym.protocol.ends import BAD_RESULT, RunError
 from quiesce.participants.gym.servers.hold.chunked_records import SavedIncrements
 from quiesce.participants.replay.work_time import WorkClock
 from quiesce.participants.rollouts.journal import Journal, Record, other_models, rewound
-from quiesce.participants.rollouts.json_values import as_json
 from quiesce.participants.rollouts.records import encode_journal
 from quiesce.participants.rollouts.resume import ResumePlan
+from quiesce.participants.rollouts.tagged_values import result_as_json
 from quiesce.participants.rollouts.unrecorded import side_effect
 from quiesce.storage.format.jsontext import canonical
 
@@ -226,7 +226,7 @@ def build_run_reply(run: ServerRun, result: Any, failure: RunError | None) -> wi
     Tuples become lists, for example. A result that cannot be converted is reported as an error.
     """
     try:
-        result = json.loads(canonical(as_json(result, "result", wire.UNSENDABLE)))
+        result = json.loads(canonical(result_as_json(result, wire.UNSENDABLE)))
     except BadValue as problem:
         result = None
         failure = failure or RunError(BAD_RESULT, str(problem))

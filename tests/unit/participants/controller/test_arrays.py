@@ -9,6 +9,7 @@ from hypothesis import strategies as st
 
 from quiesce.controller import packed_batch, padded_batch, trajectories
 from quiesce.participants.controller.arrays import with_arrays
+from quiesce.participants.controller.marks import MARKS
 from quiesce.participants.controller.training_rows import assemble
 from quiesce.participants.data_plane import packed
 from quiesce.participants.data_plane.tokens import PrefixTree
@@ -63,6 +64,26 @@ def test_a_padded_batch_has_a_line_for_each_sequence():
         "prompt_lengths": [2, 2, 1],
         "row_indices": [0, 2, 2],
         "rewards": [1, 0.5, 0.5],
+        "rolled_back": [[False] * 7] * 3,
+        "shared": [[False] * 7] * 3,
+        **{f"is_{mark}": [False] * 3 for mark in MARKS},
+    }
+
+
+def test_a_batch_marks_the_sampled_tokens_of_a_call_and_every_sequence_of_a_row():
+    marks = {
+        "rolled_back": [0, 1, 0],
+        "shared": [1, 0, 0],
+        "finish_reason": '["stop", "stop", "stop length"]',
+        "attempts": 2,
+        "regenerated_at": [0],
+    }
+    batch = listed(padded_batch([row(*GROWING) | marks, row(*SUMMARIZED) | {"end": "timeout"}]))
+    assert batch["rolled_back"][0] == [0, 0, 0, 0, 1, 1, 0]
+    assert batch["shared"][0] == [0, 0, 1, 0, 0, 0, 0]
+    assert {mark: batch[f"is_{mark}"] for mark in MARKS if any(batch[f"is_{mark}"])} == {
+        "failed": [0, 1, 1],
+        **{mark: [1, 0, 0] for mark in ("truncated", "rolled_back", "started_over", "regenerated")},
     }
 
 

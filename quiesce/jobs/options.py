@@ -1,0 +1,97 @@
+"""The keys of the dictionaries that a `Job` takes, for type checkers and editors."""
+
+from __future__ import annotations
+
+import inspect
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from pathlib import Path
+from typing import Any, TypedDict
+
+from quiesce.fsm.ports.config import Drain, Duration, ReleaseAt, Straggler
+from quiesce.fsm.ports.parsing import suggestion
+from quiesce.participants.gym.protocol.wire import Isolation
+from quiesce.participants.gym.servers.policy.model_servers import Known, PauseRoutes
+from quiesce.participants.gym.servers.policy.server import Tokens
+from quiesce.participants.gym.servers.policy.tokens.generation import TokenMode
+from quiesce.participants.gym.servers.program.recorded_history import ResumeMethod
+from quiesce.participants.gym.servers.runs.server import Mode
+
+
+class ConfigOptions(TypedDict, total=False):
+    """The keys of `Config` that a job should change."""
+
+    snapshot_attempt_interval_s: Duration | None
+    max_lost_share: float
+    max_backoff_s: Duration
+    prepare_timeout_s: Duration
+    commit_timeout_s: Duration
+    cut_timeout_s: Duration
+    seal_timeout_s: Duration
+    hold_after_seal_s: Duration
+    resume_timeout_s: Duration
+    resume_attempts: int
+    restore_timeout_s: Duration
+    lease_s: Duration
+    renew_every_s: Duration
+    drain: Drain
+    release_at: ReleaseAt
+    straggler: Straggler
+    keep_latest: int
+    max_consecutive_failures: int
+
+
+class PolicyOptions(TypedDict, total=False):
+    """The arguments of `PolicyServer` that a job leaves to you."""
+
+    policy_version: int
+    tokens: Tokens
+    token_mode: TokenMode
+    pause_routes: Known | PauseRoutes | None
+    model_servers: Sequence[str]
+    reset_cache: bool
+    versioned_fields: Mapping[str, str] | None
+    keep_fields: Iterable[str]
+    check_logprobs: bool
+
+
+class AgentOptions(TypedDict, total=False):
+    """The arguments of `AgentServer`, or of a `CommandAgent`'s `ProgramServer`, that are yours.
+
+    Attributes:
+        call_retries: Whether a call to a busy or failing server is sent again.
+    """
+
+    call_retries: bool
+
+    mode: Mode
+    isolation: Isolation
+    sources: bool
+    write_ahead: bool
+    record_requests: bool
+    keep_replies: bool
+    replay_effects: bool
+    allow_uncaptured: bool
+
+    env: Mapping[str, Any] | None
+    files: Mapping[str, str] | None
+    resume: ResumeMethod | Sequence[ResumeMethod]
+    max_turns: int | None
+    max_tokens: int | None
+    max_active_s: float | Callable[[Mapping[str, Any]], float | None] | None
+    keep_save_points: Path | str | None
+    random_names: str | Sequence[str]
+    helper_commands: str | Sequence[str]
+    door_host: str
+    door_port: int
+    scratch: Path | str | None
+
+
+def check_keys(name: str, options: Mapping[str, object], server: type, *others: str) -> None:
+    """Raise ValueError for a key that is neither an argument of `server` nor one of `others`."""
+    known = [*inspect.signature(server).parameters, *others]
+    for key in options:
+        if key not in known:
+            raise ValueError(
+                f"{name} has the unknown key {key!r}{suggestion(key, known)}. Its keys are "
+                f"arguments of {server.__name__}."
+            )

@@ -1,0 +1,174 @@
+"""Samplers, filters, going back, skipped updates, background checkpoints and metrics."""
+
+import asyncio
+import json
+import math
+import signal
+import threading
+from functools import partial
+from pathlib import Path
+
+import pytest
+
+from quiesce import Job, Saved
+from quiesce.controller import padded_batch
+from quiesce.jobs import skipped_updates
+from tests.jobs import agents
+from tests.jobs.model import until
+from tests.jobs.support import finish, options, python, saved_turns, tasks_of
+
+TRAINER = Path(__file__).with_name("recipe_trainer.py")
+
+
+def flat(groups):
+    return [rollout for group in groups for rollout in group]
+
+
+async def push(job):
+    async with job.new_weights():
+        pass
+
+
+@pytest.mark.sampled(1)
+@pytest.mark.parametrize("kind", ["sampler", "generator"])
+def test_a_filtered_stream_trains_each_task_once_through_a_kill(model, tmp_path, kind):
+    steps = {}
+    for kill_at, expected_code in ((3, -signal.SIGKILL), (0, 0)):
+        with python(TRAINER, model.url, kind, kill_at, cwd=tmp_path) as process:
+            code, out, err = finish(process)
+        assert code == expected_code, err
+        assert "other tasks" not in err
+        steps |= {step: rest for step, *rest in map(json.loads, out.splitlines())}
+    trained = sorted(name for names, _ in steps.values() for name in names)
+    assert trained == [f"e{epoch}n{number}" for epoch in (0, 1) for number in (1, 2, 4, 5)]
+    assert [len(names) for names, _ in steps.values()] == [2] * 4
+    if kind == "sampler":  # Step 3 was trained twice, and counts once.
+        assert steps[4][1] == dict.fromkeys("1234", 2)
+
+
+async def test_going_back_marks_the_abandoned_rollouts_or_plays_them_again(model, tmp_path, caplog):
+    def job_at(**more):
+        return Job(tmp_path, **options(model.url, tasks=iter(tasks_of(0, 4)), **more))
+
+    async with job_at() as job:
+        await push(job)
+        async for _ in job.stream(1, max_staleness=0):
+            await push(job)
+            if job.step in (1, 4):
+                await job.checkpoint()
+    async with job_at(step=1) as job:
+        await push(job)
+        stream = job.stream(1, max_staleness=0)
+        await anext(stream)
+        await push(job)
+        batch = padded_batch(flat(await anext(stream)))
+    assert "fresh_rollouts=True" in caplog.text
+    assert not model.repeated
+    assert batch["is_rolled_back"].all()
+    assert (batch["rolled_back"] == batch["loss_mask"]).all()
+
+    names = []
+    async with job_at(step=1, fresh_rollouts=True) as job:
+        await push(job)
+        async for groups in job.stream(1, max_staleness=0):
+            assert not padded_batch(flat(groups))["rolled_back"].any()
+            names.append(groups[0][0].task["name"])
+            await push(job)
+    assert names == ["s0t1", "s0t2", "s0t3"]
+    assert {prompt.split("/")[0] for prompt, _ in model.repeated} == set(names)
+
+
+async def test_a_stream_continues_after_a_skipped_update_and_waits_for_a_late_one(
+    model, tmp_path, monkeypatch
+):
+    def failing():
+        yield from tasks_of(0, 5)
+        raise OSError("The data set is unreachable.")
+
+    async def late_update():
+        async with job.new_weights(step=3):
+            await until(lambda: lacking)
+
+    lacking = []
+    monkeypatch.setattr(skipped_updates, "GRACE_S", 0.01)
+    async with Job(tmp_path, **options(model.url, tasks=failing())) as job:
+        await push(job)
+        stream = job.stream(1, max_staleness=0)
+        await anext(stream)
+        job.skip_update()
+        await anext(stream)
+        await job.checkpoint()
+        [[rollout, _]] = await anext(stream)
+        assert set(rollout.row["policy_version"]) == {0}
+
+        await job.checkpoint()
+        updating = asyncio.create_task(late_update())
+        asyncio.get_running_loop().call_later(0.2, lacking.append, 1)
+        [[rollout, _]] = await anext(stream)
+        await updating
+        assert set(rollout.row["policy_version"]) == {3}
+
+        await push(job)
+        with pytest.raises(ZeroDivisionError):
+            await anext(job.stream(1, max_staleness=0, keep=lambda _: 1 / 0))
+        [[rollout, _]] = await anext(job.stream(1, max_staleness=0))
+        assert rollout.task["name"] == "s0t4"
+        await push(job)
+        for _ in range(2):  # The generator now seems to have ended.
+            with pytest.raises(OSError, match="unreachable"):
+                await anext(job.stream(1, max_staleness=0))
+
+
+async def measured(task, model):
+    if task["name"] == "broken" and task["generation"]:
+        raise KeyError("answer")
+    await agents.add_up(task, model=model)
+    score = task["generation"] or math.nan
+    return {"reward": task["generation"], "parts": {"score": score, "valid": True}}
+
+
+async def test_a_step_plays_and_is_saved_beside_a_checkpoint_and_has_metrics(model, tmp_path):
+    agent = partial(measured, model=f"{model.url}/v1")
+    written = threading.Event()
+    async with Job(tmp_path, **options(model.url, agent=agent, on_error="return")) as job:
+        await push(job)
+        await job.play(1, tasks_of(1))
+        await push(job)
+        writing = asyncio.create_task(job.checkpoint(written.wait, step=1))
+        model.holds = lambda prompt, turn: turn == 2
+        columns = {"name": ["good", "broken"], "turns": [3, 3]}
+        playing = asyncio.create_task(job.play(2, columns))
+        try:
+            await until(lambda: saved_turns(tmp_path).count(2) == 3)
+            model.release()
+            groups = await playing
+        finally:
+            written.set()
+        assert isinstance(await writing, Saved)
+        metrics = job.metrics()
+        assert job.metrics(groups).items() <= metrics.items()
+        await push(job)
+
+    assert math.isnan(groups[0][0].result["parts"]["score"])
+    assert padded_batch(flat(groups)[:3])["is_failed"].tolist() == [False] * 3
+    assert all(type(value) in (int, float) and math.isfinite(value) for value in metrics.values())
+    assert 0 < metrics["duration_s/min"] <= metrics["duration_s/max"] <= metrics["wait_s"]
+    expected = {
+        "rollouts": 4,
+        "reward/mean": 1 / 3,
+        "reward/uniform_groups": 0.5,
+        "turns/max": 3,
+        "ends/agent_error": 0.25,
+        "ends/timeout": 0,
+        "marks/failed": 0.25,
+        "staleness/max": 0,
+        "result/parts/score": 1,
+        "result/parts/valid": 1,
+        "costs/turns_redone": 0,
+    }
+    assert {name: metrics[name] for name in expected} == expected
+    async with Job(tmp_path, **options(model.url, agent=agent, on_error="return")) as job:
+        assert job.step == 1
+        again = await job.play(2, columns)
+    assert math.isnan(again[0][0].result["parts"]["score"])
+    assert not model.repeated

@@ -1,0 +1,51 @@
+"""The typed option dictionaries match what they configure."""
+
+import inspect
+import json
+import re
+
+import pytest
+from attrs import fields_dict
+
+from quiesce import AgentOptions, Config, ConfigOptions, Job, PolicyOptions
+from quiesce.gym import AgentServer, PolicyServer, ProgramServer
+from quiesce.jobs.runtime import _saves_off_warning, config_of
+
+SET_BY_THE_JOB = {
+    *("name", "root", "token", "run_token", "inner", "servers", "policy", "app", "loop"),
+    *("upstream", "sink", "trained_models", "sampling", "command", "sandbox", "reward"),
+}
+
+
+def arguments(*servers):
+    names = {name for server in servers for name in inspect.signature(server).parameters}
+    return {name for name in names - SET_BY_THE_JOB if not name.startswith("_")}
+
+
+def test_each_dictionary_has_the_keys_that_its_receiver_takes():
+    assert ConfigOptions.__optional_keys__ == fields_dict(Config).keys()
+    assert PolicyOptions.__optional_keys__ == arguments(PolicyServer)
+    assert AgentOptions.__optional_keys__ == {
+        *arguments(AgentServer, ProgramServer),
+        "call_retries",
+    }
+
+
+@pytest.mark.parametrize(
+    ("options", "meant"),
+    [
+        ({"policy_options": {"reset_cach": False}}, "reset_cache"),
+        ({"agent_options": {"writeahead": True}}, "write_ahead"),
+    ],
+)
+def test_a_misspelled_key_is_refused_before_a_server_starts(tmp_path, options, meant):
+    with pytest.raises(ValueError, match=meant):
+        Job(tmp_path, agent="agents:add_up", model="http://127.0.0.1:9", **options)
+
+
+def test_the_warning_of_a_config_object_gives_the_line_that_turns_saves_on():
+    config = Config(keep_latest=3)
+    assert config_of(config).snapshot_attempt_interval_s is None
+    [line] = re.findall(r"config=(\{.*\})", _saves_off_warning(config))
+    assert json.loads(line) == {"keep_latest": 3}
+    assert config_of(json.loads(line)).snapshot_attempt_interval_s == "auto"
