@@ -27,8 +27,8 @@ from quiesce.jobs.blocking import BlockingJob
 from quiesce.jobs.results import Group
 from quiesce.jobs.side_rollouts import SideRollouts
 from quiesce.participants.controller.steps import Task
-from quiesce.participants.controller.training_rows import digest_by_value
-from quiesce.participants.rollouts.json_values import as_json
+from quiesce.participants.controller.training_rows import digest
+from quiesce.participants.rollouts.tagged_values import task_as_json
 
 log = logger("quiesce.job")
 
@@ -161,14 +161,12 @@ class _Training:
             if uid not in self._positions:  # After a resume, verl sends unfinished ones again.
                 self._positions[uid] = self._next_position
                 self._next_position += 1
-            task = _task_of(prompt)
             size = int(prompt.get("__rollout_n__", self._settings.group_size))
             sampling = {} if prompt.get("__do_sample__", True) else GREEDY
             place = [step if is_sync else 0, self._positions[uid]]
-            identity = [place, task, size, sampling, self._settings.recipe]
-            name = digest_by_value(identity, "task")
+            name = digest([place, _digest(prompt), size, sampling, self._settings.recipe])
             self._in_flight[uid] = name
-            plays.append(partial(self._play, prompt, name, task, size, sampling))
+            plays.append(partial(self._play, prompt, name, size, sampling))
         self._positions = {
             uid: position for uid, position in self._positions.items() if uid in self._in_flight
         }
@@ -181,7 +179,7 @@ class _Training:
         """Start or continue the validation of these prompts."""
         by_size = defaultdict[int, list[Prompt]](list)
         # verl shuffles them, and the job continues an evaluation only if its order is the same.
-        for prompt in sorted(prompts, key=lambda prompt: digest_by_value(_task_of(prompt), "task")):
+        for prompt in sorted(prompts, key=_digest):
             size = prompt.get("__rollout_n__", self._settings.validation_group_size)
             by_size[int(size)].append(prompt)
         plays = [partial(self._evaluate, some, size) for size, some in by_size.items()]
@@ -204,15 +202,13 @@ class _Training:
 
         self._job.call(start)
 
-    async def _play(
-        self, prompt: Prompt, name: str, task: Task, size: int, sampling: dict[str, int]
-    ) -> None:
+    async def _play(self, prompt: Prompt, name: str, size: int, sampling: dict[str, int]) -> None:
         self._job._job._capacity.check(len(self._in_flight) * size)
         # verl resets the age of a prompt that it sends again, but this one keeps its tokens.
         step = self._groups.first_step(name)
         tag = {"status": "running", "global_steps": step}
         await tq.async_kv_put(key=prompt["uid"], partition_id="train", tag=tag)
-        group = await self._groups.submit(name, task, size, sampling)
+        group = await self._groups.submit(name, _task_of(prompt), size, sampling)
         await self._deliver({**prompt, "global_steps": step}, group, "train", step - 1)
         del self._in_flight[prompt["uid"]]
 
@@ -327,9 +323,11 @@ def _item(column: Any, index: int) -> Any:
 
 
 def _task_of(prompt: Prompt) -> Task:
-    fields = {name: prompt[name] for name in sorted(prompt) if name not in _NOT_IN_TASK}
-    task: Task = as_json(fields, "task", "a row of verl's data set is not JSON")
-    return task
+    return {name: prompt[name] for name in sorted(prompt) if name not in _NOT_IN_TASK}
+
+
+def _digest(prompt: Prompt) -> str:
+    return digest(task_as_json(_task_of(prompt), "a row of verl's data set cannot be sent"))
 
 
 def _goes_back(trainer: Any) -> bool:

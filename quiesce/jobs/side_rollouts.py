@@ -138,8 +138,9 @@ class SideRollouts:
         batches = self._rl.side_batches
         while name in batches and batches[name].newest_version > self._version:
             await self._advanced.next_event().wait()
+        sent = task_as_json(task)
         members = [
-            SideTask("a task of the trainer", with_generation(task, sample), sampling=sampling)
+            SideTask("a task of the trainer", with_generation(sent, sample), sampling=sampling)
             for sample in range(samples)
         ]
         new = SideBatch(name, self._step, self._version, (), is_submitted=True)

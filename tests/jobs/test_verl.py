@@ -217,8 +217,9 @@ async def test_submitted_groups_stay_until_forgotten_and_wait_for_their_weights(
     model, tmp_path, caplog
 ):
     async def submit(job, step, name):
-        group = await job._submitted_groups(step).submit(name, {"name": name}, 2, {})
-        assert [one.result for one in group] == [expected({"name": name}, n) for n in range(2)]
+        task = {"name": name, "not JSON": b"\xff"}
+        group = await job._submitted_groups(step).submit(name, task, 2, {})
+        assert [one.result for one in group] == [expected(task, n) for n in range(2)]
         return [one.id for one in group]
 
     async def update(job):
