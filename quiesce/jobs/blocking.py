@@ -22,7 +22,6 @@ from quiesce.jobs.group_filter import Keep
 from quiesce.jobs.job import Job
 from quiesce.jobs.results import Group, Rollout
 from quiesce.jobs.runtime import default_notices
-from quiesce.jobs.skipped_updates import CALLER
 from quiesce.participants.controller.steps import Task
 from quiesce.participants.rollouts.model_apis.api import Action
 from quiesce.participants.rollouts.sampling import Sampling
@@ -154,10 +153,7 @@ class BlockingJob:
         if not self._ready.done():
             raise ValueError("The job is not running. Use it inside `with BlockingJob(...)`.")
 
-        caller = threading.current_thread()
-
         async def run() -> T:
-            CALLER.set(caller)
             return await function()
 
         future, coroutine = Future[T](), run()

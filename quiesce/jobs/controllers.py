@@ -48,7 +48,7 @@ _BIAS = (
 # Each kind of job has its own key in the state of its loader.
 _KINDS = {
     "steps": "job.play()",
-    "read_by_step": "job.stream() with an iterable of tasks",
+    "items_read": "job.stream() with an iterable of tasks",
     "versions": "job.stream()",
     "task_file_drawn": "`quiesce run`",
 }

@@ -1,7 +1,7 @@
 """A stream whose tasks come from an iterable, and so are saved by value (R15).
 
-A restart must neither repeat nor omit a task. So it reads again, and discards, as many items as
-had been read: from the beginning, or from a sampler's state at the trainer's checkpoint.
+A restart must neither repeat nor omit a task. So it reads again, and discards, what had been read:
+from the beginning, or from a sampler's state at the trainer's checkpoint.
 
 That state is the checkpoint's and not the snapshot's, because the trainer repeats the steps in
 between, and a curriculum would count their rewards twice.
@@ -12,7 +12,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import json
-from collections import deque
+from collections import Counter
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping
 from typing import Any
 
@@ -23,7 +23,7 @@ from quiesce.fsm.ports.logs import logger
 from quiesce.fsm.ports.outcome import BadValue
 from quiesce.fsm.ports.parsing import check_choice
 from quiesce.jobs.stream_controller import TASK_COLUMN, DrawVersions, StreamController
-from quiesce.jobs.task_reader import END, Bookmark, TaskReader
+from quiesce.jobs.task_reader import END, SamplerState, TaskReader
 from quiesce.participants.controller.bookkeeping import LazyRecords
 from quiesce.participants.controller.loader import IfOther, OtherDataSet
 from quiesce.participants.controller.pumps import MAX_BAD_TASKS
@@ -34,7 +34,7 @@ from quiesce.participants.rollouts.tagged_values import task_as_json, untagged
 
 log = logger("quiesce.job")
 
-RECENT_STEPS = 8  # A checkpoint that is reported this many steps late still gets its own bookmark.
+DIGEST_CHARS = 16
 
 
 @define
@@ -42,42 +42,62 @@ class _Position:
     """The saved position of an `IterableLoader`.
 
     Attributes:
-        read_by_step: How many items had been read while the trainer was at each recent step.
+        prompts: How many tasks it has taken. A task's prompt is its number among them.
+        items_read: How many items it had read when it took the last one.
         first: The digest of the first task, by which a restart recognizes the data set.
         last: That of the last one.
-        spare: The prompts that were put back, which are drawn first.
+        spare: The prompts that wait for a group, and are drawn first.
     """
 
     drawn: int = 0
-    read_by_step: dict[str, int] = field(factory=dict)
+    prompts: int = 0
+    items_read: int = 0
     first: str = ""
     last: str = ""
     spare: list[int] = field(factory=list)
-    versions: list[list[int]] = field(factory=list)
-
-    def read_until(self, step: float = float("inf")) -> int:
-        counts = (count for at, count in self.read_by_step.items() if int(at) <= step)
-        return max(counts, default=0)
 
 
 @frozen
-class _DrawnTask:
-    """A task as JSON text. `prompt` is the number of the first group that has played it."""
+class _OfPrompt:
+    """A text that belongs to a prompt: its task as JSON, or that task's digest."""
 
     prompt: int
-    task: str = field(repr=False)
+    text: str = field(repr=False)
+
+
+@frozen
+class Bookmark:
+    """A sampler as it was at the checkpoint of `step`.
+
+    Attributes:
+        prompts: How many tasks had been taken.
+        last: The digest of the last one.
+        repeats: The digests of tasks that had been taken, and that the sampler would yield again.
+    """
+
+    step: int
+    sampler: SamplerState
+    prompts: int
+    last: str
+    repeats: tuple[str, ...]
 
 
 class IterableLoader:
-    """Draws tasks from an iterable, and holds those that may have to be played again."""
+    """Draws tasks from an iterable.
+
+    Attributes:
+        tasks: The tasks that may have to be played again, by prompt.
+        digests: Those of a sampler's tasks since its oldest bookmark, by prompt.
+    """
 
     def __init__(self, tasks: Iterable[Task], epochs: int | None, if_other: IfOther) -> None:
         check_choice("if_other", if_other, IfOther)
         self.reader = TaskReader(tasks, epochs)
         self.versions = DrawVersions()
         self.position = _Position()
-        self.tasks: dict[str, _DrawnTask] = {}  # by prompt
-        self.step = 0  # the last step that the trainer has received
+        self.tasks: dict[str, _OfPrompt] = {}
+        self.digests: dict[str, _OfPrompt] = {}
+        self._repeats = Counter[str]()
         self._if_other = if_other
 
     @property
@@ -92,56 +112,81 @@ class IterableLoader:
         return limit
 
     def draw(self) -> int | None:
-        position = self.position
-        if position.spare:
-            position.drawn += 1
-            return position.spare.pop(0)
-        self.catch_up(position.read_until())
-        if (task := self._next_task()) is None:
+        self.look_ahead()
+        if not self.position.spare:
             return None
-        prompt = position.drawn
-        self.hold(prompt, json.dumps(task))
-        position.drawn += 1
-        position.last = digest(task)
-        position.first = position.first or position.last
-        position.read_by_step[str(self.step)] = self.reader.count
-        return prompt
+        self.position.drawn += 1
+        return self.position.spare.pop(0)
+
+    def look_ahead(self) -> None:
+        """Take the next task, unless one waits for its group already or the tasks have ended."""
+        position = self.position
+        while not position.spare and (task := self._next_task()) is not None:
+            if self._repeats[task_digest := _digest_of(task)]:
+                self._repeats[task_digest] -= 1
+                continue
+            prompt = position.prompts
+            self.hold(prompt, json.dumps(task))
+            if self.reader.has_state:
+                self.digests[str(prompt)] = _OfPrompt(prompt, task_digest)
+            position.spare.append(prompt)
+            position.prompts += 1
+            position.items_read = self.reader.count
+            position.first = position.first or task_digest
+            position.last = task_digest
 
     def hold(self, prompt: int, text: str) -> None:
-        self.tasks[str(prompt)] = _DrawnTask(prompt, text)
+        self.tasks[str(prompt)] = _OfPrompt(prompt, text)
 
     def put_back(self, index: int) -> None:
         self.position.spare.append(index)
 
     def task(self, index: int) -> dict[str, Any]:
-        task: dict[str, Any] = untagged(json.loads(self.tasks[str(index)].task))
+        task: dict[str, Any] = untagged(json.loads(self.tasks[str(index)].text))
         return task
 
     def state_dict(self) -> dict[str, Any]:
-        position = evolve(self.position, versions=self.versions.to_json())
-        state: dict[str, Any] = strict.write(position)
-        return state
+        return {**strict.write(self.position), **self.versions.to_json()}
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
-        self.position = strict.read(_Position, state, "the loader's position")
-        self.versions = DrawVersions(self.position.versions)
+        versions, position = DrawVersions.split_off(state)
+        self.position = strict.read(_Position, position, "the loader's position")
+        self.versions = versions
 
-    def catch_up(self, count: int) -> None:
-        """Discard items until `count` have been read, because their groups exist already."""
-        while self.reader.count < count and (item := self.reader.read()) is not END:
-            is_last = self.reader.count == self.position.read_until()
-            if is_last and _digest_of(item) != self.position.last:
-                log.warning(
-                    "After load_state_dict(), `tasks` has yielded other tasks than before the "
-                    "restart, so some may be repeated or left out. If its state is incomplete, as "
-                    "with a shuffle buffer, pass an iterable without state_dict()."
-                )
+    def bookmark(self, step: int) -> Bookmark:
+        """Return the sampler's place. Raises `BadValue` if its state cannot be saved."""
+        repeats = tuple(self._repeats.elements())
+        position = self.position
+        return Bookmark(step, self.reader.state(), position.prompts, position.last, repeats)
+
+    def go_to(self, bookmark: Bookmark) -> None:
+        """Load a sampler's state, and see to it that the tasks since then are not taken again.
+
+        They are recognized by their content, because a curriculum may now yield them in another
+        order. If the sampler's tasks are random, only their number can be discarded.
+        """
+        later = (one.text for one in self.digests.values() if one.prompt >= bookmark.prompts)
+        repeats = Counter([*bookmark.repeats, *later])
+        first, again = (self._first_digest_after(bookmark) for _ in range(2))
+        self.reader.go_to(bookmark.sampler)
+        if first != again:
+            for _ in repeats.elements():
+                self._next_task()
+            return
+        # A sampler that advances only after its `yield` begins with its last task.
+        if first and first == bookmark.last and first not in repeats:
+            repeats[first] += 1
+        self._repeats = repeats
+
+    def _first_digest_after(self, bookmark: Bookmark) -> str:
+        self.reader.go_to(bookmark.sampler)
+        return _digest_of(self.reader.read())
 
     async def read_again(self) -> None:
         """Find the saved position by reading from the beginning, and check the data set."""
         reader = self.reader
         position = self.position
-        count = position.read_until()
+        count = position.items_read
         if count == 0:
             return
         item = reader.read()
@@ -150,7 +195,7 @@ class IterableLoader:
             self._accept_other("its first task differs")
         if is_other and self._if_other == "start":
             reader.unread(item)
-            self.position = _Position(position.drawn, spare=position.spare)
+            self.position = _Position(position.drawn, position.prompts, spare=position.spare)
             return
         log.info("Reading %d tasks again, to find the place in the data set.", count)
         for _ in range(count - 1):
@@ -195,7 +240,7 @@ def _as_task(item: Any, where: str) -> dict[str, Any]:
 
 def _digest_of(item: Any) -> str:
     try:
-        return digest(task_as_json(item))
+        return digest(task_as_json(item))[:DIGEST_CHARS]
     except BadValue:
         return ""
 
@@ -208,28 +253,23 @@ class IterableController(StreamController):
     def __init__(self, *parts: Any, **options: Any) -> None:
         super().__init__(*parts, **options)
         self._bookmarks: dict[str, Bookmark] = {}  # by step, of checkpoints
-        self._recent = deque[Bookmark](maxlen=RECENT_STEPS)
 
     async def start(self, step: int) -> None:
         loader = self.loader
-        loader.step = step
         usable = [mark for mark in self._bookmarks.values() if mark.step <= step]
         self._bookmarks = {}
         if usable and loader.reader.has_state:
             bookmark = max(usable, key=lambda mark: mark.step)
-            loader.reader.go_to(bookmark)
+            loader.go_to(bookmark)
             self._bookmarks[str(bookmark.step)] = bookmark
         else:
             await loader.read_again()
-            if loader.reader.has_state:
-                self._bookmarks[str(step)] = loader.reader.bookmark(step)
+            await self.prepare_checkpoint(step)
 
-    def note_trained(self, step: int) -> None:
-        loader = self.loader
-        if loader.reader.has_state and self.error is None:
+    def look_ahead(self) -> None:
+        if self.error is None:
             with self._reading():
-                loader.catch_up(loader.position.read_until(step))
-                self._recent.append(loader.reader.bookmark(step))
+                self.loader.look_ahead()
 
     async def draw(self) -> str | None:
         with self._reading():
@@ -244,28 +284,18 @@ class IterableController(StreamController):
         except Exception as error:  # noqa: BLE001  The stream raises it.
             self.error = error
 
-    async def claim(self, step: int, groups: Any) -> tuple[str, ...] | None:
-        claimed = await super().claim(step, groups)
-        self.loader.step = step
-        return claimed
-
     async def prepare_checkpoint(self, step: int) -> None:
-        reader = self.loader.reader
-        if not reader.has_state or self.error is not None:
-            return
-        earlier = next((mark for mark in self._recent if mark.step == step), None)
-        with self._reading():  # A sampler's failure must not cost the trainer its checkpoint.
-            bookmark = earlier or reader.bookmark(step)
+        if self.loader.reader.has_state:
+            bookmark = self.loader.bookmark(step)
             async with self.mutation("draw"):
                 self._bookmarks[str(step)] = bookmark
 
     async def commit(self, step: int, write_anchor: Callable[[], Awaitable[object]]) -> None:
         await super().commit(step, write_anchor)
-        if str(step) in self._bookmarks:
-            self._bookmarks = {at: mark for at, mark in self._bookmarks.items() if int(at) >= step}
-        position = self.loader.position
-        later = {at: count for at, count in position.read_by_step.items() if int(at) > step}
-        position.read_by_step = {str(step): position.read_until(step), **later}
+        self._bookmarks = {at: mark for at, mark in self._bookmarks.items() if mark.step >= step}
+        loader = self.loader
+        oldest = min((mark.prompts for mark in self._bookmarks.values()), default=0)
+        loader.digests = {key: one for key, one in loader.digests.items() if one.prompt >= oldest}
 
     async def redraw(self, group: str) -> None:
         members = self.ledger.group(group)
@@ -281,14 +311,25 @@ class IterableController(StreamController):
         needed = {*waiting, *loader.position.spare, *self.failed}
         loader.tasks = {key: task for key, task in loader.tasks.items() if task.prompt in needed}
         cut = super().state()
-        ours = {"drawn_tasks": LazyRecords(loader.tasks), "sampler": LazyRecords(self._bookmarks)}
+        ours = {
+            "drawn_tasks": LazyRecords(loader.tasks),
+            "task_digests": LazyRecords(loader.digests),
+            "sampler": LazyRecords(self._bookmarks),
+        }
         return evolve(cut, records={**cut.records, **ours})
 
     async def load(self, state: Records | None, found: Found | None) -> Loaded:
         records = state or {}
-        tasks = [strict.read(_DrawnTask, one, "a task") for one in records.get("drawn_tasks", ())]
+        tasks = _by_prompt(records.get("drawn_tasks", ()))
+        digests = _by_prompt(records.get("task_digests", ()))
         marks = [strict.read(Bookmark, one, "a sampler") for one in records.get("sampler", ())]
         loaded = await super().load(state, found)
-        self.loader.tasks = {str(task.prompt): task for task in tasks}
+        self.loader.tasks = tasks
+        self.loader.digests = digests
         self._bookmarks = {str(mark.step): mark for mark in marks}
         return loaded
+
+
+def _by_prompt(records: Iterable[Any]) -> dict[str, _OfPrompt]:
+    parsed = (strict.read(_OfPrompt, record, "a drawn task") for record in records)
+    return {str(one.prompt): one for one in parsed}

@@ -44,7 +44,6 @@ from quiesce.jobs.results import Group, Rollout
 from quiesce.jobs.runtime import Runtime, config_of, default_notices
 from quiesce.jobs.servers import server_specs
 from quiesce.jobs.side_rollouts import SideRollouts, saved_history
-from quiesce.jobs.skipped_updates import SkipDetector
 from quiesce.jobs.step_metrics import Durations, group_metrics, step_metrics
 from quiesce.jobs.stream import Stream
 from quiesce.jobs.stream_controller import StreamController, StreamLoader, VersionedLoader
@@ -211,7 +210,6 @@ class Job:
         self._play_task: asyncio.Task[Any] | None = None  # the task that called `play` last
         self._has_sent_weights = False
         self._fresh_rollouts = fresh_rollouts
-        self._skip_detector = SkipDetector()
         self._durations = Durations()
         self._step_metrics: dict[str, float] = {}
         self._state = JOB.initial
@@ -287,11 +285,11 @@ class Job:
         self._play_task = asyncio.current_task()
         self._note("play")
         began_s = now_s()
+        self._running.checkpoints.requested_step = step
         try:
-            async with self._running.checkpoints.next_step():
-                groups = await source.groups(step, tasks)
-                # The trainer may next block the event loop, and so the periodic saves.
-                await self.save()
+            groups = await source.groups(step, tasks)
+            # Save now, because the trainer may next block the event loop and so the periodic saves.
+            await self._running.checkpoints.save_step()
         finally:
             self._note("played")
         self._set_step(step, groups, began_s)
@@ -329,14 +327,11 @@ class Job:
             _check_not_paused("stream")
             step = self._step + 1
             began_s = now_s()
-            async with self._running.checkpoints.next_step():
-                if source.lacks_weights(step, max_staleness):
-                    await self._skip_if_no_update_comes(source)
-                groups = await source.groups(step, count, max_staleness, keep)
+            self._running.checkpoints.requested_step = step
+            groups = await source.groups(step, count, max_staleness, keep)
             if groups is None:
                 return
             self._set_step(step, groups, began_s)
-            self._skip_detector.note_step()
             source.warn_if_blocked()
             yield groups
 
@@ -352,7 +347,7 @@ class Job:
         source = self._check_running().source
         skipped = self._trained_step(step)
         if isinstance(source, Stream):
-            source.skip_updates([skipped])
+            source.skip_update(skipped)
 
     @contextlib.asynccontextmanager
     async def new_weights(
@@ -378,7 +373,6 @@ class Job:
             PauseFailed: The rollouts could not be held, and the block has not run.
         """
         running, version = self._check_running(), self._trained_step(step)
-        self._skip_detector.note_update()
         async with paused_for_weights(running.engine, generations, timeout_s) as active:
             self._note("update")
             self._has_sent_weights = True
@@ -424,9 +418,7 @@ class Job:
 
     async def save(self) -> SaveOutcome:
         """Take a snapshot now. Unlike `engine.save`, it first waits for a save in progress."""
-        async with self.engine.exclusive("save") as outcomes:
-            pass
-        return outcomes[0]
+        return await self.engine._save_in_turn()
 
     async def resize(self, workers: int) -> None:
         """Change the number of agent workers of a job on a cluster, while rollouts keep playing.
@@ -574,16 +566,6 @@ class Job:
         self._state = JOB.next(self._state, event) or self._state
         self._step_state = JOB_STEP.next(self._step_state, event) or self._step_state
 
-    async def _skip_if_no_update_comes(self, stream: Stream) -> None:
-        if await self._skip_detector.has_skipped(self._step):
-            log.warning(
-                "Step %d has a checkpoint but no job.new_weights(), so the stream takes the "
-                "weights of step %d to be unchanged. Call job.skip_update() to say so without a "
-                "wait. If they have changed, the next rollouts are staler than max_staleness.",
-                *(self._step, self._version),
-            )
-            stream.skip_updates(range(self._version + 1, self._step + 1))
-
     def _set_step(self, step: int, groups: list[Group], began_s: float) -> None:
         """Move on to the step whose groups the trainer has waited for since `began_s`."""
         self._step = step
@@ -676,21 +658,19 @@ class Job:
         if trained is None or self._version < trained < self._step:
             trained = self._trained_step(step)
         source = running.source
-
-        async def prepare() -> None:
-            if isinstance(source, Stream):
-                await source.rl.prepare_checkpoint(trained)
-                # If only the checkpoint survives a crash, a snapshot must know its groups.
-                await self.save()
+        # If only the checkpoint survives a crash, a snapshot must know which groups it used.
+        saves_first = isinstance(source, Stream)
+        if isinstance(source, Stream):
+            await source.rl.prepare_checkpoint(trained)
 
         async def commit() -> None:
             if trained > self._checkpoints[-1]:
                 await source.saved(trained)
                 self._checkpoints.append(trained)
 
-        async with running.checkpoints.writing(prepare, commit) as outcomes:
+        writing = running.checkpoints.writing(trained, commit, saves_first=saves_first)
+        async with writing as outcomes:
             yield outcomes
-        self._skip_detector.note_checkpoint(trained)
 
     def _played_step(self, requested: object) -> int:
         step = _at_least(self._checkpoints[-1], "step", requested)

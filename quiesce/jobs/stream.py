@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Collection, Iterable, Iterator, Sequence
+from collections.abc import Collection, Iterator, Sequence
 from functools import partial
 from typing import NoReturn
 
@@ -33,13 +33,15 @@ class Stream:
         self._pumping: asyncio.Task[None] | None = None
         self._step = self._version = self._groups_per_step = self._max_staleness = 0
         self._filter = GroupFilter(rl)
-        self._loaded_version = 0
-        self._skipped: set[int] = set()  # the later steps that have not changed the weights
         self._warned = False
 
     async def start(self, step: int) -> None:
         """Continue from the checkpoint of this step, and requeue the tasks of unusable groups."""
         self._step = step
+        # The later steps are trained again, and may then change the weights.
+        self._loader.versions.skipped = {
+            one for one in self._loader.versions.skipped if one <= step
+        }
         self.set_version(step)
         await self.rl.start(step)
         if self.rl.lacks_claims:
@@ -54,35 +56,30 @@ class Stream:
 
     def set_version(self, version: int) -> None:
         """Record that the model servers now have the weights of this step."""
-        self._loaded_version = version
-        self._skipped = {step for step in self._skipped if step > version}
-        # The weights lag by one update less for each step that has skipped its own.
-        self._version = version + len(self._skipped)
-        self._loader.versions.note(self._loader.drawn, self._version)
+        self._version = version
+        self._loader.versions.note(self._loader.drawn, version)
         self.rl.bell.notify()
 
-    def skip_updates(self, steps: Iterable[int]) -> None:
-        """Record that these steps have left the weights as they were."""
-        self._skipped.update(steps)
-        self.set_version(self._loaded_version)
-
-    def lacks_weights(self, step: int, max_staleness: int) -> bool:
-        """Return whether the loaded weights are too old to sample anything for this step."""
-        return step - 1 - self._version > max_staleness
+    def skip_update(self, step: int) -> None:
+        """Record that this step has left the weights as they were."""
+        self._loader.versions.skipped.add(step)
+        self.rl.bell.notify()
 
     async def groups(
         self, step: int, count: int, max_staleness: int, keep: Keep | None
     ) -> list[Group] | None:
         """Wait for the groups of this step. Return None if the tasks have run out."""
-        self.rl.note_trained(step - 1)
         self._groups_per_step, self._max_staleness = count, max_staleness
         self.rl.is_failing = False
-        if self.lacks_weights(step, max_staleness):
+        lacks_weights = step > self._last_step_for(self._version)
+        if lacks_weights:
+            self.rl.look_ahead()
+        if lacks_weights and not self._loader.exhausted:
             log.warning(
                 "Step %d waits for job.new_weights(). The model servers have the weights of step "
                 "%d, and max_staleness is %d. If a step leaves the weights as they are, call "
                 "job.skip_update().",
-                *(step, self._loaded_version, max_staleness),
+                *(step, self._version, max_staleness),
             )
         self.rl.bell.notify()
         while True:
@@ -140,7 +137,7 @@ class Stream:
 
     def may_draw(self) -> bool:
         """Return whether a new group could still be trained on within `max_staleness`."""
-        steps_ahead = self._version + self._max_staleness + 1 - self._step
+        steps_ahead = self._last_step_for(self._version) - self._step
         claimed = sum(len(groups) for step, groups in self._claims() if step <= self._step)
         has_room = self.rl.open_groups - claimed < steps_ahead * self._groups_per_step
         return has_room and not self.rl.is_failing and self.rl.error is None
@@ -226,7 +223,11 @@ class Stream:
 
     def _due_step(self, group: str) -> int:
         """Return the last step that may train on this group."""
-        return self._loader.versions.of(_number_of(group)) + self._max_staleness + 1
+        return self._last_step_for(self._loader.versions.of(_number_of(group)))
+
+    def _last_step_for(self, version: int) -> int:
+        """Return the last step that may train on what these weights have sampled."""
+        return self._loader.versions.with_skips(version) + self._max_staleness + 1
 
 
 def _number_of(group: str) -> int:

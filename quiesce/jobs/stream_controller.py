@@ -29,11 +29,20 @@ TASK_COLUMN = "group_task"
 
 
 class DrawVersions:
-    """The version of the weights with which each group was drawn."""
+    """The version of the weights with which each group was drawn.
 
-    def __init__(self, starts: Iterable[Sequence[int]] = ()) -> None:
+    Attributes:
+        skipped: The steps that have left the weights as they were.
+    """
+
+    def __init__(self, starts: Iterable[Sequence[int]] = (), skipped: Iterable[int] = ()) -> None:
         # Pairs of a group number and the weights version that applies from that group on.
         self._starts = [(number, version) for number, version in starts]
+        self.skipped = set(skipped)
+
+    def with_skips(self, version: int) -> int:
+        """Return `version` plus the later steps that are skipped, since they add no staleness."""
+        return version + sum(step > version for step in self.skipped)
 
     def note(self, drawn: int, version: int) -> None:
         """Record that the groups from number `drawn` on are drawn with this version."""
@@ -49,9 +58,18 @@ class DrawVersions:
         """Discard the version records that only groups before `number` need."""
         while len(self._starts) > 1 and self._starts[1][0] <= number:
             del self._starts[0]
+        oldest = min(version for _, version in self._starts)
+        self.skipped = {step for step in self.skipped if step > oldest}
 
-    def to_json(self) -> list[list[int]]:
-        return list(map(list, self._starts))
+    def to_json(self) -> dict[str, Any]:
+        """Return the keys to add to a loader's state."""
+        return {"versions": list(map(list, self._starts)), "skipped": sorted(self.skipped)}
+
+    @classmethod
+    def split_off(cls, state: Mapping[str, Any]) -> tuple[DrawVersions, dict[str, Any]]:
+        """Return the versions in a loader's state, and the rest of that state."""
+        rest = dict(state)
+        return cls(rest.pop("versions", ()), rest.pop("skipped", ())), rest
 
 
 class StreamLoader(Loader, Protocol):
@@ -74,11 +92,12 @@ class VersionedLoader(ListLoader):
         return limit if self._epochs is None else min(limit, self._epochs * self._position.length)
 
     def state_dict(self) -> dict[str, Any]:
-        return {**super().state_dict(), "versions": self.versions.to_json()}
+        return {**super().state_dict(), **self.versions.to_json()}
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
-        super().load_state_dict({key: state[key] for key in state if key != "versions"})
-        self.versions = DrawVersions(state.get("versions", ()))
+        versions, position = DrawVersions.split_off(state)
+        super().load_state_dict(position)
+        self.versions = versions
 
 
 @frozen
@@ -114,8 +133,8 @@ class StreamController(JobController):
     async def start(self, step: int) -> None:
         """Prepare the data set to continue from the checkpoint of `step`."""
 
-    def note_trained(self, step: int) -> None:
-        """Note that the trainer has finished `step`, and asks for the next one."""
+    def look_ahead(self) -> None:
+        """Find out whether the data set has ended, although no group may be drawn now."""
 
     async def prepare_checkpoint(self, step: int) -> None:
         """Add to the state what a restart from the checkpoint of `step` will need."""

@@ -18,15 +18,14 @@ END: Any = object()
 
 
 @frozen
-class Bookmark:
-    """A sampler as it was when the trainer had finished `step`.
+class SamplerState:
+    """A sampler's place.
 
     Attributes:
         count: How many items had been read from it, over all epochs.
         state: Its `state_dict()`, as JSON text.
     """
 
-    step: int
     count: int
     epoch: int
     state: str = field(repr=False)
@@ -101,7 +100,6 @@ class TaskReader:
         """Return the next item, or `END`."""
         while not self.has_ended:
             if self._iterator is None:
-                self._set_epoch()
                 self._iterator = iter(self._tasks)
             if (item := next(self._iterator, END)) is not END:
                 self.count += 1
@@ -114,23 +112,26 @@ class TaskReader:
         self._iterator = chain([item], self._iterator or ())
         self.count -= 1
 
-    def bookmark(self, step: int) -> Bookmark:
+    def state(self) -> SamplerState:
         """Return the sampler's state. Raises `BadValue` if it cannot be saved."""
         state = state_as_json(self._tasks.state_dict(), "tasks.state_dict()")
-        return Bookmark(step, self.count, self._epoch, json.dumps(state))
+        return SamplerState(self.count, self._epoch, json.dumps(state))
 
-    def go_to(self, bookmark: Bookmark) -> None:
-        """Load a sampler's state, before anything has been read."""
-        self._epoch = bookmark.epoch
-        self._set_epoch()
-        self._tasks.load_state_dict(untagged(json.loads(bookmark.state)))
-        self.count = bookmark.count
-        self._epoch_began_at = None if bookmark.count else 0
+    def go_to(self, saved: SamplerState) -> None:
+        """Load a sampler's state."""
+        self._set_epoch(saved.epoch)
+        self._tasks.load_state_dict(untagged(json.loads(saved.state)))
+        self.count = saved.count
+        self._iterator = None
+        self._has_run_dry = False
+        self._epoch_began_at = None if saved.count else 0
 
-    def _set_epoch(self) -> None:
+    def _set_epoch(self, epoch: int) -> None:
+        is_changed = epoch != self._epoch
+        self._epoch = epoch
         # The data sets of Hugging Face and the samplers of torch shuffle by this number.
-        if self._epoch and hasattr(self._tasks, "set_epoch"):
-            self._tasks.set_epoch(self._epoch)
+        if is_changed and hasattr(self._tasks, "set_epoch"):
+            self._tasks.set_epoch(epoch)
 
     def _end_epoch(self) -> None:
         if self.count == 0:
@@ -142,6 +143,6 @@ class TaskReader:
                 "begin again after an epoch.",
                 self._epoch + 1,
             )
-        self._epoch += 1
+        self._set_epoch(self._epoch + 1)
         self._epoch_began_at = self.count
         self._iterator = None

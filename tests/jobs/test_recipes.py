@@ -10,9 +10,8 @@ from pathlib import Path
 
 import pytest
 
-from quiesce import Job, Saved
+from quiesce import Job
 from quiesce.controller import padded_batch
-from quiesce.jobs import skipped_updates
 from tests.jobs import agents
 from tests.jobs.model import until
 from tests.jobs.support import finish, options, python, saved_turns, tasks_of
@@ -37,7 +36,6 @@ def test_a_filtered_stream_trains_each_task_once_through_a_kill(model, tmp_path,
         with python(TRAINER, model.url, kind, kill_at, cwd=tmp_path) as process:
             code, out, err = finish(process)
         assert code == expected_code, err
-        assert "other tasks" not in err
         steps |= {step: rest for step, *rest in map(json.loads, out.splitlines())}
     trained = sorted(name for names, _ in steps.values() for name in names)
     assert trained == [f"e{epoch}n{number}" for epoch in (0, 1) for number in (1, 2, 4, 5)]
@@ -73,46 +71,42 @@ async def test_going_back_marks_the_abandoned_rollouts_or_plays_them_again(model
         async for groups in job.stream(1, max_staleness=0):
             assert not padded_batch(flat(groups))["rolled_back"].any()
             names.append(groups[0][0].task["name"])
-            await push(job)
+            if job.step < 4:  # The stream ends without the last weights.
+                await push(job)
     assert names == ["s0t1", "s0t2", "s0t3"]
     assert {prompt.split("/")[0] for prompt, _ in model.repeated} == set(names)
 
 
-async def test_a_stream_continues_after_a_skipped_update_and_waits_for_a_late_one(
-    model, tmp_path, monkeypatch
+async def test_a_stream_continues_after_a_skipped_update_and_raises_its_users_errors(
+    model, tmp_path
 ):
     def failing():
-        yield from tasks_of(0, 5)
+        yield from tasks_of(0, 4)
         raise OSError("The data set is unreachable.")
 
-    async def late_update():
-        async with job.new_weights(step=3):
-            await until(lambda: lacking)
-
-    lacking = []
-    monkeypatch.setattr(skipped_updates, "GRACE_S", 0.01)
     async with Job(tmp_path, **options(model.url, tasks=failing())) as job:
         await push(job)
         stream = job.stream(1, max_staleness=0)
         await anext(stream)
-        job.skip_update()
+        await job.checkpoint()
+        await push(job)
         await anext(stream)
-        await job.checkpoint()
+        job.skip_update()
         [[rollout, _]] = await anext(stream)
-        assert set(rollout.row["policy_version"]) == {0}
-
-        await job.checkpoint()
-        updating = asyncio.create_task(late_update())
-        asyncio.get_running_loop().call_later(0.2, lacking.append, 1)
+        assert set(rollout.row["policy_version"]) == {1}
+    async with Job(tmp_path, **options(model.url, tasks=failing())) as job:
+        await push(job)
+        stream = job.stream(1, max_staleness=0)
+        await anext(stream)
+        await push(job)  # This time, step 2 changes the weights.
         [[rollout, _]] = await anext(stream)
-        await updating
-        assert set(rollout.row["policy_version"]) == {3}
+        assert (rollout.task["name"], set(rollout.row["policy_version"])) == ("s0t2", {2})
 
         await push(job)
         with pytest.raises(ZeroDivisionError):
             await anext(job.stream(1, max_staleness=0, keep=lambda _: 1 / 0))
         [[rollout, _]] = await anext(job.stream(1, max_staleness=0))
-        assert rollout.task["name"] == "s0t4"
+        assert rollout.task["name"] == "s0t3"
         await push(job)
         for _ in range(2):  # The generator now seems to have ended.
             with pytest.raises(OSError, match="unreachable"):
@@ -142,12 +136,12 @@ async def test_a_step_plays_and_is_saved_beside_a_checkpoint_and_has_metrics(mod
             await until(lambda: saved_turns(tmp_path).count(2) == 3)
             model.release()
             groups = await playing
+            metrics = job.metrics()
+            assert job.metrics(groups).items() <= metrics.items()
+            await push(job)
         finally:
-            written.set()
-        assert isinstance(await writing, Saved)
-        metrics = job.metrics()
-        assert job.metrics(groups).items() <= metrics.items()
-        await push(job)
+            asyncio.get_running_loop().call_later(0.1, written.set)
+    await writing
 
     assert math.isnan(groups[0][0].result["parts"]["score"])
     assert padded_batch(flat(groups)[:3])["is_failed"].tolist() == [False] * 3

@@ -1,6 +1,7 @@
 """An iterable's tasks are neither repeated nor left out by a restart."""
 
 import json
+import uuid
 
 import pytest
 from hypothesis import given
@@ -50,17 +51,66 @@ def draw(loader, count=100):
 def restarted(before, tasks, epochs=1, if_other="raise"):
     loader = IterableLoader(tasks, epochs, if_other)
     loader.load_state_dict(json.loads(json.dumps(before.state_dict())))
+    loader.digests = before.digests
     return loader
 
 
-@given(st.integers(0, 8), st.integers(0, 8), st.integers(2, 3))
-def test_a_sampler_continues_from_any_checkpoint_and_later_snapshot(first, second, epochs):
-    before = IterableLoader(Sampler(), 2, "raise")
+class AdvancesLate(Sampler):
+    def __iter__(self):
+        while self.position < self.size:
+            yield {"n": self.size * self.epoch + self.position}
+            self.position += 1
+        self.position = 0
+
+
+class ResetsByEpoch(Sampler):
+    def set_epoch(self, epoch):
+        self.epoch = epoch
+        self.position = 0
+
+
+class Augments(Sampler):
+    def __iter__(self):
+        return ({**task, "noise": uuid.uuid4()} for task in super().__iter__())
+
+
+class Pools(Sampler):
+    """A curriculum. Its `epoch` is a level, which the trainer sets."""
+
+    def __init__(self):
+        self.epoch = 0
+        self.position = [0, 0]
+
+    def __iter__(self):
+        while True:
+            self.position[self.epoch] += 1
+            yield {"n": 10 * self.epoch + self.position[self.epoch]}
+
+
+def test_a_curriculum_that_yields_in_another_order_after_restarts_repeats_nothing():
+    loader = IterableLoader(Pools(), 1, "raise")
+    bookmark = loader.bookmark(0)
+    drawn = draw(loader, 2)
+    for level in (1, 0):
+        loader = restarted(loader, pools := Pools())
+        loader.go_to(bookmark)
+        pools.epoch = level
+        drawn += draw(loader, 2)
+        bookmark = loader.bookmark(1)
+    assert drawn == [1, 2, 11, 12, 3, 4]
+
+
+@given(
+    st.sampled_from([Sampler, AdvancesLate, ResetsByEpoch, Augments]),
+    *(st.integers(0, 8), st.integers(0, 8), st.integers(2, 3)),
+)
+def test_a_sampler_continues_from_any_checkpoint_and_later_snapshot(kind, first, second, epochs):
+    before = IterableLoader(kind(), 2, "raise")
     drawn = draw(before, first)
-    bookmark = before.reader.bookmark(1)
+    bookmark = before.bookmark(1)
     drawn += draw(before, second)
-    after = restarted(before, Sampler(), epochs)
-    after.reader.go_to(bookmark)
+    after = restarted(before, kind(), epochs)
+    after.go_to(bookmark)
     assert drawn + draw(after) == list(range(3 * epochs))
     assert after.exhausted
 
