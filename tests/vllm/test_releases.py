@@ -95,6 +95,8 @@ def tasks_for(family):
         }
         for name, (text, options) in replies.items()
         for path, stream in WAYS
+        # With this parser, vLLM's own stream repeats the end of a tag if there is a stop string.
+        if not (stream and "stop" in options and family.reasoning_parser == "deepseek_r1")
     ]
 
 
