@@ -12,6 +12,7 @@ from typing import Any
 
 import ray
 import transfer_queue as tq
+from attrs import evolve
 from hydra.utils import instantiate
 from omegaconf import OmegaConf
 from tensordict import NonTensorData, NonTensorStack
@@ -20,12 +21,15 @@ from verl.trainer.ppo.v1 import AgentLoopManagerTQ, PPOTrainer
 from verl.trainer.ppo.v1.agent_loop_tq import AgentLoopWorkerTQ
 from verl.utils.checkpoint.checkpoint_manager import find_latest_ckpt_path
 
-from quiesce._verl.rows import Output, outputs_of
+from quiesce._verl.failures import FailureStreak
+from quiesce._verl.rows import UNCUT, Output, outputs_of
 from quiesce._verl.settings import GREEDY, Settings
 from quiesce.fsm.ports.logs import logger
 from quiesce.jobs.blocking import BlockingJob
+from quiesce.jobs.errors import SetupError
 from quiesce.jobs.results import Group
 from quiesce.jobs.side_rollouts import SideRollouts
+from quiesce.participants.controller.restoring import GAVE_UP
 from quiesce.participants.controller.steps import Task
 from quiesce.participants.controller.training_rows import digest
 from quiesce.participants.rollouts.tagged_values import task_as_json
@@ -38,6 +42,8 @@ _NOT_IN_TASK = ("uid", "global_steps", "validate", "dummy_tensor", "__rollout_n_
 _COUNTS = ("rollouts", "failed", "left_out", "truncated")
 _PARTITION = "quiesce"
 _POSITIONS = "positions"
+# verl needs one poll to see the last group that has finished, and another for its replacements.
+_STALLED_POLLS = 3
 
 
 class JobManager(AgentLoopManagerTQ):  # type: ignore[misc]
@@ -83,6 +89,7 @@ class JobManager(AgentLoopManagerTQ):  # type: ignore[misc]
             self._training = _Training(trainer, job, hold, settings, self.agent_loop_workers)
             try:
                 yield
+                self._training.finish()
             finally:
                 self._training = None
 
@@ -102,7 +109,8 @@ class _Training:
 
     verl's uids are random, so a group is named by its task and its position among all prompts. An
     asynchronous trainer checkpoints TransferQueue with its data loader, so the positions are kept
-    there. A synchronous one begins each step with no prompts, so its positions count from the step.
+    there. A synchronous one begins each step with no prompts, and draws as many as its filter
+    needs, so its groups are named by the step and by how often the task has come up in it.
 
     Args:
         hold: Keeps the rollouts paused while the servers sleep or get new weights.
@@ -131,10 +139,17 @@ class _Training:
         self._tasks: set[asyncio.Task[None]] = set()
         self._error: BaseException | None = None
         self._counts = Counter[str]()  # of the training rollouts since verl last logged
+        self._occurrences = Counter[str]()  # of each task in a synchronous step
+        self._failures = FailureStreak()
+        self._validations = 0  # in flight
+        self._stalled_polls = 0
         self._groups = self._move_to(trainer.global_steps)
+        self._groups.recipe = settings.recipe
 
         is_fresh = settings.fresh_rollouts
-        if _goes_back(trainer) if is_fresh is None else is_fresh:
+        if is_fresh is None:  # The later checkpoints may have been deleted.
+            is_fresh = _goes_back(trainer) or job._job._has_gone_back
+        if is_fresh:
             job.call(lambda: self._groups.forget(up_to_step=None, keep=()))
         with job.new_weights():  # verl has loaded them already
             pass
@@ -154,7 +169,7 @@ class _Training:
         step = self._trainer.global_steps
         is_sync = self._settings.mode == "sync"
         if is_sync and step != self._job.step:
-            self._next_position = 0
+            self._occurrences.clear()
         plays = []
         for prompt in prompts:
             uid = prompt["uid"]
@@ -163,8 +178,11 @@ class _Training:
                 self._next_position += 1
             size = int(prompt.get("__rollout_n__", self._settings.group_size))
             sampling = {} if prompt.get("__do_sample__", True) else GREEDY
-            place = [step if is_sync else 0, self._positions[uid]]
-            name = digest([place, _digest(prompt), size, sampling, self._settings.recipe])
+            content = _digest(prompt)
+            if is_sync:
+                self._occurrences[content] += 1
+            place = [step, self._occurrences[content]] if is_sync else [0, self._positions[uid]]
+            name = digest([place, content, size, sampling, self._settings.recipe])
             self._in_flight[uid] = name
             plays.append(partial(self._play, prompt, name, size, sampling))
         self._positions = {
@@ -183,7 +201,24 @@ class _Training:
             size = prompt.get("__rollout_n__", self._settings.validation_group_size)
             by_size[int(size)].append(prompt)
         plays = [partial(self._evaluate, some, size) for size, some in by_size.items()]
+        self._job._read(lambda: self._count_validations(len(plays)))
         self._start(plays)
+
+    def _count_validations(self, change: int) -> None:
+        self._validations += change
+
+    def finish(self) -> None:
+        """Discard what no checkpoint needs, or the next run in this folder would train on it."""
+
+        async def discard() -> None:
+            for task in self._tasks:
+                task.cancel()
+            await asyncio.gather(*self._tasks, return_exceptions=True)
+            await self._groups.forget(up_to_step=None, keep=())
+
+        self._hold.close()
+        if not self._job._job._checkpoints[-1] == self._job.step > 0:
+            self._job.call(discard)
 
     def _start(self, plays: Sequence[Callable[[], Awaitable[None]]]) -> None:
         """Run these functions in the job's thread, without waiting for them."""
@@ -222,17 +257,55 @@ class _Training:
                 for prompt, group in zip(prompts, groups, strict=True)
             )
         )
+        self._count_validations(-1)
 
     async def _deliver(self, prompt: Prompt, group: Group, partition: str, version: int) -> None:
-        rollouts = [outputs_of(rollout, self._settings, version) for rollout in group]
-        left_out = await next(self._writers).put_group.remote(prompt, rollouts, partition)
-        if partition == "train":
+        is_training = partition == "train"
+        settings = self._settings if is_training else evolve(self._settings, filter_metric=None)
+        rollouts = [outputs_of(rollout, settings, version) for rollout in group]
+        written = await next(self._writers).put_rows.remote(prompt, rollouts, partition)
+        if is_training:
+            await self._check_progress(self._in_flight[prompt["uid"]], group, written)
+        status = "finished" if all(written) else "failure"
+        await tq.async_kv_put(key=prompt["uid"], partition_id=partition, tag={"status": status})
+        if is_training:
             self._counts.update(
                 rollouts=len(group),
                 failed=sum(rollout.error is not None for rollout in group),
-                left_out=left_out,
+                left_out=written.count(False),
                 truncated=sum(rows[0]["extra_fields"]["truncated"] for rows in rollouts if rows),
             )
+
+    async def _check_progress(self, name: str, group: Group, written: Sequence[bool]) -> None:
+        """Raise `SetupError` if group after group has no usable rollout."""
+        # A timeout shows that the agent runs, and a weak policy may cause many.
+        has_failed = not any(
+            rollout.end == "timeout" or (is_written and rollout.error is None)
+            for rollout, is_written in zip(group, written, strict=True)
+        )
+        names = self._in_flight.copy().values()
+        playing = {other for other in names if not self._groups.waits_for_weights(other)}
+        if self._failures.note(name, playing, has_failed=has_failed):
+            failed = self._failures.groups
+            await self._groups.discard(*failed)
+            raise SetupError(
+                GAVE_UP,
+                f"{len(failed)} groups in a row have no rollout that can be trained on. The last "
+                f"one: {group[0].error or 'it was left out, and the log says why'}\nRepair the "
+                "cause and start again.",
+            )
+
+    async def _end_stall(self) -> None:
+        """Play a saved group afresh if verl needs more groups, and all wait for later weights.
+
+        That happens if a repeated step drops more groups than it did before the restart.
+        """
+        names = list(self._in_flight.copy().values())
+        all_wait = names and all(map(self._groups.waits_for_weights, names))
+        self._stalled_polls = self._stalled_polls + 1 if all_wait and not self._validations else 0
+        if self._stalled_polls >= _STALLED_POLLS:
+            log.warning("A saved group is played again, because this step now needs more groups.")
+            await self._groups.discard(names[0])
 
     def _take_metrics(self) -> dict[str, float]:
         metrics: dict[str, float] = {name: self._counts.pop(name, 0) for name in _COUNTS}
@@ -243,13 +316,14 @@ class _Training:
 
     @contextlib.contextmanager
     def _raising(self) -> Iterator[None]:
-        self._job.call(partial(asyncio.sleep, 0))  # This raises if the job has stopped.
+        self._job.call(self._end_stall)  # This raises if the job has stopped.
         if self._error is not None:
             raise self._error
         yield
 
     @contextlib.contextmanager
     def _sample_end(self) -> Iterator[None]:
+        self._stalled_polls = 0
         self._needed = set(self._in_flight.copy().values())
         self._move_to(self._trainer.global_steps)  # verl can skip a step's rollouts
         self._job.save()
@@ -288,32 +362,35 @@ class RowWriter:
     def __init__(self, *arguments: Any) -> None:
         self._worker = AgentLoopWorkerTQ.__ray_actor_class__(*arguments)
 
-    async def put_group(
+    async def put_rows(
         self, prompt: Prompt, rollouts: Sequence[Sequence[Output]], partition: str
-    ) -> int:
-        """Write a group's rows and then its status. Return how many rollouts have no rows."""
+    ) -> list[bool]:
+        """Write a group's rows, and return whether each rollout has any."""
         hidden = ("validate", "__rollout_n__", "__do_sample__")
         fields = {name: value for name, value in prompt.items() if name not in hidden}
 
         async def put(member: int, outputs: Sequence[Output]) -> bool:
             if not outputs:
                 return False
+            last = outputs[-1]
+            uncut = last.pop(UNCUT, {})
+            scored = AgentLoopOutput(**(last | uncut))
             parsed = [AgentLoopOutput(**output) for output in outputs]
             row = {**fields, "session_id": member}
+            extra_info = {**(row.get("extra_info") or {}), "result": scored.extra_fields["result"]}
             try:
                 # verl scores only the last output, and would pad its text to fit the others.
-                await self._worker._compute_score(parsed[-1:], row)
+                await self._worker._compute_score([scored], row | {"extra_info": extra_info})
             except ray.exceptions.RayTaskError as error:
                 name = outputs[0]["extra_fields"]["rollout"]
                 log.warning("%s is left out, because verl could not score it: %s", name, error)
                 return False
+            parsed[-1].reward_score = scored.reward_score
+            parsed[-1].extra_fields["reward_extra_info"] = scored.extra_fields["reward_extra_info"]
             await self._worker._agent_loop_postprocess(parsed, partition == "val", **row)
             return True
 
-        written = await asyncio.gather(*itertools.starmap(put, enumerate(rollouts)))
-        status = "finished" if all(written) else "failure"
-        await tq.async_kv_put(key=prompt["uid"], partition_id=partition, tag={"status": status})
-        return written.count(False)
+        return list(await asyncio.gather(*itertools.starmap(put, enumerate(rollouts))))
 
 
 def _item(column: Any, index: int) -> Any:

@@ -15,6 +15,8 @@ from quiesce.participants.rollouts.json_values import finite
 log = logger("quiesce.job")
 
 Output = dict[str, Any]
+# Under this key, the last output has the fields to score in its place, if it has been cut.
+UNCUT = "uncut"
 
 
 def outputs_of(rollout: Rollout, settings: Settings, oldest_version: int) -> list[Output]:
@@ -60,7 +62,9 @@ def outputs_of(rollout: Rollout, settings: Settings, oldest_version: int) -> lis
         "truncated": is_truncated,
         "reward_extra_info": _metrics(rollout.result),
     }
-    return [
+    if rollout.error is not None and settings.filter_metric:  # verl raises if a rollout lacks it.
+        extra_fields["reward_extra_info"] = {settings.filter_metric: reward}
+    outputs: list[Output] = [
         {
             "prompt_ids": sequence.prompt_ids,
             "response_ids": sequence.completion_ids[:length],
@@ -74,6 +78,14 @@ def outputs_of(rollout: Rollout, settings: Settings, oldest_version: int) -> lis
         for sequence, length in zip(sequences, lengths, strict=True)
         if length
     ]
+    if reward is None and is_truncated:
+        outputs[-1][UNCUT] = {
+            "prompt_ids": sequences[-1].prompt_ids,
+            "response_ids": sequences[-1].completion_ids,
+            "response_mask": sequences[-1].mask,
+            "response_logprobs": sequences[-1].logprobs,
+        }
+    return outputs
 
 
 def _left_out(rollout: Rollout, why: str) -> list[Output]:

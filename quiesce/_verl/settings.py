@@ -13,8 +13,10 @@ from attrs import frozen
 from quiesce.fsm.ports.config import Duration, seconds
 from quiesce.fsm.ports.parsing import check_choice
 from quiesce.jobs.job import Job
+from quiesce.participants.controller.training_rows import digest
 from quiesce.participants.rollouts.json_values import finite
-from quiesce.participants.rollouts.sampling import Parameters, checked_sampling
+from quiesce.participants.rollouts.sampling import NEUTRAL, Parameters, checked_sampling
+from quiesce.participants.rollouts.tagged_values import task_as_json
 
 ROLLOUT = "actor_rollout_ref.rollout"
 MODEL = "actor_rollout_ref.model"
@@ -34,6 +36,18 @@ _TAKEN = {
     "sampling": f"{ROLLOUT}.temperature, top_p and top_k",
 }
 _OWN = ("failed_reward", "fresh_rollouts", "generations", "pause_timeout_s")
+# These decide what a rollout is like, or which weights a version stands for.
+_RECIPE = (
+    f"{MODEL}.path",
+    "actor_rollout_ref.actor.optim.lr",
+    "algorithm",
+    "data.train_batch_size",
+    "trainer.v1",
+    "quiesce.agent",
+    "quiesce.tools",
+    "quiesce.trained_models",
+    "quiesce.timeout_s",
+)
 Generations = Literal["finish", "abort"]  # verl would abort the frozen ones
 
 
@@ -43,7 +57,7 @@ class Settings:
 
     Attributes:
         job_options: The arguments of `Job`, apart from `model` and `step`.
-        recipe: What a saved group must have in common with this run to be used in it.
+        recipe: A digest of what a saved group must have in common with this run to be used in it.
         fresh_rollouts: None means only if verl goes back.
     """
 
@@ -54,7 +68,8 @@ class Settings:
     validation_group_size: int
     prompt_length: int
     response_length: int
-    recipe: list[Any]
+    recipe: str
+    filter_metric: str | None
     failed_reward: float | None
     fresh_rollouts: bool | None
     generations: Generations
@@ -81,6 +96,7 @@ class Settings:
         batch_size = _get(config, "data.train_batch_size")
         # verl plays all the prompts that it has sent at once.
         batches = 1 + (_get(trainer, f"{mode}.num_warmup_batches") or 0)
+        filter_groups = _get(config, "algorithm.filter_groups") or {}
         job_options = {
             "folder": Path(_get(config, "trainer.default_local_dir"), "quiesce"),
             "workers": rollout["agent"]["num_workers"],
@@ -99,13 +115,10 @@ class Settings:
             validation_group_size=rollout["val_kwargs"]["n"],
             prompt_length=rollout["prompt_length"],
             response_length=rollout["response_length"],
-            recipe=[
-                _get(config, f"{MODEL}.path"),
-                options.get("trained_models"),
-                job_options["sampling"],
-                batch_size,
-                trainer,
-            ],
+            recipe=digest(
+                task_as_json([job_options["sampling"], *(_get(config, path) for path in _RECIPE)])
+            ),
+            filter_metric=filter_groups.get("metric") if filter_groups.get("enable") else None,
             failed_reward=failed_reward,
             fresh_rollouts=fresh_rollouts,
             generations=generations,
@@ -122,8 +135,8 @@ def _get(config: Any, path: str) -> Any:
 
 
 def _sampling(section: Mapping[str, Any]) -> Parameters:
-    # verl's own agent loops send this penalty too.
-    return checked_sampling({name: section[name] for name in GREEDY} | {"repetition_penalty": 1})
+    # verl's own agent loops use no other parameter, and its recomputed logprobs ignore them.
+    return checked_sampling({**NEUTRAL, **{name: section[name] for name in GREEDY}})
 
 
 def _check_names(options: Mapping[str, Any]) -> None:

@@ -210,6 +210,7 @@ class Job:
         self._play_task: asyncio.Task[Any] | None = None  # the task that called `play` last
         self._has_sent_weights = False
         self._fresh_rollouts = fresh_rollouts
+        self._has_gone_back = False
         self._durations = Durations()
         self._step_metrics: dict[str, float] = {}
         self._state = JOB.initial
@@ -612,7 +613,8 @@ class Job:
         def up_to_step(anchor: Anchor) -> bool:
             return anchor.step <= self._step
 
-        goes_back = step is not None and max(await self._saved_steps(), default=step) > step
+        if step is not None:
+            self._has_gone_back = max(await self._saved_steps(), default=step) > step
         try:
             restored = await runtime.restore(
                 engine,
@@ -633,7 +635,7 @@ class Job:
         await source.start(self._step)
         if self._fresh_rollouts:
             await source.redraw(source.rl.waiting_groups(), "fresh_rollouts is set")
-        elif goes_back and (saved_groups := source.rl.waiting_groups()):
+        elif self._has_gone_back and (saved_groups := source.rl.waiting_groups()):
             log.warning(
                 "The job goes back to step %d, and the next steps get %d saved groups, which the "
                 "abandoned weights may have played. To play their tasks again, pass "

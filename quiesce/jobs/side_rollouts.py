@@ -53,9 +53,14 @@ CANCEL_GRACE_S = 0.25
 
 
 class SideRollouts:
-    """Adds the rollouts of evaluations and forks to a controller, and hands out their rows."""
+    """Adds the rollouts of evaluations and forks to a controller, and hands out their rows.
+
+    Attributes:
+        recipe: If it is set, only calls that were saved with the same one are continued.
+    """
 
     def __init__(self, rl: JobController, concurrency: int) -> None:
+        self.recipe = ""
         self._rl = rl
         self._concurrency = concurrency
         self._slots = asyncio.Semaphore(concurrency)
@@ -135,8 +140,7 @@ class SideRollouts:
         After a restore, it first waits until training has caught up with the weights that it has
         used. Failed rollouts are returned.
         """
-        batches = self._rl.side_batches
-        while name in batches and batches[name].newest_version > self._version:
+        while self.waits_for_weights(name):
             await self._advanced.next_event().wait()
         sent = task_as_json(task)
         members = [
@@ -148,17 +152,30 @@ class SideRollouts:
         self._rl.model_check.check_step(rows)
         return [Rollout.of(row, task) for row in rows]
 
+    def waits_for_weights(self, name: str) -> bool:
+        """Return whether this saved group has used weights that training has not reached again."""
+        batch = self._rl.side_batches.get(name)
+        return batch is not None and batch.newest_version > self._version
+
+    async def discard(self, *names: str) -> None:
+        """Remove these submitted groups. One that waits for weights is then played afresh."""
+        await self._release(*names)
+        self._advanced.notify()
+
     def first_step(self, name: str) -> int:
         """Return the step in which the group with this name began, or begins now."""
         batch = self._rl.side_batches.get(name)
         return self._step if batch is None else min(batch.step, self._step)
 
     async def forget(self, up_to_step: int | None, keep: Collection[str]) -> None:
-        """Remove the submitted groups that began by this step, or all, apart from `keep`."""
+        """Remove the submitted groups that began by this step, apart from `keep`.
+
+        Without a step, all are removed, and so are saved evaluations.
+        """
         names = [
             name
             for name, batch in self._rl.side_batches.items()
-            if batch.is_submitted and (up_to_step is None or batch.step <= up_to_step)
+            if up_to_step is None or (batch.is_submitted and batch.step <= up_to_step)
         ]
         await self._release(*(name for name in names if name not in keep))
 
@@ -212,6 +229,8 @@ class SideRollouts:
         # Without parameters, a call keeps the name under which earlier releases saved it.
         if sampling := {**rl.sampling, **members[0].sampling}:
             arguments = [arguments, sampling]
+        if self.recipe:
+            arguments = [arguments, self.recipe]
         call = digest([arguments, self._step, self._version, rl.model_check.trained.names])
         # A trainer may evaluate several models on the same tasks at one step.
         self._calls[call] += 1

@@ -8,9 +8,11 @@ import pytest
 
 import quiesce.verl
 from quiesce import Job, JobError
-from quiesce._verl.rows import outputs_of
+from quiesce._verl.failures import FailureStreak
+from quiesce._verl.rows import UNCUT, outputs_of
 from quiesce._verl.settings import MODEL, ROLLOUT, VLLM, Settings
 from quiesce.jobs.results import Rollout
+from quiesce.participants.rollouts.sampling import NEUTRAL
 from tests.jobs.support import expected, options
 
 CONFIG = {
@@ -39,7 +41,8 @@ def settings(changes=(), **section):
         for key in parents:
             parent = parent.setdefault(key, {})
         parent[name] = value
-    return Settings.of(config, {"agent": "agent:play", **section})
+    config["quiesce"] = {"agent": "agent:play", **section}
+    return Settings.of(config, config["quiesce"])
 
 
 def rollout(*calls, result=None, **columns):
@@ -73,12 +76,7 @@ def test_the_manager_says_what_to_install(monkeypatch):
 
 def test_the_job_follows_verls_settings_and_the_users():
     read = settings(timeout_s=5, failed_reward=-1, policy_options={"tokens": "required"})
-    assert read.validation_sampling == {
-        "temperature": 0,
-        "top_p": 0.5,
-        "top_k": 5,
-        "repetition_penalty": 1,
-    }
+    assert read.validation_sampling == {**NEUTRAL, "temperature": 0, "top_p": 0.5, "top_k": 5}
     assert read.job_options | {"folder": str(read.job_options["folder"])} == {
         "folder": "run/quiesce",
         "agent": "agent:play",
@@ -86,7 +84,7 @@ def test_the_job_follows_verls_settings_and_the_users():
         "concurrency": 1280,
         "timeout_s": 5,
         "on_error": "return",
-        "sampling": {"temperature": 0.7, "top_p": 1, "top_k": -1, "repetition_penalty": 1},
+        "sampling": {**NEUTRAL, "temperature": 0.7},
         "policy_options": {"reset_cache": False, "tokens": "required"},
     }
 
@@ -204,6 +202,31 @@ def test_a_failed_rollout_is_logged_and_scored_only_on_request(
     outputs = outputs_of(failed, settings(failed_reward=failed_reward), 0)
     assert [output["reward_score"] for output in outputs] == rewards
     assert "it broke" in caplog.text
+
+
+def test_the_reward_function_gets_the_end_of_a_rollout_that_was_cut():
+    long_prompt = [2] * 8
+    outputs = outputs_of(
+        rollout(([1], [5, 6], 0), (long_prompt, [42], 0), result={}), settings(), 0
+    )
+    assert tokens(outputs) == [([1], [5, 6], [1, 1])]
+    assert tokens([outputs[-1][UNCUT]]) == [(long_prompt, [42], [1])]
+
+
+def test_a_scored_failure_has_the_metric_that_verl_filters_by():
+    filtering = {"algorithm.filter_groups": {"enable": True, "metric": "acc"}}
+    failed = rollout(([1], [5], 0), result={}, end="agent_error", error="KeyError")
+    [output] = outputs_of(failed, settings(filtering, failed_reward=-1), 0)
+    assert output["extra_fields"]["reward_extra_info"] == {"acc": -1}
+
+
+def test_failures_stop_verl_only_once_the_slower_groups_have_failed_too():
+    streak = FailureStreak()
+    assert not any(streak.note(f"fast{n}", {"slow"}, has_failed=True) for n in range(20))
+    assert streak.note("slow", {"slow", "later"}, has_failed=True)
+    assert not streak.note("later", set(), has_failed=False)
+    stops = [streak.note(f"next{n}", set(), has_failed=True) for n in range(8)]
+    assert stops == [False] * 7 + [True]
 
 
 def test_a_rollout_with_images_is_refused():
