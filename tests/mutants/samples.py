@@ -50,7 +50,7 @@ ROWS = (
     Safeguard(f"{POLICY}/server.py", "model_reply.check_finished()", "pass",
               "W53: an aborted generation is not a turn",
               f"{OF_FAILURES}::test_a_generation_that_was_cut_short_is_retried_transparently"),
-    Safeguard(f"{POLICY}/server.py", "model_reply.format.hides_aborts", "False",
+    Safeguard(f"{POLICY}/hidden_aborts.py", "reply.format.hides_aborts", "False",
               "W53: an aborted generation that looks finished is not a turn",
               f"{OF_UPDATES}::test_a_generation_that_an_update_aborts_is_generated_again"),
     Safeguard(f"{POLICY}/server.py", "ledger.abandon(number)", "pass",

@@ -226,7 +226,9 @@ async def test_weight_update_checks_include_the_model_server_that_rollouts_moved
         return {"data": served} if "//b" in server.name else {}
 
     monkeypatch.setattr(ModelServer, "_look_up", look_up)
-    monkeypatch.setattr(ModelServer, "is_paused", lambda it: asyncio.sleep(0, "//b" in it.name))
+    monkeypatch.setattr(
+        ModelServer, "is_paused", lambda it, **_: asyncio.sleep(0, "//b" in it.name)
+    )
     await updates.before_update()
     served.append({"id": "new"})
     await updates.after_update(prepare(fence(1)))

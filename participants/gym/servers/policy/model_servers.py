@@ -151,11 +151,14 @@ class ModelServer:
                 return
         raise CallFailed("the model server is still paused after the request to resume", None)
 
-    async def is_paused(self) -> bool:
-        """Return whether the server reports that it is paused, or False if it cannot tell."""
+    async def is_paused(self, *, is_vllm: bool = False) -> bool:
+        """Return whether the server reports that it is paused, or False if it cannot tell.
+
+        Without pause routes, it is asked only if the caller knows that it is vLLM.
+        """
         if self._routes is not None:
             return True in await self._pause_states(1)
-        if not self._may_report_pauses:
+        if not (is_vllm and self._may_report_pauses):
             return False
         try:  # A trainer can pause vLLM without telling quiesce.
             state = await self._call("GET", "/is_paused", timeout_s=LOOKUP_TIMEOUT_S)

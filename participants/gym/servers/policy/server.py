@@ -54,6 +54,7 @@ from quiesce.participants.gym.servers.http.asgi import (
 from quiesce.participants.gym.servers.http.reply_cache import ReplyCache
 from quiesce.participants.gym.servers.policy import ledger as ledgers
 from quiesce.participants.gym.servers.policy.capture import CallVersions, Capture
+from quiesce.participants.gym.servers.policy.hidden_aborts import is_hidden_abort
 from quiesce.participants.gym.servers.policy.ledger import CallLedger, LedgerCall
 from quiesce.participants.gym.servers.policy.loop_request import LoopRequest, read_request
 from quiesce.participants.gym.servers.policy.model_servers import (
@@ -680,15 +681,16 @@ class PolicyServer(Part[CallLedger]):
                 attempt.note_interruption()
                 self._generator.count_regeneration(0, NOT_SERVED)
             raise
-        # A paused model server finishes nothing, so this must be an abort reported as success.
-        if (
-            model_reply.format.hides_aborts
-            and model_reply.succeeded
-            and (await self._freezer.is_paused() or await self._updates.is_replacement_paused())
-        ):
+        if await is_hidden_abort(model_reply, attempt.send, self._is_model_paused):
             attempt.note_interruption()
             raise Refused(wire.GENERATION_ABORTED, "a paused model server ended the generation")
         return model_reply
+
+    async def _is_model_paused(self, is_vllm: bool) -> bool:
+        """Return whether any model server that calls go to is known to be paused."""
+        if await self._freezer.is_paused(is_vllm=is_vllm):
+            return True
+        return await self._updates.is_replacement_paused(is_vllm=is_vllm)
 
     async def _abandon(self, request: Request) -> Response:
         """Cancel the generation of a call for which its caller no longer waits (W54)."""

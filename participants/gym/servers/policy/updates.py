@@ -93,9 +93,10 @@ class Updates:
         self._servers = [*self._servers, *servers]
         self._in_use += servers
 
-    async def is_replacement_paused(self) -> bool:
+    async def is_replacement_paused(self, *, is_vllm: bool = False) -> bool:
         """Return whether a model server that rollouts have moved to is known to be paused."""
-        return any(await asyncio.gather(*(server.is_paused() for server in self._in_use[1:])))
+        states = (server.is_paused(is_vllm=is_vllm) for server in self._in_use[1:])
+        return any(await asyncio.gather(*states))
 
     def has_updates(self) -> bool:
         """Return whether the job has set a version, so a restarted model server may be outdated."""
@@ -259,9 +260,10 @@ class Freezer:
         """Return whether a pause that freezes generations is in force, even if it is thawed."""
         return self._freeze is not None and self._is_held(self._freeze.fence)
 
-    async def is_paused(self) -> bool:
+    async def is_paused(self, *, is_vllm: bool = False) -> bool:
         """Return whether a model server is known to be paused, by this process or another."""
-        return self.frozen or any(await asyncio.gather(*(s.is_paused() for s in self._servers)))
+        states = (server.is_paused(is_vllm=is_vllm) for server in self._servers)
+        return self.frozen or any(await asyncio.gather(*states))
 
     @contextlib.asynccontextmanager
     async def thawed(self) -> AsyncIterator[None]:
