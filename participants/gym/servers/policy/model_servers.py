@@ -118,7 +118,7 @@ class ModelServer:
     ) -> None:
         self._client, self._url, self._routes = client, url, routes
         self._may_be_router = may_be_router
-        self._may_report_pauses = True
+        self._reports_pauses: bool | None = None  # None until it has been asked
         self._samples = ROUTER_SAMPLES if may_be_router else 1
         self.name = f"the model server {redacted_url(str(url))}"
 
@@ -158,14 +158,11 @@ class ModelServer:
         """
         if self._routes is not None:
             return True in await self._pause_states(1)
-        if not (is_vllm and self._may_report_pauses):
+        if not is_vllm or self._reports_pauses is False:
             return False
-        try:  # A trainer can pause vLLM without telling quiesce.
-            state = await self._call("GET", "/is_paused", timeout_s=LOOKUP_TIMEOUT_S)
-        except CallFailed as error:
-            self._may_report_pauses = not error.is_final
-            return False
-        self._may_report_pauses = "is_paused" in state
+        # A trainer can pause vLLM without telling quiesce.
+        state = await self._look_up("/is_paused")
+        self._reports_pauses = self._reports_pauses or "is_paused" in state
         return state.get("is_paused") is True
 
     async def responds(self) -> bool:

@@ -79,3 +79,18 @@ async def test_a_pause_discards_no_reply_that_shows_its_end(
     policy = Policy(tmp_path, reply, [True], pause_routes=pause_routes)
     expected = pause_routes is None if is_finished is None else is_finished
     assert await policy.keeps_reply() == expected
+
+
+@pytest.mark.parametrize(
+    ("reply", "states", "kept"),
+    [
+        (COMPLETED, [], [True] * 3),
+        (message("end_turn"), [], [True] * 3),
+        (with_tokens(0, 1), [None], [True] * 3),
+        (with_tokens(0, 1), [False, None, True], [True, True, False]),
+    ],
+)
+async def test_only_a_vllm_that_answers_is_asked_for_its_pauses(tmp_path, reply, states, kept):
+    policy = Policy(tmp_path, reply, states)
+    assert [await policy.keeps_reply() for _ in kept] == kept
+    assert policy.paths.count("/is_paused") == len(states)
