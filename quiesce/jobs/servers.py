@@ -74,18 +74,18 @@ class HostedApi(httpx.AsyncBaseTransport):
         self._inner = inner
         self._api_key = api_key
         self._has_warned_of_key = False
+        self._messages_headers = ["x-api-key", "authorization"]  # in the order to try
 
     async def handle_async_request(self, request: httpx.Request) -> httpx.Response:
-        self._add_key(request)
+        key_headers = self._key_headers(request)
         may_wait = request.headers.pop(retries.SEND_ONCE, None) is None and TIMER.get() is None
         left_s = MAX_WAIT_S if may_wait else 0.0
         pauses_s = retries.growing_pauses_s()
         while True:
-            response = await self._inner.handle_async_request(request)
+            response = await self._send(request, key_headers)
             status = response.status_code
             if status < 400:
                 return response
-            response = await _without_key(response, request)
             if status == 401 and _key_of(request) == NO_KEY:
                 self._warn_of_placeholder()
             requested_s = retries.retry_after_s(response.headers)
@@ -99,16 +99,36 @@ class HostedApi(httpx.AsyncBaseTransport):
     async def aclose(self) -> None:
         await self._inner.aclose()
 
-    def _add_key(self, request: httpx.Request) -> None:
-        """Add the API key, unless the request has its own.
+    def _key_headers(self, request: httpx.Request) -> list[str]:
+        """Return the headers in which to try the API key, or none if the request has its own.
 
-        Anthropic reads `x-api-key`, but vLLM reads only `authorization`, for Messages too.
+        For Messages, Anthropic reads `x-api-key`, and vLLM reads only `authorization`. Claude on
+        AWS rejects a request that has both.
         """
         if self._api_key is None or _key_of(request) not in ("", NO_KEY):
-            return
+            return []
         if "x-api-key" in request.headers or "anthropic-version" in request.headers:
-            request.headers["x-api-key"] = self._api_key
-        request.headers["authorization"] = f"Bearer {self._api_key}"
+            return self._messages_headers
+        return ["authorization"]
+
+    async def _send(self, request: httpx.Request, key_headers: Sequence[str]) -> httpx.Response:
+        """Send a request, and try the key in the second header if the first gets a 401."""
+        response = await self._send_once(request, next(iter(key_headers), None))
+        if response.status_code != 401 or len(key_headers) < 2:
+            return response
+        retried = await self._send_once(request, key_headers[1])
+        if retried.status_code < 400:
+            self._messages_headers = [*reversed(key_headers)]
+        return response if retried.status_code == 401 else retried
+
+    async def _send_once(self, request: httpx.Request, key_header: str | None) -> httpx.Response:
+        if key_header is not None:
+            for name in self._messages_headers:
+                request.headers.pop(name, None)
+            scheme = "Bearer " if key_header == "authorization" else ""
+            request.headers[key_header] = f"{scheme}{self._api_key}"
+        response = await self._inner.handle_async_request(request)
+        return response if response.status_code < 400 else await _without_key(response, request)
 
     def _warn_of_placeholder(self) -> None:
         if not self._has_warned_of_key:

@@ -35,7 +35,7 @@ async def post(transport, **headers):
     [
         ({}, {"authorization": f"Bearer {KEY}"}),
         ({"authorization": "Bearer unused"}, {"authorization": f"Bearer {KEY}"}),
-        ({"x-api-key": "unused"}, {"x-api-key": KEY, "authorization": f"Bearer {KEY}"}),
+        ({"x-api-key": "unused"}, {"x-api-key": KEY}),
         ({"authorization": "Bearer mine"}, {"authorization": "Bearer mine"}),
     ],
 )
@@ -82,3 +82,28 @@ async def test_without_retry_after_only_a_rate_limited_call_is_retried(clock, st
     api = HostedApi(httpx.MockTransport(lambda request: httpx.Response(status)), None)
     assert (await asyncio.wait_for(post(api), 60)).status_code == status
     assert (clock[0] > servers.MAX_WAIT_S / 2) == is_repeated
+
+
+@pytest.mark.parametrize(
+    ("accepted", "status", "tried"),
+    [
+        ({"x-api-key": KEY}, 200, ["x-api-key"] * 2),
+        ({"authorization": f"Bearer {KEY}"}, 200, ["x-api-key", *["authorization"] * 2]),
+        ({}, 401, ["x-api-key", "authorization"] * 2),
+    ],
+)
+async def test_messages_get_the_key_in_the_one_header_that_works(accepted, status, tried):
+    seen = []
+
+    def respond(request):
+        [name] = request.headers.keys() & {"authorization", "x-api-key"}
+        seen.append(name)
+        return httpx.Response(200 if {name: request.headers[name]} == accepted else 401, text=KEY)
+
+    transport = HostedApi(httpx.MockTransport(respond), KEY)
+    headers = {"anthropic-version": "2023-06-01", "authorization": "Bearer unused"}
+    for _ in range(2):
+        response = await post(transport, **headers)
+        assert response.status_code == status
+        assert response.is_success or KEY not in response.text
+    assert seen == tried
