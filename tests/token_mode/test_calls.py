@@ -242,7 +242,7 @@ async def test_a_call_that_a_paused_server_turns_away_is_no_second_sample(
 ):
     policy = TokenPolicy(tmp_path)
     policy.models.has_token_routes = has_token_routes
-    policy.models.turns_away = 1
+    policy.models.turns_away = 2 if has_token_routes else 1  # Token mode also tries a chat.
     assert wire.ROW not in (await policy.call(stream=True)).headers
     reply = await policy.call()
     assert wire.SAMPLED_AGAIN not in reply.headers

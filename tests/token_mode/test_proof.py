@@ -55,6 +55,10 @@ class Vllm(httpx.AsyncBaseTransport):
             return paused_stream()
         if path == CHAT and self.fault == "never streams" and body.get("stream"):
             return paused_stream()
+        if path == CHAT and self.fault == "pausing":
+            self.fault = "paused"
+        if path == GENERATE and self.fault in ("no backend", "pausing"):
+            return httpx.Response(503)
         if path == GENERATE and self.fault == "hangs":
             await asyncio.Event().wait()
         if path in (CHAT, GENERATE):
@@ -145,6 +149,7 @@ async def test_the_proof_needs_no_equal_generations_and_leaves_no_rows(tmp_path)
         ("prompt", "the prompt of"),
         ("never streams", "sample requests failed"),
         ("hangs", "in time"),
+        ("no backend", "only its direct route works"),
     ],
 )
 async def test_a_difference_is_logged_and_calls_are_forwarded(tmp_path, caplog, fault, logged):
@@ -158,8 +163,9 @@ async def test_a_difference_is_logged_and_calls_are_forwarded(tmp_path, caplog, 
     assert logged in line
 
 
-async def test_a_pause_postpones_the_proof_and_its_call(tmp_path):
-    vllm = Vllm("paused")
+@pytest.mark.parametrize("fault", ["paused", "pausing"])
+async def test_a_pause_postpones_the_proof_and_its_call(tmp_path, fault):
+    vllm = Vllm(fault)
     policy = Policy(tmp_path, vllm)
     assert code(await policy.call()) == (503, wire.GENERATION_ABORTED)
     vllm.fault = ""
@@ -176,3 +182,14 @@ async def test_calls_share_one_proof_after_an_outage(tmp_path):
     vllm.is_down = False
     await asyncio.gather(*map(policy.call, range(9)))
     assert (policy.counts["token_mode_calls"], vllm.generations) == (9, alone.generations + 8)
+
+
+async def test_a_call_is_forwarded_if_only_the_token_route_turns_it_away(tmp_path):
+    vllm = Vllm()
+    policy = Policy(tmp_path, vllm)
+    await policy.call()
+    vllm.fault = "no backend"
+    reply = await policy.call(1)
+    assert reply.is_success
+    assert wire.SAMPLED_AGAIN not in reply.headers
+    assert (policy.counts["token_mode_calls"], policy.counts["token_mode_fallbacks"]) == (1, 1)

@@ -49,7 +49,7 @@ from quiesce.participants.gym.servers.policy.tokens.interface import (
     WrittenReply,
 )
 from quiesce.participants.gym.servers.policy.tokens.progress import CallProgress, RolloutTokens
-from quiesce.participants.gym.servers.policy.tokens.proof import Differs, proven
+from quiesce.participants.gym.servers.policy.tokens.proof import Differs, proven, serves_chats
 from quiesce.participants.gym.servers.policy.upstream import Upstream, content_of
 from quiesce.participants.rollouts.model_apis import sse
 from quiesce.participants.rollouts.model_apis.api import ABORT, DONE, ERROR, Output, VersionSpan
@@ -146,6 +146,10 @@ class TokenReply:
     is_regenerated: bool
 
 
+class _TurnedAway(Refused):
+    """The token route takes no requests for now."""
+
+
 class TokenGenerator:
     """The token mode of one policy server. It adds its counters to `counts`."""
 
@@ -174,7 +178,7 @@ class TokenGenerator:
             with uncharged():
                 api = await self._detected(call) if generates(call.request.scope) else None
             if api is not None:
-                return await self._generate(api, call)
+                return await self._generate_if_served(api, call)
         except Unsupported as reason:
             self._counts[FALLBACKS] += 1
             self._log_once(
@@ -238,6 +242,21 @@ class TokenGenerator:
         else:
             self._log_once(f"Token mode is on for {server}.", logging.INFO)
         return self._api
+
+    async def _generate_if_served(self, api: TokenApi, call: CallAttempt) -> TokenReply:
+        """Generate, but raise Unsupported if only the token route turns a new call away (G3)."""
+        try:
+            return await self._generate(api, call)
+        except _TurnedAway:
+            with uncharged():
+                if call.has_prefix or not await serves_chats(call.send):
+                    raise
+        try:
+            return await self._generate(api, call)  # A pause may have just ended.
+        except _TurnedAway:
+            if call.has_prefix:
+                raise
+            raise Unsupported("its token route takes no requests, although chats work") from None
 
     async def _generate(self, api: TokenApi, call: CallAttempt) -> TokenReply:
         previous = call.tokens.turns.get(call.request.headers.get(wire.ROW, ""))
@@ -405,7 +424,7 @@ def _turned_away(call: CallAttempt) -> Refused:
     progress = call.tokens.progress.get(call.number)
     if progress is not None and not (progress.ids or progress.is_regenerated):
         del call.tokens.progress[call.number]
-    return Refused(wire.GENERATION_ABORTED, "the model server takes no requests for now")
+    return _TurnedAway(wire.GENERATION_ABORTED, "the model server takes no requests for now")
 
 
 def _token_reply(

@@ -120,11 +120,26 @@ async def _run_trial(api: TokenApi, send: Send, probe: Probe) -> Trial | None:
         return None
     model_api = api_of(probe.path)
     with_ids = encode(probe.request | dict(model_api.asks_for(probe.request)[0]))
-    generated, response = await asyncio.gather(generate(send, rendered), send(probe.path, with_ids))
+    generated, response = await asyncio.gather(
+        generate(send, rendered), send(probe.path, with_ids), return_exceptions=True
+    )
+    if isinstance(response, BaseException):
+        raise response
     _check_response(response, f"the direct request for {probe.name}")
     if ABORT in model_api.finish_reasons(folded(probe, response.content)):
         raise Refused(wire.GENERATION_ABORTED, "the model server aborted a sample request")
+    if isinstance(generated, Refused):
+        # If a pause has begun between the two, the next attempt's direct request is refused too.
+        raise Unsupported(f"only its direct route works ({generated.detail})")
+    if isinstance(generated, BaseException):
+        raise generated
     return Trial(probe, response.content, generated)
+
+
+async def serves_chats(send: Send) -> bool:
+    """Return whether a direct chat of one token succeeds, which it does not during a pause."""
+    response = await send(CHAT, encode(GREEDY | {"max_tokens": 1}))
+    return error_in(response.status_code, response.content) is None
 
 
 async def render(api: TokenApi, send: Send, probe: Probe) -> RenderedCall:
