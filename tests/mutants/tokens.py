@@ -12,7 +12,7 @@ OF_REPLIES = "tests/token_mode/test_replies.py"
 
 # fmt: off
 ROWS = (
-    Safeguard(GENERATION, "if is_unavailable and self.has_prefix:", "if False:",
+    Safeguard(GENERATION, "if _is_unavailable(response) and self.has_prefix:", "if False:",
               "G1: an overloaded server does not cost a call its tokens",
               f"{OF_JOBS}::test_tokens_wait_for_a_model_server_that_restarts"),
     Safeguard(f"{POLICY}/ledger.py", "if number not in finished", "if not item.finish_reason",
@@ -64,7 +64,7 @@ ROWS = (
     Safeguard(f"{POLICY}/replicas.py", "if not await server.responds():", "if False:",
               "G13: a replica that missed an update is avoided",
               f"{OF_JOBS}::test_an_idle_replica_that_misses_part_of_an_update_is_avoided"),
-    Safeguard(GENERATION, "await proven(api, call.send)", "api",
+    Safeguard(GENERATION, "await proven(api, send)", "api",
               "G14: token mode stays off where it would change a reply",
               "tests/token_mode/test_proof.py::test_a_difference_is_logged_and_calls_are_forwarded"),
     Safeguard(GENERATION, 'if is_turned_away(200, data.decode(errors="replace")):', "if False:",

@@ -193,3 +193,22 @@ async def test_a_call_is_forwarded_if_only_the_token_route_turns_it_away(tmp_pat
     assert reply.is_success
     assert wire.SAMPLED_AGAIN not in reply.headers
     assert (policy.counts["token_mode_calls"], policy.counts["token_mode_fallbacks"]) == (1, 1)
+
+
+@pytest.mark.parametrize(
+    ("fault", "is_checked_again"), [("stop reason", False), ("hangs", True), ("no backend", True)]
+)
+async def test_calls_with_tokens_repeat_only_a_proof_that_met_an_outage(
+    tmp_path, monkeypatch, fault, is_checked_again
+):
+    vllm = Vllm(fault)
+    policy = Policy(tmp_path, vllm)
+    await policy.call()
+    vllm.fault = "stop reason"
+    before = vllm.generations
+    one_proof = Vllm("stop reason")
+    await Policy(tmp_path, one_proof).call()
+    monkeypatch.setattr(generation.CallAttempt, "has_prefix", True)
+    replies = await asyncio.gather(*map(policy.call, range(1, 6)))
+    assert all(reply.is_success for reply in replies)
+    assert vllm.generations - before == 5 + is_checked_again * (one_proof.generations - 1)

@@ -120,8 +120,7 @@ class CallAttempt:
         response = await self.upstream.open_route(self.request, path, body)
         if parses and response.status_code == 500:
             return response
-        is_unavailable = response.is_server_error or response.status_code == 429
-        if is_unavailable and self.has_prefix:  # Forwarding the call would lose those tokens.
+        if _is_unavailable(response) and self.has_prefix:  # Forwarding would lose those tokens.
             await response.aclose()
             status = response.status_code
             raise Refused(wire.UNREACHABLE, f"{self.upstream.name} answered {path} with {status}")
@@ -161,6 +160,7 @@ class TokenGenerator:
         self._api: TokenApi | None = None
         self._detecting, self._was_unreachable = asyncio.Lock(), False
         self._detect_at_s = -math.inf
+        self._has_verdict = False  # whether the last check failed without an outage or a timeout
         self._logged = set[str]()
 
     @property
@@ -218,20 +218,31 @@ class TokenGenerator:
         return self._api
 
     def _should_detect(self, call: CallAttempt) -> bool:
-        """A call with tokens checks for itself, since an earlier check may have met an outage."""
+        """A call with tokens checks at once, unless the last check has reached a verdict."""
         is_undecided = self._mode != "off" and self._api is None
-        return is_undecided and (call.has_prefix or now_s() >= self._detect_at_s)
+        is_urgent = call.has_prefix and not self._has_verdict
+        return is_undecided and (is_urgent or now_s() >= self._detect_at_s)
 
     async def _detect(self, call: CallAttempt) -> TokenApi | None:
         server = call.upstream.name
+        has_met_outage = False
+
+        async def send(path: str, body: bytes | None = None) -> httpx.Response:
+            nonlocal has_met_outage
+            response = await call.send(path, body)
+            has_met_outage |= _is_unavailable(response)
+            return response
+
+        self._has_verdict = False
         if self._detect_at_s > -math.inf:  # Other calls wait only for the first answer.
             self._detect_at_s = now_s() + DETECT_EVERY_S
         try:
             async with asyncio.timeout(None if call.has_prefix else DETECT_TIMEOUT_S):
-                api = await detect(call.send, append_only=self._mode == "append_only")
+                api = await detect(send, append_only=self._mode == "append_only")
             async with asyncio.timeout(None if call.has_prefix else PROVE_TIMEOUT_S):
-                self._api = await proven(api, call.send)
+                self._api = await proven(api, send)
         except (Unsupported, TimeoutError) as error:
+            self._has_verdict = isinstance(error, Unsupported) and not has_met_outage
             pause_s = PROVE_EVERY_S if isinstance(error, Differs) else DETECT_EVERY_S
             self._detect_at_s = now_s() + pause_s
             level = logging.DEBUG if isinstance(error, UnknownServer) else logging.INFO
@@ -318,6 +329,10 @@ class TokenGenerator:
             self.count_regeneration(len(progress.ids), reason)
             call.note_interruption()
             call.on_change()
+
+
+def _is_unavailable(response: httpx.Response) -> bool:
+    return response.is_server_error or response.status_code == 429
 
 
 async def _write_reply(
