@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Sequence
 from itertools import combinations
+from pathlib import PurePosixPath
 
 import httpx
 from attrs import frozen
@@ -30,6 +31,11 @@ class _Listing:
     names: frozenset[str]
     roots: frozenset[str]
 
+    @property
+    def folders(self) -> set[str]:
+        """The last component of each name that is a path. Each node may have its own copy."""
+        return {PurePosixPath(name).name for name in self.names if "/" in name}
+
 
 async def check_replicas(model: str | Sequence[str], api_key: str | None) -> None:
     """Raise JobError if two servers have no model in common. One that lists none is left out."""
@@ -42,20 +48,21 @@ async def check_replicas(model: str | Sequence[str], api_key: str | None) -> Non
         listings = await asyncio.gather(*(_listing(client, url) for url in urls))
     pairs = list(combinations([listing for listing in listings if listing.names], 2))
     for one, other in pairs:
-        if one.names.isdisjoint(other.names):
+        if one.names.isdisjoint(other.names) and one.folders.isdisjoint(other.folders):
             raise JobError(
                 f"{one.url} serves {sorted(one.names)[:5]}, but {other.url} serves "
                 f"{sorted(other.names)[:5]}. {_ANY_SERVER}. List only replicas of the policy, and "
                 "serve it under the same name on each. A judge's server needs no entry."
             )
     for one, other in pairs:
-        if one.roots and other.roots and one.roots.isdisjoint(other.roots):
+        has_other_roots = one.roots and other.roots and one.roots.isdisjoint(other.roots)
+        if has_other_roots or not one.names & other.names:
             log.warning(
                 "%s has loaded %s, but %s has loaded %s. %s, so these must be the same weights.",
                 one.url,
-                min(one.roots),
+                min(one.roots or one.names),
                 other.url,
-                min(other.roots),
+                min(other.roots or other.names),
                 _ANY_SERVER,
             )
             return

@@ -67,3 +67,14 @@ async def test_replicas_are_accepted_although_one_is_down(caplog, models, warnin
         urls = [await stack.enter_async_context(serving(app, 0)) for app in apps]
         await check_replicas([*urls, f"http://127.0.0.1:{down}"], KEY)
     assert len(caplog.records) == warnings
+
+
+@pytest.mark.parametrize(("name", "is_copy"), [("/node2/qwen/", True), ("/node1/llama", False)])
+async def test_copies_in_different_folders_only_get_a_warning(caplog, name, is_copy):
+    async with (
+        serving(listing({"id": "/node1/qwen"}), 0) as one,
+        serving(listing({"id": name}), 0) as other,
+    ):
+        with contextlib.nullcontext() if is_copy else pytest.raises(JobError):
+            await check_replicas([one, other], KEY)
+    assert len(caplog.records) == is_copy
