@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import json
 from collections.abc import Mapping
 from typing import Any, Literal
@@ -39,23 +40,34 @@ class ServerSampling:
     defaults: Parameters | None = None
 
 
-async def probe(send: Send) -> ServerSampling | None:
+async def listed_model(send: Send) -> Mapping[str, Any]:
+    """Return the server's first model, which is empty if it lists none. Raises Refused."""
+    return next(iter(mappings((await _json(send, "/v1/models")).get("data"))), {})
+
+
+async def probe(send: Send, model: Mapping[str, Any]) -> ServerSampling | None:
     """Generate three tokens on vLLM or SGLang, and none on other servers, which may bill them.
 
     Returns None if a later try may find out more. Raises Refused if the server is not up.
     """
-    listed = await _json(send, "/v1/models")
-    model = next(iter(mappings(listed.get("data"))), {})
     owner = model.get("owned_by") if model.get("max_model_len") else None
     if owner not in ("vllm", "sglang"):
-        return ServerSampling() if model else None
-    if (plain := await _best_logprob(send, model.get("id"))) is None:
-        return None
-    truncated = await _best_logprob(send, model.get("id"), top_k=1)
-    hot = await _best_logprob(send, model.get("id"), temperature=2)
-    if truncated is None or hot is None:
-        return None
-    return ServerSampling(_mode(plain, truncated, hot), await _defaults(send, owner))
+        return ServerSampling()
+    # On a busy server, each request waits in the queue.
+    outcomes = await asyncio.gather(
+        _best_logprob(send, model.get("id")),
+        _best_logprob(send, model.get("id"), top_k=1),
+        _best_logprob(send, model.get("id"), temperature=2),
+        return_exceptions=True,
+    )
+    logprobs = []
+    for outcome in outcomes:
+        if isinstance(outcome, BaseException):
+            raise outcome
+        if outcome is None:
+            return None
+        logprobs.append(outcome)
+    return ServerSampling(_mode(*logprobs), await _defaults(send, owner))
 
 
 def _mode(plain: float, truncated: float, hot: float) -> LogprobsMode:

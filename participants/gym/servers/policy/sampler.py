@@ -6,7 +6,9 @@ import asyncio
 import json
 import math
 from collections import defaultdict
-from collections.abc import Mapping
+from collections.abc import AsyncIterator, Mapping
+from contextlib import asynccontextmanager
+from typing import Any
 
 from attrs import define, field
 
@@ -14,7 +16,12 @@ from quiesce.fsm.ports.logs import logger
 from quiesce.fsm.ports.outcome import Refused
 from quiesce.fsm.running.timing import now_s
 from quiesce.participants.gym.protocol import wire
-from quiesce.participants.gym.servers.policy.logprobs_probe import IGNORED, ServerSampling, probe
+from quiesce.participants.gym.servers.policy.logprobs_probe import (
+    IGNORED,
+    ServerSampling,
+    listed_model,
+    probe,
+)
 from quiesce.participants.gym.servers.policy.loop_request import LoopRequest
 from quiesce.participants.gym.servers.policy.tokens.interface import Send
 from quiesce.participants.gym.servers.policy.upstream import Upstream
@@ -22,7 +29,8 @@ from quiesce.participants.rollouts.sampling import NEUTRAL, Parameters, Sampling
 
 log = logger("quiesce.gym.policy")
 
-PROBE_TIMEOUT_S = 15.0
+LIST_TIMEOUT_S = 15.0
+PROBE_TIMEOUT_S = 120.0  # Its requests wait in the same queue in which the calls would wait.
 PROBE_EVERY_S = 60.0  # while the probe finds nothing
 PROBE_UNREACHABLE_EVERY_S = 1.0
 _USUAL_DEFAULTS = ("temperature", "top_p", "top_k")  # what models set in generation_config.json
@@ -57,22 +65,49 @@ class Sampler:
         except ValueError as error:
             raise Refused(wire.BAD_REQUEST, f"header {wire.SAMPLING} is invalid: {error}") from None
 
-    async def probe_if_due(self, upstream: Upstream, send: Send) -> None:
+    @asynccontextmanager
+    async def probing(self, upstream: Upstream, send: Send) -> AsyncIterator[None]:
         """Find out how a model server samples, unless that is known. A failure is not raised.
 
-        Call it within a rollout's call. Then `send` has the agent's key, and a weight update waits
+        The block waits only for the first try. A later one runs beside it, and ends with it.
+        Use it within a rollout's call. Then `send` has the agent's key, and a weight update waits
         for the probe or aborts it.
         """
         server = self._servers[upstream]
-        if not self._checks_logprobs or server.found is not None:
-            return
-        async with server.first_try:  # Other calls wait only for the first answer.
-            if server.due_s == -math.inf:
-                await _probe(server, send)
-                return
-        if server.found is None and now_s() >= server.due_s:
-            server.due_s = now_s() + PROBE_EVERY_S
-            await _probe(server, send)
+        retry = None
+        if self._checks_logprobs and server.found is None:
+            async with server.first_try:
+                if server.due_s == -math.inf:
+                    await self._probe(upstream.name, server, send)
+                elif server.found is None and now_s() >= server.due_s:
+                    server.due_s = now_s() + PROBE_EVERY_S
+                    retry = asyncio.create_task(self._probe(upstream.name, server, send))
+        try:
+            yield
+        finally:
+            if retry is not None:
+                retry.cancel()
+
+    async def _probe(self, name: str, server: _Probing, send: Send) -> None:
+        pause_s = PROBE_EVERY_S
+        model: Mapping[str, Any] = {}
+        try:
+            async with asyncio.timeout(LIST_TIMEOUT_S):
+                model = await listed_model(send)
+            async with asyncio.timeout(PROBE_TIMEOUT_S):
+                server.found = await probe(send, model) if model else None
+        except Refused:
+            pause_s = PROBE_UNREACHABLE_EVERY_S
+        except Exception:  # The transport may be user code.
+            log.debug("Could not find out which logprobs a model server reports.", exc_info=True)
+        server.due_s = now_s() + pause_s
+        if model and server.found is None:  # The probe fails only on vLLM and SGLang.
+            self._warn_once(
+                ("unprobed", name),
+                f"Could not find out which logprobs {name} reports, because POST /v1/completions "
+                "failed or took too long. Until a later try succeeds, rows have no logprobs_mode, "
+                "and logprobs that ignore the sampling cause no warning.",
+            )
 
     def forget(self, upstream: Upstream) -> None:
         """Probe a lost model server again, because it may restart with other flags."""
@@ -134,15 +169,3 @@ class Sampler:
         if topic not in self._warned:
             self._warned.add(topic)
             log.warning("%s: %s", self._name, message)
-
-
-async def _probe(server: _Probing, send: Send) -> None:
-    pause_s = PROBE_EVERY_S
-    try:
-        async with asyncio.timeout(PROBE_TIMEOUT_S):
-            server.found = await probe(send)
-    except Refused:
-        pause_s = PROBE_UNREACHABLE_EVERY_S
-    except Exception:  # The transport may be user code.
-        log.debug("Could not find out which logprobs a model server reports.", exc_info=True)
-    server.due_s = now_s() + pause_s

@@ -639,9 +639,12 @@ class PolicyServer(Part[CallLedger]):
             on_change=partial(self._ledgers.mark_dirty, caller.rollout_id),
         )  # fmt: skip
         try:
-            async with self._freezer.thawed() if evaluating else contextlib.nullcontext():
+            async with contextlib.AsyncExitStack() as stack:
+                if evaluating:
+                    await stack.enter_async_context(self._freezer.thawed())
                 if loop_request.is_trained and generates(request.scope):
-                    await self._sampler.probe_if_due(attempt.upstream, attempt.send)
+                    probing = self._sampler.probing(attempt.upstream, attempt.send)
+                    await stack.enter_async_context(probing)
                 timer.run_if(True)
                 try:
                     if not loop_request.is_trained:

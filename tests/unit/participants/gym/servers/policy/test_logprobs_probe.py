@@ -10,10 +10,16 @@ from starlette.responses import JSONResponse, Response
 
 from quiesce.participants.gym.servers.policy import sampler
 from quiesce.participants.rollouts.sampling import NEUTRAL
+from quiesce.participants.testing.virtual_time import VirtualTimeLoop
 from tests.gym_world import GymHarness
 
 LOGITS = [3.0, 2.0, 1.0, 0.0]
 CHAT, COMPLETIONS, MODELS = "/v1/chat/completions", "/v1/completions", "/v1/models"
+
+
+@pytest.fixture
+def anyio_backend():
+    return "asyncio", {"loop_factory": VirtualTimeLoop}
 
 
 class Server:
@@ -25,6 +31,7 @@ class Server:
         self.defaults = defaults
         self.odd = odd or {}
         self.paths = []
+        self.queue_s = 1
 
     def best_logprob(self, body):
         temperature = body["temperature"] if self.mode in ("processed", "temperature") else 1
@@ -36,6 +43,8 @@ class Server:
         path = request.url.path
         if path in self.odd:
             return self.odd[path]
+        if path in (CHAT, COMPLETIONS):
+            await asyncio.sleep(self.queue_s * (2 if path == CHAT else 1))
         if path == MODELS:
             model = {"id": "policy", "owned_by": self.owner, "max_model_len": 99}
             return JSONResponse({"data": [model]})
@@ -136,15 +145,36 @@ async def hang(*_):
         hang,
     ],
 )
-async def test_a_failed_probe_costs_no_call_and_is_repeated(tmp_path, monkeypatch, path, response):
-    for name in ("PROBE_EVERY_S", "PROBE_UNREACHABLE_EVERY_S"):
-        monkeypatch.setattr(sampler, name, 0.0)
+async def test_a_failed_probe_costs_no_call_and_is_repeated(tmp_path, caplog, path, response):
     server = Server("processed", odd={path: response})
     world = world_of(tmp_path, server)
-    with monkeypatch.context() as patch:
-        if response is hang:
-            patch.setattr(sampler, "PROBE_TIMEOUT_S", 0.01)
-        await world.run("p0_g0")
+    await world.run("p0_g0")
     server.odd.clear()
+    await asyncio.sleep(sampler.PROBE_EVERY_S)
     await world.run("p0_g1")
     assert modes(world) == ["", "", "processed", "processed"]
+    assert caplog.text.count("which logprobs") == (path == COMPLETIONS)
+
+
+async def virtual_seconds(work):
+    start_s = asyncio.get_running_loop().time()
+    await work
+    return asyncio.get_running_loop().time() - start_s
+
+
+async def test_the_probe_waits_only_once_in_a_busy_servers_queue(tmp_path):
+    server = Server("processed")
+    server.queue_s = 20
+    world = world_of(tmp_path, server)
+    first_s, later_s = [await virtual_seconds(world.run(name)) for name in ("p0_g0", "p0_g1")]
+    assert first_s - later_s == pytest.approx(server.queue_s, abs=1)
+    assert modes(world) == ["processed"] * 4
+
+
+async def test_only_the_first_probe_delays_a_call(tmp_path):
+    server = Server("processed", odd={COMPLETIONS: hang})
+    world = world_of(tmp_path, server)
+    await world.run("p0_g0")
+    await asyncio.sleep(sampler.PROBE_EVERY_S)
+    assert await virtual_seconds(world.run("p0_g1")) == pytest.approx(4 * server.queue_s, abs=1)
+    assert server.paths.count(COMPLETIONS) == 6
