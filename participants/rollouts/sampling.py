@@ -75,8 +75,17 @@ def checked_sampling(given: object) -> dict[str, float]:
     return checked
 
 
-def sampling_in(fields: Any) -> dict[str, float]:
-    """Return the sampling parameters among the fields of a request."""
-    values = {name: mapping(fields).get(name) for name in NEUTRAL}
-    found: dict[str, Any] = {name: one for name, one in values.items() if finite(one) is not None}
-    return found | {"top_k": ALL_TOKENS} if found.get("top_k") == 0 else found
+def sampling_in(fields: Any) -> dict[str, Any]:
+    """Return the sampling parameters among a request's fields, which need not be numbers.
+
+    SGLang takes a list with an object for each prompt. Values that differ then remain a list.
+    """
+    objects = fields if isinstance(fields, list) else [fields]
+    found = {}
+    for name in NEUTRAL:
+        values = [mapping(one).get(name) for one in objects]
+        if name == "top_k":
+            values = [ALL_TOKENS if value == 0 else value for value in values]
+        if any(value is not None for value in values):
+            found[name] = values[0] if values.count(values[0]) == len(values) else values
+    return found

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import json
+import re
 from collections.abc import Mapping
 from typing import Any, Literal
 
@@ -25,6 +26,7 @@ IGNORED: Mapping[LogprobsMode, tuple[str, ...]] = {
 PROMPT = "A random word:"  # No model is sure of the next token.
 ZERO = 1e-3  # A logprob that is closer to 0 is that of a certain token.
 NOISE = 0.2  # Equal requests may get logprobs that differ by this much.
+MIN_P_IN_RESPONSES = (0, 32)  # the first vLLM that reads it there
 
 
 @frozen
@@ -34,10 +36,12 @@ class ServerSampling:
     Attributes:
         mode: Which logprobs it reports, or "" if that is unknown.
         defaults: The parameters for a request that sets none, or None if they are unknown.
+        responses_lack_min_p: Whether its Responses API is known to ignore `min_p`.
     """
 
     mode: LogprobsMode = ""
     defaults: Parameters | None = None
+    responses_lack_min_p: bool = False
 
 
 async def listed_model(send: Send) -> Mapping[str, Any]:
@@ -67,7 +71,15 @@ async def probe(send: Send, model: Mapping[str, Any]) -> ServerSampling | None:
         if outcome is None:
             return None
         logprobs.append(outcome)
-    return ServerSampling(_mode(*logprobs), await _defaults(send, owner))
+    lacks_min_p = owner == "vllm" and await _is_older_than(send, MIN_P_IN_RESPONSES)
+    return ServerSampling(_mode(*logprobs), await _defaults(send, owner), lacks_min_p)
+
+
+async def _is_older_than(send: Send, release: tuple[int, int]) -> bool:
+    """Return whether vLLM reports a version before this one. A gateway may lack the route."""
+    version = mapping(json_of((await send("/version")).content)).get("version")
+    numbers = re.match(r"(\d+)\.(\d+)", str(version))
+    return numbers is not None and (int(numbers[1]), int(numbers[2])) < release
 
 
 def _mode(plain: float, truncated: float, hot: float) -> LogprobsMode:

@@ -17,7 +17,6 @@ from quiesce.participants.rollouts.json_values import mapping
 from quiesce.participants.rollouts.model_apis import api_of
 from quiesce.participants.rollouts.model_apis.api import ModelApi
 from quiesce.participants.rollouts.model_apis.fields import TEXTS, first_ids, text_length
-from quiesce.participants.rollouts.sampling import Parameters
 from quiesce.participants.rollouts.trained_models import TrainedModels, model_of
 
 _SOURCES = ("request", "reply")
@@ -88,7 +87,7 @@ class LoopRequest:
         model: The model that the agent named, before any override.
         is_trained: Whether the job trains that model. If not, the request is sent unchanged (W78).
         omitted_images: The new images that its row leaves to the journal, by id.
-        sampling: The sampling parameters that it sets.
+        sampling: The sampling parameters that it sets, whether or not their values are numbers.
     """
 
     body: bytes
@@ -101,7 +100,7 @@ class LoopRequest:
     model: str = ""
     is_trained: bool = True
     omitted_images: Mapping[str, Any] = {}
-    sampling: Parameters = field(factory=dict)
+    sampling: Mapping[str, Any] = field(factory=dict)
 
     def body_with(self, fields: Mapping[str, Any]) -> Pieces:
         """Return the pieces of the body, a JSON object, with these fields added or replaced."""

@@ -25,6 +25,7 @@ from quiesce.participants.gym.servers.policy.logprobs_probe import (
 from quiesce.participants.gym.servers.policy.loop_request import LoopRequest
 from quiesce.participants.gym.servers.policy.tokens.interface import Send
 from quiesce.participants.gym.servers.policy.upstream import Upstream
+from quiesce.participants.rollouts.json_values import finite
 from quiesce.participants.rollouts.sampling import NEUTRAL, Parameters, Sampling, checked_sampling
 
 log = logger("quiesce.gym.policy")
@@ -129,6 +130,8 @@ class Sampler:
         if server.mode and request.format.sampling_field:
             defaults = NEUTRAL  # The generate routes ignore the model's generation_config.json.
         parameters = {**(defaults or {}), **request.sampling}
+        if server.responses_lack_min_p and request.format.name == "responses":
+            parameters.pop("min_p", None)
         if names := [name for name in wanted if parameters.get(name) != wanted[name]]:
             self._warn_once(
                 ("unapplied", request.format.name),
@@ -136,7 +139,9 @@ class Sampler:
                 f"({request.format.path or 'an unknown one'}). Set that on the model server.",
             )
         self._check_logprobs(parameters, server)
-        return {"sampling": json.dumps(parameters), "logprobs_mode": server.mode}
+        # Only the server knows what it makes of any other value, such as a string.
+        numbers = {name: value for name, value in parameters.items() if finite(value) is not None}
+        return {"sampling": json.dumps(numbers), "logprobs_mode": server.mode}
 
     def _check_logprobs(self, parameters: Parameters, server: ServerSampling) -> None:
         """Warn if the logprobs are not of the distribution that these parameters sample from."""

@@ -178,3 +178,41 @@ async def test_only_the_first_probe_delays_a_call(tmp_path):
     await asyncio.sleep(sampler.PROBE_EVERY_S)
     assert await virtual_seconds(world.run("p0_g1")) == pytest.approx(4 * server.queue_s, abs=1)
     assert server.paths.count(COMPLETIONS) == 6
+
+
+async def recorded_sampling(root, server, path, body, **policy):
+    async def loop(_, http):
+        (await http.post(f"http://policy{path}", json=body)).raise_for_status()
+        return {"reward": 1.0}
+
+    server.odd[path] = JSONResponse({})
+    world = GymHarness(root, loop, server, policy={"check_logprobs": True, **policy})
+    await world.run()
+    [row] = world.sink.rows.values()
+    return json.loads(row["sampling"])
+
+
+@pytest.mark.parametrize(
+    ("given", "temperature"),
+    [
+        ([{"temperature": 0.3}, {"temperature": 0.3}], 0.3),
+        ([{"temperature": 0.3}, {"temperature": 0.5}], None),
+        ([{"temperature": 0.3}, {}], None),
+        ({"temperature": "0.3"}, None),
+        ({"temperature": None}, 1),
+    ],
+)
+async def test_a_row_states_no_default_for_a_parameter_that_was_set(tmp_path, given, temperature):
+    body = {"text": ["a", "b"], "sampling_params": given}
+    recorded = await recorded_sampling(tmp_path, Server("temperature", "sglang"), "/generate", body)
+    assert (recorded.get("temperature"), recorded["top_p"]) == (temperature, 1)
+
+
+@pytest.mark.parametrize(("version", "min_p"), [("0.31.2", None), ("0.32.0", 0.1)])
+async def test_a_row_omits_the_min_p_that_an_old_vllm_ignores(tmp_path, caplog, version, min_p):
+    server = Server("processed", odd={"/version": JSONResponse({"version": version})})
+    recorded = await recorded_sampling(
+        tmp_path, server, "/v1/responses", {"input": "Hi"}, sampling={"min_p": 0.1}
+    )
+    assert recorded.get("min_p") == min_p
+    assert ("Cannot set min_p" in caplog.text) == (min_p is None)
