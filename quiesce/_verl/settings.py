@@ -36,7 +36,8 @@ _TAKEN = {
     "sampling": f"{ROLLOUT}.temperature, top_p and top_k",
 }
 _OWN = ("failed_reward", "fresh_rollouts", "generations", "pause_timeout_s")
-# These decide what a rollout is like, or which weights a version stands for.
+# These decide what a rollout is like, or which weights a version stands for. The tools are left
+# out, because their addresses may change at each start.
 _RECIPE = (
     f"{MODEL}.path",
     "actor_rollout_ref.actor.optim.lr",
@@ -44,7 +45,6 @@ _RECIPE = (
     "data.train_batch_size",
     "trainer.v1",
     "quiesce.agent",
-    "quiesce.tools",
     "quiesce.trained_models",
     "quiesce.timeout_s",
 )
