@@ -8,7 +8,7 @@ from itertools import combinations
 from pathlib import PurePosixPath
 
 import httpx
-from attrs import frozen
+from attrs import field, frozen
 
 from quiesce.fsm.ports.logs import logger
 from quiesce.fsm.ports.secrets import redacted_url
@@ -27,7 +27,7 @@ _ANY_SERVER = "A call may go to any server in `model`, whichever of them the age
 class _Listing:
     """The models of a server, without its LoRA adapters. `roots` are their folders or hub ids."""
 
-    url: str
+    url: str = field(repr=False)
     names: frozenset[str]
     roots: frozenset[str]
 

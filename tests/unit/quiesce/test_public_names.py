@@ -23,7 +23,8 @@ PUBLIC = {
         "ActivePause BlockingPause NotPaused Pause PauseFailed Paused "
         "Estimate Preemption Signal ray_drain "
         "BlockingJob CommandAgent Job JobError Preempted Rollout RolloutsFailed SetupError Tool "
-        "Archive CommandResult Terminal TerminalAgent VerifiersAgent"
+        "Archive CommandResult Terminal TerminalAgent VerifiersAgent "
+        "AgentOptions ConfigOptions PolicyOptions"
     ),
     "quiesce.controller": (
         "Barrier CAPTURE CaptureSink Controller DataPlane DataPlanePart Found ListLoader Loaded "
