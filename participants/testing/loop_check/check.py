@@ -455,7 +455,8 @@ class LoopCheck:
         if wire.RAN_AGAIN in reply.resumptions:
             assert second.agent.restored is not None
             return self._judge_rerun(turn, second.agent.restored, reply)
-        restored = RunTrace(reply, second.trace, effects + second.effects)
+        later = _without_interrupted_steps(second.effects, effects, second.agent.restored)
+        restored = RunTrace(reply, second.trace, effects + later)
         if saved[second.agent.name].finished:
             restored.trace[:] = trace
         problem = _replay_mismatch(trace, restored) or self._describe_difference(baseline, restored)
@@ -503,6 +504,25 @@ class LoopCheck:
 def _calls_in(trace: Trace) -> list[TracedCall]:
     """Return the calls among a run's traced events, in order."""
     return [event for event in trace if isinstance(event, TracedCall)]
+
+
+def _without_interrupted_steps(
+    later: Sequence[TracedCall], earlier: Sequence[TracedCall], saved: Record | None
+) -> list[TracedCall]:
+    """Return the effects after a restore, without the steps that were running at the save.
+
+    A save does not wait for a step, so such a step rightly runs again.
+    """
+    interrupted = [effect for effect in earlier if effect.what.startswith(f"{STEP} ")]
+    for entry in saved.entries if saved else ():
+        step = TracedCall(f"{entry.server} {entry.route}", entry.digest)
+        if entry.outcome is not None and step in interrupted:
+            interrupted.remove(step)
+    effects = list(later)
+    for step in interrupted:
+        if step in effects:
+            effects.remove(step)
+    return effects
 
 
 def _replay_mismatch(trace: Trace, restored: RunTrace) -> str:
