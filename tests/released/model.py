@@ -12,6 +12,7 @@ from starlette.responses import JSONResponse, StreamingResponse
 from starlette.routing import Route
 
 from quiesce.demo.scripted import answer, completion, generation_after
+from quiesce.participants.gym.servers.policy.tokens.proof import QUESTION
 
 PARTIAL_TOKENS = 16
 
@@ -66,6 +67,8 @@ class Model:
 
     async def _admit(self, request, call) -> bool:
         """Wait until the call may be answered. Return False if its client has gone."""
+        if call[0] == QUESTION[0]["content"]:  # Token mode's proof belongs to no rollout.
+            return True
         self.held.append(call)
         try:
             while len(call) // 2 > self.max_turns and len(self.answered) >= self.free_calls:
