@@ -62,7 +62,7 @@ ROWS = (
               f"{LOST}::test_a_loop_that_diverges_has_its_session_rewound"),
     Safeguard(f"{SERVERS}/resource/sessions.py", ' or chain not in ("", self.chain)', "",
               "L5: the same revision of another history is not the same session",
-              f"{HISTORIES}::test_a_journal_does_not_continue_with_the_session_of_another_history[2]"),
+              "tests/unit/participants/gym/servers/resource/test_server.py::test_a_request_that_expects_another_history_at_the_same_revision_is_refused"),
     Safeguard(f"{SERVERS}/agent/rebuilding.py", "raise SessionDiverged(entry)", "pass",
               "L5: the loop receives a response that differs from the recorded one",
               f"{LOST}::test_a_different_tool_response_rewinds_the_rollout_to_that_call"),

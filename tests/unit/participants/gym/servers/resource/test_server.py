@@ -10,7 +10,7 @@ import httpx
 import pytest
 from starlette.responses import Response
 
-from quiesce.participants.gym.protocol import ends, wire
+from quiesce.participants.gym.protocol import ends, recovery, wire
 from quiesce.participants.gym.servers.resource.server import ResourceServer
 from quiesce.participants.gym.servers.resource.sessions import MAX_ANSWERS
 from quiesce.storage.format.names import snapshot_name
@@ -52,6 +52,8 @@ class Tools:
         }
         if expect is not None:
             headers[wire.EXPECT_REVISION] = str(expect)
+        if "chain" in marks:
+            headers[recovery.EXPECT_CHAIN] = marks["chain"]
         return await self.client.post(path, json={"n": n}, headers=headers)
 
     async def control(self, operation: str, message: Any) -> wire.Report:
@@ -164,6 +166,15 @@ def test_a_request_that_expects_another_revision_is_refused(tmp_path):
         assert (await tools.call("r2", 1)).headers[wire.REVISION] == "2"
         assert (await tools.call("r3")).status_code == 200  # This expects no particular revision.
         assert tools.counter.counts == {"p7_g2": 3}
+
+    run(tmp_path, main)
+
+
+def test_a_request_that_expects_another_history_at_the_same_revision_is_refused(tmp_path):
+    async def main(tools):
+        chain = (await tools.call("r1", 0)).headers[recovery.CHAIN]
+        assert code(await tools.call("r2", 1, chain="other")) == (409, wire.REVISION_MISMATCH)
+        assert (await tools.call("r2", 1, chain=chain)).json() == {"count": 2}
 
     run(tmp_path, main)
 
