@@ -1,31 +1,24 @@
-"""Reads tasks in Harbor's format, and runs their verifiers. Harbor itself is not needed."""
+"""Reads tasks in Harbor's format. Harbor itself is not needed."""
 
 from __future__ import annotations
 
 import hashlib
-import json
-import math
 import os
 import re
 import tomllib
-from collections.abc import Iterator, Mapping
-from contextlib import AbstractAsyncContextManager
+from collections import defaultdict
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Annotated, Any, Literal
 
 import msgspec
 from msgspec import Meta, Struct, field
 
-from quiesce.fsm.ports.daemons import to_daemon
 from quiesce.fsm.ports.logs import logger
-from quiesce.participants.sandbox.port import ExecRequest
-from quiesce.participants.terminal import commands
-from quiesce.participants.terminal.commands import ROOT, CopyFailed, Exec
 
 log = logger("quiesce.sandbox")
 
 FOLDER_FIELD = "harbor_task"  # the field of a task that has the path of its folder
-OUTPUT_CHARS = 4000
 _CANARY = re.compile(r"\A([ \t]*(<!--.*canary.*-->|#.*canary.*)[ \t]*\n)*([ \t]*\n)*", re.I)
 _VARIABLE = re.compile(r"\$\{([^}:]+)(?::-(.*))?\}")
 # An ENTRYPOINT that is not empty, with no other one and no stage after it. One that the last stage
@@ -36,11 +29,6 @@ _FINAL_ENTRYPOINT = re.compile(
 _SYSTEM_PATH = re.compile(
     r"(/usr(/local)?)?/(s?bin|lib(32|64|exec)?|share|etc|dev(?!/shm/)|proc|sys)(/|$)"
 )
-_INSTALL_TESTS = (
-    f"{commands.UNPACK_FOLDER} && chmod +x /tests/test.sh && mkdir -p /logs/verifier && "
-    "chmod 777 /logs/verifier && rm -f /logs/verifier/reward.json /logs/verifier/reward.txt"
-)
-_READ_REWARD = 'cat "$1/reward.json" 2>/dev/null || cat "$1/reward.txt"'
 
 Positive = Annotated[float, Meta(gt=0)]
 
@@ -96,23 +84,94 @@ class HarborConfig(Struct):
     steps: Any = None
 
 
-def tasks(folder: str | os.PathLike[str]) -> list[dict[str, Any]]:
+class RefusedTask(Struct, frozen=True):
+    """A task that is invalid or needs an unsupported feature. `reason` has complete sentences."""
+
+    name: str
+    folder: Path
+    reason: str
+
+
+def tasks(
+    folder: str | os.PathLike[str], *, skip_unsupported: bool = False
+) -> list[dict[str, Any]]:
     """Return the Harbor tasks in and below a folder, sorted by path, for a `Job`.
 
     Each is a dict with `name`, `instruction`, `timeout_s`, `user`, the `digest` of its files, and
     the path of its folder in `harbor_task`.
 
+    Args:
+        folder: A task's folder, or a folder with tasks at any depth.
+        skip_unsupported: Whether to leave out the tasks that are invalid or need an unsupported
+            feature. A warning counts and names them.
+
     Raises:
-        ValueError: There is no task, or one is invalid or needs an unsupported feature.
+        ValueError: No task can be played, or some cannot and `skip_unsupported` is false. The
+            message names all of them, with their reasons.
+    """
+    found = read_tasks(folder)
+    playable = playable_tasks(found, None if skip_unsupported else "skip_unsupported=True")
+    warn_about(found)
+    return playable
+
+
+def read_tasks(folder: str | os.PathLike[str]) -> list[dict[str, Any] | RefusedTask]:
+    """Return each task in and below a folder, or why it is refused, sorted by path.
+
+    Raises ValueError if there is no task.
     """
     root = Path(folder).expanduser().resolve()
-    found = [_task(path, root) for path in _task_folders(root)] if root.is_dir() else []
+    found: list[dict[str, Any] | RefusedTask] = []
+    for path in _task_folders(root) if root.is_dir() else ():
+        name = path.name if path == root else path.relative_to(root).as_posix()
+        try:
+            found.append(_task(path, name))
+        except (ValueError, OSError) as error:
+            # Without the folder's path, tasks with the same problem have the same reason.
+            found.append(RefusedTask(name, path, str(error).replace(f"{path}/", "")))
     if not found:
         raise ValueError(
             f"{folder} has no Harbor tasks. Each is a folder with task.toml, instruction.md and "
             "tests/test.sh."
         )
     return found
+
+
+def playable_tasks(
+    found: Sequence[dict[str, Any] | RefusedTask], skip_option: str | None
+) -> list[dict[str, Any]]:
+    """Return the tasks that are not refused.
+
+    Args:
+        skip_option: The option that would skip the others, or None if the user has given it.
+
+    Raises:
+        ValueError: All tasks are refused, or some are and must not be skipped.
+    """
+    playable = [task for task in found if isinstance(task, dict)]
+    refused = [(task.name, task.reason) for task in found if isinstance(task, RefusedTask)]
+    if not playable:
+        raise ValueError(f"No task can be played.\n{_by_reason(refused)}")
+    if refused and skip_option:
+        raise ValueError(
+            f"{len(refused):,} of {len(found):,} tasks cannot be played.\n{_by_reason(refused)}\n"
+            f"Pass {skip_option} to play the others."
+        )
+    return playable
+
+
+def warn_about(found: Sequence[dict[str, Any] | RefusedTask]) -> None:
+    """Log the tasks that are skipped."""
+    if refused := [(task.name, task.reason) for task in found if isinstance(task, RefusedTask)]:
+        log.warning("Skipping %d of %d tasks.\n%s", len(refused), len(found), _by_reason(refused))
+
+
+def _by_reason(reasons: Iterable[tuple[str, str]]) -> str:
+    """Format pairs of a task's name and a reason, so that each reason appears once."""
+    names = defaultdict[str, list[str]](list)
+    for name, reason in reasons:
+        names[reason].append(name)
+    return "\n".join(f"  {', '.join(group)}\n    {reason}" for reason, group in names.items())
 
 
 def _task_folders(folder: Path) -> Iterator[Path]:
@@ -125,7 +184,7 @@ def _task_folders(folder: Path) -> Iterator[Path]:
             yield from _task_folders(path)
 
 
-def _task(folder: Path, root: Path) -> dict[str, Any]:
+def _task(folder: Path, name: str) -> dict[str, Any]:
     config = config_of({FOLDER_FIELD: folder})
     environment, verifier = config.environment, config.verifier
     networks = {environment.network, config.agent.network_mode, verifier.network_mode} - {None}
@@ -140,7 +199,7 @@ def _task(folder: Path, root: Path) -> dict[str, Any]:
         "a separate verifier": verifier.environment or verifier.environment_mode == "separate",
     }
     if needs := [feature for feature, is_needed in unsupported.items() if is_needed]:
-        raise _unsupported(folder, needs[0])
+        raise _unsupported(" and ".join(needs))
     check_environment(folder / "environment", environment.docker_image)
     _text(tests := folder / "tests" / "test.sh", errors="replace")
     if tests.read_bytes().partition(b"\n")[0].endswith(b"\r"):
@@ -149,7 +208,7 @@ def _task(folder: Path, root: Path) -> dict[str, Any]:
         raise ValueError(f"{folder / 'instruction.md'} is empty. Write the task in it.")
     resolved(environment.env | verifier.env)
     return {
-        "name": folder.name if folder == root else folder.relative_to(root).as_posix(),
+        "name": name,
         "instruction": instruction,
         "timeout_s": config.agent.timeout_sec,
         "user": config.agent.user_name,
@@ -165,10 +224,10 @@ def check_environment(folder: Path, image: str | None) -> None:
     """
     dockerfile = folder / "Dockerfile"
     if (folder / "docker-compose.yaml").exists():
-        raise _unsupported(folder.parent, "Docker Compose")
+        raise _unsupported("Docker Compose")
     if dockerfile.exists():
         if _FINAL_ENTRYPOINT.search(_text(dockerfile, errors="replace")):
-            raise _unsupported(folder.parent, "an ENTRYPOINT")
+            raise _unsupported("an ENTRYPOINT")
     elif not image:
         raise ValueError(f"{dockerfile} is missing. Add it, or set docker_image in task.toml.")
     if not (image and dockerfile.exists()):  # otherwise the folder is not used
@@ -199,8 +258,8 @@ def _check_links(folder: Path) -> None:
             )
 
 
-def _unsupported(folder: Path, feature: str) -> ValueError:
-    return ValueError(f"{folder} needs {feature}, which quiesce does not support. Leave it out.")
+def _unsupported(feature: str) -> ValueError:
+    return ValueError(f"The task needs {feature}, which quiesce does not support.")
 
 
 def _text(path: Path, errors: str = "strict") -> str:
@@ -250,52 +309,3 @@ def resolved(env: Mapping[str, str]) -> dict[str, str]:
                 )
             values[name] = value
     return values
-
-
-async def verify(
-    place: AbstractAsyncContextManager[Exec], task: Mapping[str, Any]
-) -> dict[str, Any]:
-    """Run a task's tests in the sandbox that `place` yields, and return the rollout's result.
-
-    If they give no reward, it is 0, because the agent may have broken them. Playing the rollout
-    again would let it escape a bad reward.
-    """
-    config, output = config_of(task).verifier, ""
-    tests = await to_daemon(commands.packed, Path(task[FOLDER_FIELD], "tests"))
-    request = ExecRequest(
-        commands.bash("/tests/test.sh 2>&1"), env=resolved(config.env), user=config.user_name,
-        timeout_s=config.timeout_sec or 600.0,
-    )  # fmt: skip
-    try:
-        async with place as run:
-            await commands.copy(run, _INSTALL_TESTS, "/tests", tests, user=ROOT)
-            ended = await run(request)
-            output = ended.stdout.decode(errors="replace")[-OUTPUT_CHARS:]
-            if ended.timed_out:
-                raise _NoReward(f"The tests took more than {request.timeout_s:g} s.")
-            result = _rewards(await commands.copy(run, _READ_REWARD, "/logs/verifier", user=ROOT))
-    except (CopyFailed, _NoReward) as error:
-        log.warning("The verifier of %s gave no reward, so it is 0. %s", task[FOLDER_FIELD], error)
-        result = {"reward": 0.0, "verifier_error": str(error)}
-    return {**result, "verifier_output": output}
-
-
-class _NoReward(Exception):
-    """A verifier ran, but gave no valid reward."""
-
-
-def _rewards(text: bytes) -> dict[str, Any]:
-    """Parse a reward file. Of several values, only one named "reward" is the rollout's reward."""
-    try:
-        named = json.loads(text) if text.lstrip().startswith(b"{") else {"reward": text}
-        values = {name: float(value) for name, value in named.items()}
-    except (ValueError, TypeError, OverflowError):
-        values = {}
-    if not values or not all(map(math.isfinite, values.values())):
-        raise _NoReward(
-            f"The reward file contains {text[:80]!r}, which is not a finite number or a JSON "
-            "object of such numbers."
-        )
-    if len(values) == 1:
-        return {"reward": next(iter(values.values()))}
-    return {"rewards": values} | ({"reward": values["reward"]} if "reward" in values else {})

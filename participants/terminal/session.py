@@ -42,7 +42,7 @@ from quiesce.participants.terminal.commands import (
     execute,
     grading,
 )
-from quiesce.participants.terminal.harbor_tasks import verify
+from quiesce.participants.terminal.harbor_verifier import verify
 from quiesce.participants.terminal.saved import (
     Chunks,
     CommandLog,

@@ -67,6 +67,7 @@ class BatchSummary:
         self.tasks = self.failed = self.turns = self.prompt_tokens = self.generated_tokens = 0
         self.ran_again = 0
         self.repeated_effects = 0
+        self.skipped: Mapping[str, str] = {}  # why each task that is not played was left out
         self.first_failure: RolloutResult | None = None
         self._scored_tasks, self._mean, self._squares = 0, 0.0, 0.0
         powers = (2**power for power in range(samples.bit_length()))
@@ -122,6 +123,7 @@ class BatchSummary:
             "tasks": self.tasks,
             "rollouts": self.tasks * self.samples,
             "failed": self.failed,
+            "skipped": len(self.skipped),
             "ran_again": self.ran_again,
             "repeated_effects": self.repeated_effects,
             "mean_reward": self.mean_reward,
@@ -132,6 +134,7 @@ class BatchSummary:
             "prompt_tokens": self.prompt_tokens,
             "generated_tokens": self.generated_tokens,
             "costs": dict(costs),
+            "skipped_tasks": dict(self.skipped),
         }
 
     def write(self, folder: Path, costs: Mapping[str, float]) -> None:
@@ -144,6 +147,11 @@ class BatchSummary:
         """Yield the lines of the summary that is printed at the end of a run."""
         rollouts = self.tasks * self.samples
         yield f"tasks        {self.tasks:,} ({rollouts:,} rollouts, {self.failed:,} failed)"
+        if self.skipped:
+            yield (
+                f"skipped      {len(self.skipped):,} more tasks, which the score leaves out; "
+                f"{SUMMARY_FILE} has the reasons"
+            )
         if self.mean_reward is not None:
             error = self.standard_error
             spread = "" if error is None else f" +- {error:.2g} (standard error)"

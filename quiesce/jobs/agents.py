@@ -46,7 +46,8 @@ from quiesce.participants.terminal.commands import (
     has_lost_tools,
     script,
 )
-from quiesce.participants.terminal.harbor_tasks import FOLDER_FIELD, verify
+from quiesce.participants.terminal.harbor_tasks import FOLDER_FIELD
+from quiesce.participants.terminal.harbor_verifier import verify
 from quiesce.participants.terminal.images import SandboxKind
 from quiesce.participants.terminal.session import TerminalCall
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import argparse
 import gzip
 import re
+import threading
 import zlib
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import ExitStack
@@ -65,6 +66,8 @@ class TaskFile:
         quotes: Whether double quotes enclose the cells of a table. If not, they are plain text.
         decimal: The decimal mark, "." or ",", of text that is converted to a number.
         tasks_key: The key of the top-level JSON object under which the tasks are listed.
+        skip_unsupported: Whether to leave out the Harbor tasks that cannot be played.
+        skipped: Why each of those was left out, by its name. The first iteration fills it.
 
     Raises:
         TaskFileError: An option is invalid or, while iterating, the file is missing, empty,
@@ -81,6 +84,9 @@ class TaskFile:
     quotes: bool = field(default=True, kw_only=True)
     decimal: str | None = field(default=None, kw_only=True)
     tasks_key: str | None = field(default=None, kw_only=True)
+    skip_unsupported: bool = field(default=False, kw_only=True)
+    skipped: dict[str, str] = field(factory=dict, init=False, eq=False)
+    _first_read: threading.Lock = field(factory=threading.Lock, init=False, eq=False, repr=False)
 
     def __attrs_post_init__(self) -> None:
         if problem := self._invalid_option():
@@ -167,12 +173,19 @@ class TaskFile:
         return reject_mixed_encodings(tasks, text.encoding)
 
     def _read_harbor_tasks(self) -> Iterator[Task]:
-        from quiesce.participants.terminal.harbor_tasks import tasks  # slow to import
+        from quiesce.participants.terminal import harbor_tasks  # slow to import
 
+        skip_option = None if self.skip_unsupported else "--skip-unsupported"
         try:
-            return (Task(f"task {task['name']}", task) for task in tasks(self.path))
+            found = harbor_tasks.read_tasks(self.path)
+            playable = harbor_tasks.playable_tasks(found, skip_option)
         except ValueError as error:
             raise TaskFileError(str(error)) from None
+        if self._first_read.acquire(blocking=False):  # It is never released.
+            harbor_tasks.warn_about(found)
+            refused = (task for task in found if isinstance(task, harbor_tasks.RefusedTask))
+            self.skipped.update({task.name: task.reason for task in refused})
+        return (Task(f"task {task['name']}", task) for task in playable)
 
     def _read_parquet(self) -> Iterator[Task]:
         if self.format not in (None, "parquet"):
@@ -256,6 +269,12 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
         action="store_false",
         help="treat double quotes in a table as ordinary text",
     )
+    group.add_argument(
+        "--skip-unsupported",
+        dest="task_file_skip_unsupported",
+        action="store_true",
+        help="leave out the Harbor tasks that cannot be played, and count them in the summary",
+    )
 
 
 def from_arguments(path: str | Path, namespace: argparse.Namespace) -> TaskFile:
@@ -275,6 +294,7 @@ def from_arguments(path: str | Path, namespace: argparse.Namespace) -> TaskFile:
         quotes=namespace.task_file_quotes,
         decimal=namespace.task_file_decimal,
         tasks_key=namespace.task_file_tasks_key,
+        skip_unsupported=namespace.task_file_skip_unsupported,
     )
 
 

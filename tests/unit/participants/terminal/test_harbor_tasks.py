@@ -8,12 +8,15 @@ from unittest import mock
 import pytest
 
 from quiesce import CommandAgent, TerminalAgent, harbor
+from quiesce.batch.results_file import BatchSummary
+from quiesce.batch.task_files import TaskFile, TaskFileError
 from quiesce.jobs.sandboxes import is_folder
 from quiesce.participants.sandbox import engines
 from quiesce.participants.sandbox.failures import UnusableImage
 from quiesce.participants.terminal import images
 from quiesce.participants.terminal.commands import grading
-from quiesce.participants.terminal.harbor_tasks import config_of, verify
+from quiesce.participants.terminal.harbor_tasks import config_of, read_tasks
+from quiesce.participants.terminal.harbor_verifier import verify
 from quiesce.sandbox import ExecResult, Launch, SandboxError
 
 FILES = {
@@ -72,6 +75,45 @@ def test_a_task_that_would_get_a_wrong_reward_is_refused(tmp_path, name, data, p
     write(tmp_path, {name: data})
     with pytest.raises(ValueError, match=problem):
         harbor.tasks(tmp_path)
+
+
+@pytest.fixture
+def mixed(tmp_path):
+    write(tmp_path / "good")
+    write(tmp_path / "gpu1", {"task.toml": b"environment.gpus = 1"})
+    write(tmp_path / "gpu2", {"task.toml": b"environment.gpus = 2"})
+    write(tmp_path / "mute", {"instruction.md": b""})
+    return tmp_path
+
+
+def test_all_refused_tasks_are_named_at_once_with_their_reasons(mixed):
+    good, *refused = read_tasks(mixed)
+    assert good["name"] == "good"
+    assert [task.folder for task in refused] == [mixed / "gpu1", mixed / "gpu2", mixed / "mute"]
+    listing = r"(?s)3 of 4.*gpu1, gpu2\n.*GPU.*mute\n +instruction.md is empty.*"
+    with pytest.raises(ValueError, match=f"{listing}skip_unsupported=True"):
+        harbor.tasks(mixed)
+    with pytest.raises(TaskFileError, match=f"{listing}--skip-unsupported"):
+        list(TaskFile(mixed))
+
+
+def test_refused_tasks_can_be_skipped_unless_none_would_be_left(mixed, caplog):
+    assert [task["name"] for task in harbor.tasks(mixed, skip_unsupported=True)] == ["good"]
+    assert "3 of 4" in caplog.text
+    with pytest.raises(ValueError, match="GPU"):
+        harbor.tasks(mixed / "gpu1", skip_unsupported=True)
+
+
+def test_a_run_names_its_skipped_tasks_once_and_counts_them(mixed, caplog):
+    file = TaskFile(mixed, skip_unsupported=True)
+    assert [task.fields["name"] for task in (*file, *file)] == ["good", "good"]
+    assert caplog.text.count("gpu1") == 1
+    summary = BatchSummary(1)
+    summary.skipped = file.skipped
+    costs = {"turns_redone": 0, "start_overs": 0}
+    assert summary.facts(costs)["skipped"] == 3
+    assert list(summary.facts(costs)["skipped_tasks"]) == ["gpu1", "gpu2", "mute"]
+    assert any(line.split()[:2] == ["skipped", "3"] for line in summary.lines(costs))
 
 
 @pytest.mark.parametrize("end", [b"ENTRYPOINT []", b'ENTRYPOINT [""]', b"entrypoint []", b"FROM b"])
