@@ -9,18 +9,14 @@ import asyncio
 import contextlib
 import hashlib
 import json
-import sys
 import threading
-import time
 from collections.abc import Iterator
 from pathlib import Path
-
-from tqdm import tqdm
-from tqdm.contrib.logging import logging_redirect_tqdm
 
 from quiesce._engine.engine import Engine
 from quiesce.batch import results_file
 from quiesce.batch.collector import ResultCollector
+from quiesce.batch.progress import show_progress
 from quiesce.batch.results_file import BatchSummary, ResultsFile
 from quiesce.batch.settings import BatchSettings
 from quiesce.batch.task_files import TaskFile
@@ -39,7 +35,6 @@ log = logger("quiesce.run")
 
 
 DIGEST_FILE = "tasks.digest"
-REFRESH_S, LOG_EVERY_S = 0.2, 30.0
 
 SCAN_FIRST_S = 2.0  # a small file is checked completely before anything starts
 LONG_READ_BYTES = 20 * 10**6  # reading this many bytes of results delays a restart by seconds
@@ -98,42 +93,6 @@ class TaskScan:
             )
         elif last_count and count > last_count:
             self._note = f"{count - last_count:,} tasks were appended to {self._tasks.path}."
-
-
-async def _show_progress(summary: BatchSummary, scan: TaskScan) -> None:
-    """Show a bar on a terminal, and otherwise a line now and then, until cancelled."""
-    with _open_progress_bar(summary.tasks, scan.total) as bar:
-        logged_s = time.monotonic()
-        try:
-            while True:
-                _update_progress_bar(bar, summary, scan)
-                if not sys.stderr.isatty() and time.monotonic() - logged_s >= LOG_EVERY_S:
-                    logged_s = time.monotonic()
-                    print(bar, file=sys.stderr, flush=True)
-                await asyncio.sleep(REFRESH_S)
-        finally:
-            _update_progress_bar(bar, summary, scan)
-
-
-@contextlib.contextmanager
-def _open_progress_bar(done: int, total: int | None) -> Iterator[tqdm]:
-    """Yield a progress bar over tasks, which is drawn only if stderr is a terminal."""
-    with contextlib.ExitStack() as stack:
-        # Tasks finish in bursts, so the rate is the mean since the start.
-        options = {"initial": done, "total": total, "unit": "task", "smoothing": 0}
-        if sys.stderr.isatty():
-            stack.enter_context(logging_redirect_tqdm())
-            yield stack.enter_context(tqdm(**options, dynamic_ncols=True))
-        else:
-            nowhere = stack.enter_context(open("/dev/null", "w"))
-            yield stack.enter_context(tqdm(**options, file=nowhere, ncols=0))
-
-
-def _update_progress_bar(bar: tqdm, summary: BatchSummary, scan: TaskScan) -> None:
-    bar.n, bar.total = summary.tasks, scan.total
-    reward = [] if summary.mean_reward is None else [f"reward {summary.mean_reward:.3g}"]
-    failed = [f"{summary.failed} failed"] if summary.failed else []
-    bar.set_postfix_str(", ".join(reward + failed))
 
 
 class BatchRun:
@@ -243,7 +202,7 @@ class BatchRun:
 
         async with self._runtime.running(engine, default_notices()), asyncio.TaskGroup() as group:
             scanned = group.create_task(finish_scan())
-            progress = group.create_task(_show_progress(self.summary, scan))
+            progress = group.create_task(show_progress(self.summary, lambda: scan.total))
             await collector.collect(results, self._concurrency)
             await scanned
             progress.cancel()

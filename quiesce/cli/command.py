@@ -225,7 +225,8 @@ class Parser(argparse.ArgumentParser):
 
     def options(self) -> list[str]:
         """Return the long options, without their dashes."""
-        return re.findall(r"--([\w-]+)", self.format_usage())
+        names = (action.option_strings for action in self._actions)
+        return [first[2:] for first, *_ in filter(None, names) if first.startswith("--")]
 
 
 def parsers(commands: Sequence[Command]) -> tuple[Parser, Mapping[str, Parser]]:

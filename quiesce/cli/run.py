@@ -20,16 +20,8 @@ from attrs import evolve, fields_dict
 from quiesce._query.locations import INTERRUPTED, OK, USAGE, Failed, path_of
 from quiesce.batch import task_files
 from quiesce.batch.task_files import TaskFile, TaskFileError
-from quiesce.cli.command import (
-    Command,
-    age_s,
-    at_least,
-    duration_s,
-    print_lines,
-    print_problem,
-    print_result,
-    size_bytes,
-)
+from quiesce.cli.command import Command, print_lines, print_problem, print_result
+from quiesce.cli.run_options import add_fork_arguments, add_run_arguments
 from quiesce.fsm.ports.importing import missing_extra
 from quiesce.fsm.ports.logs import logger
 from quiesce.fsm.ports.outcome import QuiesceError, SnapshotRejected
@@ -45,143 +37,6 @@ SOME_FAILED = 3  # exit status
 REPEATS_EFFECTS = 4  # exit status of a drill
 DRILL_TASKS = 4
 DRILL_CALL = 4  # the model call at which a drill kills a rollout
-
-
-def _parse_name_value(text: str) -> tuple[str, str]:
-    name, equals, value = text.partition("=")
-    if not (name and equals):
-        raise argparse.ArgumentTypeError("write it as NAME=VALUE")
-    return name, value
-
-
-def _parse_name_number(text: str) -> tuple[str, float]:
-    name, _, value = text.partition("=")
-    try:
-        return name, float(value)
-    except ValueError:
-        raise argparse.ArgumentTypeError("write it as NAME=NUMBER, such as top_p=0.95") from None
-
-
-def _add_agent_arguments(parser: argparse.ArgumentParser) -> None:
-    add = parser.add_argument
-    add("--agent", metavar="MODULE:FUNCTION", help="a function of a task, async or blocking")
-    add(
-        "--model", dest="models", action="append", metavar="URL",
-        help="the base URL of the model server; repeat it for several",
-    )  # fmt: skip
-    add(
-        "--trained-model",
-        dest="trained_models",
-        action="append",
-        metavar="NAME",
-        help="the policy's name, if its server also has a judge or a user; repeat it for several",
-    )
-    add(
-        "--sampling",
-        action="append",
-        type=_parse_name_number,
-        metavar="NAME=NUMBER",
-        help="replace a parameter in the policy's calls, such as temperature=0; repeat it for more",
-    )
-    add("--api-key-env", metavar="NAME", help="the variable with its key (default: OPENAI_API_KEY)")
-    add(
-        "--replay-effects",
-        action="store_true",
-        help="after a crash, repeat the ids and times of an agent that runs commands or adds files",
-    )
-    add(
-        "--no-call-retries",
-        action="store_true",
-        help="give the agent the errors of models, judges and tools, instead of waiting",
-    )
-    add(
-        "--keep-openai-key",
-        action="store_true",
-        help="do not put that key into OPENAI_API_KEY for the processes that the agent starts",
-    )
-    add(
-        "--tool", dest="tools", action="append", type=_parse_name_value, metavar="NAME=APP",
-        help="a name or URL that the agent calls, and MODULE:APP or a running server's URL",
-    )  # fmt: skip
-    add(
-        "--tool-mode", dest="tool_modes", action="append", type=_parse_name_value,
-        metavar="NAME=MODE",
-        help="how a tool is saved: replay (the default for an app), stateless or restart_only",
-    )  # fmt: skip
-    add(
-        "--env",
-        action="append",
-        type=_parse_name_value,
-        metavar="NAME=VALUE",
-        help="a variable for a --command",
-    )
-    add(
-        "--forkable", action="append", metavar="NAME",
-        help="this tool finds its sessions by the header x-quiesce-rollout alone; "
-        "'sandbox' retains the states of the agent's sandbox",
-    )  # fmt: skip
-
-
-def _add_sandbox_arguments(parser: argparse.ArgumentParser) -> None:
-    add = parser.add_argument
-    add("--image", help="the folder that its workspace starts as, or a container image as NAME:TAG")
-    add(
-        "--sandbox", choices=("container", "gvisor"),
-        help="what runs a container image; gvisor restores processes too (default: container)",
-    )  # fmt: skip
-    add(
-        "--reexecute", action="store_true",
-        help="restore processes by running an --agent's commands again and comparing their output",
-    )  # fmt: skip
-    add(
-        "--clean-copy", action="append", metavar="FOLDER",
-        help="check or verify in a new sandbox that has only this folder of the agent's",
-    )  # fmt: skip
-
-
-def _add_run_arguments(parser: argparse.ArgumentParser) -> None:
-    add = parser.add_argument
-    add("tasks", help="a JSONL, JSON, CSV, TSV or Parquet file, or a folder of Harbor tasks")
-    add("--out", metavar="FOLDER", help="where results and snapshots go; required without --drill")
-    add(
-        "--drill",
-        action="store_true",
-        help="only kill and restore a few tasks, and report what a crash does to them",
-    )
-    _add_agent_arguments(parser)
-    add("--command", dest="command_line", metavar="LINE", help="a program as the agent")
-    _add_sandbox_arguments(parser)
-    add("--check", metavar="LINE", help="a shell command whose success is its reward")
-    add(
-        "--check-timeout", dest="check_timeout_s", type=duration_s, metavar="TIME",
-        help="a check that takes longer has failed (default: 10min)",
-    )  # fmt: skip
-    add("--read-only", action="append", metavar="PATH", help="a further path that it sees")
-    add("--max-turns", type=at_least(1), metavar="N", help="end it after so many model calls")
-    add(
-        "--samples", "-n", type=at_least(1), metavar="N", help="rollouts for each task (default: 1)"
-    )
-    add(
-        "--concurrency", type=at_least(1), metavar="N",
-        help="rollouts at once (default: 32, or 4 with a sandbox)",
-    )  # fmt: skip
-    add(
-        "--timeout", dest="timeout_s", type=duration_s, metavar="TIME",
-        help="a function that takes longer has failed; a program is ended and checked",
-    )  # fmt: skip
-    add("--workers", type=at_least(1), default=1, metavar="N", help="processes that run agents")
-    add("--ray", metavar="ADDRESS", help="run them on a Ray cluster: auto, or the head's HOST:PORT")
-    add(
-        "--pass-reward", type=float, default=1.0, metavar="R",
-        help="the least reward that passes, for pass@k (default: 1)",
-    )  # fmt: skip
-    add("--retry-failed", action="store_true", help="play the tasks with a failed rollout again")
-    add("--keep-going", action="store_true", help="do not stop when every task fails alike")
-    add("--token-ids", action="store_true", help="ask the model for token ids and logprobs too")
-    add("--archive-size", type=size_bytes, metavar="SIZE", help="limit the kept histories: 20GB")
-    add("--archive-age", type=age_s, metavar="AGE", help="delete histories older than this: 7d")
-    add("--archive-url", metavar="URL", help="move the histories to a bucket")
-    task_files.add_arguments(parser)
 
 
 def _settings(args: argparse.Namespace, earlier: BatchSettings) -> BatchSettings:
@@ -294,20 +149,6 @@ def _stamp(path: Path) -> tuple[int, ...]:
     return status.st_size, status.st_mtime_ns
 
 
-def _add_fork_arguments(parser: argparse.ArgumentParser) -> None:
-    add = parser.add_argument
-    add("run", help="the folder of a run or a job")
-    add("id", help="the rollout to fork, such as p12_g0")
-    add("--turn", type=at_least(0), metavar="N", help="turns that the forks share (default: all)")
-    add("-n", dest="forks", type=at_least(1, 10_000), metavar="K", help="how many (default: 1)")
-    add(
-        "--say", action="append", metavar="TEXT",
-        help="the model's next reply in one fork; repeat it for more forks",
-    )  # fmt: skip
-    add("--archive-url", metavar="URL", help="the bucket to which the histories were moved")
-    _add_agent_arguments(parser)
-
-
 def _fork(args: argparse.Namespace) -> int:
     """Run `quiesce fork`, and return its exit code."""
     with _explained("quiesce fork"):
@@ -400,9 +241,10 @@ def _first_in(error: BaseException) -> BaseException:
 
 
 RUN = Command(
-    "run", "play every task of a file; the same command continues after a crash",
-    _add_run_arguments, _run, json=False,
-)  # fmt: skip
-FORK = Command(
-    "fork", "play new rollouts from a turn of an earlier one", _add_fork_arguments, _fork
+    "run",
+    "play every task of a file; the same command continues after a crash",
+    add_run_arguments,
+    _run,
+    json=False,
 )
+FORK = Command("fork", "play new rollouts from a turn of an earlier one", add_fork_arguments, _fork)

@@ -1,0 +1,243 @@
+"""The options of `quiesce run` and `quiesce fork`, in the groups that `--help` shows."""
+
+from __future__ import annotations
+
+import argparse
+
+from quiesce.batch import task_files
+from quiesce.cli.command import age_s, at_least, duration_s, size_bytes
+
+
+def add_run_arguments(parser: argparse.ArgumentParser) -> None:
+    parser.usage = "%(prog)s TASKS --agent MODULE:FUNCTION --model URL --out FOLDER [OPTIONS]"
+    parser.add_argument(
+        "tasks",
+        metavar="TASKS",
+        help="a JSONL, JSON, CSV, TSV or Parquet file, or a folder of Harbor tasks",
+    )
+    _add_basics(parser)
+    _add_trials(parser)
+    _add_model(parser)
+    _add_scores(parser)
+    _add_limits(parser)
+    _add_tools(parser)
+    _add_sandbox(parser)
+    _add_program(parser)
+    task_files.add_arguments(parser)
+    _add_archive(parser)
+
+
+def add_fork_arguments(parser: argparse.ArgumentParser) -> None:
+    add = parser.add_argument
+    add("run", help="the folder of a run or a job")
+    add("id", help="the rollout to fork, such as p12_g0")
+    add("--turn", type=at_least(0), metavar="N", help="turns that the forks share (default: all)")
+    add("-n", dest="forks", type=at_least(1, 10_000), metavar="K", help="how many (default: 1)")
+    add(
+        "--say",
+        action="append",
+        metavar="TEXT",
+        help="the model's next reply in one fork; repeat it for more forks",
+    )
+    add("--archive-url", metavar="URL", help="the bucket to which the histories were moved")
+    group = parser.add_argument_group("what to play (default: as in the run)")
+    _add_agent_and_url(group)
+    _add_env(group)
+    _add_model(parser)
+    _add_tools(parser)
+
+
+def _add_basics(parser: argparse.ArgumentParser) -> None:
+    group = parser.add_argument_group("what a run needs")
+    _add_agent_and_url(group)
+    group.add_argument(
+        "--out", metavar="FOLDER", help="where the results go; use it again to continue"
+    )
+
+
+def _add_agent_and_url(group: argparse._ArgumentGroup) -> None:
+    add = group.add_argument
+    add("--agent", metavar="MODULE:FUNCTION", help="a function of a task, async or blocking")
+    add(
+        "--model",
+        dest="models",
+        action="append",
+        metavar="URL",
+        help="the base URL of the model server; repeat it for several",
+    )
+
+
+def _add_trials(parser: argparse.ArgumentParser) -> None:
+    add = parser.add_argument_group("trying things out, without --out").add_argument
+    add(
+        "--drill",
+        action="store_true",
+        help="only kill and restore a few tasks, and report what a crash does to them",
+    )
+
+
+def _add_model(parser: argparse.ArgumentParser) -> None:
+    add = parser.add_argument_group("the model").add_argument
+    add(
+        "--sampling",
+        action="append",
+        type=_parse_name_number,
+        metavar="NAME=NUMBER",
+        help="replace a parameter in the agent's calls, such as temperature=0; repeat it for more",
+    )
+    add(
+        "--trained-model",
+        dest="trained_models",
+        action="append",
+        metavar="NAME",
+        help="the model under test, if its server also has a judge or a user; repeatable",
+    )
+    add("--api-key-env", metavar="NAME", help="the variable with its key (default: OPENAI_API_KEY)")
+    add(
+        "--keep-openai-key",
+        action="store_true",
+        help="do not put that key into OPENAI_API_KEY for the processes that the agent starts",
+    )
+    add(
+        "--no-call-retries",
+        action="store_true",
+        help="give the agent the errors of models, judges and tools, instead of waiting",
+    )
+
+
+def _add_scores(parser: argparse.ArgumentParser) -> None:
+    add = parser.add_argument_group("results and failures").add_argument
+    add(
+        "--samples", "-n", type=at_least(1), metavar="N", help="rollouts for each task (default: 1)"
+    )
+    add(
+        "--pass-reward",
+        type=float,
+        default=1.0,
+        metavar="R",
+        help="the least reward that passes, for pass@k (default: 1)",
+    )
+    add("--retry-failed", action="store_true", help="play the tasks with a failed rollout again")
+    add("--keep-going", action="store_true", help="do not stop when every task fails alike")
+    add("--token-ids", action="store_true", help="ask the model for token ids and logprobs too")
+
+
+def _add_limits(parser: argparse.ArgumentParser) -> None:
+    add = parser.add_argument_group("speed and time").add_argument
+    add(
+        "--concurrency",
+        type=at_least(1),
+        metavar="N",
+        help="rollouts at once (default: 32, or 4 with a sandbox)",
+    )
+    add(
+        "--timeout",
+        dest="timeout_s",
+        type=duration_s,
+        metavar="TIME",
+        help="a function that takes longer has failed; a program is ended and checked",
+    )
+    add("--workers", type=at_least(1), default=1, metavar="N", help="processes that run agents")
+    add("--ray", metavar="ADDRESS", help="run them on a Ray cluster: auto, or the head's HOST:PORT")
+
+
+def _add_tools(parser: argparse.ArgumentParser) -> None:
+    add = parser.add_argument_group("the agent's tools").add_argument
+    add(
+        "--tool",
+        dest="tools",
+        action="append",
+        type=_parse_name_value,
+        metavar="NAME=APP",
+        help="a name or URL that the agent calls, and MODULE:APP or a running server's URL",
+    )
+    add(
+        "--tool-mode",
+        dest="tool_modes",
+        action="append",
+        type=_parse_name_value,
+        metavar="NAME=MODE",
+        help="how a tool is saved: replay (the default for an app), stateless or restart_only",
+    )
+    add(
+        "--forkable",
+        action="append",
+        metavar="NAME",
+        help="this tool finds its sessions by the header x-quiesce-rollout alone; "
+        "'sandbox' retains the states of the agent's sandbox",
+    )
+    add(
+        "--replay-effects",
+        action="store_true",
+        help="after a crash, repeat the ids and times of an agent that runs commands or adds files",
+    )
+
+
+def _add_sandbox(parser: argparse.ArgumentParser) -> None:
+    add = parser.add_argument_group("a sandbox for each rollout").add_argument
+    add("--image", help="the folder that its workspace starts as, or a container image as NAME:TAG")
+    add(
+        "--sandbox",
+        choices=("container", "gvisor"),
+        help="what runs a container image; gvisor restores processes too (default: container)",
+    )
+    add(
+        "--reexecute",
+        action="store_true",
+        help="restore processes by running an --agent's commands again and comparing their output",
+    )
+    add(
+        "--clean-copy",
+        action="append",
+        metavar="FOLDER",
+        help="check or verify in a new sandbox that has only this folder of the agent's",
+    )
+
+
+def _add_program(parser: argparse.ArgumentParser) -> None:
+    group = parser.add_argument_group("a program in the sandbox, in place of --agent")
+    add = group.add_argument
+    add("--command", dest="command_line", metavar="LINE", help="a program as the agent")
+    add("--check", metavar="LINE", help="a shell command whose success is its reward")
+    add(
+        "--check-timeout",
+        dest="check_timeout_s",
+        type=duration_s,
+        metavar="TIME",
+        help="a check that takes longer has failed (default: 10min)",
+    )
+    _add_env(group)
+    add("--read-only", action="append", metavar="PATH", help="a further path that it sees")
+    add("--max-turns", type=at_least(1), metavar="N", help="end it after so many model calls")
+
+
+def _add_env(group: argparse._ArgumentGroup) -> None:
+    group.add_argument(
+        "--env",
+        action="append",
+        type=_parse_name_value,
+        metavar="NAME=VALUE",
+        help="a variable for a --command",
+    )
+
+
+def _add_archive(parser: argparse.ArgumentParser) -> None:
+    add = parser.add_argument_group("stored conversations").add_argument
+    add("--archive-size", type=size_bytes, metavar="SIZE", help="limit the kept histories: 20GB")
+    add("--archive-age", type=age_s, metavar="AGE", help="delete histories older than this: 7d")
+    add("--archive-url", metavar="URL", help="move the histories to a bucket")
+
+
+def _parse_name_value(text: str) -> tuple[str, str]:
+    name, equals, value = text.partition("=")
+    if not (name and equals):
+        raise argparse.ArgumentTypeError("write it as NAME=VALUE")
+    return name, value
+
+
+def _parse_name_number(text: str) -> tuple[str, float]:
+    name, _, value = text.partition("=")
+    try:
+        return name, float(value)
+    except ValueError:
+        raise argparse.ArgumentTypeError("write it as NAME=NUMBER, such as top_p=0.95") from None
