@@ -235,11 +235,15 @@ class RlController:
             if permit is None or prompt is None:
                 return None
             first = number * self.group_size
-            turn = range(first, first + self.group_size)
-            in_turn = [servers[index % len(servers)] for index in turn]
+            generations = self._generations(prompt)
+            in_turn = [servers[(first + index) % len(servers)] for index in generations]
             group = self._group_name(number, prompt)
-            self.ledger.reserve(permit, group, prompt, in_turn)
+            self.ledger.reserve(permit, group, prompt, in_turn, generations)
             return group
+
+    def _generations(self, prompt: int) -> Sequence[int]:  # noqa: ARG002
+        """Return the indexes in a prompt's group for which rollouts are to be played."""
+        return range(self.group_size)
 
     def _group_name(self, number: int, prompt: int) -> str:  # noqa: ARG002
         """Return a group's name, given its position in the draw order and its prompt."""

@@ -313,15 +313,23 @@ class RolloutLedger:
         self.totals = evolve(self.totals, trained_step=int(step))
 
     def reserve(
-        self, permit: MutationPermit, group: str, prompt: int, servers: Sequence[str]
+        self,
+        permit: MutationPermit,
+        group: str,
+        prompt: int,
+        servers: Sequence[str],
+        generations: Sequence[int] = (),
     ) -> None:
-        """Add a group for a drawn prompt, with one rollout for each item of `servers`."""
+        """Add a group for a drawn prompt, with one rollout for each item of `servers`.
+
+        `generations` has their indexes in the group, which by default count from 0.
+        """
         permit.check("draw")
         _require(
             group not in self._groups and bool(servers),
             f"Group {group} is already reserved, or has no servers.",
         )
-        for number, server in enumerate(servers):
+        for number, server in zip(generations or range(len(servers)), servers, strict=True):
             self._put(
                 LedgerEntry(
                     rollout_id=f"{group}_g{number}",

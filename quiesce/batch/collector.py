@@ -10,6 +10,7 @@ from typing import Any
 
 from attrs import evolve
 
+from quiesce.batch.provenance import models_of, sampling_of
 from quiesce.batch.results_file import MARKS, ResultsFile, RolloutResult
 from quiesce.batch.task_log import TaskLog
 from quiesce.fsm.ports.daemons import to_daemon
@@ -21,6 +22,7 @@ from quiesce.jobs.results import has_reward
 from quiesce.jobs.runtime import Runtime
 from quiesce.participants.controller import training_rows
 from quiesce.participants.controller.evidence import MIN_TASKS_ONCE_WORKING
+from quiesce.participants.controller.ledger import LedgerEntry
 from quiesce.participants.data_plane.plane import TRAIN, Row
 from quiesce.participants.gym.protocol.ends import LOST
 from quiesce.participants.gym.protocol.wire import (
@@ -48,14 +50,16 @@ class ResultCollector(JobController):
     until another rollout shows that the models' names are right.
     """
 
-    def __init__(self, runtime: Runtime, tasks: TaskLog, samples: int, *, keep_going: bool) -> None:
+    def __init__(
+        self, runtime: Runtime, tasks: TaskLog, samples: int, *, agent_digest: str, keep_going: bool
+    ) -> None:
         super().__init__(
             runtime.plane,
             runtime.barrier,
             runtime.gym,
             tasks,
             group_size=samples,
-            assemble=_result_row,
+            assemble=training_rows.takes_packed_rows(partial(result_row, agent_digest)),
             keep_rollouts=runtime.root / archive.FOLDER,
             policy=evolve(POLICIES["return"], stops=not keep_going, waits_for_start=False),
         )
@@ -132,7 +136,7 @@ class ResultCollector(JobController):
             TRAIN, [entry.row_key for entry in entries if entry.needs_row]
         )
         stale = {e.group: FALSE_START for e in entries if FALSE_START in rows.get(e.rollout_id, ())}
-        stale |= {e.group: ALREADY_FINISHED for e in entries if e.prompt in self._results.finished}
+        stale |= {e.group: ALREADY_FINISHED for e in entries if not self._is_needed(e)}
         for group, reason in stale.items():
             await super().drop(group, reason)
         # A task that is played again gets the same group name, so its old group must be gone.
@@ -140,6 +144,12 @@ class ResultCollector(JobController):
         while any(entry.is_closed for entry in self.ledger.entries()):
             await asyncio.sleep(CLEANUP_EVERY_S)
             await self.tend()
+
+    def _is_needed(self, entry: LedgerEntry) -> bool:
+        """Return whether a restored rollout's group has exactly the samples that its task lacks."""
+        samples = [member.generation for member in self.ledger.group(entry.group)]
+        is_finished = entry.prompt in self._results.finished
+        return not is_finished and samples == self._results.samples_to_play(entry.prompt)
 
     def _check_names(self, reply: RunReply) -> None:
         """Withhold a false start's task, and raise JobError if there are only false starts."""
@@ -159,6 +169,9 @@ class ResultCollector(JobController):
     def _group_name(self, number: int, prompt: int) -> str:  # noqa: ARG002
         """Name a task's group of rollouts after the task's index `prompt`, such as `p7`."""
         return f"p{prompt}"
+
+    def _generations(self, prompt: int) -> Sequence[int]:
+        return self._results.samples_to_play(prompt)
 
     async def _write_finished(self, groups: Sequence[str]) -> None:
         """Write these groups' results to disk, then release their rows from the data plane."""
@@ -182,7 +195,7 @@ class ResultCollector(JobController):
             [
                 RolloutResult(
                     id=entry.rollout_id, task_index=index, sample=entry.generation, task=task,
-                    status="failed" if row["error"] else "ok",
+                    status="failed" if row["error"] else "ok", model=row.get(_MODEL_NAMES, ""),
                     **{name: row[name] for name in _COLUMNS if name in row},
                 )
                 for entry, row in zip(members, rows, strict=True)
@@ -200,18 +213,21 @@ _COLUMNS = (
     "prompt_tokens",
     "generated_tokens",
     "result",
+    "sampling",
+    "agent_digest",
     *MARKS,
 )
+_MODEL_NAMES = "model_names"  # The row's own column "model" lists the model of each call.
 
 
 def _is_false_start(reply: RunReply) -> bool:
     return reply.error is None and not reply.turns and bool(reply.other_models)
 
 
-@training_rows.takes_packed_rows
-def _result_row(calls: Sequence[Row], reply: RunReply) -> dict[str, Any]:
+def result_row(agent_digest: str, calls: Sequence[Row], reply: RunReply) -> dict[str, Any]:
     """Build a rollout's row for the results file: reward, error, token counts and result."""
-    counts: Mapping[str, Any] = tokens(History.of_reply(reply))
+    history = History.of_reply(reply)
+    counts: Mapping[str, Any] = tokens(history)
     # Strict readers of JSON refuse NaN, so it becomes null.
     result = json.loads(json.dumps(untagged(reply.result)), parse_constant=lambda _: None)
     row = {
@@ -220,6 +236,9 @@ def _result_row(calls: Sequence[Row], reply: RunReply) -> dict[str, Any]:
         "generated_tokens": counts["generated"] or 0,
         "result": json.dumps(result),
         "model": json.dumps([call["model"] for call in calls]),
+        _MODEL_NAMES: models_of(calls, history),
+        "sampling": sampling_of(calls),
+        "agent_digest": agent_digest,
         "other_models": json.dumps(reply.other_models),
         **{mark: mark in reply.resumptions for mark in MARKS},
     }

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import contextlib
 import json
 import math
+from collections import Counter
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from itertools import chain
 from pathlib import Path
@@ -12,14 +14,32 @@ from typing import Any
 import msgspec
 
 from quiesce.batch.line_file import LineFile
+from quiesce.fsm.ports.logs import logger
 from quiesce.jobs.errors import JobError
+
+log = logger("quiesce.run")
 
 SUMMARY_FILE = "summary.json"
 
 RESULTS_FILE = "results.jsonl"
+RETRIED_FILE = "retried.jsonl"
 MARKS = ("ran_again", "repeated_effects", "regenerated")
+# The columns that say what was measured, with their keys in the summary and their printed labels.
+PROVENANCE = {
+    "model": ("models", "model"),
+    "sampling": ("sampling", "sampling"),
+    "agent_digest": ("agent_digests", "agent code"),
+}
 # The columns that earlier releases did not write, with their values for such lines.
-_NEWER_COLUMNS = {"end": "", "attempts": 1, **dict.fromkeys(MARKS, False)}
+_NEWER_COLUMNS = {
+    "end": "",
+    "attempts": 1,
+    **dict.fromkeys(MARKS, False),
+    **dict.fromkeys(PROVENANCE, ""),
+}
+MAX_VALUES = 20  # of each provenance column, in a summary
+SHOWN_VALUES = 4
+OTHERS = "others"
 MAX_TASKS = 1 << 32
 # Hugging Face `datasets` takes the type of each column from the first 10 MB of a file.
 MAX_UNSCORED_START_BYTES = 8 << 20
@@ -46,12 +66,18 @@ class RolloutResult(msgspec.Struct, kw_only=True):
     ran_again: bool = False
     repeated_effects: bool = False
     regenerated: bool = False
+    model: str = ""
+    sampling: str = ""
+    agent_digest: str = ""
     task: str
     result: str = "null"
 
     @property
     def failed(self) -> bool:
         return self.status != "ok"
+
+
+_DECODER = msgspec.json.Decoder(RolloutResult)
 
 
 class BatchSummary:
@@ -65,6 +91,8 @@ class BatchSummary:
     def __init__(self, samples: int, pass_reward: float = 1.0) -> None:
         self.samples, self._pass_reward = samples, pass_reward
         self.tasks = self.failed = self.turns = self.prompt_tokens = self.generated_tokens = 0
+        self.unscored = 0
+        self.provenance = {column: Counter[str]() for column in PROVENANCE}
         self.ran_again = 0
         self.repeated_effects = 0
         self.skipped: Mapping[str, str] = {}  # why each task that is not played was left out
@@ -85,6 +113,9 @@ class BatchSummary:
             if result.failed:
                 self.failed += 1
                 self.first_failure = self.first_failure or result
+            elif result.reward is None:
+                self.unscored += 1
+            self._count_provenance(result)
         rewards = [result.reward for result in results if result.reward is not None]
         if rewards:
             # The samples of a task are correlated, so the task is the unit (Welford's method).
@@ -99,6 +130,13 @@ class BatchSummary:
                 self._passes[k] += 1 - math.comb(self.samples - passed, k) / math.comb(
                     self.samples, k
                 )
+
+    def _count_provenance(self, result: RolloutResult) -> None:
+        for column, counts in self.provenance.items():
+            value = getattr(result, column)
+            if value or result.turns:  # A rollout that never called the model has measured none.
+                fits = value in counts or len(counts) < MAX_VALUES
+                counts[value if fits else OTHERS] += 1
 
     @property
     def mean_reward(self) -> float | None:
@@ -124,6 +162,8 @@ class BatchSummary:
             "rollouts": self.tasks * self.samples,
             "failed": self.failed,
             "skipped": len(self.skipped),
+            "unscored": self.unscored,
+            **{key: dict(self.provenance[column]) for column, (key, _) in PROVENANCE.items()},
             "ran_again": self.ran_again,
             "repeated_effects": self.repeated_effects,
             "mean_reward": self.mean_reward,
@@ -155,10 +195,12 @@ class BatchSummary:
         if self.mean_reward is not None:
             error = self.standard_error
             spread = "" if error is None else f" +- {error:.2g} (standard error)"
-            left_out = ", without the failed rollouts" if self.failed else ""
-            yield f"mean reward  {self.mean_reward:.4g}{spread}{left_out}"
+            yield f"mean reward  {self.mean_reward:.4g}{spread}{self._describe_left_out()}"
             passes = ", ".join(f"pass@{k} {share:.3f}" for k, share in self.pass_at_k.items())
             yield f"passed       {passes} (reward >= {self._pass_reward:g})"
+        elif self.unscored:
+            yield f"mean reward  none, because {self.unscored:,} rollouts returned no reward"
+        yield from self._provenance_lines()
         tokens = f"{self.prompt_tokens:,} prompt, {self.generated_tokens:,} generated"
         has_counts = self.prompt_tokens or self.generated_tokens or not self.turns
         yield f"tokens       {tokens if has_counts else 'not reported'}, in {self.turns:,} turns"
@@ -176,6 +218,29 @@ class BatchSummary:
             )
         if self.first_failure is not None:
             yield f"first error  {self.first_failure.id}: {self.first_failure.error:.300}"
+
+    def _describe_left_out(self) -> str:
+        """Say which rollouts the mean lacks."""
+        counts = {"failed": self.failed, "have no reward": self.unscored}
+        reasons = " and ".join(f"{count:,} {what}" for what, count in counts.items() if count)
+        rollouts = self.tasks * self.samples
+        scored = rollouts - self.failed - self.unscored
+        return reasons and f", of {scored:,} of {rollouts:,} rollouts; {reasons}"
+
+    def _provenance_lines(self) -> Iterator[str]:
+        for column, (_, label) in PROVENANCE.items():
+            counts = self.provenance[column]
+            if len(counts) == 1:
+                yield f"{label:<12} {_printed(*counts)}"
+            elif counts:
+                shown = counts.most_common(SHOWN_VALUES)
+                values = "; ".join(f"{_printed(value)} in {count:,}" for value, count in shown)
+                more = ", and more" if len(counts) > len(shown) else ""
+                yield f"{label:<12} MIXED: {values} rollouts{more}"
+
+
+def _printed(value: str) -> str:
+    return {"": "unknown", "{}": "the server's defaults"}.get(value, value)
 
 
 class IndexSet(Collection[int]):
@@ -211,7 +276,8 @@ class IndexSet(Collection[int]):
 class ResultsFile:
     """`results.jsonl`, with one line per rollout. A task is finished once its lines are there.
 
-    The results of each task are appended together, and only once.
+    The results of each task are appended together, and only once. With `retry_failed`, the tasks
+    that have a failed rollout move to `retried.jsonl`, and return once those were played again.
 
     Raises:
         JobError: The file has lines that a run did not write.
@@ -224,30 +290,83 @@ class ResultsFile:
             IndexSet(),
         )
         self._unscored_start_bytes = 0
-        self._lacks_marks = False  # An earlier release began the file.
+        self._lacks_columns = False  # An earlier release began the file.
+        self._retried = LineFile(folder / RETRIED_FILE)
+        self._retried_at: dict[
+            int, tuple[int, int]
+        ] = {}  # the offset and size of each task's lines
         try:
             self._file.open()
             if retry_failed:
-                tasks = self._tasks()
-                self._file.replace(data for data, results in tasks if not _has_failure(results))
+                self._set_failed_tasks_aside()
             for data, results in self._tasks():
-                self._lacks_marks |= b'"attempts":' not in data
+                self._lacks_columns |= b'"agent_digest":' not in data
                 self._count(data, results)
+            if self._retried.path.exists():
+                self._find_retried()
         except BaseException:
             self._file.close()
+            self._retried.close()
             raise
 
+    def _set_failed_tasks_aside(self) -> None:
+        self._retried.open()
+        for _ in read_tasks(self._retried, self.summary.samples):
+            pass  # This removes what a crash has left of a task.
+        for data, results in self._tasks():
+            if _has_failure(results):
+                self._retried.append(data)
+        self._retried.sync()
+        self._retried.close()
+        self._file.replace(data for data, results in self._tasks() if not _has_failure(results))
+
+    def _find_retried(self) -> None:
+        self._retried.open()
+        offset = 0
+        for data, results in read_tasks(self._retried, self.summary.samples):
+            if results[0].task_index not in self.finished:
+                self._retried_at[results[0].task_index] = offset, len(data)
+            offset += len(data)
+
+    def _before_retry(self, index: int) -> list[RolloutResult]:
+        place = self._retried_at.get(index)
+        return _DECODER.decode_lines(self._retried.read(*place)) if place else []
+
+    def samples_to_play(self, index: int) -> list[int]:
+        """Return all samples of an unfinished task, or the failed ones if it is being retried."""
+        failed = [result.sample for result in self._before_retry(index) if result.failed]
+        return failed or list(range(self.summary.samples))
+
     def add(self, results: Sequence[RolloutResult]) -> None:
-        """Append the results of one task, unless the file already has that task."""
-        if results[0].task_index not in self.finished:
-            # `datasets` refuses columns that appear late, so all lines get them at the first mark.
-            if self._lacks_marks and any(map(_is_marked, results)):
-                self._file.replace(map(_with_marks, self._file.lines()))
-                self._lacks_marks = False
-            rows = map(_without_marks, results) if self._lacks_marks else results
-            data = b"".join(msgspec.json.encode(row) + b"\n" for row in rows)
-            self._file.append(data)
-            self._count(data, results)
+        """Append the results of a task's `samples_to_play`, unless the file has that task."""
+        index = results[0].task_index
+        if index in self.finished:
+            return
+        by_sample = {result.sample: result for result in results}
+        for earlier in self._before_retry(index):
+            if not earlier.failed:
+                by_sample[earlier.sample] = earlier
+            else:
+                again = by_sample[earlier.sample]
+                again.attempts = max(again.attempts, earlier.attempts + 1)
+        results = [by_sample[sample] for sample in range(self.summary.samples)]
+        if self._lacks_columns:  # `datasets` refuses columns that appear late.
+            self._file.replace(map(_with_newer_columns, self._file.lines()))
+            self._lacks_columns = False
+        data = encoded(results)
+        self._file.append(data)
+        unmixed = [column for column, counts in self.summary.provenance.items() if len(counts) < 2]
+        self._count(data, results)
+        self._retried_at.pop(index, None)
+        for column in unmixed:
+            if len(values := self.summary.provenance[column]) > 1:
+                log.warning(
+                    "The score now mixes rollouts that differ in their %s: %s. The column %s tells "
+                    "them apart. If you did not intend that, use another --out.",
+                    PROVENANCE[column][1],
+                    " and ".join(map(_printed, values)),
+                    column,
+                )
 
     def move_a_reward_to_the_start(self) -> None:
         """Move the first task with a reward to the top, if it is too far down in the file.
@@ -265,7 +384,13 @@ class ResultsFile:
         self._file.sync()
 
     def close(self) -> None:
-        self._file.close()
+        """Close the file, and remove the tasks that have returned to it from `retried.jsonl`."""
+        with contextlib.closing(self._file), contextlib.closing(self._retried):
+            if self._retried.path.exists():
+                self._file.sync()
+                self._retried.replace(self._retried.read(*at) for at in self._retried_at.values())
+                if not self._retried_at:
+                    self._retried.path.unlink()
 
     def _count(self, data: bytes, results: Sequence[RolloutResult]) -> None:
         """Mark a task as finished, and add its results to the summary.
@@ -278,46 +403,56 @@ class ResultsFile:
             self._unscored_start_bytes += len(data)
 
     def _tasks(self) -> Iterator[tuple[bytes, list[RolloutResult]]]:
-        """Yield each task's results from the file, as raw lines and parsed.
+        """Yield the tasks of `results.jsonl`, as `read_tasks` does, and check that none repeats."""
+        return read_tasks(self._file, self.summary.samples, seen=IndexSet())
 
-        If the last task lacks some of its samples, its lines are removed from the file.
-        """
-        decoder, size, seen = msgspec.json.Decoder(RolloutResult), 0, IndexSet()
-        data, results = b"", list[RolloutResult]()
-        for number, line in enumerate(self._file.lines(), 1):
-            try:
-                result = decoder.decode(line)
-                first = results[0] if results else result
-                if (result.task_index, result.sample) != (first.task_index, len(results)):
-                    raise ValueError("the samples of a task are not on consecutive lines")
-                if result.task_index in seen or not 0 <= result.task_index < MAX_TASKS:
-                    raise ValueError(
-                        f"its task_index is repeated or out of range ({result.task_index})"
-                    )
-            except ValueError as error:
-                raise JobError(
-                    f"{self._file.path}, line {number}, is damaged or was edited: {error}. Remove "
-                    "all lines of that task to play it again, or use another --out."
-                ) from None
-            data += line
-            results.append(result)
-            if len(results) == self.summary.samples:
-                yield data, results
+
+def read_tasks(
+    file: LineFile, samples: int, seen: IndexSet | None = None
+) -> Iterator[tuple[bytes, list[RolloutResult]]]:
+    """Yield each task's results from an open file, as raw lines and parsed.
+
+    If the last task lacks some of its samples, its lines are removed from the file.
+
+    Raises:
+        JobError: A line is damaged, or its task is in `seen`, to which every task is added.
+    """
+    size_bytes = 0
+    data = b""
+    results: list[RolloutResult] = []
+    for number, line in enumerate(file.lines(), 1):
+        try:
+            result = _DECODER.decode(line)
+            first = results[0] if results else result
+            if (result.task_index, result.sample) != (first.task_index, len(results)):
+                raise ValueError("the samples of a task are not on consecutive lines")
+            if result.task_index in (seen or ()) or not 0 <= result.task_index < MAX_TASKS:
+                raise ValueError(
+                    f"its task_index is repeated or out of range ({result.task_index})"
+                )
+        except ValueError as error:
+            raise JobError(
+                f"{file.path}, line {number}, is damaged or was edited: {error}. Remove all lines "
+                "of that task to play it again, or use another --out."
+            ) from None
+        data += line
+        results.append(result)
+        if len(results) == samples:
+            yield data, results
+            if seen is not None:
                 seen.add(result.task_index)
-                size, data, results = size + len(data), b"", []
-        self._file.truncate(size)
+            size_bytes += len(data)
+            data = b""
+            results = []
+    file.truncate(size_bytes)
 
 
-def _is_marked(result: RolloutResult) -> bool:
-    return result.ran_again or result.repeated_effects or result.attempts > 1
+def encoded(results: Sequence[RolloutResult]) -> bytes:
+    """Return these results as lines of the file."""
+    return msgspec.json.Encoder().encode_lines(results)
 
 
-def _without_marks(result: RolloutResult) -> dict[str, Any]:
-    columns = msgspec.structs.asdict(result)
-    return {name: value for name, value in columns.items() if name not in _NEWER_COLUMNS}
-
-
-def _with_marks(line: bytes) -> bytes:
+def _with_newer_columns(line: bytes) -> bytes:
     result = msgspec.json.decode(line)
     missing = {name: value for name, value in _NEWER_COLUMNS.items() if name not in result}
     return msgspec.json.encode(result | missing) + b"\n"

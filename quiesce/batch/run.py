@@ -155,7 +155,11 @@ class BatchRun:
         """Restore the last snapshot, open the results file, and play the remaining tasks."""
         tasks = TaskLog(self._tasks, self.folder)
         collector = ResultCollector(
-            self._runtime, tasks, self._settings.samples, keep_going=self._keep_going
+            self._runtime,
+            tasks,
+            self._settings.samples,
+            agent_digest=self._settings.agent_digest(),
+            keep_going=self._keep_going,
         )
         collector.model_check = ModelCheck(self._settings.trained())
         engine = await self._runtime.open(collector)

@@ -10,6 +10,7 @@ import httpx
 import msgspec
 from attrs import asdict, evolve, field, frozen
 
+from quiesce.batch.provenance import code_digest
 from quiesce.fsm.ports.logs import logger
 from quiesce.fsm.ports.secrets import redacted_url
 from quiesce.jobs.agents import Agent, CommandAgent, TerminalAgent
@@ -110,6 +111,13 @@ class BatchSettings:
                 redacted_url(own_url),
                 "" if self.api_key_env else about_key,
             )
+
+    def agent_digest(self) -> str:
+        """Return a digest of the code of the agent, its tools and its check."""
+        apps = [app for app in self.tools.values() if "://" not in app]
+        return code_digest(
+            filter(None, [self.agent, *apps]), filter(None, [self.command, self.check])
+        )
 
     def trained(self) -> TrainedModels:
         return TrainedModels.of(self.trained_models or None)

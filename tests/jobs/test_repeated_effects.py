@@ -85,14 +85,12 @@ def test_results_and_rows_of_an_earlier_release_get_the_new_columns(tmp_path):
     path.write_text(json.dumps(old) + "\n")
     results = ResultsFile(tmp_path, BatchSummary(1))
     results.add([RolloutResult(**old | {"task_index": 1})])
-    unmarked = path.read_text()
     results.add([RolloutResult(**old | {"task_index": 2}, ran_again=True)])
     results.close()
-    assert unmarked.startswith(json.dumps(old))
-    assert "ran_again" not in unmarked
     lines = list(map(json.loads, path.read_text().splitlines()))
     marks = {"ran_again": False, "repeated_effects": False, "regenerated": False}
-    assert lines[0] == old | marks | {"end": "", "attempts": 1}
+    unknown = dict.fromkeys(["end", "model", "sampling", "agent_digest"], "")
+    assert lines[0] == old | marks | unknown | {"attempts": 1}
     assert [line["ran_again"] for line in lines] == [False, False, True]
     row = with_all_resumptions({"restored_at": [2]})
     assert (row["restored_at"], row["ran_again_at"], row["repeated_effects_at"]) == ([2], [], [])

@@ -198,8 +198,8 @@ def test_a_failed_task_is_recorded_once_and_the_others_continue(folder, model):
     assert model.repeated == set()
     before = folder.results()
     assert folder.run("-n", 2, "--retry-failed")[0] == 3
-    assert folder.results() == [*before[:2], *(one | {"attempts": 2} for one in before[2:])]
-    assert {prompt for prompt, _ in model.repeated} == {"bad/0", "bad/1"}
+    assert folder.results() == [*before[:3], before[3] | {"attempts": 2}]
+    assert {prompt for prompt, _ in model.repeated} == {"bad/1"}
 
 
 def test_an_agent_that_exits_or_hangs_fails_only_its_own_task(folder):

@@ -2,8 +2,10 @@
 
 import contextlib
 import json
+import os
 
 import pytest
+from msgspec.structs import replace
 
 from quiesce.batch import results_file
 from quiesce.batch.results_file import BatchSummary, ResultsFile, RolloutResult
@@ -30,7 +32,7 @@ def opened(folder):
 def test_a_reward_is_moved_up_only_if_a_loader_would_miss_it(
     tmp_path, monkeypatch, scored, order, restarts
 ):
-    monkeypatch.setattr(results_file, "MAX_UNSCORED_START_BYTES", 500)  # one task, but not two
+    monkeypatch.setattr(results_file, "MAX_UNSCORED_START_BYTES", 700)  # one task, but not two
     with opened(tmp_path) as results:
         for index in range(5):
             results.add(results_of(index, [None, 1.0 if index in scored else None]))
@@ -44,3 +46,43 @@ def test_a_reward_is_moved_up_only_if_a_loader_would_miss_it(
     assert [json.loads(line)["id"] for line in lines] == [
         f"p{index}_g{sample}" for index in order for sample in (0, 1)
     ]
+
+
+def failed(result):
+    return replace(result, status="failed", reward=None)
+
+
+def test_retrying_keeps_the_good_siblings_across_restarts(tmp_path):
+    with opened(tmp_path) as results:
+        for index in range(3):
+            good, bad = results_of(index, [0.25, 0.25])
+            results.add([good, failed(bad) if index else bad])
+    ResultsFile(tmp_path, BatchSummary(samples=2), retry_failed=True)  # It is killed at once.
+    for index in (2, 1):
+        with opened(tmp_path) as results:
+            assert results.samples_to_play(index) == [1]
+            assert results.samples_to_play(3) == [0, 1]
+            results.add(results_of(index, [0, 1])[1:])
+    lines = map(json.loads, (tmp_path / results_file.RESULTS_FILE).read_text().splitlines())
+    assert [(line["id"], line["reward"], line["attempts"]) for line in lines][2:] == [
+        ("p2_g0", 0.25, 1),
+        ("p2_g1", 1, 2),
+        ("p1_g0", 0.25, 1),
+        ("p1_g1", 1, 2),
+    ]
+    assert os.listdir(tmp_path) == [results_file.RESULTS_FILE]
+
+
+def test_the_summary_counts_what_the_mean_lacks_and_what_it_mixes(tmp_path, caplog):
+    with opened(tmp_path) as results:
+        for index, model in enumerate(["small", "small", "large", "large"]):
+            first, second = results_of(index, [1.0, None])
+            first = replace(first, model=model, turns=1, sampling="{}")
+            results.add([first, second if index else failed(second)])
+    facts = results.summary.facts({})
+    assert (facts["failed"], facts["unscored"]) == (1, 3)
+    assert (facts["models"], facts["sampling"]) == ({"small": 2, "large": 2}, {"{}": 4})
+    printed = "\n".join(results.summary.lines({"turns_redone": 0, "start_overs": 0}))
+    assert "of 4 of 8 rollouts" in printed
+    assert "MIXED: small in 2; large in 2" in printed
+    assert len(caplog.records) == 1
