@@ -74,6 +74,7 @@ class Channel:
     Args:
         gateway_url: The gateway's URL, or "".
         ports: The other ports of the host's loopback that the sandbox may reach.
+        dial: Connects to one of those ports, or to the gateway's.
     """
 
     def __init__(
@@ -82,9 +83,11 @@ class Channel:
         writer: asyncio.StreamWriter,
         gateway_url: str,
         ports: Collection[int],
+        dial: local.Dial = local.dial_loopback,
     ) -> None:
         self._reader, self._writer, self._gateway_url = reader, writer, gateway_url
         self._ports = ports
+        self._dial = dial
         self._gateway_urls, self._calls = list[str](), 0
         self._writing = asyncio.Lock()  # held throughout a checkpoint
         self._expected: dict[tuple[int, int], asyncio.Future[bytes]] = {}
@@ -253,7 +256,7 @@ class Channel:
         with contextlib.suppress(OSError, EOFError, asyncio.LimitOverrunError):
             head = b"" if tunnel.port else await tunnel.incoming.readuntil(b"\r\n\r\n")
             if port := tunnel.port or urlsplit(self._gateway_url).port:
-                reader, writer = await asyncio.open_connection("127.0.0.1", port)
+                reader, writer = await asyncio.open_connection(sock=await self._dial(port))
                 writer.write(head and self._redirected(head))
                 uploading = asyncio.create_task(_upload(tunnel, writer))
                 try:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import math
 import os
 import socket
 from collections.abc import Iterable
@@ -20,6 +21,7 @@ from quiesce.participants.sandbox.base import (
 from quiesce.participants.sandbox.engines import PerTask, container_name
 from quiesce.participants.sandbox.local import Folder
 from quiesce.participants.sandbox.port import Launch, SandboxError
+from quiesce.participants.sandbox.proxies import Proxies
 from quiesce.participants.sandbox.restore_plan import CONTAINER_TMPDIR
 from quiesce.participants.sandbox.scratch import Scratch
 from quiesce.participants.sandbox.workspace import MAX_BYTES, Layout, TrackedFolder
@@ -85,7 +87,10 @@ class ContainerSandbox(ToolSandbox):
         self, launch: Launch, folder: Path, stack: contextlib.AsyncExitStack
     ) -> SandboxConnection:
         """Start a container whose first process is the tool, and connect to that."""
-        settings, ports = self._settings(launch.task), local.relayed_ports(launch, self._ports)
+        settings = self._settings(launch.task)
+        proxies = Proxies(has_network=settings.network, own_names=[engines.HOSTNAME])
+        stack.push_async_callback(proxies.aclose)
+        ports = local.relayed_ports(launch, [*self._ports, *proxies.relayed])
         image, name = await self._engine.image(settings.image), container_name(folder)
         mounts = {
             INSTALL_DIR: await to_daemon(runtime.build, self._runtimes),
@@ -93,14 +98,15 @@ class ContainerSandbox(ToolSandbox):
             **{str(path): path for path in self._read_only},
         }
         with _listen(folder / "host") as listener:
-            await self._engine(
-                "run", "--detach", *self._engine.identity(folder), *self._flags(settings),
+            await self._engine.start(
+                *self._engine.identity(folder), *self._flags(settings),
+                *self._engine.proxy_flags(image, proxies.env),
                 *(f"--volume={source}:{place}:ro" for place, source in mounts.items()),
                 f"--entrypoint={runtime.TOOL[0]}", image.digest, *runtime.TOOL[1:],
                 f"{INSTALL_DIR}/host/socket", *ports,
             )  # fmt: skip
             tool = local.ToolSocket(stack.enter_context(await self._accept(listener, name)))
-        if not await tool.start_relays(stack, len(ports)):
+        if not await tool.start_relays(stack, len(ports), proxies.dial):
             raise SandboxError(f"the container of {settings.image} cannot listen on ports {ports}")
         shells = ("sh", "bash") if launch.command else ()
         wrappers = {shell: shell_wrapper(shell, " ".join(runtime.PYTHON)) for shell in shells}
@@ -124,12 +130,12 @@ class ContainerSandbox(ToolSandbox):
             f"--tmpfs={INSTALL_DIR}/real:exec,mode=755",
             f"--pids-limit={int(settings.max_processes or -1)}",
         ]
-        if self._engine.is_podman:
-            flags.append("--http-proxy=false")  # the host's proxy variables may hold passwords
         if not settings.network:
             flags.append("--network=none")
         if settings.cpus:
-            flags.append(f"--cpus={settings.cpus}")
+            # Docker rejects a limit above the host's count, which could never be reached anyway.
+            most = math.inf if self._engine.is_podman else os.cpu_count() or 1
+            flags.append(f"--cpus={min(settings.cpus, most)}")
         if settings.memory_bytes:
             flags += [f"--{key}={int(settings.memory_bytes)}" for key in ("memory", "memory-swap")]
         return flags

@@ -9,6 +9,7 @@ import json
 import math
 import os
 import posixpath
+import re
 import shutil
 import subprocess
 from collections import defaultdict
@@ -21,8 +22,15 @@ from attrs import field, frozen
 from msgspec import Struct
 
 from quiesce.fsm.ports.daemons import to_daemon
+from quiesce.fsm.ports.secrets import redacted_urls
+from quiesce.participants.sandbox import proxies
 from quiesce.participants.sandbox.base import INSTALL_DIR
-from quiesce.participants.sandbox.failures import HostUnusable, image_error, shared_for_s
+from quiesce.participants.sandbox.failures import (
+    HostUnusable,
+    image_error,
+    shared_for_s,
+    warn_once,
+)
 from quiesce.participants.sandbox.port import SandboxError, Send, call_tool
 
 T = TypeVar("T")
@@ -34,6 +42,13 @@ MAX_PROCESSES = 4096
 SHOWN_CHARS = 800
 MIN_MEMORY_BYTES = 1 << 26
 COMMAND_TIMEOUT_S, PULL_TIMEOUT_S = 600.0, 3600.0
+# Docker's client adds these to a container if its own configuration names a proxy.
+_PROXY_NAMES = (*proxies.URL_NAMES, *proxies.BYPASS_NAMES, "all_proxy", "ALL_PROXY")
+# Podman logs its warnings in the first two forms, and Docker in the third.
+_WARNING = re.compile(
+    r'^(?:time=.* level=warning msg="(.*)"|(?:WARN\[\d+\]|WARNING:) (.*)|(.*limit.* ignored.*))$',
+    re.MULTILINE,
+)
 
 
 def _is_at_least(least: float) -> Callable[[Any], bool]:
@@ -143,9 +158,17 @@ class ProgramTimedOut(SandboxError):
 
 
 async def run_program(
-    *command: object, timeout_s: float = COMMAND_TIMEOUT_S, with_stderr: bool = False
+    *command: object,
+    timeout_s: float = COMMAND_TIMEOUT_S,
+    with_stderr: bool = False,
+    env: Mapping[str, str] | None = None,
+    warns_of: str = "",
 ) -> str:
-    """Run a program on the host, and return its stdout or raise SandboxError."""
+    """Run a program on the host, and return its stdout or raise SandboxError.
+
+    Args:
+        warns_of: What the program's warnings are about. Without it, they are not logged.
+    """
     words = list(map(str, command))
     action = next((word for word in words[1:] if not word.startswith("-")), words[-1])
     what = f"{os.path.basename(words[0])} {action}"
@@ -153,7 +176,7 @@ async def run_program(
     def run() -> subprocess.CompletedProcess[str]:
         return subprocess.run(
             words, stdin=subprocess.DEVNULL, capture_output=True, errors="replace",
-            timeout=timeout_s, check=False, start_new_session=True,
+            timeout=timeout_s, check=False, start_new_session=True, env=env,
         )  # fmt: skip
 
     try:
@@ -163,10 +186,12 @@ async def run_program(
     except (FileNotFoundError, PermissionError) as error:
         raise HostUnusable(f"cannot run `{what}`: {error}") from None
     if done.returncode:
-        why = done.stderr.strip()
+        why = redacted_urls(done.stderr.strip())
         if len(why) > 2 * SHOWN_CHARS:  # A panic begins with its cause, and a build ends with it.
             why = f"{why[:SHOWN_CHARS]} [...] {why[-SHOWN_CHARS:]}"
         raise SandboxError(f"`{what}` failed: {why}")
+    for groups in _WARNING.findall(done.stderr) if warns_of else ():
+        warn_once(f"`{what}` warns about {warns_of}: {redacted_urls(''.join(groups))}")
     return (done.stdout + done.stderr * with_stderr).strip()
 
 
@@ -189,12 +214,35 @@ class ContainerEngine:
         self._pulls = defaultdict[str, asyncio.Lock](asyncio.Lock)
         self._failed_pulls: dict[str, tuple[float, SandboxError]] = {}  # each with its expiry
 
-    async def __call__(self, *arguments: object) -> str:
+    async def __call__(self, *arguments: object, **options: Any) -> str:
         try:
-            return await run_program(self.path, *arguments)
+            return await run_program(self.path, *arguments, **options)
         except SandboxError:
             await self.check()
             raise
+
+    async def start(self, *arguments: object) -> None:
+        """Start a container, and log the engine's warnings, such as of a limit that it ignores."""
+        env = {name: value for name, value in os.environ.items() if name not in _PROXY_NAMES}
+        await self("run", "--detach", *arguments, env=env, warns_of="sandboxes")
+
+    def proxy_flags(self, image: ContainerImage, env: Mapping[str, str]) -> list[str]:
+        """Return the flags for `start` by which a container gets no other proxy than `env` has."""
+        values = {**image.env, **env}
+        flags = [f"--env={name}={values[name]}" for name in _PROXY_NAMES if name in values]
+        if self.is_podman:
+            return ["--http-proxy=false", *flags]
+        # A name without a value unsets the variable, because `start` hides it from the client.
+        return [*flags, *(f"--env={name}" for name in _PROXY_NAMES if name not in values)]
+
+    @property
+    def build_flags(self) -> list[str]:
+        """The flags by which both engines build alike."""
+        if self.is_podman:
+            return ["--format=docker"]  # The OCI format has no SHELL and no HEALTHCHECK.
+        # Only Docker's default builder loads an image by itself.
+        names = [name for name in _PROXY_NAMES if name in os.environ]
+        return ["--load", *(f"--build-arg={name}" for name in names)]
 
     async def check(self) -> None:
         """Raise HostUnusable if the engine does not work at all, as without its daemon."""

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import functools
 import re
 
 from quiesce.fsm.ports.logs import logger
@@ -73,6 +74,12 @@ class HostUnusable(SandboxError):
 
 
 DEATHS = (SandboxDied, NoResponse)
+
+
+@functools.cache
+def warn_once(message: str) -> None:
+    """Log a warning that each start of a sandbox would otherwise repeat."""
+    log.warning("%s", message)
 
 
 def image_error(error: SandboxError, what: str, *, is_build: bool = False) -> SandboxError:

@@ -38,7 +38,9 @@ from quiesce.participants.sandbox.port import (
     State,
     StateRejected,
     call_tool,
+    with_variables,
 )
+from quiesce.participants.sandbox.proxies import Proxies
 from quiesce.participants.sandbox.running import RunningSandbox
 from quiesce.participants.sandbox.scratch import Scratch, is_in_memory
 from quiesce.participants.sandbox.workspace import MAX_BYTES
@@ -265,7 +267,11 @@ class GvisorSandbox(BaseSandbox[_Bundle, _RunningGvisor]):
             )  # fmt: skip
         assert process.stdout is not None
         assert process.stdin is not None
-        channel = Channel(process.stdout, process.stdin, launch.door, self._ports)
+        proxies = Proxies(has_network=opened.settings.network, own_names=[engines.HOSTNAME])
+        launch = with_variables(launch, proxies.env)
+        ports = [*self._ports, *proxies.relayed]
+        channel = Channel(process.stdout, process.stdin, launch.door, ports, proxies.dial)
+        opened.stack.push_async_callback(proxies.aclose)
         opened.stack.push_async_callback(_wait_for_exit, process)
         opened.stack.push_async_callback(channel.aclose)
         try:

@@ -6,7 +6,7 @@ import asyncio
 import contextlib
 import os
 import socket
-from collections.abc import Callable, Iterable
+from collections.abc import Awaitable, Callable, Iterable
 from pathlib import Path
 from urllib.parse import urlsplit
 
@@ -18,6 +18,7 @@ from quiesce.participants.sandbox.port import PING, Launch, SandboxDied, Sandbox
 MAX_CONNECTIONS = 256
 PIECE_BYTES = 1 << 16
 Folder = Path | str
+Dial = Callable[[int], Awaitable[socket.socket]]  # connects to what a sandbox's port stands for
 RESPONSE_BYTES = 1 << 29  # limit on the tool's response, enough to list about two million files
 NO_RESPONSE = "the command's parent process has died, or the sandbox is at its process limit"
 
@@ -60,6 +61,17 @@ def relayed_ports(launch: Launch, ports: Iterable[int]) -> list[int]:
     return list({gateway.port, *ports})
 
 
+async def dial_loopback(port: int) -> socket.socket:
+    """Connect to a port on the host's loopback."""
+    with contextlib.ExitStack() as on_error:
+        outer = on_error.enter_context(socket.socket())
+        outer.setblocking(False)
+        outer.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+        await asyncio.get_running_loop().sock_connect(outer, ("127.0.0.1", port))
+        on_error.pop_all()
+    return outer
+
+
 class ToolSocket:
     """A socket to a sandbox's first process, which exits when the socket is closed.
 
@@ -70,7 +82,9 @@ class ToolSocket:
     def __init__(self, connection: socket.socket) -> None:
         self._socket, self.relayed = connection, 0
 
-    async def start_relays(self, stack: contextlib.AsyncExitStack, count: int) -> bool:
+    async def start_relays(
+        self, stack: contextlib.AsyncExitStack, count: int, dial: Dial = dial_loopback
+    ) -> bool:
         """Relay the tool's `count` ports until `stack` closes. Return False if it has exited."""
         self._socket.setblocking(True)
         ready, fds, _, _ = await to_daemon(socket.recv_fds, self._socket, 1, count)
@@ -78,7 +92,7 @@ class ToolSocket:
         for fd in fds:
             os.set_inheritable(fd, False)
             listener = stack.enter_context(socket.socket(fileno=fd))
-            task = asyncio.create_task(relay(listener, self._count))
+            task = asyncio.create_task(relay(listener, self._count, dial))
             stack.push_async_callback(asyncio.wait, [task])
             stack.callback(task.cancel)
         return bool(ready)
@@ -113,7 +127,9 @@ class ToolSocket:
 # -- relaying connections to the host's loopback ---------------------------------------------------
 
 
-async def relay(listener: socket.socket, accepted: Callable[[], None] = lambda: None) -> None:
+async def relay(
+    listener: socket.socket, accepted: Callable[[], None] = lambda: None, dial: Dial = dial_loopback
+) -> None:
     """Relay the listener's connections until cancelled, calling `accepted` for each."""
     room = asyncio.Semaphore(MAX_CONNECTIONS)
     listener.setblocking(False)
@@ -126,7 +142,9 @@ async def relay(listener: socket.socket, accepted: Callable[[], None] = lambda: 
                 await asyncio.sleep(0.1)
                 continue
             accepted()
-            task = connections.create_task(_relay_connection(inner, listener.getsockname()))
+            task = connections.create_task(
+                _relay_connection(inner, listener.getsockname()[1], dial)
+            )
             task.add_done_callback(lambda _, inner=inner: inner.close())  # type: ignore[misc]
             task.add_done_callback(lambda _: room.release())
 
@@ -144,11 +162,10 @@ async def accept(listener: socket.socket) -> socket.socket:
     return inner
 
 
-async def _relay_connection(inner: socket.socket, address: tuple[str, int]) -> None:
-    """Connect to `address`, and copy bytes both ways between it and `inner` until both end."""
-    with contextlib.suppress(OSError), socket.socket() as outer:
-        outer.setblocking(False)
-        await asyncio.get_running_loop().sock_connect(outer, address)
+async def _relay_connection(inner: socket.socket, port: int, dial: Dial) -> None:
+    """Dial `port`, and copy bytes both ways between it and `inner` until both end."""
+    with contextlib.suppress(OSError), await dial(port) as outer:
+        inner.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         async with asyncio.TaskGroup() as both:
             both.create_task(_pump(inner, outer))
             both.create_task(_pump(outer, inner))
@@ -158,7 +175,6 @@ async def _pump(source: socket.socket, sink: socket.socket) -> None:
     """Copy bytes from `source` to `sink` until EOF or an error, then send EOF to `sink`."""
     loop = asyncio.get_running_loop()
     with contextlib.suppress(OSError):
-        sink.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         while piece := await loop.sock_recv(source, PIECE_BYTES):
             await loop.sock_sendall(sink, piece)
     with contextlib.suppress(OSError):

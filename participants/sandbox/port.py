@@ -7,7 +7,7 @@ from collections.abc import Awaitable, Callable, Mapping, Sequence
 from typing import Any, Protocol, TypeVar, runtime_checkable
 
 import msgspec
-from attrs import field, frozen
+from attrs import evolve, field, frozen
 
 from quiesce.fsm.ports.daemons import to_daemon
 from quiesce.participants.sandbox.contents import Contents
@@ -68,6 +68,11 @@ class Launch:
 def command_env(launch: Launch) -> Mapping[str, str]:
     """Return the variables of the commands other than the program."""
     return launch.env if launch._command_env is None else launch._command_env
+
+
+def with_variables(launch: Launch, env: Mapping[str, str]) -> Launch:
+    """Return a launch whose program and commands also get these variables, unless it sets them."""
+    return evolve(launch, env={**env, **launch.env}, _command_env={**env, **command_env(launch)})
 
 
 @frozen

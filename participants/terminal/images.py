@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import hashlib
+import re
 import tempfile
 import time
 from collections import defaultdict
@@ -45,8 +46,20 @@ from quiesce.participants.terminal.harbor_tasks import (
 )
 
 LOCK_POLL_S = 0.2
-SandboxKind = Literal["container", "gvisor"]
-SANDBOXES: Mapping[SandboxKind, Any] = {"container": ContainerSandbox, "gvisor": GvisorSandbox}
+_SHELL = re.compile(rb"^\s*SHELL\s", re.IGNORECASE | re.MULTILINE)
+
+
+class _DockerSandbox(ContainerSandbox):
+    def __init__(self, *arguments: Any, **options: Any) -> None:
+        super().__init__(*arguments, engine="docker", **options)
+
+
+SandboxKind = Literal["container", "docker", "gvisor"]
+SANDBOXES: Mapping[SandboxKind, Any] = {
+    "container": ContainerSandbox,
+    "docker": _DockerSandbox,
+    "gvisor": GvisorSandbox,
+}
 # Returns a task's `environment` folder and its settings.
 Describe = Callable[[Mapping[str, Any]], tuple[Path, EnvironmentConfig]]
 
@@ -75,7 +88,7 @@ def task_sandbox(
                 )
             async with builds[key := f"{folder} {config.docker_image}"]:
                 if key not in images:
-                    images[key] = await _image(folder, config, created_s)
+                    images[key] = await _image(folder, config, created_s, self._engine.path)
             if (await self._engine.image(images[key])).has_entrypoint:
                 raise ValueError(
                     f"The image of {folder.parent} has an ENTRYPOINT, which quiesce does not run. "
@@ -100,17 +113,24 @@ def task_sandbox(
     return TaskSandbox(**{name: itemgetter(name) for name in names}, **options)
 
 
-async def _image(folder: Path, config: EnvironmentConfig, since_s: float = 0.0) -> str:
-    """Return a task's image, building it if necessary. Raises SandboxError.
+async def _image(
+    folder: Path, config: EnvironmentConfig, since_s: float = 0.0, program: str | None = None
+) -> str:
+    """Return a task's image, building it with the engine `program` if necessary.
 
     This host's workers share a recent failure, unless it came before `since_s`. So a job that is
     started after a repair builds again (P33).
+
+    Raises:
+        SandboxError: The image cannot be built.
     """
     if (recipe := await to_daemon(_dockerfile, folder, config)) is None:
         return config.docker_image or ""
     files = await to_daemon(digest_of, folder, "**/*")
+    if _SHELL.search(recipe):  # Release 0.2.0 may have left an image that was built without it.
+        files += "SHELL"
     version = hashlib.sha256(recipe + files.encode()).hexdigest()[:32]
-    tag, engine = f"localhost/quiesce-task:{version}", ContainerEngine(None)
+    tag, engine = f"localhost/quiesce-task:{version}", ContainerEngine(program)
     async with _build_lock(version) as notes:
         if await engine("images", "-q", tag):
             return tag
@@ -138,8 +158,10 @@ async def _build(
     """Build an image, and return its id."""
     with tempfile.NamedTemporaryFile(buffering=0) as file:
         file.write(recipe)
-        command = (engine.path, "build", "-q", "-f", file.name, folder)
-        build = partial(run_program, *command, timeout_s=config.build_timeout_sec)
+        command = (engine.path, "build", "-q", *engine.build_flags, "-f", file.name, folder)
+        build = partial(
+            run_program, *command, timeout_s=config.build_timeout_sec, warns_of=str(folder)
+        )
         try:
             output = await build()
         except ProgramTimedOut:

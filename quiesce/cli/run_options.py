@@ -178,7 +178,7 @@ def _add_sandbox(parser: argparse.ArgumentParser) -> None:
     add("--image", help="the folder that its workspace starts as, or a container image as NAME:TAG")
     add(
         "--sandbox",
-        choices=("container", "gvisor"),
+        choices=("container", "docker", "gvisor"),
         help="what runs a container image; gvisor restores processes too (default: container)",
     )
     add(

@@ -71,7 +71,7 @@ class CommandAgent:
         command: The command line. `{name}` stands for that field of the task. No shell runs it.
         image: The folder that the workspace starts as, or a container image with its tag. It may
             contain `{name}` too.
-        sandbox: "container" or "gvisor", for a container image. Without an `image`, the tasks are
+        sandbox: "container", "docker" or "gvisor", for an image. Without an `image`, the tasks are
             Harbor's, and bring their own images, time limits and verifiers.
         check: A shell command that runs in the workspace afterwards, and may contain `{name}`. The
             reward is 1 if it exits with 0, and 0 otherwise.
@@ -218,7 +218,8 @@ class TerminalAgent:
         function: A function of a task and a `Terminal`, async or blocking, or its 'module:name'.
         image: A container image with its tag, or a folder. `{name}` stands for a field of the task.
         sandbox: "container", which restores files, "gvisor", which restores processes too, or any
-            `quiesce.sandbox.CommandSandbox`. The default for a container image is "container".
+            `quiesce.sandbox.CommandSandbox`. The default for a container image is "container",
+            which prefers Podman. "docker" is the same on Docker.
         reexecute: Whether a restore runs the commands after the last save point again, and keeps
             their turns if they end as before. Otherwise the rollout goes back to that point.
         forkable: Whether to retain the sandbox's state after every command, for `Job.fork`.

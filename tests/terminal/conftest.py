@@ -6,6 +6,7 @@ from pathlib import Path
 
 import pytest
 
+from quiesce.participants.sandbox.failures import warn_once
 from tests.terminal.containers import IMAGE, private_engines
 
 # Only `make test-terminal` installs Harbor.
@@ -19,6 +20,11 @@ def image() -> Iterator[str]:
         pytest.skip("needs a network namespace without routes: make test-terminal")
     with private_engines():
         yield IMAGE
+
+
+@pytest.fixture(autouse=True)
+def _forget_warnings() -> None:
+    warn_once.cache_clear()
 
 
 def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:

@@ -37,6 +37,7 @@ helper_binaries_dir = ["{podman}/lib/podman", "{podman}/libexec/podman", "{podma
 [engine.runtimes]
 runc = ["{podman}/bin/runc"]
 [network]
+firewall_driver = "none"
 network_config_dir = "{folder}/networks"
 """
 STORAGE_CONF = """

@@ -12,7 +12,7 @@ import re
 import secrets
 import sys
 import tomllib
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from pathlib import Path
 
 from starlette.requests import Request
@@ -37,6 +37,19 @@ VERIFIER = """#!/bin/bash
 (set -ex; cd /app; {test}; diff /var/log/ran /var/log/sent)
 echo $(($? == 0)) > /logs/verifier/reward.txt
 """
+
+
+def write_task(folder: Path, files: Mapping[str, str], environment: str = "") -> None:
+    """Write a task without a network. `environment` continues that table of its task.toml."""
+    defaults = {
+        "task.toml": f'[environment]\nnetwork_mode = "no-network"\n{environment}\n',
+        "instruction.md": "Solve it.",
+        "environment/Dockerfile": f"FROM {IMAGE}\n",
+        "tests/test.sh": "#!/bin/bash\n",
+    }
+    for path, text in (defaults | dict(files)).items():
+        (folder / path).parent.mkdir(parents=True, exist_ok=True)
+        (folder / path).write_text(text)
 
 
 def write_tasks(folder: Path, names: Iterable[str] = TASKS) -> None:

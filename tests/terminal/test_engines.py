@@ -1,6 +1,7 @@
 """ContainerSandbox and GvisorSandbox on real Podman and gVisor."""
 
 import asyncio
+import base64
 import contextlib
 import re
 import shutil
@@ -345,6 +346,45 @@ async def test_the_network_works_after_a_restore_and_hides_the_host(kind, tmp_pa
                 assert await each.sh(f"{ask} {OUTSIDE}") == "hello\n"
             # slirp4netns can map 10.0.2.2 to the host's loopback.
             assert not await again.sh(f"{ask} 127.0.0.1 || timeout 2 {ask} 10.0.2.2 || true")
+
+
+@needs_tun
+@on_both
+async def test_a_proxy_gets_its_password_and_no_snapshot_does(kind, tmp_path, monkeypatch, caplog):
+    login = base64.b64encode(b"ada:hunter/2")
+
+    async def proxy(reader, writer):
+        head = await reader.readuntil(b"\r\n\r\n")
+        if head.startswith(b"CONNECT"):
+            writer.write(b"HTTP/1.1 200 OK\r\n\r\n")
+            await reader.readuntil(b"\r\n\r\n")
+        body = b"%s %d\n" % (head.split()[0], login in head)
+        writer.write(b"HTTP/1.1 200 OK\r\nconnection: close\r\n\r\n" + body * 100_000)
+        writer.close()
+
+    download = """url=http://packages.invalid
+        for flags in '' --proxytunnel "-x $ftp_proxy"; do curl -sS $flags $url | uniq -c; done"""
+    expected = ["100000", "GET", "1", "100000", "CONNECT", "1", "100000", "GET", "0"]
+    output("ip", "address", "replace", OUTSIDE, "dev", "lo")
+    async with await asyncio.start_server(proxy, OUTSIDE, 0) as server:
+        address = f"{OUTSIDE}:{server.sockets[0].getsockname()[1]}"
+        monkeypatch.setenv("http_proxy", f"http://ada:hunter%2F2@{address}")
+        monkeypatch.setenv("ftp_proxy", f"http://{address}")
+        monkeypatch.setenv("HTTPS_PROXY", "http://ada:hunter%2F2@127.0.0.1:3128")
+        async with as_tool(kind(IMAGE, scratch=tmp_path, network=True)) as box:
+            assert (await box.sh(download)).split() == expected
+            variables = await box.sh("env | tee file; cat /proc/1/environ")
+            state, contents = saved = await box.save()
+        async with as_tool(box.sandbox, saved) as box:
+            assert (await box.sh(download)).split() == expected
+    assert "no_proxy=localhost,127.0.0.1" in variables
+    assert "HTTPS_PROXY" in caplog.text
+    assert "HTTPS_PROXY" not in variables
+    stored = b"".join(map(contents.get, state.contents)) + (variables + caplog.text).encode()
+    assert b"hunter%2F" not in stored
+    assert login not in stored
+    async with as_tool(kind(IMAGE, scratch=tmp_path)) as box:
+        assert "proxy" not in (await box.sh("env")).lower()
 
 
 @needs_tun

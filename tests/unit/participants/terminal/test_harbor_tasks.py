@@ -173,7 +173,7 @@ def test_an_image_is_a_folder_unless_it_has_a_tag(tmp_path, monkeypatch):
     ("make", "problem"),
     [
         (lambda: TerminalAgent(lambda task: 0), "task, terminal"),
-        (lambda: TerminalAgent("a:b", sandbox="docker"), "gvisor"),
+        (lambda: TerminalAgent("a:b", sandbox="vm"), "gvisor"),
         (lambda: TerminalAgent("a:b", clean_copy=True), "list of folders"),
         (lambda: TerminalAgent("a:b", clean_copy="app"), "absolute"),
         (lambda: CommandAgent("a", image="b", clean_copy="/app"), "needs a `check`"),
