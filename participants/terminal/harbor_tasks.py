@@ -174,6 +174,10 @@ def _by_reason(reasons: Iterable[tuple[str, str]]) -> str:
     return "\n".join(f"  {', '.join(group)}\n    {reason}" for reason, group in names.items())
 
 
+def has_tasks(folder: Path) -> bool:
+    return any(_task_folders(folder))
+
+
 def _task_folders(folder: Path) -> Iterator[Path]:
     if (folder / "task.toml").exists() or (folder / "instruction.md").exists():
         yield folder

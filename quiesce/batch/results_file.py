@@ -6,7 +6,7 @@ import contextlib
 import json
 import math
 from collections import Counter
-from collections.abc import Collection, Iterator, Mapping, Sequence
+from collections.abc import Collection, Container, Iterator, Mapping, Sequence
 from itertools import chain
 from pathlib import Path
 from typing import Any
@@ -283,7 +283,14 @@ class ResultsFile:
         JobError: The file has lines that a run did not write.
     """
 
-    def __init__(self, folder: Path, summary: BatchSummary, *, retry_failed: bool = False) -> None:
+    def __init__(
+        self,
+        folder: Path,
+        summary: BatchSummary,
+        *,
+        retry_failed: bool = False,
+        chosen: Container[int] | None = None,
+    ) -> None:
         self._file, self.summary, self.finished = (
             LineFile(folder / RESULTS_FILE),
             summary,
@@ -298,7 +305,7 @@ class ResultsFile:
         try:
             self._file.open()
             if retry_failed:
-                self._set_failed_tasks_aside()
+                self._set_failed_tasks_aside(chosen)
             for data, results in self._tasks():
                 self._lacks_columns |= b'"agent_digest":' not in data
                 self._count(data, results)
@@ -309,16 +316,19 @@ class ResultsFile:
             self._retried.close()
             raise
 
-    def _set_failed_tasks_aside(self) -> None:
+    def _set_failed_tasks_aside(self, chosen: Container[int] | None) -> None:
+        def is_retried(results: Sequence[RolloutResult]) -> bool:
+            return _has_failure(results) and (chosen is None or results[0].task_index in chosen)
+
         self._retried.open()
         for _ in read_tasks(self._retried, self.summary.samples):
             pass  # This removes what a crash has left of a task.
         for data, results in self._tasks():
-            if _has_failure(results):
+            if is_retried(results):
                 self._retried.append(data)
         self._retried.sync()
         self._retried.close()
-        self._file.replace(data for data, results in self._tasks() if not _has_failure(results))
+        self._file.replace(data for data, results in self._tasks() if not is_retried(results))
 
     def _find_retried(self) -> None:
         self._retried.open()
@@ -327,6 +337,11 @@ class ResultsFile:
             if results[0].task_index not in self.finished:
                 self._retried_at[results[0].task_index] = offset, len(data)
             offset += len(data)
+
+    @property
+    def being_retried(self) -> Collection[int]:
+        """The tasks whose results are missing from the file until they are played again."""
+        return self._retried_at.keys()
 
     def _before_retry(self, index: int) -> list[RolloutResult]:
         place = self._retried_at.get(index)

@@ -10,7 +10,7 @@ import contextlib
 import hashlib
 import json
 import threading
-from collections.abc import Iterator
+from collections.abc import Collection, Iterator
 from pathlib import Path
 
 from quiesce._engine.engine import Engine
@@ -18,11 +18,12 @@ from quiesce.batch import results_file
 from quiesce.batch.collector import ResultCollector
 from quiesce.batch.progress import show_progress
 from quiesce.batch.results_file import BatchSummary, ResultsFile
+from quiesce.batch.selection import ChosenTasks, Selection, line_of
 from quiesce.batch.settings import BatchSettings
 from quiesce.batch.task_files import TaskFile
-from quiesce.batch.task_log import TaskLog, line_of
+from quiesce.batch.task_log import TaskLog
 from quiesce.fsm.ports.daemons import to_daemon
-from quiesce.fsm.ports.logs import logger
+from quiesce.fsm.ports.logs import counted, logger
 from quiesce.jobs.archiving import Archive, ArchiveRetention
 from quiesce.jobs.cluster.settings import RayCluster
 from quiesce.jobs.errors import JobError
@@ -41,19 +42,24 @@ LONG_READ_BYTES = 20 * 10**6  # reading this many bytes of results delays a rest
 
 
 class TaskScan:
-    """One pass through a task file, which counts its tasks and finds its errors early."""
+    """One pass through a task file, which counts its tasks and finds its errors early.
 
-    def __init__(self, tasks: TaskFile, folder: Path) -> None:
+    A run of `chosen` tasks knows their number, and leaves the rest of the file unread.
+    """
+
+    def __init__(self, tasks: TaskFile, folder: Path, chosen: ChosenTasks | None = None) -> None:
+        self.chosen = chosen
         self._tasks, self._path = tasks, folder / DIGEST_FILE
         self._stopped, self._allowed = threading.Event(), threading.Event()
         self._allowed.set()
         self._digest, self._note = "", ""
-        self.total: int | None = None
+        self.total = None if chosen is None else len(chosen)
 
     async def run(self) -> None:
         """Read the entire file in a thread. Raises TaskFileError."""
         try:
-            await to_daemon(self._read)
+            if self.chosen is None:
+                await to_daemon(self._read)
         finally:
             self._stopped.set()
             self.resume()
@@ -70,7 +76,8 @@ class TaskScan:
         """Log how the task file has changed since the last start, and store its digest."""
         if self._note:
             log.warning("%s", self._note)
-        self._path.write_text(json.dumps([self.total, self._digest]))
+        if self.chosen is None:
+            self._path.write_text(json.dumps([self.total, self._digest]))
 
     def _read(self) -> None:
         """Count and hash all tasks, and note whether the file changed since the last start."""
@@ -101,6 +108,7 @@ class BatchRun:
     Attributes:
         summary: The statistics of all results in the folder, including earlier invocations.
         costs: What crashes and outages have cost.
+        not_chosen: How many of the summary's tasks are outside this invocation's selection.
         has_opened_results: Whether it has read the results, and so has applied `retry_failed`.
     """
 
@@ -111,6 +119,7 @@ class BatchRun:
         settings: BatchSettings,
         *,
         concurrency: int,
+        selection: Selection,
         workers: int = 1,
         cluster: RayCluster | None = None,
         pass_reward: float = 1.0,
@@ -121,6 +130,7 @@ class BatchRun:
         self._keep_going = keep_going or retry_failed  # Failed tasks may well all fail again.
         self._tasks, self._settings = tasks, settings
         self._concurrency, self._retry_failed = concurrency, retry_failed
+        self._selection = selection
         store = FolderStore(folder)
         self._retention = ArchiveRetention(archive or Archive(), store)
         self._runtime = Runtime(store, settings.specs(workers), config_of(None), cluster)
@@ -129,6 +139,7 @@ class BatchRun:
         self.summary.skipped = tasks.skipped
         self.costs: dict[str, float] = {}
         self._capacity = settings.capacity(concurrency, workers, is_local=not cluster)
+        self.not_chosen = 0
         self.has_opened_results = False
 
     async def play(self) -> None:
@@ -136,7 +147,10 @@ class BatchRun:
 
         Raises JobError, TaskFileError, Preempted, and the errors of a store or a restore.
         """
-        scan = TaskScan(self._tasks, self.folder)
+        chosen = None
+        if not self._selection.is_everything:
+            chosen = await to_daemon(self._selection.choose, self._tasks)
+        scan = TaskScan(self._tasks, self.folder, chosen)
         scanning = asyncio.create_task(scan.run())
         try:
             await asyncio.wait([scanning], timeout=SCAN_FIRST_S)
@@ -145,11 +159,20 @@ class BatchRun:
             scan.pause()  # it would take half of the interpreter's time from the start-up
             self._check_folder()
             await check_replicas(self._settings.models, self._settings.api_key())
+            self.folder.parent.mkdir(parents=True, exist_ok=True)
             async with self._runtime:
                 await self._play(scan, scanning)
         finally:
             scanning.cancel()
             await asyncio.gather(scanning, return_exceptions=True)
+            if chosen is not None:
+                chosen.close()
+
+    def lines(self) -> Iterator[str]:
+        """Yield what is printed at the end of the run."""
+        yield from self.summary.lines(self.costs)
+        if self.not_chosen:
+            yield f"not chosen   {self.not_chosen:,} of these tasks; an earlier start began them"
 
     async def _play(self, scan: TaskScan, scanning: asyncio.Task[None]) -> None:
         """Restore the last snapshot, open the results file, and play the remaining tasks."""
@@ -161,6 +184,7 @@ class BatchRun:
             agent_digest=self._settings.agent_digest(),
             keep_going=self._keep_going,
         )
+        collector.sent_mark.position_of = tasks.position
         collector.model_check = ModelCheck(self._settings.trained())
         engine = await self._runtime.open(collector)
         self._settings.write(self.folder)
@@ -169,13 +193,18 @@ class BatchRun:
         await self._runtime.restore(engine, if_none="start", if_bad="older")
         self._announce_long_read()
         results = await to_daemon(
-            lambda: ResultsFile(self.folder, self.summary, retry_failed=self._retry_failed)
+            lambda: ResultsFile(
+                self.folder, self.summary, retry_failed=self._retry_failed, chosen=scan.chosen
+            )
         )
         self.has_opened_results = True
         with contextlib.closing(results), contextlib.closing(tasks):
-            restored = (entry.prompt + 1 for entry in collector.ledger.entries())
-            started = max([results.finished.end, *restored])
-            await to_daemon(tasks.open, results.finished, started)
+            begun = {entry.prompt for entry in collector.ledger.entries() if not entry.is_closed}
+            begun.update(results.being_retried)
+            await to_daemon(tasks.open, results.finished, begun, scan.chosen)
+            if scan.chosen is not None:
+                self._count_not_chosen(scan.chosen, results.finished, begun)
+                scan.total = len(scan.chosen) + self.not_chosen
             if not self._capacity.allows(self._concurrency):  # Few enough tasks may be left.
                 scan.resume()
                 await scanning
@@ -242,6 +271,18 @@ class BatchRun:
                 "Earlier results were made with other settings: %s. They are kept, and the "
                 "remaining tasks use the new settings. Use another --out to avoid mixing them.",
                 "; ".join(changes),
+            )
+
+    def _count_not_chosen(
+        self, chosen: ChosenTasks, finished: Collection[int], begun: Collection[int]
+    ) -> None:
+        extra = sum(index not in chosen and index not in finished for index in begun)
+        self.not_chosen = extra + sum(index not in chosen for index in finished)
+        if extra:
+            log.info(
+                "An earlier start has begun %s that you have not chosen now. This run finishes "
+                "that work too, so that none of it is lost.",
+                counted(extra, "task"),
             )
 
     def _announce_long_read(self) -> None:

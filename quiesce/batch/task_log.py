@@ -1,29 +1,35 @@
 """The tasks of a run: read from the user's file as they are needed, and logged when they start.
 
 The log is what a later start compares the file with, and where unfinished tasks are read from.
+A line is `[index, object]`, or only the object if no task before it in the file has yet to start.
 """
 
 from __future__ import annotations
 
 import json
 import os
+import re
 from collections.abc import Collection, Iterable, Iterator, Mapping
+from itertools import chain
 from pathlib import Path
-from typing import Any
-
-import msgspec
+from typing import Any, NamedTuple
 
 from quiesce.batch.line_file import LineFile
+from quiesce.batch.selection import ChosenTasks, line_of
 from quiesce.batch.task_files import Task, TaskFile, TaskFileError
 from quiesce.jobs.errors import JobError
 from quiesce.participants.gym.protocol.merge import join_names
 
 FILE = "started.jsonl"
+_WITH_INDEX = re.compile(rb"\[([0-9]+),(\{.*\})\]\n")
 
 
-def line_of(task: Task) -> bytes:
-    """Encode a task's fields as one line of JSON."""
-    return msgspec.json.encode(task.fields) + b"\n"
+class _Location(NamedTuple):
+    """Where a task's object is in the log, and how many tasks had started before it."""
+
+    offset: int
+    size: int
+    position: int
 
 
 class TaskLog:
@@ -38,41 +44,64 @@ class TaskLog:
     """
 
     def __init__(self, tasks: TaskFile, folder: Path) -> None:
-        self._tasks, self.drawn = tasks, 0
-        self._unread: Iterator[Task] = iter(())
-        self._next: Task | None = None
+        self._tasks = tasks
+        self.drawn = 0
+        self._unread: Iterator[tuple[int, bytes]] = iter(())
+        self._next: tuple[int, bytes] | None = None
         self._started = 0
-        self._locations: dict[int, tuple[int, int]] = {}  # offset and size of each unfinished task
+        self._first_unstarted = 0
+        self._out_of_order: dict[int, _Location] = {}
+        self._unfinished: dict[int, _Location] = {}
         self._to_repeat: dict[int, None] = {}  # unfinished tasks that have no group
         self.error: TaskFileError | None = None
         self._log = LineFile(folder / FILE)
 
-    def open(self, finished: Collection[int], at_least: int) -> None:
+    def open(
+        self, finished: Collection[int], begun: Collection[int], chosen: ChosenTasks | None = None
+    ) -> None:
         """Check that started tasks are unchanged in the task file, and go to the first new one.
 
         Args:
             finished: The indexes of the tasks that have results.
-            at_least: The number of tasks known to have started, even if a power loss has shortened
-                the log.
+            begun: The tasks whose earlier work would be lost. They are played even if not chosen.
+            chosen: The tasks to play, if not all.
 
         Raises:
             JobError: A task that has started is no longer the same.
             TaskFileError: The file cannot be read.
         """
         self._log.open()
-        self._unread, offset = iter(self._tasks), 0
+        tasks = enumerate(self._tasks)
+        offset = 0
         for line in self._log.lines():
-            self._compare(next(self._unread, None), line)
-            if self._started not in finished:
-                self._locations[self._started] = offset, len(line)
-            self._started, offset = self._started + 1, offset + len(line)
+            index = self._note_line(line, offset)
+            if line.startswith(b"{"):
+                self._compare(index, _advance(tasks, index), line)
+            if index in finished:
+                self.finish(index)
+            offset += len(line)
+        self._check_out_of_order(finished, begun)
+
+        self._to_repeat = {
+            index: None
+            for index in self._unfinished
+            if chosen is None or index in chosen or index in begun
+        }
+        lines = chosen.lines() if chosen else ((index, line_of(task)) for index, task in tasks)
+        self._unread = (pair for pair in lines if not self._has_started(pair[0]))
         self._next = next(self._unread, None)
-        while self._started < at_least:
-            if self._next is None:
-                self._compare(None, b"")
-            if (index := self._start_next()) in finished:
-                del self._locations[index]
-        self._to_repeat = dict.fromkeys(self._locations)
+
+    def _check_out_of_order(self, finished: Collection[int], begun: Collection[int]) -> None:
+        """Compare the tasks that are logged with an index, and log those that a power loss cut."""
+        unlogged = (index for index in chain(finished, begun) if not self._has_started(index))
+        tasks = enumerate(self._tasks)
+        for index in sorted({*self._out_of_order, *unlogged}):
+            if (task := _advance(tasks, index)) is None:
+                raise self._make_missing_error(index)
+            if location := self._out_of_order.get(index):
+                self._compare(index, task, self._read(location) + b"\n")
+            elif self._start(index, line_of(task)) in finished:
+                self.finish(index)
 
     def close(self) -> None:
         self._log.close()
@@ -84,7 +113,11 @@ class TaskLog:
 
     def finish(self, index: int) -> None:
         """Forget where a finished task is stored in the log, to free memory."""
-        self._locations.pop(index, None)
+        self._unfinished.pop(index, None)
+
+    def position(self, index: int) -> int:
+        """Return how many tasks had started before this unfinished one."""
+        return self._unfinished[index].position
 
     @property
     def exhausted(self) -> bool:
@@ -106,7 +139,7 @@ class TaskLog:
 
     def task(self, index: int) -> dict[str, Any]:
         """Read the fields of a started, unfinished task from the log."""
-        task: dict[str, Any] = json.loads(self._log.read(*self._locations[index]))
+        task: dict[str, Any] = json.loads(self._read(self._unfinished[index]))
         return task
 
     def state_dict(self) -> dict[str, Any]:
@@ -119,40 +152,82 @@ class TaskLog:
             raise ValueError(f"the saved number of drawn tasks must be an integer, not {drawn!r}")
         self.drawn = drawn
 
+    def _has_started(self, index: int) -> bool:
+        return index < self._first_unstarted or index in self._out_of_order
+
     def _start_next(self) -> int:
-        """Append the file's next task to the log of started tasks, and return its index."""
+        """Log the next new task as started, and return its index."""
         assert self._next is not None
-        index, line = self._started, line_of(self._next)
-        self._locations[index] = self._log.append(line), len(line)
-        self._started += 1
+        index = self._start(*self._next)
         try:
             self._next = next(self._unread, None)
         except TaskFileError as error:
-            self._next, self.error = None, error
+            self._next = None
+            self.error = error
         return index
 
-    def _compare(self, task: Task | None, logged: bytes) -> None:
-        """Raise JobError if a task is missing or has changed since it was logged as started."""
-        name = os.fspath(self._tasks.path)
-        if task is None:
-            problem = f"{name} has only {self._started} tasks, but more have started."
-        elif line_of(task) == logged:
-            return
+    def _start(self, index: int, line: bytes) -> int:
+        if index != self._first_unstarted:
+            line = b"[%d,%b]\n" % (index, line[:-1])
+        return self._note_line(line, self._log.append(line))
+
+    def _note_line(self, line: bytes, offset: int) -> int:
+        """Remember where a line of the log has its task, and return that task's index."""
+        position = self._started
+        self._started += 1
+        if line.startswith(b"{"):
+            index = self._first_unstarted
+            self._first_unstarted += 1
+            while self._first_unstarted in self._out_of_order:
+                self._first_unstarted += 1
+            self._unfinished[index] = _Location(offset, len(line), position)
+        elif found := _WITH_INDEX.fullmatch(line):
+            index = int(found[1])
+            location = _Location(offset + found.start(2), len(found[2]), position)
+            self._out_of_order[index] = self._unfinished[index] = location
         else:
-            before, now = json.loads(logged), task.fields
-            changed = [key for key in before | now if _text(before, key) != _text(now, key)]
-            if not changed:
-                return  # only the order of its fields differs
+            raise JobError(f"{self._log.path}, line {position + 1}, is damaged. Delete that file.")
+        return index
+
+    def _read(self, location: _Location) -> bytes:
+        return self._log.read(location.offset, location.size)
+
+    def _compare(self, index: int, task: Task | None, logged: bytes) -> None:
+        """Raise JobError if a task is missing or has changed since it was logged as started."""
+        if task is None:
+            raise self._make_missing_error(index)
+        if line_of(task) == logged:
+            return
+        before = json.loads(logged)
+        now = task.fields
+        # Nothing has changed if only the order of the fields differs.
+        if changed := [key for key in before | now if _text(before, key) != _text(now, key)]:
             key = changed[0]
-            problem = (
-                f"{name}, {task.where}: task {self._started} has changed since it started, in "
-                f"{join_names(map(repr, changed))}. It had {_text(before, key):.80}, and now has "
-                f"{_text(now, key):.80}."
+            raise self._make_error(
+                f"{os.fspath(self._tasks.path)}, {task.where}: task {index} has changed since it "
+                f"started, in {join_names(map(repr, changed))}. It had {_text(before, key):.80}, "
+                f"and now has {_text(now, key):.80}."
             )
-        raise JobError(
+
+    def _make_missing_error(self, index: int) -> JobError:
+        count = sum(1 for _ in self._tasks)
+        return self._make_error(
+            f"{os.fspath(self._tasks.path)} has only {count} tasks, but task {index} has started."
+        )
+
+    def _make_error(self, problem: str) -> JobError:
+        return JobError(
             f"{problem} Tasks may only be appended. Undo the change, or use another --out. "
             f"{self._log.path} has the tasks as they were."
         )
+
+
+def _advance(tasks: Iterator[tuple[int, Task]], index: int) -> Task | None:
+    """Read on to the task with this index, and return it, or None if the file ends before it."""
+    for number, task in tasks:
+        if number == index:
+            return task
+    return None
 
 
 def _text(fields: Mapping[str, Any], key: str) -> str:

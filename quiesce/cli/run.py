@@ -11,7 +11,6 @@ import os
 import shlex
 import signal
 from collections.abc import Iterator
-from itertools import islice
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -19,6 +18,7 @@ from attrs import evolve, fields_dict
 
 from quiesce._query.locations import INTERRUPTED, OK, USAGE, Failed, path_of
 from quiesce.batch import task_files
+from quiesce.batch.selection import Selection
 from quiesce.batch.task_files import TaskFile, TaskFileError
 from quiesce.cli.command import Command, print_lines, print_problem, print_result
 from quiesce.cli.run_options import add_fork_arguments, add_run_arguments
@@ -62,40 +62,43 @@ def _run(args: argparse.Namespace) -> int:
         if args.out is None and not args.drill:
             raise Failed("Give the folder for the results with --out.", USAGE)
         settings = _settings(args, BatchSettings())
-        tasks = task_files.from_arguments(Path(args.tasks).expanduser(), args)
-        if tasks.path.is_dir():
+        tasks = task_files.from_arguments(Path(args.tasks).expanduser(), args, args.more_tasks)
+        if tasks.is_harbor:
             if settings.image:
                 raise Failed("Harbor tasks have their own images. Leave out --image.", USAGE)
             settings = evolve(settings, sandbox=settings.sandbox or "container")
         elif settings.sandbox and not settings.image:
             raise Failed("--sandbox needs --image, or a folder of Harbor tasks.", USAGE)
+        selection = Selection(tuple(args.only or ()), args.shuffle, args.limit)
         if args.drill:
-            return _drill(args, tasks, settings)
+            return _drill(args, tasks, selection, settings)
         archive = Archive(
             max_size=args.archive_size, max_age=args.archive_age, bucket=args.archive_url
         )
         retry_failed, seen = args.retry_failed, None
         # Tasks that were appended while it ran are picked up by another pass.
-        while seen != (seen := _stamp(tasks.path)):
+        while seen != (seen := _stamp(tasks)):
             run = BatchRun(
                 tasks, args.out, settings, workers=args.workers, pass_reward=args.pass_reward,
                 concurrency=args.concurrency or (4 if settings.has_sandbox else 32),
                 retry_failed=retry_failed, cluster=cluster_of(args.ray), keep_going=args.keep_going,
-                archive=archive,
+                archive=archive, selection=selection,
             )  # fmt: skip
             try:
                 if stopped := _play(run):
                     return stopped
             except (TaskFileError, ExceptionGroup) as error:
                 # The reader may have met a line that was still being written.
-                if not isinstance(_first_in(error), TaskFileError) or _stamp(tasks.path) == seen:
+                if not isinstance(_first_in(error), TaskFileError) or _stamp(tasks) == seen:
                     raise
             retry_failed = retry_failed and not run.has_opened_results
-    print_lines([*run.summary.lines(run.costs), f"results      {Path(args.out) / 'results.jsonl'}"])
+    print_lines([*run.lines(), f"results      {Path(args.out) / 'results.jsonl'}"])
     return SOME_FAILED if run.summary.failed else OK
 
 
-def _drill(args: argparse.Namespace, tasks: TaskFile, settings: BatchSettings) -> int:
+def _drill(
+    args: argparse.Namespace, tasks: TaskFile, selection: Selection, settings: BatchSettings
+) -> int:
     """Run `quiesce run --drill`, and return its exit code."""
     from quiesce.jobs.drill.playing import drilling
     from quiesce.jobs.drill.report import Crash, report_lines
@@ -105,9 +108,7 @@ def _drill(args: argparse.Namespace, tasks: TaskFile, settings: BatchSettings) -
     if args.ray:
         raise Failed("A drill runs on this machine. Leave out --ray.", USAGE)
     count = min(DRILL_TASKS, args.concurrency or DRILL_TASKS)
-    chosen = [task.fields for task in islice(tasks, count)]
-    if not chosen:
-        raise Failed(f"{args.tasks} has no tasks.", USAGE)
+    chosen = list(selection.first(count).read(tasks).values())
 
     async def play() -> list[Crash]:
         main = asyncio.current_task()
@@ -140,13 +141,12 @@ def _play(run: BatchRun) -> int | None:
     return None
 
 
-def _stamp(path: Path) -> tuple[int, ...]:
-    """Return the file's size and modification time, to detect changes."""
+def _stamp(tasks: TaskFile) -> list[tuple[int, int]]:
+    """Return the size and modification time of each file, to detect changes."""
     try:
-        status = os.stat(path)
-    except OSError:
-        return ()  # the task reader reports the error
-    return status.st_size, status.st_mtime_ns
+        return [(status.st_size, status.st_mtime_ns) for status in map(os.stat, tasks.files())]
+    except (OSError, TaskFileError):
+        return []  # the task reader reports the error
 
 
 def _fork(args: argparse.Namespace) -> int:

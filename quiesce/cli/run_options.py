@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import argparse
+import sys
 
 from quiesce.batch import task_files
 from quiesce.cli.command import age_s, at_least, duration_s, size_bytes
@@ -13,9 +14,12 @@ def add_run_arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument(
         "tasks",
         metavar="TASKS",
-        help="a JSONL, JSON, CSV, TSV or Parquet file, or a folder of Harbor tasks",
+        help="a JSONL, JSON, CSV, TSV, Parquet or .xlsx file, a folder or glob of such shards, a "
+        "save_to_disk folder, or a folder of Harbor tasks",
     )
+    parser.add_argument("more_tasks", nargs="*", default=(), help=argparse.SUPPRESS)
     _add_basics(parser)
+    _add_selection(parser)
     _add_trials(parser)
     _add_model(parser)
     _add_scores(parser)
@@ -64,6 +68,26 @@ def _add_agent_and_url(group: argparse._ArgumentGroup) -> None:
         action="append",
         metavar="URL",
         help="the base URL of the model server; repeat it for several",
+    )
+
+
+def _add_selection(parser: argparse.ArgumentParser) -> None:
+    add = parser.add_argument_group("which tasks (default: all, in order)").add_argument
+    add("--limit", type=at_least(1, sys.maxsize), metavar="N", help="only the first N tasks")
+    add(
+        "--shuffle",
+        type=at_least(0),
+        nargs="?",
+        const=0,
+        metavar="SEED",
+        help="a random order, so that --limit takes a sample (default seed: 0)",
+    )
+    add(
+        "--only",
+        action="extend",
+        type=_parse_list,
+        metavar="LIST",
+        help="indexes from 0, ranges and names, such as 3,10-19 or 'hello-*'",
     )
 
 
@@ -226,6 +250,12 @@ def _add_archive(parser: argparse.ArgumentParser) -> None:
     add("--archive-size", type=size_bytes, metavar="SIZE", help="limit the kept histories: 20GB")
     add("--archive-age", type=age_s, metavar="AGE", help="delete histories older than this: 7d")
     add("--archive-url", metavar="URL", help="move the histories to a bucket")
+
+
+def _parse_list(text: str) -> list[str]:
+    if items := [item.strip() for item in text.split(",") if item.strip()]:
+        return items
+    raise argparse.ArgumentTypeError("give an index, a range such as 10-19, or a name")
 
 
 def _parse_name_value(text: str) -> tuple[str, str]:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import os
 import struct
+from collections.abc import Callable
 from pathlib import Path
 
 from quiesce.participants.controller.ledger import LedgerEntry
@@ -18,9 +19,13 @@ class SentMark:
     """The position of the last rollout that a job has sent. Rollouts are first sent in order.
 
     The file is never synced, and its errors are ignored, because no rollout should wait for it.
+
+    Attributes:
+        position_of: Returns the place in that order of the group that has a number.
     """
 
     def __init__(self) -> None:
+        self.position_of: Callable[[int], int] = lambda number: number
         self._fd: int | None = None
         self._inherited = (-1, -1)
         self._latest = self._inherited
@@ -46,7 +51,7 @@ class SentMark:
         number = entry.group.removeprefix("p")
         if self._fd is None or not number.isdecimal():  # Forks have no place in the order.
             return False
-        position = (int(number), entry.generation)
+        position = (self.position_of(int(number)), entry.generation)
         if position > self._latest:
             self._latest = position
             with contextlib.suppress(OSError):

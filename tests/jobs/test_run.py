@@ -166,6 +166,28 @@ def test_appended_tasks_are_run_and_other_changes_are_reported(folder, model):
     assert model.repeated == set()
 
 
+def test_another_selection_continues_the_run_and_repeats_no_call(folder, model):
+    folder.write(tasks := tasks_of("", 8))
+    model.holds = lambda prompt, turn: prompt == "st6/0" and turn == 2
+    with folder.start("--only", "5-", "--limit", 2, "--concurrency", 1) as process:
+        wait_until(lambda: model.held)
+        process.terminate()
+        finish(process)
+    model.release()
+    code, out, err = folder.run("--shuffle", "--limit", 1, "--only", "st[0-2]")
+    assert (code, "not chosen   2 " in out) == (0, True), err
+    assert [(one["id"], one["attempts"]) for one in folder.results()] == [
+        ("p2_g0", 1),
+        ("p5_g0", 1),
+        ("p6_g0", 1),
+    ]
+    assert folder.run()[0] == 0
+    folder.assert_complete(tasks)
+    assert model.repeated == set()
+    assert {one["id"] for one in folder.results() if one["regenerated"]} <= {"p6_g0"}
+    assert json.loads((folder.out / "summary.json").read_text())["tasks"] == 8
+
+
 def test_a_task_that_is_read_while_it_is_being_appended_is_played(folder, model):
     *tasks, late = tasks_of("", 4)
     folder.write(tasks)

@@ -1,4 +1,4 @@
-"""Stream tasks from JSONL, JSON, CSV, TSV and Parquet files."""
+"""Stream tasks from files, from folders and globs of shards, and from folders of Harbor tasks."""
 
 from quiesce.batch.task_files.task import Task, TaskFileError
 from quiesce.batch.task_files.task_file import TaskFile, add_arguments, from_arguments

@@ -11,13 +11,12 @@ import re
 from collections import Counter
 from collections.abc import Collection, Iterable, Iterator, Sequence
 from itertools import chain, islice
-from typing import Any, TextIO
+from typing import Any
 
 from attrs import frozen
 
 from quiesce.batch.task_files.column_types import check_columns_exist
 from quiesce.batch.task_files.task import ReadError, Task, excerpt
-from quiesce.batch.task_files.text import checked_lines
 
 DELIMITERS = "\t,;"
 # Decoded text never contains this surrogate, so with it as the delimiter a line is one cell.
@@ -256,14 +255,16 @@ def _make_unclear_header_error(number: int, line: str) -> ReadError:
     )
 
 
-def read_csv(text: TextIO, options: TableOptions, typed: Collection[str]) -> Iterator[Task]:
+def read_table(
+    lines: Iterator[str], options: TableOptions, typed: Collection[str]
+) -> Iterator[Task]:
     """Yield one task for each row that is not blank. All its values are text.
 
     `typed` names the columns given to --column-type, which must exist.
     """
     # The csv module has only one limit for the whole process, so it is never lowered.
     csv.field_size_limit(max(csv.field_size_limit(), MAX_CELL_LENGTH))
-    header, lines = _read_header(checked_lines(text), options)
+    header, lines = _read_header(lines, options)
     table = _Table(header)
     names = header.names[: table.width]
     if "" not in names:

@@ -1,8 +1,9 @@
-"""Read tasks from Parquet. Importing this module needs the `parquet` extra."""
+"""Read tasks from Parquet and Arrow files. Importing this module needs the `parquet` extra."""
 
 from __future__ import annotations
 
 import base64
+import contextlib
 import json
 import math
 import uuid
@@ -20,36 +21,55 @@ from quiesce.batch.task_files.column_types import check_columns_exist
 from quiesce.batch.task_files.task import ReadError, Task
 
 _BATCH_ROWS = 512
+_FEATHER_MAGIC = b"ARROW1"
 _EPOCH = datetime(1970, 1, 1)
 _FRACTION_DIGITS = {"s": 0, "ms": 3, "us": 6, "ns": 9}
 
 
-def read_parquet(path: Path, typed: Collection[str]) -> Iterator[Task]:
+def read_columns(path: Path, format_name: str, typed: Collection[str]) -> Iterator[Task]:
     """Yield one task for each row, with its values in their JSON form.
 
-    `typed` names the columns given to --column-type, which must exist.
+    `format_name` is "parquet" or "arrow". `typed` names the columns given to --column-type, which
+    must exist.
     """
     row = 0
+    open_batches = _open_parquet if format_name == "parquet" else _open_arrow
     try:
-        # With these arguments pyarrow reads a page at a time, and not a whole row group.
-        with (
-            pa.OSFile(bytes(path)) as source,
-            pq.ParquetFile(source, buffer_size=1 << 16, pre_buffer=False) as file,
-        ):
-            names = file.schema_arrow.names
+        with pa.OSFile(bytes(path)) as source, open_batches(source) as (names, batches):
             if len(set(names)) != len(names):
                 repeated = max(names, key=names.count)
                 raise ReadError(f"The column name {repeated!r} appears twice. Rename one.")
             check_columns_exist(typed, names)
-            for batch in file.iter_batches(_BATCH_ROWS, use_threads=False):
+            for batch in batches:
                 for values in _rows(batch, row + 1):
                     row += 1
                     yield Task(f"row {row}", dict(zip(names, values, strict=True)))
     except (pa.ArrowException, OSError) as error:
         raise ReadError(
-            f"The file is not valid Parquet ({str(error).strip()}). Copy or write it again.",
+            f"The file is not valid {format_name.title()} ({str(error).strip()}). Copy or write it "
+            "again.",
             f"row {row + 1}" if row else None,
         ) from error
+
+
+@contextlib.contextmanager
+def _open_parquet(source: Any) -> Iterator[tuple[list[str], Iterator[Any]]]:
+    # With these arguments pyarrow reads a page at a time, and not a whole row group.
+    with pq.ParquetFile(source, buffer_size=1 << 16, pre_buffer=False) as file:
+        yield file.schema_arrow.names, file.iter_batches(_BATCH_ROWS, use_threads=False)
+
+
+@contextlib.contextmanager
+def _open_arrow(source: Any) -> Iterator[tuple[list[str], Iterator[Any]]]:
+    """Open a Feather file, or a stream of batches such as `save_to_disk` writes."""
+    start = source.read(len(_FEATHER_MAGIC))
+    source.seek(0)
+    if start == _FEATHER_MAGIC:
+        with pa.ipc.open_file(source) as file:
+            yield file.schema.names, map(file.get_batch, range(file.num_record_batches))
+    else:
+        with pa.ipc.open_stream(source) as stream:
+            yield stream.schema.names, iter(stream)
 
 
 def _rows(batch: Any, first_row: int) -> Iterator[tuple[Any, ...]]:

@@ -8,19 +8,21 @@ import re
 import threading
 import zlib
 from collections.abc import Iterator, Mapping, Sequence
-from contextlib import ExitStack
+from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from typing import Any, TextIO
 
 from attrs import field, frozen
 
+from quiesce.batch.task_files import shards
 from quiesce.batch.task_files.column_types import COLUMN_TYPES, apply_column_types
-from quiesce.batch.task_files.csv_reader import TableOptions, read_csv
+from quiesce.batch.task_files.csv_reader import TableOptions, read_table
 from quiesce.batch.task_files.json_reader import read_json
 from quiesce.batch.task_files.task import ReadError, Task, TaskFileError, excerpt
 from quiesce.batch.task_files.text import (
-    PARQUET_MAGIC,
+    BINARY_FORMATS,
     check_decoded,
+    checked_lines,
     open_binary,
     open_text,
     peek,
@@ -28,12 +30,18 @@ from quiesce.batch.task_files.text import (
 )
 from quiesce.fsm.ports.importing import install_command
 
-FORMATS = ("jsonl", "json", "csv", "tsv", "parquet")
+FORMATS = ("jsonl", "json", "csv", "tsv", "parquet", "arrow", "xlsx")
 _EXTENSIONS = {
     **{f".{name}": name for name in FORMATS},
     ".ndjson": "jsonl",
     ".jsonlines": "jsonl",
     ".tab": "tsv",
+}
+# For each binary format: its name in messages, the library that reads it, and the extra to install.
+_LIBRARIES = {
+    "parquet": ("Parquet", "pyarrow", "parquet"),
+    "arrow": ("Arrow", "pyarrow", "parquet"),
+    "xlsx": ("Excel", "openpyxl", "excel"),
 }
 _NO_TASKS = "The file has no tasks. Check that it was saved completely."
 _JSON_START = re.compile(r"""\{\s*(["'}]|$)|\[\s*([{"'\[\]]|$)""")
@@ -49,14 +57,14 @@ _CHARACTERS = {"tab": "\t", "\\t": "\t", "comma": ",", "semicolon": ";", "pipe":
 
 @frozen
 class TaskFile:
-    """The tasks of a JSONL, JSON, CSV, TSV or Parquet file, as a stream.
+    """The tasks of a file, of its shards, or of a Harbor folder, as a stream.
 
     Each iteration opens the file again, so iterators are independent and may run in different
     threads. An error is raised when its line is reached: iterate once to validate a whole file.
 
     Attributes:
-        path: The file. Text formats may be compressed with gzip. A folder has Harbor tasks.
-        format: "jsonl", "json", "csv", "tsv" or "parquet". By default it is detected.
+        path: A file, a folder or a glob. Text formats may be compressed with gzip.
+        format: One of `FORMATS`. By default it is detected.
         delimiter: The character between the cells of a table. By default the header decides.
         encoding: The encoding of a file without a byte order mark. The default is UTF-8.
         column_types: "text", "int", "float", "bool" or "json" for each column to convert.
@@ -66,6 +74,9 @@ class TaskFile:
         quotes: Whether double quotes enclose the cells of a table. If not, they are plain text.
         decimal: The decimal mark, "." or ",", of text that is converted to a number.
         tasks_key: The key of the top-level JSON object under which the tasks are listed.
+        more_paths: Further shards, as from a glob that the shell has expanded.
+        split: Which of a folder's data sets to read.
+        sheet: Which of a workbook's sheets to read.
         skip_unsupported: Whether to leave out the Harbor tasks that cannot be played.
         skipped: Why each of those was left out, by its name. The first iteration fills it.
 
@@ -84,41 +95,61 @@ class TaskFile:
     quotes: bool = field(default=True, kw_only=True)
     decimal: str | None = field(default=None, kw_only=True)
     tasks_key: str | None = field(default=None, kw_only=True)
+    more_paths: tuple[Path, ...] = field(default=(), kw_only=True)
+    split: str | None = field(default=None, kw_only=True)
+    sheet: str | None = field(default=None, kw_only=True)
     skip_unsupported: bool = field(default=False, kw_only=True)
     skipped: dict[str, str] = field(factory=dict, init=False, eq=False)
     _first_read: threading.Lock = field(factory=threading.Lock, init=False, eq=False, repr=False)
 
     def __attrs_post_init__(self) -> None:
         if problem := self._invalid_option():
-            raise self._error(problem)
+            raise _error(self.path, problem)
+
+    @property
+    def is_harbor(self) -> bool:
+        """Whether `path` is a folder of Harbor tasks. Raises TaskFileError."""
+        if self.more_paths or not self.path.is_dir():
+            return False
+        from quiesce.participants.terminal.harbor_tasks import has_tasks  # slow to import
+
+        with _explaining(self.path):
+            return has_tasks(self.path)
+
+    def files(self) -> list[Path]:
+        """Return what is read, in order: files, or one Harbor folder. Raises TaskFileError."""
+        if self.is_harbor:
+            return [self.path]
+        with _explaining(self.path):
+            if self.path.is_dir() and not self.more_paths:
+                return shards.in_folder(self.path, _EXTENSIONS, self.split)
+            if self.split is not None:
+                raise ReadError("--split chooses among the files of a folder. Leave it out.")
+            return shards.in_order([*shards.matching(self.path), *self.more_paths])
 
     def __iter__(self) -> Iterator[Task]:
-        """Read the file from its start, and yield its tasks. Raises TaskFileError."""
+        """Read the files from the start, and yield their tasks. Raises TaskFileError."""
         task = None
-        try:
-            with ExitStack() as stack:
-                tasks = self._open(stack)
+        for path in self.files():
+            for task in self._read(path):
+                yield task if path == self.path else Task(f"{task.where} of {path}", task.fields)
+        if task is None:
+            raise _error(self.path, _NO_TASKS)
+
+    def _read(self, path: Path) -> Iterator[Task]:
+        task = None
+        with _explaining(path), ExitStack() as stack:
+            try:
+                tasks = self._open(path, stack)
                 if self.column_types:
                     tasks = apply_column_types(tasks, self.column_types, self.decimal)
                 for task in tasks:
                     yield task
-        except ReadError as error:
-            raise self._error(str(error), error.where) from error.__cause__
-        except (EOFError, zlib.error, gzip.BadGzipFile) as error:
-            raise self._error(
-                f"The gzip data is damaged or incomplete ({error}). Copy or compress it again.",
-                f"after {task.where}" if task else None,
-            ) from error
-        except OSError as error:
-            raise self._error(
-                f"Cannot read the file ({error.strerror}). Check its path and permissions."
-            ) from error
-        if task is None:
-            raise self._error(_NO_TASKS)
-
-    def _error(self, message: str, where: str | None = None) -> TaskFileError:
-        """Build an error whose message starts with the file's path and the position `where`."""
-        return TaskFileError(f"{self.path}{f', {where}' if where else ''}: {message}")
+            except (EOFError, zlib.error, gzip.BadGzipFile) as error:
+                raise ReadError(
+                    f"The gzip data is damaged or incomplete ({error}). Copy or compress it again.",
+                    f"after {task.where}" if task else None,
+                ) from error
 
     def _invalid_option(self) -> str | None:
         """Return the error message for the first invalid option, or None if all are valid."""
@@ -145,17 +176,22 @@ class TaskFile:
             return f"Unknown --encoding {self.encoding!r}. Use a name such as utf-8 or cp1252."
         return None
 
-    def _open(self, stack: ExitStack) -> Iterator[Task]:
-        """Open the file on `stack`, detect its format, and return an iterator over its tasks."""
-        if self.path.is_dir():
+    def _open(self, path: Path, stack: ExitStack) -> Iterator[Task]:
+        """Open a file on `stack`, detect its format, and return an iterator over its tasks."""
+        if path.is_dir():
+            if self.more_paths:
+                raise ReadError("Give one folder. To choose some of its tasks, pass --only.")
             return self._read_harbor_tasks()
-        file = stack.enter_context(open_binary(self.path))
-        if self.format == "parquet" or PARQUET_MAGIC.match(peek(file)):
-            if isinstance(file, gzip.GzipFile):
-                raise ReadError("Parquet cannot be read through gzip. Decompress the file.")
-            return self._read_parquet()
+        file = stack.enter_context(open_binary(path))
+        start = peek(file)
+        detected = (name for name, magic in BINARY_FORMATS.items() if magic.match(start))
+        format_name = next(detected, self.format)
+        if self.sheet is not None and format_name != "xlsx":
+            raise ReadError("The file is not an Excel workbook. Leave out --sheet.")
+        if format_name in BINARY_FORMATS:
+            return self._read_binary(path, format_name, is_gzip=isinstance(file, gzip.GzipFile))
         text = stack.enter_context(open_text(file, self.encoding))
-        named = _EXTENSIONS.get(Path(self.path.name.lower().removesuffix(".gz")).suffix)
+        named = _EXTENSIONS.get(Path(path.name.lower().removesuffix(".gz")).suffix)
         if self._is_json(text, named):
             text.reconfigure(newline=None)
             tasks = read_json(
@@ -169,7 +205,7 @@ class TaskFile:
             options = TableOptions(
                 delimiter, self.header_line, self.columns, self.quotes, named_tsv=named == "tsv"
             )
-            tasks = read_csv(text, options, self.column_types)
+            tasks = read_table(checked_lines(text), options, self.column_types)
         return reject_mixed_encodings(tasks, text.encoding)
 
     def _read_harbor_tasks(self) -> Iterator[Task]:
@@ -187,16 +223,24 @@ class TaskFile:
             self.skipped.update({task.name: task.reason for task in refused})
         return (Task(f"task {task['name']}", task) for task in playable)
 
-    def _read_parquet(self) -> Iterator[Task]:
-        if self.format not in (None, "parquet"):
-            raise ReadError(f"The file is Parquet. Remove --format {self.format}.")
+    def _read_binary(self, path: Path, format_name: str, *, is_gzip: bool) -> Iterator[Task]:
+        title, library, extra = _LIBRARIES[format_name]
+        if is_gzip:
+            raise ReadError(f"{title} cannot be read through gzip. Decompress the file.")
+        if self.format not in (None, format_name):
+            raise ReadError(f"The file is {title}. Remove --format {self.format}.")
         try:
-            from quiesce.batch.task_files.parquet_reader import read_parquet
+            if format_name == "xlsx":
+                from quiesce.batch.task_files.excel_reader import read_excel
+
+                options = TableOptions(None, self.header_line, self.columns, True, named_tsv=False)
+                return read_excel(path, self.sheet, options, self.column_types)
+            from quiesce.batch.task_files.parquet_reader import read_columns
         except ModuleNotFoundError as error:
             raise ReadError(
-                f"Reading Parquet needs pyarrow. Install it with: {install_command('parquet')}"
+                f"Reading {title} needs {library}. Install it with: {install_command(extra)}"
             ) from error
-        return read_parquet(self.path, self.column_types)
+        return read_columns(path, format_name, self.column_types)
 
     def _is_json(self, text: TextIO, named: str | None) -> bool:
         """Return whether the file is JSON rather than a table, from its first non-blank line.
@@ -223,6 +267,24 @@ class TaskFile:
             "If each line is a JSON string, pass --format jsonl.",
             number,
         )
+
+
+@contextmanager
+def _explaining(path: Path) -> Iterator[None]:
+    """Turn the errors of reading `path` into a `TaskFileError` that names it."""
+    try:
+        yield
+    except ReadError as error:
+        raise _error(path, str(error), error.where) from error.__cause__
+    except OSError as error:
+        raise _error(
+            path, f"Cannot read the file ({error.strerror}). Check its path and permissions."
+        ) from error
+
+
+def _error(path: Path, message: str, where: str | None = None) -> TaskFileError:
+    """Build an error whose message starts with the file's path and the position `where`."""
+    return TaskFileError(f"{path}{f', {where}' if where else ''}: {message}")
 
 
 def _first_line(text: TextIO) -> tuple[int, str]:
@@ -263,6 +325,8 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
         "columns", "NAME,NAME", "column names of a table without a header", type=_split_column_names
     )
     add("tasks-key", "KEY", "key of the JSON object under which the tasks are listed")
+    add("split", "NAME", "which split of a folder to read, such as test")
+    add("sheet", "NAME", "which sheet of a workbook to read")
     group.add_argument(
         "--no-quotes",
         dest="task_file_quotes",
@@ -277,7 +341,9 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     )
 
 
-def from_arguments(path: str | Path, namespace: argparse.Namespace) -> TaskFile:
+def from_arguments(
+    path: str | Path, namespace: argparse.Namespace, more_paths: Sequence[str] = ()
+) -> TaskFile:
     """Describe the file at `path` with the flags of `add_arguments`. The file is not opened.
 
     Raises:
@@ -294,6 +360,9 @@ def from_arguments(path: str | Path, namespace: argparse.Namespace) -> TaskFile:
         quotes=namespace.task_file_quotes,
         decimal=namespace.task_file_decimal,
         tasks_key=namespace.task_file_tasks_key,
+        more_paths=tuple(map(Path, more_paths)),
+        split=namespace.task_file_split,
+        sheet=namespace.task_file_sheet,
         skip_unsupported=namespace.task_file_skip_unsupported,
     )
 

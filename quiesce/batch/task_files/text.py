@@ -16,21 +16,23 @@ import msgspec
 
 from quiesce.batch.task_files.task import ReadError, Task, excerpt
 
-PARQUET_MAGIC = re.compile(rb"PAR1[\x00-\x08\x0e-\x1f]|PARE[^ -~\t\r\n]")
+BINARY_FORMATS = {
+    "parquet": re.compile(rb"PAR1[\x00-\x08\x0e-\x1f]|PARE[^ -~\t\r\n]"),
+    "arrow": re.compile(rb"ARROW1\x00|\xff\xff\xff\xff"),
+    "xlsx": re.compile(rb"PK\x03\x04"),
+}
 _GZIP_MAGIC = b"\x1f\x8b"
 _CONVERT = "Convert it to JSONL, CSV or Parquet."
-_SAVE_AS_CSV = 'Save the sheet as "CSV UTF-8".'
 _UNSUPPORTED = {
-    rb"PK\x03\x04": (
-        f"an Excel workbook or another ZIP archive. {_SAVE_AS_CSV} If it is an archive, unpack it."
+    rb"\xd0\xcf\x11\xe0": (
+        "an Excel workbook in the old format or with a password, or another Office document. "
+        "Save it as .xlsx, without a password."
     ),
-    rb"\xd0\xcf\x11\xe0": f"an Excel workbook or another Office document. {_SAVE_AS_CSV}",
     rb"BZh\d1AY|\xfd7zXZ|\x28\xb5\x2f\xfd|7z\xbc\xaf|\x04\x22\x4d\x18|Rar!\x1a": (
         "compressed with something other than gzip. Decompress it."
     ),
     rb"\x1f\x8b": "compressed twice. Decompress it.",
     rb"(?s).{257}ustar[ \x00]{1,2}[\x000]": "a tar archive. Unpack it.",
-    rb"ARROW1\x00|\xff\xff\xff\xff": f"in Arrow format. {_CONVERT}",
     rb"SQLite format 3": f"an SQLite database. {_CONVERT}",
     rb"\x80[\x02-\x05]": f"a Python pickle. {_CONVERT}",
     rb"%PDF-|\{\\rtf": "a PDF or rich text document. Save the tasks as plain text.",

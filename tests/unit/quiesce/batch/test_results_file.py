@@ -86,3 +86,12 @@ def test_the_summary_counts_what_the_mean_lacks_and_what_it_mixes(tmp_path, capl
     assert "of 4 of 8 rollouts" in printed
     assert "MIXED: small in 2; large in 2" in printed
     assert len(caplog.records) == 1
+
+
+def test_only_the_chosen_tasks_are_retried(tmp_path):
+    with opened(tmp_path) as results:
+        for index in range(2):
+            results.add([replace(one, status="failed") for one in results_of(index, [None, None])])
+    retrying = ResultsFile(tmp_path, BatchSummary(samples=2), retry_failed=True, chosen={1})
+    with contextlib.closing(retrying):
+        assert (list(retrying.finished), list(retrying.being_retried)) == ([0], [1])

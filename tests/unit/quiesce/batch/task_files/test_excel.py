@@ -1,0 +1,68 @@
+"""Workbooks in the .xlsx format."""
+
+import io
+import sys
+from datetime import datetime
+
+import pytest
+
+openpyxl = pytest.importorskip("openpyxl")
+
+
+def workbook(**sheets):
+    book = openpyxl.Workbook()  # Its first sheet stays empty.
+    for name, rows in sheets.items():
+        sheet = book.create_sheet(name)
+        sheet.sheet_state = "hidden" if name == "hidden" else "visible"
+        for row in rows:
+            sheet.append(row)
+    book.save(content := io.BytesIO())
+    return content.getvalue()
+
+
+def test_cells_become_the_text_of_their_values(files):
+    cells = {
+        "007": "007",
+        'say "a,b"_x000D_\nnow': 'say "a,b"\r\nnow',
+        42: "42",
+        0.1 + 0.2: "0.3",
+        True: "TRUE",
+        None: "",
+        datetime(2024, 1, 2): "2024-01-02",
+        datetime(2024, 1, 2, 3, 4): "2024-01-02T03:04:00",
+    }
+    content = workbook(tasks=[["id", "task"], *enumerate(cells)])
+    assert files.read("t.xlsx", content, "--column-type id=int") == [
+        {"id": number, "task": text} for number, text in enumerate(cells.values())
+    ]
+
+
+def test_titles_and_blank_rows_and_columns_are_skipped(files):
+    rows = [["My tasks"], [], [None, "id", "task"], [None, 1, "a\nb"], [], [None, 2]]
+    content = workbook(tasks=rows)
+    assert files.read("t.xlsx", content) == [{"id": "1", "task": "a\nb"}, {"id": "2", "task": ""}]
+    assert files.places("t.xlsx", content) == ["row 4", "row 6"]
+
+
+def test_several_visible_sheets_need_a_choice(files):
+    sheets = {name: [["task"], [name]] for name in ("one", "hidden")}
+    assert files.read("t.xlsx", workbook(**sheets)) == [{"task": "one"}]
+    content = workbook(**sheets, two=[["task"], ["b"]])
+    assert files.read("t.xlsx", content, "--sheet two") == [{"task": "b"}]
+    for flags in ("", "--sheet three"):
+        assert "'one', 'hidden', 'two'. Choose one with --sheet" in files.error(
+            "t.xlsx", content, flags
+        )
+
+
+@pytest.mark.parametrize(("cell", "problem"), [("=1+1", "never calculated"), ("#REF!", "#REF!")])
+def test_a_cell_without_a_usable_value_is_an_error(files, cell, problem):
+    error = files.error("t.xlsx", workbook(tasks=[["id", "answer"], [1, cell]]))
+    assert ("B2" in error, problem in error) == (True, True)
+
+
+def test_a_missing_library_is_named(files, monkeypatch):
+    content = workbook(tasks=[["task"], ["a"]])
+    monkeypatch.setitem(sys.modules, "openpyxl", None)
+    monkeypatch.delitem(sys.modules, "quiesce.batch.task_files.excel_reader", raising=False)
+    assert "[excel]" in files.error("t.xlsx", content)

@@ -1,0 +1,109 @@
+"""Folders and globs of shards, and the folders of `save_to_disk`."""
+
+import json
+
+import pyarrow as pa
+import pyarrow.feather
+import pyarrow.parquet
+import pytest
+
+from quiesce.batch.task_files import TaskFile, TaskFileError
+
+
+def write(folder, *names):
+    """Write a file for each name, with one task that has this name."""
+    for name in names:
+        path = folder / name
+        path.parent.mkdir(parents=True, exist_ok=True)
+        table = pa.table({"q": [name]})
+        if path.suffix == ".parquet":
+            pyarrow.parquet.write_table(table, path)
+        elif path.suffix == ".arrow":
+            with pa.ipc.new_stream(path, table.schema) as stream:
+                stream.write_table(table)
+        elif path.suffix == ".feather":
+            pyarrow.feather.write_feather(table, path)
+        else:
+            path.write_text(json.dumps({"q": name}) + "\n")
+
+
+def save_to_disk(folder, *names):
+    write(folder, *names, "cache-0123456789abcdef.arrow")
+    (folder / "dataset_info.json").write_text("{}")
+    (folder / "state.json").write_text(
+        json.dumps({"_data_files": [{"filename": n} for n in names]})
+    )
+
+
+def read(path, **options):
+    return [task.fields["q"] for task in TaskFile(path, **options)]
+
+
+@pytest.mark.parametrize(
+    "names",
+    [
+        ("part-2.jsonl", "part-10.jsonl"),
+        tuple(f"data/test-0000{n}-of-00002-{n}a3f09c1b77e4d2c.parquet" for n in range(2)),
+    ],
+)
+def test_shards_are_read_in_the_order_of_their_numbers(tmp_path, names):
+    write(tmp_path, *names, "README.md", "dataset_infos.json", "._part-1.jsonl", ".cache/x.json")
+    first, second = (tmp_path / name for name in names)
+    assert read(tmp_path) == read(first.parent / "[pt]*") == list(names)
+    assert read(second, more_paths=(first,)) == list(names)
+
+
+def test_a_file_whose_name_looks_like_a_glob_is_read(tmp_path):
+    write(tmp_path, "t[1].feather")
+    assert read(tmp_path / "t[1].feather") == ["t[1].feather"]
+
+
+@pytest.mark.parametrize(
+    ("names", "problem"),
+    [
+        (("test-0.parquet", "train-0.parquet"), r"'test-\*.parquet', 'train-\*.parquet'.*--split"),
+        (("tasks.jsonl", "answers.jsonl"), "Cannot tell which files"),
+        (("2023/test.jsonl", "2024/test.jsonl"), "Cannot tell which files"),
+        (("t-00000-of-00003.jsonl", "t-00002-of-00003.jsonl"), "2 shards, but their names say 3"),
+        (("README.md",), "neither task files"),
+    ],
+)
+def test_a_folder_without_one_complete_data_set_is_refused(tmp_path, names, problem):
+    write(tmp_path, *names)
+    with pytest.raises(TaskFileError, match=problem):
+        read(tmp_path)
+
+
+def test_a_split_is_a_word_of_the_names(tmp_path):
+    write(tmp_path, "gsm_test.jsonl", "latest.jsonl", "train/0.jsonl")
+    assert read(tmp_path, split="test") == ["gsm_test.jsonl"]
+    assert read(tmp_path, split="train") == ["train/0.jsonl"]
+
+
+def test_errors_name_the_shard_or_the_glob(tmp_path):
+    write(tmp_path, "0.jsonl")
+    (tmp_path / "1.jsonl").write_text('{"q": 1}\n{"q": \n')
+    with pytest.raises(TaskFileError, match=r"1\.jsonl, line 2"):
+        read(tmp_path)
+    with pytest.raises(TaskFileError, match="No file matches"):
+        read(tmp_path / "*.csv")
+
+
+def test_a_saved_data_set_is_read_from_the_files_that_it_lists(tmp_path):
+    save_to_disk(tmp_path / "test", "b.arrow", "a.arrow")
+    (tmp_path / "dataset_dict.json").write_text('{"splits": ["test"]}')
+    assert read(tmp_path / "test") == read(tmp_path) == ["b.arrow", "a.arrow"]
+
+    save_to_disk(tmp_path / "train", "c.arrow")
+    (tmp_path / "dataset_dict.json").write_text('{"splits": ["train", "test"]}')
+    assert read(tmp_path, split="train") == ["c.arrow"]
+    for split in (None, "dev"):
+        with pytest.raises(TaskFileError, match=r"'train', 'test'.*--split"):
+            read(tmp_path, split=split)
+
+
+def test_a_harbor_folder_is_not_taken_for_shards(tmp_path):
+    write(tmp_path, "registry.json")
+    assert not TaskFile(tmp_path).is_harbor
+    write(tmp_path, "suite/hello/task.toml")
+    assert TaskFile(tmp_path).is_harbor
