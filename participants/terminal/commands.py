@@ -48,37 +48,59 @@ _MISSING_TOOLS = "for t in cat chmod dd mkdir rm tar; do command -v $t >/dev/nul
 # hint. The shell uses `builtin` and reports at the top of its loop, because a command may redefine
 # `echo` or call `continue`.
 #
+# `traps` and `seeded` tell shell_state.py what a command cannot see.
+#
 # A restored sandbox may have a shell that _RECORDED_SHELL started. That one never writes to `wake`,
 # and leaves every status in the file `code`.
-_SHELL = r"""
+SHELL_FUNCTIONS = r"""
 d=/tmp/.quiesce-shell
+setup="trap 'echo \$? > $d/code' EXIT; shopt -s expand_aliases"
 alive() { read -r _ _ state _ < /proc/$pid/stat && [ $state != Z ]; } 2>/dev/null
 receive() {
   code=
   until read -t 0 -u 9 || ! alive; do read -rt 0.2 -u 6 _; done
   read -t 0 -u 9 && read -ru 9 code
 }
-if read -r pid 2>/dev/null < $d/pid && alive && [ -p $d/go ] && [ -p $d/done ]; then
+connect() {
+  # After a restore, another process may have the id of a shell that has exited.
+  { read -r pid < $d/pid && alive && [ -p $d/go ] && [ -p $d/done ] &&
+    for _ in 0 1 2; do read -rd '' word; done < /proc/$pid/cmdline; } 2>/dev/null &&
+    [[ $word == "$setup"* ]] || return
   [ -p $d/wake ] || mkfifo $d/wake || exit 126
   exec 6<>$d/wake 8<>$d/go 9<>$d/done
-else
-  rm -rf $d; mkdir -p $d && mkfifo $d/go $d/done $d/wake || exit 126
-  set -m
-  bash -c "trap 'echo \$? > $d/code' EXIT; shopt -s expand_aliases
-    exec 29<>$d/wake 30<>$d/go 31<>$d/done
-    while builtin echo \"\$?\" >&31 && builtin echo >&29; do
-      until TMOUT= builtin read -ru 30 _; do ((\$? > 128)) || builtin exit; done
-      for _ in 1; do . $d/command; done >|$d/output 2>&1 29<&- 30<&- 31<&-
-    done" </dev/null >/dev/null 2>&1 &
-  pid=$!; echo $pid > $d/pid; disown; set +m
+}
+start() {  # Each subshell uses up a process id, until the shell gets at least the id $1.
+  if [ -d $d ]; then rm -rf $d/*; else mkdir -p $d; fi
+  mkfifo $d/go $d/done $d/wake || exit 126
   exec 6<>$d/wake 8<>$d/go 9<>$d/done
+  until (
+    ((BASHPID + 1 >= $1)) || exit
+    set -m
+    bash -c "$setup
+      exec 29<>$d/wake 30<>$d/go 31<>$d/done
+      while builtin echo \"\$?\" >&31 && builtin echo >&29; do
+        until TMOUT= builtin read -ru 30 _; do ((\$? > 128)) || builtin exit; done
+        builtin trap -p DEBUG RETURN CHLD >|$d/traps || builtin :
+        for _ in 1; do . $d/command; done >|$d/output 2>&1 29<&- 30<&- 31<&-
+      done" </dev/null >/dev/null 2>&1 6<&- 8<&- 9<&- &
+    pid=$!; echo $pid > $d/pid; disown; set +m
+    receive; exit 0
+  ); do :; done
+  read -r pid < $d/pid
+}
+send() {
+  while read -t 0 -u 6; do read -ru 6 _; done
+  printf '%s\n' "$1" > $d/command; : > $d/output
+  exec 7<$d/output; echo >&8
   receive
-fi
-while read -t 0 -u 6; do read -ru 6 _; done
-rm -f $d/code $d/output; printf '%s\n' "$1" > $d/command; : > $d/output
-exec 7<$d/output; echo >&8
-receive
-cat <&7; [ "$code" ] || read -r code 2>/dev/null < $d/code; exit ${code:-137}
+}
+"""
+_SHELL = rf"""{SHELL_FUNCTIONS}
+connect || start 0
+rm -f $d/code $d/output
+[[ $1 != *RANDOM=* ]] || : > $d/seeded
+send "$1"
+cat <&7; [ "$code" ] || read -r code 2>/dev/null < $d/code; exit ${{code:-137}}
 """
 _SHELL_PROCESS = "bash -c trap 'echo $? > /tmp/.quiesce-shell/code' EXIT"  # in its command line
 
@@ -124,9 +146,14 @@ def bash(text: str) -> list[str]:
     return script('command -v bash >/dev/null && exec bash -c "$1"; exec sh -c "$1"', text)
 
 
+def is_for_shell(request: ExecRequest) -> bool:
+    """Return whether the request is a command line for the persistent shell."""
+    return tuple(request.command[:-1]) == IN_SHELL
+
+
 async def execute(run: Exec, request: ExecRequest) -> ExecResult:
     """Run a command. If it times out in the persistent shell, also kill that shell."""
-    if tuple(request.command[:-1]) != IN_SHELL:
+    if not is_for_shell(request):
         return await run(request)
     result = await run(evolve(request, command=["bash", "-c", _SHELL, "bash", request.command[-1]]))
     if result.timed_out:
@@ -137,6 +164,14 @@ async def execute(run: Exec, request: ExecRequest) -> ExecResult:
 def comparable_processes(lines: Sequence[str]) -> list[str]:
     """Return command lines without the persistent shell's script, which depends on the release."""
     return [_SHELL_PROCESS if _SHELL_PROCESS in line else line for line in lines]
+
+
+def without_shell(lines: Sequence[str]) -> list[str]:
+    """Return command lines without that of the persistent shell. Those of its subshells remain."""
+    others = comparable_processes(lines)
+    with contextlib.suppress(ValueError):
+        others.remove(_SHELL_PROCESS)
+    return others
 
 
 async def copy(

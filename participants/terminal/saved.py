@@ -38,18 +38,38 @@ class LoggedCommand:
 
 
 @frozen
+class SavedShell:
+    """An idle persistent shell, as data.
+
+    Attributes:
+        script: The bash script that gives a new shell its state.
+        pid: Its process id, which the new shell gets too.
+        last_pid: The newest process id in its sandbox.
+        age_s: The value of its variable SECONDS.
+    """
+
+    script: Chunks
+    user: str | None
+    pid: int
+    last_pid: int
+    age_s: int
+
+
+@frozen
 class TerminalSavePoint:
     """A sandbox's state after its first `commands` commands.
 
     Attributes:
         idle_s: The time since the last of those commands had ended.
         in_flight: The key of the command that was running, or "".
+        shell: The persistent shell, if one was running and `state` has only files.
     """
 
     commands: int
     state: State
     idle_s: float
     in_flight: str
+    shell: SavedShell | None = None
 
 
 @frozen
@@ -80,7 +100,8 @@ class CommandLog:
     def needed(self) -> frozenset[str]:
         """Return the digests of all contents that the log refers to."""
         files = self.point.state.contents if self.point else frozenset()
-        return files.union(*(command.call + command.result for command in self.commands))
+        script = self.point.shell.script if self.point and self.point.shell else ()
+        return files.union(script, *(command.call + command.result for command in self.commands))
 
 
 @frozen(eq=False)

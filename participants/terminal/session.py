@@ -6,6 +6,7 @@ import asyncio
 import contextlib
 import secrets
 from collections.abc import Sequence
+from functools import partial
 from time import monotonic
 
 import msgspec
@@ -41,15 +42,19 @@ from quiesce.participants.terminal.commands import (
     comparable_processes,
     execute,
     grading,
+    is_for_shell,
+    without_shell,
 )
 from quiesce.participants.terminal.harbor_verifier import verify
 from quiesce.participants.terminal.saved import (
     Chunks,
     CommandLog,
     LoggedCommand,
+    SavedShell,
     SavedTerminal,
     TerminalSavePoint,
 )
+from quiesce.participants.terminal.shell_state import ShellStuck, restore_shell, save_shell
 
 log = logger("quiesce.sandbox")
 
@@ -95,6 +100,7 @@ class TerminalSession:
         self._name = ""  # of the newest sandbox
         self._key = ""  # of the newest call
         self._restored_by = ""  # for the log entry of the first command after a restore
+        self._shell_user: str | None = None
         self._death = SandboxError()  # what the state `crashed` reports
         # By command id. Snapshots have these calls only with `reexecute`.
         self._unsaved_calls: dict[str, Chunks] = {}
@@ -221,8 +227,12 @@ class TerminalSession:
             self._fire(table.SAVE)
             try:
                 await self._save()
+                return
             except Exception as error:  # noqa: BLE001  the sandbox may be user code
                 self._warn(str(error))
+                if not isinstance(error, ShellStuck):
+                    return
+        await self.stop()  # The shell's late response would pass for that of the next command.
 
     async def _save(self) -> None:
         count = len(self.log.commands)
@@ -231,7 +241,7 @@ class TerminalSession:
         idle_since_s = self._idle_since_s
         idle_s = monotonic() - idle_since_s
         try:
-            state = await self._sandbox.save(self._name, contents)
+            state, shell = await self._take_state()
         except IncompleteState:
             if not self._reexecute:
                 raise
@@ -240,10 +250,25 @@ class TerminalSession:
             return
         if self._idle_since_s != idle_since_s:
             return  # the command in flight has ended, perhaps before the state was taken
-        point = TerminalSavePoint(count, state, idle_s, in_flight)
+        point = TerminalSavePoint(count, state, idle_s, in_flight, shell)
         saved = evolve(self.log, point=point, processes=None)
         self.saved = SavedTerminal(saved, await to_daemon(contents.compacted, saved.needed()))
         self._unsaved_calls.clear()
+
+    async def _take_state(self) -> tuple[State, SavedShell | None]:
+        """Return the sandbox's state, and the shell if that lacks it. Raises IncompleteState."""
+        try:
+            return await self._sandbox.save(self._name, self.saved.contents), None
+        except IncompleteState:
+            running = await self._sandbox.processes(self._name)
+            others = without_shell(running)
+            if saves_processes(self._sandbox) or len(others) == len(running):
+                raise
+        if others:
+            raise IncompleteState(f"a restore would lose the running process {others[0][:80]!r}")
+        run = partial(self._sandbox.exec, self._name)
+        shell = await save_shell(run, self._shell_user, self.saved)
+        return await self._sandbox.save_files(self._name, self.saved.contents), shell
 
     def _warn(self, why: str) -> None:
         if self.warns:
@@ -267,13 +292,21 @@ class TerminalSession:
         await self.stop()  # A start may have been cancelled.
         point, unsaved = self.log.point, self.log.commands[self.log.saved_commands :]
         why_lost = None
-        if not all(self._reexecute and command.call for command in unsaved):
+        if not self._can_reexecute(unsaved):
             why_lost = "later commands have no save point"
             if not has_died:
                 await self._go_back(self.log.saved_commands, why_lost)
         try:
             await self._launch(point.state if point else None)
+            if point and point.shell:
+                self._shell_user = point.shell.user
+                run = partial(self._sandbox.exec, self._name)
+                await restore_shell(run, point.shell, self.saved, with_next_pid=bool(unsaved))
         except StateRejected as error:
+            if point and point.shell and self._can_reexecute(self.log.commands):
+                await self.stop()
+                self.log = evolve(self.log, point=None)
+                return await self._start(has_died=has_died)
             await self._go_back(0, f"its save point could not be restored ({error})")
         self._idle_since_s = monotonic() - (point.idle_s if point else 0.0)
         for position in range(self.log.saved_commands, len(self.log.commands)):
@@ -287,6 +320,9 @@ class TerminalSession:
             self._restored_by = "memory" if saves_processes(self._sandbox) else "files"
         self._fire(table.READY)
         return why_lost
+
+    def _can_reexecute(self, commands: Sequence[LoggedCommand]) -> bool:
+        return all(self._reexecute and command.call for command in commands)
 
     async def _launch(self, state: State | None) -> None:
         """Start a sandbox. With saved work at stake, a failure of the engine is retried."""
@@ -341,13 +377,15 @@ class TerminalSession:
     async def let_processes_run(self, time_s: float) -> None:
         """Wait for this time, or at most MAX_IDLE_S, if the sandbox has a live process."""
         with contextlib.suppress(SandboxError):  # the next command reports it
-            if time_s > 0 and await self._sandbox.processes(self._name):
+            if time_s > 0 and without_shell(await self._sandbox.processes(self._name)):
                 await asyncio.sleep(min(time_s, MAX_IDLE_S))
 
     async def _perform(self, call: TerminalCall, name: str = "") -> ExecResult:
         place = grading(self._sandbox, self._name, self.log.task, call.clean_copy)
         if call.request is None:
             return ExecResult(0, msgspec.json.encode(await verify(place, self.log.task)))
+        if is_for_shell(call.request):
+            self._shell_user = call.request.user
         try:
             async with place as run:
                 return await execute(run, evolve(call.request, id=name))

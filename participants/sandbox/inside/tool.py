@@ -78,9 +78,16 @@ def prepare(request: Message, _: bytes) -> tuple[Message, bytes]:
 
 
 # The first process runs these itself. That is faster, lets it remember the last scan, and keeps
-# saves from changing the process ids that later commands get.
-UNFORKED = (ping, image.begin, scanner.ChangeScanner().scan, files.read, processes.processes)
-FORKED = (commands.run, commands.execute, commands.read_file, commands.write_file, files.write)
+# saves and restores from changing the process ids that later commands get.
+UNFORKED = (
+    ping,
+    image.begin,
+    scanner.ChangeScanner().scan,
+    files.read,
+    files.write,
+    processes.processes,
+)
+FORKED = (commands.run, commands.execute, commands.read_file, commands.write_file)
 OPERATIONS = {work.__name__: work for work in (*UNFORKED, *FORKED, prepare)}
 
 
