@@ -105,6 +105,7 @@ nav:
           - reference/glossary.md
           - reference/cli.md
           - reference/task-files.md
+          - reference/results.md
           - reference/configuration.md
           - reference/rows.md
           - reference/history-formats.md

@@ -30,7 +30,7 @@ class ResumePlan:
             saved replies (H26). "rerun_with_steps" to execute the recorded steps again as well.
     """
 
-    cause: Literal["", "restored", "recovered", "forked"] = ""
+    cause: Literal["", "restored", "recovered", "forked", "rescored"] = ""
     journal: Record | None = field(default=None, repr=False)
     sessions: Literal["trust", "rebuild_on_demand", "rebuild_first"] = "trust"
     stale_sessions: frozenset[str] = frozenset()

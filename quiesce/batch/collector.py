@@ -59,7 +59,7 @@ class ResultCollector(JobController):
             runtime.gym,
             tasks,
             group_size=samples,
-            assemble=training_rows.takes_packed_rows(partial(result_row, agent_digest)),
+            assemble=training_rows.takes_packed_rows(partial(_result_row, agent_digest)),
             keep_rollouts=runtime.root / archive.FOLDER,
             policy=evolve(POLICIES["return"], stops=not keep_going, waits_for_start=False),
         )
@@ -224,17 +224,15 @@ def _is_false_start(reply: RunReply) -> bool:
     return reply.error is None and not reply.turns and bool(reply.other_models)
 
 
-def result_row(agent_digest: str, calls: Sequence[Row], reply: RunReply) -> dict[str, Any]:
+def _result_row(agent_digest: str, calls: Sequence[Row], reply: RunReply) -> dict[str, Any]:
     """Build a rollout's row for the results file: reward, error, token counts and result."""
     history = History.of_reply(reply)
     counts: Mapping[str, Any] = tokens(history)
-    # Strict readers of JSON refuse NaN, so it becomes null.
-    result = json.loads(json.dumps(untagged(reply.result)), parse_constant=lambda _: None)
     row = {
         "turns": reply.turns,
         "prompt_tokens": counts["prompt"] or 0,
         "generated_tokens": counts["generated"] or 0,
-        "result": json.dumps(result),
+        "result": result_text(reply.result),
         "model": json.dumps([call["model"] for call in calls]),
         _MODEL_NAMES: models_of(calls, history),
         "sampling": sampling_of(calls),
@@ -244,11 +242,21 @@ def result_row(agent_digest: str, calls: Sequence[Row], reply: RunReply) -> dict
     }
     if _is_false_start(reply):
         row[FALSE_START] = True
-    if reply.error is None and has_reward(reply.result):
-        try:
-            row["reward"] = training_rows.reward(reply)
-        except ValueError:
-            raise ValueError(
-                f"The reward is not a number: {reply.result['reward']!r:.80}"
-            ) from None
+    if (reward := reward_of(reply)) is not None:
+        row["reward"] = reward
     return row
+
+
+def result_text(result: Any) -> str:
+    """Return what an agent returned as JSON. Strict readers refuse NaN, so it becomes null."""
+    return json.dumps(json.loads(json.dumps(untagged(result)), parse_constant=lambda _: None))
+
+
+def reward_of(reply: RunReply) -> float | None:
+    """Return a rollout's reward, if it has one. Raises ValueError if that is not a number."""
+    if reply.error is not None or not has_reward(reply.result):
+        return None
+    try:
+        return training_rows.reward(reply)
+    except ValueError:
+        raise ValueError(f"The reward is not a number: {reply.result['reward']!r:.80}") from None

@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+import contextlib
 import tempfile
-from collections.abc import Sequence
+from collections.abc import AsyncIterator, Sequence
 from pathlib import Path
 
 from quiesce._query.bucket_archive import BucketArchive
@@ -12,6 +13,7 @@ from quiesce.jobs.controllers import JobController
 from quiesce.jobs.local_launcher import LocalLauncher
 from quiesce.jobs.results import Group
 from quiesce.jobs.sandboxes import SAVE_POINTS
+from quiesce.jobs.servers import ServerSpec
 from quiesce.jobs.side_rollouts import SideRollouts, saved_history
 from quiesce.participants.controller.steps import StepLoader
 from quiesce.participants.data_plane.barrier import AsyncBarrier
@@ -43,15 +45,24 @@ async def fork(
     bucket = None if archive_url is None else BucketArchive(archive_url)
     parent, plane = await saved_history(folder, rollout_id, bucket), MemoryDataPlane()
     ForkPoint.of(parent, turn, actions)  # raises before any server starts
+    async with scratch_servers(folder, settings.specs(1), plane) as servers:
+        parts = plane, AsyncBarrier(), servers.gym, StepLoader()
+        rl = JobController(*parts, group_size=1, keep_rollouts=folder / FOLDER)
+        rl.open_dispatch(frozenset())
+        side_rollouts = SideRollouts(rl, len(actions))
+        return await side_rollouts.fork(parent, turn, None, actions, raises=True)
+
+
+@contextlib.asynccontextmanager
+async def scratch_servers(
+    folder: Path, specs: Sequence[ServerSpec], plane: MemoryDataPlane
+) -> AsyncIterator[LocalLauncher]:
+    """Start servers that share only the retained sandbox states with the run in `folder`."""
     with tempfile.TemporaryDirectory(prefix="quiesce-fork-") as root:
         _share_sandbox_states(folder, Path(root))
-        async with LocalLauncher(settings.specs(1), Path(root)).connected(plane) as servers:
+        async with LocalLauncher(specs, Path(root)).connected(plane) as servers:
             await servers.start()
-            parts = plane, AsyncBarrier(), servers.gym, StepLoader()
-            rl = JobController(*parts, group_size=1, keep_rollouts=folder / FOLDER)
-            rl.open_dispatch(frozenset())
-            side_rollouts = SideRollouts(rl, len(actions))
-            return await side_rollouts.fork(parent, turn, None, actions, raises=True)
+            yield servers
 
 
 def _share_sandbox_states(folder: Path, root: Path) -> None:

@@ -60,8 +60,8 @@ class BatchSettings:
     replay_effects: bool = False
     no_call_retries: bool = False
 
-    def specs(self, workers: int) -> list[ServerSpec]:
-        """Return the specs of the servers to start.
+    def specs(self, workers: int, *, rescores: bool = False) -> list[ServerSpec]:
+        """Return the specs of the servers to start. With `rescores`, they refuse new turns.
 
         Raises:
             ValueError: The settings do not fit together.
@@ -71,12 +71,13 @@ class BatchSettings:
         agent_options = {"call_retries": not self.no_call_retries}
         if self.replay_effects:
             agent_options["replay_effects"] = True
+        tokens = "wanted" if self.token_ids and not rescores else "given"
         specs = server_specs(
             agent=self._agent(), model=self.models, tools=self._tools(), workers=workers,
             api_key=self.api_key(), timeout_s=self.timeout_s,
             trained_models=self.trained().names, sampling=checked_sampling(self.sampling),
             agent_options=agent_options,
-            policy_options={"tokens": "wanted" if self.token_ids else "given"},
+            policy_options={"tokens": tokens, "_refuses_turns": rescores},
             waits_for_start=False,
         )  # fmt: skip
         if self.command is None:

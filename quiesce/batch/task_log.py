@@ -6,11 +6,12 @@ A line is `[index, object]`, or only the object if no task before it in the file
 
 from __future__ import annotations
 
+import contextlib
 import json
 import os
 import re
 from collections.abc import Collection, Iterable, Iterator, Mapping
-from itertools import chain
+from itertools import chain, count
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -228,6 +229,25 @@ def _advance(tasks: Iterator[tuple[int, Task]], index: int) -> Task | None:
         if number == index:
             return task
     return None
+
+
+def accept_changes(folder: Path, lines: Mapping[int, bytes]) -> None:
+    """Log these tasks, by index, as they are now, because their results now belong to them."""
+
+    def updated(log: LineFile) -> Iterator[bytes]:
+        out_of_order: set[int] = set()
+        in_order = (index for index in count() if index not in out_of_order)
+        for line in log.lines():
+            if found := _WITH_INDEX.fullmatch(line):
+                out_of_order.add(int(found[1]))
+                yield line.replace(found[2], lines.get(int(found[1]), found[2]).rstrip())
+            else:
+                yield lines.get(next(in_order), line)
+
+    if lines:
+        with contextlib.closing(LineFile(folder / FILE)) as log:
+            log.open()
+            log.replace(updated(log))
 
 
 def _text(fields: Mapping[str, Any], key: str) -> str:

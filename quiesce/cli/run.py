@@ -72,6 +72,8 @@ def _run(args: argparse.Namespace) -> int:
         selection = Selection(tuple(args.only or ()), args.shuffle, args.limit)
         if args.drill:
             return _drill(args, tasks, selection, settings)
+        if args.rescore or args.rerun_tools:
+            return _rescore(args, tasks, settings)
         archive = Archive(
             max_size=args.archive_size, max_age=args.archive_age, bucket=args.archive_url
         )
@@ -129,6 +131,37 @@ def _drill(
         return SOME_FAILED
     repeats = any(REPEATED_EFFECTS in crash.reply.resumptions for crash in crashes)
     return REPEATS_EFFECTS if repeats else OK
+
+
+def _rescore(args: argparse.Namespace, tasks: TaskFile, settings: BatchSettings) -> int:
+    """Run `quiesce run --rescore`, and return its exit code."""
+    from quiesce.batch.rescore import Rescoring
+
+    if not args.rescore:
+        raise Failed("--rerun-tools applies only to --rescore.", USAGE)
+    if args.ray or args.retry_failed:
+        raise Failed(
+            "--rescore runs on this machine, and plays nothing anew. Leave out --ray and "
+            "--retry-failed.",
+            USAGE,
+        )
+    rescoring = Rescoring(
+        tasks,
+        args.out,
+        settings,
+        concurrency=args.concurrency or (4 if settings.has_sandbox else 32),
+        workers=args.workers,
+        pass_reward=args.pass_reward,
+        reruns_tools=args.rerun_tools,
+        archive_url=args.archive_url,
+    )
+    try:
+        asyncio.run(rescoring.run())
+    except KeyboardInterrupt:
+        print_problem("run", "Stopped. The results are as they were.")
+        return INTERRUPTED
+    print_lines(rescoring.lines())
+    return SOME_FAILED if rescoring.summary.failed or rescoring.left else OK
 
 
 def _play(run: BatchRun) -> int | None:

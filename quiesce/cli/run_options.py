@@ -141,7 +141,17 @@ def _add_scores(parser: argparse.ArgumentParser) -> None:
         metavar="R",
         help="the least reward that passes, for pass@k (default: 1)",
     )
-    add("--retry-failed", action="store_true", help="play the tasks with a failed rollout again")
+    add("--retry-failed", action="store_true", help="play the failed rollouts again")
+    add(
+        "--rescore",
+        action="store_true",
+        help="compute the results again from the model's recorded replies",
+    )
+    add(
+        "--rerun-tools",
+        action="store_true",
+        help="with --rescore, execute all tools and steps again too",
+    )
     add("--keep-going", action="store_true", help="do not stop when every task fails alike")
     add("--token-ids", action="store_true", help="ask the model for token ids and logprobs too")
 

@@ -9,10 +9,15 @@ FORKING = "participants/histories/forking.py"
 FORKS = "tests/branches/test_forks.py"
 BACK = "tests/branches/test_going_back.py"
 EXCERPTS = "tests/unit/participants/rollouts/test_deltas.py"
+RESCORING = "tests/unit/participants/histories/test_rescoring.py"
 RECORDED = "tests/branches/test_recording.py"
 
 # fmt: off
 ROWS = (
+    Safeguard("participants/histories/rescoring.py",
+              "turns <= {entry.number for entry in replayed.entries if entry.committed}", "True",
+              "B8: a rollout that skips a recorded turn is not scored again",
+              f"{RESCORING}::test_a_replay_must_repeat_every_turn"),
     Safeguard("participants/rollouts/credentials.py", "_without_secret_members(text)",
               "text", "B1: credentials in a request body are never journaled",
               f"{RECORDED}::test_a_recorded_body_has_no_credentials"),

@@ -95,6 +95,7 @@ GENERATION_ABORTED, GENERATION_FAILED = "generation_aborted", "generation_failed
 # These are reasons for a rollout to start over, rather than errors of a control request.
 NOT_PARKED, RESTART_ONLY, TWO_OWNERS = "not_parked", "restart_only", "two_owners"
 SERVER_LOST, SERVER_AWAY = "server_lost", "server_away"  # the run may be recovered
+NOT_RECORDED = "not_recorded"  # a rollout that is scored again needs a new reply (B8)
 WORKER_RESTARTED = "worker_restarted"  # likewise, and the recovery counts towards no limit (L22)
 NEEDS_REPAIR = "needs_repair"  # the run is suspended until a person has repaired the set-up
 NO_CAPACITY = "no_capacity"  # an environment cannot begin another session yet

@@ -51,6 +51,7 @@ class SessionRebuilder:
     def __init__(self, run: LoopRun, send: Send) -> None:
         self._journal, self._lineage, self._send = run.journal, run.lineage, send
         self._clock = run.scheduler.clock
+        self._has_no_snapshot = run.plan.cause == "rescored"
         self.requests: dict[int, httpx.Request] = {}
 
     async def outcome_of(self, entry: Entry, request: httpx.Request) -> Outcome:
@@ -75,7 +76,7 @@ class SessionRebuilder:
         limit = self._journal.revisions.get(entry.server, 0)
         calls = self._journal.record().entries
         has_branched = any(call.unused and call.server == entry.server for call in calls)
-        branch = {branching.BRANCH: "yes"} if has_branched else {}
+        branch = {branching.BRANCH: "yes"} if has_branched or self._has_no_snapshot else {}
         while code_of(outcome) == wire.REVISION_MISMATCH and limit >= 0:
             outcome = await self._send(entry, request, {recovery.REWIND: str(limit), **branch})
             revision = revision_of(outcome)

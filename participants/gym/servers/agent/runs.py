@@ -151,7 +151,7 @@ class LoopRun(ServerRun):
     def note_unsaved_tool(self, server: str) -> None:
         """Note a call to a tool whose session is not saved. Raises ReplayMismatch in a replay."""
         what = f"calls the tool {server}, whose state is not saved"
-        if self.saved_calls is None and self.plan.cause in _AFTER_A_CRASH:
+        if self.saved_calls is None and self.plan.cause in (*_AFTER_A_CRASH, "rescored"):
             # The lost run may have got further than its journal, and used the same ids there.
             raise ReplayMismatch(f"it {what}")
         self.scheduler.mark_unreplayable(what, kind=CONNECTION)

@@ -151,11 +151,13 @@ class PolicyServer(Part[CallLedger]):
         sampling: Sampling | None = None,
         check_logprobs: bool = False,
         inner: httpx.AsyncBaseTransport | None = None,
+        _refuses_turns: bool = False,
     ) -> None:
         check_choice("tokens", tokens, Tokens)
         check_choice("token_mode", token_mode, TokenMode)
         self.name = name
         self._trained = TrainedModels.of(trained_models)
+        self._refuses_turns = _refuses_turns
         self._sampler = Sampler(name, sampling, check_logprobs=check_logprobs)
         self._first_models: set[str] = set()  # at most two
         self._capture = Capture(name, sink, tokens=tokens, keep_fields=keep_fields)
@@ -508,6 +510,10 @@ class PolicyServer(Part[CallLedger]):
                     omits_images=wire.HOLDS_IMAGES in request.headers,
                 ),
             )  # fmt: skip
+            if self._refuses_turns and is_turn and loop_request.is_trained:
+                raise Refused(
+                    wire.NOT_RECORDED, "It is scored again, but has made a new model call."
+                )
             replica = self._choose_replica(caller, ledger)
             first_label = self._label(loop_request, replica, version)
             model_reply = await self._generate(

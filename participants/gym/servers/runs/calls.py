@@ -370,6 +370,8 @@ class CallSender:
         code = code_of(outcome)
         if code in (wire.REVISION_MISMATCH, wire.SERVER_LOST):
             raise await self._run.suspend(code, "A server has lost the rollout's session.")
+        if code == wire.NOT_RECORDED:
+            raise self._run.cancel(code, detail_of(outcome))
         if code == branching.NOT_FORKABLE and self._run.journal.forks:
             raise self._run.cancel(code, detail_of(outcome))
         if code in wire.LOST or (code == wire.RESTART_ONLY and self._run.recovering):

@@ -30,13 +30,17 @@ def plan_for(request: wire.RunRequest, saved: SavedRun | None) -> ResumePlan:
     go_backs = MAX_GO_BACKS if request.go_back else 0
     if saved is None and request.past is not None:
         try:
-            return ResumePlan.of_fork(
-                decode_journal(mapping(request.past.get("journal"))), go_backs
-            )
+            journal = decode_journal(mapping(request.past.get("journal")))
         except ValueError as problem:
             raise Refused(
                 wire.BAD_REQUEST, f"The fork's recorded history (`past`) is invalid: {problem}"
             ) from None
+        if journal.forks:
+            return ResumePlan.of_fork(journal, go_backs)
+        # It is the rollout's own journal, and the servers have none of its sessions (B8).
+        return ResumePlan(
+            cause="rescored", journal=journal, sessions="rebuild_on_demand", go_backs_left=go_backs
+        )
     recovers = request.expect == "recovery"
     return ResumePlan(
         cause="recovered" if recovers else "restored" if request.expect == "continuation" else "",

@@ -1,0 +1,90 @@
+"""Builds the journal from which a finished rollout is scored again (B8). No I/O."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Mapping
+from typing import Any
+
+from attrs import evolve
+
+from quiesce.participants.histories.forking import ForkPoint
+from quiesce.participants.histories.history import History, requests_of
+from quiesce.participants.rollouts.journal import REPLY, Entry, Record, as_unused, truncated
+from quiesce.participants.rollouts.json_values import json_of, mapping
+from quiesce.participants.rollouts.records import encode_journal
+from quiesce.participants.rollouts.saved_calls import FUTURE
+from quiesce.participants.rollouts.trained_models import TrainedModels, model_of
+from quiesce.participants.rollouts.unrecorded import EVENT, Unrecorded
+
+
+def until_last_reply(
+    history: History, task: Mapping[str, Any], trained: TrainedModels, *, reruns_tools: bool
+) -> tuple[dict[str, Any], bool]:
+    """Return a `RunRequest.past` that ends with the policy's last reply.
+
+    The answers of judges that follow it remain, so that equal requests are not paid for twice.
+
+    Returns:
+        The value of `past`, and whether it has results of tools or steps.
+
+    Raises:
+        Refused: The rollout is a program's, and has no retained save point.
+    """
+    history = evolve(history, journal=evolve(history.journal, task=json.dumps(task)))
+    journal = history.journal
+    if journal.kind == "program":
+        return ForkPoint.of(history, None, [None]).inherited_history(history.rollout_id, 0), False
+    issued = max((entry.number for entry in _policy_calls(journal, trained)), default=0)
+    for entry in journal.entries[issued:]:
+        if not (_is_model_call(entry) and entry.outcome and entry.outcome.good):
+            break
+        issued += 1
+    journal = truncated(journal, issued, _events_needed(journal, issued))
+    if reruns_tools:
+        entries = (
+            entry if _is_model_call(entry) else as_unused(entry) for entry in journal.entries
+        )
+        reason = Unrecorded(EVENT, "executes its tools again for a new score")
+        journal = evolve(journal, entries=tuple(entries), unrecorded=(*journal.unrecorded, reason))
+    has_tools = any(
+        not (_is_model_call(entry) or entry.unused or entry.route == FUTURE)
+        for entry in journal.entries
+    )
+    return {"journal": encode_journal(journal)}, has_tools
+
+
+def repeats_every_turn(replayed: Record, recorded: Record, trained: TrainedModels) -> bool:
+    """Return whether a replay has made all the calls to the policy that the recording has."""
+    turns = {entry.number for entry in _policy_calls(recorded, trained) if entry.committed}
+    return turns <= {entry.number for entry in replayed.entries if entry.committed}
+
+
+def _policy_calls(journal: Record, trained: TrainedModels) -> list[Entry]:
+    """Return the calls to the model under test, which the run itself may not have named."""
+    calls = [e for e in journal.entries if e.call and e.method == "POST" and not e.other_model]
+    if not trained.names or journal.kind == "program":
+        return calls
+    models = {
+        entry.number: model_of(mapping(json_of((body or "").encode())))
+        for entry, body in requests_of(journal)
+        if entry.call
+    }
+    return [entry for entry in calls if trained.includes(models[entry.number])]
+
+
+def _is_model_call(entry: Entry) -> bool:
+    return entry.call is not None or entry.is_other_host
+
+
+def _events_needed(journal: Record, issued: int) -> int:
+    """Return how many events lead to the outcomes of the first `issued` calls.
+
+    Later ones are the grader's, such as the timer that ended a slow one. They are needed only if
+    the agent gave up on a call, because a timer has then decided that call's outcome.
+    """
+    events = [event for event in journal.events if event.issued <= issued]
+    if not any(entry.abandoned and not entry.unused for entry in journal.entries[:issued]):
+        while events and events[-1].kind != REPLY:
+            events.pop()
+    return len(events)

@@ -1,0 +1,370 @@
+"""`quiesce run --rescore`: computes a run's results again, without calling the model (B8).
+
+Each rollout is replayed with the current code up to the model's last reply. Whatever follows that,
+which is the grader, runs live. A rollout that would need another reply keeps its result.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import json
+import os
+import tempfile
+from collections import Counter, defaultdict, deque
+from collections.abc import AsyncGenerator, Iterator, Mapping
+from functools import partial
+from itertools import count
+from typing import IO, Any
+
+from attrs import evolve
+from msgspec.structs import replace
+from tqdm import tqdm
+
+from quiesce._query.bucket_archive import BucketArchive
+from quiesce._query.search import FoundRun, Search
+from quiesce.batch.collector import result_text, reward_of
+from quiesce.batch.fork import scratch_servers
+from quiesce.batch.line_file import LineFile
+from quiesce.batch.results_file import (
+    RESULTS_FILE,
+    SUMMARY_FILE,
+    BatchSummary,
+    IndexSet,
+    RolloutResult,
+    encoded,
+    read_tasks,
+)
+from quiesce.batch.selection import line_of
+from quiesce.batch.settings import BatchSettings
+from quiesce.batch.task_files import TaskFile
+from quiesce.batch.task_log import accept_changes
+from quiesce.fsm.ports.daemons import to_daemon
+from quiesce.fsm.ports.logs import logger
+from quiesce.fsm.ports.outcome import Refused
+from quiesce.jobs.controllers import with_generation
+from quiesce.jobs.errors import JobError
+from quiesce.jobs.launcher import START_TIMEOUT_S
+from quiesce.participants.data_plane.memory import MemoryDataPlane
+from quiesce.participants.gym.client.actor import GymCoordinator
+from quiesce.participants.gym.protocol import wire
+from quiesce.participants.gym.protocol.branching import NOT_FORKABLE
+from quiesce.participants.gym.protocol.ends import BAD_RESULT
+from quiesce.participants.gym.protocol.placement import home
+from quiesce.participants.histories import archive
+from quiesce.participants.histories.history import NO_JOURNAL, History
+from quiesce.participants.histories.live import TIMEOUT_S
+from quiesce.participants.histories.rescoring import repeats_every_turn, until_last_reply
+from quiesce.participants.rollouts.tagged_values import task_as_json
+from quiesce.storage.folder.store import FolderStore
+
+log = logger("quiesce.run")
+
+TRIES = 3  # for a rollout whose worker dies
+TASKS_AHEAD = 8  # for each slot, because results are written in their old order
+# Why rollouts keep their results, and what to do about it.
+NO_RECORDING = "their conversations are not in the folder. If they were moved, pass --archive-url"
+NO_TASK = "their tasks are no longer in the file"
+NO_SANDBOX = "no state of their sandbox was retained"
+OTHER_REQUESTS = (
+    "they need a reply of the model that was not recorded. If it is a judge's, name the model "
+    "under test with --trained-model. If they failed halfway, use --retry-failed"
+)
+OTHER_TOOL_RESULTS = "a tool now answers their earlier calls differently. Try --rerun-tools"
+SERVER_FAILED = "a server has failed"
+
+
+class NotRescored(Exception):
+    """A rollout keeps its result, for one of the reasons above."""
+
+    def __init__(self, reason: str, detail: str = "") -> None:
+        super().__init__(reason)
+        self.reason = reason
+        self.detail = detail
+
+
+class Rescoring:
+    """One `quiesce run --rescore`. Until its end, it changes no result.
+
+    Args:
+        reruns_tools: Whether tools and steps are executed again, and not only those that follow the
+            model's last reply.
+
+    Attributes:
+        summary: The statistics of the new results.
+        left: How many rollouts have kept their results, for each reason.
+    """
+
+    def __init__(
+        self,
+        tasks: TaskFile,
+        folder: str,
+        settings: BatchSettings,
+        *,
+        concurrency: int,
+        workers: int,
+        pass_reward: float,
+        reruns_tools: bool,
+        archive_url: str | None,
+    ) -> None:
+        self._store = FolderStore(folder)
+        self._folder = self._store.root
+        earlier = BatchSettings.read(self._folder)
+        if earlier is None or not (self._folder / RESULTS_FILE).exists():
+            raise ValueError(
+                f"{folder} has no results to rescore. Give the --out of an earlier run."
+            )
+        if settings.command and not earlier.forkable:
+            raise ValueError(
+                f"Cannot rescore {folder}, because the files that its --command left are gone. "
+                "Only a run with `--forkable sandbox` retains them."
+            )
+        self._tasks = tasks
+        self._settings = evolve(settings, samples=earlier.samples, forkable=earlier.forkable)
+        self._specs = self._settings.specs(workers, rescores=True)
+        self._concurrency = concurrency
+        self._reruns_tools = reruns_tools
+        self._has_terminal = settings.has_sandbox and not settings.command
+        self._bucket = None if archive_url is None else BucketArchive(archive_url)
+        self._digest = settings.agent_digest()
+        self._archive = archive.RolloutArchive(self._folder / archive.FOLDER)
+        self._slots = asyncio.Semaphore(concurrency)
+        self._retrying = asyncio.Lock()
+        self._recordings = defaultdict[str, list[FoundRun]](list)
+        self._changed_tasks: dict[int, bytes] = {}
+        self._counts = Counter[str]()
+        self._backup = self._folder
+        self.summary = BatchSummary(earlier.samples, pass_reward)
+        self.summary.skipped = tasks.skipped
+        self.left = Counter[str]()
+        self._examples: dict[str, str] = {}  # a rollout for each reason
+        self._costs: Mapping[str, float] = defaultdict(float)
+
+    async def run(self) -> None:
+        """Replace the results and the summary, and keep the old ones beside them."""
+        async with contextlib.AsyncExitStack() as stack:
+            stack.push_async_callback(self._store.close)
+            try:
+                await self._store.open()
+            except BlockingIOError:
+                raise JobError(f"A run is using {self._folder}. Stop it, or wait for it.") from None
+            results = stack.enter_context(contextlib.closing(LineFile(self._folder / RESULTS_FILE)))
+            results.open()
+            self._task_copies = stack.enter_context(self._scratch_file())
+            self._places = await to_daemon(self._copy_tasks, results)
+            await to_daemon(self._find_recordings)
+            servers = scratch_servers(self._folder, self._specs, MemoryDataPlane())
+            self._gym: GymCoordinator = (await stack.enter_async_context(servers)).gym
+            draft = stack.enter_context(self._scratch_file())
+            async with contextlib.aclosing(self._rescored_tasks(results)) as rescored:
+                with tqdm(total=len(self._places), unit="task", disable=None) as bar:
+                    async for rows in rescored:
+                        draft.write(encoded(rows))
+                        self.summary.add(rows)
+                        bar.update()
+            self._publish(results, draft)
+
+    def lines(self) -> Iterator[str]:
+        """Yield the lines that are printed at the end."""
+        yield from self.summary.lines(self._costs)
+        rescored, changed = self._counts["rescored"], self._counts["changed"]
+        yield f"rescored     {rescored:,} rollouts, of which {changed:,} have another reward"
+        if reused := self._counts["reused"]:
+            yield (
+                f"reused       {reused:,} of them got recorded results of tools or steps; if your "
+                "fix is in one of those, add --rerun-tools"
+            )
+        for reason, rollouts in self.left.items():
+            yield f"NOT RESCORED {rollouts:,} rollouts, because {reason}"
+            yield f"             The first is {self._examples[reason]}"
+        yield f"results      {self._folder / RESULTS_FILE}"
+        yield f"old results  {self._backup}"
+
+    def _scratch_file(self) -> IO[bytes]:
+        return tempfile.TemporaryFile(dir=self._folder)
+
+    def _copy_tasks(self, results: LineFile) -> dict[int, tuple[int, int]]:
+        """Copy the finished tasks as they are now, and return the offset and size of each."""
+        finished = IndexSet()
+        for _ in read_tasks(results, self.summary.samples, finished):
+            pass
+        places = {}
+        for index, task in zip(range(finished.end), self._tasks, strict=False):
+            if index in finished:
+                places[index] = self._task_copies.tell(), self._task_copies.write(line_of(task))
+        self._task_copies.flush()
+        return places
+
+    def _find_recordings(self) -> None:
+        warn = partial(log.warning, "%s")
+        self._search = Search(self._folder, None, None, warn, forkable=True, bucket=self._bucket)
+        for run in self._search.runs(every=True):
+            if run.archived is not None:
+                self._recordings[run.head.rollout_id].append(run)
+
+    async def _rescored_tasks(self, results: LineFile) -> AsyncGenerator[list[RolloutResult], None]:
+        pending = deque[asyncio.Task[list[RolloutResult]]]()
+        try:
+            for _, rows in read_tasks(results, self.summary.samples):
+                pending.append(asyncio.create_task(self._rescore_task(rows)))
+                if len(pending) >= TASKS_AHEAD * self._concurrency:
+                    yield await pending.popleft()
+            while pending:
+                yield await pending.popleft()
+        finally:
+            for task in pending:
+                task.cancel()
+            await asyncio.gather(*pending, return_exceptions=True)
+
+    async def _rescore_task(self, rows: list[RolloutResult]) -> list[RolloutResult]:
+        index = rows[0].task_index
+        if index not in self._places:
+            return [self._keep(row, NotRescored(NO_TASK)) for row in rows]
+        offset, size_bytes = self._places[index]
+        line = os.pread(self._task_copies.fileno(), size_bytes, offset)
+        task = json.loads(line)
+        new = await asyncio.gather(*(self._rescore_or_keep(row, task) for row in rows))
+        if {row.task for row in rows} != {row.task for row in new} == {json.dumps(task)}:
+            self._changed_tasks[index] = line
+        return new
+
+    async def _rescore_or_keep(self, row: RolloutResult, task: dict[str, Any]) -> RolloutResult:
+        async with self._slots:
+            try:
+                new = await self._rescore(row, task)
+            except NotRescored as why:
+                return self._keep(row, why)
+        self._counts.update(rescored=1, changed=new.reward != row.reward)
+        return new
+
+    def _keep(self, row: RolloutResult, why: NotRescored) -> RolloutResult:
+        self.left[why.reason] += 1
+        self._examples.setdefault(why.reason, f"{row.id}. {why.detail:.300}".rstrip())
+        return row
+
+    async def _rescore(self, row: RolloutResult, task: dict[str, Any]) -> RolloutResult:
+        old = await to_daemon(self._recording_of, row)
+        newest = self._recordings[row.id][-1].head
+        replay = partial(
+            self._replay,
+            old,
+            task_as_json(with_generation(task, row.sample)),
+            count(1 + max(old.run, newest.run)),
+        )
+        try:
+            reply = await replay(reruns_tools=self._reruns_tools)
+        except NotRescored as why:
+            if why.reason != NO_SANDBOX or not self._has_terminal:
+                raise
+            reply = await replay(reruns_tools=True)  # Its commands rebuild the sandbox.
+        try:
+            reward = reward_of(reply)
+        except ValueError as error:
+            reward = None
+            reply = evolve(reply, result=None, error=str(error), error_kind=BAD_RESULT)
+        replayed = History.of_reply(reply).journal
+        # The recording follows the row, so that readers and the next rescoring find the same.
+        is_loop = old.journal.kind == "loop"
+        journal = evolve(replayed, resumptions=old.journal.resumptions) if is_loop else old.journal
+        new = evolve(
+            old, run=reply.attempt_index, journal=journal, result=reply.result, error=reply.error
+        )
+        if (new.result, new.error, new.turns) != (old.result, old.error, old.turns):
+            await self._archive.keep(new, newest.incarnation)
+        failure = wire.error_in(reply)
+        return replace(
+            row,
+            status="failed" if failure else "ok",
+            reward=reward,
+            end=failure.kind if failure else "result",
+            error=failure.message.encode(errors="replace").decode() if failure else "",
+            turns=new.turns,
+            agent_digest=self._digest,
+            task=json.dumps(task),
+            result=result_text(reply.result),
+        )
+
+    def _recording_of(self, row: RolloutResult) -> History:
+        """Return the newest archived run that has this result. The rollout may have others."""
+        for run in reversed(self._recordings.get(row.id, ())):
+            found = self._search.load(run)
+            if found is None or found.history.journal == NO_JOURNAL:
+                continue
+            history = found.history
+            if history.turns == row.turns and result_text(history.result) == row.result:
+                return history
+        raise NotRescored(NO_RECORDING)
+
+    async def _replay(
+        self, old: History, task: dict[str, Any], numbers: Iterator[int], *, reruns_tools: bool
+    ) -> wire.RunReply:
+        """Run the current agent on a recording, and check that it has the same turns."""
+        trained = self._settings.trained()
+        try:
+            past, reuses_tools = until_last_reply(old, task, trained, reruns_tools=reruns_tools)
+        except Refused:
+            raise NotRescored(NO_SANDBOX) from None
+        for tries_left in reversed(range(TRIES)):
+            # A worker's death hits all of its rollouts, so they try again one at a time.
+            async with self._retrying if tries_left < TRIES - 1 else contextlib.nullcontext():
+                try:
+                    reply = await self._run_once(old.rollout_id, next(numbers), task, past)
+                    break
+                except Refused as refusal:
+                    if (reason := self._reason_for(refusal)) != SERVER_FAILED or not tries_left:
+                        raise NotRescored(reason, refusal.detail) from None
+                    await self._gym.until_up(START_TIMEOUT_S)
+        if reply.is_outage:
+            raise NotRescored(SERVER_FAILED, reply.error or "")
+        if not repeats_every_turn(History.of_reply(reply).journal, old.journal, trained):
+            raise NotRescored(OTHER_REQUESTS, "The agent now ends before its last recorded call.")
+        self._counts.update(reused=reuses_tools and not self._has_terminal)
+        return reply
+
+    async def _run_once(
+        self, name: str, number: int, task: dict[str, Any], past: dict[str, Any]
+    ) -> wire.RunReply:
+        request = wire.RunRequest(
+            rollout_id=name,
+            attempt_index=number,
+            incarnation=0,
+            lineage=number,
+            expect="fresh",
+            task=task,
+            past=past,
+            go_back=True,
+            with_journal=True,
+        )
+        try:
+            return await self._gym.run_rollout(home(name, await self._gym.agents()), request)
+        finally:
+            with contextlib.suppress(Refused):
+                await self._gym.retire([name], TIMEOUT_S, 0)
+
+    def _reason_for(self, refusal: Refused) -> str:
+        if refusal.code == wire.SERVER_LOST and self._has_terminal:
+            return NO_SANDBOX
+        reasons = {
+            wire.NOT_RECORDED: OTHER_REQUESTS,
+            wire.REPLAY_MISMATCH: OTHER_REQUESTS,
+            wire.REVISION_MISMATCH: OTHER_TOOL_RESULTS,
+            NOT_FORKABLE: NO_SANDBOX if self._settings.has_sandbox else OTHER_TOOL_RESULTS,
+        }
+        return reasons.get(refusal.code, SERVER_FAILED)
+
+    def _publish(self, results: LineFile, draft: IO[bytes]) -> None:
+        """Keep the old results and summary under the next free number, and replace them."""
+        names = (self._folder / f"results.{number}.jsonl" for number in count(1))
+        self._backup = next(path for path in names if not path.exists())
+        with contextlib.closing(LineFile(self._backup)) as backup:
+            backup.replace(results.lines())
+        with contextlib.suppress(OSError, ValueError, KeyError):
+            old = (self._folder / SUMMARY_FILE).read_text()
+            self._backup.with_name(f"summary{self._backup.suffixes[-2]}.json").write_text(old)
+            self._costs = json.loads(old)["costs"]
+        draft.seek(0)
+        results.replace(draft)
+        self.summary.write(self._folder, self._costs)
+        accept_changes(self._folder, self._changed_tasks)
+        if not self.left:
+            self._settings.write(self._folder)

@@ -1,0 +1,200 @@
+"""`quiesce run --rescore`: after a grader is fixed, the rewards are those of a fresh run."""
+
+import json
+import textwrap
+
+import pytest
+
+from tests.jobs.model import Model, reply_to
+from tests.jobs.test_run import PROGRAM, Folder
+from tests.sandboxes import needs_bubblewrap
+
+AGENT = """
+import asyncio, os, random, subprocess, time, uuid
+import httpx, quiesce.gym
+from starlette.applications import Starlette
+from starlette.responses import JSONResponse
+from starlette.routing import Route
+
+FACTOR, IS_FIXED = {factor}, {factor} > 1
+URL, JUDGE, totals = os.environ.get("OPENAI_BASE_URL"), os.environ["JUDGE"], {{}}
+
+async def add(request):
+    session = request.headers["x-quiesce-rollout"]
+    totals[session] = totals.get(session, 0) + (await request.json())["n"]
+    return JSONResponse(totals[session])
+
+async def score(request):
+    return JSONResponse(FACTOR * totals[request.headers["x-quiesce-rollout"]])
+
+tool = Starlette(routes=[Route(f"/{{f.__name__}}", f, methods=["POST"]) for f in (add, score)])
+
+@quiesce.gym.step
+def scaled(number):
+    return FACTOR * number
+
+def post(url, **body):
+    return httpx.post(url, json=body, timeout=None).raise_for_status().json()
+
+async def apost(url, **body):
+    async with httpx.AsyncClient(timeout=None) as http:
+        return (await http.post(url, json=body)).raise_for_status().json()
+
+async def ask(text, url=URL, model="m"):
+    reply = await apost(f"{{url}}/chat/completions", model=model, messages=[{{"content": text}}])
+    return int(reply["choices"][0]["message"]["content"])
+
+def blocking(text):
+    reply = post(f"{{URL}}/chat/completions", model="m", messages=[{{"content": text}}])
+    return FACTOR * int(reply["choices"][0]["message"]["content"])
+
+async def run(task):
+    kind = task["kind"]
+    if kind == "thread":
+        return await asyncio.to_thread(blocking, kind)
+    if kind == "early_step":
+        return scaled(await ask(kind)) + 0 * await ask("more")
+    if kind == "random":
+        await ask(f"{{random.random()}} {{uuid.uuid4()}} {{time.time()}}")
+    if kind == "prompt":
+        await ask(f"{{kind}} {{FACTOR}}")
+    number = await ask(kind)
+    if kind == "typo":
+        return FACTOR * number if IS_FIXED else task["anwser"]
+    if kind == "key":
+        return task["factor"] * number
+    if kind == "step":
+        return scaled(number)
+    if kind == "process":
+        return int(subprocess.check_output(["expr", str(FACTOR), "*", str(number)]))
+    if kind == "tool":
+        await apost("http://tool/add", n=number)
+        await ask("more")
+        return await apost("http://tool/score")
+    if kind == "same_judge":
+        await ask("the same question", JUDGE)
+    if kind == "other_judge":
+        await ask(f"question {{FACTOR}}", JUDGE)
+    if kind == "judge_beside":
+        await ask(f"question {{FACTOR}}", model="judge")
+    if kind == "longer" and IS_FIXED:
+        while True:
+            try:
+                await ask("more")
+            except Exception:
+                await asyncio.sleep(0.01)
+    if kind == "shorter" and not IS_FIXED:
+        await ask("more")
+    if kind == "crash" and IS_FIXED:
+        os._exit(1)
+    return FACTOR * number
+"""
+EXACT = [
+    *("plain", "typo", "key", "thread", "random", "step", "process", "tool"),
+    *("same_judge", "other_judge", "judge_beside"),
+]
+REFUSED = ["prompt", "longer", "shorter"]
+OPTIONS = ("--agent", "graded:run", "--tool", "tool=graded:tool")
+
+
+def rewards(folder):
+    return {json.loads(one["task"])["kind"]: one["reward"] for one in folder.results()}
+
+
+def start_and_fix(folder, judge, kinds):
+    """Play these kinds of task with a wrong grader, fix that, and return how to run again."""
+
+    def write(factor):
+        folder.write([{"kind": kind, "factor": factor if kind == "key" else 1} for kind in kinds])
+        (folder.path / "graded.py").write_text(AGENT.format(factor=factor))
+
+    def run(*more):
+        return folder.run("--keep-going", *more, agent=OPTIONS, env={"JUDGE": f"{judge.url}/v1"})
+
+    write(1)
+    code, _, err = run()
+    assert code in (0, 3), err
+    write(10)
+    return run
+
+
+def calls_to_policy(model):
+    return sum(body["model"] == "m" for *_, body in model.requests)
+
+
+def test_every_kind_of_grader_is_run_again_and_the_model_never(tmp_path, model):
+    folder = Folder(tmp_path, model)
+    with Model().running() as judge:
+        run = start_and_fix(folder, judge, [*EXACT, *REFUSED])
+        before, calls = (folder.out / "results.jsonl").read_text(), calls_to_policy(model)
+        code, out, err = run("--rescore", "--trained-model", "m")
+        assert code == 3, err
+        assert rewards(folder) == {
+            **{kind: 10 * int(reply_to([kind])) for kind in EXACT},
+            **{kind: int(reply_to([kind])) for kind in REFUSED},
+        }, out
+        assert (calls_to_policy(model), judge.repeated) == (calls, set())
+        assert ("question 10", 0) in judge.calls
+        assert (folder.out / "results.1.jsonl").read_text() == before
+        summary = json.loads((folder.out / "summary.json").read_text())
+        assert sorted(summary["agent_digests"].values()) == [len(REFUSED), len(EXACT)]
+        assert f"NOT RESCORED {len(REFUSED)} rollouts" in out
+
+        listed = json.loads(folder.quiesce("rollouts", "out", "--json")[1])
+        assert [one["reward"] for one in listed] == list(rewards(folder).values())
+        assert run()[0] == 0  # It accepts the corrected answer key, and has nothing to play.
+        assert calls_to_policy(model) == calls
+
+
+@pytest.mark.sampled(1)
+@pytest.mark.parametrize("kind", ["early_step", "crash"])
+def test_what_a_rescoring_could_not_reach_is_reported(tmp_path, model, kind):
+    folder = Folder(tmp_path, model)
+    run = start_and_fix(folder, model, [kind, "tool"])
+    code, out, err = run("--rescore")
+    right = {name: 10 * int(reply_to([name])) for name in (kind, "tool")}
+    assert rewards(folder) == right | {kind: right[kind] / 10}, out + err
+    if kind == "crash":
+        assert (code, "NOT RESCORED 1 " in out) == (3, True)
+    else:
+        assert "--rerun-tools" in out
+        code, out, err = run("--rescore", "--rerun-tools")
+        assert (code, rewards(folder)) == (0, right), out + err
+    assert {call for call in model.repeated if call[0] != "more"} == set()
+
+
+TERMINAL_AGENT = """
+    import os, httpx
+
+    async def run(task, terminal):
+        messages = [{"content": "begin"}]
+        async with httpx.AsyncClient(base_url=os.environ["OPENAI_BASE_URL"]) as http:
+            for _ in range(3):
+                reply = await http.post("/chat/completions", json={"messages": messages})
+                messages.append(reply.json()["choices"][0]["message"])
+                result = await terminal.exec(f"echo {messages[-1]['content']} | tee -a numbers")
+                messages.append({"content": result.output})
+        return (await terminal.exec("test $(wc -l < numbers) = LINES")).code == 0
+"""
+
+
+@needs_bubblewrap
+@pytest.mark.sampled(1)
+@pytest.mark.parametrize("kind", ["program", "terminal", "forkable terminal"])
+def test_a_check_runs_again_on_the_files_that_the_agent_left(tmp_path, model, kind):
+    folder = Folder(tmp_path, model)
+    (tmp_path / "repo").mkdir()
+    (tmp_path / "repo" / "agent.py").write_text(PROGRAM)
+    folder.write([{"task": "a"}])
+    found = []
+    for lines, more in [("4", ()), ("3", ("--rescore",))]:
+        source = textwrap.dedent(TERMINAL_AGENT).replace("LINES", lines)
+        (tmp_path / f"graded{lines}.py").write_text(source)
+        program = ("--command", "python agent.py {task}")
+        program += ("--check", f"test $(wc -l < numbers) = {lines}")
+        agent = program if kind == "program" else ("--agent", f"graded{lines}:run")
+        agent += () if kind == "terminal" else ("--forkable", "sandbox")
+        code, out, err = folder.run("--image", "repo", *more, agent=agent)
+        assert code == 0, out + err
+        found.append(folder.results()[0]["reward"])
+    assert (found, model.repeated) == ([0, 1], set())
