@@ -105,6 +105,7 @@ nav:
           - reference/glossary.md
           - reference/cli.md
           - reference/task-files.md
+          - reference/running.md
           - reference/results.md
           - reference/configuration.md
           - reference/rows.md

@@ -101,7 +101,7 @@ class BadValue(QuiesceError, ValueError):
 
 
 DAMAGED = "replace it with an intact copy, or use an older snapshot with restore(if_bad='older')"
-OTHER_RELEASE = "restore it with the release that wrote it, or start from the trainer's checkpoint"
+OTHER_RELEASE = "restore it with the release that wrote it, or start in a new folder"
 
 
 class SnapshotRejected(QuiesceError):
@@ -165,23 +165,23 @@ class SkipReason(enum.Enum):
     PREVIOUS_CUT_RUNNING = "an earlier save that missed its deadline is still running"
     NO_ROOM = "the unpublished folder could not be made"
     DATA_PLANE = "a part of the data plane is gone"
-    PARTICIPANT = "a participant asked to skip"
+    PARTICIPANT = "a component asked to skip"
 
 
 class AbortReason(enum.Enum):
     """Why a save ended before it published a snapshot. The previous snapshot remains valid."""
 
-    REFUSED = "a participant refused"
-    UNAVAILABLE = "a participant could not be reached"
+    REFUSED = "a component refused"
+    UNAVAILABLE = "a component could not be reached"
     TIMEOUT = "a step missed its deadline"
     HOLD_LOST = "a hold ended, or something moved under it, before the cut was done"
     CANCELLED = "cancelled from outside"
     IO_ERROR = "reading or writing failed"
     NOT_PUBLISHED = "the rename did not happen"
     TRAINER_MOVED = "the trainer was changing its state at the cut"
-    BAD_VALUE = "a participant handed over what a snapshot cannot hold"
+    BAD_VALUE = "a component handed over what a snapshot cannot hold"
     EXHAUSTED = "memory or the stack ran out"
-    BUG = "a participant or the engine broke a rule"
+    BUG = "a component or the engine broke a rule"
 
 
 class Skip(Exception):

@@ -330,7 +330,7 @@ class BackgroundHold:
             level = logging.WARNING if execution.operation.kind == "save" else logging.INFO
             log.log(
                 level,
-                "%s no longer holds its participants: %s",
+                "%s no longer holds its pause: %s",
                 execution.operation.label,
                 execution.cause,
             )

@@ -16,7 +16,7 @@ from quiesce.fsm.running.operation_steps import ParticipantRelease
 log = logger("quiesce.engine")
 
 CLOSE_WAIT_S = 10.0
-PUBLISH, PARTICIPANT_THREAD = "publish", "a thread of a participant"
+PUBLISH, PARTICIPANT_THREAD = "publish", "a thread of a saved component"
 
 
 class OperationLock:

@@ -746,7 +746,7 @@ class RlController:
             )
         except (OSError, TimeoutError, ValueError) as error:
             _log.warning(
-                "Could not archive the history of %s (%s). Training is not affected.",
+                "Could not archive the history of %s (%s). Its result is not affected.",
                 reply.rollout_id,
                 error,
             )

@@ -111,7 +111,7 @@ class RunDelivery:
                 break  # Skip the last delay, so that the health check directly follows the failure.
             attempt += await self._back_off(server, request, attempt)
         if outcome == wire.UNAUTHORIZED and not self._has_had_response:
-            why = f"{server} rejects this trainer's run token. Give both the same run_token."
+            why = f"{server} rejects this job's run token. Give both the same run_token."
             raise Refused(wire.UNAUTHORIZED, why)
         return NO_ANSWER
 

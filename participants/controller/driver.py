@@ -241,7 +241,7 @@ class RolloutDriver:
         assert run.reply is not None
         if self._outages[run.name].in_a_row == 1:
             _log.warning(
-                "%s gets no reward: %s. It starts over or is masked out of training.",
+                "%s gets no reward: %s. It starts over or is left out.",
                 run.name,
                 run.error.message,
             )

@@ -90,7 +90,7 @@ async def put_row(
     except (ValueError, OSError, TimeoutError, InvariantError):
         raise
     except Exception as error:
-        raise ValueError(f"Could not build a training row from the result ({error!r}).") from error
+        raise ValueError(f"Could not build a row from the result ({error!r}).") from error
     return row_digest
 
 

@@ -404,7 +404,7 @@ class Gym(Participant):
         message = wire.Control(fence=restore.fence, label=restore.label, timeout_s=timeout_s)
         if wrong := await self._call_and_merge(restore, lambda actor: actor.wrong_roots(message)):
             detail = (
-                f"{wrong[min(wrong)]}. The trainer's root is {restore.root}: start "
+                f"{wrong[min(wrong)]}. The job's folder is {restore.root}: start "
                 f"{merge.join_names(wrong)} with that folder, mounted and given as an absolute path"
             )
             if not restore.allow_foreign:

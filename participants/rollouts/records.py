@@ -35,7 +35,7 @@ VERSION = 3
 READABLE_VERSIONS = (2, VERSION)
 OLDER_FORM = (
     f"the journal has an unsupported version (this release reads 2 to {VERSION}). "
-    "Restore it with the release that wrote it, or start from the trainer's checkpoint"
+    "Restore it with the release that wrote it, or start in a new folder"
 )
 _Range = tuple[int, int, int]  # an `Excerpt`: the call's number, start and end
 

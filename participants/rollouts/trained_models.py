@@ -11,6 +11,7 @@ from attrs import frozen
 # In a policy server's reply: the percent-encoded name of a model that is not trained.
 OTHER_MODEL = "x-quiesce-other-model"
 MAX_NAME_CHARS = 256  # in that header
+SENT_MODEL = "sent_model"  # A capture row has this column if the model's name was replaced.
 
 ModelNames = str | Iterable[str] | None
 

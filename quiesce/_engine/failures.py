@@ -58,7 +58,7 @@ HARMLESS_SKIPS = frozenset(
     }
 )
 _WITH_CHECKPOINTS = "Save the trainer's checkpoints inside `async with engine.exclusive()`."
-_CHECK_STORE = "Check the snapshot root's free space and mount, or that its bucket is reachable."
+_CHECK_STORE = "Check the folder's free space and mount, or that its bucket is reachable."
 _CHECK_LOAD = "Check the log and load of what was late, or raise that step's timeout in Config."
 _LOOK_UP = 'See "Saves keep failing" in docs/reference/operations.md.'
 # Advice for the log message, looked up by the refusal's code and then by the reason.
@@ -69,7 +69,7 @@ ADVICE = {
     AbortReason.UNAVAILABLE: "If that server is down, restart it at the same address.",
     AbortReason.IO_ERROR: _CHECK_STORE,
     AbortReason.TIMEOUT: _CHECK_LOAD,
-    AbortReason.BAD_VALUE: "Change the participant so that it no longer saves that value.",
+    AbortReason.BAD_VALUE: "Change that component so that it no longer saves that value.",
     AbortReason.EXHAUSTED: "Add memory, or run fewer rollouts at once.",
     SkipReason.NO_ROOM: _CHECK_STORE,
     AbortReason.TRAINER_MOVED: _WITH_CHECKPOINTS,
@@ -119,7 +119,7 @@ class FailureCounter:
             self._warn(
                 self._trainer_failures,
                 outcome,
-                f" The trainer stops after {self._limit} such failures in a row.",
+                f" The job stops after {self._limit} such failures in a row.",
             )
         else:
             self._other_failures += 1

@@ -92,7 +92,7 @@ class OverdueWarning:
         interval_s = self._reporter.interval_s or 0.0
         if self._blocked_s > age_s / 2:
             return (
-                f"The trainer blocked its event loop for {self._blocked_s:.0f} s. Move blocking "
+                f"The job blocked its event loop for {self._blocked_s:.0f} s. Move blocking "
                 "code to asyncio.to_thread, or use BlockingJob."
             )
         if activity is not None and activity.since_s > age_s / 2:
@@ -113,7 +113,7 @@ class OverdueWarning:
         if activity is not None:
             return describe_activity(activity)
         return (
-            "The next save is waiting for the trainer's checkpoint, or for the store to finish "
+            "The next save is waiting for a checkpoint, or for the store to finish "
             "the previous save."
         )
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import json
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from typing import Any
 
@@ -23,7 +23,8 @@ from quiesce.jobs.runtime import Runtime
 from quiesce.participants.controller import training_rows
 from quiesce.participants.controller.evidence import MIN_TASKS_ONCE_WORKING
 from quiesce.participants.controller.ledger import LedgerEntry
-from quiesce.participants.data_plane.plane import TRAIN, Row
+from quiesce.participants.data_plane.packed import get_packed
+from quiesce.participants.data_plane.plane import CAPTURE, TRAIN, Row
 from quiesce.participants.gym.protocol.ends import LOST
 from quiesce.participants.gym.protocol.wire import (
     RunReply,
@@ -34,6 +35,7 @@ from quiesce.participants.histories import archive
 from quiesce.participants.histories.conversation import tokens
 from quiesce.participants.histories.history import History
 from quiesce.participants.rollouts.tagged_values import untagged
+from quiesce.participants.rollouts.trained_models import SENT_MODEL
 
 ALREADY_FINISHED, FALSE_START = "already_finished", "false_start"  # why restored work is discarded
 MAX_FALSE_STARTS = 8
@@ -65,6 +67,8 @@ class ResultCollector(JobController):
         )
         self._tasks = tasks
         self._has_worked, self._false_starts = False, 0
+        self.renames_model = False
+        self.on_reply: Callable[[RunReply], None] = lambda _: None
         self._withheld: dict[str, str] = {}  # the cause of each group's false start
         self._restored: set[str] = set()  # rollouts that continue, and have not ended yet
 
@@ -105,12 +109,34 @@ class ResultCollector(JobController):
         """Record a finished rollout's reply. Raises JobError if the models' names seem wrong."""
         # A restored rollout may have made its calls before the names were corrected.
         may_be_stale = reply.rollout_id in self._restored and _is_false_start(reply)
+        renamed = await self._wrongly_renamed(reply)
         self._restored.discard(reply.rollout_id)
-        if may_be_stale:
+        if may_be_stale or renamed:
             await self.start_over(request, FALSE_START, counted=False)
+            if renamed and self.renames_model and not self.model_check.trained.names:
+                raise JobError(
+                    f"The agent calls several models, {sorted(renamed)}, and --model-name has "
+                    "replaced them all, so the model may have judged itself. That rollout is not "
+                    "scored. Name the one to replace with --trained-model, or pass "
+                    "--trained-model '*' for all."
+                )
             return
+        self.on_reply(reply)
         await super().keep(request, reply)
         self._check_names(reply)
+
+    async def _wrongly_renamed(self, reply: RunReply) -> set[str]:
+        """Return the model names that --model-name has replaced, if one may be a judge's."""
+        if reply.is_outage or not (self.renames_model or reply.rollout_id in self._restored):
+            return set()
+        try:
+            calls = await get_packed(self.plane, CAPTURE, reply.rows)
+        except KeyError:  # The rollout starts over when its row is built.
+            return set()
+        names = {str(call["model"]) for call in calls.values() if SENT_MODEL in call}
+        trained = self.model_check.trained
+        are_right = all(map(trained.includes, names)) if trained.names else len(names) < 2
+        return set() if are_right else names
 
     async def drop(self, group: str, reason: str, *, put_back: bool = False) -> None:
         """Give up on one task's rollouts, and write their results, with unfinished ones as failed.

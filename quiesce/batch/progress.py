@@ -1,53 +1,113 @@
-"""Shows how far a run has come."""
+"""Shows how far a run has come, and whether it is still moving."""
 
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import sys
 import time
-from collections.abc import Callable, Iterator
+from collections import deque
+from collections.abc import Awaitable, Callable, Mapping
 
 from tqdm import tqdm
-from tqdm.contrib.logging import logging_redirect_tqdm
 
+from quiesce.batch.console import Console
 from quiesce.batch.results_file import BatchSummary
+from quiesce.fsm.ports.logs import counted
+from quiesce.participants.gym.protocol.wire import RATE_LIMITED_CALLS, RETRIED_CALLS
 
-REFRESH_S = 0.2
+REFRESH_S = 0.5
 LOG_EVERY_S = 30.0
+RATE_WINDOW_S = 30.0
+SILENCE_S = 10.0  # After this long without a reply, the time since the last replaces the rate.
+BAR_COLUMNS = 12
+_WAITS = {RATE_LIMITED_CALLS: "rate-limited", RETRIED_CALLS: "waiting for a server"}
 
 
-async def show_progress(summary: BatchSummary, total: Callable[[], int | None]) -> None:
-    """Show a bar on a terminal, and otherwise a line now and then, until cancelled."""
-    with _open_progress_bar(summary.tasks, total()) as bar:
-        logged_s = time.monotonic()
+class Pace:
+    """Describes the recent rate of turns, from samples of their total."""
+
+    def __init__(self, turns: int, now_s: float) -> None:
+        self._samples = deque([(now_s, turns)])
+        self._replied_s = now_s
+
+    def record(self, turns: int, now_s: float) -> None:
+        if turns > self._samples[-1][1]:
+            self._replied_s = now_s
+        self._samples.append((now_s, turns))
+        while now_s - self._samples[1][0] >= RATE_WINDOW_S:
+            self._samples.popleft()
+
+    def describe(self) -> str:
+        first_s, first_turns = self._samples[0]
+        now_s, turns = self._samples[-1]
+        if now_s - self._replied_s >= SILENCE_S:
+            return f"no reply for {tqdm.format_interval(now_s - self._replied_s)}"
+        # A rollout that starts over takes its turns out of the total.
+        rate = max(0, turns - first_turns) / max(now_s - first_s, REFRESH_S)
+        return f"{rate:,.{1 if rate >= 1 else 2}f} turns/s"
+
+
+class Progress:
+    """The status line of a run.
+
+    Args:
+        total: Returns the number of tasks, once that is known.
+        turns: Returns how many turns have been played.
+        waiting_calls: Returns the agent servers' counts of calls that wait to be sent again.
+    """
+
+    def __init__(
+        self,
+        summary: BatchSummary,
+        total: Callable[[], int | None],
+        turns: Callable[[], int],
+        waiting_calls: Callable[[], Awaitable[Mapping[str, int]]],
+    ) -> None:
+        self._summary = summary
+        self._total = total
+        self._turns = turns
+        self._waiting_calls = waiting_calls
+        self._started_s = time.monotonic()
+        self._done_at_start = summary.tasks
+        self._pace = Pace(turns(), self._started_s)
+
+    async def show(self, console: Console | None) -> None:
+        """Keep the line on the console, or else print it now and then, until cancelled."""
+        logged_s = self._started_s
         try:
             while True:
-                _update_progress_bar(bar, summary, total)
-                if not sys.stderr.isatty() and time.monotonic() - logged_s >= LOG_EVERY_S:
+                self._pace.record(self._turns(), time.monotonic())
+                if console is not None:
+                    console.show(self._line(await self._waiting_calls(), console.columns))
+                elif time.monotonic() - logged_s >= LOG_EVERY_S:
                     logged_s = time.monotonic()
-                    print(bar, file=sys.stderr, flush=True)
+                    print(self._line(await self._waiting_calls()), file=sys.stderr, flush=True)
                 await asyncio.sleep(REFRESH_S)
         finally:
-            _update_progress_bar(bar, summary, total)
+            if console is not None:
+                console.show(self._line({}, console.columns))
 
-
-@contextlib.contextmanager
-def _open_progress_bar(done: int, total: int | None) -> Iterator[tqdm]:
-    """Yield a progress bar over tasks, which is drawn only if stderr is a terminal."""
-    with contextlib.ExitStack() as stack:
-        # Tasks finish in bursts, so the rate is the mean since the start.
-        options = {"initial": done, "total": total, "unit": "task", "smoothing": 0}
-        if sys.stderr.isatty():
-            stack.enter_context(logging_redirect_tqdm())
-            yield stack.enter_context(tqdm(**options, dynamic_ncols=True))
-        else:
-            nowhere = stack.enter_context(open("/dev/null", "w"))
-            yield stack.enter_context(tqdm(**options, file=nowhere, ncols=0))
-
-
-def _update_progress_bar(bar: tqdm, summary: BatchSummary, total: Callable[[], int | None]) -> None:
-    bar.n, bar.total = summary.tasks, total()
-    reward = [] if summary.mean_reward is None else [f"reward {summary.mean_reward:.3g}"]
-    failed = [f"{summary.failed} failed"] if summary.failed else []
-    bar.set_postfix_str(", ".join(reward + failed))
+    def _line(self, waiting: Mapping[str, int], columns: int = 0) -> str:
+        """Return the status, with a bar if `columns` leave room. A narrow screen cuts its end."""
+        summary = self._summary
+        total = self._total()
+        elapsed_s = time.monotonic() - self._started_s
+        parts = [f"{summary.tasks:,}/{'?' if total is None else f'{total:,}'} tasks"]
+        parts += [
+            f"{counted(waiting[name], 'call')} {what}"
+            for name, what in _WAITS.items()
+            if waiting.get(name)
+        ]
+        parts.append(self._pace.describe())
+        if summary.failed:
+            parts.append(f"{summary.failed:,} failed")
+        if summary.mean_reward is not None:
+            parts.append(f"reward {summary.mean_reward:.3g}")
+        times = tqdm.format_interval(elapsed_s)
+        if total and (done := summary.tasks - self._done_at_start):
+            # Tasks finish in bursts, so the estimate uses the mean rate since the start.
+            times += f"<{tqdm.format_interval(max(0, total - summary.tasks) * elapsed_s / done)}"
+        text = ", ".join([*parts, times])
+        if not total or len(text) + BAR_COLUMNS + 4 > columns:
+            return text
+        return f"[{'#' * (BAR_COLUMNS * min(summary.tasks, total) // total):<{BAR_COLUMNS}}] {text}"

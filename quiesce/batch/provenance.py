@@ -18,6 +18,7 @@ from pathlib import Path
 from quiesce.participants.data_plane.plane import Row
 from quiesce.participants.histories.history import History, turns_of
 from quiesce.participants.rollouts.reply import Reply
+from quiesce.participants.rollouts.trained_models import SENT_MODEL
 
 DIGEST_CHARS = 12
 _SERVED_MODEL = re.compile(rb'"model(?:Version)?"\s*:\s*"([^"\\]{1,256})"')
@@ -29,7 +30,7 @@ def models_of(calls: Sequence[Row], history: History) -> str:
     The name in parentheses is the one in the replies, because a server can change what an alias
     stands for.
     """
-    requested = sorted({call["model"] for call in calls} - {""})
+    requested = sorted({call.get(SENT_MODEL, call["model"]) for call in calls} - {""})
     replies = (turn.outcome for turn in turns_of(history.journal))
     found = (_SERVED_MODEL.search(reply.body) for reply in replies if isinstance(reply, Reply))
     served = sorted({match[1].decode(errors="replace") for match in found if match})

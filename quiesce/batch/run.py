@@ -15,8 +15,10 @@ from pathlib import Path
 
 from quiesce._engine.engine import Engine
 from quiesce.batch import results_file
+from quiesce.batch.agent_errors import AgentErrors, without_secrets
 from quiesce.batch.collector import ResultCollector
-from quiesce.batch.progress import show_progress
+from quiesce.batch.console import Console, open_console
+from quiesce.batch.progress import Progress
 from quiesce.batch.results_file import BatchSummary, ResultsFile
 from quiesce.batch.selection import ChosenTasks, Selection, line_of
 from quiesce.batch.settings import BatchSettings
@@ -139,6 +141,8 @@ class BatchRun:
         self.summary.skipped = tasks.skipped
         self.costs: dict[str, float] = {}
         self._capacity = settings.capacity(concurrency, workers, is_local=not cluster)
+        self._console: Console | None = None
+        self._errors = AgentErrors(settings.api_key())
         self.not_chosen = 0
         self.has_opened_results = False
 
@@ -160,8 +164,9 @@ class BatchRun:
             self._check_folder()
             await check_replicas(self._settings.models, self._settings.api_key())
             self.folder.parent.mkdir(parents=True, exist_ok=True)
-            async with self._runtime:
-                await self._play(scan, scanning)
+            with open_console() as self._console:
+                async with self._runtime:
+                    await self._play(scan, scanning)
         finally:
             scanning.cancel()
             await asyncio.gather(scanning, return_exceptions=True)
@@ -170,7 +175,9 @@ class BatchRun:
 
     def lines(self) -> Iterator[str]:
         """Yield what is printed at the end of the run."""
-        yield from self.summary.lines(self.costs)
+        for line in self.summary.lines(self.costs):
+            yield without_secrets(line, [self._settings.api_key()])
+        yield from self._errors.lines()
         if self.not_chosen:
             yield f"not chosen   {self.not_chosen:,} of these tasks; an earlier start began them"
 
@@ -184,6 +191,8 @@ class BatchRun:
             agent_digest=self._settings.agent_digest(),
             keep_going=self._keep_going,
         )
+        collector.renames_model = self._settings.model_name is not None
+        collector.on_reply = self._errors.add
         collector.sent_mark.position_of = tasks.position
         collector.model_check = ModelCheck(self._settings.trained())
         engine = await self._runtime.open(collector)
@@ -233,12 +242,18 @@ class BatchRun:
             await scanning
             scan.report()
 
+        progress = Progress(
+            self.summary,
+            total=lambda: scan.total,
+            turns=lambda: collector.costs.to_record().turns,
+            waiting_calls=self._runtime.gym._count_waiting_calls,
+        )
         async with self._runtime.running(engine, default_notices()), asyncio.TaskGroup() as group:
             scanned = group.create_task(finish_scan())
-            progress = group.create_task(show_progress(self.summary, lambda: scan.total))
+            showing = group.create_task(progress.show(self._console))
             await collector.collect(results, self._concurrency)
             await scanned
-            progress.cancel()
+            showing.cancel()
 
     @contextlib.contextmanager
     def _write_summary_on_exit(self, collector: ResultCollector) -> Iterator[None]:

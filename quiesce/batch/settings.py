@@ -18,7 +18,7 @@ from quiesce.jobs.capacity import Capacity
 from quiesce.jobs.errors import JobError
 from quiesce.jobs.servers import ServerSpec, model_urls, server_specs
 from quiesce.jobs.tools import Tool
-from quiesce.jobs.variables import BASE_URL, DEFAULT_KEY, ModelAccess, value_in_dotenv
+from quiesce.jobs.variables import BASE_URL, DEFAULT_KEY, ModelAccess, users_value
 from quiesce.participants.gym.protocol.placement import service_of
 from quiesce.participants.rollouts.sampling import checked_sampling
 from quiesce.participants.rollouts.trained_models import TrainedModels
@@ -36,6 +36,7 @@ class BatchSettings:
     """The options of `quiesce run` that can change a result. docs/guide/run.md explains them."""
 
     models: tuple[str, ...] = ()
+    model_name: str | None = None
     trained_models: tuple[str, ...] = ()
     sampling: dict[str, float] = field(factory=dict)
     agent: str | None = None
@@ -77,7 +78,9 @@ class BatchSettings:
             api_key=self.api_key(), timeout_s=self.timeout_s,
             trained_models=self.trained().names, sampling=checked_sampling(self.sampling),
             agent_options=agent_options,
-            policy_options={"tokens": tokens, "_refuses_turns": rescores},
+            policy_options={
+                "tokens": tokens, "model_name": self.model_name, "_refuses_turns": rescores
+            },
             waits_for_start=False,
         )  # fmt: skip
         if self.command is None:
@@ -94,7 +97,7 @@ class BatchSettings:
         is_tool = spec.kind == "resource" and service_of(spec.name) != TERMINAL
         if not (runs_function or is_tool):
             return spec
-        if runs_function or os.environ.get(BASE_URL, "").rstrip("/") in ("", self.openai_url()):
+        if runs_function or users_value(BASE_URL).rstrip("/") in ("", self.openai_url()):
             spec = evolve(spec, environment={BASE_URL: self.openai_url()})
         urls = model_urls(self.models) + (["http://policy"] if runs_function else [])
         key = self.api_key() if self.api_key_env else None
@@ -102,8 +105,8 @@ class BatchSettings:
         return evolve(spec, model_access=access)
 
     def _warn_of_replaced_url(self) -> None:
-        own_url = os.environ.get(BASE_URL) or value_in_dotenv(BASE_URL)
-        if own_url and own_url.rstrip("/").removesuffix("/v1") not in model_urls(self.models):
+        own_url = users_value(BASE_URL)
+        if self._is_other_server(own_url):
             about_key = f" The model also gets {DEFAULT_KEY}, unless you pass --api-key-env."
             log.warning(
                 "--model replaces your %s (%s) in the agent, so a client without a base_url calls "
@@ -112,6 +115,9 @@ class BatchSettings:
                 redacted_url(own_url),
                 "" if self.api_key_env else about_key,
             )
+
+    def _is_other_server(self, url: str) -> bool:
+        return bool(url) and url.rstrip("/").removesuffix("/v1") not in model_urls(self.models)
 
     def agent_digest(self) -> str:
         """Return a digest of the code of the agent, its tools and its check."""
@@ -134,12 +140,15 @@ class BatchSettings:
 
     def api_key(self) -> str | None:
         """Return the API key. Raises ValueError if the --api-key-env variable is empty."""
-        key = os.environ.get(self.api_key_env or DEFAULT_KEY, "").strip()
+        if self.api_key_env is None and self._is_other_server(users_value(BASE_URL)):
+            key = os.environ.get(DEFAULT_KEY, "").strip()  # One in `.env` is for that server.
+        else:
+            key = users_value(self.api_key_env or DEFAULT_KEY)
         if self.api_key_env and not key:
             # The name is not repeated, because people paste the key itself here.
             raise ValueError(
                 "--api-key-env takes the name of a variable that is set to the key. "
-                "The given variable is unset or empty."
+                "The given variable is unset or empty, and .env does not set it."
             )
         return key or None
 

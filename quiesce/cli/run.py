@@ -8,6 +8,7 @@ import contextlib
 import json
 import logging
 import os
+import re
 import shlex
 import signal
 from collections.abc import Iterator
@@ -25,6 +26,7 @@ from quiesce.cli.run_options import add_fork_arguments, add_run_arguments
 from quiesce.fsm.ports.importing import missing_extra
 from quiesce.fsm.ports.logs import logger
 from quiesce.fsm.ports.outcome import QuiesceError, SnapshotRejected
+from quiesce.fsm.ports.secrets import redacted_url
 from quiesce.jobs.archiving import Archive
 from quiesce.jobs.cluster.settings import cluster_of
 from quiesce.jobs.errors import Preempted
@@ -37,6 +39,10 @@ SOME_FAILED = 3  # exit status
 REPEATS_EFFECTS = 4  # exit status of a drill
 DRILL_TASKS = 4
 DRILL_CALL = 4  # the model call at which a drill kills a rollout
+# A URL, even a mistyped one. Names such as `gpt-4.1`, `llama3:8b` and `openai/gpt-4o` do not match.
+_ADDRESS = re.compile(
+    r"(?i).*(:/|//|@.*:|:[0-9]{2,5}(/|$)|/v[0-9]+/?$)|localhost|[0-9.]{7}|([\w-]+\.)+[a-z]{2,}(/|$)"
+)
 
 
 def _settings(args: argparse.Namespace, earlier: BatchSettings) -> BatchSettings:
@@ -48,9 +54,24 @@ def _settings(args: argparse.Namespace, earlier: BatchSettings) -> BatchSettings
             kind = type(getattr(earlier, name))
             changes[name] = kind(value) if isinstance(value, list) else value
     settings = evolve(earlier, **changes)
-    if not settings.models:
-        raise Failed("Give the base URL of the model server with --model.", USAGE)
-    return settings
+    return evolve(settings, models=_model_urls(settings.models))
+
+
+def _model_urls(given: tuple[str, ...]) -> tuple[str, ...]:
+    """Return the values of --model, or else the user's OPENAI_BASE_URL."""
+    from quiesce.jobs.variables import BASE_URL, users_value
+
+    for text in given:
+        if not _ADDRESS.match(text):
+            raise Failed(
+                f"--model takes the base URL of a server, and {redacted_url(text)!r:.80} looks "
+                "like the name of a model. Write --model URL --model-name NAME, with a URL such as "
+                "https://api.openai.com/v1, and the name as that server knows it.",
+                USAGE,
+            )
+    if urls := given or tuple(filter(None, [users_value(BASE_URL)])):
+        return urls
+    raise Failed(f"Give the base URL of the model server with --model, or in {BASE_URL}.", USAGE)
 
 
 def _run(args: argparse.Namespace) -> int:
@@ -59,7 +80,7 @@ def _run(args: argparse.Namespace) -> int:
         from quiesce.batch.run import BatchRun
         from quiesce.batch.settings import BatchSettings
 
-        if args.out is None and not args.drill:
+        if args.out is None and not (args.drill or args.foreground):
             raise Failed("Give the folder for the results with --out.", USAGE)
         settings = _settings(args, BatchSettings())
         tasks = task_files.from_arguments(Path(args.tasks).expanduser(), args, args.more_tasks)
@@ -70,6 +91,8 @@ def _run(args: argparse.Namespace) -> int:
         elif settings.sandbox and not settings.image:
             raise Failed("--sandbox needs --image, or a folder of Harbor tasks.", USAGE)
         selection = Selection(tuple(args.only or ()), args.shuffle, args.limit)
+        if args.foreground:
+            return _foreground(args, tasks, selection, settings)
         if args.drill:
             return _drill(args, tasks, selection, settings)
         if args.rescore or args.rerun_tools:
@@ -96,6 +119,26 @@ def _run(args: argparse.Namespace) -> int:
             retry_failed = retry_failed and not run.has_opened_results
     print_lines([*run.lines(), f"results      {Path(args.out) / 'results.jsonl'}"])
     return SOME_FAILED if run.summary.failed else OK
+
+
+def _foreground(
+    args: argparse.Namespace, tasks: TaskFile, selection: Selection, settings: BatchSettings
+) -> int:
+    """Run `quiesce run --foreground`, and return its exit code."""
+    from quiesce.batch.agent_errors import without_secrets
+    from quiesce.batch.foreground import play_in_foreground
+
+    if args.ray or args.drill:
+        raise Failed("--foreground plays one task here. Leave out --ray and --drill.", USAGE)
+    [(index, task)] = selection.first(1).read(tasks).items()
+    rollout = asyncio.run(play_in_foreground(f"p{index}_g0", task, settings))
+    lines = [f"task         {index} (nothing was saved)", f"turns        {rollout.turns:,}"]
+    if rollout.error is None:
+        lines.append(f"result       {json.dumps(rollout.result, ensure_ascii=False)}")
+    else:
+        lines.append(f"error        {rollout.error:.300}")
+    print_lines(without_secrets(line, [settings.api_key()]) for line in lines)
+    return OK if rollout.error is None else SOME_FAILED
 
 
 def _drill(
@@ -248,6 +291,8 @@ def _explained(command: str) -> Iterator[None]:
     notes.setLevel(logging.INFO)
     handler.addFilter(lambda record: record.levelno > logging.INFO or record.name == notes.name)
     logging.root.addHandler(handler)
+    raised = logger("quiesce.gym.agent.raised")  # Workers inherit its level.
+    raised.setLevel(logging.CRITICAL)
     try:
         try:
             yield
@@ -263,8 +308,11 @@ def _explained(command: str) -> Iterator[None]:
     except ValueError as error:
         raise Failed(str(error), USAGE) from None
     except QuiesceError as error:
-        raise Failed(str(error)) from None
+        from quiesce.batch.agent_errors import without_secrets
+
+        raise Failed(without_secrets(str(error))) from None
     finally:
+        raised.setLevel(logging.NOTSET)
         logging.root.removeHandler(handler)
 
 

@@ -67,7 +67,7 @@ def _add_agent_and_url(group: argparse._ArgumentGroup) -> None:
         dest="models",
         action="append",
         metavar="URL",
-        help="the base URL of the model server; repeat it for several",
+        help="the base URL of the model server; repeat it for several (default: OPENAI_BASE_URL)",
     )
 
 
@@ -94,6 +94,11 @@ def _add_selection(parser: argparse.ArgumentParser) -> None:
 def _add_trials(parser: argparse.ArgumentParser) -> None:
     add = parser.add_argument_group("trying things out, without --out").add_argument
     add(
+        "--foreground",
+        action="store_true",
+        help="only play the first chosen task, with your terminal as input, for breakpoint()",
+    )
+    add(
         "--drill",
         action="store_true",
         help="only kill and restore a few tasks, and report what a crash does to them",
@@ -102,6 +107,7 @@ def _add_trials(parser: argparse.ArgumentParser) -> None:
 
 def _add_model(parser: argparse.ArgumentParser) -> None:
     add = parser.add_argument_group("the model").add_argument
+    add("--model-name", metavar="NAME", help="replace the model's name in the agent's calls")
     add(
         "--sampling",
         action="append",
@@ -114,7 +120,7 @@ def _add_model(parser: argparse.ArgumentParser) -> None:
         dest="trained_models",
         action="append",
         metavar="NAME",
-        help="the model under test, if its server also has a judge or a user; repeatable",
+        help="the agent's name for the model under test, if it also calls a judge; repeatable",
     )
     add("--api-key-env", metavar="NAME", help="the variable with its key (default: OPENAI_API_KEY)")
     add(

@@ -100,7 +100,7 @@ class InterpreterSettings:
         try:
             locale.setlocale(locale.LC_ALL, self._locale)
         except locale.Error:
-            log.warning("This node lacks the trainer's locale %s. Install it.", self._locale)
+            log.warning("This node lacks the driver's locale %s. Install it.", self._locale)
         for users_logger, level in self._levels.items():
             logging.getLogger(users_logger).setLevel(level)
         initial_filters = list(warnings.filters)

@@ -98,7 +98,10 @@ class _ToSocket(httpx.AsyncBaseTransport):
 class LocalLauncher(Launcher):
     """Runs each server in a process of its own, under a supervisor."""
 
-    def __init__(self, specs: Sequence[ServerSpec], root: Path) -> None:
+    def __init__(
+        self, specs: Sequence[ServerSpec], root: Path, *, is_interactive: bool = False
+    ) -> None:
+        self._is_interactive = is_interactive
         self.root = root
         self._specs = specs
         self._interpreter = InterpreterSettings()
@@ -113,7 +116,13 @@ class LocalLauncher(Launcher):
             stack.callback(shutil.rmtree, folder, ignore_errors=True)
             sockets = UnixSockets(Path(folder))
             token = secrets.token_hex(32)
-            context = ServerContext(self.root, sockets, token, sink_factory=sink_factory_of(sink))
+            context = ServerContext(
+                self.root,
+                sockets,
+                token,
+                is_interactive=self._is_interactive,
+                sink_factory=sink_factory_of(sink),
+            )
             if context.sink_factory is None:
                 listener = serving(receiver(sink, token), 0, UNIX + sockets.path_of(TRAINER))
                 await stack.enter_async_context(listener)
@@ -128,6 +137,8 @@ class LocalLauncher(Launcher):
             self.gym = GymCoordinator(servers, token, run_token=token)
             self.gym._trust_placement()
             self.gym._liveness.is_busy = partial(to_daemon, worker_monitor.is_busy, sockets.folder)
+            if self._is_interactive:  # A server that is silent has stopped at a breakpoint.
+                self.gym._liveness.is_busy = lambda _: asyncio.sleep(0, result=True)
             stack.push_async_callback(self.gym.close)
             yield self
 
@@ -146,6 +157,7 @@ class SupervisorProcess:
         # A restarted supervisor gets the same, whatever the trainer has changed since.
         self._environment = interpreter.environment()
         self._folder = os.getcwd()
+        self._stdin = None if context.is_interactive else subprocess.DEVNULL
         self._process: subprocess.Popen[bytes] | None = None
         self._watching: asyncio.Task[None] | None = None
 
@@ -184,7 +196,7 @@ class SupervisorProcess:
                 [*self._command, str(theirs.fileno())],
                 env=self._environment,
                 cwd=self._folder if os.access(self._folder, os.X_OK) else None,
-                stdin=subprocess.DEVNULL,
+                stdin=self._stdin,
                 pass_fds=[theirs.fileno()],
                 start_new_session=True,
             )

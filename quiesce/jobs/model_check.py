@@ -51,7 +51,7 @@ class ModelCheck:
 def describe_mismatch(unused: Collection[str], called: Collection[str]) -> str:
     return (
         f"No finished rollout has called the trained models {sorted(unused)}. The calls to "
-        f"{sorted(set(called))} are not trained on or counted. Check the names in trained_models "
+        f"{sorted(set(called))} do not count as turns. Check the names in trained_models "
         "or --trained-model."
     )
 

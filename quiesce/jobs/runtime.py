@@ -135,7 +135,7 @@ class Runtime:
             try:
                 await stack.enter_async_context(self.launcher.connected(self.plane))
             except LogOutOfReach as error:
-                log.warning("%s Until then, they stay in the trainer's memory.", error)
+                log.warning("%s Until then, they stay in the driver's memory.", error)
                 self._plane_part = DataPlanePart(MemoryDataPlane())
                 self.plane = self._plane_part.plane
                 await stack.enter_async_context(self.launcher.connected(self.plane))

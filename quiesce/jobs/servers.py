@@ -183,6 +183,7 @@ class ServerContext:
 
     Attributes:
         has_private_root: Whether `root` is on the server's own disk, instead of the trainer's.
+        is_interactive: Whether a server may read the terminal, and wait in a debugger at will.
         supervision: For an agent or resource server, what it shares with its supervisor.
         sink_factory: How policy servers write to the data plane. With None, they send their rows
             to the trainer.
@@ -195,6 +196,7 @@ class ServerContext:
     token: str = field(repr=False)
     has_private_root: bool = False
     is_on_cluster: bool = False
+    is_interactive: bool = False
     supervision: tuple[ActivityRecord, Findings] | None = None
     sink_factory: SinkFactory | None = None
     locate: Callable[[str], object] | None = None

@@ -76,7 +76,7 @@ class ServerSupervisor:
                 spec.name, self._network.folder, is_tool=spec.kind == "resource"
             )
             for spec in specs
-            if spec.kind != "policy"
+            if spec.kind != "policy" and not context.is_interactive
         }
         self._all_were_up = False
 

@@ -27,6 +27,8 @@ BASE_URL = "OPENAI_BASE_URL"
 DEFAULT_KEY = "OPENAI_API_KEY"
 NO_KEY = "unused"  # a placeholder, because clients refuse to start without a key
 
+_DOTENV_LINE = re.compile(r"""(?m)^[ \t]*(?:export +)?(\w+) *= *["']?([^\s"'#][^\s"']*)""")
+
 _left_behind = set[str]()
 
 
@@ -103,14 +105,21 @@ def _warn_once(message: str) -> None:
     Context().run(log.warning, message)
 
 
-def value_in_dotenv(name: str) -> str:
-    """Return a variable's value in the working folder's `.env` file, or ""."""
+def dotenv_values() -> dict[str, str]:
+    """Return the variables of the working folder's `.env` file whose values are single words."""
     path = Path(".env")
     with contextlib.suppress(OSError, UnicodeError):
         text = path.read_text("utf-8-sig") if path.is_file() else ""
-        if found := re.search(rf"""(?m)^(?:export )?{name} *= *["']?([^\s"']+)""", text):
-            return found[1]
-    return ""
+        return dict(_DOTENV_LINE.findall(text))
+    return {}
+
+
+def users_value(name: str) -> str:
+    """Return a variable's value, or else the one in `.env`, or "". Nothing is exported."""
+    in_file = dotenv_values()
+    known = in_file | dict(os.environ)
+    expanded = re.sub(r"\$\{(\w+)\}", lambda found: known.get(found[1], ""), in_file.get(name, ""))
+    return os.environ.get(name, "").strip() or expanded
 
 
 def warn_when_read(names: Iterable[str]) -> None:
@@ -131,7 +140,7 @@ class _Variables(os._Environ):  # type: ignore[type-arg]
                 _left_behind.discard(name)
                 Context().run(
                     log.warning,
-                    "Your code reads the variable %s, which the trainer has and this node lacks. "
+                    "Your code reads the variable %s, which the driver has and this node lacks. "
                     "Set it on the nodes, or in `env_vars` of Ray's runtime_env.",
                     name,
                 )
@@ -142,7 +151,7 @@ class _Variables(os._Environ):  # type: ignore[type-arg]
         # Loaders of .env files skip a variable that is set, but other code needs to find it.
         if self._is_placeholder(name):
             if (library := _reading_library()) is None:
-                return not value_in_dotenv(DEFAULT_KEY)
+                return DEFAULT_KEY not in dotenv_values()
             return library not in ("dotenv", "decouple", "environs")
         return super().__contains__(name)
 

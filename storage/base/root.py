@@ -156,7 +156,7 @@ class BaseRoot(RootBackend):
         if newest > self.incarnation:
             raise BlockingIOError(
                 errno.EAGAIN,
-                f"a trainer that started later (incarnation {newest}) has taken this root over",
+                f"a process that started later (incarnation {newest}) has taken this folder over",
                 str(self.path),
             )
 

@@ -38,7 +38,7 @@ class BucketAddress:
         if bucket.read("root.json") != self.identity:
             raise OSError(
                 errno.ENOENT,
-                "this node does not see the trainer's root at this URL. Check that both use the "
+                "this node does not see the job's folder at this URL. Check that both use the "
                 "same endpoint",
                 bucket.name,
             )

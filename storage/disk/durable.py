@@ -46,7 +46,7 @@ _NO_LOCKS = (*_UNSUPPORTED, errno.ENOLCK)
 _HOW_TO_LOCK = (
     "this file system gives no locks (flock). Mount Lustre with -o flock or -o localflock; for NFS "
     "start its lock daemon (rpc.statd), or mount with -o vers=4 or -o local_lock=flock; or put the "
-    "root on another file system"
+    "folder on another file system"
 )
 SHARED = 0o660  # the bits of a folder's mode that its files inherit
 
@@ -176,7 +176,7 @@ def _fsync_entries(fd: int) -> None:
         os.fsync(fd)
         return
     _warn_once(
-        "the file system of the snapshot root cannot fsync directories, so whether a snapshot "
+        "the file system of the job's folder cannot fsync directories, so whether a snapshot "
         "survives a power cut depends on the file server"
     )
 

@@ -61,8 +61,8 @@ def access_warnings(root: os.stat_result, access: Access, uid: int) -> list[str]
     if access == "private":
         if root.st_uid != uid:
             warnings.append(
-                f"the root is {describe_owner(root, uid)}. Only that user can read what is written "
-                f"here now. For a shared root, use access='group' or 'group_write'"
+                f"the folder is {describe_owner(root, uid)}. Only that user can read what is "
+                "written here now. To share it, use access='group' or 'group_write'"
             )
         return warnings
     wanted = modes_for(access).directory & (stat.S_ISGID | 0o070)

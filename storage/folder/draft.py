@@ -313,7 +313,7 @@ class Publisher:
             if newest > draft.fence.incarnation:
                 why = (
                     f"a newer controller (incarnation {newest}) took {self.root.path} over. Stop "
-                    "this trainer"
+                    "this process"
                 )
                 log.error("%s is not published: %s", draft.id, why)
                 return why

@@ -71,7 +71,7 @@ def _read_key_file(file: Path | str, source: str, root: Path | None = None) -> b
     except ValueError as error:
         raise FileNotFoundError(errno.ENOENT, str(error), source) from None
     if root is not None and path.resolve().is_relative_to(root.resolve()):
-        raise ValueError(f"the key {path} is inside the snapshot root {root}. Keep it elsewhere")
+        raise ValueError(f"the key {path} is inside the snapshot folder {root}. Keep it elsewhere")
     if not durable.exists(path):
         raise FileNotFoundError(errno.ENOENT, f"No such file; {MAKE_ONE}", str(path))
     mode = durable.stat_path(path).st_mode

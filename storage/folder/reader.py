@@ -198,7 +198,7 @@ def move_strays_out_of_parts(folder: Path, manifest: Manifest) -> None:
         try:
             tree.move_within(folder, path, f"{aside}/{path}")
         except OSError as error:
-            why = f"not in the manifest, and a participant could load it ({error.strerror})"
+            why = f"not in the manifest, and a restore could load it ({error.strerror})"
             raise SnapshotRejected(manifest.id, path, why, "remove that file") from error
-    moved = f"; moved {len(exposed)} out of participants' folders, to {aside}" if exposed else ""
+    moved = f"; moved {len(exposed)} out of the saved parts, to {aside}" if exposed else ""
     log.warning("%s: %s%s", folder, describe_strays(strays), moved)

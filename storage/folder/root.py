@@ -106,7 +106,7 @@ class RootLock:
             durable.replace_content(fd, holder.encode(), self._path)
         except OSError as error:  # The lock is still held, even if the disk is full.
             log.warning(
-                "Could not write this process's id to the root's lock file: %s. The lock is "
+                "Could not write this process's id to the lock file: %s. The lock is "
                 "still held, so the job is not affected",
                 error,
             )
@@ -233,7 +233,7 @@ class Root(BaseRoot):
         except OSError as error:
             raise OSError(
                 error.errno,
-                f"cannot use the snapshot root ({error.strerror}){self._hint(error)}",
+                f"cannot use the folder ({error.strerror}){self._hint(error)}",
                 str(self.path),
             ) from error
 
@@ -250,7 +250,7 @@ class Root(BaseRoot):
     def _hint(self, error: OSError) -> str:
         """Return advice to append to an error from locking the root, or ""."""
         if isinstance(error, BlockingIOError):
-            return "; a root has one writer"
+            return "; only one job at a time can use it"
         if self.path.is_symlink() and not self.path.exists():
             return f"; it is a link to {os.readlink(self.path)}, which is not there: is it mounted?"
         if error.errno not in _NOT_WRITABLE:
@@ -277,7 +277,7 @@ class Root(BaseRoot):
         self._identify()
         if not self.snapshots() and (other := self._root_near()):
             log.warning(
-                "%s has no snapshots, so this job starts from nothing. Did you mean the root %s?",
+                "%s has no snapshots, so this job starts from nothing. Did you mean the folder %s?",
                 *(self.name, other),
             )
 
@@ -477,8 +477,8 @@ class Root(BaseRoot):
             raise OSError(errno.EOVERFLOW, why, str(self.path / whose))
         if found > begun:
             log.warning(
-                "%s: %s was written by a trainer whose start is not recorded in this root. Either "
-                "it was copied here, or the folder %s was lost. This trainer continues with the "
+                "%s: %s was written by a job whose start is not recorded in this folder. Either "
+                "it was copied here, or the folder %s was lost. This job continues with the "
                 "next free incarnation number, %d",
                 *(self.path, known, self._lineage.name, found + 1),
             )
@@ -497,7 +497,7 @@ class Root(BaseRoot):
             raise OSError(
                 error.errno,
                 f"folders cannot be renamed here ({error.strerror}), and publishing is one rename: "
-                f"put the snapshot root on a local or POSIX file system",
+                f"put the job's folder on a local or POSIX file system",
                 str(self.path),
             ) from error
         self.delete_trash(trash)

@@ -68,7 +68,7 @@ _VERSION = re.compile(rb'\n "schema_version": ([0-9]{1,9}),')
 OTHER_ROOT = (
     "restore it with a FolderStore on its own root, or put back the root.json that was lost"
 )
-OTHER_TOPOLOGY = "start the job as it was, or start from the trainer's checkpoint"
+OTHER_TOPOLOGY = "start the job as it was, or start in a new folder"
 
 
 # -- topologies, which must be equal at save and at restore ----------------------------------------
@@ -391,12 +391,12 @@ def check_formats(manifest: Manifest, formats: Mapping[str, int], of: Iterable[s
         saved, now = manifest.formats.get(name), formats.get(name)
         if saved != now:
             why = _describe_version_mismatch(saved, now)
-            raise SnapshotRejected(manifest.id, f"participant {name!r}", why, OTHER_RELEASE)
+            raise SnapshotRejected(manifest.id, f"the part {name!r}", why, OTHER_RELEASE)
 
 
 def _describe_version_mismatch(saved: int | None, now: int | None) -> str:
     if saved is None:
         return f"not in the snapshot; this program has it, with format version {now}"
     if now is None:
-        return f"in the snapshot with format version {saved}; this program has no such participant"
+        return f"in the snapshot with format version {saved}; this program has no such part"
     return f"format version {saved} in the snapshot; this program reads version {now}"

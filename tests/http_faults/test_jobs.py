@@ -163,7 +163,7 @@ def test_a_second_controller_on_the_same_root_is_refused(tmp_path: Path) -> None
     async def main() -> None:
         job = InProcessJob(tmp_path / "root")
         first = await scenarios.busy(job)
-        with pytest.raises(OSError, match="a root has one writer"):
+        with pytest.raises(OSError, match="only one job at a time"):
             await job.start_trainer().restore()
         job.trainer = first
         assert isinstance(await first.does(first.engine.save()), Saved)

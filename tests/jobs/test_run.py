@@ -338,6 +338,66 @@ def test_a_fork_that_cannot_be_made_is_refused(tmp_path, monkeypatch, capsys, li
     assert (main(["fork", *line]), problem in capsys.readouterr().err) == (2, True)
 
 
+@pytest.mark.parametrize(
+    ("given", "advice"),
+    [
+        *[
+            (name, "--model-name")
+            for name in ("openai/gpt-4o", "gpt-4.1", "llama3:8b", "Q/q2.5-7B")
+        ],
+        *[(url, f"http://{url}") for url in ("gpu7:8000", "10.0.0.7", "llm.example/v1")],
+    ],
+)
+def test_a_model_name_is_told_from_a_url_without_its_scheme(tmp_path, capsys, given, advice):
+    line = ["run", "tasks.jsonl", *AGENT, "--model", given, "--out", str(tmp_path)]
+    assert (main(line), advice in capsys.readouterr().err) == (2, True)
+
+
+JUDGED = """
+import os, httpx
+
+def run(task):
+    for model in ("student", "judge"):
+        body = {"model": model, "messages": [{"role": "user", "content": model}]}
+        httpx.post(os.environ["OPENAI_BASE_URL"] + "/chat/completions", json=body)
+    return {"reward": 1, "sees": [os.environ.get(name) for name in ("MY_KEY", "OTHER")]}
+"""
+
+
+@pytest.mark.slow
+def test_a_model_is_named_without_its_judge_and_gets_the_url_and_key_of_dotenv(folder, model):
+    (folder.path / "judged.py").write_text(JUDGED)
+    (folder.path / ".env").write_text(f"OPENAI_BASE_URL={model.url}/v1\nMY_KEY={KEY}\nOTHER=1\n")
+    folder.write([{}])
+    line = ("run", "tasks.jsonl", "--agent", "judged:run", "--out", "out", "--model-name", "new")
+    code, _, err = folder.quiesce(*line)
+    assert (code, "--trained-model '*'" in err, folder.results()) == (1, True, []), err
+
+    model.requests.clear()
+    code, _, err = folder.quiesce(*line, "--trained-model", "student", "--api-key-env", "MY_KEY")
+    assert (code, [body["model"] for *_, body in model.requests]) == (0, ["new", "judge"]), err
+    assert {headers["authorization"] for _, headers, _ in model.requests} == {f"Bearer {KEY}"}
+    [row] = folder.results()
+    assert (row["model"], json.loads(row["result"])["sees"]) == ("new", [None, None])
+
+
+@pytest.mark.parametrize(
+    ("text", "key"),
+    [
+        ("OPENAI_API_KEY=old\r\nexport OPENAI_API_KEY = 'new' # mine\r\n", "new"),
+        ("MINE=abc\nOPENAI_API_KEY=${MINE}\nOPENAI_BASE_URL=http://llm/v1/", "abc"),
+        ("OPENAI_API_KEY=judges\nOPENAI_BASE_URL=http://judge/v1", None),
+        ("# OPENAI_API_KEY=old\nOPENAI_API_KEY= # none", None),
+    ],
+)
+def test_a_key_in_dotenv_goes_only_to_its_own_server(tmp_path, monkeypatch, text, key):
+    monkeypatch.chdir(tmp_path)
+    for name in ("OPENAI_API_KEY", "OPENAI_BASE_URL"):
+        monkeypatch.delenv(name, raising=False)
+    (tmp_path / ".env").write_text(text)
+    assert BatchSettings(models=("http://llm",)).api_key() == key
+
+
 PROGRAM = """
 import json, os, subprocess, sys, urllib.request
 

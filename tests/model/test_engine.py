@@ -344,7 +344,7 @@ async def test_saves_are_skipped_while_a_timed_out_cut_is_still_running() -> Non
     assert isinstance(outcome, Aborted)
     assert outcome.reason is AbortReason.TIMEOUT
     assert await engine.save() == Skipped(
-        SkipReason.PREVIOUS_CUT_RUNNING, "a thread of a participant"
+        SkipReason.PREVIOUS_CUT_RUNNING, "a thread of a saved component"
     )
     ended.set_result(None)
     await asyncio.sleep(0)

@@ -15,7 +15,7 @@ ROWS = (
               "W30: a failure of one call to Gym is not treated as a bug in the job",
               f"{TESTS}/test_pumps.py::test_the_same_run_is_resent_after_an_error_that_is_unrelated_to_it"),
     Safeguard("participants/controller/results.py",
-              "raise ValueError(f\"Could not build a training row from the result ({error!r}).\") from error",
+              "raise ValueError(f\"Could not build a row from the result ({error!r}).\") from error",
               "raise",
               "W30: a result that makes no training row costs its own group",
               f"{TESTS}/test_unsendable.py::test_a_failing_assemble_function_drops_the_group"),

@@ -164,7 +164,7 @@ def refused(tmp_path: Any, routes: list[str], body: str, tried: Any) -> list[Any
     reply = run_beside(tmp_path, heard, loop)
     assert len(reply.result) == (4 * 6 + 1) * len(routes)
     for told in reply.result:
-        assert "is a control message, which only the trainer may send" in told
+        assert "is a control message, which only the job may send" in told
         tried()
     return heard.requests
 

@@ -163,7 +163,7 @@ def test_a_key_comes_from_a_private_file_or_the_environment(
     assert key.load_key(None) == key.load_key(file) == key.load_key(KEY.encode()) == KEY.encode()
     monkeypatch.setenv(key.KEY, "another")
     assert key.load_key(None) == b"another"
-    with pytest.raises(ValueError, match="inside the snapshot root"):
+    with pytest.raises(ValueError, match="inside the snapshot folder"):
         FolderStore(tmp_path, key=file)
     for wrong, said in ((tmp_path / "none", "make one"), (b"\n", "key is empty")):
         with pytest.raises(OSError, match=said):

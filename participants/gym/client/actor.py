@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections import defaultdict
+from collections import Counter, defaultdict
 from collections.abc import Callable, Coroutine, Iterable, Iterator, Mapping, Sequence
 from functools import partial
 from itertools import cycle
@@ -248,6 +248,23 @@ class GymCoordinator:
                     self._last_changed = name
                     return False
         return True
+
+    async def _count_waiting_calls(self) -> Counter[str]:
+        """Add up the status counts of the agent servers that respond promptly."""
+        totals = Counter[str]()
+        message = wire.Control(
+            fence=Fence("none", 0, 0), label="status", timeout_s=COMPARE_TIMEOUT_S
+        )
+
+        async def add_counts(server: GymServer) -> None:
+            route = f"{wire.CHECKPOINT}/status"
+            report = await self._client.post(server, route, message, wire.Report, message.timeout_s)
+            totals.update(report.counts)
+
+        await gather_refusals(
+            {agent.name: add_counts(agent) for agent in self._liveness.of("agent")}
+        )
+        return totals
 
     async def _fetch_saved(self, snapshot: str, files: Sequence[FileEntry]) -> None:
         """Ensure that these files of a published snapshot are in the trainer's root (C7)."""

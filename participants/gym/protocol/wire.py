@@ -66,6 +66,9 @@ TOKEN_COUNTS = (
 )  # fmt: skip
 
 UNCHANGED = "unchanged"  # a count in the response to status: the save of its fence is current (S7)
+# In an agent server's response to status: how many calls wait to be sent again, and why (W82).
+RATE_LIMITED_CALLS = "rate_limited_calls"
+RETRIED_CALLS = "retried_calls"
 
 # Counts in the response to a release (H22).
 WAITED_US = "waited_us"  # the total waiting time of all calls that the hold has stopped
@@ -145,7 +148,7 @@ RESUMPTIONS = (
 # Why a rollout starts over (`Restart.reason`), worded for users who know neither the source nor the
 # protocol. Agent and resource servers choose the reason in their `start_over_reason`.
 START_OVER = {
-    NOT_PARKED: "one of its calls outlasted the save; the trainer's log names the server",
+    NOT_PARKED: "one of its calls outlasted the save; the job's log names the server",
     RESTART_ONLY: "its agent or a server that it used cannot be saved; see that server's log",
     TWO_OWNERS: "two replicas both have state for it",
     "row_missing": "some of its token-capture rows are missing",  # from the data plane

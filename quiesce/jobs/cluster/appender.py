@@ -58,8 +58,8 @@ class AppenderActor:
         except (Unavailable, OSError) as error:
             why = str(error)
         raise error_class(
-            f"A Ray actor on the trainer's node cannot write the job's tokens ({why}). Run the "
-            "trainer as Ray's user, and in its container."
+            f"A Ray actor on the driver's node cannot write the job's tokens ({why}). Run the "
+            "driver as Ray's user, and in its container."
         )
 
     def admit(self, relays: Iterable[str]) -> None:

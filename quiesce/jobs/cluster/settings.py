@@ -52,7 +52,7 @@ class RayCluster:
         if not (isinstance(self.address, str) and _ADDRESS.fullmatch(self.address)):
             raise ValueError(
                 "A Ray address is 'auto', or the head's host and port, such as 'head:6379'. A "
-                "ray:// or dashboard URL does not work, because the trainer must run on a node. "
+                "ray:// or dashboard URL does not work, because the driver must run on a node. "
                 "Start it there, for example with `ray job submit`."
             )
         if self.nodes is not None and (type(self.nodes) is not int or self.nodes < 1):

@@ -116,7 +116,7 @@ class RelayTransfer:
     def _stop_uploads(self, source: RelayConnection, error: Exception) -> None:
         source.uploads, source.next_probe_s = False, now_s() + PROBE_EVERY_S
         if not isinstance(error, Unavailable):  # The launcher reports a relay that is gone.
-            then = "Its large files pass through the trainer. Check its credentials."
+            then = "Its large files pass through the driver. Check its credentials."
             self._log.record("A node cannot use the bucket", error, then)
 
     async def upload(self, draft: str, tails: Mapping[str, Tail], done: set[str]) -> None:
@@ -170,7 +170,7 @@ class RelayTransfer:
             except (OSError, SnapshotRejected) as error:
                 raise Refused(
                     wire.IO_ERROR,
-                    f"Could not copy snapshot files between the trainer and {connection.relay} "
+                    f"Could not copy snapshot files between the driver and {connection.relay} "
                     f"({error}). Check both disks.",
                 ) from error
 

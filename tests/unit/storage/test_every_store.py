@@ -180,7 +180,7 @@ async def test_continuing_from_an_older_snapshot_abandons_the_newer_one(
     [
         ({"gym": {"agents": 3}}, FORMATS, r"gym\.agents was 2, is now 3"),
         (TOPOLOGY, {"tq": 2}, "format version 1 in the snapshot; this program reads version 2"),
-        (TOPOLOGY, {}, "format version 1; this program has no such participant"),
+        (TOPOLOGY, {}, "format version 1; this program has no such part"),
         (TOPOLOGY, {"tq": 1, "new": 4}, "not in the snapshot; .* format version 4"),
     ],
 )

@@ -35,7 +35,7 @@ def check(request: httpx.Request) -> None:
     if starts_rollout or asgi.is_control(request.url.raw_path):
         what = f"{request.method} {redacted_url(str(request.url))[:200]}"
         raise httpx.ConnectError(
-            f"{what} is a control message, which only the trainer may send. An agent loop may not",
+            f"{what} is a control message, which only the job may send. An agent loop may not",
             request=request,
         )
 

@@ -69,6 +69,7 @@ from quiesce.participants.rollouts.tagged_values import untagged
 from quiesce.participants.rollouts.unrecorded import EVENT, Unrecorded, rerun_reason
 
 log = logger("quiesce.gym.agent")
+raised_log = logger("quiesce.gym.agent.raised")  # `quiesce run` shows tracebacks in its place.
 
 
 Loop = Callable[[dict[str, Any], httpx.AsyncClient], Awaitable[Any]]
@@ -329,7 +330,7 @@ class AgentServer(RunServer[LoopRun]):
             return None, failure.error
         except Exception as error:  # noqa: BLE001  # the loop is user code
             if not (run.scheduler.over or open_files.is_shortage(error)):
-                log_raised(log, f"the loop of {run.rollout_id}", error)
+                log_raised(raised_log, f"the loop of {run.rollout_id}", error)
             return None, outages.error_of(error)
         finally:
             transport.calls.close()

@@ -477,7 +477,7 @@ class ServerGate:
             if self.part.live_runs() and not take_over:
                 raise Refused(
                     wire.FOREIGN_ROOT,
-                    "This server has rollouts of another job, whose snapshot root has the id "
+                    "This server has rollouts of another job, whose folder has the id "
                     f"{current.root}. Give this job servers of its own, or end those rollouts "
                     "with restore(if_foreign='take_over').",
                 )
@@ -570,9 +570,9 @@ class ServerGate:
         """
         if self.closed and now_s() >= self._lease_end_s:
             log.warning(
-                "The pause for %s has ended, because the trainer did not renew its lease in time. "
+                "The pause for %s has ended, because the job did not renew its lease in time. "
                 "This server accepts work again, so a save or restore that still needs the pause "
-                "will fail. Check whether the trainer has stalled or died.",
+                "will fail. Check whether the job has stalled or died.",
                 self.fence,
             )
             self._reopen(hold.LAPSE)

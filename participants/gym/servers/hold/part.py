@@ -32,9 +32,7 @@ from quiesce.storage.parts.part import SavedFolder
 
 T = TypeVar("T")
 
-OTHER_ROOT = (
-    "check that this server has the trainer's snapshot root, and that its volume is mounted"
-)
+OTHER_ROOT = "check that this server has the job's snapshot folder, and that its volume is mounted"
 AUDITED = 64  # the rollouts that each save checks for changes that were never marked
 _FIELDS = partial(asdict, recurse=False)
 Read = Callable[[str], Iterator[Any]]  # yields the records of a file, given its name without .jsonl
@@ -220,7 +218,7 @@ async def run_disk_io(work: Callable[..., T], root: Path, *arguments: Any) -> T:
 def _below(root: Path, path: str) -> str:
     """Return `path` relative to `root`, for error messages. A relative path is kept."""
     relative = os.path.relpath(path, root) if os.path.isabs(path) else path
-    return "(the snapshot root)" if relative == "." else relative
+    return "(the snapshot folder)" if relative == "." else relative
 
 
 def check_root(root: Path, fence: Fence) -> None:
@@ -239,17 +237,17 @@ def check_root(root: Path, fence: Fence) -> None:
                 "ends that job's rollouts, but does not change the root"
             )
         elif not lineage.exists():
-            problem = "is an older copy of the trainer's"
+            problem = "is an older copy of the job's"
         elif os.statvfs(root).f_flag & os.ST_RDONLY:
             problem = "is mounted read-only"
         else:
             return
     except (FileNotFoundError, NotADirectoryError):
-        problem = "is not the trainer's" if root.exists() else "does not exist"
+        problem = "is not the job's" if root.exists() else "does not exist"
     except PermissionError as error:
         why = f'{error.strerror}; a server of another user needs FolderStore(access="group_write")'
         raise PermissionError(error.errno, why, error.filename) from None
-    raise Refused(wire.IO_ERROR, f"its snapshot root {problem}")
+    raise Refused(wire.IO_ERROR, f"its snapshot folder {problem}")
 
 
 def read_part(

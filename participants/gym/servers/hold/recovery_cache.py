@@ -60,7 +60,7 @@ class RecoveryCache(Generic[T]):
             if refusal.code == wire.STALE_ATTEMPT and self._times_emptied != before:
                 raise Refused(
                     wire.SERVER_LOST,
-                    "this server was declared lost by the trainer, and has dropped its rollouts",
+                    "this server was declared lost by the job, and has dropped its rollouts",
                 ) from refusal
             raise
 
@@ -86,7 +86,7 @@ class RecoveryCache(Generic[T]):
             raise Refused(
                 wire.STALE_FENCE,
                 "This request to recover the rollouts of lost servers is refused, because a newer "
-                f"trainer ({fence}) has replaced the one that sent it.",
+                f"start ({fence}) has replaced the one that sent it.",
             )
 
     async def _read(self, message: Recall) -> None:

@@ -53,7 +53,7 @@ class ShutdownDelay:
             return  # Nested launchers, such as torchrun under Slurm, each send the signal.
         self._end_s, self._exit = signalled_s + self._grace_s, exit_server
         if self.is_needed:
-            log.warning("Got SIGTERM. Waiting up to %g s for the trainer to save.", self._grace_s)
+            log.warning("Got SIGTERM. Waiting up to %g s for the job to save.", self._grace_s)
         asyncio.get_running_loop().call_later(self._end_s - time.monotonic(), self.close)
         self._end_requests(report=True)
         self._close_unless_needed()

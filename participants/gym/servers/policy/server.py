@@ -84,6 +84,7 @@ from quiesce.participants.rollouts.sampling import Sampling
 from quiesce.participants.rollouts.trained_models import (
     MAX_NAME_CHARS,
     OTHER_MODEL,
+    SENT_MODEL,
     ModelNames,
     TrainedModels,
 )
@@ -123,6 +124,8 @@ class PolicyServer(Part[CallLedger]):
         trained_models: The models whose calls are turns. The default is all. Calls to others are
             forwarded unchanged, and their tokens are not captured.
         sampling: Parameters that replace the agent's own in each call to a trained model.
+        model_name: The name that replaces the agent's own in each call to a trained model. Rows
+            have the agent's in `model`, and this one in `sent_model`.
         check_logprobs: Whether to find out which logprobs vLLM or SGLang reports, by generating
             three tokens. Rows then record that, and logprobs that ignore the sampling cause a
             warning.
@@ -149,6 +152,7 @@ class PolicyServer(Part[CallLedger]):
         keep_fields: Iterable[str] = (),
         trained_models: ModelNames = None,
         sampling: Sampling | None = None,
+        model_name: str | None = None,
         check_logprobs: bool = False,
         inner: httpx.AsyncBaseTransport | None = None,
         _refuses_turns: bool = False,
@@ -159,6 +163,7 @@ class PolicyServer(Part[CallLedger]):
         self._trained = TrainedModels.of(trained_models)
         self._refuses_turns = _refuses_turns
         self._sampler = Sampler(name, sampling, check_logprobs=check_logprobs)
+        self._renaming = {"model": model_name} if model_name else {}
         self._first_models: set[str] = set()  # at most two
         self._capture = Capture(name, sink, tokens=tokens, keep_fields=keep_fields)
         self._generator = TokenGenerator(
@@ -371,7 +376,7 @@ class PolicyServer(Part[CallLedger]):
             raise Refused(
                 wire.STALE_ATTEMPT,
                 f"{caller.rollout_id}: run {caller.run} is over, "
-                "because a newer run or trainer has replaced it",
+                "because a newer run or a restore has replaced it",
             )
         if ledger is None or caller.has_newer_history(ledger.run, ledger.lineage):
             return CallLedger(caller.run, caller.lineage)
@@ -504,7 +509,7 @@ class PolicyServer(Part[CallLedger]):
                 len(body) > LONG_REQUEST_BYTES,
                 partial(
                     read_request, request.scope["path"] if is_turn else "", body,
-                    ledger.prompts.parser, self._updates.versioned_fields() if is_turn else {},
+                    ledger.prompts.parser, self._overrides() if is_turn else {},
                     ledger.images_up_to(after, after_row), trained=self._trained,
                     sampling=sampling, image_ids=ledger.prompts.image_ids,
                     omits_images=wire.HOLDS_IMAGES in request.headers,
@@ -546,6 +551,8 @@ class PolicyServer(Part[CallLedger]):
             row = await self._capture.row(loop_request, model_reply, CallVersions(version, last))
         columns = self._sampler.columns(loop_request, sampling, server)
         row = {"incarnation": caller.run.incarnation, **row, **columns}
+        if self._renaming:
+            row[SENT_MODEL] = self._renaming["model"]
         store = partial(ledger.prompts.store, previous=after_row)
         await self._capture.put(call.row, row, store)
         ledger.omitted_images |= loop_request.omitted_images
@@ -555,6 +562,9 @@ class PolicyServer(Part[CallLedger]):
             return evolve(reply, headers=(*reply.headers, (wire.SAMPLED_AGAIN, "yes")))
         return reply
 
+    def _overrides(self) -> dict[str, str]:
+        return self._renaming | self._updates.versioned_fields()
+
     def _warn_of_several(self, model: str) -> None:
         """Warn at the first turn of a second model, unless the trained ones are named (W78)."""
         if model and not self._trained.names and len(self._first_models) < 2:
@@ -562,8 +572,8 @@ class PolicyServer(Part[CallLedger]):
             if len(self._first_models) == 2:
                 log.warning(
                     "%s: agents call several models, %r and %r, and all are treated as the policy "
-                    "and trained on. To leave out a judge or a simulated user, name the policy in "
-                    "trained_models or --trained-model.",
+                    "and counted as turns. To leave out a judge or a simulated user, name the "
+                    "policy in trained_models or --trained-model.",
                     self.name,
                     *sorted(self._first_models),
                 )

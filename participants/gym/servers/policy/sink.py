@@ -240,10 +240,10 @@ class HttpSink:
             async with asyncio.timeout(self._timeout_s):
                 return await self._http.request("POST", self._url, body, **headers)
         except (TimeoutError, httpx.TimeoutException) as error:
-            raise TimeoutError(f"capture row {key}: the trainer did not answer") from error
+            raise TimeoutError(f"capture row {key}: the job did not answer") from error
         except httpx.TransportError as error:
             raise ConnectionError(
-                f"Could not reach the trainer to store capture row {key}: {error}"
+                f"Could not reach the job to store capture row {key}: {error}"
             ) from error
 
     async def close(self) -> None:

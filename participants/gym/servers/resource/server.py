@@ -385,7 +385,7 @@ class ResourceServer(Part[ResourceSession]):
             raise Refused(
                 wire.STALE_ATTEMPT,
                 f"{caller.rollout_id}: run {caller.run} is over, "
-                "because a newer run or trainer has replaced it",
+                "because a newer run or a restore has replaced it",
             )
         if session is None:
             self._states.drop(caller.rollout_id)  # an earlier process may have left state on disk

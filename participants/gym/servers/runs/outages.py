@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import sys
 import traceback
 from collections.abc import Callable, Iterator
 from itertools import starmap
+from types import FrameType
 from urllib.parse import unquote
 
 from quiesce.participants import open_files
@@ -67,13 +69,28 @@ def error_of(error: BaseException) -> RunError:
             return item.error
         if isinstance(item, Outage):
             return RunError(item.cause, str(item))
-    # The lines of source are left out, because one may contain a key.
-    frames = [
-        f'  File "{frame.f_code.co_filename}", line {line}, in {frame.f_code.co_name}'
-        for frame, line in traceback.walk_tb(error.__traceback__)
-    ]
     message = f"{type(error).__name__}: {error}"
-    return RunError(ends.AGENT_ERROR, message, "\n".join(frames[-MAX_FRAMES:]))
+    frames = [*traceback.walk_tb(error.__traceback__)]
+    first = error
+    while isinstance(first, BaseExceptionGroup):
+        first = first.exceptions[0]
+        frames += traceback.walk_tb(first.__traceback__)
+    if first is not error:
+        message += f". The first is {type(first).__name__}: {first}"
+    own = [(frame, line) for frame, line in frames if _is_users(frame)]
+    # The lines of source are left out, because one may contain a key.
+    lines = [
+        f'  File "{frame.f_code.co_filename}", line {line}, in {frame.f_code.co_name}'
+        for frame, line in dict.fromkeys([*own, frames[-1]] if own else frames)
+    ]
+    return RunError(ends.AGENT_ERROR, message, "\n".join(lines[-MAX_FRAMES:]))
+
+
+def _is_users(frame: FrameType) -> bool:
+    """Return whether a frame is in neither quiesce, the standard library nor an installed one."""
+    package = str(frame.f_globals.get("__name__")).partition(".")[0]
+    is_installed = "-packages/" in frame.f_code.co_filename or package == "quiesce"
+    return not (is_installed or package in sys.stdlib_module_names)
 
 
 def _nested_errors(error: BaseException | None, seen: set[int]) -> Iterator[BaseException]:

@@ -12,8 +12,9 @@ import json
 import math
 import random
 import re
+from collections import Counter
 from collections.abc import Awaitable, Callable, Iterator, Mapping
-from contextlib import AbstractContextManager, suppress
+from contextlib import AbstractContextManager, contextmanager, suppress
 from datetime import UTC, datetime
 from email.utils import parsedate_to_datetime
 from typing import Literal
@@ -185,6 +186,7 @@ class Retries:
         self._service = functools.lru_cache(MAX_SERVICES)(lambda *_: _Service())
         self._tool_ends = functools.lru_cache(MAX_SERVICES)(lambda *_: list[float]())
         self._tool_route = functools.lru_cache(MAX_SERVICES)(lambda *_: _Service())
+        self.waiting = Counter[str]()  # the calls between two tries, under their names in a report
         self._answering = set[str]()
         self._usual_statuses = set[tuple[str, int]]()  # of tools, for which waiting did not help
         self._warned_at_s: dict[tuple[str, int, str], float] = {}
@@ -218,7 +220,7 @@ class Retries:
             if self._passes_on(call, error, call.clock_s() - suspicion.since_s, pause_s):
                 return outcome
             deadline_s = min(deadline_s, call.clock_s() + MAX_WAIT_S)
-            with call.waiting():
+            with call.waiting(), self._counting(error):
                 if verdict := await self._verdict(call, service, error, suspicion):
                     added = (VERDICT, verdict), (WORDS, quote(error.words(call)))
                     return evolve(error.reply, headers=(*error.reply.headers, *added))
@@ -231,6 +233,15 @@ class Retries:
                 self._warn(call, error, f"Calls wait, and are sent again.{advice}")
                 await asyncio.sleep(pause_s)
                 await call.until_open()
+
+    @contextmanager
+    def _counting(self, error: _Error) -> Iterator[None]:
+        name = wire.RATE_LIMITED_CALLS if error.status == 429 else wire.RETRIED_CALLS
+        self.waiting[name] += 1
+        try:
+            yield
+        finally:
+            self.waiting[name] -= 1
 
     async def _verdict(
         self, call: RepeatableCall, service: _Service, error: _Error, suspicion: _Suspicion

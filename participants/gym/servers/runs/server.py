@@ -108,6 +108,7 @@ class RunServer(Part[SavedRun | RetainedResult], Generic[R]):
             recovery.LINKS: Route(
                 recovery.CheckLinks, router.check_links, response_type=recovery.Links
             ),
+            f"{wire.CHECKPOINT}/status": Route(wire.Control, self._status),
             recovery.INVENTORY: inventory_route(self._inventory),
             branching.LOOKUP: Route(branching.Lookup, self._lookup, response_type=branching.Copy),
             wire.ACKNOWLEDGE: Route(wire.Acknowledge, self._acknowledge, limits.LISTS_BYTES),
@@ -122,6 +123,12 @@ class RunServer(Part[SavedRun | RetainedResult], Generic[R]):
         """Describe this server to the trainer, including the servers that it calls."""
         calls = tuple(sorted(self._router.urls))
         return self.gate.capabilities(self.mode, self.isolation, calls=calls)
+
+    async def _status(self, message: wire.Control) -> wire.Report:
+        """Report the pause state, with the counts of calls that wait to be sent again."""
+        report = await self.gate.compare(message)
+        waiting = +self._router.retries.waiting if self._router.retries else {}
+        return evolve(report, counts={**report.counts, **waiting})
 
     def trust_addresses(self) -> None:
         """Make runs wait for an unreachable server even if it has never responded (L1).

@@ -136,7 +136,7 @@ async def saves(server, store):
     ("root", "problem"),
     [
         ("missing", "does not exist"),
-        (".", "is not the trainer's"),
+        (".", "is not the job's"),
         ("other", "belongs to another job"),
         ("copy", "is an older copy"),
     ],

@@ -160,7 +160,7 @@ def test_the_log_has_each_outcome(caplog: pytest.LogCaptureFixture) -> None:
     with caplog.at_level("INFO", "quiesce"):
         run(main())
     failed, saved = (line for line in caplog.messages if "snapshot" in line)
-    assert failed.startswith("no snapshot: a participant refused in 'drain' by ")
+    assert failed.startswith("no snapshot: a component refused in 'drain' by ")
     assert re.match(r"saved snapshot_\S+: rollouts were held for [0-9.]+ s", saved)
 
 
@@ -232,7 +232,7 @@ def test_only_trainer_side_failures_count_and_a_snapshot_resets_the_count(
         (Skipped(SkipReason.NO_ROOM), "free space and mount"),
         (HANGING, "free space and mount"),
         (SLOW_DISK, "raise that step's timeout"),
-        (BAD_VALUE, "Change the participant"),
+        (BAD_VALUE, "Change that component"),
         (EXHAUSTED, "Add memory"),
         (AWAY, "restart it at the same address"),
         (Skipped(SkipReason.DATA_PLANE), "docs/reference/operations.md"),
@@ -281,7 +281,7 @@ def test_rollouts_left_out_of_a_snapshot_are_reported(caplog: pytest.LogCaptureF
     assert caplog.messages == [
         "saved snapshot_000001-000001: rollouts were held for 0.0 s. Rollouts that were left out "
         "start over after a restore. Left out 4 (p0_g0, p0_g1, p0_g2, ...): one of its calls "
-        "outlasted the save; the trainer's log names the server. "
+        "outlasted the save; the job's log names the server. "
         "Left out 1 (p7_g2): sandbox_broken."
     ]
     said = outcome_to_json(evolve(SAVED, facts=facts))

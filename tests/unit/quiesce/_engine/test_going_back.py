@@ -245,7 +245,7 @@ def test_a_controller_that_lost_its_root_cannot_begin_a_restore(tmp_path: Path) 
     async def main() -> None:
         old = await folders.root_with(tmp_path / "root", 1)
         (tmp_path / "root" / "lineage" / "incarnation_000002").touch()
-        with pytest.raises(BlockingIOError, match=r"2\) has taken this root over"):
+        with pytest.raises(BlockingIOError, match=r"2\) has taken this folder over"):
             await old.begin_restore(None)
         await old.close()
 

@@ -122,8 +122,7 @@ def test_show_counts_rollouts_by_reason_if_many_start_over(
     *_, head, counted, _ = inspection.lines(shown)
     assert (head, counted) == (
         "start over after a restore: 11",
-        "  11: one of its calls outlasted the save; the trainer's log names the server "
-        "(not_parked)",
+        "  11: one of its calls outlasted the save; the job's log names the server (not_parked)",
     )
     leave_out(snapshot, {"p1_g0": "not_parked"})
     assert cli(["show", str(snapshot), "--all"]) == 0

@@ -326,9 +326,9 @@ async def test_a_controller_that_starts_elsewhere_takes_over(
     late = await sealed(old)
     new = await started(objects, tmp_path / "two")
     assert await old.publish(late) == Publication(published=False)
-    with pytest.raises(BlockingIOError, match=r"2\) has taken this root over"):
+    with pytest.raises(BlockingIOError, match=r"2\) has taken this folder over"):
         await old.begin(await old.fence())
-    with pytest.raises(BlockingIOError, match=r"2\) has taken this root over"):
+    with pytest.raises(BlockingIOError, match=r"2\) has taken this folder over"):
         await old.prune()
     await save(new)
     await old.close()

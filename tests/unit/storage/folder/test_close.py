@@ -270,7 +270,7 @@ def test_engine_close_waits_a_bounded_time_for_threads_of_cancelled_saves(
             writer.go.set()
         await closing
         assert writer.ended.is_set() == in_time
-        left = "still running: a thread of a participant"
+        left = "still running: a thread of a saved component"
         assert (left in caplog.text) == (not in_time)
         writer.go.set()
         await asyncio.to_thread(writer.ended.wait)

@@ -110,7 +110,7 @@ async def test_an_empty_root_suggests_an_existing_root_below_or_above_it(
     given: str, root: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     assert await found_by(FolderStore(given)) is None
-    assert f"starts from nothing. Did you mean the root {root}?" in caplog.text
+    assert f"starts from nothing. Did you mean the folder {root}?" in caplog.text
 
 
 async def test_a_roots_path_is_resolved_when_the_store_is_created(
@@ -137,7 +137,7 @@ async def test_a_mistyped_url_does_not_silently_create_a_root(
     parent = url.removesuffix("run7")
     assert f"{url} is one" in run_cli(["list", parent])[1]
     assert await found_by(BucketStore(parent, "staging")) is None
-    assert f"Did you mean the root {url}?" in caplog.text
+    assert f"Did you mean the folder {url}?" in caplog.text
 
 
 async def test_a_restore_takes_a_short_id(root: Path) -> None:

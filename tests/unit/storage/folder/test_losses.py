@@ -32,7 +32,7 @@ async def test_a_controller_that_was_replaced_deletes_nothing(tmp_path: Path) ->
     (F4.2)."""
     store = await root_with(tmp_path, 3, keep_latest=1)
     (tmp_path / "lineage/incarnation_000002").touch()
-    with pytest.raises(BlockingIOError, match=r"2\) has taken this root over"):
+    with pytest.raises(BlockingIOError, match=r"2\) has taken this folder over"):
         await store.prune()
     assert len(folders(tmp_path, "snapshot")) == 3
     await store.close()

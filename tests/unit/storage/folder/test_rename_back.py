@@ -100,7 +100,7 @@ def test_only_an_intact_snapshot_of_this_root_is_adopted(root: Path, tmp_path: P
 async def test_nothing_is_adopted_while_a_controller_has_the_root(root: Path) -> None:
     store = FolderStore(root)
     await store.open()
-    refused(root, NEWER, "in use by pid .* a root has one writer")
+    refused(root, NEWER, "in use by pid .* only one job at a time")
     await store.close()
 
 

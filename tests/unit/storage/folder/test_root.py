@@ -28,7 +28,7 @@ async def test_a_root_where_folders_cannot_be_renamed_is_refused_at_once(
         await store.open()  # Open it once first, because writing its identity renames a file.
         await store.close()
         patched.setattr(durable, "rename_noreplace", refuse)
-        with pytest.raises(OSError, match="publishing is one rename: put the snapshot root on"):
+        with pytest.raises(OSError, match="publishing is one rename: put the job's folder on"):
             await store.open()
     assert folders(store.root, "tmp") == []
     await store.open()

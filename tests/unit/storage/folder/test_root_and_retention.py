@@ -45,7 +45,7 @@ async def two_saved(root: Path) -> tuple[Path, Path]:
 @pytest.mark.parametrize("place", ["file/root", "missing/root", "file"])
 def test_a_root_that_cannot_be_used_gives_one_clear_error(tmp_path: Path, place: str) -> None:
     (tmp_path / "file").write_text("x")
-    with pytest.raises(OSError, match=r"cannot use the snapshot root.*must be writable") as caught:
+    with pytest.raises(OSError, match=r"cannot use the folder.*must be writable") as caught:
         asyncio.run(FolderStore(tmp_path / place).open())
     assert caught.value.filename == str(tmp_path / place)
     assert [path.name for path in tmp_path.iterdir()] == ["file"]

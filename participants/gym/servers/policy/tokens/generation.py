@@ -193,7 +193,7 @@ class TokenGenerator:
         self._counts.update({REGENERATED: 1, TOKENS_REGENERATED: tokens})
         self._log_once(
             f"An interrupted call is generated again from its start, because {reason}. Such calls "
-            f"are counted as {REGENERATED}. If there are many, training favours short replies."
+            f"are counted as {REGENERATED}. If there are many, the results favour short replies."
         )
 
     def _log_once(self, message: str, level: int = logging.WARNING) -> None:

@@ -1,0 +1,72 @@
+"""`quiesce run --foreground`: plays one task, with the terminal as the agent's standard input."""
+
+from __future__ import annotations
+
+import contextlib
+import tempfile
+import termios
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+from attrs import evolve
+
+from quiesce.batch.agent_errors import AgentErrors
+from quiesce.batch.settings import BatchSettings
+from quiesce.jobs.controllers import JobController
+from quiesce.jobs.local_launcher import LocalLauncher
+from quiesce.jobs.results import Rollout
+from quiesce.jobs.side_rollouts import SideRollouts
+from quiesce.participants.controller.steps import StepLoader
+from quiesce.participants.data_plane.barrier import AsyncBarrier
+from quiesce.participants.data_plane.memory import MemoryDataPlane
+from quiesce.participants.gym.protocol.wire import RunReply, RunRequest
+
+STDIN = 0
+NO_TIME_LIMIT_S = 365 * 86_400.0  # None would leave a Harbor task its own limit.
+
+
+class _Controller(JobController):
+    last_reply: RunReply | None = None
+
+    async def keep(self, request: RunRequest, reply: RunReply) -> None:
+        self.last_reply = reply
+        await super().keep(request, reply)
+
+
+async def play_in_foreground(name: str, task: dict[str, Any], settings: BatchSettings) -> Rollout:
+    """Play one rollout on the usual servers, but without saves, health checks or a time limit.
+
+    Its traceback, if it has one, is printed under `name`.
+
+    Raises:
+        JobError: The servers cannot start, or the model cannot be called.
+    """
+    if settings.agent is not None:
+        settings = evolve(settings, timeout_s=NO_TIME_LIMIT_S)
+    plane = MemoryDataPlane()
+    with tempfile.TemporaryDirectory(prefix="quiesce-run-") as root, _restoring_terminal():
+        launcher = LocalLauncher(settings.specs(1), Path(root), is_interactive=True)
+        async with launcher.connected(plane):
+            await launcher.start()
+            rl = _Controller(plane, AsyncBarrier(), launcher.gym, StepLoader(), group_size=1)
+            rl.open_dispatch(frozenset())
+            [[rollout]] = await SideRollouts(rl, 1).evaluate([task], 1, {}, raises=False)
+    if rl.last_reply is not None:
+        AgentErrors(settings.api_key()).add(evolve(rl.last_reply, rollout_id=name))
+    return rollout
+
+
+@contextlib.contextmanager
+def _restoring_terminal() -> Iterator[None]:
+    """Put the terminal's modes back, because a debugger that is killed leaves the echo off."""
+    try:
+        modes = termios.tcgetattr(STDIN)
+    except termios.error:  # Standard input is not a terminal.
+        modes = None
+    try:
+        yield
+    finally:
+        if modes is not None:
+            with contextlib.suppress(termios.error):
+                termios.tcsetattr(STDIN, termios.TCSANOW, modes)
