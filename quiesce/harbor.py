@@ -39,6 +39,6 @@ def _needs_harbor(module: str) -> Any:
 
 
 def __getattr__(name: str) -> object:
-    if name in ("ContainerEnvironment", "GvisorEnvironment"):
+    if name in ("ContainerEnvironment", "DockerEnvironment", "GvisorEnvironment"):
         return getattr(_needs_harbor("trials"), name)
     raise AttributeError(f"module {__name__!r} has no attribute {name!r}")

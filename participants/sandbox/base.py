@@ -9,7 +9,7 @@ import asyncio
 import contextlib
 import posixpath
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Sequence
 from pathlib import Path
 from typing import Generic, TypeVar
 
@@ -27,6 +27,7 @@ from quiesce.participants.sandbox.port import (
     SandboxError,
     Send,
     State,
+    StateRejected,
 )
 from quiesce.participants.sandbox.processes import INITS, ProcessWatch, list_processes
 from quiesce.participants.sandbox.running import PROGRAM_ID, RunningSandbox
@@ -81,6 +82,9 @@ class SandboxConnection:
     Attributes:
         relayed: Returns how many connections were relayed from the sandbox's network to the host.
         user: Who runs commands by default, or "" for the user of the helper script.
+        start_services: Starts the task's own processes, such as its entry point. It returns those
+            that only keep the container alive.
+        shares_state: Whether it has other containers or volumes, without which it is incomplete.
     """
 
     send: Send
@@ -88,6 +92,8 @@ class SandboxConnection:
     relayed: Callable[[], int] = lambda: 0
     records_commands: bool = True
     user: str = ""
+    start_services: Callable[[], Awaitable[set[tuple[int, int]]]] | None = None
+    shares_state: bool = False
 
 
 class _Program(RunningSandbox):
@@ -115,16 +121,20 @@ class _Program(RunningSandbox):
         self._processes = ProcessWatch(
             opened.send, launch, env=self._program_env, stateless=stateless,
             relayed=opened.relayed, has_ended=self.main.done,
+            has_entrypoint=opened.start_services is not None,
         )  # fmt: skip
+        self._shares_state = opened.shares_state
         self._commands_begun = self._commands_ended = 0
         self._in_setup, self._setup_is_unknown, self._changes_are_setup = True, False, new
         # A saved state that is written only after the setup has run again.
         self.pending_state: tuple[State, Contents] | None = None
 
-    async def note_inits(self) -> None:
-        """Record the processes that only keep a new container alive."""
-        found, _ = await list_processes(self._send)
-        self._inits = {proc.key for proc in found if proc.name in INITS}
+    async def note_inits(self, known: set[tuple[int, int]] | None) -> None:
+        """Record the processes that only keep a new container alive, or else find them by name."""
+        if known is None:
+            found, _ = await list_processes(self._send)
+            known = {proc.key for proc in found if proc.name in INITS}
+        self._inits = known
 
     async def _sender(self, command_id: str = "", /) -> Send:
         """Write any pending restored files before a command other than the program runs."""
@@ -164,6 +174,8 @@ class _Program(RunningSandbox):
 
     async def save(self, contents: Contents) -> State:
         """Return the state of the files and processes, or raise IncompleteState."""
+        if self._shares_state:
+            raise IncompleteState("a restore would lose the task's other services or its volumes")
         if not self._launch.command:
             return await self._save_if_idle(contents)
         if self.pending_state:
@@ -361,13 +373,19 @@ class ToolSandbox(BaseSandbox[SandboxConnection, _Program]):
     async def _begin(
         self, opened: SandboxConnection, launch: Launch, state: State | None, contents: Contents
     ) -> _Program:
+        if state is not None and opened.shares_state:
+            raise StateRejected("the saved state lacks the task's other services or its volumes")
         workspace = Workspace(opened.send, opened.layout, self._max_bytes, launch.door)
         await workspace.begin(state, contents, has_program=bool(launch.command))
+        keepalives = None
+        # An entry point runs only on the image's files, because saved ones have its effects (P36).
+        if opened.start_services and (state is None or workspace.writes_late):
+            keepalives = await opened.start_services()
         program = _Program(opened, launch, workspace, self._stateless, new=state is None)
         if state is not None and workspace.writes_late:
             program.pending_state = state, contents
         if not launch.command:
-            await program.note_inits()
+            await program.note_inits(keepalives)
         return program
 
     async def split(self, name: str, contents: Contents) -> tuple[State, State] | None:

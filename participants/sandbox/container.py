@@ -7,11 +7,12 @@ import contextlib
 import math
 import os
 import socket
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
+from functools import partial
 from pathlib import Path
 
 from quiesce.fsm.ports.daemons import to_daemon
-from quiesce.participants.sandbox import engines, hints, local, runtime
+from quiesce.participants.sandbox import engines, hints, local, runtime, services
 from quiesce.participants.sandbox.base import (
     INSTALL_DIR,
     SandboxConnection,
@@ -28,6 +29,7 @@ from quiesce.participants.sandbox.workspace import MAX_BYTES, Layout, TrackedFol
 from quiesce.storage.disk import durable
 
 POLL_S = 5.0  # between checks that a container that has not connected yet is still running
+_HAS_PARTS = "has-parts"  # This file marks the host folder of a sandbox with sidecars or volumes.
 
 
 class ContainerSandbox(ToolSandbox):
@@ -88,50 +90,100 @@ class ContainerSandbox(ToolSandbox):
     ) -> SandboxConnection:
         """Start a container whose first process is the tool, and connect to that."""
         settings = self._settings(launch.task)
-        proxies = Proxies(has_network=settings.network, own_names=[engines.HOSTNAME])
+        proxies = Proxies(has_network=settings.network, own_names=settings.own_names)
         stack.push_async_callback(proxies.aclose)
         ports = local.relayed_ports(launch, [*self._ports, *proxies.relayed])
-        image, name = await self._engine.image(settings.image), container_name(folder)
-        mounts = {
-            INSTALL_DIR: await to_daemon(runtime.build, self._runtimes),
-            f"{INSTALL_DIR}/host": folder / "host",
-            **{str(path): path for path in self._read_only},
-        }
-        with _listen(folder / "host") as listener:
-            await self._engine.start(
-                *self._engine.identity(folder), *self._flags(settings),
-                *self._engine.proxy_flags(image, proxies.env),
-                *(f"--volume={source}:{place}:ro" for place, source in mounts.items()),
-                f"--entrypoint={runtime.TOOL[0]}", image.digest, *runtime.TOOL[1:],
-                f"{INSTALL_DIR}/host/socket", *ports,
-            )  # fmt: skip
-            tool = local.ToolSocket(stack.enter_context(await self._accept(listener, name)))
-        if not await tool.start_relays(stack, len(ports), proxies.dial):
-            raise SandboxError(f"the container of {settings.image} cannot listen on ports {ports}")
+        if settings.shares_state:
+            (folder / _HAS_PARTS).touch()
+            mounts = [mount for service in settings.services for mount in service.mounts]
+            for volume in {mount.source for mount in mounts if mount.kind == "volume"}:
+                await self._engine.create_volume(folder, volume)
+        image, tool = await self._run_tool(settings, folder, stack, proxies, ports)
         shells = ("sh", "bash") if launch.command else ()
         wrappers = {shell: shell_wrapper(shell, " ".join(runtime.PYTHON)) for shell in shells}
         paths = await engines.prepare(
             tool.send, image, settings, wrappers,
             public_folders=self._public_folders, tmpdir=CONTAINER_TMPDIR,
         )  # fmt: skip
-        upper = await self._engine.upper_layer(name)
+        containers = [engines.container_of(tool.send, image, settings.service, paths, {})]
+        containers += [
+            await self._open_sidecar(each, folder, stack, proxies) for each in settings.sidecars
+        ]
+        for container in containers:
+            await services.lay_out(container, settings.services)
+        upper = await self._engine.upper_layer(container_name(folder))
         layout = Layout(
-            _tracked(paths), paths.home, "", image_digest=image.digest, tmpdir=paths.tmpdir,
+            _tracked(paths, settings.service.host_paths), paths.home, "",
+            image_digest=image.digest, tmpdir=paths.tmpdir,
             reserve_watches=hints.WatchQuota(stack).reserve,
             upper_folders=hints.UpperLayer(upper).folders if upper else None,
         )  # fmt: skip
-        return SandboxConnection(tool.send, layout, lambda: tool.relayed, user=image.user)
+        # The main container must not go on without the others.
+        start = partial(services.start_services, containers, stack, on_death=tool.disconnect)
+        return SandboxConnection(
+            tool.send,
+            layout,
+            lambda: tool.relayed,
+            user=image.user,
+            start_services=start if services.has_work(containers) else None,
+            shares_state=settings.shares_state,
+        )
+
+    async def _open_sidecar(
+        self,
+        settings: engines.ContainerSettings,
+        folder: Path,
+        stack: contextlib.AsyncExitStack,
+        proxies: Proxies,
+    ) -> services.Container:
+        image, tool = await self._run_tool(settings, folder, stack, proxies, [])
+        paths = await engines.prepare(tool.send, image, settings, {}, public_folders=())
+        return engines.container_of(tool.send, image, settings.service, paths, {})
+
+    async def _run_tool(
+        self,
+        settings: engines.ContainerSettings,
+        folder: Path,
+        stack: contextlib.AsyncExitStack,
+        proxies: Proxies,
+        ports: list[int],
+    ) -> tuple[engines.ContainerImage, local.ToolSocket]:
+        """Start the main container or a sidecar. It exits with `stack`, or with the server."""
+        image = (await self._engine.image(settings.image)).for_service(settings.service)
+        part = "" if settings.service.name == services.MAIN else settings.service.name
+        sockets = folder / f"host{part and '-'}{part}"
+        mounts = {
+            INSTALL_DIR: await to_daemon(runtime.build, self._runtimes),
+            f"{INSTALL_DIR}/host": sockets,
+            **{str(path): path for path in (() if part else self._read_only)},
+        }
+        with _listen(sockets) as listener:
+            await self._engine.start(
+                *self._engine.identity(folder, part),
+                *self._flags(settings),
+                *self._network_flags(settings, container_name(folder) if part else ""),
+                *self._engine.proxy_flags(image, proxies.env),
+                *(f"--volume={source}:{place}:ro" for place, source in mounts.items()),
+                *(self._mount_flag(mount, folder) for mount in settings.service.host_mounts()),
+                f"--entrypoint={runtime.TOOL[0]}",
+                image.digest,
+                *runtime.TOOL[1:],
+                f"{INSTALL_DIR}/host/socket",
+                *ports,
+            )
+            connection = await self._accept(listener, container_name(folder, part))
+            tool = local.ToolSocket(stack.enter_context(connection))
+        if not await tool.start_relays(stack, len(ports), proxies.dial):
+            raise SandboxError(f"the container of {settings.image} cannot listen on ports {ports}")
+        return image, tool
 
     def _flags(self, settings: engines.ContainerSettings) -> list[str]:
         flags = [
             *("--user=0:0", "--workdir=/", "--no-healthcheck", "--init=false"),
-            f"--hostname={engines.HOSTNAME}",
-            f"--add-host={engines.HOSTNAME}:127.0.0.1",
             f"--tmpfs={INSTALL_DIR}/real:exec,mode=755",
             f"--pids-limit={int(settings.max_processes or -1)}",
+            *settings.service.privileges,
         ]
-        if not settings.network:
-            flags.append("--network=none")
         if settings.cpus:
             # Docker rejects a limit above the host's count, which could never be reached anyway.
             most = math.inf if self._engine.is_podman else os.cpu_count() or 1
@@ -139,6 +191,22 @@ class ContainerSandbox(ToolSandbox):
         if settings.memory_bytes:
             flags += [f"--{key}={int(settings.memory_bytes)}" for key in ("memory", "memory-swap")]
         return flags
+
+    def _network_flags(self, settings: engines.ContainerSettings, main: str) -> list[str]:
+        """Return the flags for a network of its own, or for that of the container `main`."""
+        hostname = f"--hostname={settings.hostname}"
+        if main:  # Docker then gives it that container's host name, and refuses another.
+            return [f"--network=container:{main}", *[hostname] * self._engine.is_podman]
+        flags = [hostname, f"--add-host={settings.hostname}:127.0.0.1"]
+        return flags if settings.network else [*flags, "--network=none"]
+
+    def _mount_flag(self, mount: services.Mount, folder: Path) -> str:
+        if mount.kind == "tmpfs":  # Podman would copy the image's files into it.
+            return (
+                f"--tmpfs={mount.target}:{mount.options}{',notmpcopyup' * self._engine.is_podman}"
+            )
+        source = container_name(folder, mount.source) if mount.kind == "volume" else mount.source
+        return f"--volume={source}:{mount.target}:{mount.options}"
 
     async def _accept(self, listener: socket.socket, name: str) -> socket.socket:
         """Wait for the tool's connection, or raise SandboxError if the container exits first."""
@@ -156,7 +224,10 @@ class ContainerSandbox(ToolSandbox):
 
     async def _close(self, folder: Path) -> None:
         """Remove the container that belongs to this scratch folder."""
-        await self._engine.remove(container_name(folder))
+        if (folder / _HAS_PARTS).exists():
+            await self._engine.remove_with_parts(folder)
+        else:
+            await self._engine.remove(container_name(folder))
 
     async def _remove_orphans(self) -> None:
         await self._engine.remove_orphans(self._scratch.path)
@@ -174,12 +245,12 @@ def _listen(folder: Path) -> socket.socket:
     return listener
 
 
-def _tracked(paths: engines.ContainerPaths) -> list[TrackedFolder]:
-    """Return the folders to save. No writable mount is shared, so only devices are left out."""
+def _tracked(paths: engines.ContainerPaths, host_paths: Sequence[str]) -> list[TrackedFolder]:
+    """Return the folders to save. Devices and mounts of the host's paths are only watched."""
     mounts = [path for path in paths.mounts if not path.startswith(INSTALL_DIR)]
     tops: dict[str, TrackedFolder] = {}
     for path in (paths.workspace, paths.home, "/tmp", CONTAINER_TMPDIR, *mounts):
-        if Path(path).is_relative_to("/dev") and path != "/dev/shm":
+        if any(map(Path(path).is_relative_to, ("/dev", *host_paths))) and path != "/dev/shm":
             tops[path] = TrackedFolder(path, "watched")
         else:
             is_task = path == paths.workspace or path == "/tmp" != paths.home

@@ -18,7 +18,7 @@ from pathlib import Path
 from time import monotonic
 from typing import Any, TypeAlias, TypeVar
 
-from attrs import field, frozen
+from attrs import evolve, field, frozen
 from msgspec import Struct
 
 from quiesce.fsm.ports.daemons import to_daemon
@@ -32,6 +32,7 @@ from quiesce.participants.sandbox.failures import (
     warn_once,
 )
 from quiesce.participants.sandbox.port import SandboxError, Send, call_tool
+from quiesce.participants.sandbox.services import Container, HealthCheck, Service, command_of
 
 T = TypeVar("T")
 PerTask: TypeAlias = Callable[[Mapping[str, Any]], T] | T
@@ -72,7 +73,12 @@ _RULES: dict[str, tuple[Callable[[Any], bool], str]] = {
 
 @frozen(kw_only=True)
 class ContainerSettings:
-    """The settings of one task's container."""
+    """The settings of one task's container.
+
+    Attributes:
+        service: The default runs no process, not even the image's entry point.
+        sidecars: Other containers, which share its network and last as long as it does.
+    """
 
     image: str
     workspace: str | None
@@ -80,6 +86,35 @@ class ContainerSettings:
     memory_bytes: int | None
     max_processes: int | None = None
     network: bool = False
+    service: Service = field(default=Service(entrypoint=()))
+    sidecars: Sequence[ContainerSettings] = ()
+
+    @property
+    def hostname(self) -> str:
+        return self.service.hostname or HOSTNAME
+
+    @property
+    def services(self) -> list[Service]:
+        return [self.service, *(sidecar.service for sidecar in self.sidecars)]
+
+    @property
+    def own_names(self) -> list[str]:
+        """The host names that lead to its network's loopback."""
+        return [self.hostname, *(name for service in self.services for name in service.names)]
+
+    @property
+    def shares_state(self) -> bool:
+        """Whether it has sidecars or volumes, which no sandbox saves."""
+        return bool(self.sidecars) or any(mount.kind == "volume" for mount in self.service.mounts)
+
+    @property
+    def gvisor_gap(self) -> str | None:
+        """Say why only a container can run it, if that is so."""
+        if self.shares_state:
+            return "It has several services or a shared volume, which needs a container."
+        if self.service.privileges or self.service.host_paths:
+            return "It has access to the host, which needs a container."
+        return None
 
 
 def settings_by_task(**options: Any) -> Callable[[Mapping[str, Any]], ContainerSettings]:
@@ -106,7 +141,12 @@ class ContainerImage:
     workspace: str
     user: str
     env: Mapping[str, str] = field(repr=False)
-    has_entrypoint: bool
+    service: Service  # its entry point, its command and its health check
+
+    def for_service(self, service: Service) -> ContainerImage:
+        """Return the configuration with the service's user and working directory."""
+        user = service.user or self.user
+        return evolve(self, user=user, workspace=service.workdir or self.workspace)
 
 
 class ContainerPaths(Struct):
@@ -141,6 +181,25 @@ async def prepare(
         folder=INSTALL_DIR, stand_ins=shells, public_folders=public_folders, tmpdir=tmpdir,
     )  # fmt: skip
     return paths
+
+
+def container_of(
+    send: Send,
+    image: ContainerImage,
+    service: Service,
+    paths: ContainerPaths,
+    env: Mapping[str, str],
+) -> Container:
+    """Describe a prepared container for `start_services`. `env` goes after the service's own."""
+    return Container(
+        service=service,
+        send=send,
+        command=command_of(service, image.service),
+        cwd=image.workspace,
+        user=image.user,
+        env={"HOME": paths.home, **env, **service.env},
+        health=image.service.health,
+    )
 
 
 def find_program(argument: str, *names: Path | str) -> str:
@@ -195,9 +254,21 @@ async def run_program(
     return (done.stdout + done.stderr * with_stderr).strip()
 
 
-def container_name(folder: Path) -> str:
-    """Return the name of the container that belongs to a sandbox's host folder."""
-    return f"quiesce-{hashlib.sha256(bytes(folder)).hexdigest()[:24]}"
+def container_name(folder: Path, part: str = "") -> str:
+    """Return the name of the container of a sandbox's host folder, or of its sidecar or volume."""
+    name = f"quiesce-{hashlib.sha256(bytes(folder)).hexdigest()[:24]}"
+    return f"{name}.{hashlib.sha256(part.encode()).hexdigest()[:12]}" if part else name
+
+
+def _health_check(config: Mapping[str, Any]) -> HealthCheck:
+    return HealthCheck(
+        test=config.get("Test"),
+        interval_s=config.get("Interval", 0) / 1e9,
+        timeout_s=config.get("Timeout", 0) / 1e9,
+        start_period_s=config.get("StartPeriod", 0) / 1e9,
+        start_interval_s=config.get("StartInterval", 0) / 1e9,
+        retries=config.get("Retries"),
+    )
 
 
 class ContainerEngine:
@@ -284,7 +355,11 @@ class ContainerEngine:
             workspace=config.get("WorkingDir") or "/",
             user=config.get("User") or "",
             env=dict(pair.partition("=")[::2] for pair in config.get("Env") or ()),
-            has_entrypoint=any(config.get("Entrypoint") or ()),
+            service=Service(
+                entrypoint=config.get("Entrypoint"),
+                command=config.get("Cmd"),
+                health=_health_check(config.get("Healthcheck") or found.get("Healthcheck") or {}),
+            ),
         )
 
     async def upper_layer(self, container: str) -> str:
@@ -292,9 +367,14 @@ class ContainerEngine:
         driver = json.loads(await self("inspect", container))[0].get("GraphDriver") or {}
         return str((driver.get("Data") or {}).get("UpperDir", ""))
 
-    def identity(self, folder: Path) -> list[str]:
+    def identity(self, folder: Path, part: str = "") -> list[str]:
         """Return the flags by which a sandbox's container is found again."""
-        return [f"--name={container_name(folder)}", f"--label={LABEL}={folder.parent}"]
+        return [f"--name={container_name(folder, part)}", f"--label={LABEL}={folder.parent}"]
+
+    async def create_volume(self, folder: Path, part: str) -> None:
+        """Create a volume that belongs to a sandbox's host folder."""
+        label = f"--label={LABEL}={folder.parent}"
+        await self("volume", "create", label, container_name(folder, part))
 
     async def remove(self, name: str) -> None:
         """Kill and remove a container and its volumes, if it exists."""
@@ -304,10 +384,26 @@ class ContainerEngine:
             if "no such container" not in str(error).lower():
                 raise
 
+    async def remove_with_parts(self, folder: Path) -> None:
+        """Remove the container of a sandbox's host folder, with its sidecars and its volumes."""
+        await self._remove_labelled(folder.parent, lambda owners: owners & {container_name(folder)})
+
     async def remove_orphans(self, scratch: Path) -> None:
         """Remove the labelled containers whose host folder is gone, as after a reboot (P12)."""
-        names = await self("ps", "-a", f"--filter=label={LABEL}={scratch}", "--format={{.Names}}")
+        await self._remove_labelled(
+            scratch, lambda owners: owners - set(map(container_name, scratch.iterdir()))
+        )
+
+    async def _remove_labelled(self, scratch: Path, choose: Callable[[set[str]], set[str]]) -> None:
+        """Remove the containers and volumes of the sandboxes that `choose` picks by name."""
+        label = f"--filter=label={LABEL}={scratch}"
+        containers = (await self("ps", "-a", label, "--format={{.Names}}")).split()
+        volumes = (await self("volume", "ls", "-q", label)).split()
+        owners = {name: name.partition(".")[0] for name in (*containers, *volumes)}
         # A folder is created before its container, so the folders must be listed second.
-        owned = await to_daemon(lambda: set(map(container_name, scratch.iterdir())))
-        for name in set(names.split()) - owned:
-            await self.remove(name)
+        chosen = await to_daemon(choose, set(owners.values()))
+        for name in sorted(containers, reverse=True):  # A sidecar needs its main container.
+            if owners[name] in chosen:
+                await self.remove(name)
+        if names := [name for name in volumes if owners[name] in chosen]:
+            await self("volume", "rm", "--force", *names)

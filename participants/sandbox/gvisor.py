@@ -20,7 +20,7 @@ from attrs import evolve, frozen
 from msgspec import Meta, Struct
 
 from quiesce.fsm.ports.daemons import to_daemon
-from quiesce.participants.sandbox import engines, local, runtime
+from quiesce.participants.sandbox import engines, local, runtime, services
 from quiesce.participants.sandbox.base import INSTALL_DIR, BaseSandbox
 from quiesce.participants.sandbox.bubblewrap import GENERATED_FILES
 from quiesce.participants.sandbox.channel import Channel, ChannelState
@@ -219,9 +219,11 @@ class GvisorSandbox(BaseSandbox[_Bundle, _RunningGvisor]):
     ) -> _Bundle:
         """Mount the image through a container that never runs, and write runsc's configuration."""
         settings = self._settings(launch.task)
+        if settings.gvisor_gap:
+            raise ValueError(f"gVisor cannot run this task. {settings.gvisor_gap}")
         local.relayed_ports(launch, ())  # checks the gateway's address
         self._version = self._version or await _version(self._runsc)
-        image = await self._engine.image(settings.image)
+        image = (await self._engine.image(settings.image)).for_service(settings.service)
         flags = "--network=none", "--image-volume=ignore", "--entrypoint=none"
         await self._engine("create", *self._engine.identity(folder), *flags, image.digest)
         root = await self._engine("mount", container_name(folder))
@@ -267,7 +269,7 @@ class GvisorSandbox(BaseSandbox[_Bundle, _RunningGvisor]):
             )  # fmt: skip
         assert process.stdout is not None
         assert process.stdin is not None
-        proxies = Proxies(has_network=opened.settings.network, own_names=[engines.HOSTNAME])
+        proxies = Proxies(has_network=opened.settings.network, own_names=opened.settings.own_names)
         launch = with_variables(launch, proxies.env)
         ports = [*self._ports, *proxies.relayed]
         channel = Channel(process.stdout, process.stdin, launch.door, ports, proxies.dial)
@@ -291,6 +293,11 @@ class GvisorSandbox(BaseSandbox[_Bundle, _RunningGvisor]):
                 await call_tool(
                     channel.send, dict, text.encode(), operation="write_file", path=path
                 )
+            # A checkpoint has the entry point's processes, so a restore never gets here (P36).
+            service = opened.settings.service
+            main = engines.container_of(channel.send, opened.image, service, paths, proxies.env)
+            await services.lay_out(main, [service])
+            await services.start_services([main], opened.stack)
         else:
             paths = value.paths
             await to_daemon(shutil.rmtree, checkpoint)
@@ -347,7 +354,7 @@ def _oci_config(
     network_namespace: str,
 ) -> dict[str, Any]:
     # With libevent's poll backend, an idle tmux server spins on gVisor.
-    env = {"PATH": PATH, "EVENT_NOPOLL": "1", "HOSTNAME": engines.HOSTNAME, **image.env}
+    env = {"PATH": PATH, "EVENT_NOPOLL": "1", "HOSTNAME": settings.hostname, **image.env}
     capabilities = [f"CAP_{name}" for name in CAPABILITIES]
     limits = {"RLIMIT_NOFILE": 65536, "RLIMIT_NPROC": int(settings.max_processes or 0)}
     resources = {}
@@ -359,7 +366,7 @@ def _oci_config(
     namespaces.append({"type": "network", "path": network_namespace})
     return {
         "ociVersion": "1.0.0",
-        "hostname": engines.HOSTNAME,
+        "hostname": settings.hostname,
         "root": {"path": root, "readonly": False},
         "process": {
             "user": {"uid": 0, "gid": 0},
@@ -376,9 +383,16 @@ def _oci_config(
                 {"destination": at, "type": "bind", "source": str(path), "options": ["rbind", "ro"]}
                 for at, path in mounts.items()
             ),
+            *map(_oci_mount, settings.service.host_mounts()),
         ],
         "linux": {"namespaces": namespaces, "resources": resources},
     }
+
+
+def _oci_mount(mount: services.Mount) -> dict[str, Any]:
+    options = mount.options.split(",") + ["rbind"] * (mount.kind == "bind")
+    source = mount.source or mount.kind
+    return {"destination": mount.target, "type": mount.kind, "source": source, "options": options}
 
 
 def _chunks(path: Path) -> Iterator[bytes]:

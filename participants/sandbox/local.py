@@ -120,6 +120,11 @@ class ToolSocket:
             return bytes(response)
         return b""
 
+    def disconnect(self) -> None:
+        """Make the sandbox exit, so that requests raise SandboxDied."""
+        with contextlib.suppress(OSError):
+            self._socket.shutdown(socket.SHUT_RDWR)
+
     def _count(self) -> None:
         self.relayed += 1
 

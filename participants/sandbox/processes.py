@@ -192,8 +192,11 @@ class _ClassifiedProcesses:
         runner: Process,
         earlier: _ClassifiedProcesses | None,
         stateless: Sequence[str],
+        *,
+        has_entrypoint: bool = False,
     ) -> None:
         self.table, self._runner, self._stateless = table, runner, stateless
+        self.has_entrypoint = has_entrypoint
         self._by_pid = {proc.pid: proc for proc in table.processes}
         ours = [
             proc
@@ -257,6 +260,10 @@ class _ClassifiedProcesses:
         """Return whether the process descends from the one that started the program."""
         return any(proc is self._runner for proc in self._ancestors(process))
 
+    def is_of_task(self, process: Process) -> bool:
+        """Return whether the program or an entry point started it, and not a sandbox provider."""
+        return self.has_entrypoint or self.is_started_here(process)
+
     def _is_helper(self, process: Process) -> bool:
         """Return whether the agent started the process directly, not by a recorded command."""
         return not process.marked and any(up.key in self.program for up in self._ancestors(process))
@@ -287,7 +294,7 @@ class _ClassifiedProcesses:
         That holds for the agent's helper processes that are declared stateless. It also holds for
         processes that the agent did not start, because sandbox providers start some per request.
         """
-        if not self.is_started_here(process):
+        if not self.is_of_task(process):
             return True
         return self._is_helper(process) and self.is_stateless(process)
 
@@ -311,6 +318,8 @@ class ProcessWatch:
         stateless: Patterns for processes whose memory does not matter.
         relayed: Returns how many TCP connections were relayed to the host.
         has_ended: Returns whether the program has ended.
+        has_entrypoint: Whether the task's own processes were started before the program. They
+            count as part of its setup.
     """
 
     def __init__(
@@ -322,7 +331,9 @@ class ProcessWatch:
         stateless: Sequence[str],
         relayed: Callable[[], int],
         has_ended: Callable[[], bool],
+        has_entrypoint: bool = False,
     ) -> None:
+        self._has_entrypoint = has_entrypoint
         self._send, self._stateless = send, stateless
         self._relayed, self._has_ended = relayed, has_ended
         self._runner, self._gateway_url, self._env = runner_name(launch), launch.door, dict(env)
@@ -391,7 +402,7 @@ class ProcessWatch:
         """
         running = await self.end_setup()
         if (now := self._setup) is not None:
-            for proc in filter(now.is_started_here, now.others.values()):
+            for proc in filter(now.is_of_task, now.others.values()):
                 if now.is_service(proc) and not now.is_stateless(proc):
                     raise SandboxError(
                         f"the snapshot does not say what state {proc.label} had. "
@@ -428,7 +439,13 @@ class ProcessWatch:
                 table.accepted -= self._relayed()
             for proc in table.processes:
                 if proc.name == self._runner:
-                    return _ClassifiedProcesses(table, proc, self._setup, self._stateless)
+                    return _ClassifiedProcesses(
+                        table,
+                        proc,
+                        self._setup,
+                        self._stateless,
+                        has_entrypoint=self._has_entrypoint,
+                    )
             if asyncio.get_running_loop().time() >= deadline:
                 self._patience_s = 0.0
                 raise IncompleteState(
@@ -512,7 +529,7 @@ def _is_idle(before: _ClassifiedProcesses, now: _ClassifiedProcesses) -> bool:
     """Return whether the background processes did nothing between the two process tables."""
     if before.table.accepted != now.table.accepted and _any_listens(now):
         return False
-    started = [key for key, proc in now.others.items() if now.is_started_here(proc)]
+    started = [key for key, proc in now.others.items() if now.is_of_task(proc)]
     return all(key in before.others for key in started) and not any(
         proc.state == "R"
         or proc.is_quiesce_script
@@ -586,5 +603,6 @@ def _summarize(processes: _ClassifiedProcesses | None) -> ProcessSummary:
                 open_files[file.path] = OpenFile(
                     proc.key not in processes.others, write_only, overwrites
                 )
-    has_services = any(map(processes.is_started_here, processes.others.values()))
-    return ProcessSummary(open_files, has_services, has_services or bool(processes.env))
+    has_services = any(map(processes.is_of_task, processes.others.values()))
+    was_set_up = has_services or processes.has_entrypoint or bool(processes.env)
+    return ProcessSummary(open_files, has_services, was_set_up)

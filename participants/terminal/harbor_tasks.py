@@ -12,20 +12,20 @@ from pathlib import Path
 from typing import Annotated, Any, Literal
 
 import msgspec
+from attrs import evolve
 from msgspec import Meta, Struct, field
 
 from quiesce.fsm.ports.logs import logger
+from quiesce.participants.sandbox.engines import MAX_PROCESSES, settings_by_task
+from quiesce.participants.sandbox.failures import warn_once
+from quiesce.participants.sandbox.services import Service
+from quiesce.participants.terminal import compose
 
 log = logger("quiesce.sandbox")
 
 FOLDER_FIELD = "harbor_task"  # the field of a task that has the path of its folder
 _CANARY = re.compile(r"\A([ \t]*(<!--.*canary.*-->|#.*canary.*)[ \t]*\n)*([ \t]*\n)*", re.I)
 _VARIABLE = re.compile(r"\$\{([^}:]+)(?::-(.*))?\}")
-# An ENTRYPOINT that is not empty, with no other one and no stage after it. One that the last stage
-# inherits is found in the built image.
-_FINAL_ENTRYPOINT = re.compile(
-    r'^ENTRYPOINT\s(?![\s\\]*\[\s*(""\s*)?\])(?!.*^[ \t]*(?i:ENTRYPOINT|FROM)\s)', re.M | re.S
-)
 _SYSTEM_PATH = re.compile(
     r"(/usr(/local)?)?/(s?bin|lib(32|64|exec)?|share|etc|dev(?!/shm/)|proc|sys)(/|$)"
 )
@@ -205,6 +205,8 @@ def _task(folder: Path, name: str) -> dict[str, Any]:
     if needs := [feature for feature, is_needed in unsupported.items() if is_needed]:
         raise _unsupported(" and ".join(needs))
     check_environment(folder / "environment", environment.docker_image)
+    for warning in project_of(folder / "environment", environment).warnings:
+        warn_once(f"A task's {compose.FILE} does not work as under Compose. {warning}")
     _text(tests := folder / "tests" / "test.sh", errors="replace")
     if tests.read_bytes().partition(b"\n")[0].endswith(b"\r"):
         raise ValueError(f"{tests} has Windows line endings, so it cannot run. Convert them.")
@@ -221,18 +223,30 @@ def _task(folder: Path, name: str) -> dict[str, Any]:
     }
 
 
+def project_of(folder: Path, config: EnvironmentConfig) -> compose.Project:
+    """Return the containers of a task's `environment` folder. Raises ValueError."""
+    settings = settings_by_task(
+        image=config.docker_image or compose.BUILT,
+        workspace=config.workdir,
+        cpus=config.cpus,
+        memory_bytes=config.memory_bytes,
+        max_processes=MAX_PROCESSES,
+        network=config.network == "public",
+    )
+    service = Service(command=compose.KEEPALIVE, env=resolved(config.env))
+    main = evolve(settings({}), service=service)
+    if (folder / compose.FILE).exists():
+        return compose.read_project(folder, main)
+    return compose.Project(main)
+
+
 def check_environment(folder: Path, image: str | None) -> None:
-    """Raise ValueError unless a task's `environment` folder describes one passive container.
+    """Raise ValueError unless a task's `environment` folder describes a container.
 
     The links in it, and in the tests beside it, must also work in that container.
     """
     dockerfile = folder / "Dockerfile"
-    if (folder / "docker-compose.yaml").exists():
-        raise _unsupported("Docker Compose")
-    if dockerfile.exists():
-        if _FINAL_ENTRYPOINT.search(_text(dockerfile, errors="replace")):
-            raise _unsupported("an ENTRYPOINT")
-    elif not image:
+    if not (image or dockerfile.exists() or (folder / compose.FILE).exists()):
         raise ValueError(f"{dockerfile} is missing. Add it, or set docker_image in task.toml.")
     if not (image and dockerfile.exists()):  # otherwise the folder is not used
         _check_links(folder)

@@ -20,7 +20,12 @@ from attrs import evolve
 from quiesce.fsm.ports.daemons import to_daemon
 from quiesce.participants.sandbox.container import ContainerSandbox
 from quiesce.participants.sandbox.contents import Contents
-from quiesce.participants.sandbox.engines import ContainerEngine, ProgramTimedOut, run_program
+from quiesce.participants.sandbox.engines import (
+    ContainerEngine,
+    ContainerSettings,
+    ProgramTimedOut,
+    run_program,
+)
 from quiesce.participants.sandbox.failures import (
     RegistryUnavailable,
     UnusableImage,
@@ -34,15 +39,17 @@ from quiesce.participants.sandbox.port import (
     Program,
     SandboxError,
     State,
-    command_env,
+    with_variables,
 )
 from quiesce.participants.sandbox.scratch import LockedFolder, Scratch
+from quiesce.participants.terminal import compose
+from quiesce.participants.terminal.compose import Build, Project
 from quiesce.participants.terminal.harbor_tasks import (
     FOLDER_FIELD,
     EnvironmentConfig,
     config_of,
     digest_of,
-    resolved,
+    project_of,
 )
 
 LOCK_POLL_S = 0.2
@@ -86,50 +93,65 @@ def task_sandbox(
                     f"{folder.parent} sets agent.user, which only a TerminalAgent supports. Use "
                     "one, or leave the task out."
                 )
-            async with builds[key := f"{folder} {config.docker_image}"]:
-                if key not in images:
-                    images[key] = await _image(folder, config, created_s, self._engine.path)
-            if (await self._engine.image(images[key])).has_entrypoint:
-                raise ValueError(
-                    f"The image of {folder.parent} has an ENTRYPOINT, which quiesce does not run. "
-                    "If the task works without it, end its Dockerfile with `ENTRYPOINT []` and "
-                    "set no docker_image. Otherwise leave the task out."
-                )
-            settings = {
-                "image": images[key], "workspace": config.workdir, "cpus": config.cpus,
-                "memory_bytes": config.memory_bytes, "network": config.network == "public",
-            }  # fmt: skip
-            env = resolved(config.env)
-            launch = evolve(
-                launch,
-                task=settings,
-                env={**env, **launch.env},
-                _command_env={**env, **command_env(launch)},
-            )
+            project = await to_daemon(project_of, folder, config)
+            main, *sidecars = [
+                evolve(each, image=await self._image_of(each, project, folder, config))
+                for each in (project.main, *project.main.sidecars)
+            ]
+            launch = evolve(launch, task={"settings": evolve(main, sidecars=sidecars)})
+            launch = with_variables(launch, main.service.env)
             program: Program = await super().start(launch, state, contents)
             return program
 
-    names = ["image", "workspace", "cpus", "memory_bytes", "network"]
-    return TaskSandbox(**{name: itemgetter(name) for name in names}, **options)
+        async def _image_of(
+            self,
+            container: ContainerSettings,
+            project: Project,
+            folder: Path,
+            config: EnvironmentConfig,
+        ) -> str:
+            build = project.builds.get(name := container.service.name)
+            if build is None and (folder / compose.FILE).exists():
+                return container.image
+            async with builds[key := f"{folder} {name} {config.docker_image} {config.workdir}"]:
+                if key not in images:
+                    images[key] = await _image(folder, config, created_s, self._engine.path, build)
+            return images[key]
+
+    # gVisor needs a scratch folder on a disk if any task can have a memory limit.
+    sandbox = TaskSandbox(itemgetter("image"), memory_bytes=itemgetter("memory_bytes"), **options)
+    sandbox._settings = itemgetter("settings")
+    return sandbox
 
 
 async def _image(
-    folder: Path, config: EnvironmentConfig, since_s: float = 0.0, program: str | None = None
+    folder: Path,
+    config: EnvironmentConfig,
+    since_s: float = 0.0,
+    program: str | None = None,
+    build: Build | None = None,
 ) -> str:
     """Return a task's image, building it with the engine `program` if necessary.
 
     This host's workers share a recent failure, unless it came before `since_s`. So a job that is
     started after a repair builds again (P33).
 
+    Args:
+        build: What a Compose file says to build instead.
+
     Raises:
         SandboxError: The image cannot be built.
     """
-    if (recipe := await to_daemon(_dockerfile, folder, config)) is None:
-        return config.docker_image or ""
-    files = await to_daemon(digest_of, folder, "**/*")
-    if _SHELL.search(recipe):  # Release 0.2.0 may have left an image that was built without it.
+    if build is None:
+        if (recipe := await to_daemon(_dockerfile, folder, config)) is None:
+            return config.docker_image or ""
+        build = Build(folder, recipe)
+    files = await to_daemon(digest_of, build.context, "**/*") + "\0".join(build.flags)
+    if _SHELL.search(
+        build.recipe
+    ):  # Release 0.2.0 may have left an image that was built without it.
         files += "SHELL"
-    version = hashlib.sha256(recipe + files.encode()).hexdigest()[:32]
+    version = hashlib.sha256(build.recipe + files.encode()).hexdigest()[:32]
     tag, engine = f"localhost/quiesce-task:{version}", ContainerEngine(program)
     async with _build_lock(version) as notes:
         if await engine("images", "-q", tag):
@@ -140,7 +162,7 @@ async def _image(
             if note.exists() and note.stat().st_mtime > oldest_s:
                 raise kind(note.read_text("utf-8"))
         try:
-            image_id = await _build(engine, recipe, folder, config)
+            image_id = await _build(engine, build, config)
         except SandboxError as error:
             await engine.check()
             failure = image_error(error, "the task's image", is_build=True)
@@ -152,15 +174,14 @@ async def _image(
     return tag
 
 
-async def _build(
-    engine: ContainerEngine, recipe: bytes, folder: Path, config: EnvironmentConfig
-) -> str:
+async def _build(engine: ContainerEngine, spec: Build, config: EnvironmentConfig) -> str:
     """Build an image, and return its id."""
     with tempfile.NamedTemporaryFile(buffering=0) as file:
-        file.write(recipe)
-        command = (engine.path, "build", "-q", *engine.build_flags, "-f", file.name, folder)
+        file.write(spec.recipe)
+        flags = (*engine.build_flags, *spec.flags, "-f", file.name)
+        command = (engine.path, "build", "-q", *flags, spec.context)
         build = partial(
-            run_program, *command, timeout_s=config.build_timeout_sec, warns_of=str(folder)
+            run_program, *command, timeout_s=config.build_timeout_sec, warns_of=str(spec.context)
         )
         try:
             output = await build()

@@ -110,7 +110,7 @@ class ContainerEnvironment(CommandEnvironment):
             "folder": str(folder), "docker_image": None if builds else config.docker_image,
             "workdir": config.workdir, "build_timeout_sec": config.build_timeout_sec,
             "cpus": self._effective_cpus, "memory_mb": self._effective_memory_mb,
-            "allow_internet": self._network_is_public,
+            "allow_internet": self._network_is_public, "env": config.env,
         }  # fmt: skip
         try:
             check_environment(folder, config.docker_image)
@@ -147,6 +147,12 @@ class ContainerEnvironment(CommandEnvironment):
         if not self._name:
             raise SandboxError("The trial's sandbox has not started.")
         return await self._engine.exec(self._name, request)
+
+
+class DockerEnvironment(ContainerEnvironment):
+    """A container on Docker, even if Podman is installed."""
+
+    kind = "docker"
 
 
 class GvisorEnvironment(ContainerEnvironment):

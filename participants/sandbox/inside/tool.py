@@ -29,6 +29,7 @@ if TYPE_CHECKING:
         files,
         image,
         install,
+        layout,
         multiplexer,
         processes,
         scanner,
@@ -41,6 +42,7 @@ else:
     import files
     import image
     import install
+    import layout
     import multiplexer
     import processes
     import scanner
@@ -88,7 +90,7 @@ UNFORKED = (
     processes.processes,
 )
 FORKED = (commands.run, commands.execute, commands.read_file, commands.write_file)
-OPERATIONS = {work.__name__: work for work in (*UNFORKED, *FORKED, prepare)}
+OPERATIONS = {work.__name__: work for work in (*UNFORKED, *FORKED, prepare, layout.lay_out)}
 
 
 def answer(request: Message, data: bytes) -> bytes:

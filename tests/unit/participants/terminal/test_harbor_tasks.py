@@ -17,7 +17,7 @@ from quiesce.participants.terminal import images
 from quiesce.participants.terminal.commands import grading
 from quiesce.participants.terminal.harbor_tasks import config_of, read_tasks
 from quiesce.participants.terminal.harbor_verifier import verify
-from quiesce.sandbox import ExecResult, Launch, SandboxError
+from quiesce.sandbox import ExecResult, SandboxError
 
 FILES = {
     "task.toml": b'[agent]\ntimeout_sec = 9\n[environment]\nmemory = "2G"\nallow_internet = false',
@@ -66,9 +66,6 @@ def test_changing_the_tests_changes_the_task(tmp_path):
         ("instruction.md", "é".encode("utf-16"), "UTF-8"),
         ("instruction.md", b"\n", "empty"),
         ("tests/test.sh", b"#!/bin/sh\r\n", "line endings"),
-        ("environment/docker-compose.yaml", b"", "Compose"),
-        ("environment/Dockerfile", b"FROM a\nENTRYPOINT /start", "ENTRYPOINT"),
-        ("environment/Dockerfile", b"FROM a\nENTRYPOINT []\nENTRYPOINT /start", "ENTRYPOINT"),
     ],
 )
 def test_a_task_that_would_get_a_wrong_reward_is_refused(tmp_path, name, data, problem):
@@ -114,12 +111,6 @@ def test_a_run_names_its_skipped_tasks_once_and_counts_them(mixed, caplog):
     assert summary.facts(costs)["skipped"] == 3
     assert list(summary.facts(costs)["skipped_tasks"]) == ["gpu1", "gpu2", "mute"]
     assert any(line.split()[:2] == ["skipped", "3"] for line in summary.lines(costs))
-
-
-@pytest.mark.parametrize("end", [b"ENTRYPOINT []", b'ENTRYPOINT [""]', b"entrypoint []", b"FROM b"])
-def test_only_the_last_entry_point_of_the_last_stage_counts(tmp_path, end):
-    write(tmp_path, {"environment/Dockerfile": b"FROM a\nENTRYPOINT /start\n" + end})
-    assert harbor.tasks(tmp_path)
 
 
 @pytest.mark.parametrize(
@@ -207,21 +198,6 @@ async def test_a_failed_copy_scores_0_only_if_the_agent_may_have_caused_it(
     with pytest.raises(SandboxError) if is_outage else contextlib.nullcontext():
         assert (await verify(grading(sandbox, "agent", task, clean_copy), task))["reward"] == 0
     assert sandbox.start.call_count == sandbox.stop.call_count == 1
-
-
-@pytest.mark.parametrize("kind", ["gvisor", "container"])
-async def test_an_image_with_an_entry_point_does_not_start(tmp_path, monkeypatch, kind):
-    class Sandbox:
-        def __init__(self, **settings):
-            self._engine = engines.ContainerEngine("true")
-
-    inspected = '[{"Id": "0", "Config": {"Entrypoint": ["/start"]}}]'
-    monkeypatch.setattr(engines, "run_program", mock.AsyncMock(return_value=inspected))
-    monkeypatch.setitem(images.SANDBOXES, kind, Sandbox)
-    write(tmp_path, {"task.toml": b"environment.docker_image = 'prebuilt:1'"})
-    launch = Launch(name="a", task=harbor.tasks(tmp_path)[0])
-    with pytest.raises(ValueError, match="ENTRYPOINT"):
-        await images.task_sandbox(kind).start(launch, None, None)
 
 
 async def test_a_failed_build_is_retried_once_for_all_rollouts(
