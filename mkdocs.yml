@@ -120,6 +120,7 @@ nav:
           - reference/harnesses.md
           - reference/sandboxes.md
           - reference/containers.md
+          - reference/harbor-tasks.md
           - reference/compose.md
           - reference/write-a-sandbox.md
           - reference/local-sessions.md

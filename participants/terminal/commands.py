@@ -8,7 +8,7 @@ import io
 import os
 import secrets
 import tarfile
-from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Container, Mapping, Sequence
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -208,10 +208,12 @@ async def folder_pieces(run: Exec, folder: str) -> AsyncIterator[bytes]:
     await copy(run, 'rm -f "$1"', archive, user=ROOT)
 
 
-def packed(folder: Path) -> bytes:
+def packed(folder: Path, left_out: Container[Path] = ()) -> bytes:
     """Return a tar archive of a host folder's contents, owned by root."""
 
-    def owned_by_root(member: tarfile.TarInfo) -> tarfile.TarInfo:
+    def owned_by_root(member: tarfile.TarInfo) -> tarfile.TarInfo | None:
+        if folder / member.name in left_out:
+            return None
         member.uid, member.gid, member.uname, member.gname = 0, 0, "", ""
         return member
 
@@ -246,7 +248,7 @@ async def grading(
         SandboxError: The host or the image is at fault, so there must be no reward.
     """
     original = partial(sandbox.exec, name)
-    place = _fresh(sandbox, task, env) if clean_copy else contextlib.nullcontext(original)
+    place = fresh(sandbox, task, env) if clean_copy else contextlib.nullcontext(original)
     try:
         async with place as run:
             for folder in clean_copy:
@@ -256,7 +258,7 @@ async def grading(
         if any(text in str(error) for text in _DISK_ERRORS):
             raise SandboxError(f"{error}. Check the host's disk.") from None
         if "not found" in str(error):  # only a new sandbox shows whether the agent removed a tool
-            async with _fresh(sandbox, task, env) as run:
+            async with fresh(sandbox, task, env) as run:
                 missing = (await run(ExecRequest(script(_MISSING_TOOLS)))).stdout.decode().split()
             if missing:
                 raise SandboxError(f"{error}. Install {', '.join(missing)} in the image.") from None
@@ -270,12 +272,12 @@ async def has_lost_tools(
     request = ExecRequest(["timeout", "600", *script("true")])
     if (await sandbox.exec(name, request)).code == 0:
         return False
-    async with _fresh(sandbox, task, env) as run:
+    async with fresh(sandbox, task, env) as run:
         return (await run(request)).code == 0
 
 
 @contextlib.asynccontextmanager
-async def _fresh(
+async def fresh(
     sandbox: CommandSandbox, task: Mapping[str, Any], env: Mapping[str, str]
 ) -> AsyncIterator[Exec]:
     """Yield a function that runs commands in a temporary sandbox of the task's image."""

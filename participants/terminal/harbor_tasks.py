@@ -8,23 +8,32 @@ import re
 import tomllib
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from pathlib import Path
+from pathlib import Path, PurePosixPath
 from typing import Annotated, Any, Literal
 
 import msgspec
 from attrs import evolve
 from msgspec import Meta, Struct, field
 
+from quiesce.fsm.ports.importing import install_command
 from quiesce.fsm.ports.logs import logger
 from quiesce.participants.sandbox.engines import MAX_PROCESSES, settings_by_task
 from quiesce.participants.sandbox.failures import warn_once
-from quiesce.participants.sandbox.services import Service
+from quiesce.participants.sandbox.services import MAIN, Service
 from quiesce.participants.terminal import compose
+from quiesce.participants.terminal.harbor_keys import rules_for
 
 log = logger("quiesce.sandbox")
 
 FOLDER_FIELD = "harbor_task"  # the field of a task that has the path of its folder
-_CANARY = re.compile(r"\A([ \t]*(<!--.*canary.*-->|#.*canary.*)[ \t]*\n)*([ \t]*\n)*", re.I)
+SEPARATE_FIELD = "separate_verifier"  # the field that only a task with a separate verifier has
+VERIFIER_FIELD = "harbor_verifier"  # added to a task to start the sandbox of that verifier
+NAMES_IN_A_WARNING = 5
+# A folder that does not exist. Any other would be copied into a prebuilt image's working directory.
+NO_FILES = ".no-files"
+_PUBLISHED = "/logs/artifacts"  # an artifact of every task
+_IGNORE_FILE = ".harborignore"
+_CANARY = re.compile(r"\A([^\S\n]*(<!--.*canary.*-->[^\S\n]*|#.*canary.*)\n)*(\s*\n)?", re.I)
 _VARIABLE = re.compile(r"\$\{([^}:]+)(?::-(.*))?\}")
 _SYSTEM_PATH = re.compile(
     r"(/usr(/local)?)?/(s?bin|lib(32|64|exec)?|share|etc|dev(?!/shm/)|proc|sys)(/|$)"
@@ -34,14 +43,11 @@ Positive = Annotated[float, Meta(gt=0)]
 
 
 class PhaseConfig(Struct):
-    """The table [agent] or [verifier] of task.toml."""
+    """The keys that the tables [agent] and [verifier] of task.toml share."""
 
     timeout_sec: Positive | None = None
     user: str | int | None = None
-    env: dict[str, str] = {}
     network_mode: str | None = None
-    environment_mode: str | None = None
-    environment: Any = None
 
     @property
     def user_name(self) -> str | None:
@@ -61,9 +67,7 @@ class EnvironmentConfig(Struct):
     network_mode: Literal["public", "no-network", "allowlist"] | None = None
     allow_internet: bool = True
     os: str = "linux"
-    gpus: int | None = None
     healthcheck: Any = None
-    mcp_servers: Any = None
 
     @property
     def network(self) -> str:
@@ -75,13 +79,74 @@ class EnvironmentConfig(Struct):
         return int(float(size[:-1]) * 1024 ** " KMG".index(size[-1].upper())) if size else None
 
 
+class VerifierConfig(PhaseConfig):
+    """The table [verifier] of task.toml."""
+
+    env: dict[str, str] = {}
+    environment_mode: str | None = None
+    environment: EnvironmentConfig | None = None
+    collect: Any = None  # `HarborConfig.hooks` parses it
+
+    @property
+    def is_separate(self) -> bool:
+        return self.environment_mode == "separate" or self.environment is not None
+
+
+class CollectHook(Struct):
+    """A command that runs after the agent, from [[verifier.collect]]."""
+
+    command: str
+    service: str = MAIN
+    timeout_sec: Annotated[float, Meta(ge=0, le=1e9)] = 60.0
+    user: str | int | None = None
+
+
+class Artifact(Struct):
+    """A file or folder that a separate verifier gets from the agent."""
+
+    source: Annotated[str, Meta(min_length=1)]
+    destination: str | None = None
+    exclude: list[str] = []
+    service: str = MAIN
+
+    @property
+    def location(self) -> PurePosixPath:
+        """Where Harbor stores it among a trial's artifacts, which decides whether two overlap."""
+        return PurePosixPath((self.destination or self.source).lstrip("/"))
+
+
 class HarborConfig(Struct):
-    """The keys of task.toml that affect a rollout."""
+    """The keys of task.toml that are applied. `harbor_keys` lists all keys."""
 
     agent: PhaseConfig = field(default_factory=PhaseConfig)
-    verifier: PhaseConfig = field(default_factory=PhaseConfig)
+    verifier: VerifierConfig = field(default_factory=VerifierConfig)
     environment: EnvironmentConfig = field(default_factory=EnvironmentConfig)
-    steps: Any = None
+    artifacts: Any = None  # `copied_artifacts` parses it
+
+    def hooks(self, *, strict: bool = False) -> list[CollectHook]:
+        """Return the collect hooks. If they are invalid, return none, or raise ValueError."""
+        try:
+            return msgspec.convert(self.verifier.collect or [], list[CollectHook], strict=False)
+        except ValueError:
+            if strict:
+                raise
+            return []
+
+    def copied_artifacts(self) -> list[Artifact]:
+        """Return what a separate verifier gets, in Harbor's order. Raises ValueError."""
+        try:
+            entries = msgspec.convert(self.artifacts or [], list[str | Artifact])
+        except ValueError as error:
+            raise ValueError(f"The artifacts in task.toml are invalid: {error}.") from None
+        artifacts = [Artifact(entry) if isinstance(entry, str) else entry for entry in entries]
+        for artifact in artifacts:
+            if ".." in artifact.source.split("/") or not artifact.source.strip("/"):
+                raise ValueError(
+                    f"The artifact {artifact.source!r} in task.toml is invalid. Name a file or a "
+                    "folder below /, without '..'."
+                )
+        own = {entry.source.rstrip("/") for entry in artifacts if entry.service == MAIN}
+        return artifacts if _PUBLISHED in own else [Artifact(_PUBLISHED), *artifacts]
 
 
 class RefusedTask(Struct, frozen=True):
@@ -161,17 +226,43 @@ def playable_tasks(
 
 
 def warn_about(found: Sequence[dict[str, Any] | RefusedTask]) -> None:
-    """Log the tasks that are skipped."""
+    """Log the tasks that are skipped, and what the others ask for in vain."""
     if refused := [(task.name, task.reason) for task in found if isinstance(task, RefusedTask)]:
         log.warning("Skipping %d of %d tasks.\n%s", len(refused), len(found), _by_reason(refused))
+    playable = (task for task in found if isinstance(task, dict))
+    if ignored := [(task["name"], text) for task in playable for text in warnings_of(task)]:
+        log.warning("Parts of some tasks are ignored.\n%s", _by_reason(ignored, NAMES_IN_A_WARNING))
 
 
-def _by_reason(reasons: Iterable[tuple[str, str]]) -> str:
+def warnings_of(task: Mapping[str, Any]) -> Iterator[str]:
+    """Yield a message for each part of a playable task that is ignored."""
+    folder = Path(task[FOLDER_FIELD])
+    for key, rule in dict(rules_for(_toml(folder))).items():
+        if rule.treatment == "warned":
+            yield f"{key} is ignored. {rule.text}"
+    config = config_of(task)
+    if config.verifier.environment_mode not in (None, "shared", "separate"):
+        yield 'verifier.environment_mode is ignored. Set it to "shared" or "separate".'
+    try:
+        if any(hook.service != MAIN for hook in config.hooks(strict=True)):
+            yield "A hook of verifier.collect is ignored, because the task lacks its service."
+    except ValueError as error:
+        yield f"verifier.collect is ignored, because it is invalid: {error}."
+    if (folder / "trajectory.json").is_file():
+        yield "trajectory.json is ignored. The agent starts without that earlier conversation."
+
+
+def _by_reason(reasons: Iterable[tuple[str, str]], max_names: int | None = None) -> str:
     """Format pairs of a task's name and a reason, so that each reason appears once."""
     names = defaultdict[str, list[str]](list)
     for name, reason in reasons:
         names[reason].append(name)
-    return "\n".join(f"  {', '.join(group)}\n    {reason}" for reason, group in names.items())
+    lines = []
+    for reason, group in names.items():
+        shown = group[:max_names]
+        rest = f" and {len(group) - len(shown):,} more" if shown != group else ""
+        lines += [f"  {', '.join(shown)}{rest}", f"    {reason}"]
+    return "\n".join(lines)
 
 
 def has_tasks(folder: Path) -> bool:
@@ -190,29 +281,16 @@ def _task_folders(folder: Path) -> Iterator[Path]:
 
 def _task(folder: Path, name: str) -> dict[str, Any]:
     config = config_of({FOLDER_FIELD: folder})
-    environment, verifier = config.environment, config.verifier
-    networks = {environment.network, config.agent.network_mode, verifier.network_mode} - {None}
-    unsupported = {
-        "several steps": config.steps,
-        "a GPU": environment.gpus,
-        "Windows": environment.os.lower() != "linux",
-        "a health check": environment.healthcheck,
-        "MCP servers": environment.mcp_servers,
-        "a network allowlist": "allowlist" in networks,
-        "another network mode for the agent or the verifier": len(networks) > 1,
-        "a separate verifier": verifier.environment or verifier.environment_mode == "separate",
-    }
-    if needs := [feature for feature, is_needed in unsupported.items() if is_needed]:
+    if needs := list(dict.fromkeys(_unsupported_features(folder, config))):
         raise _unsupported(" and ".join(needs))
-    check_environment(folder / "environment", environment.docker_image)
-    for warning in project_of(folder / "environment", environment).warnings:
-        warn_once(f"A task's {compose.FILE} does not work as under Compose. {warning}")
-    _text(tests := folder / "tests" / "test.sh", errors="replace")
-    if tests.read_bytes().partition(b"\n")[0].endswith(b"\r"):
-        raise ValueError(f"{tests} has Windows line endings, so it cannot run. Convert them.")
+    _check_containers(folder / "environment", config.environment)
+    if config.verifier.is_separate:
+        _check_separate_verifier(folder, config)
+    if not has_bundled_tests(folder, config):
+        _check_test_script(folder / "tests" / "test.sh")
     if not (instruction := _CANARY.sub("", _text(folder / "instruction.md"))).strip():
         raise ValueError(f"{folder / 'instruction.md'} is empty. Write the task in it.")
-    resolved(environment.env | verifier.env)
+    resolved(config.verifier.env)
     return {
         "name": name,
         "instruction": instruction,
@@ -220,7 +298,114 @@ def _task(folder: Path, name: str) -> dict[str, Any]:
         "user": config.agent.user_name,
         "digest": digest_of(folder, "task.toml", "environment/**/*", "tests/**/*"),
         FOLDER_FIELD: str(folder),
+        **({SEPARATE_FIELD: True} if config.verifier.is_separate else {}),
     }
+
+
+def _unsupported_features(folder: Path, config: HarborConfig) -> Iterator[str]:
+    yield from (rule.text for _, rule in rules_for(_toml(folder)) if rule.treatment == "refused")
+    environments = [config.environment]
+    networks = {config.environment.network, config.agent.network_mode}
+    if config.verifier.is_separate:
+        environments.append(_verifier_environment(folder, config)[1])
+    else:
+        networks.add(config.verifier.network_mode)
+    if any(environment.os.lower() != "linux" for environment in environments):
+        yield "Windows"
+    if "allowlist" in networks | {environment.network for environment in environments}:
+        yield "a network allowlist"
+    elif len(networks - {None}) > 1:
+        yield "another network mode for the agent or the verifier"
+
+
+def _check_test_script(path: Path) -> None:
+    _text(path, errors="replace")
+    if path.read_bytes().partition(b"\n")[0].endswith(b"\r"):
+        raise ValueError(f"{path} has Windows line endings, so it cannot run. Convert them.")
+    ignored_files(path.parent)  # Its errors must come before the agent runs.
+
+
+def _check_separate_verifier(folder: Path, config: HarborConfig) -> None:
+    if config.verifier.environment_mode not in (None, "separate"):
+        raise ValueError(
+            'With [verifier.environment] in task.toml, environment_mode must be "separate". '
+            "Remove one of them."
+        )
+    _check_containers(*_verifier_environment(folder, config))
+    config.copied_artifacts()
+
+
+def environment_of(task: Mapping[str, Any]) -> tuple[Path, EnvironmentConfig]:
+    """Return the build folder and the settings of a task's sandbox, or of its verifier's."""
+    config = config_of(task)
+    folder = Path(task[FOLDER_FIELD])
+    if task.get(VERIFIER_FIELD):
+        return _verifier_environment(folder, config)
+    return folder / "environment", config.environment
+
+
+def has_bundled_tests(folder: Path, config: HarborConfig) -> bool:
+    """Return whether a task's verifier has an image of its own, which then contains the tests."""
+    own = config.verifier.environment
+    has_image = bool(own and own.docker_image) or is_build_folder(folder / "tests")
+    return config.verifier.is_separate and has_image
+
+
+def is_build_folder(folder: Path) -> bool:
+    return (folder / "Dockerfile").is_file() or (folder / compose.FILE).is_file()
+
+
+def _verifier_environment(folder: Path, config: HarborConfig) -> tuple[Path, EnvironmentConfig]:
+    """Choose a separate verifier's image as Harbor does: its own, tests/Dockerfile, the agent's."""
+    own = config.verifier.environment
+    if has_bundled_tests(folder, config):
+        image = own.docker_image if own else None
+        context = folder / ("tests" if is_build_folder(folder / "tests") else NO_FILES)
+    else:
+        image = config.environment.docker_image
+        context = folder / "environment"
+    settings = own or config.environment
+    changes = {
+        "docker_image": image,
+        "network_mode": config.verifier.network_mode or settings.network,
+        "healthcheck": None,
+    }
+    try:
+        return context, msgspec.convert(msgspec.to_builtins(settings) | changes, EnvironmentConfig)
+    except ValueError as error:
+        raise ValueError(f"The verifier's settings in task.toml are invalid: {error}.") from None
+
+
+def ignored_files(folder: Path) -> set[Path]:
+    """Return the paths below a folder that .harborignore files exclude, as .gitignore would."""
+    rule_files = sorted(folder.rglob(_IGNORE_FILE), key=lambda path: len(path.parts))
+    if not rule_files:
+        return set()
+    try:
+        from pathspec import GitIgnoreSpec
+    except ModuleNotFoundError:
+        raise ValueError(
+            f"{rule_files[0]} needs pathspec. Install it with: {install_command('server')}"
+        ) from None
+    specs = {file.parent: GitIgnoreSpec.from_lines(_text(file).splitlines()) for file in rule_files}
+    ignored = set(rule_files)
+    paths = sorted(folder.rglob("*"))  # A folder comes before its contents.
+    for path in paths:
+        is_ignored = False
+        for base, spec in specs.items():
+            if base in path.parents:
+                name = path.relative_to(base).as_posix() + ("/" if path.is_dir() else "")
+                if (matches := spec.check_file(name).include) is not None:
+                    is_ignored = matches
+        if is_ignored or path.parent in ignored:
+            ignored.add(path)
+    return ignored | {path for path in paths if Path(os.path.realpath(path)) in ignored}
+
+
+def _check_containers(folder: Path, config: EnvironmentConfig) -> None:
+    check_environment(folder, config.docker_image)
+    for warning in project_of(folder, config).warnings:
+        warn_once(f"A task's {compose.FILE} does not work as under Compose. {warning}")
 
 
 def project_of(folder: Path, config: EnvironmentConfig) -> compose.Project:
@@ -296,10 +481,17 @@ def config_of(task: Mapping[str, Any]) -> HarborConfig:
             "This task is not from quiesce.harbor.tasks(), so it names no image. Give the agent "
             "an image, or a sandbox such as ContainerSandbox(image)."
         )
-    text = _text(path := Path(task[FOLDER_FIELD], "task.toml"))
+    folder = Path(task[FOLDER_FIELD])
     try:
-        return msgspec.convert(tomllib.loads(text), HarborConfig, strict=False)
-    except ValueError as error:
+        return msgspec.convert(_toml(folder), HarborConfig, strict=False)
+    except msgspec.ValidationError as error:
+        raise ValueError(f"{folder / 'task.toml'} is invalid: {error}.") from None
+
+
+def _toml(folder: Path) -> dict[str, Any]:
+    try:
+        return tomllib.loads(_text(path := folder / "task.toml"))
+    except tomllib.TOMLDecodeError as error:
         raise ValueError(f"{path} is invalid: {error}.") from None
 
 

@@ -45,10 +45,9 @@ from quiesce.participants.sandbox.scratch import LockedFolder, Scratch
 from quiesce.participants.terminal import compose
 from quiesce.participants.terminal.compose import Build, Project
 from quiesce.participants.terminal.harbor_tasks import (
-    FOLDER_FIELD,
     EnvironmentConfig,
-    config_of,
     digest_of,
+    environment_of,
     project_of,
 )
 
@@ -71,13 +70,8 @@ SANDBOXES: Mapping[SandboxKind, Any] = {
 Describe = Callable[[Mapping[str, Any]], tuple[Path, EnvironmentConfig]]
 
 
-def _from_folder(task: Mapping[str, Any]) -> tuple[Path, EnvironmentConfig]:
-    config = config_of(task).environment
-    return Path(task[FOLDER_FIELD], "environment"), config
-
-
 def task_sandbox(
-    kind: SandboxKind, describe: Describe = _from_folder, **options: Any
+    kind: SandboxKind, describe: Describe = environment_of, **options: Any
 ) -> CommandSandbox:
     """Return a sandbox that builds each task's image when it is first needed."""
     builds, images = defaultdict[str, asyncio.Lock](asyncio.Lock), dict[str, str]()

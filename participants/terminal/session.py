@@ -381,11 +381,12 @@ class TerminalSession:
                 await asyncio.sleep(min(time_s, MAX_IDLE_S))
 
     async def _perform(self, call: TerminalCall, name: str = "") -> ExecResult:
-        place = grading(self._sandbox, self._name, self.log.task, call.clean_copy)
         if call.request is None:
-            return ExecResult(0, msgspec.json.encode(await verify(place, self.log.task)))
+            verified = await verify(self._sandbox, self._name, self.log.task, call.clean_copy)
+            return ExecResult(0, msgspec.json.encode(verified))
         if is_for_shell(call.request):
             self._shell_user = call.request.user
+        place = grading(self._sandbox, self._name, self.log.task, call.clean_copy)
         try:
             async with place as run:
                 return await execute(run, evolve(call.request, id=name))

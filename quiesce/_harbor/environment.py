@@ -13,6 +13,7 @@ from typing import IO
 
 from harbor.environments import base
 
+from quiesce.fsm.ports.daemons import to_daemon
 from quiesce.participants.sandbox.port import ExecRequest, ExecResult
 from quiesce.participants.terminal import commands
 
@@ -74,13 +75,19 @@ class CommandEnvironment(base.BaseEnvironment):  # type: ignore[misc]
     async def download_file(self, source_path: str, target_path: Path | str) -> None:
         async with self._downloaded(commands.READ_FILE, commands.file_pieces, source_path) as file:
             _write(Path(target_path), file)
+        # A separate verifier may run the file.
+        is_program = ExecRequest(
+            commands.script('[ -x "$1" ]', str(source_path)), user=commands.ROOT
+        )
+        if (await self._run(is_program)).code == 0:
+            await to_daemon(Path(target_path).chmod, 0o755)
 
     async def download_dir(self, source_dir: str, target_dir: Path | str) -> None:
         async with self._downloaded(
             commands.PACK_FOLDER, commands.folder_pieces, source_dir
         ) as file:
             with tarfile.open(fileobj=file) as archive:
-                archive.extractall(target_dir, filter=base.transfer_tar_filter)
+                archive.extractall(target_dir, filter=_safe_member)
 
     @contextlib.asynccontextmanager
     async def _downloaded(
@@ -95,6 +102,15 @@ class CommandEnvironment(base.BaseEnvironment):  # type: ignore[misc]
                     file.write(piece)
             file.seek(0)
             yield file
+
+
+def _safe_member(member: tarfile.TarInfo, folder: str) -> tarfile.TarInfo | None:
+    """Skip what Harbor's filter refuses, such as an absolute link, instead of losing the rest."""
+    try:
+        safe: tarfile.TarInfo | None = base.transfer_tar_filter(member, folder)
+    except tarfile.FilterError:
+        return None
+    return safe
 
 
 def _read(path: Path) -> tuple[bytes, int]:

@@ -42,9 +42,11 @@ from quiesce.participants.sandbox.port import (
 )
 from quiesce.participants.sandbox.scratch import LockedFolder, Scratch
 from quiesce.participants.terminal.harbor_tasks import (
+    NO_FILES,
     EnvironmentConfig,
     check_environment,
     digest_of,
+    is_build_folder,
 )
 from quiesce.participants.terminal.images import SandboxKind, task_sandbox
 from quiesce.participants.terminal.session import log
@@ -105,6 +107,8 @@ class ContainerEnvironment(CommandEnvironment):
 
     async def start(self, force_build: bool) -> None:
         config, folder = self.task_env_config, self.environment_dir.absolute()
+        if not (self._enable_environment_dir_upload or is_build_folder(folder)):
+            folder /= NO_FILES
         builds = force_build and (folder / "Dockerfile").exists()
         task = {
             "folder": str(folder), "docker_image": None if builds else config.docker_image,

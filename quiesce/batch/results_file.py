@@ -72,6 +72,19 @@ class RolloutResult(msgspec.Struct, kw_only=True):
     task: str
     result: str = "null"
 
+    def __post_init__(self) -> None:
+        # A failed verifier is an error to report, although its reward still counts in the mean.
+        if not self.failed and (error := self.verifier_field("verifier_error")):
+            self.status = "failed"
+            self.error = f"The verifier gave no reward. {error}"
+
+    def verifier_field(self, name: str) -> Any:
+        """Return a field of the result of a Harbor task's verifier, or None."""
+        if '"verifier_' not in self.result or '"harbor_task"' not in self.task:
+            return None
+        result = json.loads(self.result)
+        return result.get(name) if isinstance(result, dict) else None
+
     @property
     def failed(self) -> bool:
         return self.status != "ok"
@@ -92,6 +105,9 @@ class BatchSummary:
         self.samples, self._pass_reward = samples, pass_reward
         self.tasks = self.failed = self.turns = self.prompt_tokens = self.generated_tokens = 0
         self.unscored = 0
+        self.verifier_errors = 0  # failed rollouts that have a reward, and so are in the mean
+        self._named_sums: dict[str, float] = {}
+        self._verified = 0  # the rollouts over which those are averaged
         self.provenance = {column: Counter[str]() for column in PROVENANCE}
         self.ran_again = 0
         self.repeated_effects = 0
@@ -112,10 +128,12 @@ class BatchSummary:
             self.repeated_effects += result.repeated_effects
             if result.failed:
                 self.failed += 1
+                self.verifier_errors += result.reward is not None
                 self.first_failure = self.first_failure or result
             elif result.reward is None:
                 self.unscored += 1
             self._count_provenance(result)
+            self._count_named_rewards(result)
         rewards = [result.reward for result in results if result.reward is not None]
         if rewards:
             # The samples of a task are correlated, so the task is the unit (Welford's method).
@@ -137,6 +155,21 @@ class BatchSummary:
             if value or result.turns:  # A rollout that never called the model has measured none.
                 fits = value in counts or len(counts) < MAX_VALUES
                 counts[value if fits else OTHERS] += 1
+
+    def _count_named_rewards(self, result: RolloutResult) -> None:
+        named = result.verifier_field("rewards")
+        if not isinstance(named, dict):
+            named = {}
+        self._verified += bool(named) or result.reward is not None
+        for name, value in named.items():
+            has_room = name in self._named_sums or len(self._named_sums) < MAX_VALUES
+            if has_room and name != "reward" and isinstance(value, int | float):
+                self._named_sums[name] = self._named_sums.get(name, 0.0) + value
+
+    @property
+    def named_rewards(self) -> dict[str, float]:
+        """The mean of each named reward of Harbor tasks. As in Harbor, a missing one is 0."""
+        return {name: total / self._verified for name, total in sorted(self._named_sums.items())}
 
     @property
     def mean_reward(self) -> float | None:
@@ -163,11 +196,13 @@ class BatchSummary:
             "failed": self.failed,
             "skipped": len(self.skipped),
             "unscored": self.unscored,
+            "verifier_errors": self.verifier_errors,
             **{key: dict(self.provenance[column]) for column, (key, _) in PROVENANCE.items()},
             "ran_again": self.ran_again,
             "repeated_effects": self.repeated_effects,
             "mean_reward": self.mean_reward,
             "standard_error": self.standard_error,
+            "named_rewards": self.named_rewards,
             "pass_reward": self._pass_reward,
             "pass_at_k": self.pass_at_k,
             "turns": self.turns,
@@ -200,6 +235,13 @@ class BatchSummary:
             yield f"passed       {passes} (reward >= {self._pass_reward:g})"
         elif self.unscored:
             yield f"mean reward  none, because {self.unscored:,} rollouts returned no reward"
+        if self.verifier_errors:
+            yield (
+                f"verifier     gave no reward in {self.verifier_errors:,} of the failed rollouts; "
+                "the mean counts them with --verifier-error-reward (default: 0)"
+            )
+        if named := ", ".join(f"{name} {mean:.4g}" for name, mean in self.named_rewards.items()):
+            yield f"by name      {named}"
         yield from self._provenance_lines()
         tokens = f"{self.prompt_tokens:,} prompt, {self.generated_tokens:,} generated"
         has_counts = self.prompt_tokens or self.generated_tokens or not self.turns
@@ -221,10 +263,11 @@ class BatchSummary:
 
     def _describe_left_out(self) -> str:
         """Say which rollouts the mean lacks."""
-        counts = {"failed": self.failed, "have no reward": self.unscored}
+        failed = self.failed - self.verifier_errors
+        counts = {"failed": failed, "have no reward": self.unscored}
         reasons = " and ".join(f"{count:,} {what}" for what, count in counts.items() if count)
         rollouts = self.tasks * self.samples
-        scored = rollouts - self.failed - self.unscored
+        scored = rollouts - failed - self.unscored
         return reasons and f", of {scored:,} of {rollouts:,} rollouts; {reasons}"
 
     def _provenance_lines(self) -> Iterator[str]:

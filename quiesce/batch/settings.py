@@ -48,6 +48,8 @@ class BatchSettings:
     sandbox: SandboxKind | None = None
     reexecute: bool = False
     clean_copy: tuple[str, ...] = ()
+    reward_key: tuple[str, ...] = ()
+    verifier_error_reward: float = 0.0
     check: str | None = None
     check_timeout_s: float = 600.0
     read_only: tuple[str, ...] = ()
@@ -212,6 +214,10 @@ class BatchSettings:
                 "--reexecute and --clean-copy need --image or a folder of Harbor tasks. "
                 "--reexecute also needs --agent."
             )
+        if (self.reward_key or self.verifier_error_reward) and (self.image or not self.sandbox):
+            raise ValueError(
+                "--reward-key and --verifier-error-reward apply only to a folder of Harbor tasks."
+            )
         if self.agent is not None:
             if self.check or self.read_only or self.env or self.max_turns:
                 flags = "--check, --read-only, --env and --max-turns"
@@ -221,6 +227,7 @@ class BatchSettings:
             return TerminalAgent(
                 self.agent, image=self.image, sandbox=self.sandbox, reexecute=self.reexecute,
                 forkable=SANDBOX in self.forkable, clean_copy=self.clean_copy,
+                reward_key=self.reward_key, verifier_error_reward=self.verifier_error_reward,
             )  # fmt: skip
         if not self.has_sandbox:
             raise ValueError(
@@ -229,7 +236,8 @@ class BatchSettings:
         return CommandAgent(
             self.command or "", image=self.image, check=self.check, read_only=self.read_only,
             check_timeout_s=self.check_timeout_s, sandbox=self.sandbox, clean_copy=self.clean_copy,
-            forkable=SANDBOX in self.forkable,
+            forkable=SANDBOX in self.forkable, reward_key=self.reward_key,
+            verifier_error_reward=self.verifier_error_reward,
             options={"env": self.env, "max_turns": self.max_turns, "max_active_s": self.timeout_s},
         )  # fmt: skip
 

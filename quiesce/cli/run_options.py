@@ -232,6 +232,18 @@ def _add_sandbox(parser: argparse.ArgumentParser) -> None:
         metavar="FOLDER",
         help="check or verify in a new sandbox that has only this folder of the agent's",
     )
+    add(
+        "--reward-key",
+        action="append",
+        metavar="NAME",
+        help="the name in a Harbor task's reward.json that is the reward; repeat it for fallbacks",
+    )
+    add(
+        "--verifier-error-reward",
+        type=float,
+        metavar="R",
+        help="the reward if a Harbor task's verifier gives none (default: 0)",
+    )
 
 
 def _add_program(parser: argparse.ArgumentParser) -> None:

@@ -23,7 +23,7 @@ from quiesce.fsm.ports.importing import import_object
 from quiesce.fsm.ports.logs import logger
 from quiesce.fsm.ports.parsing import check_choice
 from quiesce.jobs.sandboxes import SAVE_POINTS, Folder, is_folder, sandbox_for
-from quiesce.participants.gym.protocol.ends import TIMEOUT, RunFailed, describe_timeout
+from quiesce.participants.gym.protocol.ends import CRASH, TIMEOUT, RunFailed, describe_timeout
 from quiesce.participants.gym.servers.agent.server import Loop
 from quiesce.participants.gym.servers.program.command_line import Command, arguments_of, filled
 from quiesce.participants.replay import executing
@@ -46,8 +46,8 @@ from quiesce.participants.terminal.commands import (
     has_lost_tools,
     script,
 )
-from quiesce.participants.terminal.harbor_tasks import FOLDER_FIELD
-from quiesce.participants.terminal.harbor_verifier import verify
+from quiesce.participants.terminal.harbor_tasks import FOLDER_FIELD, SEPARATE_FIELD
+from quiesce.participants.terminal.harbor_verifier import Scoring, failure, verify
 from quiesce.participants.terminal.images import SandboxKind
 from quiesce.participants.terminal.session import TerminalCall
 
@@ -82,6 +82,9 @@ class CommandAgent:
         read_only: Further paths of the host that the program sees.
         options: Arguments of `ProgramServer`, such as `env`, `max_turns`, a `reward` function in
             place of `check`, or a `sandbox` in place of `image`.
+        reward_key: The name in a Harbor verifier's reward.json that is the reward, or a list of
+            which the first present one counts. The default is "reward", or the only name.
+        verifier_error_reward: The reward if that verifier crashes, times out or gives no number.
     """
 
     command: Command
@@ -93,12 +96,15 @@ class CommandAgent:
     forkable: bool = field(default=False, kw_only=True)
     read_only: Sequence[Folder] = field(default=(), kw_only=True)
     options: Mapping[str, Any] = field(factory=dict, kw_only=True)
+    reward_key: str | Sequence[str] = field(default=(), kw_only=True)
+    verifier_error_reward: float = field(default=0.0, kw_only=True)
 
     def __attrs_post_init__(self) -> None:
         arguments_of(self.command)
         if self.sandbox is not None:
             check_choice("sandbox", self.sandbox, SandboxKind)
         has_verifier = _plays_harbor_tasks(self) and "reward" not in self.options
+        _check_scoring(self, has_verifier=has_verifier and self.check is None)
         if clean_copy_folders(self.clean_copy) and self.check is None and not has_verifier:
             raise ValueError(
                 "clean_copy needs a `check` command, or Harbor tasks that have their own verifiers."
@@ -134,13 +140,42 @@ def program_options(
         clean = place if agent.clean_copy else None
         options["reward"] = _Check(agent.check, agent.check_timeout_s, clean, options["sandbox"])
     if _plays_harbor_tasks(agent):
-        options.setdefault("reward", lambda finished: verify(place(finished), finished.task))
+        options.setdefault("reward", _Verifier(agent, options["sandbox"]))
         options["max_active_s"] = options.get("max_active_s") or methodcaller("get", "timeout_s")
     return options
 
 
 def _plays_harbor_tasks(agent: CommandAgent) -> bool:
     return agent.image is None and agent.sandbox is not None
+
+
+def _scoring(agent: CommandAgent | TerminalAgent) -> Scoring:
+    return Scoring(agent.reward_key, agent.verifier_error_reward)
+
+
+def _check_scoring(agent: CommandAgent | TerminalAgent, *, has_verifier: bool) -> None:
+    if _scoring(agent) != Scoring() and not has_verifier:
+        raise ValueError(
+            "reward_key and verifier_error_reward apply only to the verifiers of Harbor tasks. "
+            "Leave them out."
+        )
+
+
+@frozen
+class _Verifier:
+    """A reward function that runs a Harbor task's verifier."""
+
+    agent: CommandAgent
+    sandbox: CommandSandbox
+
+    async def __call__(self, finished: Finished) -> dict[str, Any]:
+        folders = clean_copy_folders(self.agent.clean_copy)
+        verified = await verify(self.sandbox, finished._name, finished.task, folders, finished._env)
+        return _scoring(self.agent).scored(verified)
+
+    def _after_crash(self, task: Mapping[str, Any], why: str) -> dict[str, Any]:
+        """Return the result of a rollout whose tests destroy its sandbox."""
+        return _scoring(self.agent).scored(failure(task, why))
 
 
 def _grading(
@@ -225,6 +260,9 @@ class TerminalAgent:
         forkable: Whether to retain the sandbox's state after every command, for `Job.fork`.
         clean_copy: Folders. If there are any, the verifier runs in a new sandbox of the image that
             has only these folders of the agent's.
+        reward_key: The name in a Harbor verifier's reward.json that is the reward, or a list of
+            which the first present one counts. The default is "reward", or the only name.
+        verifier_error_reward: The reward if that verifier crashes, times out or gives no number.
     """
 
     function: Callable[..., Any] | str
@@ -233,9 +271,12 @@ class TerminalAgent:
     reexecute: bool = field(default=False, kw_only=True)
     forkable: bool = field(default=False, kw_only=True)
     clean_copy: Sequence[str] = field(default=(), kw_only=True)
+    reward_key: str | Sequence[str] = field(default=(), kw_only=True)
+    verifier_error_reward: float = field(default=0.0, kw_only=True)
 
     def __attrs_post_init__(self) -> None:
         clean_copy_folders(self.clean_copy)
+        _scoring(self)
         if not isinstance(self.function, str):
             _terminal_function(self.function)
         if isinstance(self.sandbox, CommandSandbox):
@@ -269,6 +310,12 @@ def _terminal_loop(agent: TerminalAgent, timeout_s: float | None) -> Loop:
                 "The agent's clean_copy applies only to a Harbor task's verifier, and this task "
                 "has no verifier. Pass clean_copy to terminal.exec instead."
             )
+        _check_scoring(agent, has_verifier=bool(harbor))
+        if SEPARATE_FIELD in harbor and (agent.image or isinstance(agent.sandbox, CommandSandbox)):
+            raise ValueError(
+                f"The task {harbor['name']} has a separate verifier, which needs the task's own "
+                "images. Give the agent no `image` and no sandbox object."
+            )
         connection, result = TerminalConnection(http, task_as_json(task)), None
         terminal = Terminal(connection, harbor.get("user"))
         tool = terminal if inspect.iscoroutinefunction(function) else BlockingTerminal(terminal)
@@ -279,15 +326,27 @@ def _terminal_loop(agent: TerminalAgent, timeout_s: float | None) -> Loop:
         if not isinstance(result, Mapping):
             result = {} if result is None else {"answer": result}
         if harbor:
-            verified = await connection.send(TerminalCall(None, clean_copy))
+            verified = await _verified(connection, harbor, clean_copy)
             result = {name: value for name, value in result.items() if name != "reward"}
-            result |= json.loads(verified.stdout)
+            result |= _scoring(agent).scored(verified)
         elif limit.expired():
             raise RunFailed(TIMEOUT, describe_timeout(timeout_s))
         ending = {"limit": "max_active_s"} if limit.expired() else {}
         return {**result, **ending, "sandbox_restores": connection.restores}
 
     return loop_of(play)
+
+
+async def _verified(
+    connection: TerminalConnection, task: Mapping[str, Any], clean_copy: tuple[str, ...]
+) -> Mapping[str, Any]:
+    """Run a Harbor task's verifier. If it destroys the sandbox, it has failed like any other."""
+    try:
+        return dict(json.loads((await connection.send(TerminalCall(None, clean_copy))).stdout))
+    except RunFailed as failed:
+        if failed.error.kind != CRASH:
+            raise
+        return failure(task, str(failed))
 
 
 Agent = Callable[..., Any] | str | CommandAgent | TerminalAgent

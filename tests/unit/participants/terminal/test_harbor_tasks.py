@@ -3,6 +3,7 @@
 import asyncio
 import contextlib
 import math
+import re
 from unittest import mock
 
 import pytest
@@ -14,7 +15,6 @@ from quiesce.jobs.sandboxes import is_folder
 from quiesce.participants.sandbox import engines
 from quiesce.participants.sandbox.failures import UnusableImage
 from quiesce.participants.terminal import images
-from quiesce.participants.terminal.commands import grading
 from quiesce.participants.terminal.harbor_tasks import config_of, read_tasks
 from quiesce.participants.terminal.harbor_verifier import verify
 from quiesce.sandbox import ExecResult, SandboxError
@@ -63,6 +63,12 @@ def test_changing_the_tests_changes_the_task(tmp_path):
         ("task.toml", b"environment.gpus = 1", "GPU"),
         ("task.toml", b"agent.network_mode = 'no-network'", "network mode"),
         ("task.toml", b"verifier.env.A = '${QUIESCE_UNSET}'", "QUIESCE_UNSET"),
+        ("task.toml", b"verifier.environment.gpus = 1", "GPU"),
+        ("task.toml", b"verifier.environment.os = 'windows'", "Windows"),
+        ("task.toml", b"verifier.environment.network_mode = 'allowlist'", "allowlist"),
+        ("task.toml", b"verifier = {environment = {}, environment_mode = 'shared'}", "separate"),
+        ("task.toml", b"artifacts = ['/a/../b']\nverifier.environment = {}", "artifact"),
+        ("task.toml", b"artifacts = [{}]\nverifier.environment = {}", "artifacts"),
         ("instruction.md", "é".encode("utf-16"), "UTF-8"),
         ("instruction.md", b"\n", "empty"),
         ("tests/test.sh", b"#!/bin/sh\r\n", "line endings"),
@@ -134,22 +140,25 @@ def test_a_link_that_works_only_on_the_host_is_refused(tmp_path, name, target, i
 
 
 @pytest.mark.parametrize(
-    ("text", "reward"),
+    ("text", "ignored"),
     [
-        (b".5\n", 0.5),
-        (b'{"score": 2}', 2),
-        (b'{"reward": 1, "style": 3}', 1),
-        (b'{"a": 1, "b": 3}', None),
-        *[(text, 0) for text in (b"", b"nan", b"{}", b'{"reward": null}', b"\xff")],
+        ("environment.storage_mb = 1", "environment.storage_mb"),
+        ("environment.skills_dir = '/skills'", "environment.skills_dir"),
+        ("environment.tpu = {type = 'v4', topology = '2x2'}", "environment.tpu"),
+        ("agent.timeout = 5", "agent.timeout"),
+        ("agent.env.A = 'b'", "agent.env"),
+        ("'agent.user' = 'me'", '"agent.user"'),
+        ("verifier.artifacts = ['/app']", "verifier.artifacts"),
+        ("verifier.collect = [{command = 'a', shell = 'b'}]", "verifier.collect.shell"),
+        ("verifier.collect = 'true'", "verifier.collect"),
+        ("verifier.environment_mode = 'seperate'", "verifier.environment_mode"),
+        ("version = '1'\nmetadata.any.thing = 1\nenvironment.gpus = 0\nartifacts = ['/a']", None),
     ],
 )
-async def test_only_a_finite_number_is_a_reward(tmp_path, text, reward):
-    async def run(request):
-        return ExecResult(0, text)
-
-    write(tmp_path)
-    result = await verify(contextlib.nullcontext(run), harbor.tasks(tmp_path)[0])
-    assert (result.get("reward"), "verifier_error" in result) == (reward, reward == 0)
+def test_a_task_with_an_ignored_key_is_played_with_a_warning(tmp_path, caplog, text, ignored):
+    write(tmp_path, {"task.toml": text.encode()})
+    assert len(harbor.tasks(tmp_path)) == 1
+    assert re.findall(r"(\S+) is ignored", caplog.text) == ([ignored] if ignored else [])
 
 
 def test_an_image_is_a_folder_unless_it_has_a_tag(tmp_path, monkeypatch):
@@ -167,6 +176,9 @@ def test_an_image_is_a_folder_unless_it_has_a_tag(tmp_path, monkeypatch):
         (lambda: TerminalAgent("a:b", sandbox="vm"), "gvisor"),
         (lambda: TerminalAgent("a:b", clean_copy=True), "list of folders"),
         (lambda: TerminalAgent("a:b", clean_copy="app"), "absolute"),
+        (lambda: TerminalAgent("a:b", reward_key=1), "reward_key"),
+        (lambda: TerminalAgent("a:b", verifier_error_reward=math.nan), "finite"),
+        (lambda: CommandAgent("a", image="b", reward_key="c"), "Harbor"),
         (lambda: CommandAgent("a", image="b", clean_copy="/app"), "needs a `check`"),
     ],
 )
@@ -196,7 +208,7 @@ async def test_a_failed_copy_scores_0_only_if_the_agent_may_have_caused_it(
     write(tmp_path)
     sandbox, [task] = mock.AsyncMock(exec=run), harbor.tasks(tmp_path)
     with pytest.raises(SandboxError) if is_outage else contextlib.nullcontext():
-        assert (await verify(grading(sandbox, "agent", task, clean_copy), task))["reward"] == 0
+        assert (await verify(sandbox, "agent", task, clean_copy))["reward"] == 0
     assert sandbox.start.call_count == sandbox.stop.call_count == 1
 
 
