@@ -79,7 +79,7 @@ clean: ## Remove environments, builds and caches
 # Suites. Where all cases take long, each run tries some, and SAMPLE=all tries all of them.
 
 NO_OTHER_SUITE := not slow and not frameworks and not crashes and not install and not programs and not hosts
-NO_OTHER_SUITE += and not cluster and not launchers and not terminal
+NO_OTHER_SUITE += and not cluster and not launchers and not terminal and not report
 
 test: $(TEST_ENV)/test ## Run the fast tests of every package; ARGS="-n 0" in one process
 	$(TEST_ENV)/bin/pytest -n auto --maxprocesses 4 --dist loadgroup --tmpfs \
@@ -95,7 +95,7 @@ test-lowest test-newest: test-%: ## Run both with the lowest or the newest versi
 test-all: export SAMPLE = all
 test-all: ## Run every case of every suite except test-vllm and test-latest, which takes hours
 	$(MAKE) --no-print-directory --keep-going test test-integration test-faults test-http-faults test-agents \
-		test-environments test-libraries test-verifiers \
+		test-environments test-libraries test-verifiers test-report \
 		mutants check docs types test-install test-stores test-nemo-gym slow test-trl test-trainers \
 		test-model-servers test-routers test-weight-updates test-vllm-release test-hosts test-cluster test-launchers soak $(THEN) \
 	$(MAKE) --no-print-directory --keep-going test-programs test-terminal HARNESSES=all $(THEN) \
@@ -161,6 +161,11 @@ test-libraries: .venv-libraries/ready ## Kill agents on other libraries, and com
 
 test-verifiers: .venv-verifiers/ready ## Kill and restore environments of verifiers.v1
 	$(ON_LOOPBACK) .venv-verifiers/bin/pytest tests/verifiers_v1 $(ARGS)
+
+test-report: .venv/test ## Open the reports of killed runs and jobs in Chromium, which it installs
+	command -v chromium >/dev/null || { apt-get update -qq && DEBIAN_FRONTEND=noninteractive \
+		apt-get install -qq --no-install-recommends chromium fonts-dejavu-core >/dev/null; }
+	$(ON_LOOPBACK) $(BIN)/pytest tests/report $(ARGS)
 
 # HARNESSES=all adds Codex, Claude Code and OpenCode.
 HARNESSES ?=

@@ -110,6 +110,7 @@ nav:
           - reference/configuration.md
           - reference/rows.md
           - reference/history-formats.md
+          - reference/report.md
           - reference/limits.md
           - reference/performance.md
           - reference/demo.md

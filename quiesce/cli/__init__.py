@@ -13,6 +13,7 @@ from quiesce.cli.list_snapshots import LIST
 from quiesce.cli.plan import PLAN
 from quiesce.cli.prune import PRUNE
 from quiesce.cli.replay import REPLAY
+from quiesce.cli.report import REPORT
 from quiesce.cli.rollout import ROLLOUT
 from quiesce.cli.rollouts import ROLLOUTS
 from quiesce.cli.run import FORK, RUN
@@ -36,6 +37,7 @@ COMMANDS: tuple[Command, ...] = (
     SIGN,
     ROLLOUTS,
     ROLLOUT,
+    REPORT,
     REPLAY,
     STATUS,
     TRACE,

@@ -44,6 +44,7 @@ from quiesce.jobs.results import Group, Rollout
 from quiesce.jobs.runtime import Runtime, config_of, default_notices
 from quiesce.jobs.servers import server_specs
 from quiesce.jobs.side_rollouts import SideRollouts, saved_history
+from quiesce.jobs.step_log import StepLog
 from quiesce.jobs.step_metrics import Durations, group_metrics, step_metrics
 from quiesce.jobs.stream import Stream
 from quiesce.jobs.stream_controller import StreamController, StreamLoader, VersionedLoader
@@ -213,6 +214,7 @@ class Job:
         self._has_gone_back = False
         self._durations = Durations()
         self._step_metrics: dict[str, float] = {}
+        self._step_log = StepLog(self._runtime.root)
         self._state = JOB.initial
         self._step_state = JOB_STEP.initial
 
@@ -466,9 +468,12 @@ class Job:
         samples = _at_least(1, "samples", samples)
         self._capacity.check(len(tasks) * samples)
         raises = self._on_error != "return"
-        return await side_rollouts.evaluate(
+        step = self._step
+        groups = await side_rollouts.evaluate(
             tasks, samples, checked_sampling(sampling), raises=raises
         )
+        self._log_step(step, groups, is_evaluation=True)
+        return groups
 
     async def fork(
         self,
@@ -570,11 +575,17 @@ class Job:
     def _set_step(self, step: int, groups: list[Group], began_s: float) -> None:
         """Move on to the step whose groups the trainer has waited for since `began_s`."""
         self._step = step
+        self._log_step(step, groups)
         durations_s = self._durations.take(groups, self._running.source.rl.ledger.get)
         self._step_metrics = step_metrics(groups, step, durations_s, now_s() - began_s)
         self._checkpoint_warning.check(step - self._checkpoints[-1])
         # A trainer that never calls `new_weights` may load this step's weights at any time.
         self._running.side_rollouts.advance(step, None if self._has_sent_weights else step)
+
+    def _log_step(self, step: int, groups: list[Group], *, is_evaluation: bool = False) -> None:
+        if self._keep_rollouts:
+            incarnation = self._running.source.rl.incarnation
+            self._step_log.add(step, groups, incarnation, is_evaluation=is_evaluation)
 
     def _submitted_groups(self, step: int) -> SideRollouts:
         """Move on to `step`, for a trainer that submits its groups instead of playing steps."""

@@ -84,6 +84,7 @@ STEPS = (
     Step("test-trl", SLOW, 240, make="SHORT=1"),
     Step("test-trainers", SLOW, 360, make="SHORT=1"),
     Step("test-launchers", SLOW, 120, skips=""),
+    Step("test-report", SLOW, 120, skips=""),
     Step("test-nemo-gym", SLOW, 120, make="SHORT=1", skips="nemo_gym 0.4 has no"),
     Step("test-nemo-gym-newest", SLOW, 150, make=NEW_PYTHON, skips=""),
     Step("test-lowest", SLOW, 300, args="--one-in 8", skips=BASE),

@@ -1,0 +1,286 @@
+"""The statistics of a report. `BatchSummary` computes them, so that they equal a run's summary."""
+
+from __future__ import annotations
+
+import json
+import math
+from collections import Counter, defaultdict
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from functools import cached_property
+from statistics import fmean
+from typing import Any
+
+from attrs import asdict, frozen
+
+from quiesce._query.locations import USAGE, Failed
+from quiesce.batch.results_file import BatchSummary, RolloutResult
+from quiesce.cli.report.folders import Folder, Task
+from quiesce.fsm.ports.logs import counted
+from quiesce.participants.rollouts.json_values import finite
+
+STEP = "step"
+NO_VALUE = "(no value)"
+MOST_NAMED_FIELDS = 20
+MEASURED = {"model": "Model", "sampling": "Sampling", "agent_digest": "Agent code"}
+
+
+@frozen
+class Score:
+    """The mean reward of some tasks, and the rollouts that it leaves out.
+
+    Attributes:
+        error: The standard error of the mean, over tasks.
+        unscored: How many rollouts have a result but no reward.
+        passes: pass@k by k. It is empty unless all tasks have the same number of rollouts.
+    """
+
+    mean: float | None
+    error: float | None
+    tasks: int
+    rollouts: int
+    failed: int
+    unscored: int
+    passes: dict[int, float]
+
+    @classmethod
+    def of(cls, tasks: Sequence[Task], pass_reward: float = 1.0) -> Score:
+        groups = [[rollout.result for rollout in task.rollouts] for task in tasks]
+        sizes = set(map(len, groups))
+        summary = BatchSummary(max(sizes, default=1), pass_reward)
+        for group in groups:
+            summary.add(group)
+        return cls(
+            mean=summary.mean_reward,
+            error=summary.standard_error,
+            tasks=summary.tasks,
+            rollouts=sum(map(len, groups)),
+            failed=summary.failed,
+            unscored=summary.unscored,
+            passes=summary.pass_at_k if len(sizes) == 1 else {},
+        )
+
+
+def is_unscored(result: RolloutResult) -> bool:
+    return result.reward is None and not result.failed
+
+
+@frozen
+class Difference:
+    """The second folder's reward minus the first one's, over the tasks that both have scored.
+
+    Tasks with equal contents count as one.
+
+    Attributes:
+        higher: In how many pairs the second folder has the higher reward.
+        unscored: How many tasks both have, although at least one has no reward for them.
+        unpaired: How many tasks of each folder the other one lacks.
+    """
+
+    mean: float | None
+    error: float | None
+    pairs: int
+    higher: int
+    lower: int
+    unscored: int
+    unpaired: tuple[int, int]
+
+    @classmethod
+    def of(cls, first_tasks: Iterable[Task], second_tasks: Iterable[Task]) -> Difference:
+        first = _rewards_by_contents(first_tasks)
+        second = _rewards_by_contents(second_tasks)
+        shared = [key for key in first if key in second]
+        differences = [
+            fmean(second[key]) - fmean(first[key]) for key in shared if first[key] and second[key]
+        ]
+        summary = BatchSummary(1)
+        for difference in differences:
+            summary.add(
+                [
+                    RolloutResult(
+                        id="", task_index=0, sample=0, status="ok", reward=difference, task=""
+                    )
+                ]
+            )
+        return cls(
+            mean=summary.mean_reward,
+            error=summary.standard_error,
+            pairs=len(differences),
+            higher=sum(difference > 0 for difference in differences),
+            lower=sum(difference < 0 for difference in differences),
+            unscored=len(shared) - len(differences),
+            unpaired=(len(first) - len(shared), len(second) - len(shared)),
+        )
+
+
+def _rewards_by_contents(tasks: Iterable[Task]) -> dict[object, list[float]]:
+    rewards = defaultdict[object, list[float]](list)
+    for task in tasks:
+        key = task.digest or object()  # A task whose contents are unknown has no partner.
+        rewards[key] += (
+            one.result.reward for one in task.rollouts if one.result.reward is not None
+        )
+    return rewards
+
+
+@frozen
+class Part:
+    """The tasks of one step or with one value of a field.
+
+    Attributes:
+        tasks: Those of each folder.
+    """
+
+    value: Any
+    tasks: Sequence[Sequence[Task]]
+
+    @property
+    def label(self) -> str:
+        return label_of(self.value)
+
+    @cached_property
+    def scores(self) -> list[Score]:
+        return [Score.of(tasks) for tasks in self.tasks]
+
+    def difference(self) -> Difference | None:
+        return Difference.of(*self.tasks) if len(self.tasks) == 2 else None
+
+
+def label_of(value: Any) -> str:
+    if value is None:
+        return NO_VALUE
+    return value if isinstance(value, str) and value else json.dumps(value, ensure_ascii=False)
+
+
+class Report:
+    """The figures of one folder, or of two and their difference.
+
+    Raises:
+        Failed: No task has one of the `fields`.
+    """
+
+    def __init__(self, folders: Sequence[Folder], fields: Sequence[str]) -> None:
+        self.folders = folders
+        self.names = _names(folders)
+        self.scores = [Score.of(folder.tasks, folder.pass_reward) for folder in folders]
+        self.difference = Part(None, [folder.tasks for folder in folders]).difference()
+        self.steps = [
+            part for part in self._parts(lambda task: task.step) if part.value is not None
+        ]
+        self.evaluations = self._evaluations()
+        self.by_field: dict[str, list[Part]] = {}
+        for name in fields:
+            parts = self._parts(lambda task, name=name: task.values.get(name))  # type: ignore[misc]
+            if any(part.value is not None for part in parts):
+                self.by_field[name] = parts
+            elif parts and not (name == STEP and self.steps):
+                raise Failed(f"No task has the field {name!r}. {self._list_fields()}", USAGE)
+
+    def _parts(self, value_of: Callable[[Task], Any]) -> list[Part]:
+        """Split the tasks by a value. Numbers come first, then texts, then tasks without one."""
+        parts: dict[str, tuple[Any, list[list[Task]]]] = {}
+        for side, folder in enumerate(self.folders):
+            for task in folder.tasks:
+                value = value_of(task)
+                key = json.dumps(value, sort_keys=True)
+                _, tasks = parts.setdefault(key, (value, [[] for _ in self.folders]))
+                tasks[side].append(task)
+        return sorted((Part(*part) for part in parts.values()), key=_order)
+
+    def _evaluations(self) -> list[Part]:
+        """Return a part for each evaluation, whose value is the step before it."""
+        parts: dict[tuple[int, int], list[list[Task]]] = {}
+        for side, folder in enumerate(self.folders):
+            earlier = Counter[int]()
+            for tasks in folder.evaluations:
+                step = tasks[0].step or 0
+                parts.setdefault((step, earlier[step]), [[] for _ in self.folders])[side] = tasks
+                earlier[step] += 1
+        return [Part(step, parts[step, number]) for step, number in sorted(parts)]
+
+    def _list_fields(self) -> str:
+        names = sorted({name for folder in self.folders for name in folder.fields})
+        if not names:
+            return "The tasks were not recorded, so leave out --by."
+        return f"Choose from: {', '.join(names[:MOST_NAMED_FIELDS])}."
+
+    def notices(self) -> Iterator[str]:
+        """Yield what a reader must know to interpret the figures."""
+        for name, folder in zip(self.names, self.folders, strict=True):
+            for notice in _notices(folder):
+                yield f"{name}: {notice}" if self.difference else notice
+
+    def facts(self) -> dict[str, Any]:
+        """Return the figures for `--json`."""
+
+        def listed(parts: Iterable[Part]) -> list[dict[str, Any]]:
+            return [
+                {
+                    "value": part.value,
+                    "scores": [asdict(score) for score in part.scores],
+                    "difference": _as_dict(part.difference()),
+                }
+                for part in parts
+            ]
+
+        return {
+            "names": self.names,
+            "notices": list(self.notices()),
+            "scores": [asdict(score) for score in self.scores],
+            "difference": _as_dict(self.difference),
+            "steps": listed(self.steps),
+            "evaluations": listed(self.evaluations),
+            "by": {name: listed(parts) for name, parts in self.by_field.items()},
+            "recovery": [asdict(folder.recovery) for folder in self.folders],
+        }
+
+    def lines(self) -> Iterator[str]:
+        """Yield the main figures for the terminal."""
+        for name, score in zip(self.names, self.scores, strict=True):
+            yield (
+                f"{name}: mean reward {_estimate(score)} over {counted(score.tasks, 'task')} "
+                f"({counted(score.rollouts, 'rollout')}, {score.failed:,} failed, "
+                f"{score.unscored:,} unscored)"
+            )
+        if difference := self.difference:
+            yield (
+                f"{self.names[1]} - {self.names[0]}: {_estimate(difference)} over "
+                f"{counted(difference.pairs, 'paired task')} ({sum(difference.unpaired):,} without "
+                f"a partner, {difference.unscored:,} without a reward)"
+            )
+        yield from self.notices()
+
+
+def _notices(folder: Folder) -> Iterator[str]:
+    for column, counts in folder.measured.items():
+        if len(counts) > 1:
+            yield f"The score mixes rollouts that differ in {MEASURED[column].lower()}."
+    yield from folder.notices
+    results = (one.result for task in folder.all_tasks() for one in task.rollouts)
+    if repeated := sum(result.repeated_effects for result in results):
+        yield (
+            f"After a crash, {counted(repeated, 'rollout')} may have had an effect twice, which "
+            "can change a reward."
+        )
+
+
+def _names(folders: Sequence[Folder]) -> list[str]:
+    """Return the shortest ends of the folders' paths that tell them apart."""
+    paths = [folder.path.parts for folder in folders]
+    lengths = range(1, max(map(len, paths)))
+    length = next((n for n in lengths if len({path[-n:] for path in paths}) == len(paths)), 1)
+    return ["/".join(path[-length:]) for path in paths]
+
+
+def _order(part: Part) -> tuple[bool, float, str]:
+    number = finite(part.value)
+    return part.value is None, math.inf if number is None else number, part.label
+
+
+def _as_dict(difference: Difference | None) -> dict[str, Any] | None:
+    return None if difference is None else asdict(difference)
+
+
+def _estimate(figure: Score | Difference) -> str:
+    if figure.mean is None:
+        return "none"
+    return f"{figure.mean:.4g}" + ("" if figure.error is None else f" +- {figure.error:.2g}")

@@ -1,0 +1,134 @@
+"""Drives a headless Chromium through its debugging pipe."""
+
+import base64
+import contextlib
+import json
+import os
+import subprocess
+import time
+
+from tests.unit.quiesce.cli.test_trace import BROWSER
+
+# Chromium reads commands from descriptor 3, and writes to descriptor 4.
+WITH_PIPES = ("sh", "-c", 'exec "$@" 3<&0 4>&1 </dev/null >/dev/null 2>&1', "-")
+ALARMS = (
+    "Page.javascriptDialogOpening",
+    "Runtime.exceptionThrown",
+    "Runtime.consoleAPICalled",
+    "Log.entryAdded",  # It reports whatever the page's policy blocks.
+)
+
+
+class Browser:
+    """One tab. `events` has all that the tab has reported since it opened its page."""
+
+    def __init__(self, process):
+        self._process = process
+        self._unread = b""
+        self._number = 0
+        self._session = {}
+        self.events = []
+        self._attach(self.call("Target.createTarget", url="about:blank")["targetId"])
+
+    def _attach(self, target):
+        self._session = self.call("Target.attachToTarget", targetId=target, flatten=True)
+        for domain in ("Page", "Runtime", "Log", "Network"):
+            self.call(f"{domain}.enable")
+
+    def call(self, method, **params):
+        self._number += 1
+        request = {"id": self._number, "method": method, "params": params, **self._session}
+        self._process.stdin.write(json.dumps(request).encode() + b"\0")
+        self._process.stdin.flush()
+        while (message := self._receive()).get("id") != self._number:
+            self.events.append(message)
+        assert "error" not in message, message
+        return message["result"]
+
+    def _receive(self):
+        while b"\0" not in self._unread:
+            data = self._process.stdout.read1()
+            assert data, "Chromium has exited"
+            self._unread += data
+        message, _, self._unread = self._unread.partition(b"\0")
+        return json.loads(message)
+
+    def open(self, file, width=1280, scheme="light"):
+        """Open a report, and wait until it has filled its table."""
+        self.call("Page.navigate", url="about:blank")
+        self.wait_for("!document.getElementById('position')")
+        self.events.clear()
+        size = {"width": width, "height": 900, "deviceScaleFactor": 1, "mobile": False}
+        self.call("Emulation.setDeviceMetricsOverride", **size)
+        features = [{"name": "prefers-color-scheme", "value": scheme}]
+        self.call("Emulation.setEmulatedMedia", features=features)
+        self.call("Page.navigate", url=file.as_uri())
+        self.wait_for("document.getElementById('position')?.textContent")
+
+    def evaluate(self, expression):
+        result = self.call("Runtime.evaluate", expression=expression, returnByValue=True)
+        assert "exceptionDetails" not in result, result
+        return result["result"].get("value")
+
+    def wait_for(self, expression):
+        while not self.evaluate(f"Boolean({expression})"):
+            assert not any(one.get("method") == "Runtime.exceptionThrown" for one in self.events)
+            time.sleep(0.05)
+
+    def texts(self, selector):
+        found = f"document.querySelectorAll({json.dumps(selector)})"
+        return self.evaluate(f"[...{found}].map(one => one.textContent)")
+
+    def click(self, selector):
+        self.evaluate(f"document.querySelector({json.dumps(selector)}).click()")
+
+    def search(self, text):
+        self.evaluate("document.getElementById('search').select()")
+        self.evaluate("document.getElementById('search').focus()")
+        self.call("Input.insertText", text=text)
+
+    @contextlib.contextmanager
+    def conversation(self):
+        """Open the first conversation in the table, and direct calls to its frame meanwhile."""
+        self.click("#rollouts td button")
+        frames = []
+        while not frames:
+            targets = self.call("Target.getTargets")["targetInfos"]
+            frames = [target for target in targets if target["url"].startswith("blob:")]
+        tab = self._session
+        self._session = {}
+        self._attach(frames[0]["targetId"])
+        try:
+            self.wait_for("document.querySelector('nav a')")
+            yield
+        finally:
+            self._session = tab
+
+    def alarms(self):
+        """Return the dialogs, errors and requests that the page has caused."""
+        return [
+            event
+            for event in self.events
+            if event.get("method") in ALARMS
+            or (
+                event.get("method") == "Network.requestWillBeSent"
+                and not event["params"]["request"]["url"].startswith(("blob:", "about:"))
+                and event["params"]["type"] != "Document"
+            )
+        ]
+
+    def screenshot(self, file, *, whole_page=True):
+        size = self.call("Page.getLayoutMetrics")["cssContentSize"]
+        options = {"clip": size | {"scale": 1}, "captureBeyondViewport": True} if whole_page else {}
+        file.write_bytes(base64.b64decode(self.call("Page.captureScreenshot", **options)["data"]))
+
+
+@contextlib.contextmanager
+def chromium(profile):
+    root = ["--no-sandbox"] if os.geteuid() == 0 else []  # Chromium needs this flag as root.
+    options = [*BROWSER, *root, f"--user-data-dir={profile}", "--remote-debugging-pipe"]
+    options.append("--hide-scrollbars")
+    command = [*WITH_PIPES, "chromium", *options]
+    # It exits when its pipe closes.
+    with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as process:
+        yield Browser(process)
