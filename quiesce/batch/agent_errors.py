@@ -8,6 +8,8 @@ import sys
 from collections import Counter
 from collections.abc import Iterable, Iterator
 
+from tqdm import tqdm
+
 from quiesce.fsm.ports.logs import counted, plain
 from quiesce.fsm.ports.secrets import MIN_KEY_CHARS, redacted_urls
 from quiesce.jobs.variables import dotenv_values
@@ -55,7 +57,7 @@ class AgentErrors:
         ]
         if name == "BdbQuit":
             lines.append(_BREAKPOINT_ADVICE)
-        print(plain("\n".join(lines), lines=True), file=sys.stderr, flush=True)
+        tqdm.write(plain("\n".join(lines), lines=True), file=sys.stderr)
 
     def lines(self) -> Iterator[str]:
         """Yield a line of the summary for each kind, with the most frequent first."""

@@ -23,6 +23,7 @@ from tqdm import tqdm
 
 from quiesce._query.bucket_archive import BucketArchive
 from quiesce._query.search import FoundRun, Search
+from quiesce.batch.agent_errors import AgentErrors, without_secrets
 from quiesce.batch.collector import result_text, reward_of
 from quiesce.batch.fork import scratch_servers
 from quiesce.batch.line_file import LineFile
@@ -133,6 +134,7 @@ class Rescoring:
         self._recordings = defaultdict[str, list[FoundRun]](list)
         self._changed_tasks: dict[int, bytes] = {}
         self._counts = Counter[str]()
+        self._errors = AgentErrors(settings.api_key())
         self._backup = self._folder
         self.summary = BatchSummary(earlier.samples, pass_reward)
         self.summary.skipped = tasks.skipped
@@ -166,7 +168,9 @@ class Rescoring:
 
     def lines(self) -> Iterator[str]:
         """Yield the lines that are printed at the end."""
-        yield from self.summary.lines(self._costs)
+        for line in self.summary.lines(self._costs):
+            yield without_secrets(line, [self._settings.api_key()])
+        yield from self._errors.lines()
         rescored, changed = self._counts["rescored"], self._counts["changed"]
         yield f"rescored     {rescored:,} rollouts, of which {changed:,} have another reward"
         if reused := self._counts["reused"]:
@@ -271,6 +275,7 @@ class Rescoring:
         )
         if (new.result, new.error, new.turns) != (old.result, old.error, old.turns):
             await self._archive.keep(new, newest.incarnation)
+        self._errors.add(reply)
         failure = wire.error_in(reply)
         return replace(
             row,

@@ -128,8 +128,8 @@ def _foreground(
     from quiesce.batch.agent_errors import without_secrets
     from quiesce.batch.foreground import play_in_foreground
 
-    if args.ray or args.drill:
-        raise Failed("--foreground plays one task here. Leave out --ray and --drill.", USAGE)
+    if args.ray or args.drill or args.rescore:
+        raise Failed("--foreground plays one task. Leave out --ray, --drill and --rescore.", USAGE)
     [(index, task)] = selection.first(1).read(tasks).items()
     rollout = asyncio.run(play_in_foreground(f"p{index}_g0", task, settings))
     lines = [f"task         {index} (nothing was saved)", f"turns        {rollout.turns:,}"]
@@ -188,6 +188,8 @@ def _rescore(args: argparse.Namespace, tasks: TaskFile, settings: BatchSettings)
             "--retry-failed.",
             USAGE,
         )
+    if args.limit or args.only:
+        print_problem("run", "--rescore takes all results, whatever --limit and --only choose.")
     rescoring = Rescoring(
         tasks,
         args.out,

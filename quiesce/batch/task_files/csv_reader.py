@@ -22,6 +22,7 @@ DELIMITERS = "\t,;"
 # Decoded text never contains this surrogate, so with it as the delimiter a line is one cell.
 NO_DELIMITER = "\udfff"
 MAX_TITLE_LINES = 20
+MAX_RECORD_LINES = 200  # that are searched for the first delimiter
 _COMMON_NAMES = frozenset(
     [
         "id",
@@ -100,10 +101,10 @@ def _read_header(lines: Iterator[str], options: TableOptions) -> tuple[Header, I
         if not line.strip(f' \r\n"{DELIMITERS}') and number != options.header_line:
             continue
         if options.columns and options.header_line is None:
-            dialect = _dialect_for_columns(line, number, delimiter, options)
-            return Header([*options.columns], number, number - 1, dialect, False), chain(
-                [line], lines
-            )
+            record = _read_record(line, lines, options)
+            dialect = _dialect_for_columns("".join(record), number, delimiter, options)
+            header = Header([*options.columns], number, number - 1, dialect, False)
+            return header, chain(record, lines)
         header = _parse_header(line, lines, number, delimiter, options)
         if not header.is_guessed or _is_header(header.names, below_title=title is not None):
             _check_names(header)
@@ -152,12 +153,7 @@ def _parse_header(
     line: str, lines: Iterator[str], number: int, delimiter: str | None, options: TableOptions
 ) -> Header:
     """Parse line `number` as the header, reading more `lines` while a quote is open."""
-    record = [line]
-    # A quoted name may span lines, and the first delimiter may come after it.
-    while options.quotes and _ends_inside_quotes(record) and len(record) < MAX_TITLE_LINES:
-        if not (following := list(islice(lines, 1))):
-            break
-        record += following
+    record = _read_record(line, lines, options)
     unquoted = _QUOTED_CELL.sub("_", "".join(record)) if options.quotes else line
     delimiter = delimiter or _choose_delimiter(unquoted, number, options.named_tsv)
     dialect = _dialect(delimiter, options.quotes)
@@ -177,6 +173,16 @@ def _parse_header(
     if options.columns:
         names = [*options.columns]
     return Header(names, number, number + len(record) - 1, dialect, options.header_line is None)
+
+
+def _read_record(line: str, lines: Iterator[str], options: TableOptions) -> list[str]:
+    """Return `line` with the further `lines` that its quoted cells span."""
+    record = [line]
+    while options.quotes and _ends_inside_quotes(record) and len(record) < MAX_RECORD_LINES:
+        if not (following := list(islice(lines, 1))):
+            break
+        record += following
+    return record
 
 
 def _ends_inside_quotes(record: list[str]) -> bool:
@@ -208,7 +214,7 @@ def _choose_delimiter(unquoted: str, number: int, named_tsv: bool) -> str:
 def _dialect_for_columns(
     line: str, number: int, delimiter: str | None, options: TableOptions
 ) -> dict[str, Any]:
-    """Return the `csv.reader` options for a file without a header, given its first line."""
+    """Return the `csv.reader` options for a file without a header, given its first row."""
     if delimiter is None and len(options.columns or ()) > 1:
         delimiter = _choose_delimiter(_QUOTED_CELL.sub("_", line), number, options.named_tsv)
         if delimiter == NO_DELIMITER:

@@ -45,7 +45,18 @@ _LIST_KEYS = frozenset(
     ]
 )
 _METADATA_KEYS = frozenset(
-    ["version", "meta", "metadata", "schema", "$schema", "info", "count", "total", "license"]
+    [
+        "version",
+        "meta",
+        "metadata",
+        "schema",
+        "$schema",
+        "info",
+        "count",
+        "total",
+        "license",
+        "canary",
+    ]
 )
 # These hold lists of objects, but belong to one task.
 _CHAT_KEYS = frozenset(["messages", "conversations", "prompt", "input", "tools"])
@@ -378,7 +389,8 @@ def _find_wrapper_key(scanner: Scanner, named_jsonl: bool) -> str | None:
                     return _confirm_wrapper(key, start, named_jsonl and scanner.line == start)
                 scanner.value()
             continue
-        only_metadata &= key in _METADATA_KEYS
+        # In JSONL, every task may carry the canary.
+        only_metadata &= key in _METADATA_KEYS and not (named_jsonl and key == "canary")
         has_objects = _skip(scanner)
         if first == "{":
             may_nest_tasks |= has_objects or key in _LIST_KEYS

@@ -127,3 +127,10 @@ def test_any_output_of_the_csv_module_is_read_back_unchanged(files, cells, delim
     rows = [("task", "id"), *((cell, "1") for cell in cells)]
     csv.writer(content, delimiter=delimiter).writerows(rows)
     assert files.read("t.csv", content.getvalue()) == [{"task": c, "id": "1"} for c in cells]
+
+
+def test_the_separator_is_found_after_a_first_cell_of_several_lines(files):
+    passage = "Read this.\nIt closed; they left.\nWhy?"
+    content = f'"{passage}",Work,A\n' * 2
+    expected = [{"q": passage, "a": "Work", "key": "A"}] * 2
+    assert files.read("t.csv", content, "--columns q,a,key") == expected

@@ -188,3 +188,9 @@ def test_block_boundaries_do_not_change_values(files, monkeypatch, values, block
     assert files.read("t.json", json.dumps(tasks, ensure_ascii=escape, indent=1)) == tasks
     lines = "".join(json.dumps(task, ensure_ascii=escape) + "\n" for task in [A, *tasks])
     assert files.read("t.jsonl", lines) == [A, *tasks]
+
+
+def test_a_benchmarks_canary_is_metadata(files):
+    content = '{"canary": "Do not train on this.", "examples": [{"input": "1+1"}]}'
+    assert files.read("t.json", content) == [{"input": "1+1"}]
+    assert len(files.read("t.jsonl", f"{content}\n" * 2)) == 2
