@@ -153,8 +153,13 @@ class _Program(RunningSandbox):
         finally:
             self._commands_ended += 1
 
+    def _check_is_alone(self) -> None:
+        if self._shares_state:
+            raise IncompleteState("a restore would lose the task's other services or its volumes")
+
     async def save_files(self, contents: Contents) -> State:
         """Return the state of the files, whatever is running."""
+        self._check_is_alone()
         if self.pending_state:
             await self.put(*self.pending_state)
         return await self._workspace.save(contents)
@@ -174,8 +179,7 @@ class _Program(RunningSandbox):
 
     async def save(self, contents: Contents) -> State:
         """Return the state of the files and processes, or raise IncompleteState."""
-        if self._shares_state:
-            raise IncompleteState("a restore would lose the task's other services or its volumes")
+        self._check_is_alone()
         if not self._launch.command:
             return await self._save_if_idle(contents)
         if self.pending_state:

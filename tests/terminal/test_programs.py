@@ -1,6 +1,7 @@
 """Forks of programs and terminals, and programs whose sandbox dies, on real engines."""
 
 import asyncio
+import json
 import math
 import subprocess
 
@@ -52,6 +53,32 @@ async def test_a_program_continues_when_its_container_is_killed(tmp_path):
             model.limit = math.inf
             [[rollout]] = await playing
     assert (rollout.reward, rollout.turns, len(rollout.row["recovered_at"])) == (1, 7, 1)
+    assert model.earliest[task] >= 4
+
+
+@pytest.mark.parametrize("daemon", ["", "python3 -m http.server 2> /dev/null &"])
+async def test_a_restored_program_has_the_effects_of_its_entry_point_once(tmp_path, daemon):
+    write_tasks(tmp_path, [task := "git-recover"])
+    start = f'echo ran >> ~/.starts; {daemon} sleep 1; exec "$@"'
+    compose = {"services": {"main": {"entrypoint": ["sh", "-c", start.replace("$", "$$"), "sh"]}}}
+    (tmp_path / task / "environment/docker-compose.yaml").write_text(json.dumps(compose))
+    (tmp_path / task / "environment/Dockerfile").write_text(f"FROM {IMAGE}\nCOPY . .")
+    config = (tmp_path / task / "task.toml").read_text()
+    (tmp_path / task / "task.toml").write_text(config.replace(f'docker_image = "{IMAGE}"', ""))
+    with (tmp_path / task / "tests/test.sh").open("a") as tests:
+        tests.write("cat ~/.starts; curl -so /dev/null localhost:8000 && echo served")
+    with served(model := SolvingModel()) as url:
+        model.limit, others = 4, podman("ps", "-q")
+        agent = agent_for("program", "container", url)
+        async with Job(tmp_path / "job", agent=agent, model=url) as job:
+            playing = asyncio.create_task(job.play(1, harbor.tasks(tmp_path / task)))
+            await until(lambda: model.waiting or playing.done())
+            model.earliest.clear()
+            podman("kill", *podman("ps", "-q") - others)
+            model.limit = math.inf
+            [[rollout]] = await playing
+    assert (rollout.reward, len(rollout.row["recovered_at"])) == (1, 1)
+    assert rollout.result["verifier_output"].endswith("\nran\n" + "served\n" * bool(daemon))
     assert model.earliest[task] >= 4
 
 

@@ -208,8 +208,9 @@ async def test_several_services_start_in_order_and_are_never_saved(network, tmp_
         assert await box.sh("echo new > /site/new; curl -s web:8000/new") == "new\n"
         assert bool(await box.sh("tail -n +2 /proc/net/route")) == (network == "public")
         assert await sandbox.processes(box.name) == []
-        with pytest.raises(IncompleteState, match="other services"):
-            await box.save()
+        for save in (sandbox.save, sandbox.save_files):
+            with pytest.raises(IncompleteState, match="other services"):
+                await save(box.name, box.contents)
     with pytest.raises(StateRejected, match="other services"):
         async with as_tool(sandbox, main_alone, task=task):
             pass
