@@ -9,7 +9,7 @@ import asyncio
 import contextlib
 import posixpath
 from abc import ABC, abstractmethod
-from collections.abc import Awaitable, Callable, Iterable, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from pathlib import Path
 from typing import Generic, TypeVar
 
@@ -85,6 +85,7 @@ class SandboxConnection:
         start_services: Starts the task's own processes, such as its entry point. It returns those
             that only keep the container alive.
         shares_state: Whether it has other containers or volumes, without which it is incomplete.
+        sidecars: A function that runs a command in each of those containers, by its service's name.
     """
 
     send: Send
@@ -94,6 +95,7 @@ class SandboxConnection:
     user: str = ""
     start_services: Callable[[], Awaitable[set[tuple[int, int]]]] | None = None
     shares_state: bool = False
+    sidecars: Mapping[str, Callable[[ExecRequest], Awaitable[ExecResult]]] = {}
 
 
 class _Program(RunningSandbox):
@@ -391,6 +393,11 @@ class ToolSandbox(BaseSandbox[SandboxConnection, _Program]):
         if not launch.command:
             await program.note_inits(keepalives)
         return program
+
+    def _sidecars(self, name: str) -> Mapping[str, Callable[[ExecRequest], Awaitable[ExecResult]]]:
+        """Return the `sidecars` of the named sandbox, or raise SandboxError if it does not run."""
+        self._program(name)
+        return self._started[name].opening.result().sidecars
 
     async def split(self, name: str, contents: Contents) -> tuple[State, State] | None:
         """Split the last saved state into the program's folders and the task's folders (P20).

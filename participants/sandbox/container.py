@@ -24,6 +24,7 @@ from quiesce.participants.sandbox.local import Folder
 from quiesce.participants.sandbox.port import Launch, SandboxError
 from quiesce.participants.sandbox.proxies import Proxies
 from quiesce.participants.sandbox.restore_plan import CONTAINER_TMPDIR
+from quiesce.participants.sandbox.running import exec_in_tool
 from quiesce.participants.sandbox.scratch import Scratch
 from quiesce.participants.sandbox.workspace import MAX_BYTES, Layout, TrackedFolder
 from quiesce.storage.disk import durable
@@ -127,6 +128,10 @@ class ContainerSandbox(ToolSandbox):
             user=image.user,
             start_services=start if services.has_work(containers) else None,
             shares_state=settings.shares_state,
+            sidecars={
+                each.service.name: partial(exec_in_tool, each.send, each.cwd, each.env, each.user)
+                for each in containers[1:]
+            },
         )
 
     async def _open_sidecar(

@@ -33,6 +33,25 @@ class _CommandResponse(Struct):
     truncated: bool = False
 
 
+async def exec_in_tool(
+    send: Send, cwd: str, env: Mapping[str, str], user: str, request: ExecRequest
+) -> ExecResult:
+    """Run a command until it exits. `cwd`, `env` and `user` are its defaults."""
+    ended, output = await call_tool(
+        send,
+        _CommandResponse,
+        request.stdin,
+        operation="execute",
+        command=list(request.command),
+        cwd=posixpath.join(cwd, request.cwd or cwd),
+        env={**env, **request.env},
+        user=str(request.user or user),
+        timeout_s=request.timeout_s,
+    )
+    stdout, stderr = output[: ended.stdout_bytes], output[ended.stdout_bytes :]
+    return ExecResult(ended.code, stdout, stderr, ended.timed_out, ended.truncated)
+
+
 class RunningSandbox(ABC):
     """Starts the launch's program, if it has one. Subclasses save and restore.
 
@@ -93,15 +112,10 @@ class RunningSandbox(ABC):
     async def exec(self, request: ExecRequest) -> ExecResult:
         """Run a command until it exits."""
         home = {} if request.user else {"HOME": self._home}
-        ended, output = await call_tool(
-            await self._sender(request.id), _CommandResponse, request.stdin, operation="execute",
-            command=list(request.command), cwd=self._path(request.cwd or self._cwd),
-            env={**home, **command_env(self._launch), **request.env},
-            user=str(request.user or self._user),
-            timeout_s=request.timeout_s,
-        )  # fmt: skip
-        stdout, stderr = output[: ended.stdout_bytes], output[ended.stdout_bytes :]
-        return ExecResult(ended.code, stdout, stderr, ended.timed_out, ended.truncated)
+        env = {**home, **command_env(self._launch)}
+        return await exec_in_tool(
+            await self._sender(request.id), self._cwd, env, self._user, request
+        )
 
     async def read_file(self, path: str) -> bytes:
         """Return a file's bytes."""

@@ -76,6 +76,7 @@ class Service:
         waits_for_input: The process would wait on an open stdin, so it is no error if it exits.
         max_restarts: How often to start the process again after it has failed.
         restarts_always: Whether to do that after a success too.
+        task_health: The health check of task.toml, which runs once all services are healthy.
         after: The services to wait for first.
         ports: The TCP ports that it is said to listen on.
         names: The host names that lead to it.
@@ -93,6 +94,7 @@ class Service:
     max_restarts: float = 0
     restarts_always: bool = False
     health: HealthCheck = HealthCheck()
+    task_health: HealthCheck = HealthCheck()
     after: Mapping[str, Condition] = field(factory=dict)
     ports: frozenset[int] = frozenset()
     hostname: str = ""
@@ -151,7 +153,10 @@ def command_of(service: Service, image: Service) -> list[str]:
 
 def has_work(containers: Sequence[Container]) -> bool:
     """Return whether `start_services` has a process to start, or a health check to wait for."""
-    return any(container.command or container.service.health.test for container in containers)
+    return any(
+        each.command or each.service.health.test or each.service.task_health.test
+        for each in containers
+    )
 
 
 async def lay_out(container: Container, services: Sequence[Service]) -> None:
@@ -205,6 +210,7 @@ async def start_services(
             f"The task's services were not ready within {START_TIMEOUT_S:g} s. Check their "
             "depends_on and their health checks."
         ) from None
+    await runners[MAIN].pass_task_health()
     for runner in runners.values():
         runner.finish_start()
     return runners[MAIN].keepalives
@@ -243,6 +249,24 @@ class _Runner:
             await self._become_healthy()
             self._reached.add(condition)
         self._has_ended()
+
+    async def pass_task_health(self) -> None:
+        """Run the health check of task.toml at Harbor's times, which begin at once."""
+        check = self.service.task_health
+        grace_until_s = monotonic() + (check.start_period_s or 0)
+        failures = 0
+        while check.test:
+            is_in_grace = monotonic() < grace_until_s
+            response, output = await self._call("execute", check.test, timeout_s=check.timeout_s)
+            if response["code"] == 0:
+                return
+            failures += not is_in_grace
+            if failures >= (check.retries or 1):
+                raise UnusableImage(
+                    f"The health check in the task's task.toml failed {failures} times. The last "
+                    f"one printed {output[-SHOWN_CHARS:].decode(errors='replace')!r}."
+                )
+            await asyncio.sleep((check.start_interval_s if is_in_grace else check.interval_s) or 0)
 
     def finish_start(self) -> None:
         """Raise if the process has failed by now. A later failure of another service is logged."""

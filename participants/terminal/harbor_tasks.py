@@ -19,8 +19,8 @@ from quiesce.fsm.ports.importing import install_command
 from quiesce.fsm.ports.logs import logger
 from quiesce.participants.sandbox.engines import MAX_PROCESSES, settings_by_task
 from quiesce.participants.sandbox.failures import warn_once
-from quiesce.participants.sandbox.services import MAIN, Service
-from quiesce.participants.terminal import compose
+from quiesce.participants.sandbox.services import MAIN, HealthCheck, Service
+from quiesce.participants.terminal import commands, compose
 from quiesce.participants.terminal.harbor_keys import rules_for
 
 log = logger("quiesce.sandbox")
@@ -40,6 +40,7 @@ _SYSTEM_PATH = re.compile(
 )
 
 Positive = Annotated[float, Meta(gt=0)]
+Seconds = Annotated[float, Meta(ge=0, le=1e9)]
 
 
 class PhaseConfig(Struct):
@@ -52,6 +53,27 @@ class PhaseConfig(Struct):
     @property
     def user_name(self) -> str | None:
         return None if self.user is None else str(self.user)
+
+
+class HealthConfig(Struct):
+    """The table [environment.healthcheck] of task.toml."""
+
+    command: str = ""
+    interval_sec: Seconds = 5.0
+    timeout_sec: Seconds = 30.0
+    start_period_sec: Seconds = 0.0
+    start_interval_sec: Seconds = 5.0
+    retries: int = 3
+
+    def check(self) -> HealthCheck:
+        return HealthCheck(
+            test=commands.bash(self.command) if self.command else None,
+            interval_s=self.interval_sec,
+            timeout_s=int(self.timeout_sec) or None,
+            start_period_s=self.start_period_sec,
+            start_interval_s=self.start_interval_sec,
+            retries=self.retries,
+        )
 
 
 class EnvironmentConfig(Struct):
@@ -67,7 +89,7 @@ class EnvironmentConfig(Struct):
     network_mode: Literal["public", "no-network", "allowlist"] | None = None
     allow_internet: bool = True
     os: str = "linux"
-    healthcheck: Any = None
+    healthcheck: HealthConfig = field(default_factory=HealthConfig)
 
     @property
     def network(self) -> str:
@@ -97,7 +119,7 @@ class CollectHook(Struct):
 
     command: str
     service: str = MAIN
-    timeout_sec: Annotated[float, Meta(ge=0, le=1e9)] = 60.0
+    timeout_sec: Seconds = 60.0
     user: str | int | None = None
 
 
@@ -131,6 +153,12 @@ class HarborConfig(Struct):
             if strict:
                 raise
             return []
+
+    def collected_sidecars(self) -> set[str]:
+        """Return the services besides the agent's that have hooks, or artifacts to copy."""
+        artifacts = self.copied_artifacts() if self.verifier.is_separate else []
+        names = {hook.service for hook in self.hooks()} | {each.service for each in artifacts}
+        return names - {MAIN}
 
     def copied_artifacts(self) -> list[Artifact]:
         """Return what a separate verifier gets, in Harbor's order. Raises ValueError."""
@@ -244,10 +272,13 @@ def warnings_of(task: Mapping[str, Any]) -> Iterator[str]:
     if config.verifier.environment_mode not in (None, "shared", "separate"):
         yield 'verifier.environment_mode is ignored. Set it to "shared" or "separate".'
     try:
-        if any(hook.service != MAIN for hook in config.hooks(strict=True)):
-            yield "A hook of verifier.collect is ignored, because the task lacks its service."
+        config.hooks(strict=True)
     except ValueError as error:
         yield f"verifier.collect is ignored, because it is invalid: {error}."
+    if named := config.collected_sidecars():
+        services = project_of(*environment_of(task)).main.services
+        for name in sorted(named - {service.name for service in services}):
+            yield f"The service {name} is ignored. It does not run, but task.toml names it."
     if (folder / "trajectory.json").is_file():
         yield "trajectory.json is ignored. The agent starts without that earlier conversation."
 
@@ -365,10 +396,10 @@ def _verifier_environment(folder: Path, config: HarborConfig) -> tuple[Path, Env
         image = config.environment.docker_image
         context = folder / "environment"
     settings = own or config.environment
-    changes = {
+    changes: dict[str, Any] = {
         "docker_image": image,
         "network_mode": config.verifier.network_mode or settings.network,
-        "healthcheck": None,
+        "healthcheck": {},
     }
     try:
         return context, msgspec.convert(msgspec.to_builtins(settings) | changes, EnvironmentConfig)
@@ -420,9 +451,11 @@ def project_of(folder: Path, config: EnvironmentConfig) -> compose.Project:
     )
     service = Service(command=compose.KEEPALIVE, env=resolved(config.env))
     main = evolve(settings({}), service=service)
+    project = compose.Project(main)
     if (folder / compose.FILE).exists():
-        return compose.read_project(folder, main)
-    return compose.Project(main)
+        project = compose.read_project(folder, main)
+    service = evolve(project.main.service, task_health=config.healthcheck.check())
+    return evolve(project, main=evolve(project.main, service=service))
 
 
 def check_environment(folder: Path, image: str | None) -> None:

@@ -18,7 +18,7 @@ from attrs import evolve, field, frozen
 
 from quiesce.fsm.ports.daemons import to_daemon
 from quiesce.fsm.ports.logs import logger
-from quiesce.participants.sandbox.base import as_list
+from quiesce.participants.sandbox.base import ToolSandbox, as_list
 from quiesce.participants.sandbox.failures import warn_once
 from quiesce.participants.sandbox.port import CommandSandbox, ExecRequest
 from quiesce.participants.sandbox.services import MAIN
@@ -111,17 +111,22 @@ async def _place_of_tests(
 ) -> AsyncIterator[Exec]:
     """Run the collect hooks, and yield a function that runs commands where the tests belong."""
     config = config_of(task)
-    in_agents = _time_limited(functools.partial(sandbox.exec, name))
-    await _collect(in_agents, config.hooks(), MAIN, task)
-    if not config.verifier.is_separate:
-        async with grading(sandbox, name, task, clean_copy, env) as run:
-            yield _time_limited(run)
-        return
-    own_task = {**task, VERIFIER_FIELD: True}
-    with ArtifactStore(config.copied_artifacts()) as artifacts:
-        # Here `grading` only decides whether a failed copy is the fault of the host or the image.
+    services: dict[str, Exec] = {MAIN: functools.partial(sandbox.exec, name)}
+    if config.collected_sidecars() and isinstance(sandbox, ToolSandbox):
+        services |= sorted(sandbox._sidecars(name).items())
+    is_separate = config.verifier.is_separate
+    with ArtifactStore(config.copied_artifacts() if is_separate else ()) as artifacts:
+        # Without folders, `grading` only decides whether a failed copy is the host's or the image's
+        # fault.
         async with grading(sandbox, name, task, (), env):
-            await artifacts.download(in_agents, MAIN)
+            for service, run in services.items():
+                await _collect(_time_limited(run), config.hooks(), service, task)
+                await artifacts.download(_time_limited(run), service)
+        if not is_separate:
+            async with grading(sandbox, name, task, clean_copy, env) as run:
+                yield _time_limited(run)
+            return
+        own_task = {**task, VERIFIER_FIELD: True}
         async with grading(sandbox, name, own_task, ()), fresh(sandbox, own_task, {}) as run:
             await commands.copy(run, EMPTY_FOLDER, _LOGS, user=ROOT)
             await artifacts.upload(run)
@@ -140,7 +145,7 @@ async def _collect(
         if hook.service != service:
             continue
         request = ExecRequest(
-            commands.bash(hook.command),
+            commands.bash(hook.command) if service == MAIN else commands.script(hook.command),
             user=None if hook.user is None else str(hook.user),
             timeout_s=int(hook.timeout_sec) or None,
         )

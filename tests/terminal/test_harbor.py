@@ -228,10 +228,10 @@ async def test_a_download_may_be_larger_than_a_commands_output(tmp_path, monkeyp
     assert not list(tmp_path.glob("archive*"))
 
 
-def quiesce_run(folder, url, *arguments):
+def quiesce_run(folder, url, *arguments, status=0):
     with python("-m", "quiesce", "run", *arguments, "--model", url, "--out=out", cwd=folder) as run:
         code, _, err = finish(run)
-    assert code == 0, err
+    assert code == status, err
     lines = map(json.loads, (folder / "out/results.jsonl").read_text().splitlines())
     return sorted(lines, key=lambda line: line["task_index"])
 
@@ -245,7 +245,7 @@ def test_a_folder_of_tasks_is_verified_in_clean_copies(tmp_path):
     write_task(tmp_path / "tasks/d", "exit", "true")
     with Model().running() as model:
         agent = "--agent=tests.jobs.terminal_agents:follow"
-        results = quiesce_run(tmp_path, model.url, "tasks", agent, "--clean-copy=/app")
+        results = quiesce_run(tmp_path, model.url, "tasks", agent, "--clean-copy=/app", status=3)
     assert [line["reward"] for line in results] == [1, 0, 1, 0]
     assert "max_active_s" in str(results[2])
     assert ["verifier_error" in str(line) for line in results] == [False, False, False, True]

@@ -185,6 +185,39 @@ async def test_a_solution_that_destroys_the_sandbox_in_the_tests_gets_0(tmp_path
     assert "verifier_error" in rollout.result
 
 
+async def play_case(folder, case):
+    write_case(folder / "task", case)
+    agent = TerminalAgent(FOLLOW)
+    with Model().running() as model:
+        async with Job(folder / "job", agent=agent, model=model.url, on_error="return") as job:
+            [[rollout]] = await job.play(1, harbor.tasks(folder / "task"))
+    return rollout
+
+
+async def test_a_task_that_stays_unhealthy_gets_no_reward(tmp_path):
+    toml = "environment.healthcheck = {command = 'echo down; false', interval_sec = 0}"
+    rollout = await play_case(tmp_path, {"toml": toml, "test": "true"})
+    assert rollout.end == "task_error"
+    assert "down" in rollout.error
+
+
+async def test_a_separate_verifier_gets_what_a_hook_collects_in_another_service(tmp_path):
+    compose = f"""services:
+      db: {{image: "{IMAGE}", command: redis-server --protected-mode no, expose: [6379]}}"""
+    case = {
+        "toml": "artifacts = [{source = '/dump', service = 'db'}]\n"
+        "verifier.collect = [{command = 'redis-cli get key > /dump', service = 'db'}]\n"
+        "verifier.environment.network_mode = 'no-network'",
+        "solution": "redis-cli -h db set key stored; echo forged > /dump",
+        "test": "grep -x stored /dump",
+        "files": {
+            "environment/docker-compose.yaml": compose,
+            "tests/Dockerfile": f"FROM {IMAGE}\nCOPY test.sh /tests/",
+        },
+    }
+    assert (await play_case(tmp_path, case)).reward == 1
+
+
 def containers():
     listed = subprocess.run(["podman", "ps", "-aq"], capture_output=True, text=True, check=True)
     return set(listed.stdout.split())

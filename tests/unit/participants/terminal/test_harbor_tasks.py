@@ -150,6 +150,7 @@ def test_a_link_that_works_only_on_the_host_is_refused(tmp_path, name, target, i
         ("'agent.user' = 'me'", '"agent.user"'),
         ("verifier.artifacts = ['/app']", "verifier.artifacts"),
         ("verifier.collect = [{command = 'a', shell = 'b'}]", "verifier.collect.shell"),
+        ("verifier.collect = [{command = 'a', service = 'db'}]", "db"),
         ("verifier.collect = 'true'", "verifier.collect"),
         ("verifier.environment_mode = 'seperate'", "verifier.environment_mode"),
         ("version = '1'\nmetadata.any.thing = 1\nenvironment.gpus = 0\nartifacts = ['/a']", None),
