@@ -120,13 +120,15 @@ def read_steps(root: Path) -> list[LoggedStep]:
     A step that is played again, as after a crash, replaces all lines from that step on.
     """
     steps: list[LoggedStep] = []
+    last_step = 0
     with contextlib.suppress(FileNotFoundError), (root / FILE).open("rb") as lines:
         for line in lines:
             try:
                 new = msgspec.convert(json.loads(line), LoggedStep)
             except ValueError:  # A crash has torn it.
                 continue
-            if not new.is_evaluation:
+            if not new.is_evaluation and new.step <= last_step:
                 steps = [old for old in steps if old.step < new.step]
+            last_step = max(last_step, new.step) if new.is_evaluation else new.step
             steps.append(new)
     return steps

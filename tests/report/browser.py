@@ -72,7 +72,7 @@ class Browser:
 
     def wait_for(self, expression):
         while not self.evaluate(f"Boolean({expression})"):
-            assert not any(one.get("method") == "Runtime.exceptionThrown" for one in self.events)
+            assert not [one for one in self.alarms() if "inline script" not in str(one)]
             time.sleep(0.05)
 
     def texts(self, selector):
@@ -94,7 +94,7 @@ class Browser:
         frames = []
         while not frames:
             targets = self.call("Target.getTargets")["targetInfos"]
-            frames = [target for target in targets if target["url"].startswith("blob:")]
+            frames = [target for target in targets if target["url"] == "about:srcdoc"]
         tab = self._session
         self._session = {}
         self._attach(frames[0]["targetId"])
@@ -112,7 +112,7 @@ class Browser:
             if event.get("method") in ALARMS
             or (
                 event.get("method") == "Network.requestWillBeSent"
-                and not event["params"]["request"]["url"].startswith(("blob:", "about:"))
+                and not event["params"]["request"]["url"].startswith("about:")
                 and event["params"]["type"] != "Document"
             )
         ]

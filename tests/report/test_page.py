@@ -187,7 +187,7 @@ def test_the_policy_blocks_markup_that_got_past_the_escaping(browser, run, tmp_p
     page.write_text(run.ended.page.read_text().replace("<main>", injected))
     browser.open(page)
     assert browser.evaluate("document.title").startswith(RUN)
-    assert "Content Security Policy" in str(browser.alarms())
+    assert "inline script" in str(browser.alarms())
 
 
 @pytest.mark.parametrize("width", [360, 768, 1280])

@@ -173,6 +173,8 @@ def _read(root: Path, fields: Sequence[str], warn: Warn) -> Folder:
         reader.read_steps(steps)
     if settings is None and not folder.tasks:
         reader.read_archive()
+    if folder.evaluations and not folder.tasks:
+        reader.score_evaluation(steps[-1])
     if not (settings or folder.all_tasks()):
         raise Failed(
             f"{root} has no finished rollouts to report. A job keeps them in {root / FOLDER}, "
@@ -256,7 +258,7 @@ class _Reader:
                 folder.evaluations.append(tasks)
             else:
                 folder.tasks += tasks
-            if not (step.is_evaluation and has_training):
+            if not step.is_evaluation:
                 folder.measured["model"].update(step.models)
                 folder.measured["sampling"].update(step.sampling)
             resampled += sum(one.resampled for group in step.groups for one in group)
@@ -297,7 +299,7 @@ class _Reader:
                 groups[history.prompt].append(rollout)
         # Evaluations and forks have no prompt number, and must not enter a training score.
         training = [group for key, group in groups.items() if isinstance(key, int)]
-        chosen = training or list(groups.values())
+        chosen = training if training or folder.evaluations else list(groups.values())
         folder.tasks = [self._job_task(group, None) for group in chosen]
         if others := sum(map(len, groups.values())) - sum(map(len, chosen)):
             folder.notices.append(
@@ -308,8 +310,16 @@ class _Reader:
                 "The job has recorded no training step, so the score covers its finished rollouts, "
                 "whether or not it has trained on them."
             )
-        elif len(folder.evaluations) == 1:
-            folder.tasks = [evolve(task, step=None) for task in folder.evaluations.pop()]
+
+    def score_evaluation(self, last: LoggedStep) -> None:
+        """Make the last evaluation the score of a job that has not trained."""
+        folder = self._folder
+        folder.tasks = [evolve(task, step=None) for task in folder.evaluations.pop()]
+        folder.measured["model"].update(last.models)
+        folder.measured["sampling"].update(last.sampling)
+        folder.notices.append(
+            "The job has not trained, so the score is that of its last evaluation."
+        )
 
     def _result_of(self, logged: LoggedRollout, found: StoredHistory | None) -> RolloutResult:
         return RolloutResult(

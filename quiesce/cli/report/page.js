@@ -21,12 +21,10 @@ async function openConversation(row, name) {
   const frame = element("iframe");
   frame.title = "Conversation";
   frame.sandbox = "";
-  frame.src = URL.createObjectURL(new Blob([html], { type: "text/html" }));
+  // Its links to turns would otherwise lead to this page.
+  frame.srcdoc = html.replaceAll('href="#', 'href="about:srcdoc#');
   const viewer = byId("viewer");
-  viewer.onclose = () => {
-    URL.revokeObjectURL(frame.src);
-    frame.remove();
-  };
+  viewer.onclose = () => frame.remove();
   viewer.querySelector("iframe")?.remove();
   viewer.append(frame);
   byId("opened").textContent = name;

@@ -47,7 +47,7 @@ def page(report: Report, most_conversations: int) -> str:
     # Conversation pages inherit this policy, so it allows their style too.
     policy = (
         f"default-src 'none'; style-src {_hash(style)} {_hash(transcript.STYLE)}; "
-        f"script-src {_hash(script)}; frame-src blob:; base-uri 'none'; form-action 'none'"
+        f"script-src {_hash(script)}; base-uri 'none'; form-action 'none'"
     )
     head = tag(
         "head",

@@ -117,7 +117,7 @@ def _conversation_page(folder: Folder, rollout: Rollout) -> str | None:
     if note := transcript.missing_calls_note(found):
         readable["notes"] = [note]
     if rollout.result.reward != (found.reward if found.history.error is None else None):
-        readable["notes"].append("This is the result as first recorded. The table has a later one.")
+        readable["notes"].append("The table has another reward, from another run of this rollout.")
     head = transcript.summary(evolve(found, source=Path(found.source).name), readable)
     turns = range(1, len(readable["turns"]) + 1)
     return transcript.page(rollout.result.id, head, list(transcript.sections(readable, turns)))

@@ -9,6 +9,7 @@ import json
 import math
 import re
 from collections.abc import Callable, Iterable, Sequence
+from functools import partial
 from pathlib import Path
 from statistics import mean, stdev
 from typing import Any
@@ -165,22 +166,46 @@ def test_any_rewards_can_be_drawn(
     assert not re.search(r'="-?(nan|inf)', page.read_text())
 
 
+def log_step(
+    job: Path, step: int, name: str, reward: float, incarnation: int = 1, **options: bool
+) -> None:
+    """Record a step of one rollout."""
+    job.mkdir(exist_ok=True)
+    (job / "root.json").touch()
+    row = {"rollout": name, "reward": reward, "result": "{}", "turns": 1}
+    archive(job, name, f"start {incarnation}", incarnation, result={"reward": reward})
+    StepLog(job).add(step, [[Rollout.of(row, {})]], incarnation, **options)
+
+
+def test_a_job_that_only_evaluates_is_scored_by_its_last_evaluation(
+    report: Reporter, tmp_path: Path
+) -> None:
+    log = partial(log_step, tmp_path / "job", 0, is_evaluation=True)
+    log("first", 0.2)
+    log("first", 0.2, 2)
+    log("second", 0.7, 2)
+    facts = report(tmp_path / "job")
+    assert facts["scores"][0]["mean"] == 0.7
+    assert [part["scores"][0]["mean"] for part in facts["evaluations"]] == [0.2]
+
+
+def test_a_step_that_cannot_be_logged_only_warns(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    (tmp_path / "steps.jsonl").mkdir()
+    log_step(tmp_path, 1, "p0_g0", 1)
+    assert [record.levelname for record in caplog.records] == ["WARNING"]
+
+
 def test_a_step_that_is_played_again_replaces_the_later_ones(
     report: Reporter, tmp_path: Path, page: Path
 ) -> None:
     job = tmp_path / "job"
-    job.mkdir()
-    (job / "root.json").touch()
-
-    def log(step: int, name: str, reward: float, incarnation: int, **options: bool) -> None:
-        row = {"rollout": name, "reward": reward, "result": "{}", "turns": 1}
-        archive(job, name, f"start {incarnation}", incarnation, result={"reward": reward})
-        StepLog(job).add(step, [[Rollout.of(row, {})]], incarnation, **options)
-
-    log(1, "p0_g0", 0.1, 1)
-    log(1, "eval", 0.9, 1, is_evaluation=True)
-    log(2, "p1_g0", 0.2, 1)
-    log(3, "p2_g0", 0.3, 1)
+    log = partial(log_step, job)
+    log(1, "p0_g0", 0.1)
+    log(1, "eval", 0.9, is_evaluation=True)
+    log(2, "p1_g0", 0.2)
+    log(3, "p2_g0", 0.3)
     with (job / "steps.jsonl").open("a") as file:
         file.write('{"step": 4, "gro')
     log(2, "p1_g0", 0.5, 2)
