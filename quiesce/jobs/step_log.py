@@ -31,6 +31,7 @@ class LoggedRollout(msgspec.Struct, omit_defaults=True):
     end: str = "result"
     reward: float | None = None
     turns: int = 0
+    tokens: int = 0
     resampled: int = 0
     repeated_effects: bool = False
 
@@ -42,6 +43,7 @@ class LoggedRollout(msgspec.Struct, omit_defaults=True):
             end=rollout.end,
             reward=rollout.reward if has_reward else None,
             turns=rollout.turns,
+            tokens=len(rollout.packed_row.get("token_ids", ())),
             resampled=rollout.resampled,
             repeated_effects=rollout.repeated_effects,
         )

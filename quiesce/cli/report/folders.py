@@ -332,7 +332,7 @@ class _Reader:
             end=logged.end,
             error=self._folder.shortened(found.history.error or "") if found else "",
             turns=logged.turns,
-            generated_tokens=found.tokens or 0 if found else 0,
+            generated_tokens=logged.tokens or (found and found.tokens) or 0,
             repeated_effects=logged.repeated_effects,
         )
 

@@ -200,7 +200,7 @@ def _measured(report: Report) -> Markup:
     for facts, folder, score in zip(columns, report.folders, report.scores, strict=True):
         if report.difference and folder.settings and score.passes:  # No card has room for them.
             passes = ", ".join(_passes(score))
-            facts["Passed"] = f"{passes} (reward ≥ {folder.pass_reward:g})"
+            facts["Passed"] = [passes, tag("div", f"reward ≥ {folder.pass_reward:g}", class_="dim")]
     return _side_by_side(report, columns)
 
 
@@ -297,14 +297,15 @@ def _scores(report: Report, heading: str, parts: Sequence[Part], axis: Axis) -> 
             [
                 tag("td", _badge(report, side), _estimate(score, in_table=True), class_="mean"),
                 tag("td", charts.whisker(score, axis, SIDES[side]), class_="plot"),
-                _count(score.tasks, label="tasks"),
-                _count(score.rollouts, "wide"),
+                _count(score.tasks, label="task" if score.tasks == 1 else "tasks"),
+                _count(score.rollouts),
                 _count(score.failed, "bad", "failed"),
                 _count(score.unscored, "bad", "unscored"),
             ]
             for side, score in enumerate(part.scores)
         ]
-        rows[0].insert(0, tag("th", report.folders[0].shortened(part.label), rowspan=len(rows)))
+        label = report.folders[0].shortened(part.label)
+        rows[0].insert(0, tag("th", label, rowspan=len(rows), data_heading=heading))
         if difference := part.difference():
             pairs = tag("small", counted(difference.pairs, "pair"), class_="dim")
             estimate = _estimate(difference, in_table=True)
@@ -320,10 +321,11 @@ def _shares(report: Report, counts: Sequence[Counter[str]], labels: Iterable[str
     for label in labels:
         for side, some in enumerate(counts):
             share = some[label] / (some.total() or 1)
+            bar = tag("div", _badge(report, side), charts.bar(share, SIDES[side]))
             rows.append(
                 [
                     tag("th", label, rowspan=len(counts)) if side == 0 else None,
-                    tag("td", _badge(report, side), charts.bar(share, SIDES[side]), class_="plot"),
+                    tag("td", bar, class_="plot"),
                     _count(some[label]),
                     tag("td", f"{share:.1%}", class_="number dim"),
                 ]
