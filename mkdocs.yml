@@ -122,6 +122,7 @@ nav:
           - reference/sandboxes.md
           - reference/containers.md
           - reference/harbor-tasks.md
+          - reference/task-checks.md
           - reference/compose.md
           - reference/write-a-sandbox.md
           - reference/local-sessions.md

@@ -1,7 +1,8 @@
 """Harbor's tasks for a `Job`, and environments that let Harbor resume unfinished trials.
 
-`tasks` needs no Harbor. `terminus_2` does, and so do the values for `harbor run -e`, which are
-`quiesce.harbor:ContainerEnvironment` and `quiesce.harbor:GvisorEnvironment`.
+`tasks` and `checked_tasks` need no Harbor. `terminus_2` does, and so do the values for
+`harbor run -e`, which are `quiesce.harbor:ContainerEnvironment` and
+`quiesce.harbor:GvisorEnvironment`.
 
 See docs/guide/terminal-tasks.md.
 """
@@ -14,8 +15,9 @@ from functools import partial
 from typing import Any
 
 from quiesce.participants.terminal.harbor_tasks import tasks
+from quiesce.participants.terminal.task_check import checked_tasks
 
-__all__ = ["tasks", "terminus_2"]
+__all__ = ["checked_tasks", "tasks", "terminus_2"]
 
 
 def terminus_2(model_name: str, **options: Any) -> Callable[..., Awaitable[None]]:

@@ -13,6 +13,7 @@ from quiesce.fsm.ports.daemons import to_daemon
 from quiesce.participants.sandbox.contents import Contents
 
 T = TypeVar("T")
+S = TypeVar("S", bound="Sandbox")
 Send = Callable[[bytes], Awaitable[bytes]]  # sends a request to the tool and returns its response
 PING = b'{"operation": "ping", "data_bytes": 0}'  # a request that only a dead sandbox fails
 SHORT_BYTES = 1 << 16  # parsing less takes less time than handing it to a thread
@@ -193,6 +194,13 @@ class Sandbox(Protocol):
 def saves_processes(sandbox: Sandbox) -> bool:
     """Return whether the sandbox's states include its processes, with their memory."""
     return bool(getattr(sandbox, "saves_processes", False))
+
+
+def sandbox_of(sandbox: S, task: Mapping[str, Any]) -> S:
+    """Return the sandbox that runs a task. One that cannot run all tasks may name another."""
+    # A wrapper that forwards attributes must not be bypassed.
+    choose = getattr(sandbox, "__dict__", {}).get("_for_task")
+    return sandbox if choose is None else choose(task)
 
 
 @frozen

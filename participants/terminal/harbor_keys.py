@@ -55,7 +55,7 @@ KEYS: Mapping[str, KeyRule] = {
     "source": _NO_EFFECT,
     "task": _NO_EFFECT,
     "metadata": _NO_EFFECT,
-    "solution.env": _NO_EFFECT,
+    "solution.env": _APPLIED,
     "steps": KeyRule("refused", "several steps"),
     "multi_step_reward_strategy": _NO_EFFECT,
     "artifacts.source": _APPLIED,

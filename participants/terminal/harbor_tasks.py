@@ -144,6 +144,7 @@ class HarborConfig(Struct):
     verifier: VerifierConfig = field(default_factory=VerifierConfig)
     environment: EnvironmentConfig = field(default_factory=EnvironmentConfig)
     artifacts: Any = None  # `copied_artifacts` parses it
+    solution: Any = None  # `run_solution` parses it
 
     def hooks(self, *, strict: bool = False) -> list[CollectHook]:
         """Return the collect hooks. If they are invalid, return none, or raise ValueError."""
@@ -244,10 +245,10 @@ def playable_tasks(
     playable = [task for task in found if isinstance(task, dict)]
     refused = [(task.name, task.reason) for task in found if isinstance(task, RefusedTask)]
     if not playable:
-        raise ValueError(f"No task can be played.\n{_by_reason(refused)}")
+        raise ValueError(f"No task can be played.\n{by_reason(refused)}")
     if refused and skip_option:
         raise ValueError(
-            f"{len(refused):,} of {len(found):,} tasks cannot be played.\n{_by_reason(refused)}\n"
+            f"{len(refused):,} of {len(found):,} tasks cannot be played.\n{by_reason(refused)}\n"
             f"Pass {skip_option} to play the others."
         )
     return playable
@@ -256,10 +257,10 @@ def playable_tasks(
 def warn_about(found: Sequence[dict[str, Any] | RefusedTask]) -> None:
     """Log the tasks that are skipped, and what the others ask for in vain."""
     if refused := [(task.name, task.reason) for task in found if isinstance(task, RefusedTask)]:
-        log.warning("Skipping %d of %d tasks.\n%s", len(refused), len(found), _by_reason(refused))
+        log.warning("Skipping %d of %d tasks.\n%s", len(refused), len(found), by_reason(refused))
     playable = (task for task in found if isinstance(task, dict))
     if ignored := [(task["name"], text) for task in playable for text in warnings_of(task)]:
-        log.warning("Parts of some tasks are ignored.\n%s", _by_reason(ignored, NAMES_IN_A_WARNING))
+        log.warning("Parts of some tasks are ignored.\n%s", by_reason(ignored, NAMES_IN_A_WARNING))
 
 
 def warnings_of(task: Mapping[str, Any]) -> Iterator[str]:
@@ -283,7 +284,7 @@ def warnings_of(task: Mapping[str, Any]) -> Iterator[str]:
         yield "trajectory.json is ignored. The agent starts without that earlier conversation."
 
 
-def _by_reason(reasons: Iterable[tuple[str, str]], max_names: int | None = None) -> str:
+def by_reason(reasons: Iterable[tuple[str, str]], max_names: int | None = None) -> str:
     """Format pairs of a task's name and a reason, so that each reason appears once."""
     names = defaultdict[str, list[str]](list)
     for name, reason in reasons:

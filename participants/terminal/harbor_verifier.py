@@ -24,6 +24,7 @@ from quiesce.participants.sandbox.port import CommandSandbox, ExecRequest
 from quiesce.participants.sandbox.services import MAIN
 from quiesce.participants.terminal import commands
 from quiesce.participants.terminal.commands import ROOT, CopyFailed, Exec, fresh, grading
+from quiesce.participants.terminal.downloads import VerifierRun, check_downloads
 from quiesce.participants.terminal.harbor_artifacts import EMPTY_FOLDER, ArtifactStore
 from quiesce.participants.terminal.harbor_tasks import (
     FOLDER_FIELD,
@@ -72,7 +73,24 @@ async def verify(
 
     If they give no reward, it is 0, because the agent may have broken them. Playing the rollout
     again would let it escape a bad reward. `clean_copy` and `env` are those of `grading`.
+
+    Raises:
+        DownloadFailed: The tests cannot download what they need, even without the agent.
     """
+    run_tests = functools.partial(_run_tests, sandbox, task=task, clean_copy=clean_copy, env=env)
+    tests = await run_tests(name)
+    await check_downloads(tests, sandbox, task, env, run_tests)
+    result = tests.result if tests.error is None else failure(task, tests.error)
+    return {**result, "verifier_output": tests.output[-OUTPUT_CHARS:]}
+
+
+async def _run_tests(
+    sandbox: CommandSandbox,
+    name: str,
+    task: Mapping[str, Any],
+    clean_copy: Sequence[str],
+    env: Mapping[str, str],
+) -> VerifierRun:
     config = config_of(task)
     request = ExecRequest(
         commands.bash(_RUN_TESTS),
@@ -91,8 +109,8 @@ async def verify(
                 raise _NoReward(f"The tests took more than {request.timeout_s:g} s.")
             result = _rewards(await commands.copy(run, _READ_REWARD, _LOGS, user=ROOT))
     except (CopyFailed, _NoReward) as error:
-        result = failure(task, str(error))
-    return {**result, "verifier_output": output.decode(errors="replace")[-OUTPUT_CHARS:]}
+        return VerifierRun({"reward": 0.0}, output.decode(errors="replace"), str(error))
+    return VerifierRun(result, output.decode(errors="replace"))
 
 
 def failure(task: Mapping[str, Any], why: str) -> dict[str, Any]:

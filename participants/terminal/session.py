@@ -34,6 +34,7 @@ from quiesce.participants.sandbox.port import (
     SandboxError,
     State,
     StateRejected,
+    sandbox_of,
     saves_processes,
 )
 from quiesce.participants.terminal.commands import (
@@ -94,7 +95,10 @@ class TerminalSession:
         reexecute: bool = False,
         gateway_url: str = "",
     ) -> None:
-        self._sandbox, self._label, self.saved = sandbox, label, saved
+        self._sandboxes = sandbox
+        self._sandbox = sandbox  # Each start chooses the one for the log's task.
+        self._label = label
+        self.saved = saved
         self._reexecute, self._gateway_url = reexecute, gateway_url
         self._state = table.SANDBOX.initial
         self._name = ""  # of the newest sandbox
@@ -326,6 +330,7 @@ class TerminalSession:
 
     async def _launch(self, state: State | None) -> None:
         """Start a sandbox. With saved work at stake, a failure of the engine is retried."""
+        self._sandbox = sandbox_of(self._sandboxes, self.log.task)
         for pause_s in (*(START_RETRY_PAUSES_S if state else ()), None):
             self._name = f"terminal-{secrets.token_hex(8)}"
             self._fire(table.START)

@@ -38,6 +38,7 @@ log = logger("quiesce.run")
 
 
 DIGEST_FILE = "tasks.digest"
+CHECKS_FOLDER = "task_checks"  # the findings of --check-tasks
 
 SCAN_FIRST_S = 2.0  # a small file is checked completely before anything starts
 LONG_READ_BYTES = 20 * 10**6  # reading this many bytes of results delays a restart by seconds
@@ -269,11 +270,7 @@ class BatchRun:
         """Raise JobError if the output folder holds other files or an incompatible run."""
         earlier = BatchSettings.read(self.folder)
         if earlier is None:
-            if self.folder.is_dir() and any(map(_is_foreign, self.folder.iterdir())):
-                raise JobError(
-                    f"{self.folder} is not empty, and not a run. Use a new folder. "
-                    "Only the --out of an earlier `quiesce run` can be reused."
-                )
+            refuse_foreign_folder(self.folder)
             return
         if earlier.samples != self._settings.samples:
             raise JobError(
@@ -315,7 +312,17 @@ class BatchRun:
             )  # fmt: skip
 
 
+def refuse_foreign_folder(folder: Path) -> None:
+    """Raise JobError if an output folder is not a run, and has other files."""
+    has_others = folder.is_dir() and any(map(_is_foreign, folder.iterdir()))
+    if has_others and BatchSettings.read(folder) is None:
+        raise JobError(
+            f"{folder} is not empty, and not a run. Use a new folder. "
+            "Only the --out of an earlier `quiesce run` can be reused."
+        )
+
+
 def _is_foreign(path: Path) -> bool:
     """Return whether a file in a new output folder comes from something other than quiesce."""
     ours = ("lock", "root.json", "lineage", "status.json", "run.json", "tmp_", ".", "lost+found")
-    return not path.name.startswith(ours)
+    return not path.name.startswith((*ours, CHECKS_FOLDER))

@@ -79,18 +79,22 @@ def _run(args: argparse.Namespace) -> int:
     with _explained("quiesce run"):
         from quiesce.batch.run import BatchRun
         from quiesce.batch.settings import BatchSettings
+        from quiesce.cli.check_tasks import check_tasks, with_findings
 
         if args.out is None and not (args.drill or args.foreground):
             raise Failed("Give the folder for the results with --out.", USAGE)
-        settings = _settings(args, BatchSettings())
         tasks = task_files.from_arguments(Path(args.tasks).expanduser(), args, args.more_tasks)
+        selection = Selection(tuple(args.only or ()), args.shuffle, args.limit)
+        if args.check_tasks:
+            return OK if check_tasks(args, tasks, selection) else SOME_FAILED
+        settings = _settings(args, BatchSettings())
         if tasks.is_harbor:
+            tasks = with_findings(args, tasks)
             if settings.image:
                 raise Failed("Harbor tasks have their own images. Leave out --image.", USAGE)
             settings = evolve(settings, sandbox=settings.sandbox or "container")
         elif settings.sandbox and not settings.image:
             raise Failed("--sandbox needs --image, or a folder of Harbor tasks.", USAGE)
-        selection = Selection(tuple(args.only or ()), args.shuffle, args.limit)
         if args.foreground:
             return _foreground(args, tasks, selection, settings)
         if args.drill:

@@ -222,6 +222,11 @@ def _add_sandbox(parser: argparse.ArgumentParser) -> None:
         help="what runs a container image; gvisor restores processes too (default: container)",
     )
     add(
+        "--check-tasks",
+        action="store_true",
+        help="only run the solutions of Harbor tasks in it, and list the tasks that cannot be used",
+    )
+    add(
         "--reexecute",
         action="store_true",
         help="restore processes by running an --agent's commands again and comparing their output",

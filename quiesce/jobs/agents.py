@@ -36,6 +36,7 @@ from quiesce.participants.sandbox.port import (
     Exit,
     Sandbox,
     SandboxError,
+    sandbox_of,
 )
 from quiesce.participants.terminal.client import BlockingTerminal, Terminal, TerminalConnection
 from quiesce.participants.terminal.commands import (
@@ -170,7 +171,8 @@ class _Verifier:
 
     async def __call__(self, finished: Finished) -> dict[str, Any]:
         folders = clean_copy_folders(self.agent.clean_copy)
-        verified = await verify(self.sandbox, finished._name, finished.task, folders, finished._env)
+        sandbox = sandbox_of(self.sandbox, finished.task)
+        verified = await verify(sandbox, finished._name, finished.task, folders, finished._env)
         return _scoring(self.agent).scored(verified)
 
     def _after_crash(self, task: Mapping[str, Any], why: str) -> dict[str, Any]:
@@ -181,6 +183,7 @@ class _Verifier:
 def _grading(
     sandbox: CommandSandbox, clean_copy: Sequence[str], finished: Finished
 ) -> AbstractAsyncContextManager[Exec]:
+    sandbox = sandbox_of(sandbox, finished.task)
     return grading(sandbox, finished._name, finished.task, clean_copy, finished._env)
 
 
@@ -221,9 +224,10 @@ class _Check:
         try:
             check = await self._run(finished, line)
         except SandboxError as error:
+            sandbox = sandbox_of(self.sandbox, finished.task)
             if not (
-                isinstance(self.sandbox, CommandSandbox)
-                and await has_lost_tools(self.sandbox, finished._name, finished.task, finished._env)
+                isinstance(sandbox, CommandSandbox)
+                and await has_lost_tools(sandbox, finished._name, finished.task, finished._env)
             ):
                 raise
             check = Exit(NOT_STARTED[1], str(error))

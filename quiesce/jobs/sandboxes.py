@@ -11,6 +11,7 @@ from pathlib import Path
 from quiesce.participants.gym.servers.program.command_line import filled
 from quiesce.participants.sandbox.overlay import OverlaySandbox
 from quiesce.participants.sandbox.port import CommandSandbox
+from quiesce.participants.terminal.fallback import gvisor_or_container
 from quiesce.participants.terminal.images import SANDBOXES, SandboxKind, task_sandbox
 
 Folder = str | os.PathLike[str]
@@ -29,6 +30,8 @@ def sandbox_for(
     image: Folder | None, kind: SandboxKind | None, read_only: Sequence[Path] = ()
 ) -> CommandSandbox:
     """Return the sandbox for an image, or for the images of Harbor tasks if it is None."""
+    if image is None and kind == "gvisor":
+        return gvisor_or_container(read_only=read_only)
     if image is None:
         return task_sandbox(kind or "container", read_only=read_only)
     make = OverlaySandbox if is_folder(image, kind) else SANDBOXES[kind or "container"]

@@ -7,7 +7,7 @@ import gzip
 import re
 import threading
 import zlib
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from typing import Any, TextIO
@@ -79,6 +79,7 @@ class TaskFile:
         sheet: Which of a workbook's sheets to read.
         skip_unsupported: Whether to leave out the Harbor tasks that cannot be played.
         skipped: Why each of those was left out, by its name. The first iteration fills it.
+        review: Returns a Harbor task as it should be played, or a `RefusedTask`.
 
     Raises:
         TaskFileError: An option is invalid or, while iterating, the file is missing, empty,
@@ -99,6 +100,7 @@ class TaskFile:
     split: str | None = field(default=None, kw_only=True)
     sheet: str | None = field(default=None, kw_only=True)
     skip_unsupported: bool = field(default=False, kw_only=True)
+    review: Callable[[dict[str, Any]], Any] | None = field(default=None, kw_only=True, eq=False)
     skipped: dict[str, str] = field(factory=dict, init=False, eq=False)
     _first_read: threading.Lock = field(factory=threading.Lock, init=False, eq=False, repr=False)
 
@@ -214,6 +216,8 @@ class TaskFile:
         skip_option = None if self.skip_unsupported else "--skip-unsupported"
         try:
             found = harbor_tasks.read_tasks(self.path)
+            if self.review:
+                found = [self.review(task) if isinstance(task, dict) else task for task in found]
             playable = harbor_tasks.playable_tasks(found, skip_option)
         except ValueError as error:
             raise TaskFileError(str(error)) from None

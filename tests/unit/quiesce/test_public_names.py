@@ -36,7 +36,7 @@ PUBLIC = {
         "ResourceServer RunReply RunRequest SessionCodec StepFailed checkpointed receiving serve "
         "start_actor step PauseRoutes Outage NemoGymActor checkpointed_nemo_server"
     ),
-    "quiesce.harbor": "tasks terminus_2",
+    "quiesce.harbor": "checked_tasks tasks terminus_2",
     "quiesce.local": "LocalJob LocalRollouts Provenance checkpointed play recorded",
     "quiesce.object_store": "BucketStore",
     "quiesce.rollouts": "History Runner ToolCall conversation read",

@@ -85,6 +85,7 @@ from quiesce.participants.sandbox.port import (
     State,
     StateRejected,
     command_env,
+    sandbox_of,
     saves_processes,
 )
 from quiesce.storage.disk.paths import resolve_user_path
@@ -210,7 +211,8 @@ class ProgramServer(RunServer[ProgramRun]):
         scratch: Path | str | None = None,
         inner: httpx.AsyncBaseTransport | Mapping[str, httpx.AsyncBaseTransport] | None = None,
     ) -> None:
-        self._resume_methods = _resume_methods(resume, sandbox)
+        self._resume_methods_of = partial(_resume_methods, resume)
+        self._resume_methods = self._resume_methods_of(sandbox)
         _check_arguments(sandbox, reward, door_host)
         super().__init__(name, ServiceRouter(servers, inner, policy), root, token, run_token)
         self._command_line = CommandLine.of(command, env or {}, files or {})
@@ -380,7 +382,8 @@ class ProgramServer(RunServer[ProgramRun]):
             "The sandbox of %s died. Repeating its commands to find out why.", run.rollout_id
         )
         contents = self._new_contents()
-        probe = CrashProbe(run, self._context, contents, OwnLimits.of(self._command_line, run.task))
+        context = self._context_of(run.task)
+        probe = CrashProbe(run, context, contents, OwnLimits.of(self._command_line, run.task))
         try:
             async with self._gateway.opened(probe) as key:
                 launch = self._command_line.launch(
@@ -400,7 +403,7 @@ class ProgramServer(RunServer[ProgramRun]):
         except Exception as error:  # noqa: BLE001  this must not prevent the recovery
             log.warning("Could not repeat the commands of %s: %r", run.rollout_id, error)
         finally:
-            await self._stop(probe.name)
+            await self._stop(context.sandbox, probe.name)
         return False
 
     async def _resume(self, run: ProgramRun) -> Any:
@@ -410,20 +413,17 @@ class ProgramServer(RunServer[ProgramRun]):
         """
         newest = run.saved.point
         assert newest is not None
+        methods = self._context_of(run.task).resume
         why = (
             f"its save point supports the resume methods {list(newest.ways)}, but the server has "
-            f"resume={list(self._resume_methods)}"
+            f"resume={list(methods)}"
         )
-        usable = [
-            p
-            for p in newest.with_fallbacks()
-            if any(method in p.ways for method in self._resume_methods)
-        ]
+        usable = [p for p in newest.with_fallbacks() if any(method in p.ways for method in methods)]
         try:
             for point in usable:
                 if point is not newest:
                     await self._fall_back(run, point, why)
-                for method in (method for method in self._resume_methods if method in point.ways):
+                for method in (method for method in methods if method in point.ways):
                     try:
                         return await self._run_from_save_point(run, method)
                     except ReplayMismatch as mismatch:
@@ -468,7 +468,8 @@ class ProgramServer(RunServer[ProgramRun]):
         """Start the program once and return its result. Raises ReplayMismatch if it diverges."""
         point, own = run.saved.point, OwnLimits.of(self._command_line, run.task)
         contents = point.contents if point else self._new_contents()
-        attempt = self._new_attempt(run, method, self._context, contents, own)
+        context = self._context_of(run.task)
+        attempt = self._new_attempt(run, method, context, contents, own)
         if method == "handoff" and self._context.limits.max_turns is None:
             self._warn(
                 "a handoff resets any limit that the program keeps on its turns or cost. If it has "
@@ -502,7 +503,13 @@ class ProgramServer(RunServer[ProgramRun]):
                 ) from None
             raise
         finally:
-            await self._stop(attempt.name)
+            await self._stop(context.sandbox, attempt.name)
+
+    def _context_of(self, task: Mapping[str, Any]) -> ProgramContext:
+        """Return the server's context, with this task's sandbox and its ways to resume."""
+        if (sandbox := sandbox_of(self._sandbox, task)) is self._sandbox:
+            return self._context
+        return evolve(self._context, sandbox=sandbox, resume=self._resume_methods_of(sandbox))
 
     def _new_attempt(self, *arguments: Any) -> ProgramAttempt:
         """Create the object for one start of the program. The replay check overrides this."""
@@ -517,8 +524,9 @@ class ProgramServer(RunServer[ProgramRun]):
         does.
         """
         state = attempt.first_state
+        sandbox = sandbox_of(self._sandbox, launch.task)
         try:
-            program = await start_sandbox(self._sandbox, launch, state, contents)
+            program = await start_sandbox(sandbox, launch, state, contents)
         except (UnusableImage, HostUnusable, RegistryUnavailable):
             raise
         except (SandboxError, OSError) as error:
@@ -534,12 +542,12 @@ class ProgramServer(RunServer[ProgramRun]):
             )
         return program
 
-    async def _stop(self, name: str) -> None:
+    async def _stop(self, sandbox: Sandbox, name: str) -> None:
         """Stop a sandbox, and finish doing so even if the run is cancelled meanwhile (P12)."""
 
         async def stop() -> None:
             try:
-                await self._sandbox.stop(name)
+                await sandbox.stop(name)
             except Exception as error:  # noqa: BLE001  this must not lose the result
                 log.warning(
                     "Could not stop the sandbox %s, so it may be left behind: %r", name, error
