@@ -12,9 +12,11 @@ from quiesce import harbor
 from quiesce.participants.sandbox.failures import UnusableImage, start_sandbox
 from quiesce.participants.terminal.images import task_sandbox
 from quiesce.sandbox import Contents, IncompleteState, Launch, SandboxDied, StateRejected
+from tests.jobs.support import python
 from tests.sandboxes import as_tool
 from tests.terminal.containers import IMAGE, needs_tun
 from tests.terminal.tasks import write_task
+from tests.terminal.test_harbor import HARBOR, trial_result
 
 pytestmark = pytest.mark.terminal
 on_both = pytest.mark.parametrize("kind", ["container", "gvisor"])
@@ -257,3 +259,16 @@ async def test_a_host_path_that_the_user_allows_is_mounted_and_watched(tmp_path,
     with pytest.raises(ValueError, match="access to the host"):
         async with as_tool(box.sandbox, task=task):
             pass
+
+
+@pytest.mark.sampled(0)  # Harbor takes many seconds to start.
+def test_harbor_runs_a_task_with_several_services(tmp_path):
+    check = '[ "$(cat /tmp/first) $(curl -s web:8000/word)" = "page given" ]'
+    files = SERVICE_FILES | {
+        "solution/solve.sh": "#!/bin/bash\necho $WORD > /site/word",
+        "tests/test.sh": f"#!/bin/bash\n{check}; echo $(($? == 0)) > /logs/verifier/reward.txt",
+    }
+    write_task(tmp_path / "task", files, 'env = {WORD = "given"}')
+    line = "run -p task -a oracle -o jobs --job-name j -y -q -e quiesce.harbor:ContainerEnvironment"
+    with python(HARBOR, *line.split(), cwd=tmp_path) as process:
+        assert trial_result(tmp_path, process) == (1, None)
