@@ -6,6 +6,7 @@ from tests.mutants.safeguard import Safeguard
 
 SESSION = "participants/terminal/session.py"
 FAILURES = "tests/unit/participants/sandbox/test_failures.py"
+SERVICES = "tests/unit/participants/sandbox/test_services.py"
 DROPPED = "tests/unit/participants/terminal/test_session.py::test_commands_that_cannot_be_verified_are_dropped"
 
 # fmt: off
@@ -29,4 +30,16 @@ ROWS = (
     Safeguard("participants/sandbox/engines.py", 'await run_program(self.path, "version")', "pass",
               "P34: a broken engine fails no task",
               f"{FAILURES}::test_no_image_is_blamed_for_an_engine_that_does_not_work"),
+    Safeguard("participants/sandbox/proxies.py", 'elif "@" not in value:', "elif True:",
+              "P35: a proxy's password stays on the host",
+              f"{SERVICES}::test_a_sandbox_never_gets_the_password_of_a_proxy"),
+    Safeguard("participants/sandbox/base.py", " and (state is None or workspace.writes_late)", "",
+              "P36: an entry point does not run over restored files",
+              f"{SERVICES}::test_services_do_not_start_over_restored_files"),
+    Safeguard("participants/sandbox/base.py", "if self._shares_state:", "if False:",
+              "P37: the main service is not saved without the others",
+              f"{SERVICES}::test_a_sandbox_beside_other_services_is_neither_saved_nor_restored"),
+    Safeguard("participants/terminal/compose.py", "if not (self._is_own(path) or", "if not (True or",
+              "P37: a Compose file gets no path outside its task",
+              "tests/unit/participants/terminal/test_compose.py::test_access_to_the_host_needs_the_users_consent"),
 )
