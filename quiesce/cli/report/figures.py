@@ -30,6 +30,7 @@ class Score:
 
     Attributes:
         error: The standard error of the mean, over tasks.
+        verifier_errors: How many of the failed rollouts have a reward, and so are in the mean.
         unscored: How many rollouts have a result but no reward.
         passes: pass@k by k. It is empty unless all tasks have the same number of rollouts.
     """
@@ -39,6 +40,7 @@ class Score:
     tasks: int
     rollouts: int
     failed: int
+    verifier_errors: int
     unscored: int
     passes: dict[int, float]
 
@@ -55,6 +57,7 @@ class Score:
             tasks=summary.tasks,
             rollouts=sum(map(len, groups)),
             failed=summary.failed,
+            verifier_errors=summary.verifier_errors,
             unscored=summary.unscored,
             passes=summary.pass_at_k if len(sizes) == 1 else {},
         )

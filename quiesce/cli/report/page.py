@@ -169,7 +169,10 @@ def _card(title: Content, figure: Content, *lines: Content) -> Markup:
 
 
 def _score_card(title: Content, score: Score) -> Markup:
-    left_out = f"Left out: {score.failed:,} failed, {score.unscored:,} unscored"
+    failed = score.failed - score.verifier_errors
+    left_out = f"Left out: {failed:,} failed, {score.unscored:,} unscored"
+    if score.verifier_errors:
+        left_out += f". Included: {counted(score.verifier_errors, 'failed verifier')}"
     return _card(
         title,
         _estimate(score),

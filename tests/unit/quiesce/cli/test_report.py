@@ -97,8 +97,17 @@ def test_the_figures_equal_the_summary(report: Reporter, tmp_path: Path) -> None
         "error": summary["standard_error"],
         "passes": summary["pass_at_k"],
         **{name: summary[name] for name in ("tasks", "rollouts", "failed", "unscored")},
+        "verifier_errors": 0,
     }
     assert (score["failed"], score["unscored"]) == (3, 1)
+
+
+def test_a_failed_verifier_is_not_left_out(report: Reporter, page: Path, tmp_path: Path) -> None:
+    result = json.dumps({"reward": 0, "verifier_error": "It crashed."})
+    run = write_run(tmp_path / "run", [({"harbor_task": "a"}, (0, 0))], result=result)
+    [score] = report(run)["scores"]
+    assert (score["mean"], score["failed"], score["verifier_errors"]) == (0, 2, 2)
+    assert "Left out: 0 failed" in page.read_text()
 
 
 def test_rewards_are_split_by_a_field(report: Reporter, tmp_path: Path) -> None:
