@@ -213,7 +213,7 @@ class ExecRequest:
         env: Variables to add to those of the image and the `Launch`.
         user: A name or id, optionally with `:group`. The default is the image's user.
         stdin: The command's input.
-        timeout_s: When to kill the command's process group.
+        timeout_s: When to kill the command, with its session and its descendants.
         id: If a command with this id was running in the state that the sandbox started from, wait
             for its result instead of starting another.
     """

@@ -224,7 +224,8 @@ class Terminal:
 
         Args:
             command: The command line.
-            timeout_s: When to kill the shell, with the command and its background jobs.
+            timeout_s: When to kill the shell, with all that this command has started. The jobs
+                of earlier commands keep running.
         """
         words = [*commands.IN_SHELL, _command_text(command)]
         async with self._shell_lock:

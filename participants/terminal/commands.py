@@ -98,8 +98,10 @@ send() {
 _SHELL = rf"""{SHELL_FUNCTIONS}
 connect || start 0
 rm -f $d/code $d/output
+echo " " /proc/[0-9]* " " > $d/older
 [[ $1 != *RANDOM=* ]] || : > $d/seeded
 send "$1"
+{{ : > $d/older; }} 2>/dev/null
 cat <&7; [ "$code" ] || read -r code 2>/dev/null < $d/code; exit ${{code:-137}}
 """
 _SHELL_PROCESS = "bash -c trap 'echo $? > /tmp/.quiesce-shell/code' EXIT"  # in its command line
@@ -124,7 +126,27 @@ until read -rt 0.2 -u 9 _; do alive 2>/dev/null || break; done
 cat <&7; read -r code 2>/dev/null < $d/code; exit ${code:-137}
 """
 IN_SHELL = ("bash", "-c", _RECORDED_SHELL, "bash")  # followed by a command line
-_KILL_SHELL = "d=/tmp/.quiesce-shell; kill -9 -- -$(cat $d/pid); rm -f $d/pid"
+# Kills the shell and what its last command has started. Those are the processes that `older` does
+# not list, and whose parent is killed or has left them in the shell's session. They are stopped
+# first, so that none starts another process or loses its parent meanwhile.
+_KILL_SHELL = r"""
+d=/tmp/.quiesce-shell
+relatives() { read -r line < $1/stat && set -- ${line##*) } && parent=$2 session=$4; } 2>/dev/null
+read -r pid < $d/pid && relatives /proc/$pid || exit
+IFS= read -r older < $d/older || printf -v older ' %s ' /proc/[0-9]*  # if no command has begun
+kill -STOP $pid; stopped=" $pid "; shell_session=$session
+until [ "$stopped" = "$before" ]; do
+  before=$stopped
+  for process in /proc/[0-9]*; do
+    [[ $older != *" $process "* && $stopped != *" ${process#/proc/} "* ]] || continue
+    relatives $process || continue
+    if [[ $stopped == *" $parent "* || "$parent $session" == "1 $shell_session" ]]; then
+      kill -STOP ${process#/proc/}; stopped+="${process#/proc/} "
+    fi
+  done
+done
+kill -9 $stopped; rm -f $d/pid
+"""
 KILL_TIMEOUT_S = 60.0
 
 
@@ -152,12 +174,13 @@ def is_for_shell(request: ExecRequest) -> bool:
 
 
 async def execute(run: Exec, request: ExecRequest) -> ExecResult:
-    """Run a command. If it times out in the persistent shell, also kill that shell."""
+    """Run a command. If it times out in the persistent shell, kill that shell with it."""
     if not is_for_shell(request):
         return await run(request)
     result = await run(evolve(request, command=["bash", "-c", _SHELL, "bash", request.command[-1]]))
     if result.timed_out:
-        await run(ExecRequest(bash(_KILL_SHELL), user=request.user, timeout_s=KILL_TIMEOUT_S))
+        kill = ["bash", "-c", _KILL_SHELL]
+        await run(ExecRequest(kill, user=request.user, timeout_s=KILL_TIMEOUT_S))
     return result
 
 

@@ -12,6 +12,7 @@ import time
 
 TYPE_CHECKING = False  # importing typing would slow down every start
 if TYPE_CHECKING:
+    from collections.abc import Iterator
     from typing import Any
 
     Message = dict[str, Any]
@@ -124,7 +125,7 @@ class _Child:
                 if left_s <= 0:
                     self.timed_out, left_s = True, None
                     os.seteuid(os.getresuid()[2])  # the command may have become root with sudo
-                    os.killpg(self._process.pid, signal.SIGKILL)
+                    _kill_session(self._process.pid)
         self._transfer(0)
         return self._process.returncode
 
@@ -162,6 +163,38 @@ class _Child:
                 self._process.wait()
             else:
                 os.waitpid(child.si_pid, 0)
+
+
+def _kill_session(leader: int) -> None:
+    """Kill the processes of a session and their descendants, whatever their groups and sessions.
+
+    They are stopped first, so that none starts another process or loses its parent meanwhile.
+    """
+    stopped = {leader}
+    os.killpg(leader, signal.SIGSTOP)
+    while (
+        found := {
+            pid for pid, parent, session in _relatives() if session == leader or parent in stopped
+        }
+        - stopped
+    ):
+        _signal_all(found, signal.SIGSTOP)
+        stopped |= found
+    _signal_all(stopped, signal.SIGKILL)
+
+
+def _relatives() -> Iterator[tuple[int, int, int]]:
+    """Yield each process's id, parent and session."""
+    for pid in filter(str.isdigit, os.listdir("/proc")):
+        with contextlib.suppress(OSError, IndexError), open(f"/proc/{pid}/stat", "rb") as file:
+            fields = file.read().rpartition(b") ")[2].split()
+            yield int(pid), int(fields[1]), int(fields[3])
+
+
+def _signal_all(pids: set[int], number: int) -> None:
+    for pid in pids:
+        with contextlib.suppress(ProcessLookupError, PermissionError):
+            os.kill(pid, number)
 
 
 def child_exit_pipe() -> int:

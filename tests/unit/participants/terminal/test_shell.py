@@ -87,3 +87,16 @@ async def test_a_session_that_ran_the_recorded_script_is_reexecuted(sandbox, mon
     finally:
         await session.stop()
     assert (command.restored_by, ended.stdout) == ("reexecution", b"kept\n")
+
+
+@pytest.mark.parametrize("start", [commands.IN_SHELL, ("bash", "-c")], ids=["shell", "exec"])
+async def test_a_timeout_kills_the_children_of_its_command_but_no_earlier_server(sandbox, start):
+    children = "(timeout 900 sleep 601 &); setsid sleep 602 & timeout 900 sleep 603; :"
+    async with as_tool(sandbox) as box:
+        run = partial(sandbox.exec, box.name)
+        await commands.execute(run, ExecRequest([*start, "sleep 600 &"]))
+        ended = await commands.execute(run, ExecRequest([*start, children], timeout_s=0.5))
+        assert ended.timed_out
+        async with asyncio.timeout(60):
+            while await sandbox.processes(box.name) != ["sleep 600"]:  # noqa: ASYNC110
+                await asyncio.sleep(0.05)
