@@ -100,9 +100,14 @@ async def test_files_and_turns_survive_a_restore(job_of, model, tmp_path, save):
 
 @pytest.mark.parametrize(
     ("value", "reexecute", "restores"),
-    [("7", True, ["reexecution"]), (f"$({RANDOM})", True, []), ("7", False, [])],
+    [
+        (f"$({RANDOM})", False, ["files"]),
+        ("7; sleep 600 & :", True, ["reexecution"]),
+        (f"$({RANDOM}); sleep 600 & :", True, []),
+        ("7; sleep 600 & :", False, []),
+    ],
 )
-async def test_a_live_shell_continues_only_if_reexecution_gives_the_same_output(
+async def test_a_shell_with_a_job_continues_only_if_reexecution_gives_the_same_output(
     job_of, model, value, reexecute, restores
 ):
     task = task_of(f"A={value}; echo $A", "echo once >> log", "echo $A; cat log", shell=True)
@@ -138,8 +143,9 @@ async def test_a_rollout_continues_when_its_sandbox_or_a_server_dies(job_of, mod
     assert set(repeated(model)) <= {2}
 
 
-async def test_forks_share_the_files_of_their_turn_and_nothing_later(job_of):
-    task = task_of(FILES[0], "echo $REPLY >> log", FILES[2])
+async def test_forks_share_the_files_and_the_shell_of_their_turn_and_nothing_later(job_of):
+    lines = f"A=$({RANDOM}); echo $A", "echo $REPLY >> log", "echo $A; cat log"
+    task = task_of(*lines, shell=True)
     async with job_of(forkable=True, workers=2) as job:
         parent = await play(job, task)
         forks = await job.fork(parent, turn=1, actions=["a", "b", "c"])
@@ -148,10 +154,10 @@ async def test_forks_share_the_files_of_their_turn_and_nothing_later(job_of):
     assert [fork.result["seen"][2] for fork in forks] == [f"{name}\n{own}" for own in "abca"]
 
 
-@pytest.mark.parametrize("has_shell", [False, True])
-async def test_a_fork_without_a_complete_state_is_refused(job_of, has_shell):
-    async with job_of(forkable=has_shell) as job:
-        parent = await play(job, task_of(*FILES, shell=has_shell))
+@pytest.mark.parametrize("has_server", [False, True])
+async def test_a_fork_without_a_complete_state_is_refused(job_of, has_server):
+    async with job_of(forkable=has_server) as job:
+        parent = await play(job, task_of("sleep 600 &" if has_server else ":", *FILES))
         with pytest.raises(Refused) as refusal:
             await job.fork(parent, turn=1)
     assert refusal.value.code == "not_forkable"
