@@ -26,6 +26,7 @@ from quiesce.participants.sandbox.proxies import Proxies
 from quiesce.participants.sandbox.restore_plan import CONTAINER_TMPDIR
 from quiesce.participants.sandbox.running import exec_in_tool
 from quiesce.participants.sandbox.scratch import Scratch
+from quiesce.participants.sandbox.surveys import Surveys
 from quiesce.participants.sandbox.workspace import MAX_BYTES, Layout, TrackedFolder
 from quiesce.storage.disk import durable
 
@@ -82,6 +83,7 @@ class ContainerSandbox(ToolSandbox):
         )  # fmt: skip
         self._read_only, self._ports = local.read_only_paths(read_only), list(map(int, ports))
         self._engine, self._runtimes = engines.ContainerEngine(engine), Scratch(scratch, "runtime")
+        self._surveys = Surveys(self._engine, scratch)
         kind = "podman" if self._engine.is_podman else "docker"
         super().__init__(Scratch(scratch, kind), max_bytes, stateless_processes)
         local.check_hidden(self._scratch.path, self._read_only)
@@ -116,6 +118,7 @@ class ContainerSandbox(ToolSandbox):
         layout = Layout(
             _tracked(paths, settings.service.host_paths), paths.home, "",
             image_digest=image.digest, tmpdir=paths.tmpdir,
+            survey=await self._surveys.of(image),
             reserve_watches=hints.WatchQuota(stack).reserve,
             upper_folders=hints.UpperLayer(upper).folders if upper else None,
         )  # fmt: skip

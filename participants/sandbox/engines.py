@@ -135,9 +135,17 @@ def settings_by_task(**options: Any) -> Callable[[Mapping[str, Any]], ContainerS
 
 @frozen
 class ContainerImage:
-    """An image's configuration. Its `digest` also covers its layers, and is equal on all hosts."""
+    """An image's configuration.
+
+    Attributes:
+        digest: Identifies one build of it, with its layers.
+        config_digest: Identifies the settings that affect its commands.
+        is_local: Whether it was built or loaded here, so that another host may have another build.
+    """
 
     digest: str
+    config_digest: str
+    is_local: bool
     workspace: str
     user: str
     env: Mapping[str, str] = field(repr=False)
@@ -350,8 +358,11 @@ class ContainerEngine:
     async def _inspect(self, name: str) -> ContainerImage:
         found = json.loads(await self("image", "inspect", name))[0]
         config = found.get("Config") or {}
+        used = [config.get(key) for key in ("Cmd", "Entrypoint", "Env", "User", "WorkingDir")]
         return ContainerImage(
             digest=f"sha256:{found['Id'].removeprefix('sha256:')}",
+            config_digest=hashlib.sha256(json.dumps(used).encode()).hexdigest()[:32],
+            is_local=all(name.startswith("localhost/") for name in found.get("RepoDigests") or ()),
             workspace=config.get("WorkingDir") or "/",
             user=config.get("User") or "",
             env=dict(pair.partition("=")[::2] for pair in config.get("Env") or ()),

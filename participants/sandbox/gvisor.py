@@ -23,10 +23,12 @@ from quiesce.fsm.ports.daemons import to_daemon
 from quiesce.participants.sandbox import engines, local, runtime, services
 from quiesce.participants.sandbox.base import INSTALL_DIR, BaseSandbox
 from quiesce.participants.sandbox.bubblewrap import GENERATED_FILES
+from quiesce.participants.sandbox.builds import Build, Survey, retiming
 from quiesce.participants.sandbox.channel import Channel, ChannelState
 from quiesce.participants.sandbox.contents import Contents
 from quiesce.participants.sandbox.engines import PerTask, container_name, run_program
 from quiesce.participants.sandbox.failures import HostUnusable
+from quiesce.participants.sandbox.inside.image import retime
 from quiesce.participants.sandbox.local import Folder
 from quiesce.participants.sandbox.network import RESOLV_CONF, connected_namespace, runsc_prefix
 from quiesce.participants.sandbox.port import (
@@ -43,6 +45,7 @@ from quiesce.participants.sandbox.port import (
 from quiesce.participants.sandbox.proxies import Proxies
 from quiesce.participants.sandbox.running import RunningSandbox
 from quiesce.participants.sandbox.scratch import Scratch, is_in_memory
+from quiesce.participants.sandbox.surveys import Surveys
 from quiesce.participants.sandbox.workspace import MAX_BYTES
 
 PAGE_BYTES, MEAN_CHUNK_PAGES, MAX_CHUNK_BYTES = 4096, 32, 1 << 20
@@ -68,17 +71,23 @@ class _CheckpointValue(Struct):
         index: The digest of an `_Index` in `Contents`.
         requires: What must be the same at a restore, such as the image.
         end_processes: Whether a restore keeps only the files.
+        build: The image on which the rollout began, if it was built locally.
     """
 
     index: str
     requires: dict[str, str]
     paths: engines.ContainerPaths
     end_processes: bool = False
+    build: Build | None = None
 
 
 @frozen
 class _Bundle:
-    """A folder from which runsc can start a sandbox, with the command `prefix` + `runsc`."""
+    """A folder from which runsc can start a sandbox, with the command `prefix` + `runsc`.
+
+    Attributes:
+        root: Where the host sees the image's files.
+    """
 
     folder: Path
     prefix: list[str]
@@ -87,6 +96,8 @@ class _Bundle:
     settings: engines.ContainerSettings
     requires: dict[str, str]
     stack: contextlib.AsyncExitStack
+    root: str
+    survey: Survey | None
 
 
 class _RunningGvisor(RunningSandbox):
@@ -97,6 +108,8 @@ class _RunningGvisor(RunningSandbox):
         launch: Launch,
         paths: engines.ContainerPaths,
         max_bytes: int,
+        *,
+        build: Build | None,
     ) -> None:
         super().__init__(
             channel.send, launch, paths.workspace, paths.home, bundle.image.user,
@@ -104,6 +117,7 @@ class _RunningGvisor(RunningSandbox):
         )  # fmt: skip
         self._bundle, self._channel = bundle, channel
         self._paths, self._max_bytes = paths, max_bytes
+        self._build = build
         self._idle: tuple[ChannelState, State] | None = None  # the last save without a process
 
     async def save(self, contents: Contents) -> State:
@@ -149,8 +163,9 @@ class _RunningGvisor(RunningSandbox):
             )
         files = {file.name: list(map(contents.add, _chunks(file))) for file in folder.iterdir()}
         index = contents.add(msgspec.json.encode(files))
-        value = msgspec.to_builtins(_CheckpointValue(index, self._bundle.requires, self._paths))
-        return State(value, frozenset({index}).union(*files.values()), external=False)
+        value = _CheckpointValue(index, self._bundle.requires, self._paths, build=self._build)
+        needed = frozenset({index}).union(*files.values())
+        return State(msgspec.to_builtins(value), needed, external=False)
 
 
 class GvisorSandbox(BaseSandbox[_Bundle, _RunningGvisor]):
@@ -209,6 +224,7 @@ class GvisorSandbox(BaseSandbox[_Bundle, _RunningGvisor]):
         local.check_hidden(self._scratch.path, self._read_only)
         self._runsc, self._version = engines.find_program("runsc", runsc), ""
         self._engine, self._runtimes = engines.ContainerEngine(engine), Scratch(scratch, "runtime")
+        self._surveys = Surveys(self._engine, scratch)
         if os.geteuid() != 0 or not self._engine.is_podman:
             raise SandboxError("GvisorSandbox needs root and Podman. Use ContainerSandbox instead")
         # Booting many kernels at once would starve the server, which then misses health checks.
@@ -245,7 +261,8 @@ class GvisorSandbox(BaseSandbox[_Bundle, _RunningGvisor]):
             **{f"build of {name}": digest for name, digest in runtime.binary_digests().items()},
         }
         prefix = runsc_prefix(network) if network else []
-        return _Bundle(folder, prefix, runsc, image, settings, requires, stack)
+        survey = await self._surveys.of(image)
+        return _Bundle(folder, prefix, runsc, image, settings, requires, stack, root, survey)
 
     async def _begin(
         self, opened: _Bundle, launch: Launch, state: State | None, contents: Contents
@@ -258,7 +275,7 @@ class GvisorSandbox(BaseSandbox[_Bundle, _RunningGvisor]):
     ) -> _RunningGvisor:
         checkpoint, value, saved, action = opened.folder / "saved", None, ChannelState(), ["run"]
         if state is not None:
-            value, saved = await to_daemon(_unpack, state, contents, opened.requires, checkpoint)
+            value, saved = await to_daemon(_unpack, state, contents, opened, checkpoint)
             action = ["restore", f"--image-path={checkpoint}"]
         with (errors := opened.folder / "errors").open("wb") as stderr:
             process = await asyncio.create_subprocess_exec(
@@ -281,7 +298,10 @@ class GvisorSandbox(BaseSandbox[_Bundle, _RunningGvisor]):
                 await channel.start(saved, end_processes=bool(value and value.end_processes))
         except (SandboxDied, TimeoutError):
             why = (await to_daemon(errors.read_text, "utf-8", "replace")).strip()
-            kind = StateRejected if value and OTHER_CPU.search(why) else SandboxError
+            is_rebuilt = value and value.requires["image"] != opened.image.digest
+            kind = (
+                StateRejected if is_rebuilt or (value and OTHER_CPU.search(why)) else SandboxError
+            )
             raise kind(f"`runsc {action[0]}` failed: {why[:800] or 'no response'}") from None
         if value is None:
             paths = await engines.prepare(
@@ -301,7 +321,9 @@ class GvisorSandbox(BaseSandbox[_Bundle, _RunningGvisor]):
         else:
             paths = value.paths
             await to_daemon(shutil.rmtree, checkpoint)
-        return _RunningGvisor(opened, channel, launch, paths, self._max_bytes)
+        own_build = opened.survey.build if opened.survey else None
+        build = value.build if value else own_build
+        return _RunningGvisor(opened, channel, launch, paths, self._max_bytes, build=build)
 
     def _command(self, folder: Path) -> list[str]:
         return [self._runsc, f"--root={folder / 'state'}", "--platform=systrap"]
@@ -410,14 +432,16 @@ def _chunks(path: Path) -> Iterator[bytes]:
 
 
 def _unpack(
-    state: State, contents: Contents, requires: Mapping[str, str], folder: Path
+    state: State, contents: Contents, bundle: _Bundle, folder: Path
 ) -> tuple[_CheckpointValue, ChannelState]:
     """Write a saved checkpoint into a new folder. Raise StateRejected if it does not fit (P24)."""
     try:
         value = msgspec.convert(state.value, _CheckpointValue)
         for what, then in value.requires.items():
-            if (now := requires.get(what)) != then:
+            if (now := bundle.requires.get(what)) != then and not (what == "image" and value.build):
                 raise StateRejected(f"the sandbox was saved with another {what}: {then}, not {now}")
+        if value.build and value.build.digest != bundle.image.digest:
+            retime({"root": bundle.root, **retiming(value.build, bundle.survey)}, b"")
         folder.mkdir()
         for name, digests in msgspec.json.decode(contents.get(value.index), type=_Index).items():
             with (folder / name).open("wb") as file:

@@ -19,7 +19,9 @@ from attrs import asdict, field, frozen
 from msgspec import Struct, structs
 
 from quiesce.fsm.ports.daemons import to_daemon
+from quiesce.participants.sandbox.builds import Build, Survey, retiming
 from quiesce.participants.sandbox.contents import Contents
+from quiesce.participants.sandbox.failures import DEATHS
 from quiesce.participants.sandbox.inside.files import CHUNK_BYTES
 from quiesce.participants.sandbox.port import (
     IncompleteState,
@@ -83,6 +85,7 @@ class Layout:
         ignored: Paths that are neither saved nor watched.
         cache: The tool's digests of this image from an earlier start. Each start updates it.
         image_digest: Identifies the image, so that its files need not be compared.
+        survey: The image's files, if it was built locally.
         reserve_watches: Requests inotify watches, and returns how many the tool may use.
         upper_folders: Returns the folders in the upper layer of /, or None if that is unreadable.
         tmpdir: A new program's TMPDIR, or None for a folder in `home`.
@@ -95,6 +98,7 @@ class Layout:
     ignored: Sequence[str] = ()
     cache: dict[str, str] = field(factory=dict)
     image_digest: str = ""
+    survey: Survey | None = None
     reserve_watches: Callable[[int], int] = lambda _: 0
     upper_folders: Callable[[], list[str] | None] | None = None
     tmpdir: str | None = None
@@ -128,6 +132,7 @@ class _BeginResponse(Struct):
     sizes: str
     digests: dict[str, str]
     cache: dict[str, str]
+    times: dict[str, tuple[str, str]]
 
 
 class _Value(Struct):
@@ -156,6 +161,8 @@ class _SetupRecord(Struct):
         from_image: Whether a restore runs the setup on the image, and writes the saved files only
             at the save point (P22).
         tmpdir: The `Layout.tmpdir` with which the rollout began.
+        times: The packed modification times of the image's files, by folder.
+        build: The container image on which the rollout began, if it was built locally.
     """
 
     image: dict[str, str]
@@ -164,6 +171,8 @@ class _SetupRecord(Struct):
     cleared: list[str] = []
     from_image: bool = False
     tmpdir: str | None = None
+    times: dict[str, str] = {}
+    build: Build | None = None
 
 
 @frozen
@@ -237,29 +246,64 @@ class Workspace:
         The saved files in `state`, if any, are written now, unless the program must first repeat
         its startup on the original image.
         """
-        cache, read_only = self._layout.cache, list(map(_latin, self._layout.read_only))
+        begun = await self._record_image()
+        survey = self._layout.survey
+        self._sizes = begun.sizes
+        self._origin = _SetupRecord(
+            begun.digests,
+            tmpdir=self._layout.tmpdir,
+            times={folder: times for folder, (_, times) in begun.times.items()},
+            build=survey.build if survey else None,
+        )
+        if state is None:
+            return
+        saved = await to_daemon(self._read_state, state, contents)
+        self._origin, self._removed = saved.origin or self._origin, set(saved.removed)
+        self._origin.from_image &= has_program
+        was_retimed = await self._restore_image_times(begun)
+        written: Tree = {} if self._origin.from_image else saved.tree
+        if was_retimed or not self._origin.from_image:
+            await self._write(written, contents)
+            await self._scan(contents, written)
+            self._side_effects = {p: n for p, n in self._tree().items() if p not in written}
+
+    async def _record_image(self) -> _BeginResponse:
+        cache = self._layout.cache
         begun, _ = await call_tool(
             self._send,
             _BeginResponse,
             operation="begin",
             cache=cache,
             image_digest=self._layout.image_digest,
-            read_only=read_only,
+            read_only=list(map(_latin, self._layout.read_only)),
             **self._where,
         )
         cache.clear()
         cache.update(begun.cache)
-        self._sizes = begun.sizes
-        self._origin = _SetupRecord(begun.digests, tmpdir=self._layout.tmpdir)
-        if state is None:
-            return
-        saved = await to_daemon(self._read_state, state, contents)
-        self._origin, self._removed = saved.origin or self._origin, set(saved.removed)
-        self._origin.from_image &= has_program
-        if not self._origin.from_image:
-            await self._write(saved.tree, contents)
-            await self._scan(contents, saved.tree)
-            self._side_effects = {p: n for p, n in self._tree().items() if p not in saved.tree}
+        return begun
+
+    async def _restore_image_times(self, begun: _BeginResponse) -> bool:
+        """Give the image's files the times that they had in the rollout. Return whether any did."""
+        requests = [
+            {"paths": paths, "now": now, "wanted": wanted}
+            for folder, (paths, now) in begun.times.items()
+            if (wanted := self._origin.times.get(folder, now)) != now
+        ]
+        original = self._origin.build
+        if original and original.digest != self._layout.image_digest:
+            requests.append(retiming(original, self._layout.survey))
+        for request in requests:
+            try:
+                await call_tool(self._send, dict, b"", operation="retime", root="", **request)
+            except DEATHS:
+                raise
+            except SandboxError as error:
+                raise StateRejected(
+                    f"the image's files have other times now, which cannot be set back: {error}"
+                ) from None
+        if requests:
+            await self._record_image()
+        return bool(requests)
 
     @property
     def writes_late(self) -> bool:
@@ -283,8 +327,12 @@ class Workspace:
         cleared = [path for path, node in tree.items() if node.was == "dir" != node.kind]
         changed_files = not all(is_private(path, self._home) for path in setup)
         from_image = changed_files or bool(self._watched) or running.was_set_up
-        self._origin = _SetupRecord(
-            self._origin.image, setup, sorted(self._watched), cleared, from_image, self.tmpdir
+        self._origin = structs.replace(
+            self._origin,
+            setup=setup,
+            watched=sorted(self._watched),
+            cleared=cleared,
+            from_image=from_image,
         )
         self._watched_after_setup = self._watched
 
@@ -433,7 +481,8 @@ class Workspace:
         except (ValueError, KeyError) as error:
             raise StateRejected(f"this sandbox cannot read the saved files: {error}") from None
         differing = origin.image.items() ^ self._origin.image.items() if origin else set()
-        if differing or value.image != self._sizes:
+        has_build = origin is not None and origin.build is not None  # `retiming` compares that
+        if differing or (value.image != self._sizes and not has_build):
             if self._layout.image_digest:
                 raise StateRejected(
                     f"the sandbox was saved with another image: {value.image}, not {self._sizes}"

@@ -29,7 +29,7 @@ ROWS = (
     Safeguard("participants/sandbox/restore_plan.py", "elif _overwrote_needed_image(node, saved_node):", "elif False:",
               "P9: no program continues with a mix of two runs' files",
               f"{OF_PUT}::test_changing_an_image_file_that_the_saved_run_left_alone_is_a_mismatch[overlay]"),
-    Safeguard(f"{SANDBOX}/workspace.py", "if differing or value.image != self._sizes:", "if False:",
+    Safeguard(f"{SANDBOX}/workspace.py", "if differing or (value.image != self._sizes and not has_build):", "if False:",
               "P9: saved changes are not laid over another image",
               f"{OF_PUT}::test_a_state_of_another_image_or_release_is_refused[overlay]"),
     Safeguard(f"{SANDBOX}/bubblewrap.py", "place == HOME and number", "place == HOME",

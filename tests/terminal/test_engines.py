@@ -88,6 +88,27 @@ def bare_image(tmp_path_factory):
 
 
 @on_both
+async def test_a_state_fits_another_build_only_if_its_files_are_equal(kind, tmp_path):
+    def build(year, text):
+        (tmp_path / "Dockerfile").write_text(
+            f"FROM {IMAGE}\nRUN echo {text} > /opt/built; touch /opt/source; "
+            f"touch -d {year}-01-01 /opt/*; date +%N >> /var/log/dpkg.log"
+        )
+        return kind(output("podman", "build", "-q", tmp_path).split()[-1], scratch=tmp_path)
+
+    async with as_tool(build(2001, "same")) as box:
+        await box.sh("touch -d 2002-01-01 /opt/source")
+        saved = await box.save()
+    for year in (2003, 2004):
+        async with as_tool(build(year, "same"), saved) as box:
+            assert await box.sh("date -r /opt/built +%Y; date -r /opt/source +%Y") == "2001\n2002\n"
+            saved = await box.save()
+    with pytest.raises(StateRejected, match="differs in '/opt'"):
+        async with as_tool(build(2001, "else"), saved):
+            pass
+
+
+@on_both
 async def test_each_task_can_have_its_own_image_without_python(kind, tmp_path, bare_image):
     sandbox = kind(lambda task: task["image"], scratch=tmp_path)
     async with as_tool(sandbox, task={"image": bare_image}) as box:

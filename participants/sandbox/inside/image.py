@@ -6,15 +6,21 @@ image (P24).
 
 from __future__ import annotations
 
+import base64
+import contextlib
 import hashlib
+import json
 import os
 import re
 import stat
+import zlib
 from collections.abc import Iterator
 
 TYPE_CHECKING = False  # importing typing would slow down every start
 if TYPE_CHECKING:
     from quiesce.participants.sandbox.inside.files import Entries, Excluded, Message
+
+    Listed = list[tuple[bytes, bytes, os.stat_result]]
 if TYPE_CHECKING or __package__:
     from quiesce.participants.sandbox.inside import files
 else:
@@ -30,6 +36,22 @@ _VARIES_BY_CONTAINER = re.compile(
     rb"|/etc/(hostname|hosts|machine-id|mtab|resolv\.conf|ssh/ssh_host_.*)$",
     re.DOTALL,
 )
+# These are logs and caches of package managers and of git, which differ between builds.
+_VARIES_BY_BUILD = re.compile(
+    rb"/var/log/(apt/|(alternatives|apk|bootstrap|dnf.*|dpkg|fontconfig|hawkey)\.log$)"
+    rb"|/var/(cache/(apk|apt|debconf|dnf|fontconfig|ldconfig|man)|lib/apt/lists)/"
+    rb"|/(root|home/[^/]+)/(\.cache/(pip|uv)|\.npm)/|/tmp/(node-compile-cache/|uv-\w+\.lock$)"
+    rb"|.*/(__pycache__/|\.git/(index$|logs/))",
+    re.DOTALL,
+)
+# An engine puts these into each container.
+_NOT_OF_THE_IMAGE = {
+    b"": {b".dockerenv", b".quiesce", b"dev", b"proc", b"sys"},
+    b"/etc": {b"hostname", b"hosts", b"mtab", b"resolv.conf"},
+    b"/run": {b".containerenv", b"secrets"},
+}
+# Setting a file's time copies it in an overlay. These are large, and no build starts from them.
+_KEEPS_ITS_TIME = re.compile(rb".*/(site|dist)-packages/", re.DOTALL)
 
 
 def begin(request: Message, _: bytes) -> tuple[Message, bytes]:
@@ -37,6 +59,7 @@ def begin(request: Message, _: bytes) -> tuple[Message, bytes]:
 
     In the response, `sizes` is a digest of the workspace's file names and sizes. `cache` has the
     digests of host folders. Send it with the next request to avoid rereading unchanged ones.
+    `times` has the packed paths and times of each folder that is compared by its contents.
     """
     tops, baseline, base = request["tops"], files.Baseline(), _BaseImage()
     for top in tops[1:]:
@@ -45,6 +68,7 @@ def begin(request: Message, _: bytes) -> tuple[Message, bytes]:
     excluded = files.excluded_names(request)
     digests: dict[str, str] = {}
     cache: dict[str, str] = {}
+    times: dict[str, list[str]] = {}
     sizes, is_identified = request["image_digest"], bool(request["image_digest"])
     for top in tops:
         baseline.add_top(top)
@@ -60,9 +84,10 @@ def begin(request: Message, _: bytes) -> tuple[Message, bytes]:
             key = _stamps_digest(_walk_original(*original)) if top["lower"] else ""
             if not (key and (known := request["cache"].get(key))):
                 listed = _listed(*original)
-                known = f"{_contents_digest(listed)} {_sizes_digest(listed)}"
+                paths, mtimes = _packed_times(root, _without(_VARIES_BY_COPY, listed))
+                known = f"{_contents_digest(listed)} {_sizes_digest(listed)} {paths} {mtimes}"
             cache[key] = known
-            digests[top["path"]], of_sizes = known.split()
+            digests[top["path"]], of_sizes, *times[top["path"]] = known.split()
             if top is tops[0]:
                 sizes = of_sizes
     for root in request["read_only"]:
@@ -70,7 +95,55 @@ def begin(request: Message, _: bytes) -> tuple[Message, bytes]:
             base.add(folder, entries or {})
     baseline.store(request["baseline"])
     cache.pop("", None)
-    return {"sizes": sizes, "digests": {**base.digests(), **digests}, "cache": cache}, b""
+    digests = {**base.digests(), **digests}
+    return {"sizes": sizes, "digests": digests, "cache": cache, "times": times}, b""
+
+
+def print_survey() -> None:
+    """Print a new container's digests by folder, and its packed paths and times, as JSON."""
+    listed = _without(_VARIES_BY_BUILD, _listed(b"", b"", _NOT_OF_THE_IMAGE))
+    by_part: dict[bytes, list[object]] = {}
+    for name, path, status in listed:
+        part = b"/".join(name.split(b"/")[:-1][:3]) or b"/"
+        entry = name, status.st_mode, status.st_uid, status.st_gid, _content(path, status)
+        by_part.setdefault(part, []).append(entry)
+    parts = {files.text(part): _digest(iter(entries)) for part, entries in by_part.items()}
+    print(json.dumps([parts, *_packed_times(b"", _without(_KEEPS_ITS_TIME, listed))]))
+
+
+def retime(request: Message, _: bytes) -> tuple[Message, bytes]:
+    """Give each of `paths` its time in `wanted`, unless it no longer has that in `now`."""
+    columns = (_unpacked(request[name]) for name in ("paths", "now", "wanted"))
+    for name, now, wanted in zip(*columns):  # noqa: B905  3.8
+        if now != wanted:
+            path = files.raw(request["root"]) + name
+            with contextlib.suppress(FileNotFoundError, NotADirectoryError):
+                if os.lstat(path).st_mtime_ns == int(now):
+                    os.utime(path, ns=(int(wanted), int(wanted)), follow_symlinks=False)
+    return {}, b""
+
+
+def _packed_times(root: bytes, listed: Listed) -> tuple[str, str]:
+    """Return the paths and the modification times of these files, each as one word."""
+    paths = (root + name for name, _, _ in listed)
+    return _packed(paths), _packed(b"%d" % status.st_mtime_ns for _, _, status in listed)
+
+
+def _packed(values: Iterator[bytes]) -> str:
+    return base64.b64encode(zlib.compress(b"\0".join(values))).decode()
+
+
+def _unpacked(word: str) -> list[bytes]:
+    return zlib.decompress(base64.b64decode(word)).split(b"\0")
+
+
+def _without(pattern: re.Pattern[bytes], listed: Listed) -> Listed:
+    """Leave out the names that match. That of a folder is matched with a slash at its end."""
+    return [
+        (name, path, status)
+        for name, path, status in listed
+        if not pattern.match(name + b"/" * stat.S_ISDIR(status.st_mode))
+    ]
 
 
 def _walk(root: bytes, excluded: Excluded) -> Iterator[tuple[bytes, Entries | None]]:
@@ -96,9 +169,7 @@ def _walk_original(
     return _walk(source, {source + at: names for at, names in below.items()})
 
 
-def _listed(
-    source: bytes, root: bytes, excluded: Excluded
-) -> list[tuple[bytes, bytes, os.stat_result]]:
+def _listed(source: bytes, root: bytes, excluded: Excluded) -> Listed:
     """Return (relative name, path, stat result) for everything that `_walk_original` finds."""
     return [
         (folder[len(source) :] + b"/" + name, folder + b"/" + name, status)
@@ -120,7 +191,7 @@ def _digest(values: Iterator[object]) -> str:
     return digest.hexdigest()[:32]
 
 
-def _sizes_digest(listed: list[tuple[bytes, bytes, os.stat_result]]) -> str:
+def _sizes_digest(listed: Listed) -> str:
     """Hash the files' names and sizes.
 
     Never change this hash: sandbox states saved in format version 1 have no other way to identify
@@ -134,12 +205,11 @@ def _sizes_digest(listed: list[tuple[bytes, bytes, os.stat_result]]) -> str:
     return digest.hexdigest()
 
 
-def _contents_digest(listed: list[tuple[bytes, bytes, os.stat_result]]) -> str:
+def _contents_digest(listed: Listed) -> str:
     """Hash names, modes and contents, except caches that differ between copies of an image."""
     return _digest(
         (name, status.st_mode, _content(path, status))
-        for name, path, status in listed
-        if not _VARIES_BY_COPY.match(name + b"/" * stat.S_ISDIR(status.st_mode))
+        for name, path, status in _without(_VARIES_BY_COPY, listed)
     )
 
 

@@ -84,6 +84,7 @@ def prepare(request: Message, _: bytes) -> tuple[Message, bytes]:
 UNFORKED = (
     ping,
     image.begin,
+    image.retime,
     scanner.ChangeScanner().scan,
     files.read,
     files.write,

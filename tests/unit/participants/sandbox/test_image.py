@@ -30,6 +30,20 @@ async def test_changed_contents_are_detected_regardless_of_size_and_time(lab):
         await lab.start(state)
 
 
+@on_all
+async def test_an_image_that_was_made_again_gets_its_old_times_back(lab):
+    change(lab.image, "touch -d 2001-01-01 a; touch -d 2002-01-01 built")
+    box = await lab.start()
+    await box.sh("touch -d 2003-01-01 a")
+    state = await box.save()
+    for year in (2004, 2005):
+        await lab.stop()
+        change(lab.image, f"touch -d {year}-01-01 a built")
+        box = await lab.start(state)
+        assert (await box.sh("date -r a +%Y; date -r built +%Y")).split() == ["2003", "2002"]
+        state = await box.save()
+
+
 @pytest.mark.parametrize(
     "script", ["chmod +x a", "ln -sf b link", "mkdir empty", "echo 2 > .git/refs/main"]
 )
