@@ -121,6 +121,7 @@ nav:
           - reference/harnesses.md
           - reference/sandboxes.md
           - reference/containers.md
+          - reference/shell.md
           - reference/harbor-tasks.md
           - reference/task-checks.md
           - reference/compose.md

@@ -103,6 +103,7 @@ from quiesce.participants.gym.protocol.placement import home, service_of
 from quiesce.participants.gym.protocol.wire import (
     NEEDS_REPAIR,
     RAN_AGAIN,
+    WENT_BACK,
     RunId,
     RunReply,
     RunRequest,
@@ -471,7 +472,8 @@ class RlController:
             self.ledger.seal(
                 permit, entry.rollout_id, reply.result_digest, row, reply.rows + unused
             )
-            self.costs.redone(RAN_AGAIN, len(unused), unused_tokens)
+            cause = RAN_AGAIN if RAN_AGAIN in reply.resumptions else WENT_BACK
+            self.costs.redone(cause, len(unused), unused_tokens)
             self.costs.ended_turns += len(self._without_shared_rows(reply.rows, [entry]))
             if reply.is_outage:
                 self.ledger.mask(permit, entry.rollout_id)
@@ -484,8 +486,8 @@ class RlController:
             return True
 
     async def _unused_rows(self, entry: LedgerEntry, reply: RunReply) -> tuple[str, ...]:
-        """Return the capture rows of the saved turns that a rollout left when it ran again."""
-        if not reply.resumptions.keys() >= {RAN_AGAIN, "went_back"}:
+        """Return the capture rows of the turns that a rollout left when it went back."""
+        if WENT_BACK not in reply.resumptions:
             return ()
         name = entry.rollout_id
         rows = keys_by_rollout(await capture_keys(self.plane), [name])[name]

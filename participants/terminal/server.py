@@ -14,7 +14,7 @@ import base64
 import contextlib
 import os
 from collections import defaultdict
-from collections.abc import Coroutine, Iterator, Mapping
+from collections.abc import Coroutine, Iterable, Iterator, Mapping
 from pathlib import Path
 from typing import Any, TypeVar
 
@@ -26,7 +26,7 @@ from starlette.responses import Response
 from quiesce.fsm.ports.daemons import to_daemon
 from quiesce.fsm.ports.outcome import Refused
 from quiesce.fsm.ports.store import Fence
-from quiesce.participants.gym.protocol import branching, ends, recovery, wire, work
+from quiesce.participants.gym.protocol import branching, ends, forecast, recovery, wire, work
 from quiesce.participants.gym.protocol.deltas import TrackedDict
 from quiesce.participants.gym.servers.hold.gate import ServerGate
 from quiesce.participants.gym.servers.hold.part import KeyedRecords, Part, PartExport, Read
@@ -89,6 +89,7 @@ class _OpenTerminal:
         lock: Held during a call, and during a save.
         calls: The tasks of the calls in flight.
         is_due: A snapshot found it busy, so it is saved as soon as its command ends.
+        is_verified: Its last call was the verifier's, after which the rollout needs no sandbox.
     """
 
     session: TerminalSession
@@ -97,6 +98,7 @@ class _OpenTerminal:
     calls: set[asyncio.Task[Response]] = field(factory=set)
     saving: asyncio.Task[None] | None = None
     is_due: bool = False
+    is_verified: bool = False
     was_recovered: bool = False
 
 
@@ -239,6 +241,7 @@ class TerminalServer(Part[SavedTerminal]):
                 return Response(str(error), 422)
             except Exception as error:  # noqa: BLE001  the sandbox may be user code
                 return Response(f"{type(error).__name__}: {error}", 503)
+            terminal.is_verified = request.call.request is None
             if request.call.request and (terminal.is_due or self._archive):
                 terminal.saving = self._spawn(self._save(terminal))
         return _response(command, result, binary=request.binary)
@@ -371,7 +374,20 @@ class TerminalServer(Part[SavedTerminal]):
                 if point and point.state.external
             ],
         }
-        return PartExport(records, wire.Report("", counts={TERMINALS: len(points)}))
+        playing = (
+            saved
+            for name, saved in self._exported.entries.items()
+            if not self._open[name].is_verified
+        )
+        counts = {TERMINALS: len(points), **self._forecast(playing)}
+        return PartExport(records, wire.Report("", counts=counts))
+
+    def _forecast(self, terminals: Iterable[SavedTerminal]) -> dict[str, int]:
+        """Count those with commands after their save point, for `Report.counts` (W80)."""
+        count = sum(len(saved.log.commands) > saved.log.saved_commands for saved in terminals)
+        outcome = forecast.RUN_AGAIN if self._reexecute else forecast.GO_BACK
+        why = "has run terminal commands after its sandbox's last save point"
+        return {f"{outcome}/{forecast.TERMINAL}/{why}": count} if count else {}
 
     def export(self, commit: wire.Commit) -> PartExport:
         return self.ahead(commit)
@@ -413,7 +429,8 @@ class TerminalServer(Part[SavedTerminal]):
             saved = terminals[line.rollout_id] = SavedTerminal(line.log, contents[line.rollout_id])
             if not all(digest in saved.contents for digest in saved.log.needed()):
                 raise ValueError(f"The snapshot lacks sandbox files of {line.rollout_id}.")
-        return terminals, wire.Report("", counts={TERMINALS: len(terminals)})
+        counts = {TERMINALS: len(terminals), **self._forecast(terminals.values())}
+        return terminals, wire.Report("", counts=counts)
 
     def activate(self, incarnation: int) -> None:
         for name in list(self._open):

@@ -8,13 +8,18 @@ from collections.abc import Iterator
 from attrs import frozen
 
 from quiesce.fsm.ports.outcome import Saved
-from quiesce.participants.gym.protocol.forecast import FACT, REPEAT_EFFECTS, RUN_AGAIN
+from quiesce.participants.gym.protocol.forecast import FACT, GO_BACK, REPEAT_EFFECTS, RUN_AGAIN
 from quiesce.participants.gym.protocol.wire import describe_reason
 from quiesce.participants.local.participant import LocalRollouts
 
 CONTINUE = "would_continue"
 START_OVER = "would_start_over"
-_WORDS = {RUN_AGAIN: "run again", START_OVER: "start over", REPEAT_EFFECTS: "repeat an effect"}
+_WORDS = {
+    RUN_AGAIN: "run again",
+    GO_BACK: "go back",
+    START_OVER: "start over",
+    REPEAT_EFFECTS: "repeat an effect",
+}
 
 
 @frozen
@@ -43,7 +48,7 @@ class Forecast:
         for outcome, kinds in gym.get(FACT, {}).items():
             for kind, found in kinds.items():
                 count = found["rollouts"]
-                if outcome == RUN_AGAIN:
+                if outcome in (RUN_AGAIN, GO_BACK):
                     # An agent server also counts the rollouts that another server has left out.
                     count = min(count, continuing)
                     continuing -= count
@@ -67,8 +72,9 @@ class Forecast:
         if not (self.exact or self.reasons):
             return
         totals = self.totals()
+        go_back = f"{totals[GO_BACK]} go back, " if totals[GO_BACK] else ""
         yield (
-            f"{heading}: {self.exact} continue exactly, {totals[RUN_AGAIN]} run again, "
+            f"{heading}: {self.exact} continue exactly, {totals[RUN_AGAIN]} run again, {go_back}"
             f"{totals[START_OVER]} start over; {totals[REPEAT_EFFECTS]} repeat an effect"
         )
         for outcome, words in _WORDS.items():

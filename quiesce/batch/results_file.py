@@ -23,7 +23,7 @@ SUMMARY_FILE = "summary.json"
 
 RESULTS_FILE = "results.jsonl"
 RETRIED_FILE = "retried.jsonl"
-MARKS = ("ran_again", "repeated_effects", "regenerated")
+MARKS = ("ran_again", "repeated_effects", "regenerated", "went_back")
 # The columns that say what was measured, with their keys in the summary and their printed labels.
 PROVENANCE = {
     "model": ("models", "model"),
@@ -66,6 +66,7 @@ class RolloutResult(msgspec.Struct, kw_only=True):
     ran_again: bool = False
     repeated_effects: bool = False
     regenerated: bool = False
+    went_back: bool = False
     model: str = ""
     sampling: str = ""
     agent_digest: str = ""
@@ -109,6 +110,7 @@ class BatchSummary:
         self._named_sums: dict[str, float] = {}
         self._verified = 0  # the rollouts over which those are averaged
         self.provenance = {column: Counter[str]() for column in PROVENANCE}
+        self.went_back = 0
         self.ran_again = 0
         self.repeated_effects = 0
         self.skipped: Mapping[str, str] = {}  # why each task that is not played was left out
@@ -124,6 +126,7 @@ class BatchSummary:
             self.turns += result.turns
             self.prompt_tokens += result.prompt_tokens
             self.generated_tokens += result.generated_tokens
+            self.went_back += result.went_back
             self.ran_again += result.ran_again
             self.repeated_effects += result.repeated_effects
             if result.failed:
@@ -198,6 +201,7 @@ class BatchSummary:
             "unscored": self.unscored,
             "verifier_errors": self.verifier_errors,
             **{key: dict(self.provenance[column]) for column, (key, _) in PROVENANCE.items()},
+            "went_back": self.went_back,
             "ran_again": self.ran_again,
             "repeated_effects": self.repeated_effects,
             "mean_reward": self.mean_reward,
@@ -247,8 +251,10 @@ class BatchSummary:
         has_counts = self.prompt_tokens or self.generated_tokens or not self.turns
         yield f"tokens       {tokens if has_counts else 'not reported'}, in {self.turns:,} turns"
         turns, start_overs = int(costs["turns_redone"]), int(costs["start_overs"])
-        if turns or start_overs:
-            yield f"redone       at least {turns:,} turns; {start_overs:,} rollouts started over"
+        if turns or start_overs or self.went_back:
+            lost = {"started over": start_overs, "went back to an earlier turn": self.went_back}
+            ways = (f"; {count:,} rollouts {how}" for how, count in lost.items() if count)
+            yield f"redone       at least {turns:,} turns{''.join(ways)}"
         elif not (self.ran_again or self.repeated_effects):
             yield "redone       none recorded"
         if self.ran_again:

@@ -26,12 +26,14 @@ from quiesce.batch.task_files import TaskFile
 from quiesce.batch.task_log import TaskLog
 from quiesce.fsm.ports.daemons import to_daemon
 from quiesce.fsm.ports.logs import counted, logger
+from quiesce.fsm.ports.outcome import Restored
 from quiesce.jobs.archiving import Archive, ArchiveRetention
 from quiesce.jobs.cluster.settings import RayCluster
 from quiesce.jobs.errors import JobError
 from quiesce.jobs.model_check import ModelCheck
 from quiesce.jobs.replica_check import check_replicas
 from quiesce.jobs.runtime import Runtime, config_of, default_notices
+from quiesce.participants.gym.protocol import forecast
 from quiesce.storage.folder.store import FolderStore
 
 log = logger("quiesce.run")
@@ -200,7 +202,7 @@ class BatchRun:
         self._settings.write(self.folder)
         await self._runtime.launcher.start()
         # A result or a rollout that is lost is played again, so an older snapshot does no harm.
-        await self._runtime.restore(engine, if_none="start", if_bad="older")
+        restored = await self._runtime.restore(engine, if_none="start", if_bad="older")
         self._announce_long_read()
         results = await to_daemon(
             lambda: ResultsFile(
@@ -220,7 +222,7 @@ class BatchRun:
                 await scanning
                 left = (scan.total or 0) - self.summary.tasks
                 self._capacity.check(left * self._settings.samples)
-            self._report_start(len(collector.continuing(results)))
+            self._report_start(len(collector.continuing(results)), restored)
             with self._write_summary_on_exit(collector):
                 async with self._retention.running(collector.archive):
                     await self._collect(engine, collector, results, scan, scanning)
@@ -303,13 +305,22 @@ class BatchRun:
         if path.exists() and (size := path.stat().st_size) >= LONG_READ_BYTES:
             log.info("Checking %d MB of earlier results against the task file.", size // 10**6)
 
-    def _report_start(self, continued: int) -> None:
+    def _report_start(self, unfinished: int, restored: Restored) -> None:
         """Log how many tasks are finished and how many rollouts continue, if resuming."""
-        if self.summary.tasks or continued:
-            log.info(
-                "Resuming: %d tasks are finished, and %d rollouts continue from their saved turns.",
-                self.summary.tasks, continued,
-            )  # fmt: skip
+        if not (self.summary.tasks or unfinished):
+            return
+        outcomes = restored.facts.get("gym", {}).get(forecast.FACT, {})
+        behind = sum(
+            kinds.get(forecast.TERMINAL, {}).get("rollouts", 0) for kinds in outcomes.values()
+        )
+        behind = min(behind, unfinished)
+        log.info(
+            "Resuming: %d tasks are finished, and %d rollouts continue from their saved turns.",
+            self.summary.tasks,
+            unfinished - behind,
+        )
+        if behind:
+            log.info("%d more go back to their sandbox's last save point, or to its start.", behind)
 
 
 def refuse_foreign_folder(folder: Path) -> None:

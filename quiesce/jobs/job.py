@@ -236,8 +236,9 @@ class Job:
     def costs(self) -> dict[str, float]:
         """What crashes and outages have cost so far, such as `turns_redone`, for your logger.
 
-        `would_continue`, `would_run_again`, `would_start_over` and `would_repeat_effects` count
-        the unfinished rollouts of the last snapshot by what a crash would do to them.
+        `would_continue`, `would_run_again`, `would_go_back`, `would_start_over` and
+        `would_repeat_effects` count the unfinished rollouts of the last snapshot by what a crash
+        would do to them.
         """
         accounts = self.engine._watch.accounts
         return accounts.costs.totals() | accounts.forecast.totals()

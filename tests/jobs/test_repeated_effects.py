@@ -37,6 +37,7 @@ async def test_the_forecast_comes_true(model, tmp_path, monkeypatch, capsys):
         "would_continue": 0,
         "would_run_again": 1,
         "would_run_again/process": 1,
+        "would_go_back": 0,
         "would_start_over": 0,
         "would_repeat_effects": 1,
         "would_repeat_effects/process": 1,
@@ -88,7 +89,7 @@ def test_results_and_rows_of_an_earlier_release_get_the_new_columns(tmp_path):
     results.add([RolloutResult(**old | {"task_index": 2}, ran_again=True)])
     results.close()
     lines = list(map(json.loads, path.read_text().splitlines()))
-    marks = {"ran_again": False, "repeated_effects": False, "regenerated": False}
+    marks = dict.fromkeys(["ran_again", "repeated_effects", "regenerated", "went_back"], False)
     unknown = dict.fromkeys(["end", "model", "sampling", "agent_digest"], "")
     assert lines[0] == old | marks | unknown | {"attempts": 1}
     assert [line["ran_again"] for line in lines] == [False, False, True]

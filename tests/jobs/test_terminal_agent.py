@@ -117,6 +117,21 @@ async def test_a_shell_with_a_job_continues_only_if_reexecution_gives_the_same_o
     assert (rollout.turns, len(rollout.trajectories)) == (3, 1)
     assert model.calls["task", 0] == 1
     assert model.calls["task", 1] == (1 if restores else 2)
+    assert list(rollout.row["went_back_at"]) == ([] if restores else [1])
+
+
+async def test_a_job_foresees_and_counts_the_turns_that_a_sandbox_loses(job_of, model):
+    async with job_of() as job:
+        playing = asyncio.create_task(play(job, task_of("sleep 600 &", *FILES)))
+        await hold(model, 3)
+        await job.save()
+        assert (job.costs["would_continue"], job.costs["would_go_back"]) == (0, 1)
+        playing.cancel()
+    await until(lambda: not model.held)
+    model.release()
+    async with job_of() as job:
+        await play(job, task_of("sleep 600 &", *FILES))
+        assert job.costs["turns_redone/went_back"] >= 2  # The held turn may have been played too.
 
 
 async def test_a_save_does_not_wait_for_a_command(job_of):

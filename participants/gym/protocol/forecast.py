@@ -1,4 +1,4 @@
-"""Counts the rollouts that a restore would run again, or whose effects it would repeat (W80)."""
+"""Counts the rollouts that a restore would run again or rewind, or whose effects recur (W80)."""
 
 from __future__ import annotations
 
@@ -9,6 +9,8 @@ from quiesce.participants.rollouts.unrecorded import Unrecorded, rerun_reason, s
 
 RUN_AGAIN = "would_run_again"
 REPEAT_EFFECTS = "would_repeat_effects"
+GO_BACK = "would_go_back"
+TERMINAL = "terminal"  # the kind that a terminal server counts
 FACT = "unrecorded"  # the key in the facts of a save
 _REASONS = {RUN_AGAIN: rerun_reason, REPEAT_EFFECTS: side_effect}
 
@@ -45,7 +47,7 @@ def facts(counts_of_servers: Iterable[Mapping[str, int]]) -> dict[str, Any]:
     for counts in counts_of_servers:
         for key, count in counts.items():
             outcome, _, reason = key.partition("/")
-            if outcome in _REASONS:
+            if outcome in (*_REASONS, GO_BACK):
                 kind, _, example = reason.partition("/")
                 kinds = merged.setdefault(outcome, {})
                 kinds.setdefault(kind, {"rollouts": 0, "example": example})["rollouts"] += count

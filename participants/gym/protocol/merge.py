@@ -393,6 +393,7 @@ def restore_facts(reports: Reports, saved: SavedFacts) -> dict[str, Any]:
         "finished": len(results),
         "restarts": len(out),
         "servers": sorted(reports),
+        **forecast.facts(report.counts for report in reports.values()),
         "_continuations": unfinished,
         "_finished": results,
         "_rows": rows(reports, out),

@@ -130,6 +130,7 @@ _OPTIONAL = frozenset(
         "images",
     }
 )
+WENT_BACK = "went_back"
 RAN_AGAIN = "ran_again"
 REPEATED_EFFECTS = "repeated_effects"
 REGENERATED = "regenerated"
@@ -137,7 +138,7 @@ REGENERATED = "regenerated"
 RESUMPTIONS = (
     "restored",
     "recovered",
-    "went_back",
+    WENT_BACK,
     "handed_off",
     "forked",
     RAN_AGAIN,

@@ -126,8 +126,12 @@ class ServerRun:
         """
         if isinstance(saved := self.state_to_save(), SavedRun):
             return saved
-        record = self.record() if before is None else rewound(self.record(), before)
-        return SavedRun(self.rollout_id, self.run, self.lineage, self.task_digest, Journal(record))
+        whole = self.record()
+        record = whole if before is None else rewound(whole, before)
+        journal = Journal(record)
+        if len(record.events) < len(whole.events):
+            journal.note_going_back(Journal(whole))
+        return SavedRun(self.rollout_id, self.run, self.lineage, self.task_digest, journal)
 
     def _stop(self) -> None:
         """Mark the run as changed, and cancel its task."""
