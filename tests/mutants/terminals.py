@@ -11,6 +11,9 @@ DROPPED = "tests/unit/participants/terminal/test_session.py::test_commands_that_
 
 # fmt: off
 ROWS = (
+    Safeguard("participants/terminal/shell_state.py", "if trial != state:", "if False:",
+              "P40: a shell that a script does not recreate has no save point",
+              "tests/unit/participants/terminal/test_shell_state.py::test_a_shell_whose_trial_differs_has_no_save_point"),
     Safeguard(SESSION, " or result != self.saved.load(command.result, ExecResult)", "",
               "H21: a command that is run again must end as before", f"{DROPPED}[output]"),
     Safeguard(SESSION, "if count == position + 1 and", "if False and",

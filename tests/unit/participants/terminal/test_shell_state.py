@@ -60,7 +60,6 @@ REFUSED = {
     "exec 3> log": "descriptor 3",
     "exec < /etc/passwd": "descriptor 0",
     "mkdir gone; cd gone; rmdir ../gone; mkdir $PWD": "directory",
-    "enable -n times": "builtins",
     "RANDOM=1": "RANDOM",
     "unset RANDOM; read RANDOM <<< 4; export LINENO": "variables",
     "trap : DEBUG": "DEBUG",
@@ -128,6 +127,13 @@ async def test_a_shell_that_has_exited_is_not_mistaken_for_a_later_process(sessi
     await session.stop()
     await run(session, "bash", "-c", "for i in {1..20}; do sleep 600 & done >/dev/null 2>&1")
     assert await shell(session, "echo ${A-new}") == (0, b"new\n")
+
+
+async def test_a_shell_whose_trial_differs_has_no_save_point(session, caplog):
+    await shell(session, "enable -n times")
+    await session.save()
+    assert session.log.point is None
+    assert "builtins" in caplog.text
 
 
 async def test_a_save_point_has_the_shells_own_variables_but_not_the_sandboxs(session):
