@@ -49,7 +49,9 @@ async def play_in_foreground(name: str, task: dict[str, Any], settings: BatchSet
         launcher = LocalLauncher(settings.specs(1), Path(root), is_interactive=True)
         async with launcher.connected(plane):
             await launcher.start()
-            rl = _Controller(plane, AsyncBarrier(), launcher.gym, StepLoader(), group_size=1)
+            parts = plane, AsyncBarrier(), launcher.gym, StepLoader()
+            # A rollout that started over would pay again, and stop at each breakpoint again.
+            rl = _Controller(*parts, group_size=1, max_start_overs=0, max_outages=0)
             rl.open_dispatch(frozenset())
             [[rollout]] = await SideRollouts(rl, 1).evaluate([task], 1, {}, raises=False)
     if rl.last_reply is not None:

@@ -15,9 +15,9 @@ from tests.jobs import agents
 
 KEY = "sk-test-0123456789abcdef"
 AGENT = """
-import asyncio, os, subprocess, sys, httpx
+import os, sys, httpx, quiesce.gym
 
-http = httpx.AsyncClient()
+http = httpx.AsyncClient(timeout=None)
 
 async def ask(text):
     body = {"model": "m", "messages": [{"role": "user", "content": text}]}
@@ -40,6 +40,10 @@ async def stops(task):
     breakpoint()
     await ask("b")
     return added
+
+async def cut_off(task):
+    await ask("a")
+    raise quiesce.gym.Outage("tool_server")
 
 def stops_in_a_thread(task):
     added = task["n"]
@@ -146,3 +150,10 @@ def test_ctrl_c_at_a_breakpoint_ends_every_process_and_restores_the_echo(tmp_pat
         code, screen = terminal.finish()
         assert termios.tcgetattr(terminal.descriptor)[3] & termios.ECHO
     assert (code, "1234" in screen) == (130, True), terminal.output
+
+
+@pytest.mark.slow
+def test_a_rollout_in_the_foreground_does_not_start_over(tmp_path, model):
+    with on_a_terminal(tmp_path, model, "--agent", "agent:cut_off", "--foreground") as terminal:
+        code, _ = terminal.finish()
+    assert (code, len(model.requests)) == (3, 1), terminal.output

@@ -54,3 +54,13 @@ def test_the_rest_of_the_file_is_not_read(tmp_path, selection):
 def test_an_item_that_matches_nothing_is_an_error(tmp_path, item, advice):
     with pytest.raises(TaskFileError, match=f"--only {item}.*{advice}"):
         Selection(("0", item)).read(file_of(tmp_path, 12))
+
+
+def test_harbor_tasks_are_chosen_by_name(tmp_path):
+    for name in ("easy/hello", "hard/build", "hard/hello-again"):
+        (tmp_path / name / "tests").mkdir(parents=True)
+        (tmp_path / name / "tests/test.sh").write_text("#!/bin/sh\n")
+        (tmp_path / name / "instruction.md").write_text("Do it.")
+        (tmp_path / name / "task.toml").write_text('[environment]\ndocker_image = "debian:13"\n')
+    assert list(Selection(("hello*",)).read(TaskFile(tmp_path))) == [0, 2]
+    assert list(Selection(("hard/*",)).read(TaskFile(tmp_path))) == [1, 2]
