@@ -157,20 +157,32 @@ def _member(kind: type, name: str) -> Any:
 def commands() -> dict[str, Any]:
     """Return each command's options from its help, with their choices, metavar or None."""
     names = re.findall(r"^    ([a-z]\S*)(?: \((\S+)\))?", _help(), re.MULTILINE)
-    return {name: _options(_help(name)) for both in names for name in both if name}
+    return {name: _options(_full_usage(name)) for both in names for name in both if name}
 
 
 def flag_defaults() -> dict[str, str | None]:
     """Return every spelling of each command's flags, with its default if that is a literal."""
     found = {}
     for command in commands():
-        with mock.patch.object(argparse.ArgumentParser, "print_help", autospec=True) as print_help:
-            _help(command)
-        for action in print_help.call_args.args[0]._actions:
+        for action in _parser_of(command)._actions:
             if action.dest != "help":
                 for flag in action.option_strings:
                     found[f"{command} {flag}"] = _literal(action.default)
     return found
+
+
+def _parser_of(command: str) -> argparse.ArgumentParser:
+    with mock.patch.object(argparse.ArgumentParser, "print_help", autospec=True) as print_help:
+        _help(command)
+    return print_help.call_args.args[0]
+
+
+def _full_usage(command: str) -> str:
+    """Return the usage that argparse generates, even if the command's help has a shorter one."""
+    parser = _parser_of(command)
+    parser.usage = None
+    with mock.patch.dict(os.environ, COLUMNS="9999"):
+        return parser.format_usage()
 
 
 def _help(*command: str) -> str:
