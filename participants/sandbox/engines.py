@@ -140,11 +140,13 @@ class ContainerImage:
     Attributes:
         digest: Identifies one build of it, with its layers.
         config_digest: Identifies the settings that affect its commands.
+        layers_digest: Identifies its layers. Unlike `digest`, it is equal in Docker's two stores.
         is_local: Whether it was built or loaded here, so that another host may have another build.
     """
 
     digest: str
     config_digest: str
+    layers_digest: str
     is_local: bool
     workspace: str
     user: str
@@ -358,10 +360,13 @@ class ContainerEngine:
     async def _inspect(self, name: str) -> ContainerImage:
         found = json.loads(await self("image", "inspect", name))[0]
         config = found.get("Config") or {}
-        used = [config.get(key) for key in ("Cmd", "Entrypoint", "Env", "User", "WorkingDir")]
+        keys = ("Cmd", "Entrypoint", "Env", "User", "WorkingDir")
+        used = [config.get(key) or None for key in keys]  # Some engines omit empty values.
+        layers = (found.get("RootFS") or {}).get("Layers") or found["Id"]
         return ContainerImage(
             digest=f"sha256:{found['Id'].removeprefix('sha256:')}",
             config_digest=hashlib.sha256(json.dumps(used).encode()).hexdigest()[:32],
+            layers_digest=hashlib.sha256(json.dumps(layers).encode()).hexdigest()[:32],
             is_local=all(name.startswith("localhost/") for name in found.get("RepoDigests") or ()),
             workspace=config.get("WorkingDir") or "/",
             user=config.get("User") or "",

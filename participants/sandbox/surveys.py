@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import asyncio
+import base64
 import contextlib
+import zlib
 from collections import defaultdict
 from pathlib import Path
 
@@ -21,6 +23,16 @@ from quiesce.participants.sandbox.scratch import Scratch
 log = logger("quiesce.sandbox")
 
 
+def _by_layers(image: ContainerImage) -> Survey:
+    """Describe a pulled image without reading it, as Docker's two stores give it different ids.
+
+    Equal layers have equal times, so the survey lists no files.
+    """
+    nothing = base64.b64encode(zlib.compress(b"")).decode()
+    parts = {"Config": image.config_digest, "Layers": image.layers_digest}
+    return Survey(Build(image.digest, parts, nothing), nothing)
+
+
 class Surveys:
     """The surveys of images, which are cached in memory and in a scratch folder."""
 
@@ -32,9 +44,9 @@ class Surveys:
         self._known: dict[str, Survey | None] = {}
 
     async def of(self, image: ContainerImage) -> Survey | None:
-        """Return an image's survey, or None if it is from a registry or cannot be read."""
+        """Return an image's survey, or None if its digest is enough or it cannot be read."""
         if not image.is_local:
-            return None
+            return None if self._engine.is_podman else _by_layers(image)
         async with self._locks[image.digest]:
             if image.digest not in self._known:
                 self._known[image.digest] = await self._load_or_take(image)

@@ -51,7 +51,8 @@ runroot = "{folder}/run"
 @contextmanager
 def private_engines() -> Iterator[None]:
     """Put podman and runsc on PATH, with a store that is removed afterwards."""
-    with tempfile.TemporaryDirectory(prefix="podman-") as name:
+    # Podman cleans up after a container in the background, and may still write to the store.
+    with tempfile.TemporaryDirectory(prefix="podman-", ignore_cleanup_errors=True) as name:
         folder = Path(name)
         config = folder / ".config/containers"
         config.mkdir(parents=True)

@@ -2,11 +2,13 @@
 
 import os
 import shutil
+import subprocess
 
 import pytest
 
 from quiesce import harbor
 from quiesce.participants.terminal.images import task_sandbox
+from quiesce.sandbox import ContainerSandbox, StateRejected
 from tests.sandboxes import as_tool
 from tests.terminal.containers import IMAGE
 from tests.terminal.tasks import write_task
@@ -19,6 +21,17 @@ echo "$*" >> {log}
 case "$*" in run*--memory=*) echo 'WARNING: No memory limit support' >&2; esac
 exec {podman} "$@"
 """
+# With this one, every image seems to be from a registry.
+PULLING_DOCKER = """#!/bin/bash
+set -o pipefail
+{podman} "$@" | sed 's|"localhost/|"registry.invalid/|'
+"""
+
+
+def build(name, folder, line):
+    (folder / "Dockerfile").write_text(f"FROM {IMAGE}\n{line}")
+    subprocess.run(["podman", "build", "-qt", name, folder], check=True, timeout=300)
+    return name
 
 
 async def test_a_build_follows_the_shell_instruction_and_shows_warnings(tmp_path, caplog):
@@ -39,8 +52,23 @@ async def test_docker_can_be_chosen_and_gets_flags_that_it_accepts(tmp_path, mon
     write_task(tmp_path / "task", files, "cpus = 4096\nmemory_mb = 512")
     async with as_tool(task_sandbox("docker"), task=harbor.tasks(tmp_path)[0]) as box:
         assert await box.sh("env | grep -i proxy") == "ftp_proxy=own\n"
-    commands = {line.split()[0]: line.split() for line in log.read_text().splitlines()}
-    assert {"--load", "--build-arg=http_proxy"} <= set(commands["build"])
-    assert {f"--cpus={os.cpu_count()}", "--env=ALL_PROXY"} <= set(commands["run"])
+    commands = [set(line.split()) for line in log.read_text().splitlines()]
+    assert any({"build", "--load", "--build-arg=http_proxy"} <= words for words in commands)
+    assert any({f"--cpus={os.cpu_count()}", "--env=ALL_PROXY"} <= words for words in commands)
     assert "hunter2" not in log.read_text()
     assert "memory limit" in caplog.text
+
+
+async def test_on_docker_a_pulled_image_may_have_another_id_but_no_other_layers(tmp_path):
+    (docker := tmp_path / "docker").write_text(PULLING_DOCKER.format(podman=shutil.which("podman")))
+    docker.chmod(0o755)
+    other_id = build("localhost/other-id", tmp_path, "LABEL store=containerd")
+    other_layers = build("localhost/other-layers", tmp_path, "COPY docker /")
+    async with as_tool(ContainerSandbox(IMAGE, engine=docker)) as box:
+        await box.sh("echo saved > file")
+        saved = await box.save()
+    async with as_tool(ContainerSandbox(other_id, engine=docker), saved) as box:
+        assert await box.sh("cat file") == "saved\n"
+    with pytest.raises(StateRejected, match="Layers"):
+        async with as_tool(ContainerSandbox(other_layers, engine=docker), saved):
+            pass
