@@ -71,6 +71,8 @@ done
   refuse "the shell, which cannot print its state under a limit on the size of files"
 ask "$print_state"
 [[ $(<$d/traps) != *"trap -- '"* ]] || refuse "the shell's DEBUG, RETURN or CHLD trap"
+# The shell redirects its output to report, and sleeps only once it waits for a command again.
+while alive && [ $state != S ]; do read -rt 0.01 -u 6 _; done
 files=([0]=/dev/null /dev/null /dev/null [29]=$d/wake $d/go $d/done)
 for fd in /proc/$pid/fd/*; do
   [ $fd -ef "${files[${fd##*/}]}" ] || refuse "the shell's file descriptor ${fd##*/}"
@@ -239,9 +241,9 @@ def _job_commands(ended_jobs: str, shell_pid: int) -> Iterator[str]:
     for pid, code in re.findall(r"(?<=[\0\n])(\d+) (\d+)(?=[\0\n])", ended_jobs):
         if int(pid) > previous + 1:
             yield f"until ( ((BASHPID + 1 >= {pid})) ); do :; done\n"
-        # A `wait` without an argument forgets all jobs.
-        is_forgotten = code == "127" and previous == shell_pid
-        yield f"(exit {code}) & wait {'' if is_forgotten else pid}\n"
+        yield f"(exit {code}) & wait {pid}\n"
+        if code == "127" and previous == shell_pid:
+            yield "wait\n"  # The shell had forgotten all jobs, as it does after this command.
         previous = int(pid)
 
 
