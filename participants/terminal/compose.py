@@ -51,7 +51,7 @@ _TMPFS_OPTION = re.compile(r"r[ow]|(no)?(exec|suid)|nodev|(size|mode|uid|gid|nr_
 
 
 @frozen
-class Build:
+class ServiceBuild:
     """How to build a service's image."""
 
     context: Path
@@ -70,7 +70,7 @@ class Project:
     """
 
     main: ContainerSettings
-    builds: Mapping[str, Build] = field(factory=dict)
+    builds: Mapping[str, ServiceBuild] = field(factory=dict)
     warnings: Sequence[str] = ()
 
 
@@ -250,7 +250,7 @@ class _Reader:
         links = (link.partition(":") for other in self._services.values() for link in other.links)
         yield from (alias for service, _, alias in links if service == name and alias)
 
-    def _builds(self) -> dict[str, Build]:
+    def _builds(self) -> dict[str, ServiceBuild]:
         builds = {}
         for name, spec in self._services.items():
             build = spec.build
@@ -271,14 +271,16 @@ class _Reader:
                     builds[name] = by_image[spec.image]
         return builds
 
-    def _build(self, spec: BuildSpec) -> Build:
+    def _build(self, spec: BuildSpec) -> ServiceBuild:
         context = self._path(spec.context)
         if spec.dockerfile_inline is None:
             recipe = self._path(spec.dockerfile, context).read_bytes()
         else:
             recipe = spec.dockerfile_inline.encode()
         flags = [f"--build-arg={k}={value}" for k, value in self._variables(spec.args).items()]
-        return Build(context, recipe, flags + [f"--target={spec.target}"] * bool(spec.target))
+        return ServiceBuild(
+            context, recipe, flags + [f"--target={spec.target}"] * bool(spec.target)
+        )
 
     # -- mounts --------------------------------------------------------------------------------
 

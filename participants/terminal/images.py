@@ -43,7 +43,7 @@ from quiesce.participants.sandbox.port import (
 )
 from quiesce.participants.sandbox.scratch import LockedFolder, Scratch
 from quiesce.participants.terminal import compose
-from quiesce.participants.terminal.compose import Build, Project
+from quiesce.participants.terminal.compose import Project, ServiceBuild
 from quiesce.participants.terminal.harbor_tasks import (
     EnvironmentConfig,
     digest_of,
@@ -123,7 +123,7 @@ async def _image(
     config: EnvironmentConfig,
     since_s: float = 0.0,
     program: str | None = None,
-    build: Build | None = None,
+    build: ServiceBuild | None = None,
 ) -> str:
     """Return a task's image, building it with the engine `program` if necessary.
 
@@ -139,7 +139,7 @@ async def _image(
     if build is None:
         if (recipe := await to_daemon(_dockerfile, folder, config)) is None:
             return config.docker_image or ""
-        build = Build(folder, recipe)
+        build = ServiceBuild(folder, recipe)
     files = await to_daemon(digest_of, build.context, "**/*") + "\0".join(build.flags)
     if _SHELL.search(
         build.recipe
@@ -168,7 +168,7 @@ async def _image(
     return tag
 
 
-async def _build(engine: ContainerEngine, spec: Build, config: EnvironmentConfig) -> str:
+async def _build(engine: ContainerEngine, spec: ServiceBuild, config: EnvironmentConfig) -> str:
     """Build an image, and return its id."""
     with tempfile.NamedTemporaryFile(buffering=0) as file:
         file.write(spec.recipe)

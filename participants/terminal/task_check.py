@@ -57,7 +57,7 @@ USABLE = ("passes", "needs_container", "no_solution")
 REASON_CHARS = 300
 
 
-class Finding(Struct, frozen=True):
+class TaskFinding(Struct, frozen=True):
     """What the check of one task has found. `reason` has complete sentences."""
 
     name: str
@@ -86,7 +86,7 @@ class TaskCheck:
 
     async def run(
         self, tasks: Sequence[Task | RefusedTask], concurrency: int, *, retry_failed: bool = False
-    ) -> list[Finding]:
+    ) -> list[TaskFinding]:
         """Return a finding for each task, and play only those that have none yet.
 
         Raises:
@@ -96,11 +96,11 @@ class TaskCheck:
         slots = asyncio.Semaphore(concurrency)
         checked = 0
 
-        async def finding_of(task: Task | RefusedTask) -> Finding:
+        async def finding_of(task: Task | RefusedTask) -> TaskFinding:
             nonlocal checked
             if isinstance(task, RefusedTask):
                 checked += 1
-                return Finding(task.name, "unsupported", task.reason)
+                return TaskFinding(task.name, "unsupported", task.reason)
             async with slots:
                 finding = await to_daemon(self.stored, task)
                 checked += 1
@@ -120,16 +120,18 @@ class TaskCheck:
             raise errors.exceptions[0] from None
         return [finding.result() for finding in findings]
 
-    def stored(self, task: Task) -> Finding | None:
+    def stored(self, task: Task) -> TaskFinding | None:
         """Return what an earlier check has found about a task with these files."""
         if (path := self._path(task)) is None:
             return None
         try:
-            return replace(msgspec.json.decode(path.read_bytes(), type=Finding), name=task["name"])
+            return replace(
+                msgspec.json.decode(path.read_bytes(), type=TaskFinding), name=task["name"]
+            )
         except (FileNotFoundError, msgspec.DecodeError):
             return None
 
-    def applied(self, task: Task, finding: Finding | None) -> Task | RefusedTask:
+    def applied(self, task: Task, finding: TaskFinding | None) -> Task | RefusedTask:
         """Return the task with the sandbox in which it has passed, or why it cannot be played."""
         if finding is None or finding.verdict == "no_solution":
             return task
@@ -148,13 +150,15 @@ class TaskCheck:
         key = msgspec.json.encode([task["digest"], solution, options])
         return self.folder / f"{hashlib.sha256(key).hexdigest()[:32]}.json"
 
-    async def _check(self, task: Task, sandbox: Callable[[SandboxKind], CommandSandbox]) -> Finding:
+    async def _check(
+        self, task: Task, sandbox: Callable[[SandboxKind], CommandSandbox]
+    ) -> TaskFinding:
         """Play a task in the chosen sandbox, and in a container if gVisor fails it."""
         if self.sandbox != "gvisor":
             return await self._play(task, sandbox(self.sandbox))
         # An agent may use sudo even if the solution does not.
         if gap := await to_daemon(sudo_gap, task):
-            first = Finding(task["name"], "fails", gap)
+            first = TaskFinding(task["name"], "fails", gap)
         else:
             first = await self._play(task, sandbox("gvisor"))
         if first.verdict in ("passes", "no_solution", "unchecked"):
@@ -162,7 +166,7 @@ class TaskCheck:
         second = await self._play(task, sandbox("container"))
         return replace(first, verdict="needs_container") if second.verdict == "passes" else second
 
-    async def _play(self, task: Task, sandbox: CommandSandbox) -> Finding:
+    async def _play(self, task: Task, sandbox: CommandSandbox) -> TaskFinding:
         """Play one rollout whose agent is the task's solution."""
         name = task["name"]
         session = TerminalSession(sandbox, name, SavedTerminal(CommandLog(task)))
@@ -177,25 +181,25 @@ class TaskCheck:
         try:
             if not has_solution(task):
                 await session.start()
-                return Finding(name, "no_solution", "The task has no solution/solve.sh.")
+                return TaskFinding(name, "no_solution", "The task has no solution/solve.sh.")
             solved = await run_solution(run, task)
             verified = await send(TerminalCall(None, self.clean_copy))
         except (DownloadFailed, SandboxCrashed, CopyFailed, ValueError) as error:
-            return Finding(name, "fails", _shortened(str(error)))
+            return TaskFinding(name, "fails", _shortened(str(error)))
         except UnusableImage as error:
-            return Finding(name, "no_image", _shortened(str(error)), solution_output=str(error))
+            return TaskFinding(name, "no_image", _shortened(str(error)), solution_output=str(error))
         except HostUnusable:
             raise
         except (SandboxError, CommandsLost) as error:
-            return Finding(name, "unchecked", _shortened(str(error)))
+            return TaskFinding(name, "unchecked", _shortened(str(error)))
         finally:
             await session.stop()
         return self._judged(name, solved, self.scoring.scored(msgspec.json.decode(verified.stdout)))
 
-    def _judged(self, name: str, solved: ExecResult, result: Mapping[str, Any]) -> Finding:
+    def _judged(self, name: str, solved: ExecResult, result: Mapping[str, Any]) -> TaskFinding:
         """Compare the solution's reward with `pass_reward`, and explain a failure."""
         if ERROR_FIELD not in result and result["reward"] >= self.pass_reward:
-            return Finding(name, "passes")
+            return TaskFinding(name, "passes")
         solution_output = solved.stdout.decode(errors="replace")
         sentences = [result.get(ERROR_FIELD) or f"The reward was {result['reward']:g}."]
         if solved.timed_out:
@@ -205,7 +209,7 @@ class TaskCheck:
             sentences.append(f"The solution exited with {solved.code}{ending}.")
         tests_output = result["verifier_output"]
         sentences.append(f"The tests ended{_last_line(tests_output)}.")
-        return Finding(name, "fails", " ".join(sentences), solution_output, tests_output)
+        return TaskFinding(name, "fails", " ".join(sentences), solution_output, tests_output)
 
 
 def _last_line(output: str) -> str:
@@ -221,14 +225,14 @@ def _shortened(text: str) -> str:
     return f"{line[:REASON_CHARS]} ... {line[-REASON_CHARS:]}"
 
 
-def _store(finding: Finding, path: Path) -> None:
+def _store(finding: TaskFinding, path: Path) -> None:
     path.parent.mkdir(parents=True, exist_ok=True)
     draft = path.with_suffix(f".{secrets.token_hex(4)}.tmp")  # Two tasks may have equal files.
     draft.write_bytes(msgspec.json.format(msgspec.json.encode(finding)) + b"\n")
     draft.replace(path)
 
 
-def report_lines(findings: Sequence[Finding]) -> Iterator[str]:
+def report_lines(findings: Sequence[TaskFinding]) -> Iterator[str]:
     """Count the tasks by verdict, and name all that have not simply passed, with the reasons."""
     counts = Counter(finding.verdict for finding in findings)
     for verdict, heading in HEADINGS.items():

@@ -47,7 +47,7 @@ class Pace:
         return f"{rate:,.{1 if rate >= 1 else 2}f} turns/s"
 
 
-class Progress:
+class StatusLine:
     """The status line of a run.
 
     Args:

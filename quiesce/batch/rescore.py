@@ -62,6 +62,7 @@ from quiesce.storage.folder.store import FolderStore
 log = logger("quiesce.run")
 
 TRIES = 3  # for a rollout whose worker dies
+DISK_WAIT_S = 3600.0  # Without its archived run, a row could not be scored a third time.
 TASKS_AHEAD = 8  # for each slot, because results are written in their old order
 # Why rollouts keep their results, and what to do about it.
 NO_RECORDING = "their conversations are not in the folder. If they were moved, pass --archive-url"
@@ -128,7 +129,7 @@ class Rescoring:
         self._has_terminal = settings.has_sandbox and not settings.command
         self._bucket = None if archive_url is None else BucketArchive(archive_url)
         self._digest = settings.agent_digest()
-        self._archive = archive.RolloutArchive(self._folder / archive.FOLDER)
+        self._archive = archive.RolloutArchive(self._folder / archive.FOLDER, limit_s=DISK_WAIT_S)
         self._slots = asyncio.Semaphore(concurrency)
         self._retrying = asyncio.Lock()
         self._recordings = defaultdict[str, list[FoundRun]](list)

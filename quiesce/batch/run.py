@@ -18,9 +18,9 @@ from quiesce.batch import results_file
 from quiesce.batch.agent_errors import AgentErrors, without_secrets
 from quiesce.batch.collector import ResultCollector
 from quiesce.batch.console import Console, open_console
-from quiesce.batch.progress import Progress
+from quiesce.batch.progress import StatusLine
 from quiesce.batch.results_file import BatchSummary, ResultsFile
-from quiesce.batch.selection import ChosenTasks, Selection, line_of
+from quiesce.batch.selection import ChosenTasks, TaskSelection, line_of
 from quiesce.batch.settings import BatchSettings
 from quiesce.batch.task_files import TaskFile
 from quiesce.batch.task_log import TaskLog
@@ -124,7 +124,7 @@ class BatchRun:
         settings: BatchSettings,
         *,
         concurrency: int,
-        selection: Selection,
+        selection: TaskSelection,
         workers: int = 1,
         cluster: RayCluster | None = None,
         pass_reward: float = 1.0,
@@ -245,7 +245,7 @@ class BatchRun:
             await scanning
             scan.report()
 
-        progress = Progress(
+        progress = StatusLine(
             self.summary,
             total=lambda: scan.total,
             turns=lambda: collector.costs.to_record().turns,

@@ -30,7 +30,7 @@ def line_of(task: Task) -> bytes:
 
 
 @frozen
-class Selection:
+class TaskSelection:
     """The options that choose tasks. They apply in the order of these attributes.
 
     Attributes:
@@ -45,9 +45,9 @@ class Selection:
 
     @property
     def is_everything(self) -> bool:
-        return self == Selection()
+        return self == TaskSelection()
 
-    def first(self, count: int) -> Selection:
+    def first(self, count: int) -> TaskSelection:
         return evolve(self, limit=min(count, self.limit or count))
 
     def choose(self, tasks: TaskFile) -> ChosenTasks:

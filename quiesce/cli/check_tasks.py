@@ -16,21 +16,21 @@ from attrs import evolve
 from quiesce._query.locations import INTERRUPTED, USAGE, Failed
 from quiesce.batch import task_log
 from quiesce.batch.run import CHECKS_FOLDER, refuse_foreign_folder
-from quiesce.batch.selection import Selection
+from quiesce.batch.selection import TaskSelection
 from quiesce.batch.task_files import TaskFile
 from quiesce.cli.command import print_lines
 from quiesce.fsm.ports.logs import logger
 from quiesce.participants.sandbox.port import SandboxError
 from quiesce.participants.terminal.harbor_tasks import RefusedTask, read_tasks
 from quiesce.participants.terminal.harbor_verifier import Scoring
-from quiesce.participants.terminal.task_check import USABLE, Finding, TaskCheck, report_lines
+from quiesce.participants.terminal.task_check import USABLE, TaskCheck, TaskFinding, report_lines
 
 log = logger("quiesce.run")
 
 CONCURRENCY = 4
 
 
-def check_tasks(args: argparse.Namespace, tasks: TaskFile, selection: Selection) -> bool:
+def check_tasks(args: argparse.Namespace, tasks: TaskFile, selection: TaskSelection) -> bool:
     """Check the chosen tasks, print the findings, and return whether all tasks are usable."""
     if not tasks.is_harbor or args.image:
         raise Failed("--check-tasks needs a folder of Harbor tasks, and no --image.", USAGE)
@@ -47,7 +47,7 @@ def check_tasks(args: argparse.Namespace, tasks: TaskFile, selection: Selection)
         )
     chosen = read_tasks(tasks.path) if selection.is_everything else _chosen(tasks, selection)
 
-    async def run() -> list[Finding]:
+    async def run() -> list[TaskFinding]:
         main = asyncio.current_task()
         assert main is not None
         asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, main.cancel)
@@ -100,6 +100,6 @@ def _check_of(args: argparse.Namespace) -> TaskCheck:
     )
 
 
-def _chosen(tasks: TaskFile, selection: Selection) -> list[dict[str, Any] | RefusedTask]:
+def _chosen(tasks: TaskFile, selection: TaskSelection) -> list[dict[str, Any] | RefusedTask]:
     with contextlib.closing(selection.choose(evolve(tasks, skip_unsupported=True))) as chosen:
         return [msgspec.json.decode(line) for _, line in chosen.lines()]

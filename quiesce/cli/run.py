@@ -19,7 +19,7 @@ from attrs import evolve, fields_dict
 
 from quiesce._query.locations import INTERRUPTED, OK, USAGE, Failed, path_of
 from quiesce.batch import task_files
-from quiesce.batch.selection import Selection
+from quiesce.batch.selection import TaskSelection
 from quiesce.batch.task_files import TaskFile, TaskFileError
 from quiesce.cli.command import Command, print_lines, print_problem, print_result
 from quiesce.cli.run_options import add_fork_arguments, add_run_arguments
@@ -84,7 +84,7 @@ def _run(args: argparse.Namespace) -> int:
         if args.out is None and not (args.drill or args.foreground):
             raise Failed("Give the folder for the results with --out.", USAGE)
         tasks = task_files.from_arguments(Path(args.tasks).expanduser(), args, args.more_tasks)
-        selection = Selection(tuple(args.only or ()), args.shuffle, args.limit)
+        selection = TaskSelection(tuple(args.only or ()), args.shuffle, args.limit)
         if args.check_tasks:
             return OK if check_tasks(args, tasks, selection) else SOME_FAILED
         settings = _settings(args, BatchSettings())
@@ -126,7 +126,7 @@ def _run(args: argparse.Namespace) -> int:
 
 
 def _foreground(
-    args: argparse.Namespace, tasks: TaskFile, selection: Selection, settings: BatchSettings
+    args: argparse.Namespace, tasks: TaskFile, selection: TaskSelection, settings: BatchSettings
 ) -> int:
     """Run `quiesce run --foreground`, and return its exit code."""
     from quiesce.batch.agent_errors import without_secrets
@@ -146,7 +146,7 @@ def _foreground(
 
 
 def _drill(
-    args: argparse.Namespace, tasks: TaskFile, selection: Selection, settings: BatchSettings
+    args: argparse.Namespace, tasks: TaskFile, selection: TaskSelection, settings: BatchSettings
 ) -> int:
     """Run `quiesce run --drill`, and return its exit code."""
     from quiesce.jobs.drill.playing import drilling

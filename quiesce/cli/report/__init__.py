@@ -34,7 +34,7 @@ def _arguments(parser: argparse.ArgumentParser) -> None:
 
 def _run(args: argparse.Namespace) -> int:
     # Imported here because they load every participant, which other commands do not need.
-    from quiesce.cli.report.figures import Report
+    from quiesce.cli.report.figures import ReportFigures
     from quiesce.cli.report.folders import read_folder
     from quiesce.cli.report.page import page
 
@@ -42,7 +42,7 @@ def _run(args: argparse.Namespace) -> int:
     fields = list(dict.fromkeys(args.by))
     warn = partial(print_problem, "report")
     paths = [args.run] if args.other is None else [args.run, args.other]
-    report = Report([read_folder(path, fields, warn) for path in paths], fields)
+    report = ReportFigures([read_folder(path, fields, warn) for path in paths], fields)
     file.write_text(page(report, args.conversations), encoding="utf-8")
     print_result(args, report.facts(), [*report.lines(), f"wrote {file}"])
     return OK

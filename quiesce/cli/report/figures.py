@@ -14,7 +14,7 @@ from attrs import asdict, frozen
 
 from quiesce._query.locations import USAGE, Failed
 from quiesce.batch.results_file import BatchSummary, RolloutResult
-from quiesce.cli.report.folders import Folder, Task
+from quiesce.cli.report.folders import Folder, PlayedTask
 from quiesce.fsm.ports.logs import counted
 from quiesce.participants.rollouts.json_values import finite
 
@@ -45,7 +45,7 @@ class Score:
     passes: dict[int, float]
 
     @classmethod
-    def of(cls, tasks: Sequence[Task], pass_reward: float = 1.0) -> Score:
+    def of(cls, tasks: Sequence[PlayedTask], pass_reward: float = 1.0) -> Score:
         groups = [[rollout.result for rollout in task.rollouts] for task in tasks]
         sizes = set(map(len, groups))
         summary = BatchSummary(max(sizes, default=1), pass_reward)
@@ -88,7 +88,9 @@ class Difference:
     unpaired: tuple[int, int]
 
     @classmethod
-    def of(cls, first_tasks: Iterable[Task], second_tasks: Iterable[Task]) -> Difference:
+    def of(
+        cls, first_tasks: Iterable[PlayedTask], second_tasks: Iterable[PlayedTask]
+    ) -> Difference:
         first = _rewards_by_contents(first_tasks)
         second = _rewards_by_contents(second_tasks)
         shared = [key for key in first if key in second]
@@ -115,7 +117,7 @@ class Difference:
         )
 
 
-def _rewards_by_contents(tasks: Iterable[Task]) -> dict[object, list[float]]:
+def _rewards_by_contents(tasks: Iterable[PlayedTask]) -> dict[object, list[float]]:
     rewards = defaultdict[object, list[float]](list)
     for task in tasks:
         key = task.digest or object()  # A task whose contents are unknown has no partner.
@@ -126,7 +128,7 @@ def _rewards_by_contents(tasks: Iterable[Task]) -> dict[object, list[float]]:
 
 
 @frozen
-class Part:
+class TaskSubset:
     """The tasks of one step or with one value of a field.
 
     Attributes:
@@ -134,7 +136,7 @@ class Part:
     """
 
     value: Any
-    tasks: Sequence[Sequence[Task]]
+    tasks: Sequence[Sequence[PlayedTask]]
 
     @property
     def label(self) -> str:
@@ -154,7 +156,7 @@ def label_of(value: Any) -> str:
     return value if isinstance(value, str) and value else json.dumps(value, ensure_ascii=False)
 
 
-class Report:
+class ReportFigures:
     """The figures of one folder, or of two and their difference.
 
     Raises:
@@ -165,12 +167,12 @@ class Report:
         self.folders = folders
         self.names = _names(folders)
         self.scores = [Score.of(folder.tasks, folder.pass_reward) for folder in folders]
-        self.difference = Part(None, [folder.tasks for folder in folders]).difference()
+        self.difference = TaskSubset(None, [folder.tasks for folder in folders]).difference()
         self.steps = [
             part for part in self._parts(lambda task: task.step) if part.value is not None
         ]
         self.evaluations = self._evaluations()
-        self.by_field: dict[str, list[Part]] = {}
+        self.by_field: dict[str, list[TaskSubset]] = {}
         for name in fields:
             parts = self._parts(lambda task, name=name: task.values.get(name))  # type: ignore[misc]
             if any(part.value is not None for part in parts):
@@ -178,27 +180,27 @@ class Report:
             elif parts and not (name == STEP and self.steps):
                 raise Failed(f"No task has the field {name!r}. {self._list_fields()}", USAGE)
 
-    def _parts(self, value_of: Callable[[Task], Any]) -> list[Part]:
+    def _parts(self, value_of: Callable[[PlayedTask], Any]) -> list[TaskSubset]:
         """Split the tasks by a value. Numbers come first, then texts, then tasks without one."""
-        parts: dict[str, tuple[Any, list[list[Task]]]] = {}
+        parts: dict[str, tuple[Any, list[list[PlayedTask]]]] = {}
         for side, folder in enumerate(self.folders):
             for task in folder.tasks:
                 value = value_of(task)
                 key = json.dumps(value, sort_keys=True)
                 _, tasks = parts.setdefault(key, (value, [[] for _ in self.folders]))
                 tasks[side].append(task)
-        return sorted((Part(*part) for part in parts.values()), key=_order)
+        return sorted((TaskSubset(*part) for part in parts.values()), key=_order)
 
-    def _evaluations(self) -> list[Part]:
+    def _evaluations(self) -> list[TaskSubset]:
         """Return a part for each evaluation, whose value is the step before it."""
-        parts: dict[tuple[int, int], list[list[Task]]] = {}
+        parts: dict[tuple[int, int], list[list[PlayedTask]]] = {}
         for side, folder in enumerate(self.folders):
             earlier = Counter[int]()
             for tasks in folder.evaluations:
                 step = tasks[0].step or 0
                 parts.setdefault((step, earlier[step]), [[] for _ in self.folders])[side] = tasks
                 earlier[step] += 1
-        return [Part(step, parts[step, number]) for step, number in sorted(parts)]
+        return [TaskSubset(step, parts[step, number]) for step, number in sorted(parts)]
 
     def _list_fields(self) -> str:
         names = sorted({name for folder in self.folders for name in folder.fields})
@@ -215,7 +217,7 @@ class Report:
     def facts(self) -> dict[str, Any]:
         """Return the figures for `--json`."""
 
-        def listed(parts: Iterable[Part]) -> list[dict[str, Any]]:
+        def listed(parts: Iterable[TaskSubset]) -> list[dict[str, Any]]:
             return [
                 {
                     "value": part.value,
@@ -274,7 +276,7 @@ def _names(folders: Sequence[Folder]) -> list[str]:
     return ["/".join(path[-length:]) for path in paths]
 
 
-def _order(part: Part) -> tuple[bool, float, str]:
+def _order(part: TaskSubset) -> tuple[bool, float, str]:
     number = finite(part.value)
     return part.value is None, math.inf if number is None else number, part.label
 

@@ -52,7 +52,7 @@ _LIVENESS = {
 
 
 @frozen
-class Rollout:
+class RolloutFigures:
     """A rollout's figures, without the texts of its task and result.
 
     Attributes:
@@ -66,7 +66,7 @@ class Rollout:
 
 
 @frozen
-class Task:
+class PlayedTask:
     """One task with its rollouts. A task that is played in two steps occurs twice.
 
     Attributes:
@@ -74,7 +74,7 @@ class Task:
         values: Its value for each field of `--by` that it has.
     """
 
-    rollouts: Sequence[Rollout]
+    rollouts: Sequence[RolloutFigures]
     digest: bytes | None
     preview: str
     values: Mapping[str, Any]
@@ -118,13 +118,13 @@ class Folder:
     masker: Masker
     recovery: Recovery
     pass_reward: float = 1.0
-    tasks: list[Task] = field(factory=list)
-    evaluations: list[list[Task]] = field(factory=list)
+    tasks: list[PlayedTask] = field(factory=list)
+    evaluations: list[list[PlayedTask]] = field(factory=list)
     measured: dict[str, Counter[str]] = field(factory=lambda: defaultdict(Counter))
     fields: set[str] = field(factory=set)
     notices: list[str] = field(factory=list)
 
-    def all_tasks(self) -> list[Task]:
+    def all_tasks(self) -> list[PlayedTask]:
         return [*self.tasks, *(task for tasks in self.evaluations for task in tasks)]
 
     def load(self, run: FoundRun | None, *, brief: bool = False) -> StoredHistory | None:
@@ -227,16 +227,16 @@ class _Reader:
                     "finish first, so the score may still change."
                 )
 
-    def _of_result(self, result: RolloutResult) -> Rollout:
+    def _of_result(self, result: RolloutResult) -> RolloutFigures:
         result.task = ""
         result.result = ""
         result.error = self._folder.shortened(result.error)
         result.end = result.end or ("failed" if result.failed else "result")
         runs = self._runs.get(result.id)
         return (
-            Rollout(result, runs[-1], runs[-1].head.incarnation)
+            RolloutFigures(result, runs[-1], runs[-1].head.incarnation)
             if runs
-            else Rollout(result, None, 0)
+            else RolloutFigures(result, None, 0)
         )
 
     def read_steps(self, steps: Sequence[LoggedStep]) -> None:
@@ -274,25 +274,25 @@ class _Reader:
                 "the rewards look better than the policy is."
             )
 
-    def _of_logged(self, logged: LoggedRollout, incarnation: int) -> Rollout:
+    def _of_logged(self, logged: LoggedRollout, incarnation: int) -> RolloutFigures:
         # A later start may have played the same id again, for a step that it has not returned yet.
         runs = [run for run in self._runs.get(logged.id, ()) if run.head.incarnation <= incarnation]
         run = runs[-1] if runs else None
-        return Rollout(
+        return RolloutFigures(
             self._result_of(logged, self._folder.load(run, brief=True)), run, incarnation
         )
 
     def read_archive(self) -> None:
         """Read the newest run of each rollout, for a job that has not recorded any step."""
         folder = self._folder
-        groups = defaultdict[object, list[Rollout]](list)
+        groups = defaultdict[object, list[RolloutFigures]](list)
         for *_, run in self._runs.values():
             if (found := folder.load(run, brief=True)) is None:
                 continue
             history = found.history
             reward = found.reward if history.error is None else None
             logged = LoggedRollout(history.rollout_id, history.end, reward, found.turns or 0)
-            rollout = Rollout(self._result_of(logged, found), run, found.incarnation)
+            rollout = RolloutFigures(self._result_of(logged, found), run, found.incarnation)
             if history.prompt is None:
                 groups[json.dumps(self._contents([rollout]) or logged.id)].append(rollout)
             else:
@@ -336,10 +336,10 @@ class _Reader:
             repeated_effects=logged.repeated_effects,
         )
 
-    def _job_task(self, rollouts: Sequence[Rollout], step: int | None) -> Task:
+    def _job_task(self, rollouts: Sequence[RolloutFigures], step: int | None) -> PlayedTask:
         return evolve(self._task(self._contents(rollouts), rollouts), step=step)
 
-    def _contents(self, rollouts: Sequence[Rollout]) -> dict[str, Any] | None:
+    def _contents(self, rollouts: Sequence[RolloutFigures]) -> dict[str, Any] | None:
         """Return the task as the trainer gave it, without the `generation` that a job adds."""
         for rollout in reversed(rollouts):
             if (found := self._folder.load(rollout.run)) and (task := found.history.task):
@@ -349,9 +349,9 @@ class _Reader:
                 return task
         return None
 
-    def _task(self, contents: Any, rollouts: Sequence[Rollout]) -> Task:
+    def _task(self, contents: Any, rollouts: Sequence[RolloutFigures]) -> PlayedTask:
         if not isinstance(contents, dict):
-            return Task(rollouts, None, "", {})
+            return PlayedTask(rollouts, None, "", {})
         folder = self._folder
         folder.fields.update(contents)
         values = {
@@ -364,7 +364,7 @@ class _Reader:
             for name, value in contents.items()
         )
         digest = hashlib.sha256(json.dumps(contents, sort_keys=True).encode()).digest()
-        return Task(rollouts, digest, folder.shortened(preview), values)
+        return PlayedTask(rollouts, digest, folder.shortened(preview), values)
 
 
 class _ReadOnly(LineFile):

@@ -13,7 +13,14 @@ from importlib import resources
 from quiesce.cli import transcript
 from quiesce.cli.report import charts
 from quiesce.cli.report.charts import SIDES, Axis
-from quiesce.cli.report.figures import MEASURED, Difference, Part, Report, Score, is_unscored
+from quiesce.cli.report.figures import (
+    MEASURED,
+    Difference,
+    ReportFigures,
+    Score,
+    TaskSubset,
+    is_unscored,
+)
 from quiesce.cli.report.folders import Folder
 from quiesce.cli.report.markup import Content, Markup, render, tag
 from quiesce.cli.report.table import RolloutTable
@@ -39,7 +46,7 @@ ENDS = {
 }
 
 
-def page(report: Report, most_conversations: int) -> str:
+def page(report: ReportFigures, most_conversations: int) -> str:
     """Return the report's HTML."""
     files = resources.files(__package__)
     style = (files / "page.css").read_text("utf-8")
@@ -100,13 +107,13 @@ def _table(head: Iterable[Markup] | None, rows: Iterable[Content], kind: str) ->
     return tag("div", tag("table", header, body, class_=kind), class_="scroll")
 
 
-def _badge(report: Report, side: int) -> Markup | None:
+def _badge(report: ReportFigures, side: int) -> Markup | None:
     """Return the letter that stands for a folder, unless there is only one."""
     letter = SIDES[side]
     return tag("b", letter.upper(), class_=f"badge {letter}") if report.difference else None
 
 
-def _side_by_side(report: Report, columns: Sequence[Mapping[str, Content]]) -> Markup:
+def _side_by_side(report: ReportFigures, columns: Sequence[Mapping[str, Content]]) -> Markup:
     """Return a table with a row for each label, and a column for each folder."""
     names = [tag("th", _badge(report, side), name) for side, name in enumerate(report.names)]
     rows = (
@@ -135,7 +142,7 @@ def _count(count: int, kind: str = "", label: str | None = None) -> Markup:
 # -- the sections --------------------------------------------------------------------------------
 
 
-def _heading(report: Report) -> Markup:
+def _heading(report: ReportFigures) -> Markup:
     written = datetime.now(UTC).strftime("%Y-%m-%d %H:%M UTC")
     title = [tag("bdi", name) for name in report.names]
     if report.difference:
@@ -143,7 +150,7 @@ def _heading(report: Report) -> Markup:
     return tag("header", tag("p", f"quiesce report · {written}", class_="dim"), tag("h1", title))
 
 
-def _headline(report: Report) -> Markup:
+def _headline(report: ReportFigures) -> Markup:
     title = "Mean reward of all steps" if report.steps else "Mean reward"
     cards = [
         _score_card([_badge(report, side), name if report.difference else title], score)
@@ -198,7 +205,7 @@ def _difference_card(difference: Difference) -> Markup:
     )
 
 
-def _measured(report: Report) -> Markup:
+def _measured(report: ReportFigures) -> Markup:
     columns = [_setup(folder) for folder in report.folders]
     for facts, folder, score in zip(columns, report.folders, report.scores, strict=True):
         if report.difference and folder.settings and score.passes:  # No card has room for them.
@@ -254,7 +261,7 @@ def _values(folder: Folder, column: str) -> Content:
     return lines or NOT_RECORDED
 
 
-def _rewards(report: Report) -> Iterator[Markup]:
+def _rewards(report: ReportFigures) -> Iterator[Markup]:
     tables = [report.steps, report.evaluations, *report.by_field.values()]
     axis = Axis.of_scores(score for parts in tables for part in parts for score in part.scores)
     for title, heading, parts in (
@@ -274,7 +281,7 @@ def _rewards(report: Report) -> Iterator[Markup]:
         )
 
 
-def _curves(parts: Sequence[Part], title: str) -> Markup | None:
+def _curves(parts: Sequence[TaskSubset], title: str) -> Markup | None:
     """Draw the parts as curves, unless several at one step show that they measure unlike things."""
     steps = [part.value for part in parts]
     if not 1 < len(set(steps)) == len(steps):
@@ -283,7 +290,7 @@ def _curves(parts: Sequence[Part], title: str) -> Markup | None:
     return charts.curves([list(zip(steps, scores, strict=True)) for scores in sides], title)
 
 
-def _scores(report: Report, heading: str, parts: Sequence[Part], axis: Axis) -> Markup:
+def _scores(report: ReportFigures, heading: str, parts: Sequence[TaskSubset], axis: Axis) -> Markup:
     """Return a table with a row for each part of each folder."""
     counts = ("Tasks", "Rollouts", "Failed", "Unscored")
     head = [
@@ -318,7 +325,7 @@ def _scores(report: Report, heading: str, parts: Sequence[Part], axis: Axis) -> 
     return tag("div", table, class_="scroll")
 
 
-def _shares(report: Report, counts: Sequence[Counter[str]], labels: Iterable[str]) -> Markup:
+def _shares(report: ReportFigures, counts: Sequence[Counter[str]], labels: Iterable[str]) -> Markup:
     """Return a table of bars, with each label's share of each folder's rollouts."""
     rows = []
     for label in labels:
@@ -336,7 +343,7 @@ def _shares(report: Report, counts: Sequence[Counter[str]], labels: Iterable[str
     return _table(None, rows, "shares") if rows else _note("There are none yet.")
 
 
-def _distribution(report: Report) -> Markup:
+def _distribution(report: ReportFigures) -> Markup:
     rewards = [
         Counter(
             rollout.result.reward
@@ -357,7 +364,7 @@ def _distribution(report: Report) -> Markup:
     return _shares(report, counts, dict.fromkeys(labels.values()))
 
 
-def _ends(report: Report) -> Markup:
+def _ends(report: ReportFigures) -> Markup:
     counts = []
     for folder in report.folders:
         results = (rollout.result for task in folder.tasks for rollout in task.rollouts)
@@ -366,7 +373,7 @@ def _ends(report: Report) -> Markup:
     return _shares(report, counts, dict(sum(counts, Counter[str]()).most_common()))
 
 
-def _errors(report: Report) -> Markup | None:
+def _errors(report: ReportFigures) -> Markup | None:
     errors = Counter(
         (side, rollout.result.error)
         for side, folder in enumerate(report.folders)
@@ -383,7 +390,7 @@ def _errors(report: Report) -> Markup | None:
     return _section("Errors", note, _table(None, rows, "errors")) if errors else None
 
 
-def _recovery(report: Report) -> Content:
+def _recovery(report: ReportFigures) -> Content:
     recoveries = [folder.recovery for folder in report.folders]
     costs = ("turns_redone", "start_overs", "rollouts_recovered")
     if not any(one.restarts or any(map((one.costs or {}).get, costs)) for one in recoveries):

@@ -12,8 +12,8 @@ from typing import Any
 from attrs import evolve
 
 from quiesce.cli import transcript
-from quiesce.cli.report.figures import Report, is_unscored, label_of
-from quiesce.cli.report.folders import Folder, Rollout, Task
+from quiesce.cli.report.figures import ReportFigures, is_unscored, label_of
+from quiesce.cli.report.folders import Folder, PlayedTask, RolloutFigures
 from quiesce.cli.report.markup import Markup, tag
 from quiesce.fsm.ports.logs import plain
 from quiesce.participants.histories.conversation import conversation
@@ -32,7 +32,7 @@ class RolloutTable:
         conversations: The packed pages of those that can be opened.
     """
 
-    def __init__(self, report: Report, most_conversations: int) -> None:
+    def __init__(self, report: ReportFigures, most_conversations: int) -> None:
         self.total = 0
         self.rows: list[list[Any]] = []
         self.conversations: list[str] = []
@@ -42,7 +42,7 @@ class RolloutTable:
             self._add(side, folder, most_conversations)
 
     def _add(self, side: int, folder: Folder, most_conversations: int) -> None:
-        listed: list[tuple[Task, Rollout, int]] = []
+        listed: list[tuple[PlayedTask, RolloutFigures, int]] = []
         for number, task in enumerate(folder.all_tasks()):
             self.total += len(task.rollouts)
             if len(listed) < MAX_ROWS:
@@ -69,7 +69,7 @@ class RolloutTable:
             )
 
     def _add_conversations(
-        self, folder: Folder, listed: Sequence[tuple[Task, Rollout, int]], most: int
+        self, folder: Folder, listed: Sequence[tuple[PlayedTask, RolloutFigures, int]], most: int
     ) -> dict[int, int]:
         """Pack some failures and then a sample of tasks, and return each row's page number."""
         # The order of digests is as good as random, and picks the same tasks from two folders.
@@ -105,7 +105,7 @@ def _packed(text: str) -> str:
     return base64.b64encode(gzip.compress(text.encode(), 6, mtime=0)).decode()
 
 
-def _conversation_page(folder: Folder, rollout: Rollout) -> str | None:
+def _conversation_page(folder: Folder, rollout: RolloutFigures) -> str | None:
     """Return the page of `quiesce rollout --html` without keys, or None if it was not kept."""
     if (found := folder.load(rollout.run)) is None:
         return None

@@ -4,7 +4,7 @@ import json
 
 import pytest
 
-from quiesce.batch.selection import Selection
+from quiesce.batch.selection import TaskSelection
 from quiesce.batch.task_files import TaskFile, TaskFileError
 
 
@@ -17,14 +17,14 @@ def file_of(folder, count, tail=""):
 @pytest.mark.parametrize(
     ("selection", "indexes"),
     [
-        (Selection(limit=3), [0, 1, 2]),
-        (Selection(limit=99), list(range(12))),
-        (Selection(("7", "2-3", "3")), [2, 3, 7]),
-        (Selection(("10-",)), [10, 11]),
-        (Selection(("10-99", "0")), [0, 10, 11]),
-        (Selection(("task-1*",)), [1, 10, 11]),
-        (Selection(("suite/task-4", "task-5")), [4, 5]),
-        (Selection(("4-",), limit=2), [4, 5]),
+        (TaskSelection(limit=3), [0, 1, 2]),
+        (TaskSelection(limit=99), list(range(12))),
+        (TaskSelection(("7", "2-3", "3")), [2, 3, 7]),
+        (TaskSelection(("10-",)), [10, 11]),
+        (TaskSelection(("10-99", "0")), [0, 10, 11]),
+        (TaskSelection(("task-1*",)), [1, 10, 11]),
+        (TaskSelection(("suite/task-4", "task-5")), [4, 5]),
+        (TaskSelection(("4-",), limit=2), [4, 5]),
     ],
 )
 def test_a_chosen_task_keeps_its_position_in_the_file(tmp_path, selection, indexes):
@@ -34,15 +34,15 @@ def test_a_chosen_task_keeps_its_position_in_the_file(tmp_path, selection, index
 
 def test_a_shuffle_depends_on_its_seed_and_a_higher_limit_extends_it(tmp_path):
     tasks = file_of(tmp_path, 50)
-    order = list(Selection(seed=0).read(tasks))
+    order = list(TaskSelection(seed=0).read(tasks))
     assert sorted(order) == list(range(50))
     assert order[:5] == [44, 38, 6, 34, 14]  # It must not change between releases.
-    assert list(Selection(seed=0, limit=7).read(tasks)) == order[:7]
-    assert list(Selection(seed=1).read(tasks)) != order
-    assert list(Selection(("0-9",), 0).read(tasks)) == [index for index in order if index < 10]
+    assert list(TaskSelection(seed=0, limit=7).read(tasks)) == order[:7]
+    assert list(TaskSelection(seed=1).read(tasks)) != order
+    assert list(TaskSelection(("0-9",), 0).read(tasks)) == [index for index in order if index < 10]
 
 
-@pytest.mark.parametrize("selection", [Selection(limit=3), Selection(("0-2",))])
+@pytest.mark.parametrize("selection", [TaskSelection(limit=3), TaskSelection(("0-2",))])
 def test_the_rest_of_the_file_is_not_read(tmp_path, selection):
     assert list(selection.read(file_of(tmp_path, 4, tail="{broken\n"))) == [0, 1, 2]
 
@@ -53,7 +53,7 @@ def test_the_rest_of_the_file_is_not_read(tmp_path, selection):
 )
 def test_an_item_that_matches_nothing_is_an_error(tmp_path, item, advice):
     with pytest.raises(TaskFileError, match=f"--only {item}.*{advice}"):
-        Selection(("0", item)).read(file_of(tmp_path, 12))
+        TaskSelection(("0", item)).read(file_of(tmp_path, 12))
 
 
 def test_harbor_tasks_are_chosen_by_name(tmp_path):
@@ -62,5 +62,5 @@ def test_harbor_tasks_are_chosen_by_name(tmp_path):
         (tmp_path / name / "tests/test.sh").write_text("#!/bin/sh\n")
         (tmp_path / name / "instruction.md").write_text("Do it.")
         (tmp_path / name / "task.toml").write_text('[environment]\ndocker_image = "debian:13"\n')
-    assert list(Selection(("hello*",)).read(TaskFile(tmp_path))) == [0, 2]
-    assert list(Selection(("hard/*",)).read(TaskFile(tmp_path))) == [1, 2]
+    assert list(TaskSelection(("hello*",)).read(TaskFile(tmp_path))) == [0, 2]
+    assert list(TaskSelection(("hard/*",)).read(TaskFile(tmp_path))) == [1, 2]

@@ -5,7 +5,7 @@ import json
 
 import pytest
 
-from quiesce.batch.selection import Selection
+from quiesce.batch.selection import TaskSelection
 from quiesce.batch.task_files import TaskFile
 from quiesce.batch.task_log import TaskLog
 from quiesce.jobs.errors import JobError
@@ -20,7 +20,7 @@ def draw_all(folder, only=(), finished=(), begun=()):
     tasks = TaskFile(folder / "tasks.jsonl")
     with contextlib.ExitStack() as stack:
         log = stack.enter_context(contextlib.closing(TaskLog(tasks, folder)))
-        chosen = stack.enter_context(contextlib.closing(Selection(only).choose(tasks)))
+        chosen = stack.enter_context(contextlib.closing(TaskSelection(only).choose(tasks)))
         log.open(finished, begun, chosen if only else None)
         return {index: (log.task(index), log.position(index)) for index in iter(log.draw, None)}
 
