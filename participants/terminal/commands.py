@@ -95,8 +95,10 @@ send() {
   receive
 }
 """
+# A restored shell needs its old id, and the start of a container uses up a varying number of ids.
+_FIRST_SHELL_PID = 32
 _SHELL = rf"""{SHELL_FUNCTIONS}
-connect || start 0
+connect || start {_FIRST_SHELL_PID}
 rm -f $d/code $d/output
 echo " " /proc/[0-9]* " " > $d/older
 [[ $1 != *RANDOM=* ]] || : > $d/seeded

@@ -102,6 +102,16 @@ async def test_a_restored_shell_behaves_like_the_saved_one(session, lines, probe
 
 
 @pytest.mark.slow
+async def test_a_shell_gets_its_id_back_although_the_start_has_used_more_ids(session, monkeypatch):
+    undisturbed = await shell(session, "echo $$")
+    await session.save()
+    await session.stop()
+    monkeypatch.setattr(shell_state, "_LOAD", f"(:); (:); (:); {shell_state._LOAD}")
+    assert await shell(session, "echo $$") == undisturbed
+    assert session.log.commands[-1].restored_by == "files"
+
+
+@pytest.mark.slow
 @pytest.mark.parametrize(("line", "reason"), REFUSED.items())
 async def test_a_shell_that_would_differ_has_no_save_point(session, caplog, line, reason):
     await shell(session, f"A=kept; {line}")
