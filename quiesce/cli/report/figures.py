@@ -133,10 +133,12 @@ class TaskSubset:
 
     Attributes:
         tasks: Those of each folder.
+        pass_rewards: The least reward that passes in each folder.
     """
 
     value: Any
     tasks: Sequence[Sequence[PlayedTask]]
+    pass_rewards: Sequence[float]
 
     @property
     def label(self) -> str:
@@ -144,7 +146,7 @@ class TaskSubset:
 
     @cached_property
     def scores(self) -> list[Score]:
-        return [Score.of(tasks) for tasks in self.tasks]
+        return list(map(Score.of, self.tasks, self.pass_rewards))
 
     def difference(self) -> Difference | None:
         return Difference.of(*self.tasks) if len(self.tasks) == 2 else None
@@ -166,8 +168,10 @@ class ReportFigures:
     def __init__(self, folders: Sequence[Folder], fields: Sequence[str]) -> None:
         self.folders = folders
         self.names = _names(folders)
-        self.scores = [Score.of(folder.tasks, folder.pass_reward) for folder in folders]
-        self.difference = TaskSubset(None, [folder.tasks for folder in folders]).difference()
+        self._pass_rewards = [folder.pass_reward for folder in folders]
+        everything = TaskSubset(None, [folder.tasks for folder in folders], self._pass_rewards)
+        self.scores = everything.scores
+        self.difference = everything.difference()
         self.steps = [
             part for part in self._parts(lambda task: task.step) if part.value is not None
         ]
@@ -189,7 +193,9 @@ class ReportFigures:
                 key = json.dumps(value, sort_keys=True)
                 _, tasks = parts.setdefault(key, (value, [[] for _ in self.folders]))
                 tasks[side].append(task)
-        return sorted((TaskSubset(*part) for part in parts.values()), key=_order)
+        return sorted(
+            (TaskSubset(*part, self._pass_rewards) for part in parts.values()), key=_order
+        )
 
     def _evaluations(self) -> list[TaskSubset]:
         """Return a part for each evaluation, whose value is the step before it."""
@@ -200,7 +206,7 @@ class ReportFigures:
                 step = tasks[0].step or 0
                 parts.setdefault((step, earlier[step]), [[] for _ in self.folders])[side] = tasks
                 earlier[step] += 1
-        return [TaskSubset(step, parts[step, number]) for step, number in sorted(parts)]
+        return [TaskSubset(key[0], parts[key], self._pass_rewards) for key in sorted(parts)]
 
     def _list_fields(self) -> str:
         names = sorted({name for folder in self.folders for name in folder.fields})

@@ -39,6 +39,8 @@ from quiesce.participants.histories.found import StoredHistory
 from quiesce.participants.histories.history import turns_of
 from quiesce.participants.rollouts.json_values import finite, mapping
 from quiesce.participants.rollouts.model_apis.content import value_of
+from quiesce.participants.terminal.fallback import SANDBOX_FIELD
+from quiesce.participants.terminal.harbor_tasks import FOLDER_FIELD
 from quiesce.storage.folder.root import read_records
 
 PREVIEW_CHARS = 200
@@ -363,6 +365,8 @@ class _Reader:
             f"{name}: {value if isinstance(value, str) else json.dumps(value, ensure_ascii=False)}"
             for name, value in contents.items()
         )
+        if FOLDER_FIELD in contents:  # A Harbor task is the same in another folder or sandbox.
+            contents = contents | {FOLDER_FIELD: "", SANDBOX_FIELD: ""}
         digest = hashlib.sha256(json.dumps(contents, sort_keys=True).encode()).digest()
         return PlayedTask(rollouts, digest, folder.shortened(preview), values)
 

@@ -145,6 +145,20 @@ def test_tasks_are_paired_by_their_contents(report: Reporter, tmp_path: Path) ->
     }
 
 
+def test_harbor_tasks_are_paired_across_folders(report: Reporter, tmp_path: Path) -> None:
+    first = [({"digest": digest, "harbor_task": "/a"}, (0, 0)) for digest in "xy"]
+    second = [({"digest": d, "harbor_task": "/b", "sandbox": "gvisor"}, (1, 1)) for d in "yz"]
+    facts = report(write_run(tmp_path / "a", first), write_run(tmp_path / "b", second))
+    assert (facts["difference"]["pairs"], facts["difference"]["unpaired"]) == (1, [1, 1])
+
+
+def test_a_part_passes_by_the_rule_of_its_run(report: Reporter, tmp_path: Path) -> None:
+    run = write_run(tmp_path / "run", [({"n": 0}, (0.5, 0))])
+    (run / "summary.json").write_text(json.dumps({"pass_reward": 0.5}))
+    [part] = report(run, "--by", "n")["by"]["n"]
+    assert part["scores"][0]["passes"] == {"1": 0.5, "2": 1}
+
+
 def test_a_mixed_score_gets_a_notice(report: Reporter, tmp_path: Path, page: Path) -> None:
     run = write_run(tmp_path / "run", [({"n": 0}, (0, 0))], model="small")
     assert report(run)["notices"] == []
