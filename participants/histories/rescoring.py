@@ -60,16 +60,25 @@ def repeats_every_turn(replayed: Record, recorded: Record, trained: TrainedModel
     return turns <= {entry.number for entry in replayed.entries if entry.committed}
 
 
+def models_called(history: History) -> set[str]:
+    """Return the names by which the agent has asked for the model in its turns."""
+    return {
+        _model_in(body) or model_of(history.rows.get(entry.row or ""))
+        for entry, body in requests_of(history.journal)
+        if entry.committed
+    }
+
+
+def _model_in(body: str | None) -> str:
+    return model_of(mapping(json_of((body or "").encode())))
+
+
 def _policy_calls(journal: Record, trained: TrainedModels) -> list[Entry]:
     """Return the calls to the model under test, which the run itself may not have named."""
     calls = [e for e in journal.entries if e.call and e.method == "POST" and not e.other_model]
     if not trained.names or journal.kind == "program":
         return calls
-    models = {
-        entry.number: model_of(mapping(json_of((body or "").encode())))
-        for entry, body in requests_of(journal)
-        if entry.call
-    }
+    models = {entry.number: _model_in(body) for entry, body in requests_of(journal) if entry.call}
     return [entry for entry in calls if trained.includes(models[entry.number])]
 
 

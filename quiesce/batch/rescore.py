@@ -14,7 +14,7 @@ import tempfile
 from collections import Counter, defaultdict, deque
 from collections.abc import AsyncGenerator, Iterator, Mapping
 from functools import partial
-from itertools import count
+from itertools import chain, count
 from typing import IO, Any
 
 from attrs import evolve
@@ -29,14 +29,16 @@ from quiesce.batch.fork import scratch_servers
 from quiesce.batch.line_file import LineFile
 from quiesce.batch.results_file import (
     RESULTS_FILE,
+    RETRIED_FILE,
     SUMMARY_FILE,
     BatchSummary,
     IndexSet,
+    ResultsFile,
     RolloutResult,
     encoded,
     read_tasks,
 )
-from quiesce.batch.selection import line_of
+from quiesce.batch.selection import line_of, names_of
 from quiesce.batch.settings import BatchSettings
 from quiesce.batch.task_files import TaskFile
 from quiesce.batch.task_log import accept_changes
@@ -55,7 +57,11 @@ from quiesce.participants.gym.protocol.placement import home
 from quiesce.participants.histories import archive
 from quiesce.participants.histories.history import NO_JOURNAL, History
 from quiesce.participants.histories.live import TIMEOUT_S
-from quiesce.participants.histories.rescoring import repeats_every_turn, until_last_reply
+from quiesce.participants.histories.rescoring import (
+    models_called,
+    repeats_every_turn,
+    until_last_reply,
+)
 from quiesce.participants.rollouts.tagged_values import task_as_json
 from quiesce.storage.folder.store import FolderStore
 
@@ -67,6 +73,7 @@ TASKS_AHEAD = 8  # for each slot, because results are written in their old order
 # Why rollouts keep their results, and what to do about it.
 NO_RECORDING = "their conversations are not in the folder. If they were moved, pass --archive-url"
 NO_TASK = "their tasks are no longer in the file"
+OTHER_TASK = "other tasks are now at their places in the file. Restore the tasks and their order"
 NO_SANDBOX = "no state of their sandbox was retained"
 OTHER_REQUESTS = (
     "they need a reply of the model that was not recorded. If it is a judge's, name the model "
@@ -151,11 +158,13 @@ class Rescoring:
                 await self._store.open()
             except BlockingIOError:
                 raise JobError(f"A run is using {self._folder}. Stop it, or wait for it.") from None
+            await to_daemon(self._find_recordings)
+            await to_daemon(self._check_trained_models)
+            await to_daemon(self._cancel_retries)
             results = stack.enter_context(contextlib.closing(LineFile(self._folder / RESULTS_FILE)))
             results.open()
             self._task_copies = stack.enter_context(self._scratch_file())
             self._places = await to_daemon(self._copy_tasks, results)
-            await to_daemon(self._find_recordings)
             servers = scratch_servers(self._folder, self._specs, MemoryDataPlane())
             self._gym: GymCoordinator = (await stack.enter_async_context(servers)).gym
             draft = stack.enter_context(self._scratch_file())
@@ -207,6 +216,29 @@ class Rescoring:
             if run.archived is not None:
                 self._recordings[run.head.rollout_id].append(run)
 
+    def _check_trained_models(self) -> None:
+        """Raise ValueError if the model under test would pass for a judge, and so be called."""
+        trained = self._settings.trained()
+        if not trained.names:
+            return
+        called = set[str]()
+        for found in filter(None, map(self._search.load, chain(*self._recordings.values()))):
+            called |= models_called(found.history)
+            if any(map(trained.includes, called)):
+                return
+        if called:
+            raise ValueError(
+                f"No recorded rollout has called {sorted(trained.names)}. Give --trained-model the "
+                f"agent's own name for the model under test, which is one of {sorted(called)}."
+            )
+
+    def _cancel_retries(self) -> None:
+        """Bring back what --retry-failed has set aside, so that its good samples are rescored."""
+        if (self._folder / RETRIED_FILE).exists():
+            summary = BatchSummary(self.summary.samples)
+            with contextlib.closing(ResultsFile(self._folder, summary)) as results:
+                results.cancel_retries()
+
     async def _rescored_tasks(self, results: LineFile) -> AsyncGenerator[list[RolloutResult], None]:
         pending = deque[asyncio.Task[list[RolloutResult]]]()
         try:
@@ -228,8 +260,15 @@ class Rescoring:
         offset, size_bytes = self._places[index]
         line = os.pread(self._task_copies.fileno(), size_bytes, offset)
         task = json.loads(line)
+        old_names = set(names_of(json.loads(rows[0].task)))
+        if old_names and (names := names_of(task)) and old_names.isdisjoint(names):
+            why = NotRescored(OTHER_TASK, f"It was {min(old_names)!r}, and is now {min(names)!r}.")
+            return [self._keep(row, why) for row in rows]
         new = await asyncio.gather(*(self._rescore_or_keep(row, task) for row in rows))
-        if {row.task for row in rows} != {row.task for row in new} == {json.dumps(task)}:
+        text = json.dumps(task)
+        # A failed rollout may keep the old task, because --retry-failed has to accept the new one.
+        is_current = all(row.task == text or row.failed for row in new)
+        if is_current and any(row.task != text for row in rows):
             self._changed_tasks[index] = line
         return new
 
@@ -368,9 +407,10 @@ class Rescoring:
             old = (self._folder / SUMMARY_FILE).read_text()
             self._backup.with_name(f"summary{self._backup.suffixes[-2]}.json").write_text(old)
             self._costs = json.loads(old)["costs"]
+        # This comes first, because a second rescoring finds changed tasks by the old results.
+        accept_changes(self._folder, self._changed_tasks)
         draft.seek(0)
         results.replace(draft)
         self.summary.write(self._folder, self._costs)
-        accept_changes(self._folder, self._changed_tasks)
         if not self.left:
             self._settings.write(self._folder)

@@ -392,6 +392,15 @@ class ResultsFile:
         """The tasks whose results are missing from the file until they are played again."""
         return self._retried_at.keys()
 
+    def cancel_retries(self) -> None:
+        """Return the tasks that are being retried to the file, with their earlier results."""
+        for index in list(self._retried_at):
+            results = self._before_retry(index)
+            data = encoded(results)
+            self._file.append(data)
+            self._count(data, results)
+            del self._retried_at[index]
+
     def _before_retry(self, index: int) -> list[RolloutResult]:
         place = self._retried_at.get(index)
         return _DECODER.decode_lines(self._retried.read(*place)) if place else []

@@ -10,7 +10,7 @@ import math
 import re
 import sys
 import tempfile
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from fnmatch import fnmatchcase
 from itertools import islice
 from typing import Any
@@ -110,7 +110,8 @@ class _Pattern:
         if self.first is not None:
             return self.first <= index <= self.last
         # The name of a Harbor task in a subfolder is a path.
-        names = (part for name in _names_of(task) for part in (name, name.rpartition("/")[2]))
+        paths = names_of(task.fields)
+        names = (part for path in paths for part in (path, path.rpartition("/")[2]))
         return any(name == self.text or fnmatchcase(name, self.text) for name in names)
 
     def advice(self, index: int, task: Task) -> str:
@@ -119,13 +120,14 @@ class _Pattern:
             return "Write a range from its lower index to its higher one."
         if self.first is not None:
             return f"The tasks have the indexes 0 to {index}."
-        if names := _names_of(task):
+        if names := names_of(task.fields):
             return f"A name looks like {names[0]!r:.80}, and * matches any text."
         return f"The tasks have none of the fields {', '.join(NAME_FIELDS)}, so give an index."
 
 
-def _names_of(task: Task) -> list[str]:
-    values = map(task.fields.get, NAME_FIELDS)
+def names_of(fields: Mapping[str, Any]) -> list[str]:
+    """Return the values of the fields that identify a task."""
+    values = map(fields.get, NAME_FIELDS)
     return [str(value) for value in values if isinstance(value, str | int)]
 
 

@@ -5,6 +5,7 @@ import textwrap
 
 import pytest
 
+from quiesce.batch.results_file import BatchSummary, ResultsFile
 from tests.jobs.model import Model, reply_to
 from tests.jobs.test_run import PROGRAM, Folder
 from tests.sandboxes import needs_bubblewrap
@@ -63,6 +64,10 @@ async def run(task):
         return FACTOR * number if IS_FIXED else task["anwser"]
     if kind == "key":
         return task["factor"] * number
+    if kind == "halfway":
+        if task["generation"] and not IS_FIXED:
+            raise KeyError("bug")
+        return task["factor"] * number + 0 * await ask("more")
     if kind == "step":
         return scaled(number)
     if kind == "process":
@@ -144,6 +149,31 @@ def test_every_kind_of_grader_is_run_again_and_the_model_never(tmp_path, model):
         assert [one["reward"] for one in listed] == list(rewards(folder).values())
         assert run()[0] == 0  # It accepts the corrected answer key, and has nothing to play.
         assert calls_to_policy(model) == calls
+
+
+def test_a_changed_task_file_is_rescored_and_retried_without_a_wrong_reward(tmp_path, model):
+    folder = Folder(tmp_path, model)
+
+    def run(factor, second_task, *more):
+        folder.write([{"kind": "halfway", "factor": factor}, {"kind": "key", **second_task}])
+        (tmp_path / "graded.py").write_text(AGENT.format(factor=factor))
+        return folder.run("-n", 2, *more, agent=OPTIONS[:2], env={"JUDGE": ""})
+
+    task = {"id": "a", "factor": 1}
+    assert run(1, task, "--keep-going")[0] == 3
+    calls = calls_to_policy(model)
+    ResultsFile(folder.out, BatchSummary(2), retry_failed=True).close()  # a retry that has stopped
+    assert run(10, task, "--rescore", "--trained-model", "large")[0] == 2
+    # Another task with the same prompt has moved to the second place.
+    _, out, err = run(10, {"id": "b", "factor": 7}, "--rescore")
+    fixed = 10 * int(reply_to(["halfway"]))
+    unchanged = [int(reply_to(["key"]))] * 2
+    assert [one["reward"] for one in folder.results()] == [fixed, None, *unchanged], out + err
+    assert calls_to_policy(model) == calls
+    code, _, err = run(10, task, "--retry-failed")
+    assert code == 0, err
+    assert [one["reward"] for one in folder.results()] == [fixed, fixed, *unchanged]
+    assert calls_to_policy(model) == calls + 2
 
 
 @pytest.mark.sampled(1)
