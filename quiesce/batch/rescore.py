@@ -63,6 +63,7 @@ from quiesce.participants.histories.rescoring import (
     until_last_reply,
 )
 from quiesce.participants.rollouts.tagged_values import task_as_json
+from quiesce.participants.terminal.harbor_tasks import FOLDER_FIELD
 from quiesce.storage.folder.store import FolderStore
 
 log = logger("quiesce.run")
@@ -289,16 +290,16 @@ class Rescoring:
     async def _rescore(self, row: RolloutResult, task: dict[str, Any]) -> RolloutResult:
         old = await to_daemon(self._recording_of, row)
         newest = self._recordings[row.id][-1].head
-        replay = partial(
-            self._replay,
-            old,
-            task_as_json(with_generation(task, row.sample)),
-            count(1 + max(old.run, newest.run)),
-        )
+        played = task_as_json(with_generation(task, row.sample))
+        if FOLDER_FIELD in task and (digest := (old.task or {}).get("digest")):
+            # The first command carries the task, so corrected tests would make it another call.
+            played["digest"] = digest
+        replay = partial(self._replay, old, played, count(1 + max(old.run, newest.run)))
         try:
             reply = await replay(reruns_tools=self._reruns_tools)
         except NotRescored as why:
-            if why.reason != NO_SANDBOX or not self._has_terminal:
+            has_changed = why.reason == OTHER_REQUESTS and played != old.task
+            if not (self._has_terminal and (why.reason == NO_SANDBOX or has_changed)):
                 raise
             reply = await replay(reruns_tools=True)  # Its commands rebuild the sandbox.
         try:
