@@ -8,6 +8,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import graphlib
+import posixpath
 import re
 from collections.abc import Callable, Mapping, Sequence
 from time import monotonic
@@ -350,7 +351,7 @@ class _Runner:
             found, _ = await list_processes(self._container.send)
             self.keepalives = _keepalives(found)
             now = {process.key for process in found}
-            is_busy = any(p.state == "R" or (is_main and p.name == "sleep") for p in found)
+            is_busy = any(p.state == "R" or (is_main and _is_pause(p)) for p in found)
             if is_busy or not now or now != before:
                 quiet_since_s = monotonic()
             before = now
@@ -397,15 +398,29 @@ class _Runner:
 
 
 def _keepalives(processes: Sequence[Process]) -> ProcessKeys:
-    """Return the processes that wait forever, and the shells and inits that wait only for them."""
-    by_pid = {process.pid: process for process in processes}
-    found = [process for process in processes if re.fullmatch(_WAIT_FOREVER, process.command)]
-    for process in found:
-        parent = by_pid.pop(process.parent, None)
-        is_only_child = sum(other.parent == process.parent for other in processes) == 1
-        if parent and is_only_child and parent.name in _WRAPPERS and parent.state == "S":
-            found.append(parent)
-    return {process.key for process in found}
+    """Return the service's process and those that it waits for, if they only wait forever.
+
+    A background process is never among them, because it may hold a lock or be part of the task.
+    """
+    chain: ProcessKeys = set()
+    candidates = sorted(processes, key=lambda process: process.pid)[:1]
+    while candidates:
+        process = max(candidates, key=lambda process: process.pid)
+        chain.add(process.key)
+        if re.fullmatch(_WAIT_FOREVER, process.command):
+            return chain
+        program = posixpath.basename(process.command.partition(" ")[0])
+        if process.state != "S" or not {process.name, program}.intersection(_WRAPPERS):
+            break
+        candidates = [child for child in processes if child.parent == process.pid]
+        # After `exec "$@"`, the older children are the entry point's background jobs.
+        if len(candidates) > 1 and not _KEEPALIVE.fullmatch(process.command):
+            break
+    return set()
+
+
+def _is_pause(process: Process) -> bool:
+    return process.name == "sleep" and not re.fullmatch(_WAIT_FOREVER, process.command)
 
 
 async def _listening_ports(send: Send) -> set[int]:

@@ -3,7 +3,9 @@
 import pytest
 from attrs import evolve
 
+from quiesce.participants.sandbox.processes import Process
 from quiesce.participants.sandbox.proxies import FIRST_PORT, Proxies
+from quiesce.participants.sandbox.services import _keepalives
 from quiesce.sandbox import IncompleteState, OverlaySandbox, StateRejected
 from tests.sandboxes import as_tool
 
@@ -39,6 +41,21 @@ async def test_a_sandbox_beside_other_services_is_neither_saved_nor_restored(lab
     with pytest.raises(StateRejected):
         async with as_tool(box.sandbox, saved):
             pass
+
+
+@pytest.mark.parametrize(
+    ("rows", "keepalives"),
+    [
+        ([(2, 1, "/bin/bash /start"), (3, 2, "sleep infinity")], {2, 3}),
+        ([(2, 1, "sleep infinity"), (3, 2, "sleep infinity")], {2}),
+        ([(2, 1, "sh -c sleep infinity"), (3, 2, "server"), (4, 2, "sleep infinity")], {2, 4}),
+        ([(2, 1, "bash /start"), (3, 1, "sleep infinity"), (4, 2, "setup")], set()),
+        ([(2, 1, "bash /start"), (3, 2, "setup"), (4, 2, "sleep infinity")], set()),
+    ],
+)
+def test_only_the_services_own_process_can_be_a_keepalive(rows, keepalives):
+    processes = [Process(pid, parent, 0, "start", line, "S", 0) for pid, parent, line in rows]
+    assert {pid for pid, _ in _keepalives(processes)} == keepalives
 
 
 @pytest.mark.parametrize(
