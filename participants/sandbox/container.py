@@ -119,6 +119,7 @@ class ContainerSandbox(ToolSandbox):
             _tracked(paths, settings.service.host_paths), paths.home, "",
             image_digest=image.digest, tmpdir=paths.tmpdir,
             survey=await self._surveys.of(image),
+            copies=[mount.target for mount in settings.service.mounts if mount.kind == "copy"],
             reserve_watches=hints.WatchQuota(stack).reserve,
             upper_folders=hints.UpperLayer(upper).folders if upper else None,
         )  # fmt: skip

@@ -86,6 +86,7 @@ class Layout:
         cache: The tool's digests of this image from an earlier start. Each start updates it.
         image_digest: Identifies the image, so that its files need not be compared.
         survey: The image's files, if it was built locally.
+        copies: Files and folders that were copied from the host. They count as part of the image.
         reserve_watches: Requests inotify watches, and returns how many the tool may use.
         upper_folders: Returns the folders in the upper layer of /, or None if that is unreadable.
         tmpdir: A new program's TMPDIR, or None for a folder in `home`.
@@ -99,6 +100,7 @@ class Layout:
     cache: dict[str, str] = field(factory=dict)
     image_digest: str = ""
     survey: Survey | None = None
+    copies: Sequence[str] = ()
     reserve_watches: Callable[[int], int] = lambda _: 0
     upper_folders: Callable[[], list[str] | None] | None = None
     tmpdir: str | None = None
@@ -275,6 +277,7 @@ class Workspace:
             operation="begin",
             cache=cache,
             image_digest=self._layout.image_digest,
+            copies=list(map(_latin, self._layout.copies)),
             read_only=list(map(_latin, self._layout.read_only)),
             **self._where,
         )
@@ -483,7 +486,7 @@ class Workspace:
         differing = origin.image.items() ^ self._origin.image.items() if origin else set()
         has_build = origin is not None and origin.build is not None  # `retiming` compares that
         if differing or (value.image != self._sizes and not has_build):
-            if self._layout.image_digest:
+            if self._layout.image_digest and not differing:
                 raise StateRejected(
                     f"the sandbox was saved with another image: {value.image}, not {self._sizes}"
                 )

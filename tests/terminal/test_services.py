@@ -139,6 +139,37 @@ async def test_the_daemon_of_an_entry_point_is_restored_or_prevents_a_save(kind,
         assert await box.sh("redis-cli incr n; cat log") == "2\nran\n"
 
 
+async def test_a_background_job_that_only_sleeps_belongs_to_the_task(tmp_path):
+    script = '(flock 9; sleep infinity &) 9> lock; sleep 1; touch ready; exec "$@"'
+    task = task_with(tmp_path, with_entrypoint(script))
+    async with as_tool(task_sandbox("container"), task=task) as box:
+        assert await box.sh("ls ready; flock -n lock true || echo held") == "ready\nheld\n"
+        with pytest.raises(IncompleteState, match="sleep infinity"):
+            await box.save()
+
+
+async def test_mounted_files_of_a_task_keep_their_times_and_must_keep_their_contents(tmp_path):
+    files = {
+        COMPOSE: 'services: {main: {volumes: ["./data:/app", "./one:/app/one"]}}',
+        "environment/data/built": "",
+        "environment/one": "",
+    }
+    task = task_with(tmp_path, files)
+    paths = [tmp_path / "task/environment" / name for name in ("data/built", "one")]
+    look = "stat -c %y /app/built /app/one"
+    async with as_tool(task_sandbox("container"), task=task) as box:
+        times = await box.sh(look)
+        saved = await box.save()
+    for path in paths:
+        path.touch()
+    async with as_tool(box.sandbox, saved, task=task) as box:
+        assert await box.sh(look) == times
+    paths[0].write_text("other")
+    with pytest.raises(StateRejected, match="/app"):
+        async with as_tool(box.sandbox, saved, task=task):
+            pass
+
+
 async def test_an_entry_point_may_be_a_server_that_ignores_the_command(tmp_path):
     task = task_with(tmp_path, with_entrypoint("exec redis-server"))
     async with as_tool(task_sandbox("container"), task=task) as box:

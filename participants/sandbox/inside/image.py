@@ -90,6 +90,12 @@ def begin(request: Message, _: bytes) -> tuple[Message, bytes]:
             digests[top["path"]], of_sizes, *times[top["path"]] = known.split()
             if top is tops[0]:
                 sizes = of_sizes
+    for copy in request.get("copies", ()):
+        root = os.path.realpath(files.raw(copy))
+        is_folder = os.path.isdir(root)
+        listed = _listed(root, root, excluded) if is_folder else [(b"", root, os.lstat(root))]
+        digests[copy] = _contents_digest(listed)
+        times[copy] = list(_packed_times(root, _without(_VARIES_BY_COPY, listed)))
     for root in request["read_only"]:
         for folder, entries in _walk(files.raw(root).rstrip(b"/"), excluded):
             base.add(folder, entries or {})
