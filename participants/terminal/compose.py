@@ -91,6 +91,7 @@ class _Reader:
 
     def __init__(self, folder: Path, main: ContainerSettings) -> None:
         self._folder = folder.resolve()
+        self._task_folder = folder.parent.resolve()  # `folder` may be a link that leads out of it.
         self._main = main
         self._allowed = [word.strip() for word in os.environ.get(ACCESS_VARIABLE, "").split(",")]
         self._warnings: list[str] = []
@@ -134,7 +135,7 @@ class _Reader:
     # -- access to the host --------------------------------------------------------------------
 
     def _is_own(self, path: Path) -> bool:
-        return path.is_relative_to(self._folder.parent)
+        return path.is_relative_to(self._task_folder)
 
     def _path(self, name: str, start: Path | None = None) -> Path:
         """Resolve a host path, which must be in the task's folder unless the user allows it."""

@@ -111,6 +111,14 @@ def test_access_to_the_host_needs_the_users_consent(tmp_path, monkeypatch, keys,
     read(tmp_path, text)
 
 
+def test_a_linked_environment_folder_gives_no_access_to_the_host(tmp_path):
+    (tmp_path / "tasks/task").mkdir(parents=True)
+    (tmp_path / "tasks/task/environment").symlink_to("..")
+    (tmp_path / "tasks/docker-compose.yaml").write_text(main("volumes: ['..:/host:ro']"))
+    with pytest.raises(ValueError, match=ACCESS_VARIABLE):
+        project_of(tmp_path / "tasks/task/environment", EnvironmentConfig(docker_image="a"))
+
+
 def test_keys_that_are_not_applied_give_a_warning(tmp_path, caplog):
     warn_once.cache_clear()
     keys = "ports: ['22:22'], restart: always, user: $QUIESCE_UNSET, labels: [a], x-note: b"
