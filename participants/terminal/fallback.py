@@ -11,7 +11,13 @@ from typing import Any
 
 from quiesce.participants.sandbox.failures import warn_once
 from quiesce.participants.sandbox.port import CommandSandbox
-from quiesce.participants.terminal.harbor_tasks import FOLDER_FIELD, environment_of, project_of
+from quiesce.participants.terminal.harbor_tasks import (
+    FOLDER_FIELD,
+    SEPARATE_FIELD,
+    VERIFIER_FIELD,
+    environment_of,
+    project_of,
+)
 from quiesce.participants.terminal.images import task_sandbox
 
 SANDBOX_FIELD = "sandbox"  # the field of a task in which a check names the sandbox that it needs
@@ -61,9 +67,11 @@ def sudo_gap(task: Mapping[str, Any]) -> str | None:
 
 def known_gap(task: Mapping[str, Any]) -> str | None:
     """Say why gVisor does not fit, if the task's files show a need for a feature that it lacks."""
-    with contextlib.suppress(ValueError):  # The sandbox's start reports it.
-        if gap := project_of(*environment_of(task)).main.gvisor_gap:
-            return gap
+    verifiers = [{**task, VERIFIER_FIELD: True}] if SEPARATE_FIELD in task else []
+    for part in (task, *verifiers):
+        with contextlib.suppress(ValueError):  # The sandbox's start reports it.
+            if gap := project_of(*environment_of(part)).main.gvisor_gap:
+                return gap
     folder = Path(task[FOLDER_FIELD])
     if path := _mentions(_PROMPT, [*folder.glob("tests/**/*"), *folder.glob("solution/**/*")]):
         name = path.relative_to(folder)

@@ -73,6 +73,12 @@ def test_known_gaps_of_gvisor_are_found_in_the_files_of_a_task(tmp_path, path, t
     assert gap in found if gap else found is None
 
 
+def test_a_gap_of_a_separate_verifier_counts_for_its_task(tmp_path):
+    files = {"tests/docker-compose.yaml": "services: {main: {image: a}, db: {image: a}}"}
+    write_task(tmp_path, files, '[verifier]\nenvironment_mode = "separate"')
+    assert "services" in fallback.known_gap(harbor.tasks(tmp_path)[0])
+
+
 async def test_only_a_control_that_fails_alike_removes_the_reward(tmp_path):
     task = task_with(tmp_path, {})
     sandbox = mock.AsyncMock()
