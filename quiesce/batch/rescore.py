@@ -378,7 +378,7 @@ class Rescoring:
             expect="fresh",
             task=task,
             past=past,
-            go_back=True,
+            go_back=self._settings.command is None,  # A program would only warn of it.
             with_journal=True,
         )
         try:
