@@ -70,6 +70,8 @@ log = logger("quiesce.run")
 
 TRIES = 3  # for a rollout whose worker dies
 DISK_WAIT_S = 3600.0  # Without its archived run, a row could not be scored a third time.
+# The replies were made with the run's own values of these settings, whatever a rescoring is given.
+GENERATION_SETTINGS = ("models", "model_name", "sampling", "token_ids")
 TASKS_AHEAD = 8  # for each slot, because results are written in their old order
 # Why rollouts keep their results, and what to do about it.
 NO_RECORDING = "their conversations are not in the folder. If they were moved, pass --archive-url"
@@ -131,6 +133,7 @@ class Rescoring:
             )
         self._tasks = tasks
         self._settings = evolve(settings, samples=earlier.samples, forkable=earlier.forkable)
+        self._earlier = earlier
         self._specs = self._settings.specs(workers, rescores=True)
         self._concurrency = concurrency
         self._reruns_tools = reruns_tools
@@ -414,4 +417,5 @@ class Rescoring:
         results.replace(draft)
         self.summary.write(self._folder, self._costs)
         if not self.left:
-            self._settings.write(self._folder)
+            generation = {name: getattr(self._earlier, name) for name in GENERATION_SETTINGS}
+            evolve(self._settings, **generation).write(self._folder)

@@ -51,6 +51,7 @@ class PolicyOptions(TypedDict, total=False):
     reset_cache: bool
     versioned_fields: Mapping[str, str] | None
     keep_fields: Iterable[str]
+    model_name: str | None
     check_logprobs: bool
 
 

@@ -361,6 +361,8 @@ def test_subprocesses_of_a_stock_nemo_server_do_not_inherit_quiesce_secrets(
 SAID = re.compile("(^|_)(token|key|secret|password|authorization|credentials?|url)$")
 NO_SECRETS = {
     "settings.BatchSettings.keep_openai_key",  # This is a flag.
+    "settings.BatchSettings.reward_key", "agents.CommandAgent.reward_key",
+    "agents.TerminalAgent.reward_key",  # These name a reward.
     "audit.Finish.token", "events.Effect.token", "frozenlake.LakeState.token",
     "frozenlake.LakeSession.token",  # These identify a tool's last effect.
     "ledger.LedgerEntry.row_key", "records.RowRecord.key", "records.TypedRecord.key",

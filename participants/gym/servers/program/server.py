@@ -341,8 +341,8 @@ class ProgramServer(RunServer[ProgramRun]):
             return None, RunError(AGENT_ERROR, str(error))
         except SandboxCrashed as error:
             # A Harbor task's verifier gives a reward even then, so that breaking it gains nothing.
-            if run.exit and (after_crash := getattr(self._reward, "_after_crash", None)):
-                return after_crash(untagged(run.task), str(error)), None
+            if run.exit and (after_crash := getattr(type(self._reward), "_after_crash", None)):
+                return after_crash(self._reward, untagged(run.task), str(error)), None
             return None, RunError(CRASH, str(error))
         except UnusableImage as error:
             return None, RunError(TASK_ERROR, str(error))

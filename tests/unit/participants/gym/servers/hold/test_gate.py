@@ -76,10 +76,10 @@ async def test_a_server_that_sees_a_different_root_reports_the_root_as_the_cause
     """The error must not blame the snapshot, which the trainer has already found intact."""
     rig = GateHarness(tmp_path)
     by = await rig.to(hold.HELD)
-    with pytest.raises(FileNotFoundError, match="snapshot root"):
+    with pytest.raises(FileNotFoundError, match="snapshot folder"):
         await rig.gate.commit(commit(by))
     by = await rig.to(hold.FENCED, fence(2))
-    with pytest.raises(FileNotFoundError, match="snapshot root"):
+    with pytest.raises(FileNotFoundError, match="snapshot folder"):
         await rig.gate.stage(stage(by, "snapshot_000001-000001", ()))
 
 
