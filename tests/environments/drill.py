@@ -53,13 +53,15 @@ class TurnModel:
         return Response(reply.content, media_type=reply.headers["content-type"])
 
 
-def drill(folder, replies, *, kills, path, kind="job", **job):
+def drill(folder, replies, *, kills, path, kind="job", marks=(), **job):
     """Return the results of a job that was killed after each number of turns in `kills`.
 
     `job` has its `agent`, its `tasks` and any `tools`. They are imported from the folder `path`.
+    `marks` are the columns that the kills must set in the results of `quiesce run`.
     """
     env = {"PYTHONPATH": f"{REPOSITORY}:{path}"}
-    expected = _play(folder / "undisturbed", TurnModel(replies), (), kind, env=env, job=job)
+    rows, calls = _play(folder / "undisturbed", TurnModel(replies), (), kind, env=env, job=job)
+    expected = [row | dict.fromkeys(marks, True) for row in rows], calls
     samples, requests = _play(folder / "killed", TurnModel(replies), kills, kind, env=env, job=job)
     # Equal counts of requests also show that no saved turn was generated again.
     assert (samples, requests) == expected

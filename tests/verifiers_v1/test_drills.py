@@ -43,7 +43,8 @@ def a_tool_server_gets_its_state_back(tmp_path):
 
 def quiesce_run_rebuilds_the_files_of_the_bash_harness(tmp_path):
     replies = [*[ToolCall("bash", command="echo more >> notes; cat notes")] * 3, "Done."]
-    [result] = drill(tmp_path, replies, kills=[2], kind="run", agent="players:bash", **NOTES)
+    run = {"kind": "run", "agent": "players:bash", "marks": ["ran_again", "repeated_effects"]}
+    [result] = drill(tmp_path, replies, kills=[2], **run, **NOTES)
     assert result["reward"] == 4
 
 
