@@ -913,6 +913,9 @@ class GymCoordinator:
                 f"There is no agent server {server_name!r}. The agent servers are: {agents}.",
             )
         self._index.expect(request.rollout_id)
+        if request.expect == "recovery" and server_name in self._liveness.without_state:
+            # Otherwise the server would find nothing to recover, and begin the rollout anew.
+            await self._failover.catch_up()
         if request.past is not None:
             await self.offer(request, OFFER_TIMEOUT_S)
             request = evolve(request, past={"journal": request.past.get("journal")})
