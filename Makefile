@@ -196,7 +196,7 @@ nemo-gym-tests: $(GYM_VENV)/ready
 	QUIESCE_GYM_PYTHON=$(CURDIR)/$(GYM_BIN)/python $(FULL)/bin/pytest -n 2 \
 		tests/nemo_gym/test_drills.py $(GYM_DRILLS) -k $(if $(SHORT),blackjack,nemo) $(ARGS) $(END)
 
-survey-nemo-gym: $(GYM_VENV)/ready ## Write docs/reference/nemo-gym-servers*.md, in 15 minutes
+survey-nemo-gym: $(GYM_VENV)/ready ## Write docs/parts/nemo-gym-servers*.md, in 15 minutes
 	$(BIN)/uv pip install --quiet --python $(GYM_BIN)/python -r requirements/survey.txt
 	$(GYM_BIN)/python -m tests.nemo_gym.survey
 
@@ -205,7 +205,7 @@ test-trl: .venv-trl/ready ## Kill and restore trl's GRPO trainer; SHORT=1 omits 
 	OMP_NUM_THREADS=1 HF_HUB_OFFLINE=1 TRL_EXPERIMENTAL_SILENCE=1 $(ON_LOOPBACK) \
 		.venv-trl/bin/python -m tests.trl $(if $(SHORT),--short) $(ARGS)
 
-# Prints the table of docs/guide/trainers.md. SHORT=1 omits one kill, and the runs without quiesce.
+# Prints the table of docs/reference/trainer-loops.md. SHORT=1 omits one kill, and the runs without quiesce.
 TRAINERS ?= tinker tinker_async skyrl verl verl_job
 TRAINER_ENV = .venv-$(if $(filter skyrl,$1),skyrl,trainers)
 test-trainers: $(foreach t,$(TRAINERS),$(call TRAINER_ENV,$t)/ready) ## Kill and restore tinker-cookbook, SkyRL and verl, without GPUs

@@ -71,35 +71,35 @@ nav:
   - Home: index.md
   - Guide:
       - Get started:
-          - guide/install.md
+          - reference/install.md
           - guide/quickstart.md
           - guide/choose.md
           - guide/concepts.md
       - Run rollouts:
           - guide/job.md
-          - guide/recipes.md
+          - reference/recipes.md
           - guide/run.md
           - guide/cluster.md
           - guide/agents.md
-          - guide/environments.md
-          - guide/openenv.md
-          - guide/verifiers.md
-          - guide/programs.md
-          - guide/terminal-tasks.md
+          - reference/environments.md
+          - reference/openenv.md
+          - reference/verifiers.md
+          - reference/programs.md
+          - reference/terminal-tasks.md
       - Keep your trainer's loop:
-          - guide/local-rollouts.md
-          - guide/verl.md
-          - guide/trainers.md
-          - guide/trl.md
+          - reference/local-rollouts.md
+          - reference/verl.md
+          - reference/trainer-loops.md
+          - reference/trl.md
       - Work with saved rollouts:
-          - guide/histories.md
-          - guide/deploy-a-fix.md
-          - guide/forks.md
+          - reference/histories.md
+          - reference/deploy-a-fix.md
+          - reference/forks.md
       - Operate a job:
-          - guide/failures.md
-          - guide/storage.md
-          - guide/monitoring.md
-          - guide/compatibility.md
+          - reference/failures.md
+          - reference/storage.md
+          - reference/monitoring.md
+          - reference/compatibility.md
   - Reference:
       - Look up:
           - reference/glossary.md
@@ -113,7 +113,7 @@ nav:
           - reference/report.md
           - reference/limits.md
           - reference/performance.md
-          - reference/demo.md
+          - parts/demo.md
       - Agents, tools and models:
           - reference/replay.md
           - reference/resource-servers.md
@@ -130,21 +130,21 @@ nav:
           - reference/model-servers.md
           - reference/token-mode.md
       - The parts:
-          - reference/assemble.md
-          - reference/embed.md
-          - reference/controller.md
-          - reference/restore.md
+          - parts/assemble.md
+          - parts/embed.md
+          - parts/controller.md
+          - parts/restore.md
           - reference/weights.md
           - reference/preemption.md
           - reference/launchers.md
-          - reference/write-a-participant.md
+          - parts/write-a-participant.md
       - NeMo Gym:
-          - reference/nemo-gym.md
-          - reference/nemo-gym-servers.md
-          - reference/nemo-gym-servers-0.7.md
+          - parts/nemo-gym.md
+          - parts/nemo-gym-servers.md
+          - parts/nemo-gym-servers-0.7.md
       - In production:
-          - reference/operations.md
-          - reference/lost-servers.md
+          - parts/operations.md
+          - parts/lost-servers.md
           - reference/metrics.md
           - reference/stores.md
           - reference/keys.md

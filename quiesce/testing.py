@@ -4,18 +4,18 @@
 
 The suites:
 
-- `Conformance` tests a participant (docs/reference/write-a-participant.md).
+- `Conformance` tests a participant (docs/parts/write-a-participant.md).
 - `ServerConformance` tests a Gym server in another language (specs/wire.md).
 - `SandboxConformance` tests a sandbox (docs/reference/write-a-sandbox.md).
 - The others test a trainer's own `RlState`, `DataPlane`, `CaptureSink` or `Barrier`
-  (docs/reference/embed.md).
+  (docs/parts/embed.md).
 
 The checks, which also need the extra `server`:
 
 - `check_loop` tests an agent loop (docs/guide/agents.md).
-- `check_local_loop` tests a local rollout (docs/guide/local-rollouts.md).
-- `check_program` tests an agent that is a program (docs/guide/programs.md).
-- `check_sessions` tests an environment (docs/guide/environments.md).
+- `check_local_loop` tests a local rollout (docs/reference/local-rollouts.md).
+- `check_program` tests an agent that is a program (docs/reference/programs.md).
+- `check_sessions` tests an environment (docs/reference/environments.md).
 - `replay` runs a saved history through a changed loop (docs/reference/replay.md).
 """
 

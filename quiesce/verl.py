@@ -3,7 +3,7 @@
     +actor_rollout_ref.rollout.agent.agent_loop_manager_class=quiesce.verl.JobManager
     +quiesce.agent=my_module:my_agent
 
-Only `JobManager` imports verl. See docs/guide/verl.md.
+Only `JobManager` imports verl. See docs/reference/verl.md.
 """
 
 from __future__ import annotations

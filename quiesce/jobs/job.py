@@ -247,7 +247,7 @@ class Job:
         """Return a flat dict for a logger such as wandb, with the figures of the last step.
 
         It has the step's rewards, lengths, ends, marks, staleness and durations, the mean of each
-        number in its results, and `costs`. docs/guide/recipes.md lists the keys.
+        number in its results, and `costs`. docs/reference/recipes.md lists the keys.
 
         Args:
             groups: Describe these instead, such as those of an evaluation.

@@ -14,7 +14,7 @@ pytestmark = pytest.mark.frameworks
 
 @pytest.mark.timeout(600)
 def test_the_agent_pages_run_as_documented(tmp_path: Path) -> None:
-    for name in ("guide/agents.md", "reference/assemble.md"):
+    for name in ("guide/agents.md", "parts/assemble.md"):
         page = on_free_ports(name, tmp_path, 8100, 8101, 8102, 8103)
         play(
             page, tmp_path, environment=ACTIVATED, skip=lambda line: line.startswith("pip install")

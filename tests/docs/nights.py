@@ -1,4 +1,4 @@
-"""Uses real engines to put a root into each state that docs/reference/operations.md describes."""
+"""Uses real engines to put a root into each state that docs/parts/operations.md describes."""
 
 from __future__ import annotations
 

@@ -10,7 +10,7 @@ from tests.docs.snippets import Snippet, commands, play, prints_as_said, snippet
 from tests.fresh import REPOSITORY, Fresh
 
 DOCS = REPOSITORY / "docs"
-PARTICIPANT = DOCS / "reference" / "write-a-participant.md"
+PARTICIPANT = DOCS / "parts" / "write-a-participant.md"
 
 
 @pytest.mark.slow

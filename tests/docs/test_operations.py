@@ -1,4 +1,4 @@
-"""docs/reference/operations.md: each problem is caused, shows up and is fixed as described."""
+"""docs/parts/operations.md: each problem is caused, shows up and is fixed as described."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from tests.docs import nights
 from tests.docs.troubles import TROUBLES, Night
 from tests.harness.processes import run
 
-OPERATIONS = Path(__file__).parents[2] / "docs" / "reference" / "operations.md"
+OPERATIONS = Path(__file__).parents[2] / "docs" / "parts" / "operations.md"
 SECTIONS = nights.sections(OPERATIONS)
 NIGHTS: dict[str, nights.Night] = {
     "A save hangs": nights.hanging,

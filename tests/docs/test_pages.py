@@ -12,17 +12,17 @@ from tests.jobs.model import served
 
 DOCS = REPOSITORY / "docs"
 PAGES = [
-    "guide/local-rollouts",
-    "guide/storage",
+    "reference/local-rollouts",
+    "reference/storage",
     "reference/configuration",
-    "reference/embed",
-    "reference/restore",
+    "parts/embed",
+    "parts/restore",
     "reference/keys",
 ]
 
 
 @pytest.mark.parametrize(
-    "page", [*PAGES, pytest.param("guide/environments", marks=pytest.mark.slow)]
+    "page", [*PAGES, pytest.param("reference/environments", marks=pytest.mark.slow)]
 )
 def test_a_page_runs_as_documented(page, tmp_path):
     environment = ACTIVATED | {"HOME": str(tmp_path)}

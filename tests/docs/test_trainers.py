@@ -1,4 +1,4 @@
-"""The table in docs/guide/trainers.md matches the examples."""
+"""The table in docs/reference/trainer-loops.md matches the examples."""
 
 import re
 
@@ -16,7 +16,7 @@ def lines(*paths):
 
 @pytest.mark.parametrize("example", ["tinker", "skyrl", "verl", "trl"])
 def test_the_page_names_the_pinned_release_and_the_length_of_the_glue(example):
-    page = (REPOSITORY / "docs" / "guide" / "trainers.md").read_text()
+    page = (REPOSITORY / "docs" / "reference" / "trainer-loops.md").read_text()
     pins = (EXAMPLES / example / "requirements.txt").read_text()
     name, release = re.search(r"(?m)^(.+)==(.+)$", pins).groups()
     said = re.findall(rf"(?im)^\| {name} {release}(?:, \w+)? \| [^|]+ \| (\d+) \| \[", page)

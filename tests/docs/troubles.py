@@ -1,4 +1,4 @@
-"""Plants each problem from docs/reference/operations.md in a job of simulated processes, and
+"""Plants each problem from docs/parts/operations.md in a job of simulated processes, and
 applies the fix that the page recommends."""
 
 from __future__ import annotations

@@ -107,5 +107,5 @@ def test_the_tree_search_gives_the_documented_result(tmp_path: Path) -> None:
     _, found, searched, goals, _, _, played = figure.split()
     assert (found, goals) == ("yes", "0")
     assert int(searched) <= int(played)
-    assert figure in (EXAMPLES.parent / "docs" / "guide" / "forks.md").read_text()
+    assert figure in (EXAMPLES.parent / "docs" / "reference" / "forks.md").read_text()
     assert any(history.parent for history in rollouts.read(tmp_path / "tree"))

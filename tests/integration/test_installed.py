@@ -1,4 +1,4 @@
-"""Each method in docs/guide/install.md, run in an empty environment outside the checkout."""
+"""Each method in docs/reference/install.md, run in an empty environment outside the checkout."""
 
 from __future__ import annotations
 
@@ -43,8 +43,8 @@ def elsewhere(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
 
 
 def documented(words: str) -> str:
-    """Return the first command of docs/guide/install.md that contains `words`."""
-    blocks = snippets(REPOSITORY / "docs" / "guide" / "install.md")
+    """Return the first command of docs/reference/install.md that contains `words`."""
+    blocks = snippets(REPOSITORY / "docs" / "reference" / "install.md")
     return next(one.line for block in blocks for one in commands(block) if words in one.line)
 
 
@@ -60,7 +60,7 @@ def test_from_a_checkout(fresh: Fresh, elsewhere: Path) -> None:
     fresh.shell(documented("'.[demo]'"), fresh.source)
     shutil.rmtree(fresh.source)
     (elsewhere / "random.py").write_text("raise SystemExit('a script of the user')")
-    (demo,) = commands(snippets(REPOSITORY / "docs" / "reference" / "demo.md")[0])
+    (demo,) = commands(snippets(REPOSITORY / "docs" / "parts" / "demo.md")[0])
     output = fresh.shell(demo.line, elsewhere)
     assert prints_as_said(output, demo.prints), output
     (listing,) = re.findall("To see the snapshots: (.*)", output)

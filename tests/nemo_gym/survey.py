@@ -1,6 +1,6 @@
 """Which stock resources servers of NeMo Gym can be restored, and how.
 
-Writes docs/reference/nemo-gym-servers*.md:
+Writes docs/parts/nemo-gym-servers*.md:
 
     python -m tests.nemo_gym.survey [NAME...]
 

@@ -1,4 +1,4 @@
-"""Renders docs/reference/nemo-gym-servers*.md from the survey's results."""
+"""Renders docs/parts/nemo-gym-servers*.md from the survey's results."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from pathlib import Path
 
 from attrs import frozen
 
-DOCS = Path(__file__).parents[2] / "docs" / "reference"
+DOCS = Path(__file__).parents[2] / "docs" / "parts"
 PAGES = {"0.4.0": DOCS / "nemo-gym-servers.md", "0.7.0": DOCS / "nemo-gym-servers-0.7.md"}
 GIVEN_UP, NOT_HERE = "starts over", "not run"
 HEAD = """# NeMo Gym {release} environments

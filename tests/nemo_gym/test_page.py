@@ -1,4 +1,4 @@
-"""Follows docs/reference/nemo-gym.md as a new user would, with a real `gym env start`."""
+"""Follows docs/parts/nemo-gym.md as a new user would, with a real `gym env start`."""
 
 from __future__ import annotations
 
@@ -78,5 +78,5 @@ def test_the_nemo_gym_page_works_as_documented(
             terminal.start()
         return line.startswith((START, "pip install"))
 
-    page = on_free_ports("reference/nemo-gym.md", tmp_path, 8200, 8201, 11000)
+    page = on_free_ports("parts/nemo-gym.md", tmp_path, 8200, 8201, 11000)
     play(page, tmp_path, environment=ACTIVATED, skip=runs_elsewhere)

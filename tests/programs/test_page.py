@@ -1,4 +1,4 @@
-"""Follows docs/guide/programs.md as a new user would.
+"""Follows docs/reference/programs.md as a new user would.
 
 The page's install command is skipped, and the harnesses' environment is used instead.
 """
@@ -23,9 +23,7 @@ serve(ScriptedModel(lambda asked, _: MODEL[len(asked["messages"]) // 2 - 1]), "1
 
 def assembled_job():
     """Return Markdown for a one-rollout job, with a model that plays the page's script."""
-    files = {
-        block.file: block.text for block in snippets(REPOSITORY / "docs/reference/assemble.md")
-    }
+    files = {block.file: block.text for block in snippets(REPOSITORY / "docs/parts/assemble.md")}
     files["trainer.py"] = re.sub(
         r"(?m)^TASK = .*\n.*", 'TASK = {"task": "Fix add."}\nSTEPS = GROUPS_PER_STEP = 1',
         files["trainer.py"],
@@ -38,7 +36,7 @@ def assembled_job():
 
 
 def test_the_programs_guide_works_as_documented(tmp_path):
-    text = (REPOSITORY / "docs/guide/programs.md").read_text() + assembled_job()
+    text = (REPOSITORY / "docs/reference/programs.md").read_text() + assembled_job()
     installed = str(INSTALLED)
     text = text.replace("{sys.prefix}", installed).replace("sys.prefix", repr(installed))
     (page := tmp_path / "programs.md").write_text(with_free_ports(text, *range(8100, 8104)))

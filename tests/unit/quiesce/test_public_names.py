@@ -1,4 +1,4 @@
-"""The names that semantic versioning covers (docs/guide/compatibility.md).
+"""The names that semantic versioning covers (docs/reference/compatibility.md).
 
 Removing one requires a new major version.
 """

@@ -143,7 +143,7 @@ class Finished:
 
 
 class ProgramServer(RunServer[ProgramRun]):
-    """An agent server that runs a command-line agent in a sandbox (docs/guide/programs.md).
+    """An agent server that runs a command-line agent in a sandbox (docs/reference/programs.md).
 
     Its attribute `app` is the ASGI app to pass to `serve`. In `command`, `env` and `files`,
     `{name}` stands for that field of the task, and `{url}` for the URL at which the program reaches

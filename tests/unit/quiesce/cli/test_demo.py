@@ -91,6 +91,6 @@ def test_a_wrong_path_is_refused_before_the_start(
 
 def test_the_reference_page_lists_every_option() -> None:
     listed = re.findall(
-        r"\n\| `--([\w-]+)", (REPOSITORY / "docs" / "reference" / "demo.md").read_text()
+        r"\n\| `--([\w-]+)", (REPOSITORY / "docs" / "parts" / "demo.md").read_text()
     )
     assert set(listed) == {"folder", *(one.name.replace("_", "-") for one in fields(Options))}

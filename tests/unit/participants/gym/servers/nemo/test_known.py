@@ -1,4 +1,4 @@
-"""docs/reference/nemo-gym-servers.md states what a server needs, instead of a raw Python error."""
+"""docs/parts/nemo-gym-servers.md states what a server needs, instead of a raw Python error."""
 
 from __future__ import annotations
 
