@@ -70,86 +70,85 @@ plugins:
 nav:
   - Home: index.md
   - Guide:
-      - Get started:
+      - guide/choose.md
+      - guide/quickstart.md
+      - guide/concepts.md
+      - guide/job.md
+      - guide/run.md
+      - guide/agents.md
+      - guide/cluster.md
+  - Reference:
+      - Overview:
+          - reference/performance.md
           - reference/install.md
-          - guide/quickstart.md
-          - guide/choose.md
-          - guide/concepts.md
-      - Run rollouts:
-          - guide/job.md
+          - reference/compatibility.md
+          - reference/glossary.md
+      - Training:
           - reference/recipes.md
-          - guide/run.md
-          - guide/cluster.md
-          - guide/agents.md
+          - reference/rows.md
+          - reference/weights.md
+          - reference/failures.md
+          - reference/configuration.md
+      - The command:
+          - reference/cli.md
+          - reference/running.md
+          - reference/task-files.md
+          - reference/results.md
+          - reference/report.md
+      - Agents and tools:
+          - reference/replay.md
           - reference/environments.md
           - reference/openenv.md
           - reference/verifiers.md
+      - Sandboxes:
           - reference/programs.md
-          - reference/terminal-tasks.md
-      - Keep your trainer's loop:
-          - reference/local-rollouts.md
-          - reference/verl.md
-          - reference/trainer-loops.md
-          - reference/trl.md
-      - Work with saved rollouts:
-          - reference/histories.md
-          - reference/deploy-a-fix.md
-          - reference/forks.md
-      - Operate a job:
-          - reference/failures.md
-          - reference/storage.md
-          - reference/monitoring.md
-          - reference/compatibility.md
-  - Reference:
-      - Look up:
-          - reference/glossary.md
-          - reference/cli.md
-          - reference/task-files.md
-          - reference/running.md
-          - reference/results.md
-          - reference/configuration.md
-          - reference/rows.md
-          - reference/history-formats.md
-          - reference/report.md
-          - reference/limits.md
-          - reference/performance.md
-          - parts/demo.md
-      - Agents, tools and models:
-          - reference/replay.md
-          - reference/resource-servers.md
-          - reference/program-servers.md
           - reference/harnesses.md
-          - reference/sandboxes.md
-          - reference/containers.md
+          - reference/terminal-tasks.md
           - reference/shell.md
           - reference/harbor-tasks.md
           - reference/task-checks.md
           - reference/compose.md
+          - reference/sandboxes.md
+          - reference/containers.md
           - reference/write-a-sandbox.md
-          - reference/local-sessions.md
+      - Models:
           - reference/model-servers.md
           - reference/token-mode.md
-      - The parts:
+      - Trainers:
+          - reference/verl.md
+          - reference/trl.md
+          - reference/trainer-loops.md
+          - reference/local-rollouts.md
+      - Saved rollouts:
+          - reference/histories.md
+          - reference/deploy-a-fix.md
+          - reference/forks.md
+      - In production:
+          - reference/launchers.md
+          - reference/preemption.md
+          - reference/storage.md
+          - reference/stores.md
+          - reference/keys.md
+          - reference/network.md
+          - reference/monitoring.md
+          - reference/metrics.md
+          - reference/limits.md
+          - Security: repository/SECURITY.md
+  - The parts:
+      - Assemble a job:
           - parts/assemble.md
           - parts/embed.md
           - parts/controller.md
           - parts/restore.md
-          - reference/weights.md
-          - reference/preemption.md
-          - reference/launchers.md
           - parts/write-a-participant.md
+          - parts/demo.md
+      - Operate it:
+          - parts/operations.md
+          - parts/lost-servers.md
       - NeMo Gym:
           - parts/nemo-gym.md
           - parts/nemo-gym-servers.md
           - parts/nemo-gym-servers-0.7.md
-      - In production:
-          - parts/operations.md
-          - parts/lost-servers.md
-          - reference/metrics.md
-          - reference/stores.md
-          - reference/keys.md
-          - reference/network.md
-          - Security: repository/SECURITY.md
   - API:  # docs/hooks/api_reference.py adds the modules
       - reference/api.md
   - Contributing:
