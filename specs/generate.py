@@ -41,7 +41,9 @@ FEATURES = {
     "versions": "Policy version of each turn",
     "keep": "[Keep](../reference/histories.md#keep-finished-rollouts) when finished",
     "replay_check": "[Check changed code](../reference/deploy-a-fix.md#check-the-change)",
-    "go_back": "[Go back](../reference/deploy-a-fix.md#rollouts-that-diverge) to the last matching call",
+    "go_back": (
+        "[Go back](../reference/deploy-a-fix.md#rollouts-that-diverge) to the last matching call"
+    ),
     "fork": "[Fork](../reference/forks.md)",
     "fork_actions": "Give a fork its next action",
 }
