@@ -127,11 +127,8 @@ nav:
           - reference/launchers.md
           - reference/preemption.md
           - reference/storage.md
-          - reference/stores.md
           - reference/keys.md
-          - reference/network.md
           - reference/monitoring.md
-          - reference/metrics.md
           - reference/limits.md
           - Security: repository/SECURITY.md
   - The parts:
@@ -145,6 +142,9 @@ nav:
       - Operate it:
           - parts/operations.md
           - parts/lost-servers.md
+          - parts/pauses.md
+          - parts/preemption.md
+          - parts/network.md
       - NeMo Gym:
           - parts/nemo-gym.md
           - parts/nemo-gym-servers.md

@@ -1,4 +1,4 @@
-"""Counts what crashes, outages and pauses have cost a job (docs/reference/metrics.md).
+"""Counts what crashes, outages and pauses have cost a job (docs/reference/monitoring.md).
 
 Counters only grow, and a restore does not reset them. Two copies, such as one in a snapshot and a
 later `CostRecord`, are merged by taking the larger value of each counter (W52).

@@ -60,7 +60,7 @@ HARMLESS_SKIPS = frozenset(
 _WITH_CHECKPOINTS = "Save the trainer's checkpoints inside `async with engine.exclusive()`."
 _CHECK_STORE = "Check the folder's free space and mount, or that its bucket is reachable."
 _CHECK_LOAD = "Check the log and load of what was late, or raise that step's timeout in Config."
-_LOOK_UP = 'See "Saves keep failing" in docs/parts/operations.md.'
+_LOOK_UP = 'See "Saves keep failing" in docs/reference/failures.md.'
 # Advice for the log message, looked up by the refusal's code and then by the reason.
 ADVICE = {
     wire.IO_ERROR: "Check that server's disk for free space and errors.",

@@ -96,7 +96,7 @@ class BucketStore(FolderStore):
     Args:
         bucket: A URL such as "s3://bucket/run7", "gs://..." or "az://...", or a store from
             `obstore.store` that you configured. For a URL, credentials come from the environment,
-            an AWS profile or the machine's role (docs/reference/stores.md).
+            an AWS profile or the machine's role (docs/reference/storage.md).
         staging: The folder in which snapshots are first written, and from which they are restored.
             All participants must be able to reach it. It may be empty at each start.
         keep_latest: As for `FolderStore`.

@@ -1,4 +1,4 @@
-"""Uses real engines to put a root into each state that docs/parts/operations.md describes."""
+"""Uses real engines to put a root into each state that the pages on failures describe."""
 
 from __future__ import annotations
 

@@ -14,7 +14,7 @@ from tests.docs.nights import ENVIRONMENT
 from tests.docs.snippets import play
 from tests.fresh import REPOSITORY
 
-PAGES = [REPOSITORY / "docs" / name for name in ("reference/monitoring.md", "reference/metrics.md")]
+PAGES = [REPOSITORY / "docs" / name for name in ("reference/monitoring.md",)]
 
 
 @pytest.mark.integration

@@ -1,4 +1,4 @@
-"""docs/parts/operations.md: each problem is caused, shows up and is fixed as described."""
+"""The pages on failures: each problem is caused, shows up and is fixed as described."""
 
 from __future__ import annotations
 
@@ -12,8 +12,9 @@ from tests.docs import nights
 from tests.docs.troubles import TROUBLES, Night
 from tests.harness.processes import run
 
-OPERATIONS = Path(__file__).parents[2] / "docs" / "parts" / "operations.md"
-SECTIONS = nights.sections(OPERATIONS)
+DOCS = Path(__file__).parents[2] / "docs"
+PAGES = [DOCS / "reference" / "failures.md", DOCS / "parts" / "operations.md"]
+SECTIONS = {name: text for page in PAGES for name, text in nights.sections(page).items()}
 NIGHTS: dict[str, nights.Night] = {
     "A save hangs": nights.hanging,
     "Saves keep failing": nights.aborting,
@@ -26,13 +27,13 @@ NIGHTS: dict[str, nights.Night] = {
 
 @pytest.mark.parametrize("section", NIGHTS)
 def test_the_commands_of_a_section_work_in_its_situation(section: str, tmp_path: Path) -> None:
-    page = tmp_path / OPERATIONS.name
+    page = tmp_path / "page.md"
     page.write_text(SECTIONS[section], encoding="utf-8")
     nights.play_during(NIGHTS[section], page, tmp_path)
 
 
 def test_every_section_with_commands_has_a_situation() -> None:
-    assert {name for name, text in SECTIONS.items() if "```" in text} == set(NIGHTS)
+    assert {name for name, text in SECTIONS.items() if "```console" in text} == set(NIGHTS)
 
 
 LINES = {
@@ -67,5 +68,5 @@ def test_every_documented_message_has_a_planted_problem() -> None:
 
 
 def test_every_abort_and_skip_reason_is_documented() -> None:
-    named = set(re.findall(r"`([a-z_]+)`", OPERATIONS.read_text(encoding="utf-8")))
+    named = set(re.findall(r"`([a-z_]+)`", "".join(SECTIONS.values())))
     assert {reason.name.lower() for reason in (*AbortReason, *SkipReason)} <= named

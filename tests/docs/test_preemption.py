@@ -13,7 +13,7 @@ from tests.docs.snippets import play
 from tests.docs.walkthrough import ACTIVATED
 from tests.fresh import REPOSITORY
 
-PAGE = REPOSITORY / "docs" / "reference" / "preemption.md"
+PAGE = REPOSITORY / "docs" / "parts" / "preemption.md"
 
 
 def test_the_page_runs_as_documented(tmp_path):

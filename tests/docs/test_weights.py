@@ -1,4 +1,4 @@
-"""The examples of docs/reference/weights.md work."""
+"""The examples of docs/parts/pauses.md work."""
 
 from tests.docs.snippets import play
 from tests.docs.walkthrough import ACTIVATED
@@ -6,4 +6,4 @@ from tests.fresh import REPOSITORY
 
 
 def test_the_examples_work(tmp_path):
-    play(REPOSITORY / "docs" / "reference" / "weights.md", tmp_path, environment=ACTIVATED)
+    play(REPOSITORY / "docs" / "parts" / "pauses.md", tmp_path, environment=ACTIVATED)

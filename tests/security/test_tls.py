@@ -161,7 +161,7 @@ async def test_authorities_in_ssl_cert_file_are_trusted(tmp_path, ca, environmen
 
 async def test_the_documented_commands_create_valid_certificates(tmp_path, environment):
     """They also pass the stricter verification that Python 3.13 uses."""
-    play(REPOSITORY / "docs" / "reference" / "network.md", tmp_path)
+    play(REPOSITORY / "docs" / "parts" / "network.md", tmp_path)
     tools, trainer, ca = (str(tmp_path / name) for name in ("tools.pem", "trainer.pem", "ca.pem"))
     environment(tools, ca)
     async with served(DONE) as address:

@@ -235,8 +235,8 @@ def test_only_trainer_side_failures_count_and_a_snapshot_resets_the_count(
         (BAD_VALUE, "Change that component"),
         (EXHAUSTED, "Add memory"),
         (AWAY, "restart it at the same address"),
-        (Skipped(SkipReason.DATA_PLANE), "docs/parts/operations.md"),
-        (Aborted(Cause("drain", AbortReason.REFUSED, "pool", "no", "busy"), {}), "operations.md"),
+        (Skipped(SkipReason.DATA_PLANE), "docs/reference/failures.md"),
+        (Aborted(Cause("drain", AbortReason.REFUSED, "pool", "no", "busy"), {}), "failures.md"),
     ],
 )
 def test_the_first_failed_save_logs_a_warning_with_advice(
