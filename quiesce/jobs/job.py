@@ -82,8 +82,8 @@ class Job:
     """Plays the rollouts of a training job, and continues them after a crash.
 
     Use it with `async with`. That starts the servers, and restores the job if its folder has a
-    snapshot. Inside the block it saves every few seconds. When the block ends it saves once more
-    and stops the servers. SIGTERM does the same, and raises `Preempted`.
+    snapshot. Inside the block it saves as often as is cheap, at most once a second. When the block
+    ends it saves once more and stops the servers. SIGTERM does the same, and raises `Preempted`.
 
     Args:
         folder: Where the job is saved. A store, such as a `BucketStore`, works too.
