@@ -25,7 +25,8 @@ import pytest
 pytest.register_assert_rewrite("tests.released.jobs")
 
 HERE = Path(__file__).parent
-RELEASES = ["e2608ce", "d18611c9", "8ccfb996"]  # The oldest release comes first.
+# These commits are two builds of 0.1.0, and 0.2.0. The oldest comes first.
+RELEASES = ["e2608ce", "d18611c9", "8ccfb996"]
 UNRELEASED = HERE / "unreleased" / "roots" / "whole"
 # These files are not archived, because they are specific to the old processes and their disk.
 GONE = {
