@@ -59,13 +59,11 @@ class Start:
 
 
 class Env(Protocol):
-    """Demo tasks and servers. `story`, `model`, `prepare`, `clean` and `audit` have defaults."""
+    """Demo tasks and servers. Everything but `servers`, `prompt` and `turns` has a default."""
 
     story: ClassVar[type[Story]] = Story
-
-    @property
-    def waits_for_sink(self) -> bool:
-        """Whether the policy servers may start before the token store, because they wait for it."""
+    # Whether the policy servers may start before the token store, because they wait for it.
+    waits_for_sink: ClassVar[bool] = True
 
     def servers(self, life: int) -> dict[str, Kind]:
         """Return each Gym server's kind by name, for start number `life` of the job."""
@@ -78,6 +76,7 @@ class Env(Protocol):
 
     def server(self, spec: Deployment, name: str) -> Start:
         """Return how to start the process of the named server."""
+        return Start("quiesce.demo.servers", [str(spec.places.spec), name])
 
     def model(self, spec: Deployment) -> Start:
         """Return how to start the model server, which is the small LLM or the scripted one."""

@@ -6,7 +6,7 @@ from typing import Any
 
 from attrs import frozen
 
-from quiesce.demo.envs import Deployment, Env, Start
+from quiesce.demo.envs import Env
 from quiesce.demo.frozenlake import turns_of
 from quiesce.demo.options import GENERATIONS, Options
 from quiesce.participants.gym.protocol.wire import Kind
@@ -34,7 +34,6 @@ class FrozenLake(Env):
     """The demo environment in which agents play Gymnasium's FrozenLake."""
 
     options: Options
-    waits_for_sink = True
 
     def servers(self, life: int) -> dict[str, Kind]:
         """Return each server's kind by name, for start number `life` of the job."""
@@ -51,7 +50,3 @@ class FrozenLake(Env):
             return turns_of(seed)
         # Every other group is half as long, so that training starts while other groups still run.
         return longest if seed // GENERATIONS % 2 else (longest + 1) // 2
-
-    def server(self, spec: Deployment, name: str) -> Start:
-        """Return how to start the process of the named server."""
-        return Start("quiesce.demo.servers", [str(spec.places.spec), name])

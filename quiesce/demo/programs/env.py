@@ -214,7 +214,6 @@ class Programs(Env):
     """The demo environment in which coding agents repair repositories in sandboxes."""
 
     options: Options
-    waits_for_sink = True
     story = ProgramStory
 
     def servers(self, life: int) -> dict[str, Kind]:
@@ -230,10 +229,6 @@ class Programs(Env):
     def turns(self, seed: int) -> int:
         """Return the number of commands that repair this seed's repository."""
         return len(_repository(seed).repair(""))
-
-    def server(self, spec: Deployment, name: str) -> Start:
-        """Return how to start the process of the named server."""
-        return Start("quiesce.demo.servers", [str(spec.places.spec), name])
 
     def model(self, spec: Deployment) -> Start:
         """Return how to start the scripted coding model."""
