@@ -1,5 +1,5 @@
 """Runs the demo with real processes, SIGKILL, restores and the audit. The data plane is in memory,
-as in `make look`, whereas `make demo` uses Ray and TransferQueue."""
+as in `make demo-light`, whereas `make demo` uses Ray and TransferQueue."""
 
 from __future__ import annotations
 
