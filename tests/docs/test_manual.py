@@ -8,6 +8,7 @@ import attrs
 import pytest
 
 from quiesce import Config
+from quiesce.jobs.runtime import config_of
 from tests.fresh import PACKAGES, REPOSITORY
 
 README = REPOSITORY / "README.md"
@@ -65,14 +66,19 @@ def test_the_api_overview_names_every_public_module():
     assert set(re.findall(r"`(quiesce\.\w+)`", page)) == set(modules)
 
 
-def test_every_key_is_documented_with_its_values_and_default():
+def test_every_key_is_documented_with_its_values_and_both_defaults():
+    def shown(default):
+        return json.dumps(default).removesuffix(".0").replace("null", "None")
+
     page = prose(REPOSITORY / "docs" / "reference" / "configuration.md")
-    rows = re.findall(r"(?m)^\| `([a-z_]+)` \| (.+?) \| `(.+?)` \| .+ \| .+ \|$", page)
-    expected, types = [], get_type_hints(Config)
+    rows = re.findall(r"(?m)^\| `([a-z_]+)` \| (.+?) \| `(.+?)` \| `(.+?)` \| .+ \| .+ \|$", page)
+    expected = []
+    types = get_type_hints(Config)
+    of_job = attrs.asdict(config_of(None))
     for name, default in attrs.asdict(Config()).items():
         choices = ", ".join(f'`"{choice}"`' for choice in get_args(types[name]))
-        shown = json.dumps(default).removesuffix(".0").replace("null", "None")
         unit = {"s": "seconds", "share": "share"}.get(name.rpartition("_")[2])
         auto = ', `"auto"`' if name == "snapshot_attempt_interval_s" else ""
-        expected.append((name, (unit or choices or "count") + auto, shown))
+        values = (unit or choices or "count") + auto
+        expected.append((name, values, shown(of_job[name]), shown(default)))
     assert sorted(rows) == sorted(expected)

@@ -20,7 +20,7 @@ NIGHTS: dict[str, nights.Night] = {
     "Saves keep failing": nights.aborting,
     "The disk is full": nights.quiet,
     "A snapshot is refused": nights.damaged,
-    "The root is in use": nights.hanging,
+    "The folder is in use": nights.hanging,
     "Copy or move a root": nights.quiet,
 }
 

@@ -13,7 +13,6 @@ from tests.jobs.model import served
 DOCS = REPOSITORY / "docs"
 PAGES = [
     "reference/local-rollouts",
-    "reference/storage",
     "reference/configuration",
     "parts/embed",
     "parts/restore",
@@ -29,7 +28,9 @@ def test_a_page_runs_as_documented(page, tmp_path):
     play(DOCS / f"{page}.md", tmp_path, environment=environment, skip=lambda line: "pip" in line)
 
 
-@pytest.mark.parametrize("page", ["README.md", "docs/guide/quickstart.md"])
+@pytest.mark.parametrize(
+    "page", ["README.md", "docs/guide/quickstart.md", "docs/reference/storage.md"]
+)
 def test_a_page_that_uses_the_scripted_model_runs_as_documented(page, tmp_path):
     with served(Scripted(delay_s=0.05).app) as url:
         text = (REPOSITORY / page).read_text().replace("http://127.0.0.1:8000", url)

@@ -14,7 +14,8 @@ PAGES = {"0.4.0": DOCS / "nemo-gym-servers.md", "0.7.0": DOCS / "nemo-gym-server
 GIVEN_UP, NOT_HERE = "starts over", "not run"
 HEAD = """# NeMo Gym {release} environments
 
-This page lists how [`checkpointed_nemo_server`](nemo-gym.md) saves each of the
+This page is for users of stock NeMo Gym servers.
+It lists how [`checkpointed_nemo_server`](nemo-gym.md) saves each of the
 {count} resources servers in
 nemo-gym {version}. It picks the `sessions` value shown here by default.
 
