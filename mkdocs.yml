@@ -77,6 +77,7 @@ nav:
       - guide/run.md
       - guide/agents.md
       - guide/cluster.md
+      - guide/troubleshooting.md
   - Reference:
       - Overview:
           - reference/performance.md
