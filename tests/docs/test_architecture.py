@@ -17,7 +17,7 @@ NAME_IN_FILE = r"\[`([\w.]+)(?<!\.py)`\]\(\.\./\.\./([\w/]+)\.py\)"
 def find(name: str, path: str) -> object:
     """Return what the file defines under this dotted name, or None if it only imports it."""
     module_name = ".".join(["quiesce", *Path(path.removeprefix("quiesce/")).parts])
-    module = importlib.import_module(module_name)
+    module = importlib.import_module(module_name.removesuffix(".__init__"))
     source = (REPOSITORY / f"{path}.py").read_text()
     if not re.search(rf"(?m)^(class |def |async def )?{name.partition('.')[0]}\b", source):
         return None
