@@ -76,15 +76,19 @@ nav:
       - guide/job.md
       - guide/run.md
       - guide/agents.md
+      - guide/sandboxes.md
+      - guide/trainers.md
       - guide/cluster.md
       - guide/troubleshooting.md
   - Reference:
       - Overview:
           - reference/performance.md
+          - reference/ways.md
           - reference/install.md
           - reference/compatibility.md
           - reference/glossary.md
       - Training:
+          - reference/job.md
           - reference/recipes.md
           - reference/rows.md
           - reference/weights.md
@@ -98,6 +102,7 @@ nav:
           - reference/report.md
       - Agents and tools:
           - reference/replay.md
+          - reference/check-loop.md
           - reference/environments.md
           - reference/openenv.md
           - reference/verifiers.md
@@ -125,6 +130,7 @@ nav:
           - reference/deploy-a-fix.md
           - reference/forks.md
       - In production:
+          - reference/ray.md
           - reference/launchers.md
           - reference/preemption.md
           - reference/storage.md
@@ -138,13 +144,13 @@ nav:
           - parts/embed.md
           - parts/controller.md
           - parts/restore.md
+          - parts/pauses.md
+          - parts/preemption.md
           - parts/write-a-participant.md
           - parts/demo.md
       - Operate it:
           - parts/operations.md
           - parts/lost-servers.md
-          - parts/pauses.md
-          - parts/preemption.md
           - parts/network.md
       - NeMo Gym:
           - parts/nemo-gym.md

@@ -12,7 +12,7 @@ The suites:
 
 The checks, which also need the extra `server`:
 
-- `check_loop` tests an agent loop (docs/guide/agents.md).
+- `check_loop` tests an agent loop (docs/reference/check-loop.md).
 - `check_local_loop` tests a local rollout (docs/reference/local-rollouts.md).
 - `check_program` tests an agent that is a program (docs/reference/programs.md).
 - `check_sessions` tests an environment (docs/reference/environments.md).

@@ -30,21 +30,19 @@ HERE = Path(__file__).parent
 FILES = [
     *sorted(HERE.glob("*.md")),
     HERE.parent / "README.md",
-    HERE.parent / "docs" / "guide" / "choose.md",
+    HERE.parent / "docs" / "reference" / "ways.md",
     HERE.parent / "docs" / "reference" / "failures.md",
     HERE.parent / "docs" / "contributing" / "architecture.md",
 ]
 FEATURES = {
     "restore": "Continue after a restore",
-    "read": "[Read](../reference/histories.md) as a conversation",
+    "read": "[Read](histories.md) as a conversation",
     "times": "Times of calls",
     "versions": "Policy version of each turn",
-    "keep": "[Keep](../reference/histories.md#keep-finished-rollouts) when finished",
-    "replay_check": "[Check changed code](../reference/deploy-a-fix.md#check-the-change)",
-    "go_back": (
-        "[Go back](../reference/deploy-a-fix.md#rollouts-that-diverge) to the last matching call"
-    ),
-    "fork": "[Fork](../reference/forks.md)",
+    "keep": "[Keep](histories.md#keep-finished-rollouts) when finished",
+    "replay_check": "[Check changed code](deploy-a-fix.md#check-the-change)",
+    "go_back": "[Go back](deploy-a-fix.md#rollouts-that-diverge) to the last matching call",
+    "fork": "[Fork](forks.md)",
     "fork_actions": "Give a fork its next action",
 }
 OPENAPI = HERE / "openapi.json"
