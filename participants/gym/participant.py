@@ -110,7 +110,9 @@ class Gym(Participant):
         self._sealing: Fence | None = None  # a released save that is about to call `describe`
         self._files: tuple[FileEntry, ...] = ()  # the files of the last commit
         self._refused: Fence | None = None  # a restore that ended before any server was fenced
-        self._versions, self._weights = VersionHistory(), WeightsLog()
+        self._versions = VersionHistory()
+        self._weights = WeightsLog()
+        self._warns_after_restore = True
         self._updating: Fence | None = None  # the pause whose block has been allowed to run
         self._cache_problems: set[str] = set()  # the problems that the last update reported
         self._root: Path | None = None  # known from a restore, if saves may carry parts (L17)
@@ -631,6 +633,8 @@ class Gym(Participant):
                 lambda at: at.if_diverged(attempt.if_diverged), offers="if_diverged"
             )
             self._versions = await self._weights.after_restore(attempt)
+            if self._warns_after_restore:
+                self._versions.warn_if_unknown()
             await self._announce(attempt, paused=False)
         elif isinstance(attempt, Pause):
             await self._end_pause(attempt)

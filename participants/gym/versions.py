@@ -83,6 +83,15 @@ class VersionHistory:
         version = saved.version if is_checkpoints else UNKNOWN_VERSION
         return cls(version, step, checkpoint, rollbacks=rollbacks)
 
+    def warn_if_unknown(self) -> None:
+        """Warn if the rollouts that play next would get tokens without a version."""
+        if self.version == UNKNOWN_VERSION:
+            log.warning(
+                "The version of the model servers' weights is unknown after a restore or a failed "
+                "update, so new tokens are labelled with version -1. Load the weights inside "
+                "job.new_weights(), or inside engine.paused() with set_policy_version()."
+            )
+
 
 class WeightsLog:
     """The newest `WeightsState`, in memory and in a file of the root.
@@ -118,12 +127,6 @@ class WeightsLog:
             agrees = is_recent and not last.paused and last.version == history.version
         if not agrees:
             history = evolve(history, version=UNKNOWN_VERSION)
-        if history.version == UNKNOWN_VERSION:
-            log.warning(
-                "The version of the model servers' weights is unknown after this restore, so new "
-                "tokens are labelled with version -1. Load the checkpoint's weights inside "
-                "job.new_weights(), or inside engine.paused() with set_policy_version()."
-            )
         return history
 
     async def add(

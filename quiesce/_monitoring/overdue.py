@@ -107,8 +107,8 @@ class OverdueWarning:
             return (
                 f"The interval has grown to {interval_s:.0f} s, because saves are expensive. The "
                 f"last took {sum(last.phases.values()):.2f} s, with {slowest!r} as its longest "
-                f"step, and cost each rollout {lost_s(last):.2f} s. To save more often, raise "
-                "max_lost_share or lower max_backoff_s."
+                f"step, and cost each rollout {lost_s(last):.2f} s. To save more often, make that "
+                "step cheaper, or raise max_lost_share in the config of a Job or an Engine."
             )
         if activity is not None:
             return describe_activity(activity)

@@ -286,6 +286,7 @@ class Job:
                 "have loaded another checkpoint, pass its step to Job(step=...)."
             )
         self._capacity.check(len(tasks) * self._group_size)
+        self._runtime.warn_if_version_is_unknown()
         self._play_task = asyncio.current_task()
         self._note("play")
         began_s = now_s()
@@ -329,6 +330,7 @@ class Job:
         self._capacity.check(source.most_rollouts(count, max_staleness))
         while True:
             _check_not_paused("stream")
+            self._runtime.warn_if_version_is_unknown()
             step = self._step + 1
             began_s = now_s()
             self._running.checkpoints.requested_step = step
@@ -468,6 +470,7 @@ class Job:
         tasks = task_list(tasks)
         samples = _at_least(1, "samples", samples)
         self._capacity.check(len(tasks) * samples)
+        self._runtime.warn_if_version_is_unknown()
         raises = self._on_error != "return"
         step = self._step
         groups = await side_rollouts.evaluate(
@@ -511,6 +514,7 @@ class Job:
         parent = parent or await self._runtime.launcher.read(
             running.engine, lambda root: saved_history(root, name, self._retention.bucket)
         )
+        self._runtime.warn_if_version_is_unknown()
         n = self._group_size if n is None and actions is None else n
         raises = self._on_error != "return"
         return await running.side_rollouts.fork(parent, turn, n, actions, raises=raises)
@@ -635,7 +639,10 @@ class Job:
                 if_diverged=self._if_diverged,
             )
         except SnapshotRejected as error:
-            error.add_note("To begin again instead, give the job another folder.")
+            error.add_note(
+                "A Job takes the previous snapshot if you rename a damaged one from snapshot_... "
+                "to quarantine_snapshot_.... To begin again instead, give the job another folder."
+            )
             raise
         if step is None and restored.anchor is not None:
             self._step = self._version = restored.anchor.step

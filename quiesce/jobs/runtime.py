@@ -159,7 +159,9 @@ class Runtime:
         `participants` are extra components to save. `anchor` returns the trainer's latest
         checkpoint, and `kept_anchors` the training steps whose snapshots must be retained.
         """
-        ours = [self.launcher.participant(), self._plane_part, Controller(rl)]
+        self._gym_part = self.launcher.participant()
+        self._gym_part._warns_after_restore = False
+        ours = [self._gym_part, self._plane_part, Controller(rl)]
         engine = Engine(
             self._config, self._store, [*ours, *participants],
             barrier=self.barrier, anchor=anchor, kept_anchors=kept_anchors,
@@ -185,6 +187,10 @@ class Runtime:
                 log.warning("The restore failed, and the job tries it again: %s", error)
             retries_left -= 1
             await self.gym.until_up(START_TIMEOUT_S)
+
+    def warn_if_version_is_unknown(self) -> None:
+        """Call this before rollouts start. A restore comes before the weights are loaded."""
+        self._gym_part._versions.warn_if_unknown()
 
     @contextlib.asynccontextmanager
     async def running(self, engine: Engine, notices: Sequence[Notice]) -> AsyncIterator[None]:

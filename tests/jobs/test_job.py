@@ -59,6 +59,23 @@ async def test_a_step_returns_rewards_results_and_labelled_tokens(model, tmp_pat
     assert (model.repeated, descendants(os.getpid())) == (set(), {})
 
 
+@pytest.mark.parametrize("loads_weights", [True, False])
+async def test_a_restarted_job_warns_only_if_tokens_get_no_version(
+    model, tmp_path, caplog, loads_weights
+):
+    async with Job(tmp_path, **options(model.url)) as job:
+        await job.play(1, tasks_of(1))
+        async with job.new_weights():
+            pass
+    async with Job(tmp_path, **options(model.url)) as job:
+        if loads_weights:
+            async with job.new_weights():
+                pass
+        [[rollout, _]] = await job.evaluate(tasks_of(2)[:1], samples=2)
+    assert set(rollout.row["policy_version"]) == {0 if loads_weights else -1}
+    assert ("version -1" in caplog.text) != loads_weights
+
+
 @pytest.mark.parametrize("agent", [agents.add_up, agents.add_up_blocking])
 async def test_a_trainer_error_is_raised_unchanged_after_a_final_save(model, tmp_path, agent):
     notes = MemoryParticipant("notes")
