@@ -44,8 +44,16 @@ END = $(THEN) exit $${failed:-0}
 demo: $(FULL)/demo ## Run the demo with Ray, TransferQueue and a small LLM
 	$(FULL)/bin/quiesce demo --policy llm --data-plane transfer_queue $(ARGS)
 
-look: .venv/test ## Run the demo without them, which installs in seconds
+demo-light: .venv/test ## Run the demo without them, which installs in seconds
 	$(BIN)/quiesce demo --policy scripted --data-plane memory $(ARGS)
+
+# The example has no options, so ARGS can only be meant for the demo.
+ifdef ARGS
+look: demo-light
+else
+look: .venv/test ## Train a small policy through a Job, kill it twice, and compare with a plain loop
+	$(BIN)/python examples/grpo/look.py
+endif
 
 help: ## List the targets
 	@awk -F ':.*## ' '/^[a-z][a-z0-9 -]*:.*## / { printf "%-24s %s\n", $$1, $$2 }' Makefile
@@ -62,7 +70,7 @@ check: .venv/test ## Check lint, formatting, layers and generated files
 types: $(FULL)/demo ## Run mypy, which also reads Ray, torch and TransferQueue
 	$(FULL)/bin/mypy
 
-docs: .venv-docs/ready ## Build the site in build/site; any warning fails
+docs: .venv-docs/ready ## Build the site in build/site; any warning fails; needs npm
 	PATH="$(CURDIR)/.venv-docs/bin:$$PATH" mkdocs build --strict $(ARGS)
 
 # Programs run in bubblewrap. Power is cut on real file systems, on a disk of FUSE; system calls fail

@@ -63,7 +63,8 @@ STEPS = (
     Step("test-faults", REQUIRED, 180, skips=BASE),
     Step("test-http-faults", REQUIRED, 45),
     Step("mutants", REQUIRED, 70),
-    Step("look", REQUIRED, 30, args=SHORT_DEMO),
+    Step("look", REQUIRED, 40),
+    Step("demo-light", REQUIRED, 30, args=SHORT_DEMO),
     Step("test-hosts", REQUIRED, 60, skips="/dev/net/tun"),
     # Neighbours often run together, so those that share an environment are adjacent.
     Step("slow", SLOW, 600, args="--durations 15", skips=FULL),
