@@ -20,6 +20,7 @@ theme:
 
 hooks:
   - docs/hooks/api_reference.py
+  - docs/hooks/diagrams.py
   - docs/hooks/repository_files.py
 
 exclude_docs: |
@@ -36,8 +37,9 @@ validation:
 
 markdown_extensions:
   - pymdownx.highlight
-  # Mermaid diagrams stay code blocks: the theme would fetch their renderer from another host.
-  - pymdownx.superfences
+  - pymdownx.superfences:
+      custom_fences:
+        - {name: mermaid, class: mermaid, format: !!python/name:pymdownx.superfences.fence_code_format ''}
   - toc:
       permalink: true
       # The anchors that repository browsers give to headings.
@@ -82,6 +84,7 @@ nav:
       - guide/troubleshooting.md
   - Reference:
       - Overview:
+          - reference/support.md
           - reference/performance.md
           - reference/ways.md
           - reference/install.md

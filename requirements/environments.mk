@@ -111,7 +111,7 @@ endef
 AFTER_programs = LITELLM_LOCAL_MODEL_COST_MAP=True MSWEA_SILENT_STARTUP=1 MSWEA_GLOBAL_CONFIG_DIR=$(@D) \
 	$(@D)/bin/python -c 'import minisweagent.run.mini, minisweagent.models.litellm_model'
 .venv-programs/ready: VENV_PYTHON = $(BIN)/python
-.venv-programs/ready .venv-stores/ready: requirements/npm.mk
+.venv-docs/ready .venv-programs/ready .venv-stores/ready: requirements/npm.mk
 
 # Claude Code and Codex are also tested on vLLM.
 .venv-programs/all: .venv-programs/ready | .venv-vllm/ready

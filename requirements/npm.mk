@@ -1,4 +1,5 @@
 # NPM_NAME is what the Makefile installs from npm into .venv-NAME.
+NPM_docs := @mermaid-js/tiny@11.17.2
 NPM_programs := @mariozechner/pi-coding-agent@0.73.1
 NPM_stores := azurite@3.37.0
 # Added to .venv-programs by HARNESSES=all.

@@ -31,6 +31,7 @@ FILES = [
     *sorted(HERE.glob("*.md")),
     HERE.parent / "README.md",
     HERE.parent / "docs" / "reference" / "ways.md",
+    HERE.parent / "docs" / "guide" / "concepts.md",
     HERE.parent / "docs" / "reference" / "failures.md",
     HERE.parent / "docs" / "contributing" / "architecture.md",
 ]

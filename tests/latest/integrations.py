@@ -18,7 +18,7 @@ class Integration:
     """One project.
 
     Attributes:
-        title: Its name in the README.
+        title: Its name in docs/reference/support.md.
         package: Its name on PyPI or npm.
         group: The dependency group that pins it, `NPM` or `OVER_VLLM`.
         environments: The arguments of make that install it.

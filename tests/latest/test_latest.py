@@ -1,4 +1,4 @@
-"""The README lists the pinned releases, and `make test-latest` reports each drill's result."""
+"""The manual lists the pinned releases, and `make test-latest` reports each drill's result."""
 
 import re
 
@@ -19,8 +19,8 @@ BY_TITLE = {one.title: one for one in INTEGRATIONS}
 
 
 def test_the_support_table_names_exactly_the_pinned_releases():
-    section = (REPOSITORY / "README.md").read_text().partition("\n## Supported")[2]
-    cells = re.findall(r"(?m)^\|[^|]*\|[^|]*\| ([^|]*\d) \|$", section.partition("\n## ")[0])
+    page = (REPOSITORY / "docs" / "reference" / "support.md").read_text()
+    cells = re.findall(r"(?m)^\|[^|]*\|[^|]*\| ([^|]*\d) \|$", page)
     named = {entry for cell in cells for entry in cell.split(", ")}
     pinned = {f"{one.title} {one.pinned}" for one in INTEGRATIONS}
     assert named == pinned | {f"{title} {pin(package, group)}" for title, package, group in OLDER}
