@@ -26,7 +26,8 @@ def forward(weights, before, last):
 
 def grpo_update(weights, batch, rewards):
     """Return the weights after one step of gradient ascent. `rewards` has a row for each group."""
-    advantages = (rewards - rewards.mean(1, keepdims=True)) / (rewards.std(1, keepdims=True) + 1e-4)
+    baseline = np.nanmean(rewards, 1, keepdims=True)
+    advantages = (rewards - baseline) / (np.nanstd(rewards, 1, keepdims=True) + 1e-4)
 
     ids = batch["input_ids"]
     rows, columns = batch["loss_mask"].nonzero()

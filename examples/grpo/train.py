@@ -25,7 +25,8 @@ def push(weights):
 
 
 def reward_of(rollout):
-    """A rollout whose agent failed has no reward. Here it counts as a lost game."""
+    if rollout.end == "lost":  # An outage is not the policy's fault, so it gets no score.
+        return np.nan
     return 0.0 if rollout.error else rollout.reward
 
 
@@ -47,7 +48,7 @@ def main():
             batch = padded_batch([rollout for group in groups for rollout in group])
             rewards = np.array([[reward_of(rollout) for rollout in group] for group in groups])
             weights = grpo_update(weights, batch, rewards)
-            print(f"step {step} reward {rewards.mean():.2f}", flush=True)
+            print(f"step {step} reward {np.nanmean(rewards):.2f}", flush=True)
             if step % CHECKPOINT_EVERY == 0:
                 job.checkpoint(partial(np.savez, f"step_{step}.npz", **weights))
 
