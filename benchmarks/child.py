@@ -29,29 +29,11 @@ NO_TELEMETRY = {
 }
 
 
-class Child:
-    """The measuring side of a process that runs `take_commands`."""
+class ProcessTree:
+    """A process and all its descendants."""
 
-    def __init__(self, pid: int, reader: asyncio.StreamReader, writer: asyncio.StreamWriter):
-        self._pid, self._reader, self._writer = pid, reader, writer
-
-    async def call(self, command: str, *arguments: Any) -> Any:
-        self._writer.write(json.dumps([command, *arguments]).encode() + b"\n")
-        return await self.response()
-
-    async def response(self) -> Any:
-        if not (line := await self._reader.readline()):
-            raise RuntimeError("The measured process has exited. Its error is above.")
-        return json.loads(line)
-
-    async def wait_for(self, event: Coroutine[Any, Any, None]) -> None:
-        """Wait between two commands. Raises RuntimeError if the process exits meanwhile."""
-        exited = asyncio.create_task(self.response())
-        try:
-            await first_of(exited, event)
-        finally:
-            exited.cancel()
-            await asyncio.wait([exited])
+    def __init__(self, pid: int) -> None:
+        self._pid = pid
 
     def pids(self) -> list[int]:
         found = [self._pid]
@@ -70,6 +52,10 @@ class Child:
         for (pid, name), after_s in self._cpu_s_by_process().items():
             for key in ("all", "trainer" if pid == self._pid else name):
                 used_s[key] = used_s.get(key, 0.0) + after_s - before_s.get((pid, name), 0.0)
+
+    def total_cpu_s(self) -> float:
+        """Return the CPU time that the live processes have used since they started."""
+        return sum(self._cpu_s_by_process().values())
 
     def _cpu_s_by_process(self) -> dict[tuple[int, str], float]:
         found = {}
@@ -91,6 +77,33 @@ class Child:
                 now_mb += megabytes_in(Path(f"/proc/{pid}/smaps_rollup"))["Pss"]
                 above_mb += status["VmHWM"] - status["VmRSS"]
         return now_mb, now_mb + above_mb
+
+
+class Child(ProcessTree):
+    """The measuring side of a process that runs `take_commands`."""
+
+    def __init__(self, pid: int, reader: asyncio.StreamReader, writer: asyncio.StreamWriter):
+        super().__init__(pid)
+        self._reader = reader
+        self._writer = writer
+
+    async def call(self, command: str, *arguments: Any) -> Any:
+        self._writer.write(json.dumps([command, *arguments]).encode() + b"\n")
+        return await self.response()
+
+    async def response(self) -> Any:
+        if not (line := await self._reader.readline()):
+            raise RuntimeError("The measured process has exited. Its error is above.")
+        return json.loads(line)
+
+    async def wait_for(self, event: Coroutine[Any, Any, None]) -> None:
+        """Wait between two commands. Raises RuntimeError if the process exits meanwhile."""
+        exited = asyncio.create_task(self.response())
+        try:
+            await first_of(exited, event)
+        finally:
+            exited.cancel()
+            await asyncio.wait([exited])
 
 
 async def first_of(response: asyncio.Task[Any], event: Coroutine[Any, Any, None]) -> None:
@@ -126,12 +139,12 @@ async def child(module: str, folder: Path, **options: Any) -> AsyncIterator[Chil
         await started.response()
         yield started
     finally:
-        _kill(started.pids())
+        kill(started.pids())
         process.wait()
         writer.close()
 
 
-def _kill(pids: list[int]) -> None:
+def kill(pids: list[int]) -> None:
     """Kill the processes. All are stopped first, so that none of them sees another one die."""
     for number in (signal.SIGSTOP, signal.SIGKILL):
         for pid in pids:

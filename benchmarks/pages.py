@@ -8,7 +8,7 @@ Each block of the report goes between `<!-- benchmarks:NAME -->` and `<!-- end -
 from __future__ import annotations
 
 import re
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 
 from benchmarks.report import Report
@@ -20,16 +20,21 @@ PAGES = [
     DOCS / "contributing" / "benchmarks.md",
     DOCS.parent / "README.md",
 ]
-_BLOCK = re.compile(r"(<!-- benchmarks:(\w+) -->\n).*?(<!-- end -->)", re.DOTALL)
 
 
 def reference() -> Report:
     return Report.from_json(REFERENCE.read_text(encoding="utf-8"))
 
 
+def filled(page: Path, prefix: str, blocks: Mapping[str, str]) -> str:
+    """Return the page with each block between `<!-- PREFIX:NAME -->` and `<!-- end -->`."""
+    marked = re.compile(rf"(<!-- {prefix}:(\w+) -->\n).*?(<!-- end -->)", re.DOTALL)
+    text = page.read_text(encoding="utf-8")
+    return marked.sub(lambda found: f"{found[1]}{blocks[found[2]]}\n{found[3]}", text)
+
+
 def rendered(page: Path) -> str:
-    blocks, text = reference().markdown(), page.read_text(encoding="utf-8")
-    return _BLOCK.sub(lambda found: f"{found[1]}{blocks[found[2]]}\n{found[3]}", text)
+    return filled(page, "benchmarks", reference().markdown())
 
 
 def update() -> None:

@@ -110,19 +110,19 @@ class Report:
         peers = [table for table in self.tables if table.kind.startswith("peer ")]
         slow = [table for table in self.tables if table.kind.startswith("slow ")]
         return {
-            "summary": _grid(SUMMARY_COLUMNS, summary(self.tables)),
+            "summary": grid(SUMMARY_COLUMNS, summary(self.tables)),
             "scaling": "\n\n".join(_body(one) for one in self.tables if one.kind == "scaling"),
             "slow": "\n\n".join(map(_body, slow)),
             "machine": f"Machine: {machines[0][1]}.",
-            "machines": _grid(("Section", "Machine"), machines),
+            "machines": grid(("Section", "Machine"), machines),
             "size": next(
                 (SIZE.format_map(t.setup) for t in self.tables if "waiting" in t.setup), ""
             ),
-            "targets": _grid(TARGET_COLUMNS, targets(self.tables)),
-            "ratios": _grid(RATIO_COLUMNS, ratios(self.tables)),
+            "targets": grid(TARGET_COLUMNS, targets(self.tables)),
+            "ratios": grid(RATIO_COLUMNS, ratios(self.tables)),
             "peers": "\n\n".join(map(_body, peers)),
-            "headlines": _grid(("Benchmark", "Measured"), headlines),
-            "goals": _grid(("Goal", "At most", "Measured", "Result"), goals),
+            "headlines": grid(("Benchmark", "Measured"), headlines),
+            "goals": grid(("Goal", "At most", "Measured", "Result"), goals),
             "tables": "\n\n".join(map(_section, self.tables)),
         }
 
@@ -145,9 +145,9 @@ def _body(table: Table) -> str:
     note = textwrap.fill(
         table.layout.note.format_map(table.setup), PAGE_COLUMNS, break_on_hyphens=False
     )
-    return f"{note}\n\n{_grid(table.columns, table.rows)}"
+    return f"{note}\n\n{grid(table.columns, table.rows)}"
 
 
-def _grid(columns: Sequence[str], rows: Sequence[Sequence[Any]]) -> str:
+def grid(columns: Sequence[str], rows: Sequence[Sequence[Any]]) -> str:
     lines = [columns, ["---"] * len(columns), *rows] if rows else []
     return "\n".join(f"| {' | '.join(map(cell, line))} |" for line in lines)

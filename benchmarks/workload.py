@@ -11,20 +11,22 @@ import random
 import zlib
 from array import array
 from collections.abc import Iterable, Sequence
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import httpx
 from attrs import asdict, frozen
 from starlette.requests import Request
 from starlette.responses import JSONResponse
 
-from quiesce.controller import Trajectory
-from quiesce.participants.gym.protocol import wire
+# Contenders without quiesce use this module too, and must not pay for importing it.
+if TYPE_CHECKING:
+    from quiesce.controller import Trajectory
 
 GENERATED_TOKENS = 200  # in each turn
 CHARS_PER_TOKEN = 4
 VOCABULARY = 150_000
 CHAT = "/v1/chat/completions"
+ROLLOUT_HEADER = "x-quiesce-rollout"
 # Like source code, the text has characters that JSON must escape.
 _LETTERS = b'abcdefghijklmnopqrstuvwxyzetaoinsrhl0123456789       (_)=.,:[]"\n' * 4
 
@@ -181,7 +183,7 @@ class Shells:
         if scope["type"] != "http":
             return
         request = Request(scope, receive)
-        body, rollout = await request.json(), request.headers[wire.ROLLOUT]
+        body, rollout = await request.json(), request.headers[ROLLOUT_HEADER]
         await self.work_on(body["command"])
         shell = Shell(body["tokens"], self._files.get(rollout))
         output = shell.run(body["command"])
