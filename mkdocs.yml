@@ -85,6 +85,7 @@ nav:
   - Reference:
       - Overview:
           - reference/support.md
+          - reference/comparison.md
           - reference/performance.md
           - reference/ways.md
           - reference/install.md

@@ -88,6 +88,18 @@ $(GYM_VENV)/ready: VENV_PYTHON = $(GYM_PYTHON)
 	grep ^skyrl== $< | $(INSTALL) --python-version 3.12 -r -
 	touch $@
 
+# Agent Lightning needs Python 3.12. The checkpoints of inspect_ai need restic, which it would
+# download. The comparison runs without a network, and so takes it from conda-forge or from PATH.
+.venv-compare/ready: VENV_PYTHON = $(lastword $(PYTHONS))
+# Start-up times are compared, so no contender may be left to compile its modules.
+.venv-compare/ready: INSTALL += --compile-bytecode
+define AFTER_compare
+$(@D)/bin/python -m compileall -q benchmarks fsm participants quiesce storage
+if command -v micromamba >/dev/null; then \
+	micromamba create --quiet --yes --prefix "$(CURDIR)/$(@D)/restic" -c conda-forge restic=0.18.1 \
+	&& ln -s ../restic/bin/restic $(@D)/bin/; fi
+endef
+
 AFTER_cluster = $(COMPILE_RAY)
 AFTER_trainers = $(COMPILE_RAY)
 
