@@ -11,10 +11,18 @@ from typing import Any
 
 from attrs import frozen
 
+from benchmarks.comparison.scenario import Row
+from benchmarks.comparison.training import (
+    JOB,
+    JOB_REPLAYED,
+    KEEPS,
+    KEEPS_GROUPS,
+    RESTARTS,
+    Contender,
+)
 from benchmarks.report import PAGE_COLUMNS, grid
 from benchmarks.tables import cell
 
-Row = dict[str, Any]
 # By the name of a section: its "machine", its "setup" and its "rows".
 Results = Mapping[str, Mapping[str, Any]]
 RARE_CRASH_H = 4
@@ -116,6 +124,23 @@ def _headlines(each: Iterable[Outcome], figures: Sequence[Headline]) -> str:
     return grid(columns, rows)
 
 
+def _summary(setup: Row, each: Sequence[Outcome]) -> str:
+    """Compare the worst `Job` with the plain loops that train on the same rollouts."""
+
+    def wasted(*contenders: Contender) -> list[float]:
+        names = {contender.name for contender in contenders}
+        return [one.killed.tokens_wasted for one in each if one.name in names]
+
+    job = max(wasted(JOB, JOB_REPLAYED))
+    loops = wasted(RESTARTS, KEEPS, KEEPS_GROUPS)
+    return _paragraph(
+        f"**Through {{kills}} crashes, a `Job` wastes {percent(job)} of the generated tokens. "
+        f"Plain loops that train on the same rollouts waste {percent(min(loops))} to "
+        f"{percent(max(loops))}.**",
+        setup,
+    )
+
+
 def _training(setup: Row, rows: Sequence[Row]) -> dict[str, str]:
     each = outcomes(rows)
     sizes = _paragraph(
@@ -140,6 +165,7 @@ def _training(setup: Row, rows: Sequence[Row]) -> dict[str, str]:
     ]
     kill_columns = ("With kills", "Kills", "Tool time wasted", "Long rollouts started over")
     return {
+        "summary": _summary(setup, each),
         "sizes": sizes,
         "headline": _headlines(each, HEADLINES),
         "kills": grid(kill_columns, kills),

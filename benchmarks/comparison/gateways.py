@@ -11,8 +11,8 @@ from starlette.responses import Response
 from starlette.types import Receive, Scope, Send
 
 from benchmarks.child import child, first_of
-from benchmarks.comparison.figures import Row
 from benchmarks.comparison.gateway_agent import WAYS
+from benchmarks.comparison.scenario import Row
 from benchmarks.measure import file_sizes, temporary_folder
 from benchmarks.model import NEVER, Model
 from benchmarks.workload import GENERATED_TOKENS, Shape

@@ -20,6 +20,9 @@ from benchmarks.workload import Script, Shape
 Task = dict[str, Any]
 Z_90 = NormalDist().inv_cdf(0.9)
 
+# What one run has measured.
+Row = dict[str, Any]
+
 
 def flag(name: str) -> str:
     return "--" + name.replace("_", "-")

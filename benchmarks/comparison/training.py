@@ -16,8 +16,7 @@ from starlette.responses import Response
 from starlette.types import Receive, Scope, Send
 
 from benchmarks.child import child
-from benchmarks.comparison.figures import Row
-from benchmarks.comparison.scenario import Sample, Scenario
+from benchmarks.comparison.scenario import Row, Sample, Scenario
 from benchmarks.comparison.trainer import TOOL_LOG
 from benchmarks.measure import file_sizes, temporary_folder
 from benchmarks.model import Call, Model

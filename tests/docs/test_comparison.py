@@ -27,9 +27,8 @@ def test_the_pages_and_the_plot_match_the_stored_results() -> None:
         assert file.read_text(encoding="utf-8") == text, (
             "run `python -m benchmarks.comparison.pages`"
         )
-    manual, readme = (page.read_text(encoding="utf-8") for page in pages.PAGES)
-    assert set(re.findall(r"<!-- comparison:(\w+) -->", manual)) == set(blocks(pages.stored()))
-    assert "<!-- comparison:headline -->" in readme or "docs/images/comparison.svg" in readme
+    shown = "".join(page.read_text(encoding="utf-8") for page in pages.PAGES)
+    assert set(re.findall(r"<!-- comparison:(\w+) -->", shown)) == set(blocks(pages.stored()))
 
 
 def test_the_plot_has_every_figure_of_the_headline() -> None:
