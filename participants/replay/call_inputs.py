@@ -42,6 +42,26 @@ def of_headers(headers: Iterable[tuple[bytes, bytes]]) -> str:
 
 def of_step(call: partial[Any]) -> str:
     """Return a digest of the plain values in a step's arguments, object, closure and defaults."""
+    return _digest(
+        [text for value in _inputs(call) for text in plain_values([value, _fields(value)])]
+    )
+
+
+def state_of_step(call: partial[Any]) -> list[bytes]:
+    """Return those values, except private texts and numbers, which libraries set on first use."""
+    found: list[bytes] = []
+    for value in _inputs(call):
+        fields = _fields(value)
+        state = [
+            field
+            for name, field in (list(fields.items()) if isinstance(fields, dict) else ())
+            if isinstance(field, dict | list) or not str(name).startswith("_")
+        ]
+        found.extend(plain_values([value, state]))
+    return found
+
+
+def _inputs(call: partial[Any]) -> list[object]:
     function: Any = call
     inputs: list[object] = []
     while isinstance(function, partial):
@@ -56,7 +76,7 @@ def of_step(call: partial[Any]) -> str:
                 inputs.append(cell.cell_contents)
     else:
         inputs.append(function)
-    return _digest([text for value in inputs for text in plain_values([value, _fields(value)])])
+    return inputs
 
 
 def _fields(value: object) -> object:

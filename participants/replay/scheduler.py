@@ -779,8 +779,8 @@ def _warn_of(action: Unrecorded, advice: str, loop: Any) -> None:
     sentences = []
     if side_effect([action]):
         sentences.append(
-            "A restore does not undo this, so it happens twice, and the row is marked in "
-            "`repeated_effects_at`."
+            "A restore does not undo this, so it happens twice. That can make the reward wrong, "
+            "so the row is marked in `repeated_effects_at`."
         )
     if rerun_reason([action]):
         sentences.append(

@@ -19,7 +19,7 @@ from contextvars import Context, copy_context
 from typing import Any, ParamSpec, TypeVar, overload
 
 from quiesce.participants import open_files
-from quiesce.participants.replay import call_inputs
+from quiesce.participants.replay import call_inputs, step_warnings
 from quiesce.participants.replay.blocking import call_blocking
 from quiesce.participants.replay.callers import unrecorded_step
 from quiesce.participants.replay.context import (
@@ -101,9 +101,11 @@ def step(
             outcome = functools.partial(_await_process, lambda: asyncio.run(bound()), timeout_s)
         if run is None:
             with unrecorded_step():
-                return _result(await outcome()) if process else await bound()
+                return _result(name, await outcome()) if process else await bound()
         inputs = _inputs(run, bound)
-        return _result(await run.transport.step(name, _digest(args, kwargs), outcome, inputs))
+        digest = _digest(args, kwargs)
+        with step_warnings.watching(name, bound):
+            return _result(name, await run.transport.step(name, digest, outcome, inputs))
 
     @functools.wraps(work)
     def blocking(*args: P.args, **kwargs: P.kwargs) -> Any:
@@ -113,7 +115,7 @@ def step(
         if run is None:
             with unrecorded_step():
                 if process:
-                    return _result(_call_process(bound, timeout_s, threading.Event()))
+                    return _result(name, _call_process(bound, timeout_s, threading.Event()))
                 return bound()
         digest = _digest(args, kwargs)
         inputs = _inputs(run, bound)
@@ -121,15 +123,15 @@ def step(
             in_process = run.transport.step(
                 name, digest, lambda: _await_process(bound, timeout_s), inputs
             )
-            return _result(call_blocking(in_process, run))
-        if run.loop.is_this_thread():
-            return _result(
-                run.transport.step_now(name, digest, lambda: _call_outcome(bound), inputs)
+            return _result(name, call_blocking(in_process, run))
+        with step_warnings.watching(name, bound):
+            if run.loop.is_this_thread():
+                outcome = run.transport.step_now(name, digest, lambda: _call_outcome(bound), inputs)
+                return _result(name, outcome)
+            in_thread = run.transport.step(
+                name, digest, lambda: asyncio.to_thread(_call_outcome, bound), inputs
             )
-        in_thread = run.transport.step(
-            name, digest, lambda: asyncio.to_thread(_call_outcome, bound), inputs
-        )
-        return _result(call_blocking(in_thread, run))
+            return _result(name, call_blocking(in_thread, run))
 
     return asynchronous if inspect.iscoroutinefunction(work) else blocking
 
@@ -216,8 +218,9 @@ def _failure(error: Exception) -> Failure:
     return Failure(kind, str(error))
 
 
-def _result(outcome: Reply | Failure) -> Any:
+def _result(name: str, outcome: Reply | Failure) -> Any:
     """Return a step's decoded JSON result, or raise `StepFailed` for a failure."""
+    step_warnings.check_outcome(name, outcome)
     if isinstance(outcome, Failure):
         raise StepFailed(f"{outcome.kind}: {outcome.message}")
     return json.loads(outcome.body)

@@ -39,7 +39,7 @@ ROWS = (
     Safeguard("participants/rollouts/resume.py", "if not must_rerun:", "if True:",
               "W17: a run that cannot be replayed runs again",
               "tests/unit/participants/replay/test_rerun.py::test_what_may_name_something_outside_does_not_recur"),
-    Safeguard(STEPS, "await run.transport.step(name, _digest(args, kwargs), outcome, inputs)",
+    Safeguard(STEPS, "await run.transport.step(name, digest, outcome, inputs)",
               "await _await_outcome(bound)",
               "W18: a replay does not run a step again",
               f"{OF_STEPS}::test_a_step_runs_once_and_its_result_is_replayed"),
