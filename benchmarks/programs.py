@@ -22,7 +22,7 @@ from attrs import frozen
 from benchmarks.measure import timed
 from benchmarks.program_agent import FILE_BYTES, Task, path_of, write
 from benchmarks.program_fleet import AGENT, Copy, Programs, layered, overlay, programs, walk
-from benchmarks.report import _grid, machine
+from benchmarks.report import grid, machine
 from benchmarks.saves import MS, Save, middle
 from quiesce.sandbox import Contents, Launch, Sandbox
 
@@ -257,7 +257,7 @@ def _pss_mb(process: Path) -> float:
 
 
 def show(columns: Sequence[str], rows: Sequence[Sequence[object]]) -> None:
-    print(_grid(columns, rows), end="\n\n", flush=True)
+    print(grid(columns, rows), end="\n\n", flush=True)
 
 
 # "many" runs first because it measures memory, and "start" would leave memory allocated.
