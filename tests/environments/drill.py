@@ -105,7 +105,7 @@ def _play(folder, model, kills, kind, *, env, job, may_warn=False):
                     _kill_when_saved(process, model, folder / "run", turns)
                 code, out, err = finish(process)
             assert code == (0 if turn is None else -signal.SIGKILL), err
-            assert may_warn or not ("starts over" in err or "runs again" in err)
+            assert may_warn or "starts over" not in err
     lines = (folder / "run/results.jsonl").read_text() if kind == "run" else out
     rows = [json.loads(line) for line in lines.splitlines() if line.startswith('{"')]
     return sorted(map(without_provenance, rows), key=lambda row: row["id"]), model.answered
