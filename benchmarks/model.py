@@ -96,12 +96,16 @@ class Model:
         rollout, turn = request["seed"], len(request["messages"]) // 2
         self.calls.append(Call(rollout, turn, time.monotonic()))
         self._arrived.set()
+        await self.until_answered(rollout, turn, receive)
+        body = self.reply(rollout, turn, with_ids=request.get("return_token_ids", False))
+        await Response(body, media_type="application/json")(scope, receive, send)
+
+    async def until_answered(self, rollout: int, turn: int, _receive: Receive, /) -> None:
+        """Wait until the call is released and generated. A subclass may watch the caller leave."""
         if turn >= self._held_from:
             self._held.append((turn, released := asyncio.Event()))
             await released.wait()
         await self.generate(rollout, turn)
-        body = self.reply(rollout, turn, with_ids=request.get("return_token_ids", False))
-        await Response(body, media_type="application/json")(scope, receive, send)
 
     async def generate(self, rollout: int, turn: int) -> None:
         """Wait for as long as this call takes."""

@@ -9,18 +9,15 @@ from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
 
-import msgspec
 from attrs import asdict, evolve, frozen
-from starlette.requests import ClientDisconnect, Request
-from starlette.responses import Response
-from starlette.types import Receive, Scope, Send
+from starlette.types import Receive
 
 from benchmarks.child import child
 from benchmarks.comparison.scenario import Row, Sample, Scenario
 from benchmarks.comparison.trainer import TOOL_LOG
 from benchmarks.measure import file_sizes, temporary_folder
-from benchmarks.model import Call, Model
-from benchmarks.workload import CHAT, GENERATED_TOKENS, Shape
+from benchmarks.model import Model
+from benchmarks.workload import GENERATED_TOKENS, Shape
 
 
 @frozen
@@ -62,22 +59,9 @@ class CountingModel(Model):
         self.tokens = 0
         self._scenario = scenario
 
-    async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
-        if scope["path"] != CHAT:
-            await Response(status_code=404)(scope, receive, send)
-            return
-        try:
-            request = msgspec.json.decode(await Request(scope, receive).body())
-        except ClientDisconnect:
-            return
-        rollout = request["seed"]
-        turn = len(request["messages"]) // 2
-        self.calls.append(Call(rollout, turn, time.monotonic()))
-        self._arrived.set()
+    async def until_answered(self, rollout: int, turn: int, receive: Receive, /) -> None:
         share = await share_generated(self._scenario.model_call_s(rollout, turn), receive)
         self.tokens += round(share * GENERATED_TOKENS)
-        body = self.reply(rollout, turn, with_ids=request.get("return_token_ids", False))
-        await Response(body, media_type="application/json")(scope, receive, send)
 
     def started_over(self) -> set[int]:
         """Return the rollouts that made their first call again after they had made a later one."""
