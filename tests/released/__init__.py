@@ -25,9 +25,11 @@ import pytest
 pytest.register_assert_rewrite("tests.released.jobs")
 
 HERE = Path(__file__).parent
-# These commits are two builds of 0.1.0, and 0.2.0. The oldest comes first.
-RELEASES = ["e2608ce", "d18611c9", "8ccfb996"]
+# These commits are two builds of 0.1.0, then 0.2.0 and 0.3.0. The oldest comes first.
+RELEASES = ["e2608ce", "d18611c9", "8ccfb996", "d6839125"]
 UNRELEASED = HERE / "unreleased" / "roots" / "whole"
+# The newest root whose records are plain files, which a test can edit.
+JSONL_ROOT = HERE / "8ccfb996" / "roots" / "whole"
 # These files are not archived, because they are specific to the old processes and their disk.
 GONE = {
     *("__pycache__", "lock", "staging", "status.json"),

@@ -23,6 +23,7 @@ from pathlib import Path
 
 from attrs import evolve
 
+from quiesce.demo import local_ray
 from quiesce.demo.options import NEMO_GYM, Options
 from tests.fresh import PACKAGES, REPOSITORY
 from tests.nemo_gym.conftest import GYM_PYTHON
@@ -72,10 +73,10 @@ def write_job(source: Path, name: str, target: Path, scratch: Path) -> None:
     record_jobs.archive_job(scratch / "now", source, target)
 
 
-def write_container(source: Path, target: Path, scratch: Path) -> None:
+def write_container(source: Path, name: str, target: Path, scratch: Path) -> None:
     with private_engines():
         load_image()
-        record_jobs.play_and_kill(record_jobs.CONTAINER, scratch / "now", source)
+        record_jobs.play_and_kill(record_jobs.TERMINALS[name], scratch / "now", source)
         record_jobs.archive_job(scratch / "now", source, target)
 
 
@@ -84,7 +85,8 @@ def writers(commit: str, source: Path) -> dict[str, Writer]:
     found: dict[str, Writer] = {}
     for name in (*record_jobs.JOBS, *record_jobs.README_JOBS):
         found[f"jobs/{name}.tar.xz"] = partial(write_job, source, name)
-    found["terminals/container.tar.xz"] = partial(write_container, source)
+    for name in record_jobs.TERMINALS:
+        found[f"terminals/{name}.tar.xz"] = partial(write_container, source, name)
     if subprocess.call(["git", "diff", "--quiet", commit, "--", *PACKAGES], cwd=REPOSITORY):
         print(f"The packages differ from {commit}, so only jobs and terminals can be written.")
         return found
@@ -98,7 +100,8 @@ def writers(commit: str, source: Path) -> dict[str, Writer]:
 
 
 def main(commit: str, *patterns: str) -> None:
-    with tempfile.TemporaryDirectory() as source:
+    with tempfile.TemporaryDirectory() as source, tempfile.TemporaryDirectory() as home:
+        os.environ.update(local_ray.environment() | local_ray.private_home(Path(home)))
         record_jobs.check_out(commit, Path(source))
         known = writers(commit, Path(source))
         for pattern in patterns or ["*"]:

@@ -14,13 +14,19 @@ import re
 import signal
 import subprocess
 import sys
+import tempfile
 import time
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from itertools import chain
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
 from attrs import asdict, field, frozen
 
+from quiesce.demo import local_ray
+from quiesce.jobs.step_log import read_steps
+from quiesce.rollouts import read
 from tests.docs.snippets import prints_as_said
 from tests.fresh import REPOSITORY
 from tests.jobs.model import served
@@ -40,6 +46,7 @@ class Recording:
 
     Attributes:
         command: Python's arguments, in which `{model}` stands for the model's URL.
+        environment: The variables that the command needs.
         saved: The model calls that were saved, and so must not be repeated.
         held: The model calls that were in flight.
         prints: For a program of the README, the output that the README promises.
@@ -48,6 +55,7 @@ class Recording:
     """
 
     command: Sequence[str]
+    environment: Mapping[str, str] = field(factory=dict)
     token_mode: bool = False
     saved: Sequence[list[str]] = ()
     held: Sequence[list[str]] = ()
@@ -95,18 +103,50 @@ class RunningJob:
 
 
 @contextlib.contextmanager
+def _new_queue() -> Iterator[str]:
+    """Start an empty TransferQueue, and yield the address of its Ray cluster."""
+    import ray
+
+    from quiesce import transfer_queue
+
+    with tempfile.TemporaryDirectory() as home, mock.patch.dict(os.environ):
+        local_ray.start(Path(home))
+        try:
+            plane = transfer_queue.start(1, pack_training_rows=True)
+            yield ray.get_runtime_context().gcs_address
+            transfer_queue.stop(plane)
+        finally:
+            ray.shutdown()
+
+
+@contextlib.contextmanager
 def running(
-    folder: Path, command: Sequence[str], model: Model, source: Path = REPOSITORY
+    folder: Path,
+    command: Sequence[str],
+    model: Model,
+    source: Path = REPOSITORY,
+    **environment: str,
 ) -> Iterator[RunningJob]:
     """Run a job with the quiesce in `source`, and end all its processes with SIGKILL."""
-    with served(model.app) as address, (folder / OUTPUT).open("w") as output:
+    with (
+        served(model.app) as address,
+        served(model.app) as other_host,
+        _new_queue() if "transfer_queue" in command else contextlib.nullcontext("") as queue,
+        (folder / OUTPUT).open("w") as output,
+    ):
         url = f"{address}/v1"
         if (program := folder / README_PROGRAM).exists():
             program.write_text(MODEL_URL.sub(url, program.read_text()))
+        environment |= {
+            "PYTHONPATH": str(source),
+            "MODEL": url,
+            "OTHER_HOST": f"{other_host}/v1",
+            "QUEUE": queue,
+        }
         process = subprocess.Popen(
             [sys.executable, *(word.replace("{model}", url) for word in command)],
             cwd=folder,
-            env=os.environ | {"PYTHONPATH": str(source), "MODEL": url},
+            env=os.environ | environment,
             stdout=output,
             stderr=output,
             start_new_session=True,
@@ -128,7 +168,7 @@ def read_lines(path: Path) -> list[Any]:
 
 def delivered(folder: Path) -> dict[str, Any]:
     """Return what the trainer has received or `quiesce run` has written, by rollout name."""
-    [path] = folder.rglob("results.jsonl")
+    [path] = filter(Path.exists, [folder / "results.jsonl", folder / "job" / "results.jsonl"])
     rollouts = read_lines(path)
     if path.parent != folder:
         rollouts = [row | {"result": json.loads(row["result"]), "row": row} for row in rollouts]
@@ -141,24 +181,33 @@ def finish_and_check(folder: Path, source: Path = REPOSITORY) -> str:
     """Continue a job to its end, check its results and its model calls, and return its output."""
     recording = Recording.read(folder)
     model = Model(token_mode=recording.token_mode)
-    with running(folder, recording.command, model, source) as job:
+    has_step_log = (folder / "job" / "steps.jsonl").exists()
+    with running(folder, recording.command, model, source, **recording.environment) as job:
         output = job.finish()
     print(output)
     if recording.prints:
         assert prints_as_said(output, recording.prints)
         # Rollouts with equal hands make equal calls, so only the counts reveal a repetition.
         assert sorted(model.answered) == sorted(recording.remaining)
-        return output
+    else:
+        check_results(folder, recording, model, has_step_log=has_step_log)
+    return output
 
+
+def check_results(folder: Path, recording: Recording, model: Model, *, has_step_log: bool) -> None:
+    """Check that a finished job has each rollout once, with its tokens and its conversation."""
     rollouts = delivered(folder)
     _check_calls(recording, model.answered, rollouts)
+    if (folder / "job").exists():
+        _check_archive(folder / "job", rollouts)
+    if has_step_log:
+        _check_step_log(folder / "job", rollouts)
     for name, row in recording.rows.items():
         assert {column: rollouts[name]["row"][column] for column in row} == row
     for task in read_lines(folder / "tasks.jsonl"):
         for generation, turns in enumerate(task["turns"]):
             _check_rollout(rollouts.pop(f"{task['name']}/{generation}"), task, turns)
     assert not rollouts
-    return output
 
 
 def _check_calls(recording: Recording, answered: list[list[str]], rollouts: dict[str, Any]) -> None:
@@ -167,11 +216,28 @@ def _check_calls(recording: Recording, answered: list[list[str]], rollouts: dict
     assert not repeated, "The model was asked for saved turns."
     conversations = [rollout["result"]["texts"] for rollout in rollouts.values()]
     prompts = {tuple(texts[:end]) for texts in conversations for end in range(1, len(texts), 2)}
+    prompts |= {
+        tuple(texts) for one in rollouts.values() for texts in one["result"].get("asides", ())
+    }
     assert {tuple(call[:-1]) for call in (*recording.saved, *answered)} == prompts
     if recording.token_mode:
         for *texts, _ in recording.held:
             prefixes = [call[-1] for call in answered if call[:-1] == texts]
             assert prefixes == [reply_to(texts)[:PARTIAL_TOKENS]]
+
+
+def _check_archive(root: Path, rollouts: dict[str, Any]) -> None:
+    archived = {one.result["texts"][0]: one for one in read(root / "rollouts") if one.result}
+    assert archived.keys() == rollouts.keys()
+    for name, rollout in rollouts.items():
+        assert archived[name].result["texts"] == rollout["result"]["texts"]
+        assert archived[name].result["reward"] == rollout["reward"]
+        assert archived[name].turns == len(rollout["result"]["texts"]) // 2
+
+
+def _check_step_log(root: Path, rollouts: dict[str, Any]) -> None:
+    logged = [(line.step, one.reward) for line in read_steps(root) for one in chain(*line.groups)]
+    assert logged == [(one["step"], one["reward"]) for one in rollouts.values()]
 
 
 def _check_rollout(rollout: dict[str, Any], task: dict[str, Any], turns: int) -> None:
@@ -190,6 +256,10 @@ def _check_rollout(rollout: dict[str, Any], task: dict[str, Any], turns: int) ->
     if task.get("sources") == "all":
         draws = [draw for text in texts[2::2] for draw in text.split()[1:7]]
         assert len(set(draws)) == len(draws), "A random generator has started again."
+    if task.get("sources") == "constant":
+        assert len({text.partition(" ")[2] for text in texts[2::2]}) == 1
+    if "image" in task:
+        assert json.loads(rollout["row"]["images"]) == [task["image"]]
     if "trajectory" in rollout:
         _check_trajectory(rollout["trajectory"], texts, rollout["step"])
 

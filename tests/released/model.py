@@ -30,6 +30,10 @@ def logprob_of(token: int, version: int) -> float:
     return -version - token / 256
 
 
+def _text_of(content: str | list[dict[str, str]]) -> str:
+    return content if isinstance(content, str) else content[0]["text"]
+
+
 class Model:
     """A fake model server whose tokens are bytes. It plays blackjack as the scripted model does.
 
@@ -86,7 +90,7 @@ class Model:
 
     async def _chat(self, request):
         messages = (await request.json())["messages"]
-        texts = [message["content"] for message in messages]
+        texts = [_text_of(message["content"]) for message in messages]
         if not await self._admit(request, [*texts, ""]):
             return JSONResponse({}, 499)
         if texts[0].startswith("Your hand"):

@@ -10,12 +10,13 @@ import subprocess
 import tarfile
 import tempfile
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
+from functools import partial
 from pathlib import Path
-from typing import Any
+from typing import Any, Literal
 
-from attrs import evolve, frozen
+from attrs import evolve, field, frozen
 
 from quiesce.rollouts import read
 from tests.docs.snippets import commands, snippets
@@ -51,6 +52,20 @@ RANDOM_TASKS = [
     {"name": "seeded", "turns": UNFINISHED, "sources": "random", "seed": 7},
     {"name": "seeded-and-mixed", "turns": UNFINISHED, "sources": "all", "seed": 7},
 ]
+IMAGE = {"type": "image_url", "image_url": {"url": "data:image/png;base64," + "AAAA" * 20_000}}
+JOURNAL_TASKS = [
+    {"name": "handover", "turns": HALF_FINISHED, "sources": "random", "seed": 7},
+    {"name": "process", "turns": HALF_FINISHED},
+    {"name": "changed", "turns": UNFINISHED, "sources": "constant"},
+    {"name": "other_model", "turns": HALF_FINISHED},
+    {"name": "other_host", "turns": HALF_FINISHED},
+    {"name": "url_key", "turns": HALF_FINISHED, "sources": "constant"},
+    {"name": "lock", "turns": UNFINISHED},
+    {"name": "image", "turns": HALF_FINISHED, "image": IMAGE},
+]
+SHELL_TASKS = [{"name": "shell", "turns": UNFINISHED, "sources": "constant"}]
+MISGRADED_TASKS = [task | {"misgraded": task["turns"] == FINISHED} for task in FIVE_STEPS]
+SIGNED = {"QUIESCE_KEY": "0123456789abcdef" * 4}
 RUN = (
     "-m quiesce run tasks.jsonl --agent agents:with_tool --tool counter=agents:counter "
     "--forkable counter --model {model} -n 2 --concurrency 6 --token-ids --out job"
@@ -65,6 +80,7 @@ class Scenario:
         held: How many rollouts are then waiting for the model.
         logs_a_turn: Whether they play one more turn after the last snapshot.
         restores_log: Whether a restore must keep that turn.
+        fix: What follows a first start whose agent has a bug, if there is such a start.
     """
 
     command: str
@@ -73,6 +89,8 @@ class Scenario:
     token_mode: bool = False
     logs_a_turn: bool = False
     restores_log: bool = False
+    environment: Mapping[str, str] = field(factory=dict)
+    fix: Literal["restart", "rescore"] | None = None
 
 
 JOBS = {
@@ -86,8 +104,22 @@ JOBS = {
     # An agent server's log is for its replicas. A restore is not promised to use it (L12).
     "agent_log": Scenario("trainer.py agent_log", ONE_STEP, 3, logs_a_turn=True),
     "local_log": Scenario("trainer.py local_log", ONE_STEP, 3, logs_a_turn=True, restores_log=True),
+    "signed": Scenario("trainer.py stream", FIVE_STEPS, 9, environment=SIGNED),
+    "signed_bucket": Scenario("trainer.py bucket", FIVE_STEPS, 3, environment=SIGNED),
+    # These need 0.3.0 or later.
+    "iterable": Scenario("trainer.py iterable", FIVE_STEPS, 9),
+    "sampler": Scenario("trainer.py sampler", FIVE_STEPS, 9),
+    "journals": Scenario("trainer.py journals", JOURNAL_TASKS, 10, fix="restart"),
+    "rescored": Scenario(
+        RUN.replace("with_tool", "with_fixed_grader"), MISGRADED_TASKS, 5, fix="rescore"
+    ),
+    "shell": Scenario("trainer.py shell", SHELL_TASKS, 2),
+    "transfer_queue": Scenario("trainer.py transfer_queue", FIVE_STEPS, 3),
 }
-CONTAINER = Scenario("trainer.py container", tasks_with(UNFINISHED), 2)
+TERMINALS = {
+    "container": Scenario("trainer.py container", tasks_with(UNFINISHED), 2),
+    "container_shell": Scenario("trainer.py container_shell", SHELL_TASKS, 2),
+}
 GVISOR = Scenario("trainer.py gvisor", tasks_with(UNFINISHED), 2)
 # For each program of the README: how its command starts, its folder, and the calls before the kill.
 README_JOBS = {
@@ -105,16 +137,21 @@ def check_out(commit: str, source: Path) -> None:
         tar.extractall(source, filter="tar")
 
 
+def write_user_files(folder: Path, tasks: Sequence[dict[str, Any]]) -> None:
+    shutil.copytree(HERE / "user_code", folder)
+    (folder / "tasks.jsonl").write_text("".join(json.dumps(task) + "\n" for task in tasks))
+
+
 def play_and_kill(scenario: Scenario, folder: Path, source: Path) -> None:
     """Leave a half-finished job and its `Recording` in a new folder."""
-    shutil.copytree(HERE / "user_code", folder)
-    (folder / "tasks.jsonl").write_text("".join(json.dumps(task) + "\n" for task in scenario.tasks))
+    write_user_files(folder, scenario.tasks)
     command = scenario.command.split()
     model = Model(token_mode=scenario.token_mode)
     model.max_turns = SAVED_TURNS
-    with running(folder, command, model, source) as job:
+    start = partial(running, folder, model=model, source=source, **scenario.environment)
+    with start(command, **({"DRAFT": "1"} if scenario.fix else {})) as job:
         job.wait_until_held(model, scenario.held)
-        if scenario.command == RUN:
+        if command[0] == "-m":
             job.wait_for(lambda: _is_saved(folder / "job", model))
         else:
             job.save()
@@ -124,7 +161,22 @@ def play_and_kill(scenario: Scenario, folder: Path, source: Path) -> None:
             job.wait_until_held(model, scenario.held)
         held = list(model.held)
     saved = model.answered if scenario.restores_log else saved
-    Recording(command=command, token_mode=scenario.token_mode, saved=saved, held=held).write(folder)
+    if scenario.fix == "rescore":
+        with start([*command, "--rescore"]) as job:
+            job.finish()
+    elif scenario.fix == "restart":
+        with start(command) as job:
+            job.wait_until_held(model, scenario.held)
+            job.save()
+            held = list(model.held)
+        saved = [call for call in model.answered if "draft" not in "".join(call)]
+    Recording(
+        command=command,
+        environment=scenario.environment,
+        token_mode=scenario.token_mode,
+        saved=saved,
+        held=held,
+    ).write(folder)
 
 
 def play_and_kill_readme(name: str, folder: Path, source: Path) -> None:

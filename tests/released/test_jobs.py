@@ -10,18 +10,25 @@ from attrs import evolve
 from quiesce.rollouts import read
 from tests.fresh import REPOSITORY
 from tests.released import kept, named, record_jobs, unpack
-from tests.released.jobs import Recording, finish_and_check, read_lines, running
+from tests.released.jobs import Recording, delivered, finish_and_check, read_lines, running
 from tests.released.model import Model
 from tests.sandboxes import needs_bubblewrap
 
 LOCAL = kept("jobs/local_log.*")
+RESCORED = kept("jobs/rescored.*")
+MARKS = {
+    "command.tar.xz": needs_bubblewrap,
+    "shell.tar.xz": needs_bubblewrap,
+    "transfer_queue.tar.xz": [pytest.mark.slow, pytest.mark.xdist_group("ray")],
+}
 JOBS = [
-    pytest.param(archive, marks=needs_bubblewrap if archive in kept("jobs/command.*") else ())
+    pytest.param(archive, marks=MARKS.get(archive.name, ()))
     for archive in kept("jobs/*")
-    if archive not in LOCAL
+    if archive not in LOCAL + RESCORED
 ]
 
 
+@pytest.mark.sampled(10)
 @pytest.mark.parametrize("archive", JOBS, ids=named)
 def test_a_killed_job_continues(archive: Path, tmp_path: Path) -> None:
     unpack(archive, tmp_path)
@@ -57,6 +64,32 @@ def test_rollouts_with_turns_of_two_releases_continue(archive: Path, tmp_path: P
     assert len(model.answered) == len(recording.held)
     evolve(recording, saved=[*recording.saved, *model.answered]).write(tmp_path)
     finish_and_check(tmp_path)
+
+
+@pytest.mark.parametrize("archive", kept("jobs/transfer_queue.*"), ids=named)
+def test_a_job_on_transfer_queue_continues_without_it(archive: Path, tmp_path: Path) -> None:
+    unpack(archive, tmp_path)
+    evolve(Recording.read(tmp_path), command=["trainer.py", "play"]).write(tmp_path)
+    finish_and_check(tmp_path)
+
+
+@pytest.mark.parametrize("archive", RESCORED, ids=named)
+def test_a_rescored_run_continues_and_is_rescored_again(archive: Path, tmp_path: Path) -> None:
+    unpack(archive, tmp_path)
+    finish_and_check(tmp_path)
+    before = delivered(tmp_path)
+    backups = [read_lines(tmp_path / "job" / name) for name in ("results.1.jsonl", "results.jsonl")]
+    command = [*Recording.read(tmp_path).command, "--rescore"]
+    with running(tmp_path, command, model := Model(), DRAFT="1") as job:
+        job.finish()
+    assert not model.answered
+    rewards = {name: one["reward"] for name, one in delivered(tmp_path).items()}
+    misgraded = {task["name"] for task in read_lines(tmp_path / "tasks.jsonl") if task["misgraded"]}
+    assert rewards == {
+        name: -1 if name.partition("/")[0] in misgraded else one["reward"]
+        for name, one in before.items()
+    }
+    assert [read_lines(tmp_path / "job" / f"results.{n}.jsonl") for n in (1, 2)] == backups
 
 
 @pytest.mark.parametrize("archive", kept("jobs/run.*"), ids=named)

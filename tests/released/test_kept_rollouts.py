@@ -38,3 +38,21 @@ def test_kept_and_unfinished_rollouts_of_a_job_are_read_completely(archive, tmp_
     for *texts, _ in recording.saved:
         turn = conversation(histories[texts[0]])["turns"][len(texts) // 2]
         assert reply_to(texts) in json.dumps(turn)
+
+
+@pytest.mark.parametrize("archive", kept("jobs/journals.*"), ids=named)
+def test_the_optional_fields_of_journals_are_read(archive, tmp_path):
+    unpack(archive, tmp_path)
+    journals = {one.task["name"]: one.journal for one in read(tmp_path / "job") if not one.finished}
+    assert journals["handover"].handovers
+    assert [action.kind for action in journals["process"].unrecorded] == ["process"]
+    assert "ran_again" in {one.kind for one in journals["process"].resumptions}
+    for name, field in [
+        ("process", "inputs"),
+        ("process", "times_ms"),
+        ("changed", "unused"),
+        ("other_model", "other_model"),
+        ("other_host", "is_other_host"),
+        ("image", "holds_images"),
+    ]:
+        assert any(getattr(entry, field) for entry in journals[name].entries), field

@@ -14,6 +14,9 @@ from starlette.applications import Starlette
 from starlette.responses import JSONResponse
 from starlette.routing import Route
 
+# A job that is recorded in two starts has a bug in the first.
+IS_DRAFT = "DRAFT" in os.environ
+
 client = httpx.AsyncClient(timeout=None)
 totals = Counter()
 
@@ -27,11 +30,13 @@ async def add_to_session(request):
 counter = Starlette(routes=[Route("/add", add_to_session, methods=["POST"])])
 
 
-async def chat(texts):
+async def chat(texts, *, model="policy", server="MODEL", image=None):
     roles = ("user", "assistant")
     messages = [{"role": roles[n % 2], "content": text} for n, text in enumerate(texts)]
-    url = f"{os.environ['MODEL']}/chat/completions"
-    reply = await client.post(url, json={"model": "policy", "messages": messages})
+    if image:
+        messages[0]["content"] = [{"type": "text", "text": texts[0]}, image]
+    url = f"{os.environ[server]}/chat/completions"
+    reply = await client.post(url, json={"model": model, "messages": messages})
     return reply.json()["choices"][0]["message"]["content"]
 
 
@@ -50,6 +55,11 @@ async def with_tool(task):
     return await converse(task, add)
 
 
+async def with_fixed_grader(task):
+    result = await with_tool(task)
+    return result | {"reward": -1} if IS_DRAFT and task.get("misgraded") else result
+
+
 async def with_files(task, terminal):
     async def add(number):
         line = f"echo +{number} >> numbers; ln -sf numbers link; echo $(($(cat link)))"
@@ -61,6 +71,19 @@ async def with_files(task, terminal):
 async def with_shell(task, terminal):
     async def add(number):
         return (await terminal.shell(f"echo $((total += {number}))")).output.strip()
+
+    return await converse(task, add)
+
+
+async def with_shell_state(task, terminal):
+    """Show a random variable, which the shell would not have if its commands had run again."""
+    await terminal.shell(
+        "mkdir below; cd below; read id < /proc/sys/kernel/random/uuid; numbers=(); "
+        'add() { numbers+=("+$1"); echo $((${numbers[*]})) $id ${PWD##*/}; }'
+    )
+
+    async def add(number):
+        return (await terminal.shell(f"add {number}")).output.strip()
 
     return await converse(task, add)
 

@@ -12,6 +12,8 @@ from functools import partial
 from pathlib import Path
 
 import agents
+import journal_agents
+import numpy as np
 
 from quiesce import CommandAgent, Job, Saved, TerminalAgent, Tool
 from quiesce.local import LocalJob, checkpointed, play, recorded
@@ -20,6 +22,7 @@ from quiesce.sandbox import ContainerSandbox, GvisorSandbox
 MODEL = os.environ["MODEL"]
 IMAGE = "localhost/released:1"
 GROUPS_PER_STEP = 3
+STREAMED = ("stream", "iterable", "sampler")
 
 
 def read_lines(name):
@@ -44,11 +47,49 @@ def save_on_signal(save):
     )
 
 
+class Sampler:
+    """Draws the tasks in order. The trainer counts its steps here, as it would for a curriculum."""
+
+    def __init__(self, tasks):
+        self.tasks = tasks
+        self.drawn = 0
+        self.steps = 0
+
+    def __iter__(self):
+        while self.drawn < len(self.tasks):
+            self.drawn += 1
+            yield self.tasks[self.drawn - 1]
+
+    def state_dict(self):
+        return {"counts": (self.drawn, self.steps), "bytes": b"\xff", "array": np.arange(3)}
+
+    def load_state_dict(self, state):
+        assert state["bytes"] == b"\xff"
+        assert state["array"].tolist() == [0, 1, 2]
+        self.drawn, self.steps = state["counts"]
+
+
 def job_for(kind, tasks):
     store = "job"
     options = {"agent": agents.with_tool, "tools": {"counter": Tool("agents:counter")}}
-    if kind == "stream":
+    if kind in STREAMED:
         options["tasks"] = tasks
+    elif kind == "transfer_queue":
+        from quiesce import transfer_queue
+
+        options["data_plane"] = transfer_queue.connect(os.environ["QUEUE"])
+    elif kind == "journals":
+        options = {
+            "agent": journal_agents.play,
+            "tools": {"links": Tool("journal_agents:links")},
+            "trained_models": "policy",
+            "sampling": {"temperature": 1.0},
+        }
+    elif kind == "shell":
+        options = {"agent": TerminalAgent(agents.with_shell_state, image="repo")}
+    elif kind == "container_shell":
+        sandbox = ContainerSandbox(IMAGE, read_only="/usr")
+        options = {"agent": TerminalAgent(agents.with_shell_state, sandbox=sandbox)}
     elif kind == "bucket":
         from quiesce.object_store import BucketStore
 
@@ -72,8 +113,8 @@ def job_for(kind, tasks):
     return Job(store, model=MODEL, group_size=2, **options)
 
 
-async def played_steps(job, tasks):
-    while batch := tasks[job.step * GROUPS_PER_STEP :][:GROUPS_PER_STEP]:
+async def played_steps(job, tasks, size):
+    while batch := tasks[job.step * size :][:size]:
         yield await job.play(job.step + 1, batch)
 
 
@@ -95,13 +136,18 @@ def describe(rollout, step):
 
 
 async def train(kind, tasks):
+    size = len(tasks) if kind == "journals" else GROUPS_PER_STEP
+    tasks = {"iterable": iter, "sampler": Sampler}.get(kind, list)(tasks)
     async with job_for(kind, tasks) as job:
         save_on_signal(job.save)
         weights = read_lines("checkpoint.jsonl") if job.step else []
         await push_weights(job)
-        steps = job.stream(GROUPS_PER_STEP) if kind == "stream" else played_steps(job, tasks)
+        steps = job.stream(size) if kind in STREAMED else played_steps(job, tasks, size)
         async for groups in steps:
             weights += [describe(rollout, job.step) for group in groups for rollout in group]
+            if kind == "sampler":
+                tasks.steps += 1
+                assert tasks.steps == job.step
             if job.step == 1:
                 await job.checkpoint(partial(write_lines, "checkpoint.jsonl", weights))
             await push_weights(job)

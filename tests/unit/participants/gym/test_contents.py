@@ -16,9 +16,9 @@ from quiesce.participants.gym.participant import Gym
 from quiesce.participants.gym.protocol import merge, wire
 from quiesce.storage.folder.reader import open_snapshot, read_manifest
 from tests.gym_support import continuation, entry
-from tests.released import kept
+from tests.released import JSONL_ROOT
 
-(SNAPSHOT,) = kept("roots/whole")[-1].glob("snapshot_*")
+(SNAPSHOT,) = JSONL_ROOT.glob("snapshot_*")
 P7 = continuation("p7_g2", "call-2", tools=3)
 SESSIONS = "resource/tools/sessions"
 

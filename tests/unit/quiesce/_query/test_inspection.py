@@ -19,7 +19,7 @@ from quiesce.storage.folder.reader import open_snapshot, read_manifest
 from quiesce.storage.format.names import MANIFEST
 from tests.crashes.forging import rewrite
 from tests.crashes.saved_job import ThreeSpeeds, simulated
-from tests.released import kept
+from tests.released import JSONL_ROOT
 
 GYM = {"_needs": {"capture row": {"p0_g0/call-1": "p0_g0", "p1_g0/call-1": "p1_g0"}}}
 LEDGER = {"_needs": {"training row": {"p2_g0": "p2_g0"}}, "_live": ["p0_g0", "p2_g0"]}
@@ -73,7 +73,7 @@ OTHER_RUN = "Gym's part is of another run"
 @pytest.fixture
 def snapshot(tmp_path: Path) -> Path:
     """A real snapshot with four unfinished rollouts that continue after a restore."""
-    root = shutil.copytree(kept("roots/whole")[-1], tmp_path / "root")
+    root = shutil.copytree(JSONL_ROOT, tmp_path / "root")
     (snapshot,) = root.glob("snapshot_*")
     return snapshot
 

@@ -318,7 +318,10 @@ def test_folders_of_earlier_releases_are_reported(
     for history in read(tmp_path / "job" / "rollouts"):
         rewards.setdefault(history.task["name"], []).append(history.result["reward"])
     means = {part["value"]: part["scores"][0]["mean"] for part in facts["by"]["name"]}
-    assert len(means) >= len(rewards) - 1  # A run has no results for a half-finished task.
+    if (tmp_path / "job" / "steps.jsonl").exists():
+        assert len(means) == 6  # Only these tasks have been in a step.
+    else:
+        assert len(means) >= len(rewards) - 1  # A run has no results for a half-finished task.
     assert means == {name: mean(rewards[name]) for name in means}
     assert len(unpacked(page)) == 1 + facts["scores"][0]["rollouts"]
 
