@@ -29,7 +29,7 @@ from quiesce.sandbox import (
     State,
 )
 
-HELPERS = Path(__file__).parent / "unit/participants/sandbox"
+HELPERS = Path(__file__).parent / "sandbox"
 # Containers get the oldest Python that they support, if pyenv has it.
 _OLDEST = Path(os.environ.get("PYENV_ROOT", Path.home() / ".pyenv")).glob("versions/3.8.*/bin")
 PYTHON = next((path / "python3" for path in _OLDEST), Path(sys.executable)).resolve()

@@ -50,14 +50,14 @@ INTEGRATION = (
     "tests/security/test_sandboxes.py",
     "tests/simulation/",
     "tests/token_mode/test_continuing.py",
-    "tests/unit/participants/gym/servers/program/test_history_guard.py",
-    "tests/unit/participants/gym/servers/program/test_restoring.py",
-    "tests/unit/participants/local/test_kills.py",
-    "tests/unit/participants/sandbox/",
-    "tests/unit/participants/testing/test_program_check.py",
-    "tests/unit/quiesce/demo/test_processes.py",
-    "tests/unit/quiesce/demo/test_programs.py",
-    "tests/unit/tests/test_left_behind.py",
+    "tests/sandbox/test_history_guard.py",
+    "tests/sandbox/test_restoring_programs.py",
+    "tests/kills/test_local_rollouts.py",
+    "tests/sandbox/",
+    "tests/sandbox/test_program_check.py",
+    "tests/kills/test_demo_processes.py",
+    "tests/sandbox/test_demo_programs.py",
+    "tests/kills/test_left_behind.py",
 )
 TMPFS, TMPFS_NEEDED_BYTES = Path("/dev/shm"), 4 * 2**30
 

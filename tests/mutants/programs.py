@@ -3,12 +3,13 @@
 from tests.mutants.safeguard import Safeguard
 
 PROGRAM = "participants/gym/servers/program"
-SAVING, RESTORING, SAVED, SERVER = (
-    f"tests/unit/{PROGRAM}/test_{name}.py" for name in ("saving", "restoring", "saved", "server")
+RESTORING = "tests/sandbox/test_restoring_programs.py"
+MEMORY = "tests/sandbox/test_history_guard.py"
+SAVING, SAVED, SERVER = (
+    f"tests/unit/{PROGRAM}/test_{name}.py" for name in ("saving", "saved", "server")
 )
-BUDGET, MEMORY, FALLBACK, SLOW = (
-    f"tests/unit/{PROGRAM}/test_{name}.py"
-    for name in ("budget", "history_guard", "fallback", "slow_calls")
+BUDGET, FALLBACK, SLOW = (
+    f"tests/unit/{PROGRAM}/test_{name}.py" for name in ("budget", "fallback", "slow_calls")
 )
 PROCESSES, FORKS = (f"tests/unit/{PROGRAM}/test_{name}.py" for name in ("memory", "forks"))
 OF_GATEWAY = "tests/security/test_gateway.py"

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from tests.mutants.safeguard import Safeguard
 
-SANDBOX, UNIT = "participants/sandbox", "tests/unit/participants/sandbox"
+SANDBOX, UNIT = "participants/sandbox", "tests/sandbox"
 OF_FILES, OF_PUT = f"{UNIT}/test_files.py", f"{UNIT}/test_put.py"
 OF_CLEANUP, SECURITY = f"{UNIT}/test_cleanup.py", "tests/security/test_sandboxes.py"
 

@@ -5,8 +5,8 @@ from __future__ import annotations
 from tests.mutants.safeguard import Safeguard
 
 SESSION = "participants/terminal/session.py"
-FAILURES = "tests/unit/participants/sandbox/test_failures.py"
-SERVICES = "tests/unit/participants/sandbox/test_services.py"
+FAILURES = "tests/sandbox/test_failures.py"
+SERVICES = "tests/sandbox/test_services.py"
 DROPPED = "tests/unit/participants/terminal/test_session.py::test_commands_that_cannot_be_verified_are_dropped"
 
 # fmt: off

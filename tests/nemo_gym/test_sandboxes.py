@@ -15,8 +15,8 @@ from nemo_gym.sandbox.providers.registry import list_providers
 from quiesce.participants.sandbox import nemo_gym
 from quiesce.sandbox import NemoGymProvider, SandboxError
 from quiesce.testing import check_program
+from tests.sandbox.rollouts import restored
 from tests.sandboxes import HELPERS, Containers, Lab, needs_containers
-from tests.unit.participants.sandbox.rollouts import restored
 
 pytestmark = needs_containers
 UNTIL_THE_END = "until test -e /tmp/end; do sleep .02; done"

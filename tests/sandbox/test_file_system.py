@@ -17,8 +17,8 @@ from quiesce.participants.sandbox import overlay
 from quiesce.sandbox import SandboxError
 from tests.fresh import REPOSITORY
 from tests.sampling import EXAMPLES
+from tests.sandbox import operations
 from tests.sandboxes import HELPERS, needs_bubblewrap, on_all, opened
-from tests.unit.participants.sandbox import operations
 
 pytestmark = needs_bubblewrap
 

@@ -13,3 +13,8 @@ def kind():
 async def lab(kind, tmp_path):
     async with opened(kind, tmp_path) as lab:
         yield lab
+
+
+@pytest.fixture
+def root(tmp_path):
+    return tmp_path / "root"

@@ -7,8 +7,8 @@ import pytest
 
 from quiesce.participants.sandbox import processes
 from quiesce.participants.sandbox.inside.processes import _sockets
+from tests.sandbox.rollouts import StartedOver, restored
 from tests.sandboxes import Containers, needs_bubblewrap, needs_containers, on_both, opened
-from tests.unit.participants.sandbox.rollouts import StartedOver, restored
 
 pytestmark = needs_bubblewrap
 

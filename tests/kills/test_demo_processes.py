@@ -12,7 +12,7 @@ import pytest
 
 from quiesce.demo.processes import PORTS_EACH, free_ports, marked_pids
 
-REPO = Path(__file__).parents[4]
+REPO = Path(__file__).parents[2]
 ASKS = f"from quiesce.demo.processes import free_ports; print(*free_ports({PORTS_EACH // 2}))"
 
 

@@ -7,8 +7,8 @@ from quiesce import Refused
 from quiesce.participants.sandbox import processes
 from quiesce.sandbox import SandboxError
 from tests.program_world import DictSandbox, ProgramServerHarness, saved_at
+from tests.sandbox.rollouts import StartedOver, restored
 from tests.sandboxes import needs_bubblewrap, on_both, opened
-from tests.unit.participants.sandbox.rollouts import StartedOver, restored
 
 pytestmark = needs_bubblewrap
 

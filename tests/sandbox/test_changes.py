@@ -11,8 +11,8 @@ import pytest
 
 from quiesce.participants.sandbox import hints
 from quiesce.participants.sandbox.inside import events, files, image, scanner
+from tests.sandbox import operations
 from tests.sandboxes import check_saves_of_many_files, needs_bubblewrap
-from tests.unit.participants.sandbox import operations
 
 PATHS = ["a", "b", "x/a", "x/b", "y/a", "y/b", "x/deep/a", "x/deep", "y", "n", "n/a"]
 

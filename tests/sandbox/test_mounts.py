@@ -5,8 +5,8 @@ import os
 import pytest
 
 from quiesce.sandbox import IncompleteState
+from tests.sandbox.rollouts import restored
 from tests.sandboxes import Containers, needs_bubblewrap, needs_containers, on_both, opened
-from tests.unit.participants.sandbox.rollouts import restored
 
 pytestmark = needs_bubblewrap
 
