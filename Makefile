@@ -89,13 +89,14 @@ clean: ## Remove environments, builds and caches
 NO_OTHER_SUITE := not slow and not frameworks and not crashes and not install and not programs and not hosts
 NO_OTHER_SUITE += and not cluster and not launchers and not terminal and not report
 
-test: $(TEST_ENV)/test ## Run the fast tests of every package; ARGS="-n 0" in one process
+test: $(TEST_ENV)/test ## Run the fast tests, which are those in tests/unit; ARGS="-n 0" in one process
 	$(TEST_ENV)/bin/pytest -n auto --maxprocesses 4 --dist loadgroup --tmpfs \
-		-m "not integration and $(NO_OTHER_SUITE)" $(ARGS) $(if $(VERSIONS),$(END))
+		-o testpaths=tests/unit -m "$(NO_OTHER_SUITE)" $(ARGS) $(if $(VERSIONS),$(END))
 
 # These tests often wait, so three workers keep two cores busy.
-test-integration: $(TEST_ENV)/test ## Run the tests that start processes or play whole jobs
-	$(TEST_ENV)/bin/pytest -n 3 --dist loadgroup -m "integration and $(NO_OTHER_SUITE)" $(ARGS) $(if $(VERSIONS),$(END))
+test-integration: $(TEST_ENV)/test ## Run the other folders, which start processes and play whole jobs
+	$(TEST_ENV)/bin/pytest -n 3 --dist loadgroup --ignore tests/unit \
+		-m "$(NO_OTHER_SUITE)" $(ARGS) $(if $(VERSIONS),$(END))
 
 test-lowest test-newest: test-%: ## Run both with the lowest or the newest versions, not the locked
 	$(MAKE) --no-print-directory --keep-going --jobs 1 test test-integration VERSIONS=$*

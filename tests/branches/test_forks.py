@@ -75,7 +75,6 @@ async def test_forks_of_a_live_rollout_are_trained_on_like_any_group(root, names
 
 
 @simulated
-@pytest.mark.smoke
 async def test_a_fork_can_be_given_its_next_action_and_has_no_tokens_for_it(root):
     job = ForkableJob(root)
     await job.until_turn(3)

@@ -56,7 +56,6 @@ async def test_going_back_keeps_the_turns_that_still_match(root, names, turn):
 
 
 @simulated
-@pytest.mark.smoke
 async def test_by_default_a_rollout_that_diverges_starts_over(root):
     job = Fixed(root)
     saved = await job.saved()

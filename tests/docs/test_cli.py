@@ -41,6 +41,5 @@ def test_the_documented_durations_parse() -> None:
     assert min(map(command.age_s, examples)) > 0
 
 
-@pytest.mark.integration
 def test_the_examples_work(tmp_path: Path) -> None:
     nights.play_during(nights.quiet, PAGE, tmp_path)

@@ -5,7 +5,6 @@ from __future__ import annotations
 import re
 from pathlib import Path
 
-import pytest
 from prometheus_client import CollectorRegistry
 
 from quiesce import Config, Engine, MemoryParticipant, MemoryStore
@@ -17,7 +16,6 @@ from tests.fresh import REPOSITORY
 PAGE = REPOSITORY / "docs" / "reference" / "monitoring.md"
 
 
-@pytest.mark.integration
 def test_the_examples_work(tmp_path: Path) -> None:
     play(PAGE, tmp_path, environment=ENVIRONMENT)
 

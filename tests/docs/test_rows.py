@@ -2,8 +2,6 @@
 
 import re
 
-import pytest
-
 from quiesce import Rollout
 from tests.branches.job import PARENT, ForkableJob
 from tests.docs.snippets import play
@@ -14,7 +12,6 @@ from tests.recovery.job import simulated
 PAGE = REPOSITORY / "docs" / "reference" / "rows.md"
 
 
-@pytest.mark.integration
 def test_the_example_works(tmp_path):
     play(PAGE, tmp_path, environment=ACTIVATED)
 

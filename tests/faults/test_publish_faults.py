@@ -211,7 +211,6 @@ BEFORE_RENAME = ["begun", "file_written", "sealed_file", "manifest_written", "se
 AFTER_RENAME = ["renamed", "parent_synced", "claimed", "pruned_to_trash"]
 
 
-@pytest.mark.integration
 @pytest.mark.sampled(3)
 @pytest.mark.parametrize("point", BEFORE_RENAME + AFTER_RENAME)
 def test_a_kill_at_any_point_leaves_only_intact_snapshots(tmp_path: Path, point: str) -> None:

@@ -30,7 +30,6 @@ def undisturbed(tasks, size=2):
     return [[expected(task, number) for number in range(size)] for task in tasks]
 
 
-@pytest.mark.smoke
 async def test_a_step_returns_rewards_results_and_labelled_tokens(model, tmp_path):
     async with Job(tmp_path, **options(model.url, workers=2)) as job:
         assert job.step == 0
@@ -434,7 +433,6 @@ async def test_a_server_that_cannot_start_is_named_with_the_cause(model, tmp_pat
         ({"api_key": "key\n"}, "line break"),
     ],
 )
-@pytest.mark.smoke
 def test_a_wrong_argument_is_refused_before_anything_starts(tmp_path, changes, problem):
     with pytest.raises(ValueError, match=problem):
         Job(tmp_path / "run", **options("http://host:1") | changes)

@@ -208,7 +208,6 @@ def test_a_task_that_is_read_while_it_is_being_appended_is_played(folder, model)
     folder.assert_complete([*tasks, late])
 
 
-@pytest.mark.smoke
 def test_a_failed_task_is_recorded_once_and_the_others_continue(folder, model):
     folder.write([{"name": "good"}, {"name": "bad", "fails": 1}])
     code, out, _ = folder.run("-n", 2)

@@ -235,7 +235,6 @@ def test_a_rollout_with_images_is_refused():
         outputs_of(rollout(([1], [8], 0), **images), settings(), 0)
 
 
-@pytest.mark.integration
 async def test_submitted_groups_stay_until_forgotten_and_wait_for_their_weights(
     model, tmp_path, caplog
 ):

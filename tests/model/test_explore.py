@@ -193,7 +193,6 @@ class AsTheyAre(ProtocolModel):
         return world
 
 
-@pytest.mark.integration
 @pytest.mark.sampled(1)
 @pytest.mark.parametrize("guards", [ALL_GUARDS, ALL_GUARDS - {ProtocolGuard.CHECK_PHASE}])
 def test_symmetry_reduction_over_servers_hides_nothing(

@@ -192,7 +192,6 @@ async def test_a_repeatedly_cancelled_save_still_releases_all_participants(relea
 
 @pytest.mark.sampled(1)
 @pytest.mark.parametrize("release_at", ["publish", "cut"])
-@pytest.mark.integration
 def test_a_save_can_be_cancelled_at_any_event_loop_iteration(release_at: Any) -> None:
     """This covers every point at which the engine waits, not just every state."""
 

@@ -11,7 +11,6 @@ from quiesce.fsm.tables.table import Row
 from tests.model.test_mutants import row_mutants
 
 
-@pytest.mark.integration
 def test_a_rollout_can_always_finish_and_every_row_fires() -> None:
     model = RecoveryModel(FAULTS)
     result = explore(model)

@@ -39,7 +39,6 @@ def tree(tmp_path: Path) -> Path:
     return folder
 
 
-@pytest.mark.integration
 def test_surviving_mutants_and_tests_that_cannot_run_are_failures(
     tree: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:

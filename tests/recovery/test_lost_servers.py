@@ -65,7 +65,6 @@ async def test_replicas_take_over_from_a_hung_server_and_saves_continue(root, se
 
 
 @simulated
-@pytest.mark.smoke
 async def test_a_snapshot_without_a_lost_replica_is_restored_onto_all_replicas(root):
     job = RecoveryJob(root, REPLICAS)
     await job.begin(save_after=1, then=0)

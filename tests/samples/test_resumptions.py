@@ -2,8 +2,6 @@
 
 import asyncio
 
-import pytest
-
 from quiesce.participants.gym.protocol.wire import RESUMPTIONS
 from tests.branches.job import PARENT, ForkableJob
 from tests.harness.job import MODEL_S
@@ -31,7 +29,6 @@ async def test_an_undisturbed_rollout_records_no_resumptions(root):
 
 
 @simulated
-@pytest.mark.smoke
 async def test_every_restore_and_recovery_is_recorded(root):
     job = await started(root, 1)
     for _ in range(2):

@@ -28,7 +28,6 @@ def warnings(caplog, text):
 
 @pytest.mark.parametrize("path", ["chat/completions", "messages"])
 @simulated
-@pytest.mark.smoke
 async def test_a_generation_that_an_update_aborts_is_generated_again(root, path):
     job = VersionedJob(root, policy=FREEZES)
     job.url = f"http://policy/v1/{path}"

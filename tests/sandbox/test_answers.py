@@ -34,7 +34,6 @@ GARBAGE = {
 
 
 @pytest.mark.parametrize("case", GARBAGE)
-@pytest.mark.smoke
 async def test_a_malformed_response_raises_a_sandbox_error_and_the_next_save_works(case):
     answers = list(GARBAGE[case])
 

@@ -44,7 +44,6 @@ OF_THE_IMAGE = {
 
 
 @on_all
-@pytest.mark.smoke
 async def test_unusual_files_are_restored_exactly(lab):
     box = await lab.start()
     await box.sh(STRANGE)
@@ -146,7 +145,6 @@ async def test_only_changed_files_are_read(lab, monkeypatch):
 
 
 @pytest.mark.parametrize("ctime_ns", [7_000_000_001, 7_000_000_000], ids=["fine", "seconds"])
-@pytest.mark.smoke
 def test_a_change_within_one_tick_of_the_clock_is_seen(tmp_path, ctime_ns):
     """Such a change does not alter the file's stat result."""
     (tmp_path / "file").write_text("x")

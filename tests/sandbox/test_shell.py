@@ -38,7 +38,6 @@ def test_shells_behave_as_real_ones_when_recorded_and_when_replayed(kind, tmp_pa
 
 
 @on_both
-@pytest.mark.smoke
 async def test_a_recorded_command_is_printed_and_not_run(kind, tmp_path):
     async def door(reader, writer):
         await reader.readuntil(b"touch ran")

@@ -154,7 +154,6 @@ def plugin(monkeypatch: pytest.MonkeyPatch) -> Callable[[str], None]:
 
 
 @pytest.mark.tries("a word that is more than text, through a subcommand")
-@pytest.mark.integration
 def test_no_subcommand_prints_control_characters_or_injected_lines(
     tmp_path: Path,
     plugin: Callable[[str], None],
@@ -250,7 +249,6 @@ ODD = (None, True, -1, 10**400, 1e308, "", "x", [], [[1]], {}, {"a": {"b": []}})
 
 @pytest.mark.tries("a value of another type, in a status or a history")
 @pytest.mark.parametrize("value", ODD, ids=repr)
-@pytest.mark.integration
 def test_malformed_values_cause_at_most_one_line_of_error_output(
     value: Any, tmp_path: Path, capsys: pytest.CaptureFixture[str], tried: Callable[[], None]
 ) -> None:
@@ -407,7 +405,6 @@ def logged() -> Iterator[io.StringIO]:
 
 @pytest.mark.tries("a word that is more than text, through a logger")
 @each_harmful
-@pytest.mark.integration
 def test_every_message_of_every_logger_is_one_line(
     text: str, logged: io.StringIO, tried: Callable[[], None]
 ) -> None:

@@ -9,7 +9,7 @@ from unittest.mock import Mock
 
 import pytest
 
-from tests import sampling, suites
+from tests import sampling
 from tests.fresh import REPOSITORY
 
 CASES = range(100)
@@ -87,6 +87,5 @@ def test_one_in_n_keeps_some_tests_of_every_file(sample_of, name: str, one_in: i
     assert [*Counter(item.nodeid.partition("::")[0] for item in items).values()] == counts
 
 
-@pytest.mark.parametrize("paths", [sampling.NEAR_DEPENDENCIES, suites.INTEGRATION])
-def test_the_listed_paths_exist(paths) -> None:
-    assert [path for path in paths if not (REPOSITORY / path).exists()] == []
+def test_the_listed_paths_exist() -> None:
+    assert [path for path in sampling.NEAR_DEPENDENCIES if not (REPOSITORY / path).exists()] == []

@@ -177,7 +177,6 @@ saves = st.tuples(changes, changes, st.sampled_from(["continue", "restart", "go 
 
 @given(st.sampled_from([Counting, Plane]), st.lists(saves, min_size=1, max_size=5))
 @settings(max_examples=15, deadline=None)
-@pytest.mark.integration
 def test_every_snapshot_restores_what_the_plane_held(kind, saves):
     async def change(plane, changes):
         for number, (partition, key, row) in enumerate(changes):

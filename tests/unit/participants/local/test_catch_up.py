@@ -58,7 +58,6 @@ class AsynchronousTrainer:
     kills_s=st.lists(st.integers(0, 40), min_size=1, max_size=3),
     checkpoint_at=st.integers(0, STEPS),
 )
-@pytest.mark.integration
 def test_repeated_steps_get_the_same_batches_and_weights_never_go_back(
     turns_s, kills_s, checkpoint_at
 ):

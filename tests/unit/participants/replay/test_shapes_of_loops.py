@@ -610,7 +610,6 @@ def every_cut(loop: Callable[..., Any], kind: Callable[[], Any]) -> dict[str, in
     return {verdict: report.count(verdict) for verdict in (EXACT, RAN_AGAIN, STARTED_OVER)}
 
 
-@pytest.mark.integration
 @pytest.mark.sampled(10)
 @pytest.mark.parametrize("loop", VIRTUAL, ids=lambda loop: loop.__name__)
 def test_a_loop_is_restored_exactly_from_a_cut_at_any_turn(loop):

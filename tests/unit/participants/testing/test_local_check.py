@@ -58,7 +58,6 @@ async def fails():
     ("loop", "cuts", "note"),
     [(cart_pole, 4, ""), (partial(named, "own Ez"), 3, "again")],
 )
-@pytest.mark.integration
 def test_a_correct_loop_passes(loop, cuts, note):
     report = check_local_loop(loop)
     assert [(cut.turn, cut.verdict) for cut in report.cuts] == [
@@ -77,7 +76,6 @@ def test_a_correct_loop_passes(loop, cuts, note):
         (fails, "(?s)fails without any restore.*no such task"),
     ],
 )
-@pytest.mark.integration
 def test_a_faulty_loop_fails_with_the_reason(loop, said):
     with pytest.raises(AssertionError, match=said):
         check_local_loop(loop)

@@ -47,7 +47,6 @@ async def runs_code(http: httpx.AsyncClient) -> None:
 
 @pytest.mark.parametrize("make", [shop.right, shop.replayed])
 @pytest.mark.parametrize("play", [buy, runs_code])
-@pytest.mark.integration
 def test_a_correct_server_passes(make: Any, play: Any) -> None:
     check_sessions(make, play)
 
@@ -82,7 +81,6 @@ WRONG = [
 @pytest.mark.parametrize(
     ("make", "play", "said"), WRONG, ids=[f"{one.__name__}-{two.__name__}" for one, two, _ in WRONG]
 )
-@pytest.mark.integration
 def test_a_faulty_server_fails_with_the_reason(make: Any, play: Any, said: str) -> None:
     with pytest.raises(AssertionError, match=re.escape(said)):
         check_sessions(make, play)

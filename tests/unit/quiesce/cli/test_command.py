@@ -135,7 +135,6 @@ def test_verify_of_one_snapshot_prints_json(
 
 
 @pytest.mark.parametrize("module", ["quiesce", "quiesce.cli"])
-@pytest.mark.integration
 def test_the_command_runs_as_a_module(module: str) -> None:
     command = [sys.executable, "-m", module, "--help"]
     ran = subprocess.run(command, capture_output=True, text=True, check=True)

@@ -254,7 +254,6 @@ def test_other_disk_errors_are_explained(number: int, way_out: str) -> None:
     assert way_out in said
 
 
-@pytest.mark.integration
 def test_a_failed_write_to_stdout_is_reported(root: Path) -> None:
     with open("/dev/full", "w") as full:
         ran = quiesce("list", str(root), stdout=full)
@@ -263,7 +262,6 @@ def test_a_failed_write_to_stdout_is_reported(root: Path) -> None:
 
 
 @pytest.mark.parametrize("command", ["list", "verify"])
-@pytest.mark.integration
 def test_a_closed_pipe_is_not_an_error(command: str, root: Path) -> None:
     """The closed pipe is detected either at the end or while there is more to print."""
     read, write = os.pipe()
@@ -273,7 +271,6 @@ def test_a_closed_pipe_is_not_an_error(command: str, root: Path) -> None:
     assert (ran.returncode, ran.stderr) == (0, "")
 
 
-@pytest.mark.integration
 def test_a_closed_stdout_is_not_an_error(root: Path) -> None:
     program = ["sh", "-c", 'exec "$0" -m quiesce list "$1" >&-', sys.executable, str(root)]
     ran = subprocess.run(program, capture_output=True, check=False)

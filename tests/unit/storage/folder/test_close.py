@@ -222,7 +222,6 @@ asyncio.run(main())
 
 
 @pytest.mark.parametrize("at", ["lineage", "/rows.jsonl", "/tq", "/manifest.json"])
-@pytest.mark.integration
 def test_a_hanging_disk_does_not_keep_the_process_from_exiting(tmp_path: Path, at: str) -> None:
     command = [sys.executable, "-c", ENDS, str(tmp_path), at]
     done = subprocess.run(command, cwd=REPO, capture_output=True, text=True, check=False)

@@ -35,7 +35,6 @@ def printed(before: str, statement: str) -> list[str]:
     return subprocess.check_output([sys.executable, "-c", code], text=True).splitlines()
 
 
-@pytest.mark.integration
 @pytest.mark.parametrize(
     "statement", ["from numpy.random import rand", "import numpy; rand = numpy.random.rand"]
 )
