@@ -107,14 +107,16 @@ class Nodes(Participant):
         self._unreported = defaultdict[str, dict[str, None]](dict)
 
     def take_turns(self, rollouts: Sequence[str], row: Row) -> None:
+        lines = []
         for name in rollouts:
             key = f"{name}/call-{len(self._rows[name]) + 1}"
             self._rows[name] += (key,)
             line, _ = LineEncoder().encode(CAPTURE, key, row, {})
-            self._plane.writer.append([line])
+            lines.append(line)
             homes = [_home(name, self._services[kind]) for kind in ("policy", "resource")]
             for server in (self.agent_of[name], *homes):
                 self._unreported[server][name] = None
+        self._plane.writer.append(lines)
 
     async def pause(self, attempt: Attempt) -> None:
         began_s = time.perf_counter()

@@ -8,7 +8,7 @@ from collections import deque
 from attrs import field, frozen
 
 from quiesce.fsm.ports.config import EngineConfig
-from quiesce.fsm.ports.outcome import Saved, SaveOutcome, Skipped
+from quiesce.fsm.ports.outcome import Aborted, AbortReason, Saved, SaveOutcome, Skipped, SkipReason
 from quiesce.fsm.tables.save import RULES
 
 MAX_RESPONSE_S = 5.0
@@ -16,6 +16,9 @@ RELEASE_S = 1.0  # a release gets this much even after the deadline (S6)
 PREEMPTED = "save_before() needed the time"
 
 MIN_INTERVAL_S = 1.0
+# Failed saves stop a job by their number, so this pace gives a full disk minutes to recover (S9).
+DISK_RETRY_S = 2.5
+_DISK_FAULTS = SkipReason.NO_ROOM, AbortReason.IO_ERROR
 CREDIT_S = 60.0  # the longest stretch of cheap saves that pays for a later, expensive one
 GROWTH = 2.0  # relative to the longest recent interval
 RECENT_SAVES = 30
@@ -129,6 +132,8 @@ class AutoInterval:
             owed_s += self._costs.limit(lost_s(outcome)) / self._share
         # A slow store costs released rollouts nothing, but it still needs idle time between saves.
         wanted_s = max(MIN_INTERVAL_S, owed_s, took_s)
+        if isinstance(outcome, Skipped | Aborted) and outcome.reason in _DISK_FAULTS:
+            wanted_s = max(wanted_s, DISK_RETRY_S)
         self.interval_s = min(wanted_s, self._max_s, GROWTH * self._longest_recent_s(now_s))
         self._paid_at_s = now_s + min(owed_s, self.interval_s)  # what the limits cut off is waived
         self._recent.append((now_s, self.interval_s))

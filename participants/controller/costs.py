@@ -174,7 +174,7 @@ async def capture_keys(plane: DataPlane) -> list[str]:
     """Return the keys of all capture rows, without the cost of their tags where possible."""
     if isinstance(plane, LogDataPlane):
         await plane.catch_up()
-        return list(plane.index[CAPTURE].rows)
+        return list(plane.index.rows[CAPTURE])
     return list(await plane.keys(CAPTURE))
 
 
@@ -183,7 +183,7 @@ async def count_tokens(plane: DataPlane, keys: Collection[str]) -> int:
     tokens = 0
     try:
         if isinstance(plane, LogDataPlane):
-            return sum(row.record.summary.tokens for row in await plane.find(CAPTURE, keys))
+            return sum(row.summary.tokens for row in await plane.find(CAPTURE, keys))
         for batch in batches(keys):
             rows = await get_packed(plane, CAPTURE, batch)
             generated = (row.get("token_ids") for row in rows.values())

@@ -28,6 +28,7 @@ from quiesce.participants.controller.delivery import Backoff, RunDelivery
 from quiesce.participants.controller.evidence import MIN_TASKS, FailureEvidence, Suspect
 from quiesce.participants.controller.ledger import BAD_RESULT, LOOP_FAILED, LedgerEntry
 from quiesce.participants.controller.restoring import GAVE_UP
+from quiesce.participants.controller.results import ROWS_MISSING
 from quiesce.participants.error_log import ThrottledLog
 from quiesce.participants.gym.protocol import ends, wire
 from quiesce.participants.gym.protocol.branching import NOT_FORKABLE
@@ -229,7 +230,9 @@ class RolloutDriver:
             is_own = isinstance(error, ValueError)
             self._rl.costs.count("ends", ends.AGENT_ERROR if is_own else "result")
             run.error = RunError(ends.BAD_RESULT if is_own else ends.LOST, str(error))
-            run.reason = error.code if isinstance(error, Refused) else BAD_RESULT
+            run.reason = BAD_RESULT if is_own else getattr(error, "code", ROWS_MISSING)
+            # A storage fault is an outage, and not the task's failure (F13.2).
+            run.is_excused = not is_own and run.entry.discarded < self._rl.max_outages
             if isinstance(error, BadValue):
                 run.retries_left = 0
             return FAILED if is_own else LOST

@@ -416,6 +416,19 @@ class RolloutLedger:
             evolve(self._entries[rollout_id].restarted(reason, counted=counted), rows=rows)
         )
 
+    def _unclaim(self, permit: MutationPermit, group: str) -> None:
+        """Take a group back from a step whose rows could not be read."""
+        permit.check("start_over")
+        for entry in self.group(group):
+            self._put(evolve(entry, state="sealed"))
+
+    def _unseal(self, permit: MutationPermit, rollout_id: str, reason: str) -> None:
+        """Start a finished rollout over, without counting that, because its row is lost."""
+        permit.check("start_over")
+        entry = self._entries[rollout_id]
+        _require(entry.state == "sealed", f"{rollout_id} is {entry.state}, and not sealed.")
+        self._put(evolve(entry.restarted(reason, counted=False), rows=entry.rows))
+
     def recover(self, permit: MutationPermit, rollout_id: str, server: str) -> None:
         """Schedule the next run on `server` with the same history, after a server was lost."""
         permit.check("recover")

@@ -48,6 +48,7 @@ OTHER_RUN = "Gym's part is of another run"
 OTHER_SERVER = "Gym's part is on another server"
 CAPTURE_MISSING = "its token-capture rows are missing"
 TRAIN_MISSING = "its training row is missing"
+ROWS_DAMAGED = "its stored tokens are damaged"
 OTHER_PROMPTS = "other_prompts"  # A group was dropped because its prompt will not be used again.
 ROWS_MISSING = (CAPTURE_MISSING, TRAIN_MISSING)
 
@@ -127,6 +128,17 @@ def _entry_after_restore(
         return entry.next_run("recovery" if entry.reason == NEEDS_REPAIR else "finished")
     recovers = name in gym.recover or entry.expect == "recovery"
     return entry.next_run("recovery" if recovers else "continuation", part["last_call"])
+
+
+def _restarted_if_damaged(
+    entry: LedgerEntry, gym: GymPart, damaged: frozenset[str]
+) -> LedgerEntry | None:
+    """Return the entry for a new start, if the rollout needs one of these rows (F12.5)."""
+    continues = entry.unfinished and not entry.starts_fresh
+    lacks_call = continues and not damaged.isdisjoint(gym.rows.get(entry.rollout_id, ()))
+    if lacks_call or (entry.needs_row and entry.row_key in damaged):
+        return entry.restarted(ROWS_DAMAGED, counted=False)
+    return None
 
 
 def mismatch_reason(entry: LedgerEntry, server: str, attempt_index: int) -> str:
@@ -251,10 +263,13 @@ def resolve(
     gym, capture, train = GymPart.read(found.gym), frozenset(capture), frozenset(train)
     if rows_saved:
         entries = _with_unreceived_as_unsent(entries, gym, capture)
+    damaged = frozenset(found.data_plane.get("_damaged", ()))
     joined = [
-        _with_current_server(_entry_after_restore(entry, gym, capture, train), gym, servers)
+        _restarted_if_damaged(entry, gym, damaged)
+        or _entry_after_restore(entry, gym, capture, train)
         for entry in entries
     ]
+    joined = [_with_current_server(entry, gym, servers) for entry in joined]
     lacking = [entry for entry in joined if entry.starts_fresh and entry.reason in ROWS_MISSING]
     if rows_saved and lacking:
         raise ValueError(join_names(f"{entry.rollout_id}: {entry.reason}" for entry in lacking))

@@ -82,7 +82,7 @@ async def put_row(
         )
         tag = {"group": entry.group, "run": entry.attempt_index}
         if logged:
-            row["model"] = f"[{', '.join(call.record.summary.model for call in logged)}]"
+            row["model"] = f"[{', '.join(call.summary.model for call in logged)}]"
             row["other_models"] = json.dumps(reply.other_models)
             await cast("LogDataPlane", plane).put_joined(entry.rollout_id, logged, row, tag)
         else:
@@ -162,4 +162,4 @@ async def _calls_to_join_later(
     if not isinstance(plane, LogDataPlane) or assemble not in JOINING_ASSEMBLERS:
         return []
     calls = await plane.find(CAPTURE, keys)
-    return [] if any(call.record.summary.has_images for call in calls) else calls
+    return [] if any(call.summary.has_images for call in calls) else calls

@@ -10,32 +10,31 @@ from itertools import filterfalse
 from operator import attrgetter
 from typing import cast
 
-import msgspec
-
 from quiesce.fsm.ports.daemons import to_daemon
 from quiesce.fsm.ports.outcome import Skip, SkipReason
 from quiesce.fsm.ports.participant import Attempt, Facts, Pause, Restore
-from quiesce.fsm.ports.store import RestoredRecords
+from quiesce.fsm.ports.store import Fence, RestoredRecords
 from quiesce.participants.data_plane.log_lines import LineEncoder, index_name
 from quiesce.participants.data_plane.log_plane import LogDataPlane
 from quiesce.participants.data_plane.packed import PackedRow
 from quiesce.participants.data_plane.participant import (
     PARTITIONS,
     DataPlanePart,
+    Listing,
     incomplete_rollouts,
     named_rows,
     snapshot_id,
 )
 from quiesce.participants.data_plane.plane import CAPTURE, TRAIN, Tag, owner_of
-from quiesce.participants.data_plane.records import ChunkReferences, SavedRows
-from quiesce.participants.data_plane.row_index import LoggedRow, RowIndex, reference
+from quiesce.participants.data_plane.records import ChunkReferences, RowBackup, SavedRows
+from quiesce.participants.data_plane.row_index import LoggedRow
 from quiesce.storage.folder.draft import FolderPart
 from quiesce.storage.parts.part import SavedFolder
 from quiesce.storage.parts.shared_log import LogSegment
 
 DISK_TIMEOUT_S = 60.0
 
-Index = Mapping[str, Mapping[str, LoggedRow]]
+Index = Mapping[str, Mapping[str, str]]  # each row's line, by partition and key
 
 
 class LogPart(DataPlanePart):
@@ -47,6 +46,9 @@ class LogPart(DataPlanePart):
         super().__init__(plane)
         self._encoders = defaultdict[str, LineEncoder](LineEncoder)
         self._suspects_disk = False
+        self._last_cut: Fence | None = None
+        self._failed_cuts = 0
+        self._replaced: dict[str, list[LoggedRow]] = {}  # the rows that a rollback puts back
         # Both describe the last part that was completely written, even if its save then failed.
         self._changed = {partition: set[str]() for partition in PARTITIONS}  # the keys since then
         self._complete: dict[str, Sequence[str]] = {}  # the rollouts that had all their rows
@@ -65,8 +67,18 @@ class LogPart(DataPlanePart):
             raise Skip(SkipReason.NO_ROOM, f"the disk of {writer.folder} hangs") from None
         self._suspects_disk = False
 
-    async def precopy(self, attempt: Attempt) -> None:  # noqa: ARG002
+    async def precopy(self, attempt: Attempt) -> None:
+        """Index the new lines, and compact the log unless the save has a deadline."""
+        if self._last_cut is not None:
+            self._failed_cuts = 0 if self._last_cut == attempt.last_saved else self._failed_cuts + 1
+            self._last_cut = None
+            # A damaged segment fails every upload. Finding it takes long, so the checks get rarer.
+            if self._failed_cuts.bit_count() == 1:
+                for segment in self.plane.index.segments:
+                    segment.is_suspect = True
         await self.plane.catch_up()
+        if attempt.answer_timeout_s is None:
+            await asyncio.wait([self.plane.compact()])
 
     async def pause(self, attempt: Attempt) -> None:
         self._suspects_disk |= not isinstance(attempt, Pause)
@@ -74,11 +86,12 @@ class LogPart(DataPlanePart):
     async def cut(self, attempt: Attempt) -> Facts:
         """Copy the index. It is checked and written once rollouts have resumed."""
         self._suspects_disk = False
+        self._last_cut = attempt.fence
         await self.plane.catch_up()
-        index = {partition: self.plane.index[partition].rows.copy() for partition in PARTITIONS}
-        segments = self.plane.index[TRAIN].segments() | self.plane.index[CAPTURE].segments()
+        index = {partition: self.plane.index.ids[partition].copy() for partition in PARTITIONS}
+        segments = set(self.plane.index.segments)
         for partition, keys in self._changed.items():
-            keys.update(self.plane.index[partition].take_changes())
+            keys.update(self.plane.index.take_changes(partition))
         changed = {partition: dict.fromkeys(keys) for partition, keys in self._changed.items()}
 
         async def write() -> Facts:
@@ -119,8 +132,7 @@ class LogPart(DataPlanePart):
             dirty_keys = None if restored else changed[partition]
             stale, write = part.keyed(index_name(partition), rows, restored, dirty_keys)
             for key in stale:
-                # `to_builtins` would keep tuples, which take the writer much longer to check.
-                write(key, msgspec.json.decode(msgspec.json.encode(rows[key].record)))
+                write(key, [key, rows[key]])
         for segment in sorted(segments, key=attrgetter("file.path")):
             self.plane.reader.link_into(part, segment)
 
@@ -130,38 +142,38 @@ class LogPart(DataPlanePart):
 
     async def _load(self, restore: Restore) -> None:
         saved = SavedRows(restore.saved(), snapshot_id(restore))
-        if saved.is_logged:
-            for partition in PARTITIONS:
-                adopt = partial(self._adopt, saved, partition)
-                self.plane.index[partition], self._restored[partition] = await restore.in_thread(
-                    adopt
-                )
+        if not saved.has(index_name(TRAIN)):
+            try:
+                await super()._load(restore)
+            finally:
+                self._references = ChunkReferences()
+                self._encoders.clear()
             return
-        try:
-            await super()._load(restore)
-        finally:
-            self._references = ChunkReferences()
-            self._encoders.clear()
-
-    def _adopt(self, saved: SavedRows, partition: str) -> tuple[RowIndex, RestoredRecords]:
-        """Read the index of a partition, and add the segments that it names to the log."""
-        records = saved.index(partition)
-        names = {record.position.segment for record, _ in records}
-        names.update(*(record.summary.needs for record, _ in records))
+        self._damaged = await restore.in_thread(saved.report_damage)
         folder = cast("SavedFolder", saved.saved)
-        segments = {name: self.plane.reader.adopt(folder, name) for name in sorted(names)}
-        located = {
-            record.summary.key: (reference(record, segments.__getitem__), at)
-            for record, at in records
-        }
-        index = RowIndex(row for row, _ in located.values())
-        return index, RestoredRecords(folder, index_name(partition), located)
+        for segment in saved.log.segments:
+            await restore.in_thread(partial(self.plane.reader.adopt, folder, segment))
+        for partition, located in saved.log.index.items():
+            for row, _ in located.values():
+                self.plane.index.put(partition, row)
+            records = {key: (row.id, location) for key, (row, location) in located.items()}
+            self._restored[partition] = RestoredRecords(folder, index_name(partition), records)
+
+    async def _back_up(self, restore: Restore, listing: Listing) -> RowBackup:  # noqa: ARG002
+        """Retain the lines themselves, because the turns after a rollback refer to them."""
+        self._replaced = {name: [*self.plane.index.rows[name].values()] for name in PARTITIONS}
+        return RowBackup()
+
+    async def resume(self, attempt: Attempt | Restore) -> None:
+        await super().resume(attempt)
+        self._replaced = {}
 
     async def rollback(self, restore: Restore) -> None:
-        try:
-            await super().rollback(restore)
-        finally:
-            self._encoders.clear()
+        await super().rollback(restore)
+        for partition, rows in self._replaced.items():
+            for row in rows:
+                self.plane.index.put(partition, row)
+        self._replaced = {}
 
     async def _put_rows(self, partition: str, rows: Mapping[str, PackedRow], tag: Tag) -> None:
         await self.plane.import_rows(partition, rows, tag, self._encoders)

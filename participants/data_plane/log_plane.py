@@ -1,40 +1,67 @@
-"""A job's default data plane: rows are in a log on disk, and only their positions in memory."""
+"""A job's default data plane: rows are in a log on disk, and only their places in memory."""
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
+import contextvars
+import errno
 import json
 import secrets
 from collections import defaultdict, deque
-from collections.abc import Collection, Iterable, Mapping, Sequence
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from functools import partial
-from itertools import chain
 from pathlib import Path
 from typing import Any
 
 from quiesce.fsm.ports.daemons import to_daemon
+from quiesce.fsm.ports.logs import logger
 from quiesce.participants.data_plane.log_lines import (
-    IndexRecord,
     LineEncoder,
+    LineHead,
+    all_chunks,
+    decode_rows,
     head_of,
-    read_encoded,
-    read_rows,
-    read_texts,
+    texts_of,
 )
-from quiesce.participants.data_plane.log_sink import GroupCommit, LogSink, in_own_thread
+from quiesce.participants.data_plane.log_sink import LogSink
 from quiesce.participants.data_plane.packed import PackedRow, check_packed, unpack_row
 from quiesce.participants.data_plane.plane import CAPTURE, TRAIN, Row, Tag, check_row
-from quiesce.participants.data_plane.row_index import LoggedRow, RowIndex, reference
-from quiesce.storage.parts.shared_log import SEGMENT_BYTES, LogReader, LogWriter, Position
+from quiesce.participants.data_plane.row_index import (
+    LoggedRow,
+    RowIndex,
+    RowsDamaged,
+    read_with_sources,
+)
+from quiesce.storage.disk.appender import GroupCommit, in_own_thread
+from quiesce.storage.parts.shared_log import (
+    SEGMENT_BYTES,
+    LogReader,
+    LogWriter,
+    Place,
+    id_of,
+    read_lines,
+)
+
+_log = logger("quiesce.data_plane")
 
 FOLDER = ".rows"
 CLOSE_TIMEOUT_S = 5.0
+MAX_COPIED_SEGMENTS = 8  # in one compaction, which delays a save
 READ_ROWS = {TRAIN: 8, CAPTURE: 512}  # how many rows are parsed at once, which limits the memory
 
 
 def _open_sink(writer: LogWriter, _server: str = "") -> LogSink:
     return LogSink(in_own_thread(writer.append))
+
+
+def _take(lines: Iterator[bytes], limit_bytes: int) -> list[bytes]:
+    """Return the next lines, up to the one that reaches this size."""
+    batch = []
+    while limit_bytes > 0 and (line := next(lines, None)):
+        batch.append(line)
+        limit_bytes -= len(line)
+    return batch
 
 
 class LogDataPlane:
@@ -43,20 +70,24 @@ class LogDataPlane:
     Every read first indexes the new lines, and the last line of a key counts.
 
     Attributes:
-        index: The rows by partition. Only the event loop may use it.
+        index: The rows. Only the event loop may use it.
     """
 
     def __init__(self, root: Path, segment_bytes: int = SEGMENT_BYTES) -> None:
         self.writer = LogWriter(root.absolute() / FOLDER, secrets.token_hex(5), segment_bytes)
         self.reader = LogReader(self.writer)
-        self.index = defaultdict[str, RowIndex](RowIndex)
-        self._arrived = deque[tuple[str, str, LoggedRow | None]]()
+        self.index = RowIndex()
+        self._arrived = deque[tuple[str, LineHead, Place]]()
         self._sink_factory = partial(_open_sink, self.writer)
         self._sink = _open_sink(self.writer)
-        self._follow = GroupCommit(in_own_thread(self._read_new))
+        self._follow = GroupCommit[None](in_own_thread(self._read_new))
+        self._compacting: asyncio.Task[None] | None = None
+        self._compacted_before = ""  # the newest segment when the last compaction began
 
     async def close(self) -> None:
         """Delete the log. If the disk hangs, that is left to the next start."""
+        if self._compacting is not None:
+            self._compacting.cancel()
         with contextlib.suppress(OSError):
             await asyncio.wait_for(to_daemon(self.reader.close), CLOSE_TIMEOUT_S)
 
@@ -64,30 +95,57 @@ class LogDataPlane:
         """Index every line that was written before this call."""
         await self._follow(())
         while self._arrived:
-            partition, key, row = self._arrived.popleft()
-            if row is None:
-                self.index[partition].pop(key)
-            else:
-                self.index[partition].put(key, row)
+            self.index.add_line(*self._arrived.popleft())
+        if (newest := self.reader.newest) and newest.file.path != self._compacted_before:
+            self._compacted_before = newest.file.path
+            self.compact()
 
-    def _read_new(self, _: object) -> Sequence[Position]:
+    def _read_new(self, _: object) -> None:
         self.reader.read_new(self._on_line)
-        return ()
 
-    def _on_line(self, position: Position, line: bytes) -> None:
-        head = head_of(line)
-        try:
-            row = reference(IndexRecord(head.summary, position), self.reader.segment)
-        except KeyError:  # Its rollout has ended, and the earlier turns are deleted.
-            row = None
-        self._arrived.append((head.partition, head.summary.key, row))
+    def _on_line(self, line_id: str, content: bytes, place: Place) -> None:
+        self._arrived.append((line_id, head_of(content), place))
+
+    def compact(self) -> asyncio.Task[None]:
+        """Begin to copy the live lines out of segments that are damaged or mostly dead (F12.4)."""
+        if self._compacting is None or self._compacting.done():
+            self._compacting = asyncio.create_task(self._compact(), context=contextvars.Context())
+        return self._compacting
+
+    async def _compact(self) -> None:
+        with contextlib.suppress(OSError):  # The lines stay where they are until the next time.
+            await self._check_suspects()
+            await self._move_lines()
+
+    async def _check_suspects(self) -> None:
+        for segment in list(self.index.segments):
+            if segment.is_suspect and segment is not self.reader.newest:
+                await to_daemon(self.reader.check, segment)
+                if segment.is_damaged:
+                    _log.warning(
+                        "%s in %s no longer holds what was written. Its intact lines are copied. "
+                        "Check that disk.",
+                        segment.file.path,
+                        self.writer.folder,
+                    )
+
+    async def _move_lines(self) -> None:
+        for _ in range(MAX_COPIED_SEGMENTS):
+            lines = self.index.lines_to_move(self.reader.newest, self.writer.segment_bytes)
+            if not lines:
+                return
+            before = {line.id: line.place for line in lines}
+            after = await to_daemon(self.reader.copy, before)
+            for line in lines:
+                if line.uses and line.place is before[line.id]:
+                    self.index.move(line, after.get(line.id))
 
     async def find(self, partition: str, keys: Iterable[str]) -> list[LoggedRow]:
         """Return references to these rows. Raises KeyError if one is missing."""
         if keys := list(keys):
             await self.catch_up()
         try:
-            return list(map(self.index[partition].rows.__getitem__, keys))
+            return list(map(self.index.rows[partition].__getitem__, keys))
         except KeyError as error:
             raise KeyError(f"partition {partition!r} has no row {error.args[0]!r}") from None
 
@@ -96,19 +154,26 @@ class LogDataPlane:
     ) -> None:
         """Store a training row of `columns`, to which a read adds the joined columns of `calls`."""
         check_packed(key, columns)
-        line, _ = LineEncoder().encode(TRAIN, key, columns, tag, [call.record for call in calls])
-        await self._sink.append(line)
+        line, _ = LineEncoder().encode(TRAIN, key, columns, tag, [call.id for call in calls])
+        await self._sink.append([line])
         await self.catch_up()
+        if id_of(line) not in self.index.live and all(call.uses for call in calls):
+            raise OSError(errno.EIO, f"the disk has lost the row {key!r}", str(self.writer.folder))
 
     async def get_texts(self, partition: str, keys: Iterable[str], *names: str) -> list[Row]:
-        """Return some text columns of rows, in any order. Those of joined calls are left out."""
-        found = await self.find(partition, keys)
-        positions = (row.record.position for row in found)
-        return await to_daemon(list, read_texts(self.reader.open_segment, positions, names))
+        """Return some text columns of rows, in any order.
+
+        Damaged lines are left out, and so are the columns of joined calls.
+        """
+        places = {row.id: row.place for row in await self.find(partition, keys)}
+        lines = read_lines(self.reader.open_segment, places)
+        return await to_daemon(list, (texts_of(content, names) for _, content in lines))
 
     def encoded(self, calls: Collection[LoggedRow]) -> tuple[bytes, bytes]:
         """Return capture rows and their chunks as the archive stores them. It blocks."""
-        return read_encoded(self.reader.open_segment, [call.record.position for call in calls])
+        lines = read_with_sources(self.reader.open_segment, calls)
+        rows = b",".join([lines[call.id].row for call in calls])
+        return b"[%b]" % rows, all_chunks(lines.values())
 
     async def import_rows(
         self,
@@ -119,15 +184,18 @@ class LogDataPlane:
     ) -> None:
         """Store rows, which share tokens with the rows of their runs that `encoders` have seen."""
 
-        def write() -> None:
+        def encode() -> Iterator[bytes]:
             for key, row in rows.items():
                 encoder = encoders[key.partition("/")[0]] if partition == CAPTURE else LineEncoder()
                 line, on_written = encoder.encode(partition, key, row, tag)
-                on_written(*self.writer.append([line]))
+                on_written()
+                yield line
 
         for key, row in rows.items():
             check_packed(key, row)
-        await to_daemon(write)
+        lines = encode()
+        while batch := await to_daemon(_take, lines, self.writer.segment_bytes):
+            await self._sink.append(batch)
         await self.catch_up()
 
     # -- DataPlane and PackedPlane ---------------------------------------------------------------
@@ -141,7 +209,7 @@ class LogDataPlane:
         await self.put_packed(partition, rows, tag)
 
     async def put_packed(self, partition: str, rows: Mapping[str, PackedRow], tag: Tag) -> None:
-        if partition == TRAIN and len(rows) == 1:  # A rollout's result waits for a full disk.
+        if partition == TRAIN and len(rows) == 1:
             [(key, row)] = rows.items()
             await self.put_joined(key, (), row, tag)
         else:
@@ -157,19 +225,28 @@ class LogDataPlane:
         found = await self.find(partition, keys)
 
         def read() -> dict[str, PackedRow]:
-            positions = [row.record.position for row in found]
+            rows: list[PackedRow] = []
+            damaged: list[str] = []
             count = READ_ROWS.get(partition, 1)
-            batches = (positions[first : first + count] for first in range(0, len(keys), count))
-            rows = (read_rows(self.reader.open_segment, batch) for batch in batches)
-            return dict(zip(keys, chain.from_iterable(rows), strict=True))
+            for first in range(0, len(found), count):
+                batch = found[first : first + count]
+                try:
+                    lines = read_with_sources(self.reader.open_segment, batch)
+                except RowsDamaged as error:
+                    damaged += error.keys
+                else:
+                    rows += decode_rows(lines, [row.id for row in batch])
+            if damaged:
+                raise RowsDamaged(damaged)
+            return dict(zip(keys, rows, strict=True))
 
         return await to_daemon(read) if found else {}
 
     async def keys(self, partition: str) -> dict[str, dict[str, Any]]:
         await self.catch_up()
         return {
-            key: {} if (tag := row.record.summary.tag) == "{}" else json.loads(tag)
-            for key, row in self.index[partition].rows.items()
+            key: {} if (tag := row.summary.tag) == "{}" else json.loads(tag)
+            for key, row in self.index.rows[partition].items()
         }
 
     async def half_born(self, partition: str) -> list[str]:  # noqa: ARG002
@@ -179,4 +256,4 @@ class LogDataPlane:
         if keys := list(keys):
             await self.catch_up()
         for key in keys:
-            self.index[partition].pop(key)
+            self.index.pop(partition, key)

@@ -124,7 +124,8 @@ class DataPlanePart(Participant):
 
     A save reports the facts `train_rows`, `capture_rows`, `half_born` (at most 100 uncommitted
     rows, as `partition/key`) and `restarts` (rollouts that lack capture rows). A restore reports
-    `train_rows`, `capture_rows`, `_train` (tags by key) and `_capture` (keys).
+    `train_rows`, `capture_rows`, `_train` (tags by key), `_capture` (keys) and, if damage to a row
+    log has cost rows, `_damaged` (their keys).
 
     Args:
         plane: The data plane to save.
@@ -141,6 +142,7 @@ class DataPlanePart(Participant):
         self._tokens = PrefixTree()  # shares tokens if the plane does not do so itself
         self._references = ChunkReferences()
         self._restored: dict[str, RestoredRecords] = {}
+        self._damaged: Mapping[str, Sequence[str]] = {}  # the keys that `_load` has left out
 
     async def precopy(self, attempt: Attempt) -> None:
         """Write the changed rows before the pause, and repeat that while many are changing."""
@@ -215,11 +217,15 @@ class DataPlanePart(Participant):
         self._note_restored(restore, locations, listing)
         if restore.snapshot is not None:
             expected = restore.snapshot.facts.get(self.name, {})
-            check_counts(restore.snapshot.id, expected, listing.counts())
+            counts = listing.counts()
+            for partition, keys in self._damaged.items():
+                counts[f"{partition}_rows"] += len(keys)
+            check_counts(restore.snapshot.id, expected, counts)
         return {
             **listing.counts(),
             "_train": dict(listing.train),
             "_capture": list(listing.capture),
+            **_damage_facts(self._damaged),
         }
 
     async def take_over(self, restore: Restore) -> None:
@@ -269,9 +275,11 @@ class DataPlanePart(Participant):
     @classmethod
     def inspect(cls, saved: SavedPart) -> Mapping[str, Any]:
         """Read every record of a saved part, and return the row counts and keys."""
-        train, capture = map(SavedRows(saved, INSPECTED).keys, PARTITIONS)
+        rows = SavedRows(saved, INSPECTED)
+        damaged = rows.damaged()
+        train, capture = ([*rows.keys(name), *damaged.get(name, ())] for name in PARTITIONS)
         counts = {"train_rows": len(train), "capture_rows": len(capture)}
-        return counts | {"_has": has_rows(train, capture)}
+        return counts | {"_has": has_rows(train, capture)} | _damage_facts(damaged)
 
     # -- how rows are saved --------------------------------------------------------------------
 
@@ -346,6 +354,7 @@ class DataPlanePart(Participant):
         The next save uses these locations to avoid writing unchanged rows again.
         """
         saved = SavedRows(restore.saved(), snapshot_id(restore))
+        self._damaged = await restore.in_thread(saved.report_damage)
         locations: dict[str, dict[str, Location]] = {partition: {} for partition in PARTITIONS}
         for partition in PARTITIONS:
             located = saved.located(partition)
@@ -461,6 +470,11 @@ class DataPlanePart(Participant):
         """Delete these rows from the plane, in batches."""
         for batch in batches(keys):
             await self.plane.clear(partition, batch)
+
+
+def _damage_facts(damaged: Mapping[str, Sequence[str]]) -> dict[str, Any]:
+    keys = list(chain.from_iterable(damaged.values()))
+    return {"_damaged": keys} if keys else {}
 
 
 def named_rows(attempt: Attempt) -> Mapping[str, Sequence[str]]:

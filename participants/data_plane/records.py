@@ -2,29 +2,32 @@
 
 from __future__ import annotations
 
+import contextlib
 import json
 import tempfile
 from collections import Counter, defaultdict
 from collections.abc import Iterator, Mapping, Sequence
 from functools import cached_property
-from itertools import filterfalse, groupby
+from itertools import filterfalse
 from typing import Any, TypeVar, cast
 
-import msgspec
 from attrs import field, fields, frozen
 
+from quiesce.fsm.ports.logs import logger
 from quiesce.fsm.ports.outcome import SnapshotRejected
 from quiesce.fsm.ports.store import Location, SavedPart
 from quiesce.fsm.ports.strict import BadInput, read
 from quiesce.participants.data_plane import encoding
-from quiesce.participants.data_plane.log_lines import IndexRecord, index_name, read_rows
+from quiesce.participants.data_plane.log_lines import index_name
 from quiesce.participants.data_plane.packed import PackedRow
 from quiesce.participants.data_plane.plane import TRAIN, Tag
+from quiesce.participants.data_plane.saved_log import SavedLog, positions_name, rows_by_position
 from quiesce.participants.data_plane.tokens import Chunk
 from quiesce.storage.format.jsontext import loads
 from quiesce.storage.parts.part import SavedFolder, has_records, reject
 
 T = TypeVar("T")
+_log = logger("quiesce.data_plane")
 
 TOKENS = "tokens"  # the name of the records that hold the chunks
 _PACKED = "packed"
@@ -84,42 +87,49 @@ class SavedRows:
     @property
     def is_logged(self) -> bool:
         """Whether the rows are in segments of a row log (F12)."""
-        return self.has(index_name(TRAIN))
+        return self.has(index_name(TRAIN)) or self.has(positions_name(TRAIN))
 
-    def index(self, partition: str) -> list[tuple[IndexRecord, Location]]:
-        """Return where the partition's rows are in the row log, and where the snapshot says so."""
-        sizes = {file.path.rpartition("/")[2]: file.size_bytes for file in self.saved.files()}
-        records = []
-        try:
-            for data, location in self.saved.located(index_name(partition)):
-                record = msgspec.convert(data, IndexRecord)
-                at = record.position
-                is_inside = 0 <= at.offset < at.offset + at.size_bytes <= sizes.get(at.segment, 0)
-                if not (is_inside and all(map(sizes.__contains__, record.summary.needs))):
-                    raise ValueError(f"row {record.summary.key!r} is outside of the saved log")
-                records.append((record, location))
-        except ValueError as error:
-            raise SnapshotRejected(self._snapshot, index_name(partition), str(error)) from error
-        return records
+    @cached_property
+    def log(self) -> SavedLog:
+        """The snapshot's row log. The first access reads all of it."""
+        with self._reading_log():
+            return SavedLog(cast("SavedFolder", self.saved))
+
+    def damaged(self) -> Mapping[str, Sequence[str]]:
+        """Return the keys of the rows that all other methods leave out, by partition (F12.5)."""
+        return self.log.damaged if self.has(index_name(TRAIN)) else {}
+
+    def report_damage(self) -> Mapping[str, Sequence[str]]:
+        """Return `damaged()`, and warn of any damage, even if it has hit no row."""
+        if damaged := self.damaged():
+            files = [segment.file.path for segment in self.log.segments if segment.is_damaged]
+            if (count := sum(map(len, damaged.values()))) or files:
+                _log.warning(
+                    "%s is damaged in %s, which costs %d of its rows. Any rollout that needs one "
+                    "is played again, and all other rows are verified. Check the disk.",
+                    self._snapshot,
+                    ", ".join(files) or "its row log",
+                    count,
+                )
+        return damaged
 
     def _logged(self, partition: str) -> Iterator[tuple[RowRecord, Location]]:
-        def run_of(item: tuple[IndexRecord, Location]) -> str:
-            return item[0].summary.key.partition("/")[0]
+        if self.has(index_name(TRAIN)):
+            rows = self.log.rows(partition)
+        else:
+            rows = rows_by_position(cast("SavedFolder", self.saved), partition)
+        with self._reading_log():
+            for key, tag, row, location in rows:
+                yield RowRecord.of(key, loads(tag), row), location
 
-        def open_segment(name: str) -> int:
-            return cast("SavedFolder", self.saved).open_file(name)[0]
-
-        for _, of_run in groupby(sorted(self.index(partition), key=run_of), run_of):
-            records = list(of_run)
-            where = f"data_plane/{records[0][0].position.segment}"
-            try:
-                rows = read_rows(open_segment, [record.position for record, _ in records])
-                for row, (record, location) in zip(rows, records, strict=True):
-                    yield RowRecord.of(record.summary.key, loads(record.summary.tag), row), location
-            except OSError as error:
-                reject(self._snapshot, where, error)
-            except (KeyError, TypeError, ValueError) as error:
-                raise SnapshotRejected(self._snapshot, where, repr(error)) from error
+    @contextlib.contextmanager
+    def _reading_log(self) -> Iterator[None]:
+        try:
+            yield
+        except OSError as error:
+            reject(self._snapshot, "its row log", error)
+        except (KeyError, TypeError, ValueError) as error:
+            raise SnapshotRejected(self._snapshot, "its row log", repr(error)) from error
 
     def records(self, partition: str) -> Iterator[RowRecord]:
         """Yield each saved row of a partition."""

@@ -1,20 +1,21 @@
 """Archives finished rollouts in JSONL files, so that a training run's trajectories survive it.
 
-The files are for people and notebooks, and no restore reads them. So nothing is fsynced, and a disk
-that fails or hangs loses only lines of these files, never a rollout.
+No restore reads the files, but reports, forks and rescoring do. So a line is durable before its
+rollout counts as finished (F13.3).
 """
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
-import os
 import re
 import secrets
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from functools import partial
 from pathlib import Path
+
+from attrs import define
 
 from quiesce.fsm.ports.daemons import DAEMONS
 from quiesce.fsm.ports.logs import logger
@@ -22,6 +23,8 @@ from quiesce.participants.error_log import ThrottledLog
 from quiesce.participants.histories.archive_format import encode_line
 from quiesce.participants.histories.history import History
 from quiesce.storage.disk import durable
+from quiesce.storage.disk.appender import GroupCommit, LineAppender
+from quiesce.storage.disk.line_file import LineFile, open_inheriting
 from quiesce.storage.disk.paths import resolve_user_path
 
 log = logger("quiesce.rollouts")
@@ -34,39 +37,71 @@ SEGMENT_BYTES = 64 << 20
 LIMIT_S = 10.0
 
 
+@define(eq=False)
+class _Line:
+    """A line on its way to the disk. A batch that is tried again skips those that have arrived."""
+
+    encode: Callable[[], bytes]
+    incarnation: int
+    data: bytes = b""
+    error: Exception | None = None
+    is_written: bool = False
+
+    def is_due(self) -> bool:
+        """Encode the line if necessary, and return whether it still has to be written."""
+        if not (self.data or self.error or self.is_written):
+            try:
+                self.data = self.encode()
+            except (KeyError, TypeError, ValueError, RecursionError) as error:
+                self.error = error
+        return not (self.is_written or self.error)
+
+
 class RolloutArchive:
     """Appends finished rollouts to its own files in `folder`, which processes may share.
 
     Args:
         segment_bytes: The file size at which a new file is started.
-        limit_s: The longest time that `keep` waits for the disk.
+        limit_s: The longest time that one attempt waits for the disk.
+        waits: Whether `keep` tries until the disk works. Otherwise a failure loses the line.
 
     Raises:
         ValueError: The folder's path is an obvious mistake.
     """
 
     def __init__(
-        self, folder: Path | str, *, segment_bytes: int = SEGMENT_BYTES, limit_s: float = LIMIT_S
+        self,
+        folder: Path | str,
+        *,
+        segment_bytes: int = SEGMENT_BYTES,
+        limit_s: float = LIMIT_S,
+        waits: bool = False,
     ) -> None:
         self.folder, self._limit_s = resolve_user_path(folder), limit_s
         self.segments = ArchiveSegments(self.folder, segment_bytes)
         self._write_lock = asyncio.Lock()  # held for as long as a thread writes
         self._overdue = False
         self._errors = ThrottledLog(log)
+        write = self._write_lines
+        self._append = LineAppender(write, self.folder).append if waits else GroupCommit(write)
 
     async def keep(self, history: History, incarnation: int) -> None:
         """Append the history, or log a warning if that fails.
 
-        `incarnation` numbers the trainer's start or restore. While a write hangs, further calls
-        return at once.
+        `incarnation` numbers the trainer's start or restore. While a write hangs, further attempts
+        fail at once.
         """
         await self.keep_line(partial(encode_line, history, incarnation), incarnation)
 
     async def keep_line(self, encode: Callable[[], bytes], incarnation: int) -> None:
         """Like `keep`, for the line that `encode` returns, with its newline, in a thread."""
+        line = _Line(encode, incarnation)
         try:
-            await self._write(lambda: self.segments.append(encode(), incarnation))
-        except (OSError, TypeError, ValueError, RecursionError) as error:
+            await self._append([line])
+            error = line.error
+        except OSError as failure:
+            error = failure
+        if error is not None:
             self._errors.record(
                 f"Could not archive finished rollouts in {self.folder}", error, "Check that disk."
             )
@@ -82,6 +117,9 @@ class RolloutArchive:
     async def end_file(self) -> None:
         """Stop appending to the current file. Raises TimeoutError if a write hangs."""
         await self._write(self.segments.end_file)
+
+    async def _write_lines(self, lines: Sequence[_Line]) -> None:
+        await self._write(partial(self.segments.append, lines))
 
     async def _write(self, append: Callable[[], None]) -> None:
         """Run `append` in a thread after earlier writes, or raise TimeoutError if it is slow."""
@@ -118,44 +156,51 @@ class RolloutArchive:
 class ArchiveSegments:
     """Appends lines to a series of files, with blocking I/O.
 
-    The file is reopened for each line. It may be deleted at any time, and on a shared file system
+    The file is reopened for each batch. It may be deleted at any time, and on a shared file system
     other hosts see a line only once the file is closed.
     """
 
     def __init__(self, folder: Path, segment_bytes: int) -> None:
         self._folder = folder
         self.limit_bytes = segment_bytes
-        self.current: str | None = None  # the name of the only file that may still grow
+        self._file: LineFile | None = None
         self._writer = f"{time.strftime('%Y%m%dT%H%M%SZ', time.gmtime())}_{secrets.token_hex(4)}"
         self._incarnation, self._number = -1, 0
-        self._complete_bytes = 0  # the current file's size up to the end of its last complete line
 
-    def append(self, line: bytes, incarnation: int) -> None:
-        """Write one line.
+    @property
+    def current(self) -> str | None:
+        """The name of the only file that may still grow."""
+        file = self._file
+        return None if file is None else file.path.name
 
-        A new file begins when the current one is full, or `incarnation` shows that the trainer has
-        restarted or restored. A file that is gone is not created again, because it may have moved
-        to a bucket.
-        """
-        name = self.current if incarnation == self._incarnation else None
-        if name is None or not durable.exists(self._folder / name):
-            self._incarnation, self._number, self._complete_bytes = incarnation, self._number + 1, 0
-            name = f"rollouts_{incarnation:06d}_{self._writer}_{self._number:06d}.jsonl"
-            self.current = name
-        with open(self._open(name), "ab", buffering=0) as file:  # NFS reports errors at close
-            size_bytes = os.fstat(file.fileno()).st_size
-            if size_bytes > self._complete_bytes:  # a failed write has left a partial line
-                file.truncate(self._complete_bytes)
-            durable.write_all(file.fileno(), line, name)
-        self._complete_bytes = min(size_bytes, self._complete_bytes) + len(line)
-        if self._complete_bytes >= self.limit_bytes:
-            self.end_file()
+    def append(self, lines: Sequence[_Line]) -> None:
+        """Make the lines durable, with one fsync for each file."""
+        due = filter(_Line.is_due, lines)
+        line = next(due, None)
+        while line is not None:
+            with contextlib.closing(self._open(line.incarnation)) as file:
+                batch = [line]
+                room_bytes = self.limit_bytes - file.size_bytes - len(line.data)
+                while (line := next(due, None)) and room_bytes > 0:
+                    if line.incarnation != self._incarnation:
+                        break
+                    batch.append(line)
+                    room_bytes -= len(line.data)
+                file.write(b"".join([each.data for each in batch]))
+            for each in batch:
+                each.is_written = True
+                each.data = b""
+            if room_bytes <= 0:
+                self.end_file()
 
     def end_file(self) -> None:
-        self.current = None
+        self._file = None
 
-    def _open(self, name: str) -> int:
-        """Open the file for appending, creating it and the archive folder if necessary.
+    def _open(self, incarnation: int) -> LineFile:
+        """Open the current file, creating it and the archive folder if necessary.
+
+        A new file begins when `incarnation` shows that the trainer has restarted or restored. A
+        file that is gone is not created again, because it may have moved to a bucket.
 
         Both inherit the permissions of the archive folder's parent, as snapshots do (F7). The
         parent is never created, because it may be a volume that is not mounted.
@@ -163,8 +208,12 @@ class ArchiveSegments:
         if not durable.exists(self._folder):
             with contextlib.suppress(FileExistsError):
                 durable.make_directory(self._folder, durable.inherited_mode(self._folder.parent))
-        with durable.closing(durable.open_below(self._folder, ())) as folder:
-            try:
-                return durable.append_to(name, folder)
-            except FileNotFoundError:
-                return durable.create_file(name, folder)
+            durable.fsync_root(self._folder.parent)
+        file = self._file
+        if file is None or incarnation != self._incarnation or not durable.exists(file.path):
+            self._incarnation = incarnation
+            self._number += 1
+            name = f"rollouts_{incarnation:06d}_{self._writer}_{self._number:06d}.jsonl"
+            file = self._file = LineFile(self._folder / name, open_inheriting)
+        file.open()
+        return file

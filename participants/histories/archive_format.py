@@ -9,6 +9,7 @@ from __future__ import annotations
 import contextlib
 import json
 import re
+import zlib
 from collections.abc import Callable, Iterator, Mapping
 from functools import partial
 from itertools import count
@@ -41,6 +42,7 @@ _IN_REPLY = re.compile(rf'("{PROMPT}": ?\[)([0-9, ]*)\]')
 _HEAD = re.compile(
     rb'\{"version":[12],"rollout_id":"([^"\\]+)","incarnation":(\d{1,18}),"run":(\d{1,18}),'
 )
+_CHECKSUM = re.compile(rb',"crc32":"([0-9a-f]{8})"\}\s*\Z')
 # How much of a line to parse. Each depth includes the previous ones.
 Depth = Literal["figures", "journal", "rows"]
 
@@ -107,7 +109,18 @@ def encode_line(history: History, incarnation: int) -> bytes:
         # A server can rebuild a session from its calls. A local session exists only here.
         **({"sessions": history.sessions} if history.journal.kind == "local" else {}),
     }
-    return json.dumps(record, separators=(",", ":")).encode() + b"\n"
+    return _with_checksum(json.dumps(record, separators=(",", ":")).encode()[:-1])
+
+
+def _with_checksum(members: bytes) -> bytes:
+    """End a JSON object that lacks its closing brace."""
+    return b'%b,"crc32":"%08x"}\n' % (members, zlib.crc32(members))
+
+
+def _check(line: bytes) -> None:
+    found = _CHECKSUM.search(line, max(0, line.rfind(b",")))
+    if found and int(found[1], 16) != zlib.crc32(line[: found.start()]):
+        raise ValueError("it is damaged. If you have edited it, remove its key 'crc32'")
 
 
 def _figures(
@@ -141,7 +154,7 @@ async def line_encoder(
     ):
         with contextlib.suppress(KeyError):
             calls = await plane.find(CAPTURE, reply.rows)
-            if captured := sum(call.record.summary.tokens for call in calls):
+            if captured := sum(call.summary.tokens for call in calls):
                 history = History.of_reply(evolve(reply, journal=None), prompt=prompt, agent=agent)
                 figures = _figures(history, incarnation, reply.turns, captured)
                 return partial(_spliced_line, figures | {"journal": journal}, plane, calls)
@@ -152,7 +165,8 @@ async def line_encoder(
 
 def _spliced_line(record: dict[str, Any], plane: LogDataPlane, calls: list[LoggedRow]) -> bytes:
     rest = plane.encoded(calls)
-    return b'%b,"reply_prompts":[],"rows":%b,"chunks":%b}\n' % (_ascii_json(record)[:-1], *rest)
+    members = b'%b,"reply_prompts":[],"rows":%b,"chunks":%b' % (_ascii_json(record)[:-1], *rest)
+    return _with_checksum(members)
 
 
 def _ascii_json(record: dict[str, Any]) -> bytes:
@@ -180,6 +194,8 @@ def decode_line(line: bytes, source: str, depth: Depth) -> StoredHistory:
     `depth` says whether to read its recorded calls and token rows too. Raises ValueError if the
     line is invalid.
     """
+    if depth == "rows":  # Forks and rescoring make new samples from these.
+        _check(line)
     parsed = _decoded(line, _KINDS[depth])
     journal = _journal(parsed) if isinstance(parsed, _WithJournal) else NO_JOURNAL
     history = History(

@@ -43,6 +43,7 @@ from quiesce.participants.transfer_queue.contents import inspect as transfer_que
 from quiesce.storage.disk import durable
 from quiesce.storage.disk.paths import resolve_user_path
 from quiesce.storage.folder.reader import (
+    ROWS_DAMAGED,
     check_files,
     describe_strays,
     open_snapshot,
@@ -217,6 +218,9 @@ def verify(snapshot: Path, key: bytes | None = None) -> dict[str, Any]:
         parts["gym"] = {**parts["gym"], "_needs": {}}
     counts = references(manifest.id, parts, without=left_out(manifest.facts))
     _predicted(manifest, parts)
+    if damaged := parts.get("data_plane", {}).get("_damaged"):
+        why = f"the rows {merge.join_names(damaged)} are damaged"
+        raise SnapshotRejected(manifest.id, "data_plane", why, ROWS_DAMAGED)
     return {
         "id": manifest.id,
         "files": len(manifest.files),

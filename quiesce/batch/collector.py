@@ -13,7 +13,6 @@ from attrs import evolve
 from quiesce.batch.provenance import models_of, sampling_of
 from quiesce.batch.results_file import MARKS, ResultsFile, RolloutResult
 from quiesce.batch.task_log import TaskLog
-from quiesce.fsm.ports.daemons import to_daemon
 from quiesce.fsm.tables.rollout import POLICIES
 from quiesce.jobs.controllers import JobController, JobPump
 from quiesce.jobs.errors import JobError
@@ -25,6 +24,7 @@ from quiesce.participants.controller.evidence import MIN_TASKS_ONCE_WORKING
 from quiesce.participants.controller.ledger import LedgerEntry
 from quiesce.participants.data_plane.packed import get_packed
 from quiesce.participants.data_plane.plane import CAPTURE, TRAIN, Row
+from quiesce.participants.data_plane.row_index import RowsDamaged
 from quiesce.participants.gym.protocol.ends import LOST
 from quiesce.participants.gym.protocol.wire import (
     RunReply,
@@ -80,6 +80,13 @@ class ResultCollector(JobController):
         self._restored = set(self.continuing(results))
         open_groups = 2 * concurrency + MIN_TASKS_ONCE_WORKING
         pump = JobPump(self, concurrency=concurrency, max_open_groups=open_groups)
+        await self._play_all(pump)
+        while self.ledger.unfinished():  # Their rows were found damaged after the pump had ended.
+            await self._play_all(pump)
+        self.model_check.warn_of_unused()
+        await self.tend()
+
+    async def _play_all(self, pump: JobPump) -> None:
         async with asyncio.TaskGroup() as tasks:
             pumping = tasks.create_task(pump.run())
             pumping.add_done_callback(lambda _: self.bell.notify())
@@ -90,12 +97,14 @@ class ResultCollector(JobController):
                     await self._write_finished(groups)
                 else:
                     await self.bell.next_event().wait()
-        if self._withheld and not self._has_worked and not results.finished:
+        if self._withheld and not self._has_worked and not self._results.finished:
             raise JobError(next(iter(self._withheld.values())))
         if self.replay.buffered:
             await self._write_finished(self.replay.buffered)
-        self.model_check.warn_of_unused()
-        await self.tend()
+
+    async def _wait_for_server(self, entry: LedgerEntry) -> str:
+        await self._tasks.flush()
+        return await super()._wait_for_server(entry)
 
     def continuing(self, results: ResultsFile) -> list[str]:
         """Return the rollouts that a restore has brought back, and that are still needed."""
@@ -144,7 +153,11 @@ class ResultCollector(JobController):
         `reason` explains a failure that has no error of its own. `put_back` queues the task again.
         """
         members = [entry for entry in self.ledger.group(group) if not entry.is_closed]
-        sealed = await self.plane.get_rows(TRAIN, [e.row_key for e in members if e.needs_row])
+        try:
+            sealed = await self._training_rows(e.row_key for e in members if e.needs_row)
+        except RowsDamaged:
+            await self.drop(group, reason, put_back=put_back)
+            return
         if members:
             rows = []
             for entry in members:
@@ -153,6 +166,7 @@ class ResultCollector(JobController):
                     sealed.get(entry.rollout_id, {"end": LOST, "error": f"Given up: {why}"})
                 )
             self._write(group, rows)
+            await self._results.flush()
         await super().drop(group, reason, put_back=put_back)
 
     async def _drop_stale_groups(self) -> None:
@@ -172,10 +186,9 @@ class ResultCollector(JobController):
             await self.tend()
 
     def _is_needed(self, entry: LedgerEntry) -> bool:
-        """Return whether a restored rollout's group has exactly the samples that its task lacks."""
+        """Return whether a restored rollout's group has the samples that its task lacks."""
         samples = [member.generation for member in self.ledger.group(entry.group)]
-        is_finished = entry.prompt in self._results.finished
-        return not is_finished and samples == self._results.samples_to_play(entry.prompt)
+        return self._results.accepts(entry.prompt, samples)
 
     def _check_names(self, reply: RunReply) -> None:
         """Withhold a false start's task, and raise JobError if there are only false starts."""
@@ -203,11 +216,14 @@ class ResultCollector(JobController):
         """Write these groups' results to disk, then release their rows from the data plane."""
         step = self.step + 1
         await self.claim(step, groups)
-        rows = await self.rows(step)
+        try:
+            rows = await self.rows(step)
+        except RowsDamaged:
+            return
         self.model_check.add(rows.values())
         for group in groups:
             self._write(group, [rows[entry.rollout_id] for entry in self.ledger.group(group)])
-        await to_daemon(self._results.sync)
+        await self._results.flush()
         await self.commit(step, partial(asyncio.sleep, 0))
 
     def _write(self, group: str, rows: Sequence[Row]) -> None:

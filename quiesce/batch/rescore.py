@@ -26,8 +26,8 @@ from quiesce._query.search import FoundRun, Search
 from quiesce.batch.agent_errors import AgentErrors, without_secrets
 from quiesce.batch.collector import result_text, reward_of
 from quiesce.batch.fork import scratch_servers
-from quiesce.batch.line_file import LineFile
 from quiesce.batch.results_file import (
+    DAMAGED,
     RESULTS_FILE,
     RETRIED_FILE,
     SUMMARY_FILE,
@@ -37,6 +37,7 @@ from quiesce.batch.results_file import (
     RolloutResult,
     encoded,
     read_tasks,
+    warn_of_damage,
 )
 from quiesce.batch.selection import line_of, names_of
 from quiesce.batch.settings import BatchSettings
@@ -64,17 +65,18 @@ from quiesce.participants.histories.rescoring import (
 )
 from quiesce.participants.rollouts.tagged_values import task_as_json
 from quiesce.participants.terminal.harbor_tasks import FOLDER_FIELD
+from quiesce.storage.disk.line_file import LineFile
 from quiesce.storage.folder.store import FolderStore
 
 log = logger("quiesce.run")
 
 TRIES = 3  # for a rollout whose worker dies
-DISK_WAIT_S = 3600.0  # Without its archived run, a row could not be scored a third time.
 # The replies were made with the run's own values of these settings, whatever a rescoring is given.
 GENERATION_SETTINGS = ("models", "model_name", "sampling", "token_ids")
 TASKS_AHEAD = 8  # for each slot, because results are written in their old order
 # Why rollouts keep their results, and what to do about it.
 NO_RECORDING = "their conversations are not in the folder. If they were moved, pass --archive-url"
+NO_LINE = "their lines were damaged. Run without --rescore to play them again"
 NO_TASK = "their tasks are no longer in the file"
 OTHER_TASK = "other tasks are now at their places in the file. Restore the tasks and their order"
 NO_SANDBOX = "no state of their sandbox was retained"
@@ -140,7 +142,7 @@ class Rescoring:
         self._has_terminal = settings.has_sandbox and not settings.command
         self._bucket = None if archive_url is None else BucketArchive(archive_url)
         self._digest = settings.agent_digest()
-        self._archive = archive.RolloutArchive(self._folder / archive.FOLDER, limit_s=DISK_WAIT_S)
+        self._archive = archive.RolloutArchive(self._folder / archive.FOLDER, waits=True)
         self._slots = asyncio.Semaphore(concurrency)
         self._retrying = asyncio.Lock()
         self._recordings = defaultdict[str, list[FoundRun]](list)
@@ -148,6 +150,7 @@ class Rescoring:
         self._counts = Counter[str]()
         self._errors = AgentErrors(settings.api_key())
         self._backup = self._folder
+        self._flaws: list[int] = []
         self.summary = BatchSummary(earlier.samples, pass_reward)
         self.summary.skipped = tasks.skipped
         self.left = Counter[str]()
@@ -204,13 +207,14 @@ class Rescoring:
     def _copy_tasks(self, results: LineFile) -> dict[int, tuple[int, int]]:
         """Copy the finished tasks as they are now, and return the offset and size of each."""
         finished = IndexSet()
-        for _ in read_tasks(results, self.summary.samples, finished):
+        for _ in read_tasks(results, self.summary.samples, finished, self._flaws.append):
             pass
         places = {}
         for index, task in zip(range(finished.end), self._tasks, strict=False):
             if index in finished:
                 places[index] = self._task_copies.tell(), self._task_copies.write(line_of(task))
         self._task_copies.flush()
+        os.fsync(self._task_copies.fileno())
         return places
 
     def _find_recordings(self) -> None:
@@ -291,6 +295,8 @@ class Rescoring:
         return row
 
     async def _rescore(self, row: RolloutResult, task: dict[str, Any]) -> RolloutResult:
+        if row.end == DAMAGED:
+            raise NotRescored(NO_LINE)
         old = await to_daemon(self._recording_of, row)
         newest = self._recordings[row.id][-1].head
         played = task_as_json(with_generation(task, row.sample))
@@ -403,10 +409,11 @@ class Rescoring:
 
     def _publish(self, results: LineFile, draft: IO[bytes]) -> None:
         """Keep the old results and summary under the next free number, and replace them."""
-        names = (self._folder / f"results.{number}.jsonl" for number in count(1))
-        self._backup = next(path for path in names if not path.exists())
-        with contextlib.closing(LineFile(self._backup)) as backup:
-            backup.replace(results.lines())
+        draft.flush()
+        os.fsync(draft.fileno())  # NFS reports only now that it has dropped some of it.
+        self._backup = results.back_up()
+        if self._flaws:
+            warn_of_damage(results, self._flaws, self._backup)
         with contextlib.suppress(OSError, ValueError, KeyError):
             old = (self._folder / SUMMARY_FILE).read_text()
             self._backup.with_name(f"summary{self._backup.suffixes[-2]}.json").write_text(old)

@@ -2,20 +2,22 @@
 
 from __future__ import annotations
 
+import codecs
 import contextlib
 import json
 import math
 from collections import Counter
-from collections.abc import Collection, Container, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Container, Iterator, Mapping, Sequence
 from itertools import chain
 from pathlib import Path
 from typing import Any
 
 import msgspec
 
-from quiesce.batch.line_file import LineFile
 from quiesce.fsm.ports.logs import logger
 from quiesce.jobs.errors import JobError
+from quiesce.participants.gym.protocol.merge import join_names
+from quiesce.storage.disk.line_file import LineFile
 
 log = logger("quiesce.run")
 
@@ -40,6 +42,7 @@ _NEWER_COLUMNS = {
 MAX_VALUES = 20  # of each provenance column, in a summary
 SHOWN_VALUES = 4
 OTHERS = "others"
+DAMAGED = "damaged"  # the `end` of a result that stands in for a lost line
 MAX_TASKS = 1 << 32
 # Hugging Face `datasets` takes the type of each column from the first 10 MB of a file.
 MAX_UNSCORED_START_BYTES = 8 << 20
@@ -326,7 +329,8 @@ class ResultsFile:
     """`results.jsonl`, with one line per rollout. A task is finished once its lines are there.
 
     The results of each task are appended together, and only once. With `retry_failed`, the tasks
-    that have a failed rollout move to `retried.jsonl`, and return once those were played again.
+    that have a failed rollout move to `retried.jsonl`, and return once those were played again. So
+    do the tasks that have lost a line to damage (F13.4).
 
     Raises:
         JobError: The file has lines that a run did not write.
@@ -351,13 +355,25 @@ class ResultsFile:
         self._retried_at: dict[
             int, tuple[int, int]
         ] = {}  # the offset and size of each task's lines
+
+        def is_retried(results: Sequence[RolloutResult]) -> bool:
+            is_chosen = chosen is None or results[0].task_index in chosen
+            return has_damage(results) or (retry_failed and is_chosen and _has_failure(results))
+
         try:
             self._file.open()
-            if retry_failed:
-                self._set_failed_tasks_aside(chosen)
-            for data, results in self._tasks():
+            flaws: list[int] = []
+            has_retries = False
+            for data, results in read_tasks(self._file, summary.samples, IndexSet(), flaws.append):
                 self._lacks_columns |= b'"agent_digest":' not in data
-                self._count(data, results)
+                if is_retried(results):
+                    has_retries = True
+                else:
+                    self._count(data, results)
+            if flaws:
+                warn_of_damage(self._file, flaws, self._file.back_up(f"{DAMAGED}-"))
+            if flaws or has_retries:
+                self._set_aside(is_retried)
             if self._retried.path.exists():
                 self._find_retried()
         except BaseException:
@@ -365,22 +381,25 @@ class ResultsFile:
             self._retried.close()
             raise
 
-    def _set_failed_tasks_aside(self, chosen: Container[int] | None) -> None:
-        def is_retried(results: Sequence[RolloutResult]) -> bool:
-            return _has_failure(results) and (chosen is None or results[0].task_index in chosen)
-
-        self._retried.open()
-        for _ in read_tasks(self._retried, self.summary.samples):
-            pass  # This removes what a crash has left of a task.
-        for data, results in self._tasks():
-            if is_retried(results):
-                self._retried.append(data)
-        self._retried.sync()
-        self._retried.close()
+    def _set_aside(self, is_retried: Callable[[Sequence[RolloutResult]], bool]) -> None:
+        self._open_retried()
+        moved = (data for data, results in self._tasks() if is_retried(results))
+        self._retried.replace(chain(self._retried.lines(), moved))
         self._file.replace(data for data, results in self._tasks() if not is_retried(results))
 
+    def _open_retried(self) -> None:
+        """Open `retried.jsonl`, and repair it, so that each task's lines can be read by offset."""
+        file = self._retried
+        file.open()
+        flaws: list[int] = []
+        for _ in read_tasks(file, self.summary.samples, on_flaw=flaws.append):
+            pass
+        if flaws:
+            warn_of_damage(file, flaws, file.back_up(f"{DAMAGED}-"))
+            file.replace(data for data, _ in read_tasks(file, self.summary.samples))
+
     def _find_retried(self) -> None:
-        self._retried.open()
+        self._open_retried()
         offset = 0
         for data, results in read_tasks(self._retried, self.summary.samples):
             if results[0].task_index not in self.finished:
@@ -406,20 +425,33 @@ class ResultsFile:
         return _DECODER.decode_lines(self._retried.read(*place)) if place else []
 
     def samples_to_play(self, index: int) -> list[int]:
-        """Return all samples of an unfinished task, or the failed ones if it is being retried."""
-        failed = [result.sample for result in self._before_retry(index) if result.failed]
-        return failed or list(range(self.summary.samples))
+        """Return a task's damaged samples, or else those that are being retried, or else all."""
+        earlier = self._before_retry(index)
+        damaged = [result.sample for result in earlier if result.end == DAMAGED]
+        failed = [result.sample for result in earlier if result.failed]
+        return damaged or failed or list(range(self.summary.samples))
+
+    def accepts(self, index: int, samples: Sequence[int]) -> bool:
+        """Return whether saved rollouts with these sample numbers would complete the task."""
+        lacking = self.samples_to_play(index)
+        if has_damage(self._before_retry(index)):  # A crash may have torn these rollouts' lines.
+            return set(samples) >= set(lacking)
+        return index not in self.finished and samples == lacking
 
     def add(self, results: Sequence[RolloutResult]) -> None:
-        """Append the results of a task's `samples_to_play`, unless the file has that task."""
+        """Append the results of a task's `samples_to_play`, unless the file has that task.
+
+        They reach the disk with `flush` or `close`.
+        """
         index = results[0].task_index
         if index in self.finished:
             return
         by_sample = {result.sample: result for result in results}
+        played = self.samples_to_play(index)
         for earlier in self._before_retry(index):
-            if not earlier.failed:
+            if earlier.sample not in played:
                 by_sample[earlier.sample] = earlier
-            else:
+            elif earlier.end != DAMAGED:
                 again = by_sample[earlier.sample]
                 again.attempts = max(again.attempts, earlier.attempts + 1)
         results = [by_sample[sample] for sample in range(self.summary.samples)]
@@ -448,19 +480,20 @@ class ResultsFile:
         """
         is_late = self._unscored_start_bytes > MAX_UNSCORED_START_BYTES
         if is_late and self.summary.mean_reward is not None:
+            self._file.sync()
             first = next(data for data, results in self._tasks() if _has_reward(results))
             self._file.replace(chain([first], (data for data, _ in self._tasks() if data != first)))
             self._unscored_start_bytes = 0
 
-    def sync(self) -> None:
-        """Flush the results file to disk with fsync."""
-        self._file.sync()
+    async def flush(self) -> None:
+        """Wait until the added results are durable."""
+        await self._file.flush()
 
     def close(self) -> None:
         """Close the file, and remove the tasks that have returned to it from `retried.jsonl`."""
         with contextlib.closing(self._file), contextlib.closing(self._retried):
+            self._file.sync()
             if self._retried.path.exists():
-                self._file.sync()
                 self._retried.replace(self._retried.read(*at) for at in self._retried_at.values())
                 if not self._retried_at:
                     self._retried.path.unlink()
@@ -481,43 +514,113 @@ class ResultsFile:
 
 
 def read_tasks(
-    file: LineFile, samples: int, seen: IndexSet | None = None
+    file: LineFile,
+    samples: int,
+    seen: IndexSet | None = None,
+    on_flaw: Callable[[int], None] = lambda _: None,
 ) -> Iterator[tuple[bytes, list[RolloutResult]]]:
-    """Yield each task's results from an open file, as raw lines and parsed.
+    """Yield each task's results, as raw lines and parsed, without changing the file.
 
-    If the last task lacks some of its samples, its lines are removed from the file.
+    A sample whose line is lost gets a failed result that ends as `DAMAGED`. `on_flaw` gets the
+    number of each line at which the file differs from what is yielded.
 
     Raises:
-        JobError: A line is damaged, or its task is in `seen`, to which every task is added.
+        JobError: A line was edited, or its task is in `seen`, to which every task is added.
     """
-    size_bytes = 0
-    data = b""
-    results: list[RolloutResult] = []
-    for number, line in enumerate(file.lines(), 1):
-        try:
-            result = _DECODER.decode(line)
-            first = results[0] if results else result
-            if (result.task_index, result.sample) != (first.task_index, len(results)):
-                raise ValueError("the samples of a task are not on consecutive lines")
-            if result.task_index in (seen or ()) or not 0 <= result.task_index < MAX_TASKS:
-                raise ValueError(
-                    f"its task_index is repeated or out of range ({result.task_index})"
-                )
-        except ValueError as error:
-            raise JobError(
-                f"{file.path}, line {number}, is damaged or was edited: {error}. Remove all lines "
-                "of that task to play it again, or use another --out."
-            ) from None
-        data += line
-        results.append(result)
-        if len(results) == samples:
-            yield data, results
-            if seen is not None:
-                seen.add(result.task_index)
-            size_bytes += len(data)
-            data = b""
-            results = []
-    file.truncate(size_bytes)
+    task: dict[int, tuple[bytes, RolloutResult]] = {}  # by sample
+    last: RolloutResult | None = None
+    number = 0
+
+    def completed(sibling: RolloutResult) -> tuple[bytes, list[RolloutResult]]:
+        if len(task) < samples:
+            on_flaw(number)
+        pairs = [task.get(sample) or _stand_in(sibling, sample) for sample in range(samples)]
+        task.clear()
+        if seen is not None:
+            seen.add(sibling.task_index)
+        return b"".join([line for line, _ in pairs]), [result for _, result in pairs]
+
+    for at, line, result in _intact_results(file, on_flaw):
+        if last and (result.task_index != last.task_index or result.sample <= last.sample):
+            yield completed(last)
+        number = at
+        if not (0 <= result.task_index < MAX_TASKS and 0 <= result.sample < samples):
+            raise _edited(file, number, "its task_index or its sample is out of range")
+        if result.task_index in (seen or ()):
+            why = "its task_index is repeated, or that task's samples are not on consecutive lines"
+            raise _edited(file, number, why)
+        task[result.sample] = line, result
+        last = result
+    if last:
+        yield completed(last)
+
+
+def _intact_results(
+    file: LineFile, on_flaw: Callable[[int], None]
+) -> Iterator[tuple[int, bytes, RolloutResult]]:
+    """Yield each line that is still JSON, with its number and its result."""
+    number = 0
+    has_any = False
+    for number, raw in enumerate(file.lines(), 1):
+        line = b""
+        # After a power cut, zeros can stand for what never reached the disk, even a newline.
+        for piece in filter(None, raw.removeprefix(codecs.BOM_UTF8).split(b"\0")):
+            try:
+                result = _DECODER.decode(piece)
+            except ValueError as error:
+                if _is_json_object(piece):
+                    raise _edited(file, number, str(error)) from None
+                continue
+            has_any = True
+            line = piece if piece.endswith(b"\n") else piece + b"\n"
+            yield number, line, result
+        if line != raw:
+            on_flaw(number)
+    if number > 1 and not has_any:
+        raise JobError(
+            f"No line of {file.path} is a result. If it was edited, save it as JSON Lines in "
+            "UTF-8. Otherwise move it away to play all tasks again."
+        )
+
+
+def _is_json_object(data: bytes) -> bool:
+    with contextlib.suppress(ValueError, RecursionError):
+        return isinstance(json.loads(data), dict)
+    return False
+
+
+def _stand_in(sibling: RolloutResult, sample: int) -> tuple[bytes, RolloutResult]:
+    result = RolloutResult(
+        id=f"p{sibling.task_index}_g{sample}",
+        task_index=sibling.task_index,
+        sample=sample,
+        status="failed",
+        end=DAMAGED,
+        error="Its line was damaged. The next `quiesce run` plays it again.",
+        task=sibling.task,
+    )
+    return encoded([result]), result
+
+
+def _edited(file: LineFile, number: int, why: str) -> JobError:
+    return JobError(
+        f"{file.path}, line {number}, is damaged or was edited: {why}. Correct it, remove it to "
+        "play that rollout again, or use another --out."
+    )
+
+
+def has_damage(results: Sequence[RolloutResult]) -> bool:
+    return any(result.end == DAMAGED for result in results)
+
+
+def warn_of_damage(file: LineFile, flaws: Sequence[int], backup: Path) -> None:
+    log.warning(
+        "%s is damaged or incomplete at line %s. Its intact results stay, and a run without "
+        "--rescore plays the lost ones again. The file as it was is now %s.",
+        file.path,
+        join_names(map(str, sorted(set(flaws)))),
+        backup.name,
+    )
 
 
 def encoded(results: Sequence[RolloutResult]) -> bytes:

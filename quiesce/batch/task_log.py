@@ -11,15 +11,17 @@ import json
 import os
 import re
 from collections.abc import Collection, Iterable, Iterator, Mapping
-from itertools import chain, count
+from itertools import chain, count, islice
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from quiesce.batch.line_file import LineFile
 from quiesce.batch.selection import ChosenTasks, line_of
 from quiesce.batch.task_files import Task, TaskFile, TaskFileError
+from quiesce.fsm.ports.logs import logger
 from quiesce.jobs.errors import JobError
 from quiesce.participants.gym.protocol.merge import join_names
+from quiesce.storage.disk.line_file import LineFile
+from quiesce.storage.format.jsontext import loads
 
 FILE = "started.jsonl"
 _WITH_INDEX = re.compile(rb"\[([0-9]+),(\{.*\})\]\n")
@@ -71,7 +73,7 @@ class TaskLog:
             JobError: A task that has started is no longer the same.
             TaskFileError: The file cannot be read.
         """
-        self._log.open()
+        _open_intact(self._log)
         tasks = enumerate(self._tasks)
         offset = 0
         for line in self._log.lines():
@@ -82,6 +84,7 @@ class TaskLog:
                 self.finish(index)
             offset += len(line)
         self._check_out_of_order(finished, begun)
+        self._log.sync()
 
         self._to_repeat = {
             index: None
@@ -104,8 +107,13 @@ class TaskLog:
             elif self._start(index, line_of(task)) in finished:
                 self.finish(index)
 
+    async def flush(self) -> None:
+        """Wait until the drawn tasks are durable in the log."""
+        await self._log.flush()
+
     def close(self) -> None:
-        self._log.close()
+        with contextlib.closing(self._log), contextlib.suppress(OSError):
+            self._log.sync()
 
     def mark_in_progress(self, indexes: Iterable[int]) -> None:
         """Mark these tasks as in progress, because a restore has brought back their rollouts."""
@@ -223,6 +231,33 @@ class TaskLog:
         )
 
 
+def _open_intact(log: LineFile) -> None:
+    """Open the log. If it is damaged, back it up and end it there.
+
+    A line's number gives its task, so later lines are of no use. The task file supplies them again.
+    """
+    log.open()
+    for intact, line in enumerate(log.lines()):
+        if not _is_intact(line):
+            logger("quiesce.run").warning(
+                "%s is damaged at line %d, so later tasks are taken from the task file, unchecked. "
+                "The file as it was is now %s.",
+                log.path,
+                intact + 1,
+                log.back_up("damaged-").name,
+            )
+            log.replace(islice(log.lines(), intact))
+            return
+
+
+def _is_intact(line: bytes) -> bool:
+    try:
+        loads(line)
+    except ValueError:
+        return False
+    return line.endswith(b"\n")
+
+
 def _advance(tasks: Iterator[tuple[int, Task]], index: int) -> Task | None:
     """Read on to the task with this index, and return it, or None if the file ends before it."""
     for number, task in tasks:
@@ -246,7 +281,7 @@ def accept_changes(folder: Path, lines: Mapping[int, bytes]) -> None:
 
     if lines:
         with contextlib.closing(LineFile(folder / FILE)) as log:
-            log.open()
+            _open_intact(log)
             log.replace(updated(log))
 
 

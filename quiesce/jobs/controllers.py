@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import contextlib
 from collections import Counter, defaultdict
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from functools import partial
+from pathlib import Path
 from typing import Any
 
 from attrs import evolve, field, frozen
@@ -25,15 +27,18 @@ from quiesce.participants.controller.dispatch import DispatchGate
 from quiesce.participants.controller.ledger import LedgerEntry
 from quiesce.participants.controller.loader import OtherDataSet
 from quiesce.participants.controller.pumps import RolloutPump
-from quiesce.participants.controller.restoring import OTHER_PROMPTS
+from quiesce.participants.controller.restoring import OTHER_PROMPTS, ROWS_DAMAGED
 from quiesce.participants.controller.results import end_columns
 from quiesce.participants.controller.state import Found, Loaded, Records, RlCut
 from quiesce.participants.controller.steps import StepRollouts, Task
 from quiesce.participants.data_plane.log_plane import LogDataPlane
-from quiesce.participants.data_plane.packed import get_packed
+from quiesce.participants.data_plane.packed import PackedRow, get_packed
 from quiesce.participants.data_plane.plane import CAPTURE, TRAIN, Row
+from quiesce.participants.data_plane.row_index import RowsDamaged
 from quiesce.participants.gym.client.actor import GymCoordinator
+from quiesce.participants.gym.protocol.merge import join_names
 from quiesce.participants.gym.protocol.wire import RunReply, RunRequest, describe_reason
+from quiesce.participants.histories.archive import RolloutArchive
 from quiesce.participants.histories.forking import ForkPoint
 from quiesce.participants.rollouts.sampling import Parameters, checked_sampling
 from quiesce.participants.rollouts.trained_models import TrainedModels, model_of
@@ -98,13 +103,19 @@ class JobController(RlController):
     checkpoint_step: int | None = None
 
     def __init__(
-        self, *parts: Any, policy: ErrorPolicy = POLICIES["return"], **options: Any
+        self,
+        *parts: Any,
+        policy: ErrorPolicy = POLICIES["return"],
+        keep_rollouts: Path | None = None,
+        **options: Any,
     ) -> None:
         super().__init__(*parts, **{"assemble": assemble, **options})
         self.model_check = ModelCheck(TrainedModels())
         self.sampling: Parameters = {}
         self._saved_sampling: Parameters = {}
         self.sent_mark = SentMark()
+        if keep_rollouts is not None:
+            self._archive = RolloutArchive(keep_rollouts, waits=True)
         self.archive = self._archive
         self.durations: Durations | None = None
         self.side_batches: dict[str, SideBatch] = {}
@@ -191,6 +202,40 @@ class JobController(RlController):
                 _BIAS if after.resampled > before.resampled else "",
             )
 
+    async def _training_rows(self, keys: Iterable[str]) -> dict[str, PackedRow]:
+        """Read rows. If it raises `RowsDamaged`, those rollouts are unfinished again (F12.5)."""
+        incarnation = self.incarnation
+        try:
+            return await super()._training_rows(keys)
+        except RowsDamaged as error:
+            async with self.change("start_over", incarnation) as permit:
+                if permit is not None:
+                    await self._play_again(error.keys)
+            raise
+
+    async def _play_again(self, rollout_ids: Collection[str]) -> None:
+        """Start finished rollouts over. A step that has claimed one returns all its groups."""
+        async with self.mutation("start_over") as permit:
+            await self.plane.clear(TRAIN, rollout_ids)
+            lost = [
+                entry for entry in map(self.ledger.get, rollout_ids) if entry and entry.needs_row
+            ]
+            for step, groups in list(self.replay.claims.items()):
+                if any(entry.group in groups for entry in lost):
+                    self.replay.buffered = self.replay.claims.pop(step) + self.replay.buffered
+                    for group in groups:
+                        self.ledger._unclaim(permit, group)
+            for entry in lost:
+                self.replay.remove(entry.group)
+                self.ledger._unseal(permit, entry.rollout_id, ROWS_DAMAGED)
+                self.costs.count("start_overs", ROWS_DAMAGED)
+        if lost:
+            log.warning(
+                "The row log is damaged, so these rollouts are played again: %s. Check the disk of "
+                "the job's folder.",
+                join_names(entry.rollout_id for entry in lost),
+            )
+
     async def load(self, state: Records | None, found: Found | None) -> Loaded:
         """Restore the controller from `state`, its records in a snapshot.
 
@@ -234,16 +279,18 @@ class JobController(RlController):
     async def groups_of_other_models(self) -> list[str]:
         """Return the restored groups, if they were played with other `trained_models`."""
         keys = [entry.row_key for entry in self.ledger.entries() if entry.state == "sealed"]
-        rows = await self._model_columns(TRAIN, keys)
+        rows = await self._text_columns(TRAIN, keys, "model", "other_models")
         is_changed = any(map(self.model_check.is_outdated, rows))
         if (trained := self.model_check.trained).names:
-            calls = await self._model_columns(CAPTURE, await self.plane.keys(CAPTURE))
+            calls = await self._text_columns(CAPTURE, await self.plane.keys(CAPTURE), "model")
             is_changed |= not all(map(trained.includes, set(map(model_of, calls))))
         return self.waiting_groups() if is_changed else []
 
-    async def _model_columns(self, partition: str, keys: Iterable[str]) -> Iterable[Row]:
+    async def _text_columns(
+        self, partition: str, keys: Iterable[str], *names: str
+    ) -> Iterable[Row]:
         if isinstance(self.plane, LogDataPlane):  # Its rows may not fit into memory.
-            return await self.plane.get_texts(partition, keys, "model", "other_models")
+            return await self.plane.get_texts(partition, keys, *names)
         return (await get_packed(self.plane, partition, keys)).values()
 
     def _task(self, prompt: int, generation: object) -> dict[str, Any]:
@@ -273,8 +320,11 @@ class Steps(StepRollouts):
 
     async def groups(self, step: int, tasks: Sequence[Task]) -> list[Group]:
         """Play one step's tasks, and return a group of finished rollouts for each."""
-        names = await self._play(step, tasks)
-        rows = list(map((await self.rl.packed_rows(step)).__getitem__, names))
+        while True:
+            names = await self._play(step, tasks)
+            with contextlib.suppress(RowsDamaged):
+                rows = list(map((await self.rl.packed_rows(step)).__getitem__, names))
+                break
         self.rl.model_check.check_step(rows)
         prompts = {row["group"]: row["prompt"] for row in rows}
         played = map(as_played, tasks, map(self._loader.task, prompts.values()))

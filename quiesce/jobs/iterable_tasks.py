@@ -22,9 +22,10 @@ from quiesce.fsm.ports import strict
 from quiesce.fsm.ports.logs import logger
 from quiesce.fsm.ports.outcome import BadValue
 from quiesce.fsm.ports.parsing import check_choice
-from quiesce.jobs.stream_controller import TASK_COLUMN, DrawVersions, StreamController
+from quiesce.jobs.stream_controller import DrawVersions, StreamController
 from quiesce.jobs.task_reader import END, SamplerState, TaskReader
 from quiesce.participants.controller.bookkeeping import LazyRecords
+from quiesce.participants.controller.ledger import LedgerEntry
 from quiesce.participants.controller.loader import IfOther, OtherDataSet
 from quiesce.participants.controller.pumps import MAX_BAD_TASKS
 from quiesce.participants.controller.state import Found, Loaded, Records, RlCut
@@ -299,11 +300,14 @@ class IterableController(StreamController):
 
     async def redraw(self, group: str) -> None:
         members = self.ledger.group(group)
-        if members and members[0].needs_row and str(members[0].prompt) not in self.loader.tasks:
-            # A step had taken the group before the restart, so only its row has the task.
-            [row] = (await self._training_rows([members[0].row_key])).values()
-            self.loader.hold(members[0].prompt, row[TASK_COLUMN])
+        if members and str(members[0].prompt) not in self.loader.tasks:
+            # A step had taken the group before the restart, so only its rows have the task.
+            await self._recover_task(group)
         await super().redraw(group)
+
+    def _hold_task(self, member: LedgerEntry, text: str) -> None:
+        super()._hold_task(member, text)
+        self.loader.hold(member.prompt, text)
 
     def state(self) -> RlCut:
         loader = self.loader

@@ -295,6 +295,7 @@ class Job:
             groups = await source.groups(step, tasks)
             # Save now, because the trainer may next block the event loop and so the periodic saves.
             await self._running.checkpoints.save_step()
+            await self._log_step(step, groups)
         finally:
             self._note("played")
         self._set_step(step, groups, began_s)
@@ -337,6 +338,7 @@ class Job:
             groups = await source.groups(step, count, max_staleness, keep)
             if groups is None:
                 return
+            await self._log_step(step, groups)
             self._set_step(step, groups, began_s)
             source.warn_if_blocked()
             yield groups
@@ -476,7 +478,7 @@ class Job:
         groups = await side_rollouts.evaluate(
             tasks, samples, checked_sampling(sampling), raises=raises
         )
-        self._log_step(step, groups, is_evaluation=True)
+        await self._log_step(step, groups, is_evaluation=True)
         return groups
 
     async def fork(
@@ -555,6 +557,8 @@ class Job:
             await runtime.launcher.start()
             await self._restore(runtime, engine, source)
             engine.listen(self._checkpoint_warning.note)
+            if self._keep_rollouts:
+                stack.enter_context(self._step_log.opened())
             await stack.enter_async_context(self._retention.running(source.rl.archive))
             if isinstance(source, Stream):
                 stack.push_async_callback(source.stop)
@@ -580,17 +584,18 @@ class Job:
     def _set_step(self, step: int, groups: list[Group], began_s: float) -> None:
         """Move on to the step whose groups the trainer has waited for since `began_s`."""
         self._step = step
-        self._log_step(step, groups)
         durations_s = self._durations.take(groups, self._running.source.rl.ledger.get)
         self._step_metrics = step_metrics(groups, step, durations_s, now_s() - began_s)
         self._checkpoint_warning.check(step - self._checkpoints[-1])
         # A trainer that never calls `new_weights` may load this step's weights at any time.
         self._running.side_rollouts.advance(step, None if self._has_sent_weights else step)
 
-    def _log_step(self, step: int, groups: list[Group], *, is_evaluation: bool = False) -> None:
+    async def _log_step(
+        self, step: int, groups: list[Group], *, is_evaluation: bool = False
+    ) -> None:
         if self._keep_rollouts:
             incarnation = self._running.source.rl.incarnation
-            self._step_log.add(step, groups, incarnation, is_evaluation=is_evaluation)
+            await self._step_log.add(step, groups, incarnation, is_evaluation=is_evaluation)
 
     def _submitted_groups(self, step: int) -> SideRollouts:
         """Move on to `step`, for a trainer that submits its groups instead of playing steps."""

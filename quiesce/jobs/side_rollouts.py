@@ -36,6 +36,7 @@ from quiesce.participants.controller.steps import Task
 from quiesce.participants.controller.training_rows import digest, keys_by_rollout
 from quiesce.participants.data_plane.packed import put_packed, with_packed_lists
 from quiesce.participants.data_plane.plane import CAPTURE, Row
+from quiesce.participants.data_plane.row_index import RowsDamaged
 from quiesce.participants.gym.protocol.branching import NOT_FORKABLE
 from quiesce.participants.gym.protocol.placement import home
 from quiesce.participants.gym.protocol.weights import pause_id
@@ -279,9 +280,12 @@ class SideRollouts:
             if not all(map(self._is_open, batch.rollouts)):
                 raise JobError(pump.last_refusal or "The job was restored. Repeat the call.")
             rows = await rl._training_rows(batch.rollouts)
+            return [_without_group(rows[key]) for key in batch.rollouts]
+        except RowsDamaged:
+            pass  # Those rollouts are unfinished again.
         finally:
             del self._playing[name]
-        return [_without_group(rows[key]) for key in batch.rollouts]
+        return await self._play_batch(batch, members, new_id, shared, raises=raises)
 
     async def _run(self, pump: JobPump, ids: Sequence[str], shared: Mapping[str, Row]) -> None:
         rl = self._rl

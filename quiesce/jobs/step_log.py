@@ -1,16 +1,15 @@
 """`steps.jsonl`, which says which rollouts each step and each evaluation of a job has returned.
 
 The archive cannot tell, because it gets a rollout before any step does. Only `quiesce report` reads
-the file, so it is never synced, and a failed write loses only its line.
+the file. A line is durable before its step is returned, and so before that step's checkpoint.
 """
 
 from __future__ import annotations
 
 import contextlib
 import json
-import os
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from itertools import chain
 from pathlib import Path
 
@@ -18,8 +17,7 @@ import msgspec
 
 from quiesce.fsm.ports.logs import logger
 from quiesce.jobs.results import Group, Rollout
-from quiesce.participants.error_log import ThrottledLog
-from quiesce.storage.disk import durable
+from quiesce.storage.disk.line_file import LineFile, open_inheriting
 
 FILE = "steps.jsonl"
 
@@ -70,13 +68,32 @@ class StepLog:
     """Appends to the file in a job's root."""
 
     def __init__(self, root: Path) -> None:
-        self._path = root / FILE
-        self._errors = ThrottledLog(logger("quiesce.job"))
+        self._file = LineFile(root / FILE, open_inheriting)
+        self._is_open = False
 
-    def add(
+    @contextlib.contextmanager
+    def opened(self) -> Iterator[None]:
+        """Open the file for the block. If that fails, warn, and ignore its lines."""
+        file = self._file
+        with contextlib.closing(file):
+            try:
+                file.open()
+                if file.size_bytes and file.read(file.size_bytes - 1, 1) != b"\n":
+                    file.append(b"\n")  # A crash has torn the last line.
+                self._is_open = True
+            except OSError as error:
+                logger("quiesce.job").warning(
+                    "Could not write %s (%s). `quiesce report` will lack the next steps. Training "
+                    "is not affected.",
+                    file.path,
+                    error,
+                )
+            yield
+
+    async def add(
         self, step: int, groups: Sequence[Group], incarnation: int, *, is_evaluation: bool = False
     ) -> None:
-        """Append a line, or log a warning if that fails."""
+        """Append a line, and wait until it is durable."""
         line = LoggedStep(
             step=step,
             is_evaluation=is_evaluation,
@@ -85,22 +102,10 @@ class StepLog:
             sampling=_count_values(groups, "sampling"),
             groups=[[LoggedRollout.of(rollout) for rollout in group] for group in groups],
         )
-        try:
-            self._append(json.dumps(msgspec.to_builtins(line), separators=(",", ":")).encode())
-        except OSError as error:
-            then = "`quiesce report` will lack this step. Training is not affected."
-            self._errors.record(f"Could not write {self._path}", error, then)
-
-    def _append(self, line: bytes) -> None:
-        with durable.closing(durable.open_below(self._path.parent, ())) as folder:
-            try:
-                descriptor = durable.append_to(FILE, folder)
-            except FileNotFoundError:
-                descriptor = durable.create_file(FILE, folder)
-        with durable.closing(descriptor):
-            size = os.fstat(descriptor).st_size
-            is_torn = size > 0 and os.pread(descriptor, 1, size - 1) != b"\n"
-            durable.write_all(descriptor, b"\n" * is_torn + line + b"\n", FILE)
+        if self._is_open:
+            text = json.dumps(msgspec.to_builtins(line), separators=(",", ":"))
+            self._file.append(f"{text}\n".encode())
+            await self._file.flush()
 
 
 def _count_values(groups: Sequence[Group], column: str) -> dict[str, int]:

@@ -13,6 +13,7 @@ from quiesce.jobs.errors import JobError, SetupError
 from quiesce.jobs.group_filter import GroupFilter, Keep
 from quiesce.jobs.results import Group
 from quiesce.jobs.stream_controller import StreamController
+from quiesce.participants.data_plane.row_index import RowsDamaged
 
 log = logger("quiesce.job")
 
@@ -44,6 +45,7 @@ class Stream:
         }
         self.set_version(step)
         await self.rl.start(step)
+        await self.rl.recover_tasks()
         if self.rl.lacks_claims:
             log.warning(
                 "No snapshot records which groups the checkpoint of step %d was trained on. Some "
@@ -99,7 +101,11 @@ class Stream:
             return None
         await self.rl.claim(step, batch)
         self._step = step
-        return await self.rl.played_groups(step)
+        try:
+            return await self.rl.played_groups(step)
+        except RowsDamaged:
+            self._step = step - 1
+        return await self.groups(step, count, max_staleness, keep)
 
     async def saved(self, step: int) -> None:
         """Release the rows of the steps that the trainer's checkpoint now contains."""
@@ -183,7 +189,8 @@ class Stream:
             if isinstance(ended.exception(), SetupError):
                 self._pumping = None  # The stream may continue after the repair.
             ended.result()
-        if self._pumping is None or (self._pumping.done() and not self._loader.exhausted):
+        has_work = not self._loader.exhausted or any(self.rl.ledger.unsent())
+        if self._pumping is None or (self._pumping.done() and has_work):
             self._pumping = asyncio.create_task(self._pump.run())
             self._pumping.add_done_callback(lambda _: self.rl.bell.notify())
 

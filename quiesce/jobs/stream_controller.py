@@ -5,7 +5,7 @@ from __future__ import annotations
 import bisect
 import contextlib
 import json
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from typing import Any, Protocol
 
 from attrs import evolve, frozen
@@ -16,16 +16,17 @@ from quiesce.jobs.results import Group, as_played, groups_of
 from quiesce.participants.controller.bookkeeping import LazyRecords
 from quiesce.participants.controller.ledger import LedgerEntry
 from quiesce.participants.controller.loader import IfOther, ListLoader, Loader
-from quiesce.participants.controller.restoring import GAVE_UP, ControllerState
+from quiesce.participants.controller.restoring import GAVE_UP, ROWS_DAMAGED, ControllerState
 from quiesce.participants.controller.state import Found, Loaded, Records, RlCut
 from quiesce.participants.controller.steps import Task
-from quiesce.participants.data_plane.plane import Row
+from quiesce.participants.data_plane.plane import TRAIN, Row
 from quiesce.participants.gym.protocol.wire import RunReply, RunRequest
 from quiesce.participants.rollouts.tagged_values import task_as_json
 
 MAX_FAILED_GROUPS = 16  # this many failures in a row point to the agent, not to a task
-# A finished group keeps its task in its first row.
+# A finished group keeps its task in its first rows. There are two, in case one gets damaged.
 TASK_COLUMN = "group_task"
+TASK_COPIES = 2
 
 
 class DrawVersions:
@@ -143,6 +144,34 @@ class StreamController(JobController):
         """Drop a group, and queue its task to be played again."""
         await self.drop(group, REDRAWN, put_back=True)
 
+    async def recover_tasks(self) -> None:
+        """Find the tasks of finished groups in which damage has started a rollout over.
+
+        A group plays one task. So if no row has it any more, all its rollouts start over.
+        """
+        entries = map(self.ledger.get, self.ledger.unsent())
+        groups = {entry.group for entry in entries if entry and entry.reason == ROWS_DAMAGED}
+        for group in groups:
+            await super()._play_again(await self._recover_task(group))
+
+    async def _play_again(self, rollout_ids: Collection[str]) -> None:
+        lost = set(rollout_ids)
+        for group in {entry.group for entry in map(self.ledger.get, lost) if entry}:
+            lost.update(await self._recover_task(group))
+        await super()._play_again(sorted(lost))
+
+    async def _recover_task(self, group: str) -> list[str]:
+        """Read a group's task from its rows. If none has it, return the keys of those rows."""
+        members = [entry for entry in self.ledger.group(group) if entry.needs_row]
+        keys = [entry.row_key for entry in members]
+        for row in await self._text_columns(TRAIN, keys, TASK_COLUMN):
+            if TASK_COLUMN in row:
+                self._hold_task(members[0], row[TASK_COLUMN])
+        return [] if group in self._sent_tasks else keys
+
+    def _hold_task(self, member: LedgerEntry, text: str) -> None:
+        self._sent_tasks[member.group] = _GroupTask(member.group, text)
+
     async def played_groups(self, step: int) -> list[Group]:
         """Return the groups that a step has claimed, with the tasks that they played."""
         rows = (await self.packed_rows(step)).values()
@@ -180,7 +209,7 @@ class StreamController(JobController):
 
     def _extra_columns(self, entry: LedgerEntry, reply: RunReply) -> Mapping[str, Any]:
         columns = super()._extra_columns(entry, reply)
-        if entry.generation == 0 and entry.group in self._sent_tasks:
+        if entry.generation < TASK_COPIES and entry.group in self._sent_tasks:
             return {**columns, TASK_COLUMN: self._sent_tasks[entry.group].task}
         return columns
 

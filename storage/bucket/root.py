@@ -31,7 +31,7 @@ from quiesce.storage.disk.paths import unexpanded
 from quiesce.storage.disk.tree import run_parallel
 from quiesce.storage.folder.access import Access
 from quiesce.storage.folder.location import root_below
-from quiesce.storage.folder.reader import manifest_bytes, manifest_in
+from quiesce.storage.folder.reader import check_files, manifest_bytes, manifest_in
 from quiesce.storage.folder.root import Root, incarnation_name, is_lineage
 from quiesce.storage.format import names
 from quiesce.storage.format.manifest import LIMIT_BYTES, Manifest
@@ -312,7 +312,7 @@ class BucketRoot(Root):
     def check(self, manifest: Manifest) -> None:
         """Verify the local copy of a snapshot, and download it if that is missing or damaged."""
         try:
-            super().check(manifest)
+            check_files(self.path / manifest.id, manifest)
         except SnapshotRejected as wrong:
             log.info(
                 "Downloading %s, as its local copy is unusable (%s: %s)",
@@ -411,7 +411,7 @@ class BucketRoot(Root):
             raise SnapshotRejected(manifest.id, entry.path, str(error)) from error
         finally:
             file.drop()
-        if found != entry:
+        if found != entry and not names.is_row_segment(entry.path):
             sources = " or ".join(extent.name for extent in extents)
             why = f"not what the manifest says, in {self.bucket.name}/{sources}"
             raise SnapshotRejected(manifest.id, entry.path, why)

@@ -16,7 +16,7 @@ from quiesce.storage.disk import durable, tree
 from quiesce.storage.folder.access import sign_command
 from quiesce.storage.folder.reader import (
     SnapshotSummary,
-    check_files,
+    check_restorable,
     list_snapshots,
     manifest_bytes,
     manifest_in,
@@ -321,7 +321,7 @@ def _rename_back(root: Path, name: str, identity: str, key: bytes | None) -> Ren
     if manifest.fence.root != identity:
         why = f"it was written in root {manifest.fence.root}, this is root {identity}"
         raise SnapshotRejected(name, names.MANIFEST, why)
-    check_files(root / name, manifest)
+    check_restorable(root / name, manifest)
     own = manifest.id
     if name == own:
         return RenamedBack(own, None)

@@ -24,6 +24,7 @@ log = logger("quiesce.storage")
 
 ASIDE = ".strays"  # no part's name starts with a dot
 _MAX_NAMED = 5
+ROWS_DAMAGED = "check the disk. A restore still works, and plays the damaged rollouts again"
 
 
 @frozen
@@ -131,10 +132,23 @@ def check_files(folder: Path, manifest: Manifest, read: Iterable[FileEntry] | No
             raise SnapshotRejected(folder.name, path, "missing")
         if found[path] == tree.NOT_A_FILE:
             raise SnapshotRejected(folder.name, path, "neither a file nor a directory")
-        if names.covered_bytes(expected[path], found[path]) != expected[path].size_bytes:
+        size_bytes = names.covered_bytes(expected[path], found[path])
+        if size_bytes != expected[path].size_bytes and not names.is_row_segment(path):
             why = f"{found[path]} bytes; the manifest says {expected[path].size_bytes}"
             raise SnapshotRejected(folder.name, path, why)
-    check_bytes(folder.parent, folder.name, manifest.files if read is None else read)
+    files = list(manifest.files if read is None else read)
+    segments = {file: None for file in files if names.is_row_segment(file.path)}
+    check_bytes(folder.parent, folder.name, (file for file in files if file not in segments))
+    try:
+        check_bytes(folder.parent, folder.name, segments)
+    except SnapshotRejected as error:
+        raise SnapshotRejected(folder.name, error.what, error.why, ROWS_DAMAGED) from error
+
+
+def check_restorable(folder: Path, manifest: Manifest) -> None:
+    """Do what `check_files` does, but leave the row log's lines to their reader (F12.5)."""
+    others = (file for file in manifest.files if not names.is_row_segment(file.path))
+    check_files(folder, manifest, others)
 
 
 def _summary(folder: Path, key: bytes | None) -> SnapshotSummary:

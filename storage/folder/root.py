@@ -42,7 +42,7 @@ from quiesce.storage.folder.access import (
 )
 from quiesce.storage.folder.location import root_near
 from quiesce.storage.folder.reader import (
-    check_files,
+    check_restorable,
     manifest_bytes,
     move_strays_out_of_parts,
     open_snapshot,
@@ -386,8 +386,8 @@ class Root(BaseRoot):
         return False
 
     def check(self, manifest: Manifest) -> None:
-        """Verify the size and digest of the snapshot's files, or raise `SnapshotRejected`."""
-        check_files(self.path / manifest.id, manifest)
+        """Verify the snapshot's files for a restore, or raise `SnapshotRejected`."""
+        check_restorable(self.path / manifest.id, manifest)
 
     def saved(self, manifest: Manifest) -> SavedSnapshot:
         """Move stray files out of a verified snapshot's parts, and return a reader for it."""

@@ -53,7 +53,7 @@ _KEY_MISTAKES = {
     r"\s": "has a blank inside",
 }
 
-SCHEMA_VERSION = 2  # Version 1 has no append-only files.
+SCHEMA_VERSION = 3  # Version 1 has no append-only files, and 2 no lines that are named by digest.
 LIMIT_BYTES = MANIFEST_BYTES
 FIRST_BYTES = b'{\n "anchor": '
 GIVE_KEY = "give the key that it was signed with: QUIESCE_KEY_FILE, key=... or --key-file"
@@ -194,7 +194,10 @@ class Manifest(Body):
 
 def schema_version_for(files: Iterable[FileEntry]) -> int:
     """Return the oldest schema version that can describe a snapshot with these files."""
-    return SCHEMA_VERSION if any(names.is_append_only(file.path) for file in files) else 1
+    paths = [file.path for file in files]
+    if any(map(names.is_row_segment, paths)):
+        return SCHEMA_VERSION
+    return 2 if any(map(names.is_append_only, paths)) else 1
 
 
 def parse_body(data: Any) -> Body:

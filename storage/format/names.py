@@ -26,6 +26,7 @@ _TRASH = re.compile(f"trash_(?:snapshot_{_NUMBERS}|tmp_{_NUMBERS}_[0-9a-f]{{8}})
 _PART = re.compile(r"[A-Za-z0-9_][A-Za-z0-9_.-]{0,127}")
 _MAX_DEPTH = 16
 _SEGMENT = re.compile(r"(.+?)(?:-[0-9]{6,12}|\.index)?\.jsonl")
+_ROW_SEGMENT = re.compile(r"data_plane/rows-[0-9a-f]{10}-c?[0-9]{6,12}\.log")
 _LOG_SEGMENT = re.compile(r"records-([0-9a-f]{12})-([0-9]{6,12})\.log")
 LARGEST = 10**12 - 1  # the maximum incarnation and sequence in an id
 
@@ -189,6 +190,11 @@ def is_append_only(path: str) -> bool:
     """
     folder, _, name = path.rpartition("/")
     return name.endswith(".log") and (folder == "data_plane" or bool(segment_of(name)))
+
+
+def is_row_segment(path: str) -> bool:
+    """Return whether this is a file of the row log, whose reader verifies each line (F12.5)."""
+    return bool(_ROW_SEGMENT.fullmatch(path))
 
 
 def covered_bytes(entry: FileEntry, found_bytes: int) -> int:

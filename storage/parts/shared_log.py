@@ -1,9 +1,11 @@
 """An append-only log that any process of one machine may write, and one process reads (F12).
 
-    <folder>/<name>/<name>-000001.log    a segment, whose lines are `<CRC-32> <content>`
+    <folder>/<name>/rows-<name>-000001.log    a segment, whose lines are `<id> <content> <nonce>`
+
+A line's id is the digest of its content. So a line can be verified alone, written twice, and moved.
 
 Writers take no lock, so one that is killed or stopped delays no other. `O_APPEND` orders the lines.
-Each write begins with a newline, which ends whatever a killed writer has left. A line counts only
+Each line begins with a newline, which ends whatever a killed writer has left. A write counts only
 if it begins within the first `segment_bytes` of its file, so a full segment gets no further lines.
 """
 
@@ -12,11 +14,12 @@ from __future__ import annotations
 import contextlib
 import errno
 import hashlib
+import itertools
 import os
+import secrets
 import threading
 import weakref
-import zlib
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -25,22 +28,17 @@ from attrs import define, evolve
 
 from quiesce.fsm.ports.store import FileEntry
 from quiesce.storage.disk import durable
+from quiesce.storage.disk.appender import append_durably
 from quiesce.storage.disk.tree import remove_tree
 from quiesce.storage.parts.part import PartFolder, SavedFolder
 
 SEGMENT_BYTES = 16 << 20
-_CHECKSUM_BYTES = 9
+_ID_CHARS = 32
+_NONCE_CHARS = 8
+_BLOCK_BYTES = 1 << 12
 _TRIAL_BYTES = 1 << 16
 
 OpenSegment = Callable[[str], int]
-
-
-class Position(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """Where a line is, with its checksum and without its newlines."""
-
-    segment: str
-    offset: int
-    size_bytes: int
 
 
 @define(eq=False)
@@ -49,11 +47,35 @@ class LogSegment:
 
     Attributes:
         file: Its name, with the size and the digest of what has been read.
-        synced_bytes: How much of it is durable, or None if an fsync has failed (F1.4).
+        synced_bytes: How much of it is durable.
+        is_suspect: Whether the disk may hold other bytes than `file` describes.
+        is_damaged: Whether that was found to be so. `file` then describes the new bytes.
     """
 
     file: FileEntry
-    synced_bytes: int | None = 0
+    synced_bytes: int = 0
+    is_suspect: bool = False
+    is_damaged: bool = False
+
+
+class Place(msgspec.Struct, frozen=True, gc=False):
+    """Where a line is, without its newlines."""
+
+    segment: LogSegment
+    offset: int
+    size_bytes: int
+
+
+OnLine = Callable[[str, bytes, Place], None]  # It gets a line's id, content and place.
+
+
+def line_of(content: bytes) -> bytes:
+    """Put its id before content, which must have no newline."""
+    return b"%b %b" % (_digest(content), content)
+
+
+def id_of(line: bytes) -> str:
+    return line[:_ID_CHARS].decode()
 
 
 class LogWriter:
@@ -71,10 +93,20 @@ class LogWriter:
     def __reduce__(self) -> tuple[Any, ...]:
         return LogWriter, (self.folder, self.name, self.segment_bytes)
 
-    def append(self, lines: Sequence[bytes]) -> list[Position]:
-        """Write lines that contain no newline. After an OSError, some of them may be in the log."""
-        with self._lock, durable.error_context("append to", self.folder):
-            return list(map(self._append, lines))
+    def append(self, lines: Sequence[bytes]) -> None:
+        """Durably write results of `line_of`. After an OSError, some of them may be in the log."""
+        data = _framed(lines)
+        with self._lock:
+            while data:
+                if self._fd < 0:
+                    self._open_newest()
+                # Only synced bytes prove that a segment is full, because others may disappear.
+                attempt = data if os.fstat(self._fd).st_size < self.segment_bytes else b"\n"
+                if append_durably(self._fd, attempt, self.folder) >= self.segment_bytes:
+                    self._close()
+                    self._fd = -1
+                elif attempt is data:
+                    return
 
     def close(self) -> None:
         with self._lock:
@@ -89,34 +121,18 @@ class LogWriter:
                 self.opened_folder(create=True) as folder,
                 durable.closing(durable.unnamed_file(folder, self.folder)) as fd,
             ):
-                durable.write_all(fd, bytes(_TRIAL_BYTES), self.folder)
+                append_durably(fd, bytes(_TRIAL_BYTES), self.folder)
         except OSError as error:
             return error.errno in (errno.ENOSPC, errno.EDQUOT)
         return False
 
-    def segment_name(self, number: int) -> str:
-        return f"{self.name}-{number:06d}.log"
+    def segment_name(self, number: int, kind: str = "") -> str:
+        return f"rows-{self.name}-{kind}{number:06d}.log"
 
     def opened_folder(self, *, create: bool = False) -> contextlib.AbstractContextManager[int]:
         parts = self.folder.name, self.name
         make_from = 0 if create else None
         return durable.closing(durable.open_below(self.folder.parent, parts, make_from=make_from))
-
-    def _append(self, content: bytes) -> Position:
-        data = b"\n%08x %b\n" % (zlib.crc32(content), content)
-        while True:
-            if self._fd < 0:
-                self._open_newest()
-            if os.fstat(self._fd).st_size >= self.segment_bytes:
-                os.write(self._fd, b"\n")  # The reader may be waiting for the end of a torn line.
-            elif os.write(self._fd, data) < len(data):
-                continue  # The rest could land after another's line. A full disk now raises.
-            elif (
-                offset := os.lseek(self._fd, 0, os.SEEK_CUR) - len(data) + 1
-            ) < self.segment_bytes:
-                return Position(self.segment_name(self._number), offset, len(data) - 2)
-            self._close()
-            self._fd = -1
 
     def _open_newest(self) -> None:
         """Open the newest segment, which is a new one if the last one that it used is full."""
@@ -140,7 +156,7 @@ class LogWriter:
 
     def _newest_in(self, folder: int) -> int:
         names = os.listdir(folder)
-        numbers = (name.removeprefix(f"{self.name}-").removesuffix(".log") for name in names)
+        numbers = (name.rpartition("-")[2].removesuffix(".log") for name in names)
         return max(map(int, filter(str.isdecimal, numbers)), default=0)
 
 
@@ -152,101 +168,132 @@ class LogReader:
         self._segments = weakref.WeakValueDictionary[str, LogSegment]()
         self._on_disk = set[str]()
         self._number = 0
-        self._newest: LogSegment | None = None
+        self._own_numbers = itertools.count(1)
+        self.newest: LogSegment | None = None
         self._fd = -1
+        # These three describe what has been read of the newest segment.
         self._digest = hashlib.sha256()
+        self._last_nonce = b""
+        self._seen = set[tuple[str, int]]()
         self._lock = threading.Lock()
 
-    def segment(self, name: str) -> LogSegment:
-        """Return a segment, and so retain it. Raises KeyError if it is gone."""
-        return self._segments[name]
-
-    def read_new(self, on_line: Callable[[Position, bytes], None]) -> None:
+    def read_new(self, on_line: OnLine) -> None:
         """Pass on each intact line that is new, in order. Then delete the unused segments."""
         with self._lock, durable.error_context("read", self._log.folder):
-            while (
-                self._newest is None or self._read_on(self._newest, on_line)
-            ) and self._advance():
-                pass
+            while True:
+                # A segment is complete only if the next one existed before it was read.
+                following = self._log.segment_name(self._number + 1)
+                is_complete = durable.exists(self._log.folder / self._log.name / following)
+                if self.newest is not None:
+                    self._read_on(self.newest, on_line)
+                if not is_complete:
+                    break
+                self._advance(following)
             if len(self._on_disk) > len(self._segments):
                 for name in self._on_disk.difference(self._segments):
                     with contextlib.suppress(OSError):
                         self._remove(name)
 
-    def _read_on(self, segment: LogSegment, on_line: Callable[[Position, bytes], None]) -> bool:
-        """Read the segment's new lines, and return whether it can get no others."""
+    def _read_on(self, segment: LogSegment, on_line: OnLine) -> None:
+        """Read the newest segment up to the end of its last intact line."""
         name = segment.file.path
-        offset = segment.file.size_bytes
-        limit = self._log.segment_bytes
         # After a deletion, a writer may have given this name to a file with other lines.
         if not durable.is_linked_as(self._fd, str(self._log.folder / self._log.name / name), None):
-            raise _damaged(name)
-        if offset < limit:
-            data = os.pread(self._fd, max(0, os.fstat(self._fd).st_size - offset), offset)
-            start = 0
-            while offset + start < limit and (stop := data.find(b"\n", start)) >= 0:
-                if stop > start and (content := _checked(data[start:stop])) is not None:
-                    on_line(Position(name, offset + start, stop - start), content)
-                start = stop + 1
-            self._digest.update(memoryview(data)[:start])
-            segment.file = FileEntry(name, offset + start, self._digest.hexdigest())
-        return segment.file.size_bytes >= limit
+            raise OSError(errno.EIO, "this log was deleted or replaced, so restart the job", name)
+        size_bytes = os.fstat(self._fd).st_size
+        start = end = segment.file.size_bytes
+        data = _read(self._fd, start - len(self._last_nonce), size_bytes)
+        known = self._seen
+        if data.startswith(self._last_nonce) and not segment.is_suspect:
+            data = data[len(self._last_nonce) :]
+        else:  # Lines were read before their fsync failed, and others may have taken their place.
+            data = _read(self._fd, 0, size_bytes)
+            start = end = 0
+            segment.is_suspect = False
+            segment.synced_bytes = 0
+            self._rewind()
+        for line_id, content, place in _intact_lines(data, segment, start):
+            if (line_id, place.offset) not in known:
+                on_line(line_id, content, place)
+            self._seen.add((line_id, place.offset))
+            end = place.offset + place.size_bytes + 1
+            self._last_nonce = data[end - start - _NONCE_CHARS - 1 : end - start]
+        self._digest.update(memoryview(data)[: end - start])
+        segment.file = FileEntry(name, end, self._digest.hexdigest())
 
-    def _advance(self) -> bool:
-        """Move to the next segment, or return False if no writer has begun it."""
-        name = self._log.segment_name(self._number + 1)
-        try:
-            fd = self.open_segment(name)
-        except FileNotFoundError:
-            return False
+    def _rewind(self) -> None:
+        self._digest = hashlib.sha256()
+        self._last_nonce = b""
+        self._seen = set()
+
+    def _advance(self, name: str) -> None:
+        fd = self.open_segment(name)
         durable.close(self._fd)
         self._fd = fd
         self._number += 1
-        self._digest = hashlib.sha256()
-        self._newest = LogSegment(FileEntry(name, 0, self._digest.hexdigest()))
-        self._segments[name] = self._newest
+        self._rewind()
+        self.newest = LogSegment(_entry(name, b""))
+        self._segments[name] = self.newest
         self._on_disk.add(name)
-        return True
 
     def open_segment(self, name: str) -> int:
         with self._log.opened_folder() as folder:
             return durable.open_file(name, folder)
+
+    def check(self, segment: LogSegment) -> None:
+        """Compare a full segment with its digest. `read_new` reads the newest one again."""
+        file = segment.file
+        with durable.closing(self.open_segment(file.path)) as fd:
+            data = _read(fd, 0, file.size_bytes)
+        segment.file = _entry(file.path, data)
+        segment.is_damaged |= segment.file != file
+        segment.is_suspect = False
+
+    def copy(self, places: Mapping[str, Place | None]) -> dict[str, Place]:
+        """Write these lines to a new segment, and return the places of those that are intact."""
+        lines = read_lines(self.open_segment, places)
+        data = _framed(b"%b %b" % (line_id.encode(), content) for line_id, content in lines)
+        segment = LogSegment(_entry("", data), len(data))
+        self._write(self._own(segment), data)
+        return {line_id: place for line_id, _, place in _intact_lines(data, segment, 0)}
 
     def link_into(self, part: PartFolder, segment: LogSegment) -> None:
         """Add what has been read of a segment to a snapshot, durably."""
         with self._lock:  # A read in progress has passed on lines that `file` does not cover yet.
             file = segment.file
         with durable.closing(self.open_segment(file.path)) as fd:
-            if segment.synced_bytes is None:  # A second fsync could succeed without writing.
-                _copy(fd, file, part.create(file.path).write)
-                return
-            if os.fstat(fd).st_size < file.size_bytes:
-                raise _damaged(file.path)
-            if segment.synced_bytes < file.size_bytes:
-                duplicate = durable.duplicate(fd, file.path)
-                segment.synced_bytes = None
-                durable.fsync_and_close(duplicate, file.path)
+            if segment.synced_bytes < file.size_bytes:  # A writer may not have synced it yet.
+                durable.fsync_and_close(durable.duplicate(fd, file.path), file.path)
                 segment.synced_bytes = file.size_bytes
             if (copy := part.link_or_copy(file.path, fd, file)) is not None:
                 durable.close(copy)
 
-    def adopt(self, saved: SavedFolder, name: str) -> LogSegment:
-        """Return a segment of a snapshot as one of this log, so that it outlives the snapshot."""
-        fd, file = saved.open_file(name)
-        file = evolve(file, path=name)
-        with durable.closing(fd), self._lock, self._log.opened_folder(create=True) as folder:
-            segment = self._segments.get(name)
-            if segment is not None and segment.file.size_bytes >= file.size_bytes:
-                return segment
-            self._remove(name)
+    def adopt(self, saved: SavedFolder, segment: LogSegment) -> None:
+        """Make a result of `scan_saved` part of this log, so that it outlives its snapshot."""
+        fd, _ = saved.open_file(segment.file.path)
+        with durable.closing(fd), self._log.opened_folder(create=True) as folder:
+            name = self._own(segment)
+            if not durable.link(fd, name, folder):
+                self._write(name, _read(fd, 0, segment.file.size_bytes))
+
+    def _own(self, segment: LogSegment) -> str:
+        """Give a segment a name in this log that no writer appends to, and return it."""
+        with self._lock:
+            name = self._log.segment_name(next(self._own_numbers), "c")
+            segment.file = evolve(segment.file, path=name)
+            self._segments[name] = segment
             self._on_disk.add(name)
-            if not (is_linked := durable.link(fd, name, folder)):
-                with open(durable.create_file(name, folder), "wb") as copy:
-                    _copy(fd, file, copy.write)
-            segment = self._segments.setdefault(name, LogSegment(file))
-            segment.file = file
-            segment.synced_bytes = file.size_bytes if is_linked else 0
-            return segment
+        return name
+
+    def _write(self, name: str, data: bytes) -> None:
+        with self._log.opened_folder() as folder:
+            try:
+                with durable.closing(durable.create_file(name, folder)) as fd:
+                    append_durably(fd, data, name)
+            except OSError:
+                with self._lock:  # Turns may be waiting for this space.
+                    self._remove(name)
+                raise
 
     def _remove(self, name: str) -> None:
         with contextlib.suppress(FileNotFoundError):
@@ -269,39 +316,90 @@ class LogReader:
         with self._lock, contextlib.suppress(OSError):
             durable.close(self._fd)
             self._fd = -1
-            self._newest = None
+            self.newest = None
             remove_tree(self._log.folder / self._log.name)
             self._log.folder.rmdir()
 
 
+def scan_saved(saved: SavedFolder, name: str, on_line: OnLine) -> LogSegment:
+    """Pass on each intact line of a snapshot's segment, and return that segment."""
+    fd, expected = saved.open_file(name)
+    with durable.closing(fd):
+        data = _read(fd, 0, min(expected.size_bytes, os.fstat(fd).st_size))
+    file = _entry(name, data)
+    segment = LogSegment(file, len(data), is_damaged=file.sha256 != expected.sha256)
+    for line in _intact_lines(data, segment, 0):
+        on_line(*line)
+    return segment
+
+
 def read_lines(
-    open_segment: OpenSegment, positions: Iterable[Position]
-) -> Iterator[tuple[Position, bytes]]:
-    """Yield each line's content, in any order. Raises OSError if one is damaged."""
-    by_segment: dict[str, list[Position]] = {}
-    for position in positions:
-        by_segment.setdefault(position.segment, []).append(position)
-    for name, wanted in by_segment.items():
-        with durable.closing(open_segment(name)) as fd:
-            for position in wanted:
-                content = _checked(os.pread(fd, position.size_bytes, position.offset))
-                if content is None:
-                    raise _damaged(name)
-                yield position, content
+    open_segment: OpenSegment, places: Mapping[str, Place | None]
+) -> Iterator[tuple[str, bytes]]:
+    """Yield the id and content of each of these lines that is intact, in any order."""
+    by_segment: dict[LogSegment, dict[str, Place]] = {}
+    for line_id, place in places.items():
+        if place is not None:
+            by_segment.setdefault(place.segment, {})[line_id] = place
+    for segment, wanted in by_segment.items():
+        with durable.closing(open_segment(segment.file.path)) as fd:
+            for line_id, place in wanted.items():
+                line = _read(fd, place.offset, place.offset + place.size_bytes)
+                if (content := _checked(line)) and id_of(line) == line_id:
+                    yield line_id, content
+                else:
+                    segment.is_suspect = True
+
+
+def _framed(lines: Iterable[bytes]) -> bytes:
+    """Join lines for one write. The nonce lets the reader tell it from an earlier attempt."""
+    nonce = secrets.token_hex(_NONCE_CHARS // 2).encode()
+    return b"".join([b"\n%b %b\n" % (line, nonce) for line in lines])
+
+
+def _intact_lines(
+    data: bytes, segment: LogSegment, offset: int
+) -> Iterator[tuple[str, bytes, Place]]:
+    start = 0
+    while (stop := data.find(b"\n", start)) >= 0:
+        if content := _checked(line := data[start:stop]):
+            yield id_of(line), content, Place(segment, offset + start, len(line))
+        start = stop + 1
 
 
 def _checked(line: bytes) -> bytes | None:
-    content = line[_CHECKSUM_BYTES:]
-    return content if content and line.startswith(b"%08x " % zlib.crc32(content)) else None
+    content = line[_ID_CHARS + 1 : -_NONCE_CHARS - 1]
+    return content if content and line.startswith(_digest(content)) else None
 
 
-def _copy(fd: int, file: FileEntry, write: Callable[[bytes], object]) -> None:
-    data = os.pread(fd, file.size_bytes, 0)
-    if hashlib.sha256(data).hexdigest() != file.sha256:
-        raise _damaged(file.path)
-    write(data)
+def _digest(content: bytes) -> bytes:
+    return hashlib.sha256(content).hexdigest()[:_ID_CHARS].encode()
 
 
-def _damaged(name: str) -> OSError:
-    why = "this log no longer holds what was written. Check the disk, and restart the job"
-    return OSError(errno.EIO, why, name)
+def _entry(name: str, data: bytes) -> FileEntry:
+    return FileEntry(name, len(data), hashlib.sha256(data).hexdigest())
+
+
+def _read(fd: int, start: int, stop: int) -> bytes:
+    """Read a range, or what the file has of it, with zeros in place of unreadable blocks."""
+    pieces = []
+    while start < stop:
+        try:
+            piece = os.pread(fd, stop - start, start)
+        except OSError as error:
+            if error.errno != errno.EIO:
+                raise
+            piece = _read_block(fd, start)[: stop - start]
+        if not piece:
+            break
+        pieces.append(piece)
+        start += len(piece)
+    return b"".join(pieces)
+
+
+def _read_block(fd: int, start: int) -> bytes:
+    size_bytes = _BLOCK_BYTES - start % _BLOCK_BYTES
+    with contextlib.suppress(OSError):
+        return os.pread(fd, size_bytes, start)
+    os.fstatvfs(fd)  # This raises if the file server is unreachable, which is no damage.
+    return bytes(size_bytes)

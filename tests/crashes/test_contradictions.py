@@ -68,7 +68,7 @@ NAMED: dict[str, tuple[tuple[str, ...], Callable[[list[Any]], object], str]] = {
         _trained_ahead,
         "step 5 .* checkpoint .* step 0",
     ),
-    "a newer schema": ((MANIFEST,), _with(schema_version=3), "schema version 3; this program"),
+    "a newer schema": ((MANIFEST,), _with(schema_version=4), "schema version 4; this program"),
     "an older schema": ((MANIFEST,), _with(schema_version=0), "schema version 0; this program"),
     "another format of a part": (
         (MANIFEST,),

@@ -47,8 +47,10 @@ async def test_rows_and_archive_equal_those_of_a_plane_in_memory(model, tmp_path
 
 async def test_the_trainer_decodes_a_rollout_only_to_return_it(model, tmp_path, monkeypatch):
     decoded = []
-    read_rows = log_plane.read_rows
-    monkeypatch.setattr(log_plane, "read_rows", lambda *at: decoded.extend(at[1]) or read_rows(*at))
+    decode_rows = log_plane.decode_rows
+    monkeypatch.setattr(
+        log_plane, "decode_rows", lambda *at: decoded.extend(at[1]) or decode_rows(*at)
+    )
     async with Job(tmp_path, **options(model.url)) as job:
         await job.play(1, tasks_of(1))
     async with Job(tmp_path, **options(model.url)) as job:

@@ -18,13 +18,13 @@ from quiesce._query import archive_files
 from quiesce._query.archive_files import Warn
 from quiesce._query.locations import Failed, root_of
 from quiesce._query.search import FoundRun, Search
-from quiesce.batch.line_file import LineFile
 from quiesce.batch.results_file import (
     RESULTS_FILE,
     SUMMARY_FILE,
     BatchSummary,
     IndexSet,
     RolloutResult,
+    has_damage,
     read_tasks,
 )
 from quiesce.batch.run import DIGEST_FILE
@@ -41,6 +41,7 @@ from quiesce.participants.rollouts.json_values import finite, mapping
 from quiesce.participants.rollouts.model_apis.content import value_of
 from quiesce.participants.terminal.fallback import SANDBOX_FIELD
 from quiesce.participants.terminal.harbor_tasks import FOLDER_FIELD
+from quiesce.storage.disk.line_file import LineFile
 from quiesce.storage.folder.root import read_records
 
 PREVIEW_CHARS = 200
@@ -210,16 +211,23 @@ class _Reader:
             self._runs[run.head.rollout_id].append(run)
 
     def read_results(self, samples: int) -> None:
-        """Read the tasks of a run that have all their results. Raises JobError if it is damaged."""
+        """Read the tasks of a run that have all their results. Raises JobError if it was edited."""
         folder = self._folder
         summary = BatchSummary(samples)
+        file = LineFile(folder.path / RESULTS_FILE)
+        flaws: list[int] = []
         with contextlib.suppress(FileNotFoundError):
-            for _, results in read_tasks(
-                _ReadOnly(folder.path / RESULTS_FILE), samples, IndexSet()
-            ):
+            for _, results in read_tasks(file, samples, IndexSet(), flaws.append):
+                if has_damage(results):
+                    continue
                 summary.add(results)
                 contents = value_of(results[0].task)
                 folder.tasks.append(self._task(contents, [*map(self._of_result, results)]))
+        if flaws:
+            folder.notices.append(
+                f"Line {min(flaws):,} of {RESULTS_FILE} is damaged, or its task is still being "
+                "written. Tasks that lack a result are left out."
+            )
         folder.measured.update(summary.provenance)
         with contextlib.suppress(FileNotFoundError, ValueError, TypeError):
             total, _ = json.loads((folder.path / DIGEST_FILE).read_bytes())
@@ -369,13 +377,6 @@ class _Reader:
             contents = contents | {FOLDER_FIELD: "", SANDBOX_FIELD: ""}
         digest = hashlib.sha256(json.dumps(contents, sort_keys=True).encode()).digest()
         return PlayedTask(rollouts, digest, folder.shortened(preview), values)
-
-
-class _ReadOnly(LineFile):
-    """A file whose incomplete end stays, because a run may be appending to it."""
-
-    def truncate(self, size: int) -> None:
-        pass
 
 
 def _field(task: Any, name: str) -> Any:

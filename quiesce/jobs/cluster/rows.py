@@ -18,11 +18,12 @@ from pathlib import Path
 from msgspec import msgpack
 
 from quiesce.fsm.ports.outcome import Unavailable
-from quiesce.participants.data_plane.log_sink import GroupCommit, LogSink
+from quiesce.participants.data_plane.log_sink import LogSink
 from quiesce.participants.data_plane.packed import PackedRow, SharedPrefix, put_capture
 from quiesce.participants.data_plane.plane import CaptureSink, Row
 from quiesce.storage.disk import durable
-from quiesce.storage.parts.shared_log import LogWriter, Position
+from quiesce.storage.disk.appender import GroupCommit
+from quiesce.storage.parts.shared_log import LogWriter
 
 SOCKET = "rows"
 MAX_SOCKET_PATH_BYTES = 100
@@ -31,8 +32,7 @@ _SIZE_BYTES = 8
 
 _decode_request = msgpack.Decoder(tuple[str, list[bytes]]).decode  # the server, and its lines
 _decode_batch = msgpack.Decoder(tuple[str, int, list[bytes]]).decode  # a relay's numbered lines
-_decode_positions = msgpack.Decoder(list[Position]).decode
-_decode_response = msgpack.Decoder(list[Position] | str).decode  # A text is an error.
+_decode_response = msgpack.Decoder(str | None).decode  # A text is an error.
 
 
 def view_of(folder: Path) -> tuple[int, ...]:
@@ -59,19 +59,21 @@ class Appender:
         """Accept only these relays. So a relay is locked out before its successor can write."""
         self._last_batch = {relay: self._last_batch.get(relay, 0) for relay in relays}
 
-    def append(self, batch: bytes) -> bytes | None:
-        """Return the positions of a batch's lines, or None if it is refused. Raises OSError."""
+    def append(self, batch: bytes) -> bool:
+        """Write a batch's lines, or return False if it is refused. Raises OSError."""
         relay, number, lines = _decode_batch(batch)
         if relay not in self._last_batch or number <= self._last_batch[relay]:
-            return None
+            return False
         self._last_batch[relay] = number
-        return msgpack.encode([] if self._writer is None else self._writer.append(lines))
+        if self._writer is not None:
+            self._writer.append(lines)
+        return True
 
 
 class RowForwarder:
     """Collects the lines of a relay's policy servers, and sends them to `Appender.append`."""
 
-    def __init__(self, relay: str, send: Callable[[bytes], Awaitable[bytes | None]]) -> None:
+    def __init__(self, relay: str, send: Callable[[bytes], Awaitable[bool]]) -> None:
         self._relay = relay
         self._send = send
         self._append = GroupCommit(self._forward)
@@ -96,17 +98,18 @@ class RowForwarder:
                     return  # These lines of a dead process would overwrite its successor's.
                 self._newest_connection[server] = connection
                 try:
-                    _send(writer, await self._append(lines))
+                    await self._append(lines)
+                    _send(writer, None)
                 except OSError as error:
                     _send(writer, str(error))
 
-    async def _forward(self, lines: Sequence[bytes]) -> list[Position]:
+    async def _forward(self, lines: Sequence[bytes]) -> None:
         """Send a batch until it is accepted. A restarted appender admits nobody at first."""
         while True:
             batch = msgpack.encode((self._relay, next(self._batches), lines))
             with contextlib.suppress(Unavailable):
-                if (response := await self._send(batch)) is not None:
-                    return _decode_positions(response)
+                if await self._send(batch):
+                    return
             await asyncio.sleep(RETRY_EVERY_S)
 
 
@@ -118,21 +121,20 @@ class RelayClient:
         self._server = server
         self._streams: tuple[asyncio.StreamReader, asyncio.StreamWriter] | None = None
 
-    async def append(self, lines: Sequence[bytes]) -> list[Position]:
-        """Return the lines' positions once they are in the log. Raises OSError."""
+    async def append(self, lines: Sequence[bytes]) -> None:
+        """Return once the lines are in the log. Raises OSError."""
         if self._streams is None:
             with _socket_path(self._folder) as path:
                 self._streams = await asyncio.open_unix_connection(path)
         reader, writer = self._streams
         try:
             _send(writer, (self._server, lines))
-            response: list[Position] | str = _decode_response(await _receive(reader))
+            response: str | None = _decode_response(await _receive(reader))
         except BaseException:
             self.close()  # The next call must not receive this one's response.
             raise
         if isinstance(response, str):
             raise OSError(response)
-        return response
 
     def close(self) -> None:
         if self._streams is not None:

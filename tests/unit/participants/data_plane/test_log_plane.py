@@ -13,16 +13,20 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from quiesce import Config, Engine, FolderStore, Saved
+from quiesce import Config, Engine, FolderStore, Saved, SnapshotRejected
 from quiesce.controller import CAPTURE, TRAIN, MemoryDataPlane
-from quiesce.fsm.ports.outcome import AbortReason, SkipReason, Unavailable
+from quiesce.fsm.ports.outcome import AbortReason, RestoreFailed, SkipReason, Unavailable
+from quiesce.object_store import BucketStore
 from quiesce.participants.data_plane import log_sink
 from quiesce.participants.data_plane.joining import join_calls
 from quiesce.participants.data_plane.log_lines import LineEncoder
 from quiesce.participants.data_plane.log_participant import LogPart
 from quiesce.participants.data_plane.log_plane import LogDataPlane
-from quiesce.storage.disk import durable
+from quiesce.participants.data_plane.row_index import RowsDamaged
+from quiesce.storage.disk import appender, durable
 from quiesce.storage.folder.draft import FolderDraft, FolderPart
+from quiesce.storage.folder.reader import verify_snapshot
+from quiesce.storage.parts.shared_log import line_of
 from tests.conformance.test_data_plane import KeepsEverything
 from tests.unit.participants.data_plane.rows import capture_rows
 from tests.unit.participants.data_plane.test_carried import Histories
@@ -30,9 +34,9 @@ from tests.unit.participants.data_plane.test_sharing import changes, content, fi
 
 
 @contextlib.asynccontextmanager
-async def logged(root, segment_bytes=3000):
+async def logged(root, segment_bytes=3000, store=None):
     plane = LogDataPlane(root, segment_bytes)
-    store = FolderStore(root)
+    store = store or FolderStore(root)
     store._saves_often = True  # as in a job
     engine = Engine(Config(), store, [Histories(), LogPart(plane), KeepsEverything()])
     try:
@@ -185,25 +189,124 @@ async def test_snapshots_open_on_either_kind_of_plane(tmp_path):
         assert await content(job.plane) == expected
 
 
-async def test_a_segment_is_copied_once_its_fsync_has_failed(tmp_path, monkeypatch):
+def flip_bit(path, offset):
+    with path.open("r+b") as file:
+        [byte] = os.pread(file.fileno(), 1, offset)
+        os.pwrite(file.fileno(), bytes([byte ^ 1]), offset)
+
+
+def damage(plane, key):
+    place = plane.index.rows[CAPTURE][key].place
+    flip_bit(plane.writer.folder / plane.writer.name / place.segment.file.path, place.offset + 99)
+
+
+async def all_calls(plane):
+    return await plane.get_rows(CAPTURE, await plane.keys(CAPTURE))
+
+
+@settings(max_examples=15)
+@given(st.floats(0, 0.999), st.booleans())
+def test_damage_costs_only_the_rows_that_need_the_lines_that_it_hit(share, truncates):
+    rollouts = [capture_rows(f"p{number}", 3, number) for number in range(3)]
+
+    async def check(root):
+        async with logged(root, 1 << 20) as (plane, engine):
+            for calls in rollouts:
+                await play(plane, calls)
+            await plane.clear(CAPTURE, rollouts[0])
+            snapshot = root / (await engine.save()).snapshot
+            places = {key: row.place for key, row in plane.index.rows[CAPTURE].items()}
+        [segment] = snapshot.glob("data_plane/rows-*")
+        at = int(share * segment.stat().st_size)
+        (os.truncate if truncates else flip_bit)(segment, at)
+        with pytest.raises(SnapshotRejected, match="A restore still works"):
+            verify_snapshot(snapshot)
+        async with logged(root) as (plane, engine):
+            found = await all_calls(plane)
+            verify_snapshot(root / (await engine.save()).snapshot)
+        for calls in rollouts[1:]:
+            is_spared = not truncates and at < places[next(iter(calls))].offset - 1
+            for key, row in calls.items():
+                assert found.get(key, row) == row
+                if is_spared or at > places[key].offset + places[key].size_bytes:
+                    assert key in found
+
+    with tempfile.TemporaryDirectory() as root:
+        asyncio.run(check(Path(root)))
+
+
+async def test_a_signature_covers_the_lines_that_a_row_is_built_from(tmp_path, caplog):
+    async with logged(tmp_path, store=FolderStore(tmp_path, key=b"k" * 32)) as (plane, engine):
+        for name in ("p0", "p1"):
+            await plane.put(call := f"{name}/call-1", {"text": f"real {name}"})
+            await plane.put_joined(name, await plane.find(CAPTURE, [call]), {"reward": 1}, {})
+            await plane.clear(CAPTURE, [call])
+        await engine.save()
+    [segment] = tmp_path.glob("snapshot_*/data_plane/rows-*")
+    real = segment.read_bytes().split(b"\n")[1].rpartition(b" ")[0]
+    forged = line_of(real.partition(b" ")[2].replace(b"real", b"fake"))
+    segment.write_bytes(segment.read_bytes().replace(real, forged))
+    async with logged(tmp_path, store=FolderStore(tmp_path, key=b"k" * 32)) as (plane, _):
+        assert list(await plane.keys(TRAIN)) == ["p1"]
+    assert segment.name in caplog.text
+
+
+@pytest.mark.parametrize("segment_bytes", [3000, 1 << 20])
+async def test_saves_to_a_bucket_get_past_a_damaged_segment(tmp_path, segment_bytes):
+    def on_node(name):
+        store = BucketStore(f"file://{tmp_path}/bucket", staging=tmp_path / name)
+        return logged(tmp_path / name, segment_bytes, store)
+
+    (tmp_path / "bucket").mkdir()
+    intact = capture_rows("p1", 9, 1)
+    async with on_node("first") as (plane, engine):
+        await play(plane, hit := capture_rows("p0", 2))
+        await play(plane, intact)
+        await plane.catch_up()
+        damage(plane, min(hit))
+        await engine.save()
+        assert isinstance(await engine.save(), Saved)
+        with pytest.raises(RowsDamaged) as raised:
+            await all_calls(plane)
+        assert raised.value.keys == list(hit)
+    async with on_node("second") as (plane, _):
+        assert await all_calls(plane) == intact
+
+
+async def test_space_follows_the_live_rows_while_a_long_rollout_plays(tmp_path):
+    calls = capture_rows("long", 40)
+    async with logged(tmp_path, 50_000) as (plane, engine):
+        sink = plane._sink_factory("policy")
+        encoder = LineEncoder()
+        for key, row in calls.items():
+            await sink.put_turn(key, row, encoder)
+            await plane.put("short/call-1", {"text": key.ljust(50_000)})
+            await plane.clear(CAPTURE, ["short/call-1"])
+            saved = await engine.save()
+        live_bytes = sum(line.place.size_bytes for line in plane.index.live.values())
+        assert max(size_of_log(tmp_path), saved.size_bytes) < 2 * live_bytes + 120_000
+        assert len(plane.index.segments) < 10
+    async with logged(tmp_path) as (plane, _):
+        assert await all_calls(plane) == calls
+
+
+async def test_a_rollout_continues_after_a_restore_was_rolled_back(tmp_path):
+    *earlier, last = (calls := capture_rows("p0", 4)).items()
     async with logged(tmp_path) as (plane, engine):
-        await play(plane, capture_rows("p0", 1))
-        [segment] = tmp_path.glob(".rows/*/*")
-
-        def fsync(fd):
-            if os.path.samestat(os.fstat(fd), segment.stat()):
-                raise OSError(errno.EIO, "lost")
-
-        with monkeypatch.context() as patch:
-            patch.setattr(os, "fsync", fsync)
-            assert not isinstance(await engine.save(), Saved)
-        copy = tmp_path / (await engine.save()).snapshot / "data_plane" / segment.name
-        assert copy.read_bytes() == segment.read_bytes()
-        assert not copy.samefile(segment)
+        await engine.save()
+        sink = plane._sink_factory("policy")
+        encoder = LineEncoder()
+        for call in earlier:
+            await sink.put_turn(*call, encoder)
+        failing = mock.patch.object(LogPart, "reconcile", side_effect=OSError(errno.EIO, "failed"))
+        with failing, pytest.raises(RestoreFailed):
+            await engine.restore()
+        await sink.put_turn(*last, encoder)
+        assert await all_calls(plane) == calls
 
 
 async def test_a_turn_waits_for_a_full_disk(tmp_path, monkeypatch, caplog):
-    monkeypatch.setattr(log_sink, "RETRY_EVERY_S", 0)
+    monkeypatch.setattr(appender, "RETRY_EVERY_S", 0)
     errors = [OSError(errno.ENOSPC, "full")] * 50
 
     async def append(lines):
@@ -236,7 +339,7 @@ async def test_a_full_disk_is_blamed_for_the_saves_that_its_turns_block(tmp_path
     async def prepare(*_):
         raise Unavailable("policy/0 cannot reach the data plane")
 
-    def write_all(*_):
+    def fsync(_):
         raise OSError(errno.ENOSPC, "full")
 
     async with logged(tmp_path) as (_, engine):
@@ -244,7 +347,7 @@ async def test_a_full_disk_is_blamed_for_the_saves_that_its_turns_block(tmp_path
             patch.setattr(Histories, "prepare", prepare)
             for _ in range(2):
                 assert (await engine.save()).reason is AbortReason.UNAVAILABLE
-            patch.setattr(durable, "write_all", write_all)
+            patch.setattr(os, "fsync", fsync)
             for _ in range(2):
                 assert (await engine.save()).reason is SkipReason.NO_ROOM
         assert isinstance(await engine.save(), Saved)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import errno
+import itertools
 import math
 import os
 import random
@@ -19,8 +20,9 @@ from quiesce import FolderStore
 from quiesce._query.archive_files import files_in
 from quiesce._query.search import read
 from quiesce.participants.histories.archive import RolloutArchive
+from quiesce.participants.histories.archive_format import decode_line, encode_line
 from quiesce.participants.histories.history import History
-from quiesce.storage.disk import durable
+from quiesce.storage.disk import appender, line_file
 from tests.crashes.saved_job import run_cli
 from tests.folders import save
 from tests.unit.participants.histories.sample_histories import history_of, model_call, says
@@ -114,7 +116,7 @@ async def test_a_full_disk_warns_once_and_does_not_damage_other_records(
     keeper = RolloutArchive(tmp_path)
     await keeper.keep(ended("p0"), 1)
     with monkeypatch.context() as full:
-        full.setattr(durable, "write_all", half)
+        full.setattr(line_file, "append_durably", half)
         await keeper.keep(ended("p1"), 1)
         await keeper.keep(ended("p2"), 1)
     assert ids_in(tmp_path) == ["p0"]
@@ -126,14 +128,14 @@ async def test_a_full_disk_warns_once_and_does_not_damage_other_records(
 
 
 async def test_a_disk_that_hangs_is_waited_for_once(tmp_path, monkeypatch, caplog) -> None:
-    back, writes, write_all = threading.Event(), [], durable.write_all
+    back, writes, write_all = threading.Event(), [], line_file.append_durably
 
     def hanging(*arguments: Any) -> None:
         writes.append(arguments)
         back.wait()
         write_all(*arguments)
 
-    monkeypatch.setattr(durable, "write_all", hanging)
+    monkeypatch.setattr(line_file, "append_durably", hanging)
     keeper = RolloutArchive(tmp_path, limit_s=0.01)
     await asyncio.gather(*(keeper.keep(ended(f"p{number}"), 1) for number in range(3)))
     keeper._limit_s = 3600
@@ -143,7 +145,30 @@ async def test_a_disk_that_hangs_is_waited_for_once(tmp_path, monkeypatch, caplo
     async with keeper._write_lock:
         assert len(writes) == 1
     await keeper.keep(ended("p4"), 1)
-    assert ids_in(tmp_path) == ["p0", "p4"]
+    assert ids_in(tmp_path) == ["p0", "p1", "p2", "p4"]
+
+
+async def test_a_waiting_archive_has_each_line_once_after_failed_syncs(tmp_path, monkeypatch):
+    syncs = itertools.count()
+
+    def fsync(_):
+        if next(syncs) in (1, 5, 6):
+            raise OSError(errno.EDQUOT, "Disk quota exceeded")
+
+    monkeypatch.setattr(os, "fsync", fsync)
+    monkeypatch.setattr(appender, "RETRY_EVERY_S", 0)
+    archive = RolloutArchive(tmp_path, segment_bytes=1000, waits=True)
+    names = [f"p{number}" for number in range(6)]
+    await asyncio.gather(*(archive.keep(ended(name), 1) for name in names))
+    assert next(syncs) > 6
+    assert sorted(ids_in(tmp_path)) == names
+
+
+def test_a_damaged_line_gives_no_tokens():
+    line = encode_line(ended("p0"), 1)
+    assert decode_line(line, "", "rows").history.rollout_id == "p0"
+    with pytest.raises(ValueError, match="damaged"):
+        decode_line(line.replace(b"p0", b"p1"), "", "rows")
 
 
 async def test_a_cancelled_call_does_not_disturb_the_next(tmp_path: Path) -> None:

@@ -173,9 +173,10 @@ def test_a_file_that_is_being_written_stays_as_it_is(report: Reporter, tmp_path:
     torn = (run / "results.jsonl").read_bytes()[:-9]
     (run / "results.jsonl").write_bytes(torn)
     assert report(run)["scores"][0]["mean"] == 1
+    assert "results.jsonl is damaged" in report(run)["notices"][0]
     assert (run / "results.jsonl").read_bytes() == torn
-    (run / "results.jsonl").write_bytes(torn + b"\n")
-    assert "line 4" in report(run, code=1)
+    (run / "results.jsonl").write_bytes(torn + b"\n{}\n")
+    assert "line 5" in report(run, code=1)
     (run / "results.jsonl").unlink()
     assert report(run, "--by", "n")["scores"][0]["tasks"] == 0
 
@@ -197,7 +198,8 @@ def log_step(
     (job / "root.json").touch()
     row = {"rollout": name, "reward": reward, "result": "{}", "turns": 1}
     archive(job, name, f"start {incarnation}", incarnation, result={"reward": reward})
-    StepLog(job).add(step, [[Rollout.of(row, {})]], incarnation, **options)
+    with (log := StepLog(job)).opened():
+        asyncio.run(log.add(step, [[Rollout.of(row, {})]], incarnation, **options))
 
 
 def test_a_job_that_only_evaluates_is_scored_by_its_last_evaluation(

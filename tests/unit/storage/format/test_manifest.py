@@ -97,15 +97,15 @@ BAD = {
     "a number too long": (forged(b'"n": 1', b'"n": ' + b"1" * 5_000), "digits"),
     "a number out of range": (forged(b"60.0", b"1e999"), "too large for a number"),
     "an older schema": (
-        changed(b'"schema_version": 2', b'"schema_version": 0'),
-        "schema version 0; this program reads up to 2",
+        changed(b'"schema_version": 3', b'"schema_version": 0'),
+        "schema version 0; this program reads up to 3",
     ),
     "a newer schema": (
-        changed(b'"schema_version": 2', b'"schema_version": 3'),
-        "schema version 3; this program reads up to 2",
+        changed(b'"schema_version": 3', b'"schema_version": 4'),
+        "schema version 4; this program reads up to 3",
     ),
     "a schema that is no number": (
-        forged(b'"schema_version": 2', b'"schema_version": true'),
+        forged(b'"schema_version": 3', b'"schema_version": true'),
         NO_MANIFEST,
     ),
     "an unknown key": (forged(b'\n "id"', b'\n "hello": 1,\n "id"'), "unknown key 'hello'"),

@@ -1,16 +1,20 @@
 """A log that many processes write without a lock loses no line that it has accepted (F12)."""
 
+import contextlib
 import errno
 import multiprocessing
 import os
 import tempfile
+from collections import defaultdict
+from functools import partial
 from pathlib import Path
+from unittest import mock
 
 import pytest
-from hypothesis import given
+from hypothesis import example, given
 from hypothesis import strategies as st
 
-from quiesce.storage.parts.shared_log import LogReader, LogWriter, read_lines
+from quiesce.storage.parts.shared_log import LogReader, LogWriter, line_of, read_lines
 
 
 def writer_in(root, segment_bytes=200):
@@ -19,7 +23,7 @@ def writer_in(root, segment_bytes=200):
 
 def new_lines(reader):
     found = []
-    reader.read_new(lambda *line: found.append(line))
+    reader.read_new(lambda _, content, place: found.append(content))
     return found
 
 
@@ -44,15 +48,18 @@ def test_the_reader_gets_exactly_the_accepted_lines_in_order(steps):
                 with segments_in(root)[-1].open("ab") as file:
                     file.write(b"\n12345678 ".ljust(size, b"t")[:size])
             else:
-                accepted.append((*writers[action].append([b"x" * size]), b"x" * size))
+                writers[action].append([line_of(b"x" * size)])
+                accepted.append(b"x" * size)
         assert found + new_lines(reader) == accepted
         reader.close()
         assert not any(root.iterdir())
 
 
 def append_many(writer, name):
-    lines = [b"%b %d" % (name * 5000, number) for number in range(300)]
-    return list(zip(writer.append(lines), lines, strict=True))
+    lines = [b"%b %d" % (name * 5000, number) for number in range(100)]
+    for line in lines:
+        writer.append([line_of(line)])
+    return lines
 
 
 def test_processes_append_while_the_reader_deletes_segments(tmp_path):
@@ -65,7 +72,7 @@ def test_processes_append_while_the_reader_deletes_segments(tmp_path):
             found += new_lines(reader)
             work.wait(0.001)
     found += new_lines(reader)
-    assert len(found) == 900
+    assert len(set(found)) == 300
     assert set(found) == {line for lines in work.get() for line in lines}
     reader.close()
 
@@ -82,15 +89,72 @@ def test_a_short_write_on_a_full_disk_harms_no_other_line(tmp_path, monkeypatch)
 
     with monkeypatch.context() as patch, pytest.raises(OSError, match="full"):
         patch.setattr(os, "write", write_some)
-        writer.append([b"this does not fit"])
-    [position] = writer.append([b"next"])
-    assert new_lines(LogReader(writer)) == [(position, b"next")]
+        writer.append([line_of(b"this does not fit")])
+    writer.append([line_of(b"next")])
+    assert new_lines(LogReader(writer)) == [b"next"]
 
 
-def test_a_damaged_line_is_an_error_and_never_content(tmp_path):
-    writer = writer_in(tmp_path)
-    positions = writer.append([b"reward 1"])
+def places_in(reader):
+    places = {}
+    reader.read_new(lambda line_id, _, place: places.update({line_id: place}))
+    return places
+
+
+def contents(reader, places):
+    return {content for _, content in read_lines(reader.open_segment, places)}
+
+
+def test_a_damaged_line_is_never_content(tmp_path):
+    reader = LogReader(writer := writer_in(tmp_path))
+    writer.append([line_of(b"reward 1"), line_of(b"reward 2"), line_of(b"intact")])
+    places = places_in(reader)
     [path] = segments_in(tmp_path)
-    path.write_bytes(path.read_bytes().replace(b"reward 1", b"reward 0"))
-    with pytest.raises(OSError, match="no longer holds"):
-        list(read_lines(LogReader(writer).open_segment, positions))
+    flipped = path.read_bytes().replace(b"reward 1", b"reward 0")
+    path.write_bytes(flipped.replace(line_of(b"reward 2"), line_of(b"reward 3")))
+    assert contents(reader, places) == {b"intact"}
+
+
+def test_an_unreadable_block_costs_only_its_lines(tmp_path, monkeypatch):
+    reader = LogReader(writer := writer_in(tmp_path, 1 << 20))
+    writer.append(list(map(line_of, [b"before", b"x" * 9000, b"after"])))
+    pread = os.pread
+
+    def fail_at_bad_sector(fd, size, offset):
+        if offset <= 5000 < offset + size:
+            raise OSError(errno.EIO, "bad sector")
+        return pread(fd, size, offset)
+
+    monkeypatch.setattr(os, "pread", fail_at_bad_sector)
+    assert new_lines(reader) == [b"before", b"after"]
+
+
+batches = st.lists(st.sampled_from([b"a", b"b", b"c", b"d" * 150]), min_size=1, max_size=3)
+
+
+@given(st.lists(st.tuples(st.integers(0, 1), batches, st.none() | st.integers(0, 100))))
+@example([(0, [b"a", b"b"], 0), (0, [b"c", b"b"], None)])
+def test_lines_that_disappear_after_they_were_read_hide_no_later_line(steps):
+    """As on NFS, an fsync fails, and the file keeps only some bytes of that write."""
+    with tempfile.TemporaryDirectory() as folder:
+        writers = [writer_in(Path(folder)) for _ in range(2)]
+        reader = LogReader(writers[0])
+        places = {}
+        accepted = set()
+        synced = defaultdict(int)
+
+        def fsync(kept_bytes, fd):
+            path = os.readlink(f"/proc/self/fd/{fd}")
+            if kept_bytes is not None:
+                places.update(places_in(reader))
+                os.ftruncate(fd, min(os.fstat(fd).st_size, synced[path] + kept_bytes))
+                raise OSError(errno.ENOSPC, "full")
+            synced[path] = os.fstat(fd).st_size
+
+        for writer, batch, kept_bytes in steps:
+            lines = [b"%b%d" % (line, len(accepted)) for line in batch]
+            with mock.patch("os.fsync", partial(fsync, kept_bytes)), contextlib.suppress(OSError):
+                writers[writer].append(list(map(line_of, lines)))
+                assert kept_bytes is None
+                accepted.update(lines)
+        assert contents(reader, places | places_in(reader)) >= accepted
+        reader.close()

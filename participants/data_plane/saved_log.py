@@ -1,0 +1,148 @@
+"""Reads the row log of a snapshot, and verifies it line by line (F12.5).
+
+The manifest covers the index, the index has the digest of each row's line, and a line has those of
+its sources. So damage to a segment loses only the rows whose lines it has hit.
+"""
+
+from __future__ import annotations
+
+import zlib
+from collections.abc import Iterable, Iterator
+from itertools import groupby
+from typing import Any, NamedTuple, TypeVar
+
+import msgspec
+
+from quiesce.fsm.ports.store import Location
+from quiesce.participants.data_plane.log_lines import ParsedLine, decode_rows, head_of, index_name
+from quiesce.participants.data_plane.packed import PackedRow
+from quiesce.participants.data_plane.plane import CAPTURE, TRAIN
+from quiesce.participants.data_plane.row_index import LoggedRow, read_with_sources
+from quiesce.storage.format import names
+from quiesce.storage.parts.part import SavedFolder
+from quiesce.storage.parts.shared_log import LogSegment, Place, scan_saved
+
+T = TypeVar("T")
+
+
+class SavedRow(NamedTuple):
+    """A row, with its tag as JSON and the location of its record in the index."""
+
+    key: str
+    tag: str
+    row: PackedRow
+    location: Location
+
+
+class SavedLog:
+    """The intact rows of a snapshot's log. It raises OSError, or ValueError for a bad index.
+
+    Attributes:
+        index: Each intact row and the location of its record, by partition and key.
+        damaged: The keys of the other rows, by partition.
+    """
+
+    def __init__(self, saved: SavedFolder) -> None:
+        self._saved = saved
+        self._found: dict[str, tuple[Place, bytes]] = {}
+        self._lines: dict[str, LoggedRow | None] = {}
+        self.segments: list[LogSegment] = [
+            scan_saved(saved, file.path.rpartition("/")[2], self._on_line)
+            for file in saved.files()
+            if names.is_row_segment(file.path)
+        ]
+        self.index: dict[str, dict[str, tuple[LoggedRow, Location]]] = {TRAIN: {}, CAPTURE: {}}
+        self.damaged: dict[str, list[str]] = {TRAIN: [], CAPTURE: []}
+        for partition, rows in self.index.items():
+            for record, location in saved.located(index_name(partition)):
+                key, line_id = msgspec.convert(record, tuple[str, str])
+                if (row := self._resolve(line_id)) is None:
+                    self.damaged[partition].append(key)
+                else:
+                    rows[key] = row, location
+
+    def _on_line(self, line_id: str, content: bytes, place: Place) -> None:
+        # The head is parsed only if the signed index leads to it.
+        self._found[line_id] = place, content[: content.find(b"\t") + 1]
+
+    def _resolve(self, wanted: str) -> LoggedRow | None:
+        """Return a line, or None if it or one of its sources is damaged."""
+        lines = self._lines
+        stack = [wanted]  # A long rollout is too deep for recursion.
+        while stack:
+            line_id = stack.pop()
+            if line_id in lines or line_id not in self._found:
+                lines.setdefault(line_id, None)
+                continue
+            place, text = self._found[line_id]
+            head = head_of(text)
+            if unresolved := [source for source in head.sources if source not in lines]:
+                stack += [line_id, *unresolved]
+                continue
+            sources = tuple(filter(None, map(lines.get, head.sources)))
+            is_intact = len(sources) == len(head.sources)
+            lines[line_id] = LoggedRow(line_id, head.summary, sources, place) if is_intact else None
+        return lines[wanted]
+
+    def rows(self, partition: str) -> Iterator[SavedRow]:
+        for run in _by_run(self.index[partition].items()):
+            logged = [line for line, _ in run]
+            lines = read_with_sources(lambda name: self._saved.open_file(name)[0], logged)
+            rows = decode_rows(lines, [line.id for line in logged])
+            for (line, location), row in zip(run, rows, strict=True):
+                yield SavedRow(line.summary.key, line.summary.tag, row, location)
+
+
+def _by_run(items: Iterable[tuple[str, T]]) -> Iterator[list[T]]:
+    """Group values by the run in their keys, because the rows of a run share their tokens."""
+
+    def run_of(item: tuple[str, T]) -> str:
+        return item[0].partition("/")[0]
+
+    for _, group in groupby(sorted(items, key=run_of), run_of):
+        yield [value for _, value in group]
+
+
+# -- snapshot schema 2, whose lines name each other by position -----------------------------------
+
+_Position = tuple[str, int, int]  # segment, offset and size
+_decode_head = msgspec.json.Decoder(tuple[str, list[Any], list[_Position], list[_Position]]).decode
+
+
+def positions_name(partition: str) -> str:
+    return f"{partition}_positions"
+
+
+def rows_by_position(saved: SavedFolder, partition: str) -> Iterator[SavedRow]:
+    """Yield the rows of such a snapshot, whose segments the store verifies as whole files."""
+    index = []
+    for record, location in saved.located(positions_name(partition)):
+        (key, tag, *_), position = msgspec.convert(record, tuple[list[Any], _Position])
+        index.append((str(key), (key, tag, position, location)))
+    for run in _by_run(index):
+        positions = [position for _, _, position, _ in run]
+        rows = decode_rows(_read_positions(saved, positions), map(str, positions))
+        for (key, tag, _, location), row in zip(run, rows, strict=True):
+            yield SavedRow(key, tag, row, location)
+
+
+def _read_positions(saved: SavedFolder, positions: Iterable[_Position]) -> dict[str, ParsedLine]:
+    lines: dict[str, ParsedLine] = {}
+    wanted = list(positions)
+    for position in wanted:
+        if str(position) in lines:
+            continue
+        segment, offset, size_bytes = position
+        fd, entry = saved.open_file(segment)
+        with open(fd, "rb") as file:
+            if not 0 <= offset < offset + size_bytes <= entry.size_bytes:
+                raise ValueError(f"a row is outside of {segment}")
+            file.seek(offset)
+            checksum, _, content = file.read(size_bytes).partition(b" ")
+        if checksum != b"%08x" % zlib.crc32(content):
+            raise ValueError(f"a line of {segment} is damaged")
+        head, row, chunks = content.split(b"\t")
+        _, (key, *_), bases, calls = _decode_head(head)
+        lines[str(position)] = ParsedLine(key, list(map(str, calls)), row, chunks)
+        wanted += [*calls, *bases]
+    return lines

@@ -1,0 +1,112 @@
+"""How lines reach the row log, the archive, the step log and a run's results (F13).
+
+A successful `write` proves nothing, because NFS and quotas report a full disk later and drop the
+data. So a line counts as stored only after an fsync, and is written again after any error.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextvars
+import errno
+import os
+from collections.abc import Awaitable, Callable, Sequence
+from typing import Generic, TypeVar
+
+from quiesce.fsm.ports.daemons import SerialDaemonExecutor
+from quiesce.storage.disk import durable
+
+RETRY_EVERY_S = 0.5
+
+T = TypeVar("T")
+Write = Callable[[Sequence[T]], Awaitable[None]]
+
+
+def append_durably(fd: int, data: bytes, path: object) -> int:
+    """Append to a file and fsync it. Return the offset at which the data begins.
+
+    Raises:
+        OSError: Any part of the data may be in the file, and may still disappear.
+    """
+    with durable.error_context("append to", path):
+        written = os.write(fd, data)
+        offset = os.lseek(fd, 0, os.SEEK_CUR) - written
+        if written < len(data):
+            durable.write_all(fd, data[written:], path)
+            if os.lseek(fd, 0, os.SEEK_CUR) != offset + len(data):
+                raise OSError(errno.EAGAIN, "another process wrote in between")
+        os.fsync(fd)
+    return offset
+
+
+def in_own_thread(write: Callable[[Sequence[T]], None]) -> Write[T]:
+    """Make a blocking function async, so that a slow disk does not stop the event loop."""
+    thread = SerialDaemonExecutor()
+    return lambda lines: asyncio.get_running_loop().run_in_executor(thread, write, lines)
+
+
+class GroupCommit(Generic[T]):
+    """Calls `write` once for all callers that have arrived during its previous call."""
+
+    def __init__(self, write: Write[T]) -> None:
+        self._write = write
+        self._waiting: dict[asyncio.Future[None], Sequence[T]] = {}
+        self._task: asyncio.Task[None] | None = None
+
+    async def __call__(self, lines: Sequence[T]) -> None:
+        """Return once the lines are written, or raise the error of their batch."""
+        written = asyncio.Future[None]()
+        self._waiting[written] = lines
+        if self._task is None or self._task.done():
+            self._task = asyncio.create_task(self._write_all(), context=contextvars.Context())
+        try:
+            await written
+        finally:
+            self._waiting.pop(written, None)
+
+    async def _write_all(self) -> None:
+        while batch := self._waiting:
+            self._waiting = {}
+            try:
+                await self._write([line for lines in batch.values() for line in lines])
+            except Exception as error:  # noqa: BLE001  Each caller raises it.
+                for written in batch:
+                    if not written.done():
+                        written.set_exception(error)
+            else:
+                for written in batch:
+                    if not written.done():
+                        written.set_result(None)
+
+
+class LineAppender(Generic[T]):
+    """Writes lines in batches, and waits for a failing disk, because giving up would lose work.
+
+    Args:
+        write: Makes a batch durable, or raises OSError.
+        target: What a warning calls the file.
+    """
+
+    def __init__(self, write: Write[T], target: object) -> None:
+        self._commit = GroupCommit(write)
+        self._target = target
+        self._has_warned = False
+
+    async def append(self, lines: Sequence[T]) -> None:
+        """Return once the lines are durable."""
+        while True:
+            try:
+                await self._commit(lines)
+            except OSError as error:
+                if not self._has_warned:
+                    durable.log.warning(
+                        "Could not write to %s (%s). Rollouts wait until it works. Check that "
+                        "disk's free space, quota and permissions.",
+                        self._target,
+                        error,
+                    )
+                self._has_warned = True
+            else:
+                self._has_warned = False
+                return
+            await asyncio.sleep(RETRY_EVERY_S)

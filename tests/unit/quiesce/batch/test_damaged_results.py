@@ -1,0 +1,64 @@
+"""Damage to `results.jsonl` costs the lines that it has hit, and no others (F13.4)."""
+
+import contextlib
+import tempfile
+from itertools import product
+from pathlib import Path
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from quiesce import JobError
+from quiesce.batch.results_file import BatchSummary, ResultsFile, RolloutResult, encoded
+
+
+def result(index, sample):
+    status = "ok" if sample else "failed"
+    name = f"p{index}_g{sample}"
+    return RolloutResult(id=name, task_index=index, sample=sample, status=status, task="{}")
+
+
+LINES = {at: encoded([result(*at)]) for at in product(range(3), range(3))}
+INTACT = b"".join(LINES.values())
+
+
+def finish_run(folder):
+    """Play what the file lacks, and return those tasks and samples."""
+    played = set()
+    with contextlib.closing(ResultsFile(folder, BatchSummary(3))) as results:
+        for index in set(range(3)).difference(results.finished):
+            samples = results.samples_to_play(index)
+            results.add([result(index, sample) for sample in samples])
+            played.update(product([index], samples))
+    assert sorted((folder / "results.jsonl").read_bytes().splitlines(True)) == [*LINES.values()]
+    return played
+
+
+@given(st.integers(0, len(INTACT) - 1), st.integers(1, 900), st.booleans())
+def test_only_the_lines_that_a_hole_has_hit_are_played_again(start, size, is_end):
+    damaged = INTACT[:start] + bytes(size) + INTACT[start + size :] * (not is_end)
+    with tempfile.TemporaryDirectory() as folder:
+        Path(folder, "results.jsonl").write_bytes(damaged)
+        ResultsFile(Path(folder), BatchSummary(3)).close()  # This start is killed at once.
+        lost = {at for at, line in LINES.items() if line.strip() not in damaged}
+        assert finish_run(Path(folder)) == lost
+        assert [path.read_bytes() for path in Path(folder).glob("*damaged*")] == [damaged]
+
+
+@pytest.mark.parametrize(
+    "content", [INTACT[:-1], b"\xef\xbb\xbf" + INTACT, INTACT.replace(b"\n", b"\n\n")]
+)
+def test_an_editor_costs_no_result(tmp_path, content):
+    (tmp_path / "results.jsonl").write_bytes(content)
+    assert not finish_run(tmp_path)
+
+
+@pytest.mark.parametrize(
+    "content", [INTACT.decode().encode("utf-16"), b"".join(reversed(LINES.values())), INTACT * 2]
+)
+def test_a_file_that_a_run_did_not_write_is_refused_and_stays(tmp_path, content):
+    (tmp_path / "results.jsonl").write_bytes(content)
+    with pytest.raises(JobError):
+        finish_run(tmp_path)
+    assert [path.read_bytes() for path in tmp_path.iterdir()] == [content]
