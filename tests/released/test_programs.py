@@ -17,6 +17,8 @@ def program(archive: Path) -> object:
     name, marks = archive.name.partition(".")[0], list[pytest.MarkDecorator]()
     if name in SLOW:
         marks += pytest.mark.slow, pytest.mark.sampled(4), pytest.mark.timeout(LIMIT_S)
+    else:
+        marks.append(pytest.mark.sampled(10))
     if name == "ray_trainer":
         marks.append(pytest.mark.xdist_group("ray"))
     return pytest.param(archive, marks=marks, id=named(archive))
