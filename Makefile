@@ -106,7 +106,8 @@ test-all: ## Run every case of every suite except test-vllm and test-latest, whi
 	$(MAKE) --no-print-directory --keep-going test test-integration test-faults test-http-faults test-agents \
 		test-environments test-libraries test-verifiers test-report \
 		mutants check docs types test-install test-stores test-nemo-gym slow test-trl test-trainers \
-		test-model-servers test-routers test-weight-updates test-vllm-release test-hosts test-cluster test-launchers soak $(THEN) \
+		test-model-servers test-routers test-weight-updates test-vllm-release test-hosts test-cluster test-launchers \
+		test-nfs soak $(THEN) \
 	$(MAKE) --no-print-directory --keep-going test-programs test-terminal HARNESSES=all $(THEN) \
 	$(MAKE) --no-print-directory test-nemo-gym GYM=0.7 $(END)
 
@@ -128,6 +129,11 @@ test-simulation: .venv/test ## Simulate whole jobs with random operations and fa
 
 test-hosts: .venv/test ## Test a job on network namespaces; needs root
 	$(BIN)/pytest -n 2 tests/hosts $(ARGS)
+
+# The guest is slow, so the host compiles the modules.
+test-nfs: .venv/test .venv-nfs/ready ## Kill jobs on real NFS, and fill its export; needs root
+	$(BIN)/python -m compileall -q fsm participants quiesce storage
+	tests/nfs/with-nfs $(BIN)/pytest tests/nfs $(ARGS)
 
 test-cluster: .venv-cluster/ready ## Test a job on Ray nodes with private disks; needs root
 	.venv-cluster/bin/pytest tests/cluster_jobs $(ARGS)

@@ -138,6 +138,11 @@ AFTER_terminal = $(AFTER_programs)
 	$< $(@D)
 	touch $@
 
+.venv-nfs/ready: requirements/nfs.sh tests/nfs/xstate.c
+	$< $(@D)
+	$(CC) -O2 -shared -fPIC -o $(@D)/xstate.so tests/nfs/xstate.c
+	touch $@
+
 # NeMo Gym 0.7 needs a newer Python than most machines have.
 .venv-python/ready:
 	micromamba create --quiet --yes --prefix "$(CURDIR)/$(@D)" -c conda-forge 'python>=3.13.14,<3.14'

@@ -82,6 +82,7 @@ STEPS = (
     Step("test-cluster", SLOW, 240, args="--one-in 4", skips=""),
     Step("test-programs", SLOW, 150, args=HALF, skips=""),
     Step("test-stores", SLOW, 120, skips=""),
+    Step("test-nfs", SLOW, 240, skips=""),
     Step("test-trl", SLOW, 240, make="SHORT=1"),
     Step("test-trainers", SLOW, 360, make="SHORT=1"),
     Step("test-launchers", SLOW, 120, skips=""),
