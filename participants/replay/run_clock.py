@@ -199,10 +199,14 @@ class RunClock(WorkClock):
         if number not in self.calls or not self._watch.is_running:
             return True
         end_s = self.calls[number].at_s
-        is_first = all(call.at_s >= end_s for call in self.calls.values() if call.is_finished)
-        if not is_first or self._is_delivering or self._calls_behind(end_s):
+        if not self._is_first(number) or self._is_delivering or self._calls_behind(end_s):
             return False
         return end_s <= self._next_deadline_s() + EPSILON_S
+
+    def _is_first(self, number: int) -> bool:
+        """Return whether no other finished call precedes this one."""
+        end_s = self.calls[number].at_s
+        return all(call.at_s >= end_s for call in self.calls.values() if call.is_finished)
 
     def _calls_behind(self, end_s: float) -> list[OpenCall]:
         """Return the model calls and commands that may be delayed, and end before this time."""

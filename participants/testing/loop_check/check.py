@@ -35,7 +35,7 @@ from quiesce.participants.replay.event_loop import RunAwareMixin
 from quiesce.participants.replay.run_clock import RunClock, Timer
 from quiesce.participants.replay.scheduler import PendingEvent, Scheduler
 from quiesce.participants.replay.thread_jobs import ThreadJob
-from quiesce.participants.replay.work_time import HoldTimes
+from quiesce.participants.replay.work_time import EPSILON_S, HoldTimes
 from quiesce.participants.rollouts.journal import JOB_EVENT, STEP, Beginning, Entry, Failure, Record
 from quiesce.participants.rollouts.reply import Reply
 from quiesce.participants.rollouts.resume import ResumePlan
@@ -231,8 +231,22 @@ def _json_or_text(body: bytes) -> Any:
 class DeterministicClock(RunClock):
     """A clock that advances by fixed steps, or to the deadline of a timer that fires.
 
-    Timers still wait for their delay in real time.
+    Timers still wait for their delay in real time. Replies are delivered in the order of their
+    arrival, because the measured times of instant calls differ from run to run.
     """
+
+    def __init__(self, loop: Any, begin: Beginning, holds: HoldTimes) -> None:
+        super().__init__(loop, begin, holds)
+        self._arrivals: dict[int, int] = {}  # each finished call's place, by its number
+
+    def _is_first(self, number: int) -> bool:
+        place = self._arrivals.setdefault(number, len(self._arrivals))
+        # A reply that waits for a timer must not hold back one that this timer waits for.
+        return all(
+            self._arrivals.get(other, place) >= place
+            for other, call in self.calls.items()
+            if call.at_s <= self._next_deadline_s() + EPSILON_S
+        )
 
     def elapsed_us(self) -> int:
         """Return the time of the run's beginning, so that only events advance its clocks."""

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import itertools
 import socket
 import uuid
@@ -272,3 +273,12 @@ def test_a_loop_that_differs_only_in_a_rerun_fails_only_a_strict_check(tmp_path,
     assert check_loop(loop, model=MODEL).count("started over") == 1
     assert "strict=True" in caplog.text
     failure(loop, model=MODEL, strict=True)
+
+
+def test_parallel_replies_arrive_in_the_same_order_in_every_run():
+    async def summarizes(task, http):
+        calls = [asyncio.create_task(ask(http, text)) for text in "abcdef"]
+        return await ask(http, str([await reply for reply in asyncio.as_completed(calls)]))
+
+    report = check_loop(summarizes, model=lambda request, _: request["messages"][0]["content"])
+    assert report.count("exact") == 7
