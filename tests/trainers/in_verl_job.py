@@ -2,6 +2,9 @@
 
 import json
 import os
+import re
+import shlex
+import sys
 from collections import Counter, defaultdict
 from functools import partial
 from pathlib import Path
@@ -14,6 +17,7 @@ from tests.trainers import verl_world
 import game
 import ray
 import train
+from verl.trainer import main_ppo
 from verl.utils.tracking import Tracking
 
 from quiesce.verl import JobManager  # noqa: F401  imported once, for all attempts
@@ -23,6 +27,7 @@ from tests.trainers.drill import of
 from tests.trainers.stand_in import CHECKPOINT_EVERY, GROUPS, SIBLINGS, STEPS, TURNS
 from tests.trainers.verl_servers import FAILING_GAME, FAILING_MEMBER, LAST_TURN
 
+GUIDE = Path(__file__).parents[2] / "docs/guide/trainers.md"
 ROLLOUT = "actor_rollout_ref.rollout"
 RESPONSE_LENGTH = 400
 VALIDATIONS = 2  # for each game
@@ -92,6 +97,37 @@ def train_in_worker(mode, overrides, probe):
         *overrides,
     ]
     verl_world.train_on(probe, verl_world.stand_ins(gpus, servers, weights), settings)
+
+
+def run_guides_command(probe):
+    """Give `main_ppo` the guide's arguments, and a model and data as the user's own."""
+    command = re.search(r"python -m verl.trainer.main_ppo (.*?)```", GUIDE.read_text(), re.DOTALL)
+    data = probe.folder / "games.jsonl"
+    data.write_text("".join(json.dumps(game.game(index)) + "\n" for index in range(GROUPS)))
+    own = [
+        *verl_world.SETTINGS,
+        *(setting for setting in train.JOB if not setting.startswith("trainer.v1.")),
+        f"actor_rollout_ref.model.path={probe.folder / 'model'}",
+        f"data.train_files={data}",
+        f"data.val_files={data}",
+    ]
+    sys.argv[1:] = shlex.split(command[1].replace("\\\n", "").replace('"$@"', shlex.join(own)))
+    verl_world.start_ray(probe)
+    gpus = ray.remote(verl_servers.Servers).remote(probe, ahead=False)
+    addresses = [ray.get(gpus.listen.remote())]
+    servers = {"get_addresses": lambda: addresses, "get_client": lambda **_: 0}
+    verl_world.replace_gpus(
+        verl_world.stand_ins(gpus, lambda **_: servers, lambda **_: verl_servers.Weights(gpus))
+    )
+    os.chdir(probe.folder)  # verl's default folder is relative.
+    main_ppo.main()
+    ray.shutdown()
+
+
+def check_guide(folder):
+    (life,) = harness.run(run_guides_command, folder, [None], quiesce=True)
+    assert [len(told["rows"]) for told in of("learns", life)] == [GROUPS * SIBLINGS] * 2
+    assert list(folder.glob("checkpoints/*/*/quiesce"))
 
 
 def floats(metrics):
@@ -268,9 +304,11 @@ def check_mode(mode, folder, kills, *, short):
 
 def drill(folder, kills, *, short):
     # The short drill has only the mode in which rollouts span the servers' sleep.
-    default = "colocate_async" if short else " ".join([*MODES, "program"])
+    default = "guide colocate_async" if short else " ".join(["guide", *MODES, "program"])
     for case in os.environ.get("VERL_CASES", default).split():
-        if case == "program":
+        if case == "guide":
+            check_guide(folder / case)
+        elif case == "program":
             check_program(folder / case)
         else:
             check_mode(case, folder / case, kills, short=short)

@@ -26,6 +26,7 @@ LAST_TURN = TURNS - 2
 # In these games, the model reasons in one turn, fails to name a card, and talks too long.
 SPLIT_GAME, FAILING_GAME, LONG_GAME = 1, 4, 7
 FAILING_MEMBER = SIBLINGS - 1
+UNSCHEDULED = (train.GAMES, 0, 0)  # An agent that names no player is answered as in a validation.
 
 
 class Servers(Model):
@@ -89,7 +90,7 @@ class Servers(Model):
         return await self.generate(body, prompt)
 
     async def generate(self, body, prompt):
-        game, member, turn = body["player"]
+        game, member, turn = body.get("player", UNSCHEDULED)
         sampling = {name: body.get(name) for name in TRAINING}
         if game >= train.GAMES:
             self.probe.tell("validates", version=self.served["version"], sampling=sampling)

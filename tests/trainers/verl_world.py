@@ -50,6 +50,10 @@ class Rewards:
         return SimpleNamespace(remote=lambda data: worker.compute_score(copy.deepcopy(data)))
 
 
+def weights_in(folder):
+    return Path(folder, "w").absolute()
+
+
 def stand_ins(gpus, servers, weights):
     """Return stand-ins for the GPU components of `PPOTrainer`, keyed by their imported names.
 
@@ -78,8 +82,10 @@ def stand_ins(gpus, servers, weights):
         return manager
 
     actor = MagicMock(_dispatch_info={"actor": [0]}, update_actor=update_actor)
-    actor.save_checkpoint = lambda path, *_, **__: ray.get(gpus.save.remote(Path(path, "w")))
-    actor.load_checkpoint = lambda local_path, **_: ray.get(gpus.load.remote(Path(local_path, "w")))
+    actor.save_checkpoint = lambda path, *_, **__: ray.get(gpus.save.remote(weights_in(path)))
+    actor.load_checkpoint = lambda local_path, **_: ray.get(
+        gpus.load.remote(weights_in(local_path))
+    )
     pools = MagicMock(resource_pool_dict={"all": "all"}, get_resource_pool=lambda _: "all")
     pools.get_n_gpus.return_value = 1
     workers = MagicMock(spawn=lambda prefix_set: dict.fromkeys(prefix_set, actor))
@@ -138,10 +144,15 @@ def start_ray(probe):
     )
 
 
-def train_on(probe, replacements, overrides):
-    """Run the example's `main`, with these results of `stand_ins`."""
+def replace_gpus(replacements):
+    """Make `main_ppo` run in this process, with these results of `stand_ins`."""
     for name, stand_in in replacements.items():
         for module in (trainer_base, trainer_separate_async):
             setattr(module, name, stand_in)
     main_ppo.run_ppo = run_here
+
+
+def train_on(probe, replacements, overrides):
+    """Run the example's `main`, with these results of `stand_ins`."""
+    replace_gpus(replacements)
     train.main(probe.folder, str(probe.folder / "model"), *SETTINGS, *overrides)
