@@ -78,7 +78,7 @@ STEPS = (
     Step("test-vllm-release", SLOW, 360, args=HALF, skips=""),
     Step("test-routers", SLOW, 150, make="WORKERS=sglang", args=HALF, skips=""),
     Step("test-verifiers", SLOW, 60, skips=BASE),
-    Step("test-libraries", SLOW, 120, skips=""),
+    Step("test-libraries", SLOW, 140, skips=""),
     Step("test-cluster", SLOW, 240, args="--one-in 4", skips=""),
     Step("test-programs", SLOW, 150, args=HALF, skips=""),
     Step("test-stores", SLOW, 120, skips=""),

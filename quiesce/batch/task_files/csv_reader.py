@@ -16,7 +16,7 @@ from typing import Any
 from attrs import frozen
 
 from quiesce.batch.task_files.column_types import check_columns_exist
-from quiesce.batch.task_files.task import ReadError, Task, excerpt
+from quiesce.batch.task_files.task import EmptyFile, ReadError, Task, excerpt
 
 DELIMITERS = "\t,;"
 # Decoded text never contains this surrogate, so with it as the delimiter a line is one cell.
@@ -53,6 +53,10 @@ MAX_CELL_LENGTH = 1 << 26
 _TOTAL_LABELS = frozenset({"Total", "TOTAL", "Total:", "Totals", "Grand Total", "Sum", "SUM"})
 _UNIT_OR_RULE = re.compile(r"\s*(:?-*:?|[(\[][^\d\s\"',()\[\]]{1,8}[)\]])\s*")
 _NUMBER_OR_EMPTY = re.compile(r"[-+\d.,%\s]*")
+BLANK = " \t\r\n\xa0\x1a"
+_NOTE_LABEL = re.compile(
+    r"(?i)(sources?|(foot)?notes?|remarks?|(grand |sub)?totals?|sum|average|mean) ?(:|$)|[†‡©]"
+)
 
 
 @frozen
@@ -63,7 +67,8 @@ class TableOptions:
     header_line: int | None
     columns: Sequence[str] | None
     quotes: bool
-    named_tsv: bool
+    notes_are_tasks: bool
+    named_tsv: bool = False
 
 
 @frozen
@@ -85,7 +90,7 @@ class Header:
     is_guessed: bool
 
 
-def _read_header(lines: Iterator[str], options: TableOptions) -> tuple[Header, Iterator[str]]:
+def read_header(lines: Iterator[str], options: TableOptions) -> tuple[Header, Iterator[str]]:
     """Return the header and the lines below it."""
     delimiter = options.delimiter
     title: tuple[int, str] | None = None
@@ -119,7 +124,7 @@ def _read_header(lines: Iterator[str], options: TableOptions) -> tuple[Header, I
         raise ReadError(
             f"The file ends at line {number}, before the header. Correct --header-line."
         )
-    raise ReadError("The file has no tasks. Check that it was saved completely.")
+    raise EmptyFile
 
 
 def _has_common_name(cells: Iterable[str]) -> bool:
@@ -270,42 +275,52 @@ def read_table(
     """
     # The csv module has only one limit for the whole process, so it is never lowered.
     csv.field_size_limit(max(csv.field_size_limit(), MAX_CELL_LENGTH))
-    header, lines = _read_header(lines, options)
-    table = _Table(header)
+    header, lines = read_header(lines, options)
+    table = Table(header, options, typed)
     names = header.names[: table.width]
-    if "" not in names:
-        check_columns_exist(typed, names, header.line)
     # Only rows that fail the quick test below go through the thorough checks.
     plain_width = -1 if "" in names else len(names)
     suspicious = {"", "\x1a", names[0], f"\ufeff{names[0]}", f'\ufeff"{names[0]}"', *_TOTAL_LABELS}
     first_plain_line = header.last_line + MAX_TITLE_LINES
     rows = csv.reader(lines, **header.dialect)
     line = offset = header.last_line + 1
+    is_apart = False
     try:
         for row in rows:
+            fields = None
             if (
                 len(row) == plain_width
                 and line > first_plain_line
                 and row[0].strip() not in suspicious
             ):
-                yield Task(f"line {line}", dict(zip(names, row)))  # noqa: B905 - checked above
-            elif "".join(row).strip(" \t\r\n\xa0\x1a"):
-                yield Task(f"line {line}", table.fields(row, line))
+                fields = dict(zip(names, row))  # noqa: B905 - checked above
+            elif "".join(row).strip(BLANK):
+                fields = table.fields(row, line)
+            if fields:
+                table.check_is_not_a_note(fields, line, is_apart=is_apart)
+                yield Task(f"line {line}", fields)
+            is_apart = not fields
             line = offset + rows.line_num
     except csv.Error as error:
         raise _quote_error(str(error), line, offset + rows.line_num - 1) from None
 
 
-class _Table:
+class Table:
     """Matches the cells of a row to the header, and rejects rows that may not be tasks."""
 
-    def __init__(self, header: Header) -> None:
+    def __init__(self, header: Header, options: TableOptions, typed: Collection[str]) -> None:
         self._header = header
         self._named = [(index, name) for index, name in enumerate(header.names) if name]
         self._unnamed = [index for index, name in enumerate(header.names) if not name]
         self._may_be_title = header.is_guessed and not _has_common_name(header.names)
         self._first_row_width: int | None = None
         self.width = self._named[-1][0] + 1
+        self._notes_are_tasks = options.notes_are_tasks
+        self._previous: dict[str, str] = {}
+        self._has_adjacent_rows = False
+        self._sufficient: set[str] = set()  # columns that were the only filled one of some task
+        if "" not in header.names[: self.width]:
+            check_columns_exist(typed, header.names[: self.width], header.line)
 
     def fields(self, row: list[str], line: int) -> dict[str, str]:
         """Return a row's cells by column name.
@@ -333,6 +348,46 @@ class _Table:
                 line,
             )
         return fields
+
+    def check_is_not_a_note(self, fields: dict[str, str], line: int, *, is_apart: bool) -> None:
+        """Raise ReadError if a row is unlike the tasks above it, and like a footnote or heading.
+
+        Call it for each row in turn. `is_apart` says whether the layout sets the row apart, as a
+        blank row above it does.
+        """
+        may_be_note = is_apart or "" in fields.values()
+        if may_be_note and self._is_note(fields, is_apart and self._has_adjacent_rows):
+            self.refuse_note(fields, line)
+        self._has_adjacent_rows |= not is_apart
+        self._previous = fields
+
+    def refuse_note(self, fields: dict[str, str], line: int) -> None:
+        """Raise ReadError for a row that looks like a note, unless a flag says that it is none."""
+        if not self._notes_are_tasks:
+            raise ReadError(
+                f"{excerpt(' '.join(fields.values()))} looks like a note, a heading or a total. "
+                "Remove the row. If it is a task, pass --notes-are-tasks.",
+                line,
+            )
+
+    def _is_note(self, fields: dict[str, str], is_apart: bool) -> bool:
+        filled = {name: text for name, cell in fields.items() if (text := cell.strip(BLANK))}
+        name, text = next(iter(filled.items()))
+        above = self._previous.get(name, "")
+        has_label = bool(above and _NOTE_LABEL.match(text) and not _NOTE_LABEL.match(above))
+        if len(fields) == 1:
+            return is_apart and has_label
+        if len(filled) > 1:
+            is_header = all(cell in fields for cell in filled.values())
+            return is_apart and (is_header or (has_label and bool(_NOTE_LABEL.fullmatch(text))))
+        is_usual = name in self._sufficient
+        self._sufficient.add(name)
+        if _NUMBER.fullmatch(text) or text.endswith("?"):
+            return False
+        has_label |= bool(above) and text.startswith(("*", "#")) and text[0] != above[0]
+        if is_usual:
+            return is_apart and (has_label or sum(map(bool, self._previous.values())) > 1)
+        return is_apart or has_label or (above.isdigit() and " " in text)
 
     def _check_is_not_units(self, row: list[str], line: int) -> None:
         """Raise ReadError if the row has only dashes or units, like a second header line."""

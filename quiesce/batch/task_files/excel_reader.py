@@ -5,9 +5,9 @@ A sheet is read like the CSV file with the same cells, so both follow the same r
 
 from __future__ import annotations
 
-import contextlib
 import csv
 import io
+import re
 import warnings
 import zlib
 from collections.abc import Collection, Iterator
@@ -16,14 +16,30 @@ from pathlib import Path
 from typing import Any
 from zipfile import BadZipFile
 
-import openpyxl
 from attrs import evolve
+from openpyxl.cell.text import Text
+from openpyxl.reader.excel import ExcelReader
+from openpyxl.utils import get_column_letter
 from openpyxl.utils.escape import unescape
+from openpyxl.worksheet._reader import FORMULA_TAG, WorkSheetParser
+from openpyxl.worksheet.cell_range import CellRange
+from openpyxl.xml.constants import SHARED_STRINGS
+from openpyxl.xml.functions import fromstring, iterparse
 
-from quiesce.batch.task_files.csv_reader import TableOptions, read_table
+from quiesce.batch.task_files.csv_reader import BLANK, Header, Table, TableOptions, read_header
 from quiesce.batch.task_files.shards import listing
-from quiesce.batch.task_files.task import ReadError, Task
+from quiesce.batch.task_files.task import (
+    MAX_RECORD_SIZE,
+    EmptyFile,
+    OversizedRecord,
+    ReadError,
+    Task,
+)
 
+Cell = dict[str, Any]  # as `_SheetParser.parse_cell` returns it
+
+_BLOCK_BYTES = 1 << 16
+_AGGREGATE = re.compile(r"(SUM|SUBTOTAL|AVERAGE)\(")
 # XML parsers raise subclasses of SyntaxError.
 _DAMAGE = (BadZipFile, zlib.error, EOFError, OSError, LookupError, SyntaxError, ValueError)
 
@@ -35,31 +51,12 @@ def read_excel(
     path: Path, sheet_name: str | None, options: TableOptions, typed: Collection[str]
 ) -> Iterator[Task]:
     """Yield one task for each row of a sheet that is not blank. All its values are text."""
-    lines = _lines(path, sheet_name)
-    for task in read_table(lines, evolve(options, delimiter=",", quotes=True), typed):
-        yield Task(task.where.replace("line", "row"), task.fields)
-
-
-def _lines(path: Path, sheet_name: str | None) -> Iterator[str]:
-    """Yield each row of the sheet as a record of CSV."""
     try:
-        # openpyxl gives either the formulas or their stored values, so this takes two passes.
-        with _workbook(path, data_only=False) as workbook:
-            sheet = _choose_sheet(workbook, sheet_name)
-            width = 0
-            formulas = set()
-            for cell in _filled_cells(sheet):
-                width = max(width, cell.column)
-                if cell.data_type == "f":
-                    formulas.add((cell.row, cell.column))
-        with _workbook(path, data_only=True) as workbook:
-            for number, row in enumerate(workbook[sheet.title].iter_rows(max_col=width), 1):
-                record = io.StringIO()
-                csv.writer(record, quoting=csv.QUOTE_ALL).writerow(
-                    _text_of(cell, is_formula=(number, column) in formulas)
-                    for column, cell in enumerate(row, 1)
-                )
-                yield record.getvalue()
+        with path.open("rb") as file:  # With a path, openpyxl would go by the extension.
+            workbook = _Workbook(file)
+            sheet = _Sheet(workbook, workbook.choose_sheet(sheet_name))
+            header, _ = read_header(sheet.lines(), evolve(options, delimiter=",", quotes=True))
+            yield from sheet.tasks(header, Table(header, options, typed))
     except _DAMAGE as error:
         raise ReadError(
             f"The file is not a valid Excel workbook ({error}). Save it again as .xlsx. If it is "
@@ -67,42 +64,186 @@ def _lines(path: Path, sheet_name: str | None) -> Iterator[str]:
         ) from error
 
 
-@contextlib.contextmanager
-def _workbook(path: Path, *, data_only: bool) -> Iterator[Any]:
-    with path.open("rb") as file:  # With a path, openpyxl would go by the extension.
-        workbook = openpyxl.load_workbook(file, read_only=True, data_only=data_only)
-        for sheet in workbook.worksheets:
-            sheet.reset_dimensions()  # Some programs declare too few rows.
-        yield workbook
+class _SheetParser(WorkSheetParser):  # type: ignore[misc]
+    """Streams a sheet. openpyxl's public stream pads every row, and hides merged ranges."""
 
-
-def _filled_cells(sheet: Any) -> Iterator[Any]:
-    return (cell for row in sheet.iter_rows() for cell in row if cell.value is not None)
-
-
-def _choose_sheet(workbook: Any, name: str | None) -> Any:
-    """Return the named sheet, or else the only visible one that is not empty."""
-    sheets = {sheet.title: sheet for sheet in workbook.worksheets if any(_filled_cells(sheet))}
-    visible = [sheet for sheet in sheets.values() if sheet.sheet_state == "visible"]
-    if name in sheets:
-        return sheets[name]
-    if name is None and len(visible) == 1:
-        return visible[0]
-    if not sheets:
-        raise ReadError("The workbook has no tasks. Check that it was saved completely.")
-    raise ReadError(f"The sheets with data are {listing([*sheets])}. Choose one with --sheet.")
-
-
-def _text_of(cell: Any, *, is_formula: bool) -> str:
-    """Return a cell's value as text, whatever the number format in which Excel shows it."""
-    value = cell.value
-    if cell.data_type == "e":
-        raise ReadError(f"Cell {cell.coordinate} has the error {value}. Correct or clear it.")
-    if value is None and is_formula and cell.data_type == "n":
-        raise ReadError(
-            f"The formula in cell {cell.coordinate} was never calculated. Open the workbook in a "
-            "spreadsheet program, and save it."
+    def __init__(self, sheet: Any) -> None:
+        super().__init__(
+            sheet._get_source(),
+            sheet._shared_strings,
+            data_only=True,
+            epoch=sheet.parent.epoch,
+            date_formats=sheet.parent._date_formats,
+            timedelta_formats=sheet.parent._timedelta_formats,
         )
+
+    def parse_cell(self, element: Any) -> Cell:
+        return {**super().parse_cell(element), "formula": element.find(FORMULA_TAG)}
+
+    def rows(self) -> Iterator[tuple[int, list[Cell]]]:
+        """Yield the number and the cells of each row that is not blank."""
+        with self.source:
+            yield from (row for row in self.parse() if any(map(_is_filled, row[1])))
+
+
+class _Workbook(ExcelReader):  # type: ignore[misc]
+    """An open workbook.
+
+    Attributes:
+        is_calculated: False if its writer has left the formulas to the program that opens it.
+    """
+
+    def __init__(self, file: Any) -> None:
+        super().__init__(file, read_only=True, keep_links=False)
+        for part in self.archive.infolist():
+            if part.file_size > MAX_RECORD_SIZE and re.search("sheets/|Strings", part.filename):
+                self._check_record_sizes(part.filename)
+        self.read()
+        # openpyxl's own `fullCalcOnLoad` is true even if the file does not have it.
+        root = fromstring(self.archive.read(self.parser.workbook_part_name))
+        self.is_calculated = not any(
+            flags.get("fullCalcOnLoad") in ("1", "true")
+            or (flags.get("calcMode") == "manual" and flags.get("calcOnSave") in ("0", "false"))
+            for flags in root.findall("{*}calcPr")
+        )
+
+    def read_strings(self) -> None:
+        """Read the texts with their escapes. openpyxl drops those of literal text like _x0041_."""
+        if part := self.package.find(SHARED_STRINGS):
+            with self.archive.open(part.PartName[1:]) as source:
+                for _, node in iterparse(source):
+                    if node.tag.endswith("}si"):
+                        self.shared_strings.append(Text.from_tree(node).content)
+                        node.clear()
+
+    def choose_sheet(self, name: str | None) -> Any:
+        """Return the named sheet, or else the only visible one that is not empty."""
+        sheets = {sheet.title: sheet for sheet in self.wb if any(_SheetParser(sheet).rows())}
+        visible = [sheet for sheet in sheets.values() if sheet.sheet_state == "visible"]
+        if name in sheets:
+            return sheets[name]
+        if name is None and len(visible) == 1:
+            return visible[0]
+        if not sheets:
+            raise EmptyFile
+        raise ReadError(f"The sheets with data are {listing([*sheets])}. Choose one with --sheet.")
+
+    def _check_record_sizes(self, part: str) -> None:
+        """Refuse an oversized row or text before the XML parser holds it in memory."""
+        size = 0
+        with self.archive.open(part) as source:
+            while block := source.read(_BLOCK_BYTES):
+                size = 0 if re.search(rb"</(\w+:)?(row|si)>|<row ", block) else size + len(block)
+                if size > MAX_RECORD_SIZE:
+                    raise OversizedRecord(part)
+
+
+class _Sheet:
+    """The rows of a sheet as text. A first pass finds its width and its merged ranges."""
+
+    def __init__(self, workbook: _Workbook, sheet: Any) -> None:
+        self._sheet = sheet
+        self._is_calculated = workbook.is_calculated
+        parser = _SheetParser(sheet)
+        self._width = max(
+            cell["column"] for _, cells in parser.rows() for cell in cells if _is_filled(cell)
+        )
+        self._merged_from: dict[int, list[Any]] = {}  # by their first row
+        for area in parser.merged_cells.mergeCell if parser.merged_cells else ():
+            self._merged_from.setdefault(area.min_row, []).append(area)
+        self._array_formulas: list[Any] = []  # their ranges
+
+    def lines(self) -> Iterator[str]:
+        """Yield each row as a record of CSV."""
+        previous = 0
+        for number, cells in _SheetParser(self._sheet).rows():
+            yield from "\n" * (number - previous - 1)
+            record = io.StringIO()
+            csv.writer(record, quoting=csv.QUOTE_ALL).writerow(self._texts(cells))
+            yield record.getvalue()
+            previous = number
+
+    def tasks(self, header: Header, table: Table) -> Iterator[Task]:
+        """Yield the rows below the header. A merged cell gives its text to all that it covers."""
+        merged: list[tuple[Any, str]] = []
+        end = header.last_line  # of the row above, with its merged cells
+        for number, cells in _SheetParser(self._sheet).rows():
+            if number < header.line:
+                continue
+            for cell in cells:
+                self._check_value(cell)
+            row = self._texts(cells)
+            merged = [(area, text) for area, text in merged if area.max_row >= number]
+            for area in self._merged_from.get(number, ()):
+                if text := "".join(row[area.min_col - 1 : area.min_col]):
+                    merged.append((area, text))
+            if number <= header.last_line or not "".join(row).strip(BLANK):
+                continue
+            fields = table.fields(row, number)
+            shared = _merged_fields(merged, header, number)
+            above = [(area, text) for area, text in merged if area.min_row < number]
+            from_above = _merged_fields(above, header, number)
+            if shared and not from_above and sum(map(bool, fields.values())) == 1:
+                table.refuse_note(fields, number)  # one text across the table
+            is_apart = number > end + 1 or any(map(_is_aggregate, cells))
+            table.check_is_not_a_note(fields | from_above, number, is_apart=is_apart)
+            yield Task(f"row {number}", fields | shared, shared.keys())
+            end = max([number, *(area.max_row for area, _ in merged)])
+
+    def _texts(self, cells: list[Cell]) -> list[str]:
+        row = [""] * self._width
+        for cell in cells:
+            if cell["column"] <= self._width:
+                row[cell["column"] - 1] = _text_of(cell["value"])
+        return row
+
+    def _check_value(self, cell: Cell) -> None:
+        """Raise ReadError if a cell has an error, or a placeholder for a formula's result."""
+        name = f"{get_column_letter(cell['column'])}{cell['row']}"
+        if cell["data_type"] == "e":
+            raise ReadError(f"Cell {name} has the error {cell['value']}. Correct or clear it.")
+        formula = cell["formula"]
+        if self._is_calculated:
+            is_missing = formula is not None and (cell["value"], cell["data_type"]) == (None, "n")
+        else:
+            if formula is not None and formula.get("t") == "array":
+                self._array_formulas.append(CellRange(formula.get("ref")))
+            # XlsxWriter stores 0, which a cell's format may turn into a time.
+            is_missing = _text_of(cell["value"]) in ("", "0", "00:00:00", "PT0S") and (
+                formula is not None or any(name in area for area in self._array_formulas)
+            )
+        if is_missing:
+            raise ReadError(
+                f"The formula in cell {name} was never calculated. Open the workbook in a "
+                "spreadsheet program, recalculate it (Ctrl+Shift+F9 in LibreOffice), and save it."
+            )
+
+
+def _merged_fields(merged: list[tuple[Any, str]], header: Header, number: int) -> dict[str, str]:
+    """Return the fields of a row that take their text from the first cell of a merged range."""
+    fields = {}
+    for area, text in merged:
+        if area.min_row <= header.last_line:
+            raise ReadError(
+                f"The merged cells {area.coord} make this row a part of the header. Pass "
+                f"--header-line {area.max_row} --columns NAME,NAME.",
+                number,
+            )
+        start = area.min_col if area.min_row == number else area.min_col - 1
+        fields.update(dict.fromkeys(filter(None, header.names[start : area.max_col]), text))
+    return fields
+
+
+def _is_filled(cell: Cell) -> bool:
+    return cell["formula"] is not None or bool(_text_of(cell["value"]).strip(BLANK))
+
+
+def _is_aggregate(cell: Cell) -> bool:
+    return cell["formula"] is not None and bool(_AGGREGATE.match(cell["formula"].text or ""))
+
+
+def _text_of(value: Any) -> str:
+    """Return a cell's value as text, whatever the number format in which Excel shows it."""
     match value:
         case None:
             return ""

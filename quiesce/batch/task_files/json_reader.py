@@ -14,7 +14,7 @@ from typing import Any, TextIO
 import msgspec
 from attrs import define
 
-from quiesce.batch.task_files.task import ReadError, Task, excerpt
+from quiesce.batch.task_files.task import MAX_RECORD_SIZE, OversizedRecord, ReadError, Task, excerpt
 from quiesce.batch.task_files.text import check_decoded
 
 _BLOCK_SIZE = 1 << 16
@@ -187,8 +187,11 @@ class Scanner:
         """Read another block into the buffer. Return False at the end of the file."""
         if self._at_end:
             return False
+        held = len(self._buffer) - self._position
+        if held > MAX_RECORD_SIZE:
+            raise OversizedRecord(self.line)
         # Doubling the buffer keeps the time for one long value linear.
-        block = self._text.read(max(_BLOCK_SIZE, len(self._buffer) - self._position))
+        block = self._text.read(max(_BLOCK_SIZE, min(held, MAX_RECORD_SIZE - held)))
         if not block:
             self._at_end = True
             return False
@@ -242,6 +245,8 @@ def read_json(
         named_jsonl: Whether the file's extension says JSONL.
         tasks_key: The value of --tasks-key.
     """
+    if named_jsonl and not (forced_format or tasks_key):
+        _check_first_line(text)
     scanner = Scanner(text)
     first = scanner.peek()
     key = tasks_key
@@ -252,6 +257,17 @@ def read_json(
     if key is not None or first == "[":
         return reader.read_values(Scanner(text), at_start=True)
     return reader.read_lines(text)
+
+
+def _check_first_line(text: TextIO) -> None:
+    """Refuse an oversized object at once, because searching it for tasks could take minutes."""
+    size = 0
+    if text.read(1) == "{":
+        while (part := text.readline(_BLOCK_SIZE)) and not part.endswith("\n"):
+            size += len(part)
+            if size > MAX_RECORD_SIZE:
+                raise OversizedRecord(1, "If this line has many tasks, pass --format json.")
+    text.seek(0)
 
 
 @define

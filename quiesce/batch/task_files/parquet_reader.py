@@ -6,8 +6,9 @@ import base64
 import contextlib
 import json
 import math
+import re
 import uuid
-from collections.abc import Callable, Collection, Iterator
+from collections.abc import Callable, Collection, Iterator, Mapping
 from datetime import date, datetime, timedelta
 from itertools import islice, pairwise
 from pathlib import Path
@@ -18,32 +19,67 @@ import pyarrow.parquet as pq
 from pyarrow import types
 
 from quiesce.batch.task_files.column_types import check_columns_exist
-from quiesce.batch.task_files.task import ReadError, Task
+from quiesce.batch.task_files.json_reader import parse_json
+from quiesce.batch.task_files.task import MAX_RECORD_SIZE, OversizedRecord, ReadError, Task
 
 _BATCH_ROWS = 512
+_BATCH_BYTES = 1 << 24
 _FEATHER_MAGIC = b"ARROW1"
 _EPOCH = datetime(1970, 1, 1)
 _FRACTION_DIGITS = {"s": 0, "ms": 3, "us": 6, "ns": 9}
+_JSON = "arrow.json"
 
 
-def read_columns(path: Path, format_name: str, typed: Collection[str]) -> Iterator[Task]:
+def _parse_json_cell(text: str) -> Any:
+    try:
+        return parse_json(text)
+    except ValueError:
+        # `datasets` stores a text without quotes if its own lax parser accepts it, as with 007.
+        if re.fullmatch(r"[-+.eE\d\s]+", text):
+            return text
+        raise
+
+
+_EXTENSIONS: dict[str, Callable[[Any], Any]] = {
+    _JSON: _parse_json_cell,
+    "arrow.uuid": lambda value: str(uuid.UUID(bytes=value)),
+    "arrow.bool8": bool,
+}
+# The stored values of these extension types need no decoding.
+_PLAIN_EXTENSIONS = re.compile(
+    r"arrow\.\w+_shape_tensor|pandas\.interval|datasets\..*Array\dDExtensionType"
+    r"|ray\.data\.arrow_tensor(_v2)?|geoarrow\.\w+"
+)
+
+
+def read_columns(path: Path, format_name: str, typed: Mapping[str, str]) -> Iterator[Task]:
     """Yield one task for each row, with its values in their JSON form.
 
-    `format_name` is "parquet" or "arrow". `typed` names the columns given to --column-type, which
+    `format_name` is "parquet" or "arrow". `typed` has the types of --column-type, whose columns
     must exist.
     """
     row = 0
     open_batches = _open_parquet if format_name == "parquet" else _open_arrow
     try:
-        with pa.OSFile(bytes(path)) as source, open_batches(source) as (names, batches):
+        with pa.OSFile(bytes(path)) as source, open_batches(source) as (schema, batches):
+            names = schema.names
             if len(set(names)) != len(names):
                 repeated = max(names, key=names.count)
                 raise ReadError(f"The column name {repeated!r} appears twice. Rename one.")
-            check_columns_exist(typed, names)
+            index = _pandas_index(schema, path, format_name)
+            if names:
+                check_columns_exist(typed, [*names, *index])
+            fields = [_checked(field, typed.get(field.name)) for field in schema]
+            corrected = {*index, *(field.name for field in fields if _JSON in _extensions(field))}
             for batch in batches:
-                for values in _rows(batch, row + 1):
+                for values in _rows(batch, fields, row + 1):
+                    task = dict(zip(names, values, strict=True))
+                    for name, numbers in index.items():
+                        task[name] = numbers[row]
                     row += 1
-                    yield Task(f"row {row}", dict(zip(names, values, strict=True)))
+                    yield Task(f"row {row}", task, corrected)
+    except MemoryError:  # Arrow's is an ArrowException too.
+        raise
     except (pa.ArrowException, OSError) as error:
         raise ReadError(
             f"The file is not valid {format_name.title()} ({str(error).strip()}). Copy or write it "
@@ -53,55 +89,118 @@ def read_columns(path: Path, format_name: str, typed: Collection[str]) -> Iterat
 
 
 @contextlib.contextmanager
-def _open_parquet(source: Any) -> Iterator[tuple[list[str], Iterator[Any]]]:
+def _open_parquet(source: Any) -> Iterator[tuple[Any, Iterator[Any]]]:
     # With these arguments pyarrow reads a page at a time, and not a whole row group.
     with pq.ParquetFile(source, buffer_size=1 << 16, pre_buffer=False) as file:
-        yield file.schema_arrow.names, file.iter_batches(_BATCH_ROWS, use_threads=False)
+        schema = file.schema_arrow
+        recognized = sum(_extensions(field).count(_JSON) for field in schema)
+        if recognized < sum(column.logical_type.type == "JSON" for column in file.schema):
+            raise ReadError("This pyarrow takes the file's JSON columns for text. Upgrade pyarrow.")
+        yield schema, _parquet_batches(file)
+
+
+def _parquet_batches(file: Any) -> Iterator[Any]:
+    for number in range(file.num_row_groups):
+        group = file.metadata.row_group(number)
+        row_bytes = 1 + group.total_byte_size // max(1, group.num_rows)
+        if row_bytes > MAX_RECORD_SIZE:
+            raise OversizedRecord(f"row group {number + 1}")
+        rows = min(_BATCH_ROWS, 1 + _BATCH_BYTES // row_bytes)
+        yield from file.iter_batches(rows, [number], use_threads=False)
 
 
 @contextlib.contextmanager
-def _open_arrow(source: Any) -> Iterator[tuple[list[str], Iterator[Any]]]:
+def _open_arrow(source: Any) -> Iterator[tuple[Any, Iterator[Any]]]:
     """Open a Feather file, or a stream of batches such as `save_to_disk` writes."""
     start = source.read(len(_FEATHER_MAGIC))
     source.seek(0)
     if start == _FEATHER_MAGIC:
         with pa.ipc.open_file(source) as file:
-            yield file.schema.names, map(file.get_batch, range(file.num_record_batches))
+            yield file.schema, map(file.get_batch, range(file.num_record_batches))
     else:
         with pa.ipc.open_stream(source) as stream:
-            yield stream.schema.names, iter(stream)
+            yield stream.schema, iter(stream)
 
 
-def _rows(batch: Any, first_row: int) -> Iterator[tuple[Any, ...]]:
+def _pandas_index(schema: Any, path: Path, format_name: str) -> dict[str, range]:
+    """Return a named index of evenly spaced numbers, which pandas stores without a column."""
+    match (schema.pandas_metadata or {}).get("index_columns"):
+        case [{"kind": "range", "name": str(name)} as index] if name not in schema.names:
+            numbers = range(index["start"], index["stop"], index["step"])
+        case _:
+            return {}
+    with pa.OSFile(bytes(path)) as source:
+        if format_name == "parquet":
+            rows = pq.read_metadata(source).num_rows
+        else:
+            with _open_arrow(source) as (_, batches):
+                rows = sum(map(len, batches))
+    # A part of a table has the index of the whole, which pandas ignores too.
+    return {name: numbers} if len(numbers) == rows else {}
+
+
+def _extension_of(field: Any) -> str:
+    """Return the name of a field's extension type, even of one that pyarrow does not know."""
+    unregistered = (field.metadata or {}).get(b"ARROW:extension:name", b"").decode()
+    return str(getattr(field.type, "extension_name", unregistered))
+
+
+def _extensions(field: Any) -> list[str]:
+    """Return the extension types of a field and of all fields inside it."""
+    kind = getattr(field.type, "storage_type", field.type)
+    inner = (name for index in range(kind.num_fields) for name in _extensions(kind.field(index)))
+    return list(filter(None, [_extension_of(field), *inner]))
+
+
+def _checked(field: Any, column_type: str | None) -> Any:
+    """Return the field as which a column is decoded. Raises ReadError for an unknown type."""
+    if column_type == "json" and _extension_of(field) == _JSON:
+        return pa.field(field.name, pa.string())  # The option parses it, and once is enough.
+    for name in _extensions(field):
+        if not (column_type or name in _EXTENSIONS or _PLAIN_EXTENSIONS.fullmatch(name)):
+            raise ReadError(
+                f"Column {field.name!r} has the unknown type {name}, whose stored values may "
+                "stand for others. Convert or drop the column. To take the stored values, give it "
+                "a --column-type."
+            )
+    return field
+
+
+def _rows(batch: Any, fields: list[Any], first_row: int) -> Iterator[tuple[Any, ...]]:
     """Yield each row of an Arrow batch as JSON values. `first_row` is for error messages."""
+    if batch.get_total_buffer_size() > MAX_RECORD_SIZE:
+        # A slice of a dictionary or a view would count the values of all rows.
+        sized = [c for c in batch.columns if not re.search(r"dictionary<|_view\b", str(c.type))]
+        for index in range(len(batch)):
+            if sum(column.slice(index, 1).nbytes for column in sized) > MAX_RECORD_SIZE:
+                raise OversizedRecord(f"row {first_row + index}")
     columns = []
-    for name, column in zip(batch.schema.names, batch.columns, strict=True):
+    for field, column in zip(fields, batch.columns, strict=True):
         try:
-            columns.append(_to_json(column))
-        except (ValueError, OverflowError) as error:
+            columns.append(_to_json(column, field))
+        except (ValueError, OverflowError, RecursionError) as error:
             if len(batch) == 1:
                 raise ReadError(
-                    f"Column {name!r} has no JSON form ({error}). Correct or drop the column.",
+                    f"Column {field.name!r} has no JSON form ({error}). Correct or drop it.",
                     f"row {first_row}",
                 ) from error
             # Convert the rows one by one, to name the row at fault and yield those before it.
             for index in range(len(batch)):
-                yield from _rows(batch.take([index]), first_row + index)
+                yield from _rows(batch.slice(index, 1), fields, first_row + index)
             return
     yield from zip(*columns, strict=True)
 
 
-def _to_json(array: Any) -> list[Any]:
-    """Convert an Arrow array to a list of JSON values."""
+def _to_json(array: Any, field: Any) -> list[Any]:
+    """Convert an Arrow array, whose field in the schema is `field`, to a list of JSON values."""
+    array = getattr(array, "storage", array)
     kind = array.type
-    if isinstance(kind, pa.BaseExtensionType):
-        if kind.extension_name == "arrow.uuid":
-            return _map(lambda value: str(uuid.UUID(bytes=value)), array.storage)
-        if kind.extension_name == "arrow.bool8":
-            return _map(bool, array.storage)
-        return _to_json(array.storage)
+    if decode := _EXTENSIONS.get(_extension_of(field)):
+        return _map(decode, array)
     if types.is_dictionary(kind):
-        return _to_json(array.dictionary_decode())
+        return _to_json(array.dictionary_decode(), field.with_type(kind.value_type))
+    if types.is_union(kind) or types.is_interval(kind) or types.is_run_end_encoded(kind):
+        raise ValueError(f"its type is {kind}")
     if types.is_nested(kind):
         present = array.is_valid().to_pylist()
         values = _nested_to_json(array)
@@ -122,14 +221,18 @@ def _nested_to_json(array: Any) -> list[Any]:
     kind = array.type
     if types.is_struct(kind):
         names = [field.name for field in kind]
-        children = [_to_json(child) for child in array.flatten()]
-        return [_object(names, values) for values in zip(*children, strict=True)]
+        children = list(map(_to_json, array.flatten(), kind))
+        rows = zip(*children, strict=True) if children else [()] * len(array)
+        return [_object(names, values) for values in rows]
     if types.is_map(kind):
-        keys = [key if isinstance(key, str) else json.dumps(key) for key in _to_json(array.keys)]
-        items = _to_json(array.items)
-        bounds = pairwise(array.offsets.to_pylist())
+        offsets = array.offsets.to_pylist()
+        used = slice(offsets[0], offsets[-1])
+        keys = _to_json(array.keys[used], kind.key_field)
+        keys = [key if isinstance(key, str) else json.dumps(key) for key in keys]
+        items = _to_json(array.items[used], kind.item_field)
+        bounds = pairwise(offset - used.start for offset in offsets)
         return [_object(keys[start:end], items[start:end]) for start, end in bounds]
-    elements = iter(_to_json(array.flatten()))
+    elements = iter(_to_json(array.flatten(), kind.value_field))
     return [list(islice(elements, length or 0)) for length in array.value_lengths().to_pylist()]
 
 

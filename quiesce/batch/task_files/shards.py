@@ -6,10 +6,12 @@ import glob
 import json
 import os
 import re
-from collections import defaultdict
+import shlex
 from collections.abc import Collection, Iterable, Sequence
+from itertools import groupby, takewhile
 from pathlib import Path
 from typing import Any
+from urllib.parse import unquote
 
 from quiesce.batch.task_files.task import ReadError
 
@@ -17,6 +19,21 @@ _METADATA = frozenset({"dataset_info.json", "dataset_infos.json"})
 # Shards differ in their numbers, and in the hashes or UUIDs that Hugging Face and Spark add.
 _SERIAL = re.compile(r"(?<![a-z])[0-9a-f]{8}[0-9a-f-]{8,}|[0-9]+")
 _NUMBERED = re.compile(r"([0-9]+)-of-([0-9]+)")
+_BEFORE_SHARD = re.compile(r"(?i)(part|partition|shard|chunk|batch|rank|worker|[0-9]-of)[-_. ]?$")
+_BEFORE_VERSION = re.compile(
+    r"""(?ix) ( (?<!de)(?<!en)(?<!cs)v | \(
+    | (?<![a-z]) (v|ver|version|rev|revision|release|draft|copy|backup|old|new|final)
+      [-_.\ ]?
+    ) $"""
+)
+_DATE_OR_RELEASE = re.compile(
+    r"(?<![0-9])((19|20)[0-9]{2}([-_.][0-9]{2}){1,2}|[0-9](\.[0-9]{1,2})+)(?![0-9])"
+)
+_PARTITION = re.compile(r"([^=/]+)=([^=/]*)")
+# The names that Spark, pyarrow, Dask, DuckDB, Polars and Hive give to the files of a partition.
+_PARTITION_FILE = re.compile(r"part[-.][0-9]|data_[0-9]|[0-9a-f]{32}|[0-9_]+(\.|$)")
+_NULL_PARTITION = "__HIVE_DEFAULT_PARTITION__"
+_INTEGER = re.compile(r"0|-?[1-9][0-9]*")
 _SHOWN_NAMES = 8
 
 
@@ -60,19 +77,57 @@ def in_folder(folder: Path, suffixes: Collection[str], split: str | None) -> lis
             f"This is a folder with neither task files ({', '.join(suffixes)}) nor Harbor tasks. "
             "A Harbor task is a folder with task.toml, instruction.md and tests/test.sh."
         )
-    data_sets = defaultdict[str, list[Path]](list)
-    for path in files:
-        name = path.relative_to(folder)
-        data_sets[str(name.with_name(_SERIAL.sub("*", name.name)))].append(path)
-    chosen = [name for name in data_sets if split is None or _has_word(name, split)]
-    if len(chosen) != 1:
+    _check_no_stale_files(folder)
+    names = {path: path.relative_to(folder) for path in files}
+    if split is not None:
+        files = [path for path in files if _has_word(_pattern_of(names[path]), split)] or [
+            path for path in files if _has_word(str(names[path]), split)
+        ]
+    patterns = [*dict.fromkeys(_pattern_of(names[path]) for path in files or names)]
+    if len(patterns) != 1 or not files:
         raise ReadError(
-            f"Cannot tell which files have the tasks: {listing(chosen or [*data_sets])}. Choose a "
+            f"Cannot tell which files have the tasks: {listing(patterns)}. Choose a "
             "word of their names with --split, or give a subfolder, a file or a glob."
         )
-    shards = data_sets[chosen[0]]
-    _check_complete(shards)
-    return shards
+    if not _are_numbered_as_shards([path.name for path in files]):
+        pattern = shlex.quote(os.path.join(glob.escape(str(folder)), patterns[0]))
+        raise ReadError(
+            f"{listing([str(names[path]) for path in files])} could be versions or shards. "
+            f"Give one file or, to play them all, the glob {pattern}."
+        )
+    for _, shards in groupby(files, lambda path: path.parent):
+        _check_complete(list(shards))
+    return files
+
+
+def partition_fields(given: Path, files: Sequence[Path]) -> list[dict[str, Any]]:
+    """Return, for each file, the fields that its folders such as `topic=sums` stand for.
+
+    Above the `given` folder, or above a file that a person has named, such a name is more likely
+    that of an experiment.
+    """
+    fixed = (
+        given if given.exists() else Path(*takewhile(lambda p: glob.escape(p) == p, given.parts))
+    )
+    root = Path(os.path.commonpath([os.path.abspath(path) for path in (fixed, *files)]))
+    found: list[dict[str, Any]] = []
+    for path in files:
+        folders = Path(os.path.abspath(path)).parent.parts
+        start = len(root.parts)
+        if _PARTITION_FILE.match(path.name) and not given.is_dir():
+            start = min(start, len(folders))
+            while _PARTITION.fullmatch(folders[start - 1]):
+                start -= 1
+        pairs = filter(None, map(_PARTITION.fullmatch, folders[start:]))
+        found.append(
+            {unquote(p[1]): None if p[2] == _NULL_PARTITION else unquote(p[2]) for p in pairs}
+        )
+    for name in {name for fields in found for name in fields}:
+        filled = [fields for fields in found if fields.get(name) is not None]
+        if all(_INTEGER.fullmatch(fields[name]) for fields in filled):
+            for fields in filled:
+                fields[name] = int(fields[name])
+    return found
 
 
 def listing(names: Sequence[str]) -> str:
@@ -106,6 +161,46 @@ def _data_files(folder: Path, suffixes: Collection[str]) -> list[Path]:
 def _is_hidden(name: str) -> bool:
     """Return whether the name is that of a tool's own file, such as Excel's lock file."""
     return name.startswith((".", "_", "~$"))
+
+
+def _pattern_of(name: Path) -> str:
+    """Return the glob that a file shares with the other shards and partitions of its data set."""
+    folders = [
+        part if part.startswith(("split=", "version=")) else _PARTITION.sub(r"\1=*", part)
+        for part in name.parent.parts
+    ]
+    return str(Path(*folders, _SERIAL.sub("*", name.name)))
+
+
+def _are_numbered_as_shards(names: Sequence[str]) -> bool:
+    """Return whether the numbers in which names differ count shards, and not versions or years."""
+    if all(re.fullmatch(r"[0-9]{1,3}\.\D+", name) for name in names):
+        return True
+    for serials in zip(*map(_SERIAL.finditer, names), strict=False):
+        texts = {serial[0] for serial in serials}
+        start = serials[0].start()
+        before = names[0][:start]
+        is_hash = any(re.search("[a-f]", text) for text in texts)
+        is_marked = _BEFORE_SHARD.search(before) or _NUMBERED.match(names[0], start)
+        if len(texts) == 1 or is_hash or is_marked or re.match("part-[0-9]{5}", before):
+            continue
+        if _BEFORE_VERSION.search(before) or any(
+            start in range(*found.span()) for found in _DATE_OR_RELEASE.finditer(names[0])
+        ):
+            return False
+        is_padded = any(text.startswith("0") for text in texts)
+        is_range_end = re.search(r"(?<![0-9])0+[-_]$", before)  # as in 0-999 and 1000-1999
+        if not (is_padded or is_range_end or texts == {str(n + 1) for n in range(len(texts))}):
+            return False
+    return True
+
+
+def _check_no_stale_files(folder: Path) -> None:
+    if any(b'{"remove":' in log.read_bytes() for log in folder.glob("_delta_log/*.json")):
+        raise ReadError(
+            "This Delta table may still have the files of its earlier versions. Export it to "
+            "Parquet or, after a vacuum, give a glob."
+        )
 
 
 def _has_word(name: str, word: str) -> bool:

@@ -2,9 +2,13 @@
 
 from __future__ import annotations
 
+from collections.abc import Collection
 from typing import Any
 
-from attrs import frozen
+from attrs import field, frozen
+
+# In characters of text, or bytes of a binary format. It is more than an agent server accepts.
+MAX_RECORD_SIZE = 100_000_000
 
 
 @frozen
@@ -14,10 +18,12 @@ class Task:
     Attributes:
         where: Where the task starts, such as "line 12" or, in Parquet, "row 7".
         fields: The task's values by name. They are plain JSON values.
+        corrected: The fields that release 0.3.0 left out, left empty, or left as JSON text.
     """
 
     where: str
     fields: dict[str, Any]
+    corrected: Collection[str] = field(default=(), eq=False)
 
 
 class TaskFileError(ValueError):
@@ -30,6 +36,24 @@ class ReadError(Exception):
     def __init__(self, message: str, where: int | str | None = None) -> None:
         super().__init__(message)
         self.where = f"line {where}" if isinstance(where, int) else where
+
+
+class EmptyFile(ReadError):
+    """A file has no tasks, which is an error unless other shards have some."""
+
+    def __init__(self) -> None:
+        super().__init__("The file has no tasks. Check that it was saved completely.")
+
+
+class OversizedRecord(ReadError):
+    """A record exceeds `MAX_RECORD_SIZE`."""
+
+    def __init__(self, where: int | str | None, advice: str = "") -> None:
+        super().__init__(
+            f"A record is larger than {MAX_RECORD_SIZE // 10**6} MB. Put large data in a file of "
+            f"its own, and its path in the task. {advice}".rstrip(),
+            where,
+        )
 
 
 def excerpt(text: str, limit: int = 50) -> str:

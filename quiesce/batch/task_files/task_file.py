@@ -12,13 +12,13 @@ from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from typing import Any, TextIO
 
-from attrs import field, frozen
+from attrs import evolve, field, frozen
 
 from quiesce.batch.task_files import shards
 from quiesce.batch.task_files.column_types import COLUMN_TYPES, apply_column_types
 from quiesce.batch.task_files.csv_reader import TableOptions, read_table
 from quiesce.batch.task_files.json_reader import read_json
-from quiesce.batch.task_files.task import ReadError, Task, TaskFileError, excerpt
+from quiesce.batch.task_files.task import EmptyFile, ReadError, Task, TaskFileError, excerpt
 from quiesce.batch.task_files.text import (
     BINARY_FORMATS,
     check_decoded,
@@ -43,7 +43,6 @@ _LIBRARIES = {
     "arrow": ("Arrow", "pyarrow", "parquet"),
     "xlsx": ("Excel", "openpyxl", "excel"),
 }
-_NO_TASKS = "The file has no tasks. Check that it was saved completely."
 _JSON_START = re.compile(r"""\{\s*(["'}]|$)|\[\s*([{"'\[\]]|$)""")
 _TABLE_START = re.compile(
     r"""(?ix) "?sep=.
@@ -72,6 +71,7 @@ class TaskFile:
         columns: The column names of a table without a header. With `header_line`, they replace
             the names on that line.
         quotes: Whether double quotes enclose the cells of a table. If not, they are plain text.
+        notes_are_tasks: Whether to read the rows of a table that look like notes or headings.
         decimal: The decimal mark, "." or ",", of text that is converted to a number.
         tasks_key: The key of the top-level JSON object under which the tasks are listed.
         more_paths: Further shards, as from a glob that the shell has expanded.
@@ -94,6 +94,7 @@ class TaskFile:
     header_line: int | None = field(default=None, kw_only=True)
     columns: Sequence[str] | None = field(default=None, kw_only=True, hash=False)
     quotes: bool = field(default=True, kw_only=True)
+    notes_are_tasks: bool = field(default=False, kw_only=True)
     decimal: str | None = field(default=None, kw_only=True)
     tasks_key: str | None = field(default=None, kw_only=True)
     more_paths: tuple[Path, ...] = field(default=(), kw_only=True)
@@ -132,21 +133,33 @@ class TaskFile:
     def __iter__(self) -> Iterator[Task]:
         """Read the files from the start, and yield their tasks. Raises TaskFileError."""
         task = None
-        for path in self.files():
-            for task in self._read(path):
-                yield task if path == self.path else Task(f"{task.where} of {path}", task.fields)
+        files = self.files()
+        for path, partition in zip(files, shards.partition_fields(self.path, files), strict=True):
+            suffix = "" if path == self.path else f" of {path}"
+            for task in self._read(path, partition):
+                yield Task(task.where + suffix, task.fields, task.corrected) if suffix else task
         if task is None:
-            raise _error(self.path, _NO_TASKS)
+            raise _error(self.path, str(EmptyFile()))
 
-    def _read(self, path: Path) -> Iterator[Task]:
+    def _read(self, path: Path, partition: Mapping[str, Any]) -> Iterator[Task]:
         task = None
         with _explaining(path), ExitStack() as stack:
             try:
-                tasks = self._open(path, stack)
+                typed = {n: kind for n, kind in self.column_types.items() if n not in partition}
+                tasks = self._open(path, stack, typed)
+                if partition:
+                    tasks = (_in_partition(task, partition) for task in tasks)
                 if self.column_types:
                     tasks = apply_column_types(tasks, self.column_types, self.decimal)
                 for task in tasks:
                     yield task
+            except EmptyFile:
+                return
+            except MemoryError:
+                raise ReadError(
+                    "A record does not fit in memory. Put large data in a file of its own.",
+                    f"after {task.where}" if task else None,
+                ) from None
             except (EOFError, zlib.error, gzip.BadGzipFile) as error:
                 raise ReadError(
                     f"The gzip data is damaged or incomplete ({error}). Copy or compress it again.",
@@ -178,7 +191,7 @@ class TaskFile:
             return f"Unknown --encoding {self.encoding!r}. Use a name such as utf-8 or cp1252."
         return None
 
-    def _open(self, path: Path, stack: ExitStack) -> Iterator[Task]:
+    def _open(self, path: Path, stack: ExitStack, typed: Mapping[str, str]) -> Iterator[Task]:
         """Open a file on `stack`, detect its format, and return an iterator over its tasks."""
         if path.is_dir():
             if self.more_paths:
@@ -191,9 +204,12 @@ class TaskFile:
         if self.sheet is not None and format_name != "xlsx":
             raise ReadError("The file is not an Excel workbook. Leave out --sheet.")
         if format_name in BINARY_FORMATS:
-            return self._read_binary(path, format_name, is_gzip=isinstance(file, gzip.GzipFile))
+            is_gzip = isinstance(file, gzip.GzipFile)
+            return self._read_binary(path, format_name, typed, is_gzip=is_gzip)
         text = stack.enter_context(open_text(file, self.encoding))
         named = _EXTENSIONS.get(Path(path.name.lower().removesuffix(".gz")).suffix)
+        if named in BINARY_FORMATS and not start:  # Even without rows, it would have a schema.
+            raise ReadError("The file has 0 bytes, and so no tasks. Copy it again, or remove it.")
         if self._is_json(text, named):
             text.reconfigure(newline=None)
             tasks = read_json(
@@ -204,11 +220,12 @@ class TaskFile:
             )
         else:
             delimiter = self.delimiter or ("\t" if self.format == "tsv" else None)
-            options = TableOptions(
-                delimiter, self.header_line, self.columns, self.quotes, named_tsv=named == "tsv"
-            )
-            tasks = read_table(checked_lines(text), options, self.column_types)
+            options = evolve(self._table_options(), delimiter=delimiter, named_tsv=named == "tsv")
+            tasks = read_table(checked_lines(text), options, typed)
         return reject_mixed_encodings(tasks, text.encoding)
+
+    def _table_options(self) -> TableOptions:
+        return TableOptions(None, self.header_line, self.columns, self.quotes, self.notes_are_tasks)
 
     def _read_harbor_tasks(self) -> Iterator[Task]:
         from quiesce.participants.terminal import harbor_tasks  # slow to import
@@ -227,7 +244,9 @@ class TaskFile:
             self.skipped.update({task.name: task.reason for task in refused})
         return (Task(f"task {task['name']}", task) for task in playable)
 
-    def _read_binary(self, path: Path, format_name: str, *, is_gzip: bool) -> Iterator[Task]:
+    def _read_binary(
+        self, path: Path, format_name: str, typed: Mapping[str, str], *, is_gzip: bool
+    ) -> Iterator[Task]:
         title, library, extra = _LIBRARIES[format_name]
         if is_gzip:
             raise ReadError(f"{title} cannot be read through gzip. Decompress the file.")
@@ -237,14 +256,13 @@ class TaskFile:
             if format_name == "xlsx":
                 from quiesce.batch.task_files.excel_reader import read_excel
 
-                options = TableOptions(None, self.header_line, self.columns, True, named_tsv=False)
-                return read_excel(path, self.sheet, options, self.column_types)
+                return read_excel(path, self.sheet, self._table_options(), typed)
             from quiesce.batch.task_files.parquet_reader import read_columns
         except ModuleNotFoundError as error:
             raise ReadError(
                 f"Reading {title} needs {library}. Install it with: {install_command(extra)}"
             ) from error
-        return read_columns(path, format_name, self.column_types)
+        return read_columns(path, format_name, typed)
 
     def _is_json(self, text: TextIO, named: str | None) -> bool:
         """Return whether the file is JSON rather than a table, from its first non-blank line.
@@ -273,6 +291,12 @@ class TaskFile:
         )
 
 
+def _in_partition(task: Task, partition: Mapping[str, Any]) -> Task:
+    """Add the fields of a task's folders, except those that the file has too."""
+    added = {name: value for name, value in partition.items() if name not in task.fields}
+    return Task(task.where, task.fields | added, {*task.corrected, *added})
+
+
 @contextmanager
 def _explaining(path: Path) -> Iterator[None]:
     """Turn the errors of reading `path` into a `TaskFileError` that names it."""
@@ -299,7 +323,7 @@ def _first_line(text: TextIO) -> tuple[int, str]:
             text.seek(0)
             return number, stripped
         number += line.endswith(("\r", "\n"))
-    raise ReadError(_NO_TASKS)
+    raise EmptyFile
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
@@ -338,6 +362,12 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
         help="treat double quotes in a table as ordinary text",
     )
     group.add_argument(
+        "--notes-are-tasks",
+        dest="task_file_notes_are_tasks",
+        action="store_true",
+        help="play the rows of a table that look like footnotes or headings",
+    )
+    group.add_argument(
         "--skip-unsupported",
         dest="task_file_skip_unsupported",
         action="store_true",
@@ -362,6 +392,7 @@ def from_arguments(
         header_line=namespace.task_file_header_line,
         columns=namespace.task_file_columns,
         quotes=namespace.task_file_quotes,
+        notes_are_tasks=namespace.task_file_notes_are_tasks,
         decimal=namespace.task_file_decimal,
         tasks_key=namespace.task_file_tasks_key,
         more_paths=tuple(map(Path, more_paths)),

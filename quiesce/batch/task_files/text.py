@@ -9,12 +9,13 @@ import re
 import stat
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
+from functools import partial
 from pathlib import Path
 from typing import BinaryIO, TextIO, cast
 
 import msgspec
 
-from quiesce.batch.task_files.task import ReadError, Task, excerpt
+from quiesce.batch.task_files.task import MAX_RECORD_SIZE, OversizedRecord, ReadError, Task, excerpt
 
 BINARY_FORMATS = {
     "parquet": re.compile(rb"PAR1[\x00-\x08\x0e-\x1f]|PARE[^ -~\t\r\n]"),
@@ -159,9 +160,11 @@ def check_decoded(line: str, number: int, encoding: str) -> None:
 
 
 def checked_lines(text: TextIO) -> Iterator[str]:
-    """Yield each line, and raise at the first one that was not decoded correctly."""
+    """Yield each line, and raise at the first one that is too long or wrongly decoded."""
     is_utf16 = text.encoding.startswith("utf-16")
-    for number, line in enumerate(text, 1):
+    for number, line in enumerate(iter(partial(text.readline, MAX_RECORD_SIZE + 1), ""), 1):
+        if len(line) > MAX_RECORD_SIZE:
+            raise OversizedRecord(number)
         if is_utf16 and _UTF8_READ_AS_UTF16.fullmatch(line[-2:]):
             raise ReadError(
                 "UTF-8 text was appended here, but the file is UTF-16. "

@@ -134,3 +134,22 @@ def test_the_separator_is_found_after_a_first_cell_of_several_lines(files):
     content = f'"{passage}",Work,A\n' * 2
     expected = [{"q": passage, "a": "Work", "key": "A"}] * 2
     assert files.read("t.csv", content, "--columns q,a,key") == expected
+
+
+@pytest.mark.parametrize("good_rows", [1, 50])
+@pytest.mark.parametrize(
+    "note",
+    [",\nFrom our survey,", "\n,Checked", "Source: us,", "* rounded,", "\nNote:,x", "\nTotal,47"],
+)
+def test_a_row_that_may_be_a_note_needs_a_flag(files, good_rows, note):
+    content = "task,answer\n" + "a,2\n" * good_rows + note
+    assert "--notes-are-tasks" in files.error("t.csv", content)
+    assert len(files.read("t.csv", content, "--notes-are-tasks")) == good_rows + 1
+
+
+@pytest.mark.parametrize(
+    "rows",
+    ["a,1\nb,", "a,1\n\nWhy?,", "a,\n\nb,", "\na,1\n\nb,", "Source: a,\nSource: b,", "a,1\nSum,2"],
+)
+def test_a_task_with_an_empty_cell_or_a_label_is_no_note(files, rows):
+    assert len(files.read("t.csv", f"task,answer\n{rows}")) == 2

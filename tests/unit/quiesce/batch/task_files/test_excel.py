@@ -9,13 +9,15 @@ import pytest
 openpyxl = pytest.importorskip("openpyxl")
 
 
-def workbook(**sheets):
+def workbook(*merged, **sheets):
     book = openpyxl.Workbook()  # Its first sheet stays empty.
     for name, rows in sheets.items():
         sheet = book.create_sheet(name)
         sheet.sheet_state = "hidden" if name == "hidden" else "visible"
         for row in rows:
             sheet.append(row)
+        for cells in merged:
+            sheet.merge_cells(cells)
     book.save(content := io.BytesIO())
     return content.getvalue()
 
@@ -63,6 +65,38 @@ def test_a_cell_without_a_usable_value_is_an_error(files, cell, problem):
 
 def test_a_missing_library_is_named(files, monkeypatch):
     content = workbook(tasks=[["task"], ["a"]])
-    monkeypatch.setitem(sys.modules, "openpyxl", None)
+    monkeypatch.setitem(sys.modules, "openpyxl.cell.text", None)
     monkeypatch.delitem(sys.modules, "quiesce.batch.task_files.excel_reader", raising=False)
     assert "[excel]" in files.error("t.xlsx", content)
+
+
+def test_cells_that_are_merged_for_the_layout_add_no_tasks_or_fields(files):
+    rows = [["My tasks"], ["task", None, "answer"], ["a", None, "x"], [], ["b"]]
+    content = workbook("A1:C1", "A2:B2", "A3:B4", "A5:B5", "C3:C5", tasks=rows)
+    assert files.read("t.xlsx", content) == [{"task": task, "answer": "x"} for task in "ab"]
+
+
+def test_a_heading_across_the_table_is_refused(files):
+    content = workbook("A2:B2", tasks=[["task", "answer"], ["Sums"], ["1+1", 2]])
+    assert "--notes-are-tasks" in files.error("t.xlsx", content)
+
+
+def test_a_header_of_two_rows_needs_names(files):
+    content = workbook("A1:A2", tasks=[["task", "answer"], [None, "in metres"], ["a", 2]])
+    assert "--header-line 2 --columns" in files.error("t.xlsx", content)
+    assert files.read("t.xlsx", content, "--header-line 2 --columns q,a") == [{"q": "a", "a": "2"}]
+
+
+def test_a_space_in_the_last_cell_of_a_sheet_is_skipped(files):
+    book = openpyxl.Workbook()
+    for cell, text in {"A1": "task", "A2": "a", "XFD1048576": " "}.items():
+        book.active[cell] = text
+    book.save(content := io.BytesIO())
+    assert files.read("t.xlsx", content.getvalue()) == [{"task": "a"}]
+
+
+def test_a_row_is_limited_but_a_sheet_is_not(files, monkeypatch):
+    monkeypatch.setattr("quiesce.batch.task_files.excel_reader.MAX_RECORD_SIZE", 100_000)
+    cell = "x" * 30_000
+    assert len(files.read("t.xlsx", workbook(tasks=[["task"], *[[cell]] * 10]))) == 10
+    assert "larger than" in files.error("t.xlsx", workbook(tasks=[["task"], [cell] * 10]))

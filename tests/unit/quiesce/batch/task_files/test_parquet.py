@@ -103,3 +103,30 @@ def test_a_large_row_group_is_not_loaded_at_once(tmp_path) -> None:
     before = pa.total_allocated_bytes()
     peak = max(pa.total_allocated_bytes() for _ in TaskFile(path))
     assert peak - before < path.stat().st_size / 4
+
+
+def extension(name: str) -> pa.Field:
+    return pa.field("v", pa.string(), metadata={"ARROW:extension:name": name})
+
+
+def table_of(field: pa.Field, *values) -> bytes:
+    return parquet(pa.table([list(values)], schema=pa.schema([field])))
+
+
+@pytest.mark.parametrize("flags", ["", "--column-type v=json"])
+def test_a_json_column_is_parsed_once(files, flags) -> None:
+    content = table_of(extension("arrow.json"), '"Paris"', '"5"', "[5]", None)
+    assert files.read("t.parquet", content, flags) == [{"v": v} for v in ("Paris", "5", [5], None)]
+
+
+def test_an_unknown_type_is_refused_at_any_depth(files) -> None:
+    content = table_of(pa.field("v", pa.struct([extension("our.code")])), {"v": "a"})
+    assert "our.code" in files.error("t.parquet", content)
+    assert files.read("t.parquet", content, "--column-type v=json") == [{"v": {"v": "a"}}]
+
+
+@pytest.mark.parametrize(("small_rows", "where"), [(0, "row group 1:"), (99, "row 100:")])
+def test_an_oversized_row_is_refused(files, monkeypatch, small_rows, where) -> None:
+    monkeypatch.setattr("quiesce.batch.task_files.parquet_reader.MAX_RECORD_SIZE", 1000)
+    content = parquet(pa.table({"v": ["a"] * small_rows + ["a" * 2000]}))
+    assert files.error("t.parquet", content).startswith(where)

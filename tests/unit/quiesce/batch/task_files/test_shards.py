@@ -1,6 +1,7 @@
 """Folders and globs of shards, and the folders of `save_to_disk`."""
 
 import json
+import shlex
 
 import pyarrow as pa
 import pyarrow.feather
@@ -107,3 +108,69 @@ def test_a_harbor_folder_is_not_taken_for_shards(tmp_path):
     assert not TaskFile(tmp_path).is_harbor
     write(tmp_path, "suite/hello/task.toml")
     assert TaskFile(tmp_path).is_harbor
+
+
+@pytest.mark.parametrize(
+    "stems",
+    [
+        "t_v1,t_v2",
+        "tV01,tV02",
+        "t-rev-1,t-rev-2",
+        "t-1.0,t-1.1",
+        "t (1),t (2)",
+        "t_2023,t_2024",
+        "t_2024-01-01,t_2024-01-02",
+        "t_100,t_1000",
+        "v1-part-0,v2-part-0",
+    ],
+)
+def test_files_that_may_be_versions_need_the_glob_that_the_error_names(tmp_path, stems):
+    write(tmp_path, *(names := [f"{stem}.jsonl" for stem in stems.split(",")]))
+    with pytest.raises(TaskFileError, match="versions") as caught:
+        read(tmp_path)
+    assert read(shlex.split(str(caught.value)[:-1])[-1]) == names
+
+
+@pytest.mark.parametrize(
+    "stems", ["dev1,dev2", "t_v2_0,t_v2_1", "t.003,t.007", "3,7", "t_0-99,t_100-199"]
+)
+def test_files_with_a_counter_are_shards(tmp_path, stems):
+    write(tmp_path, *(names := [f"{stem}.jsonl" for stem in stems.split(",")]))
+    assert read(tmp_path) == names
+
+
+def test_a_split_chooses_a_version(tmp_path):
+    write(tmp_path, "t_v1.jsonl", "t_v2.jsonl")
+    assert read(tmp_path, split="v2") == ["t_v2.jsonl"]
+
+
+def test_a_delta_table_with_removed_files_is_refused(tmp_path):
+    write(tmp_path, "part-0.parquet", "_delta_log/0.json")
+    assert read(tmp_path) == ["part-0.parquet"]
+    (tmp_path / "_delta_log/1.json").write_text('{"remove":{"path":"part-0.parquet"}}')
+    with pytest.raises(TaskFileError, match="Delta"):
+        read(tmp_path)
+
+
+@pytest.mark.parametrize("content", ["", "\n", '""\n', "q\n", "[]"])
+def test_an_empty_shard_is_skipped(tmp_path, content):
+    (tmp_path / "0.csv").write_text(content)
+    (tmp_path / "1.csv").write_text("q\na\n")
+    assert read(tmp_path) == ["a"]
+
+
+def test_a_parquet_shard_without_a_schema_is_damaged(tmp_path):
+    write(tmp_path, "1.parquet")
+    (tmp_path / "0.parquet").touch()
+    with pytest.raises(TaskFileError, match="0 bytes"):
+        read(tmp_path)
+
+
+@pytest.mark.parametrize(
+    ("given", "fields"),
+    [("", {"n": 7}), ("*/*", {"n": 7}), ("n=7", {}), ("n=7/tasks.jsonl", {})],
+)
+def test_only_the_folders_within_a_data_set_are_partitions(tmp_path, given, fields):
+    write(tmp_path / "lr=1", "n=7/tasks.jsonl")
+    [task] = TaskFile(tmp_path / "lr=1" / given)
+    assert task.fields == {"q": "n=7/tasks.jsonl", **fields}

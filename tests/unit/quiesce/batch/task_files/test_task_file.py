@@ -172,3 +172,14 @@ def test_iterators_are_independent_across_threads(files, layout) -> None:
 def test_importing_does_not_load_pyarrow() -> None:
     code = "import sys, quiesce.batch.task_files; sys.exit('pyarrow' in sys.modules)"
     subprocess.run([sys.executable, "-c", code], check=True)
+
+
+@pytest.mark.parametrize(
+    ("name", "start"),
+    [("t.jsonl", '{"a":['), ("t.jsonl", '{}\n{"a":"'), ("t.json", '[{"a":['), ("t.csv", "id\n")],
+)
+def test_an_oversized_record_is_refused_before_its_end(files, monkeypatch, name, start) -> None:
+    for module in ("json_reader", "text"):
+        monkeypatch.setattr(f"quiesce.batch.task_files.{module}.MAX_RECORD_SIZE", 100_000)
+    truncated = gzip.compress(start.encode() + b"1," * 2_000_000)[:-100]
+    assert "larger than" in files.error(name, truncated)
