@@ -10,7 +10,7 @@ import contextlib
 import hashlib
 import json
 import threading
-from collections.abc import Collection, Iterator
+from collections.abc import Callable, Collection, Iterator
 from pathlib import Path
 
 from quiesce._engine.engine import Engine
@@ -18,17 +18,20 @@ from quiesce.batch import results_file
 from quiesce.batch.agent_errors import AgentErrors, without_secrets
 from quiesce.batch.collector import ResultCollector
 from quiesce.batch.console import Console, open_console
+from quiesce.batch.misread import MisreadTasks
 from quiesce.batch.progress import StatusLine
 from quiesce.batch.results_file import BatchSummary, ResultsFile
 from quiesce.batch.selection import ChosenTasks, TaskSelection, line_of
 from quiesce.batch.settings import BatchSettings
 from quiesce.batch.task_files import TaskFile
+from quiesce.batch.task_files.overview import TaskOverview
 from quiesce.batch.task_log import TaskLog
 from quiesce.fsm.ports.daemons import to_daemon
 from quiesce.fsm.ports.logs import counted, logger
 from quiesce.fsm.ports.outcome import Restored
 from quiesce.jobs.archiving import Archive, ArchiveRetention
 from quiesce.jobs.cluster.settings import RayCluster
+from quiesce.jobs.controllers import JobController
 from quiesce.jobs.errors import JobError
 from quiesce.jobs.model_check import ModelCheck
 from quiesce.jobs.replica_check import check_replicas
@@ -59,6 +62,8 @@ class TaskScan:
         self._allowed.set()
         self._digest, self._note = "", ""
         self.total = None if chosen is None else len(chosen)
+        self._overview = TaskOverview() if chosen is None else chosen.overview
+        self.has_task = False
 
     async def run(self) -> None:
         """Read the entire file in a thread. Raises TaskFileError."""
@@ -76,6 +81,12 @@ class TaskScan:
     def resume(self) -> None:
         """Let the thread that reads the task file continue after `pause`."""
         self._allowed.set()
+
+    def describe(self) -> list[str]:
+        """Return lines with the files, and the count and columns of the tasks read so far."""
+        noun = "task" if self.chosen is None else "chosen task"
+        is_complete = self.total is not None
+        return self._overview.describe(self._tasks.files(), is_complete=is_complete, noun=noun)
 
     def report(self) -> None:
         """Log how the task file has changed since the last start, and store its digest."""
@@ -95,6 +106,8 @@ class TaskScan:
                 self._allowed.wait()
             if self._stopped.is_set():
                 return
+            self._overview.add(task.fields)
+            self.has_task = True
             digest.update(line_of(task))
             same = same or (count == last_count and digest.hexdigest() == last_digest)
         self.total, self._digest = count, digest.hexdigest()
@@ -131,7 +144,9 @@ class BatchRun:
         retry_failed: bool = False,
         keep_going: bool = False,
         archive: Archive | None = None,
+        show: Callable[[list[str]], object] = lambda _: None,
     ) -> None:
+        self._show = show
         self._keep_going = keep_going or retry_failed  # Failed tasks may well all fail again.
         self._tasks, self._settings = tasks, settings
         self._concurrency, self._retry_failed = concurrency, retry_failed
@@ -146,6 +161,7 @@ class BatchRun:
         self._capacity = settings.capacity(concurrency, workers, is_local=not cluster)
         self._console: Console | None = None
         self._errors = AgentErrors(settings.api_key())
+        self._misread = MisreadTasks()
         self.not_chosen = 0
         self.has_opened_results = False
 
@@ -160,7 +176,8 @@ class BatchRun:
         scan = TaskScan(self._tasks, self.folder, chosen)
         scanning = asyncio.create_task(scan.run())
         try:
-            await asyncio.wait([scanning], timeout=SCAN_FIRST_S)
+            while not (scanning.done() or scan.has_task):
+                await asyncio.wait([scanning], timeout=SCAN_FIRST_S)
             if scanning.done():
                 scanning.result()
             scan.pause()  # it would take half of the interpreter's time from the start-up
@@ -181,12 +198,14 @@ class BatchRun:
         for line in self.summary.lines(self.costs):
             yield without_secrets(line, [self._settings.api_key()])
         yield from self._errors.lines()
+        yield from self._misread.lines(self.folder / results_file.RESULTS_FILE)
         if self.not_chosen:
             yield f"not chosen   {self.not_chosen:,} of these tasks; an earlier start began them"
 
     async def _play(self, scan: TaskScan, scanning: asyncio.Task[None]) -> None:
         """Restore the last snapshot, open the results file, and play the remaining tasks."""
         tasks = TaskLog(self._tasks, self.folder)
+        self._misread = tasks.misread
         collector = ResultCollector(
             self._runtime,
             tasks,
@@ -201,6 +220,7 @@ class BatchRun:
         engine = await self._runtime.open(collector)
         self._settings.write(self.folder)
         await self._runtime.launcher.start()
+        self._show(scan.describe())
         # A result or a rollout that is lost is played again, so an older snapshot does no harm.
         restored = await self._runtime.restore(engine, if_none="start", if_bad="older")
         self._announce_long_read()
@@ -214,6 +234,7 @@ class BatchRun:
             begun = {entry.prompt for entry in collector.ledger.entries() if not entry.is_closed}
             begun.update(results.being_retried)
             await to_daemon(tasks.open, results.finished, begun, scan.chosen)
+            await self._drop_misread(collector)
             if scan.chosen is not None:
                 self._count_not_chosen(scan.chosen, results.finished, begun)
                 scan.total = len(scan.chosen) + self.not_chosen
@@ -229,6 +250,17 @@ class BatchRun:
             await to_daemon(results.move_a_reward_to_the_start)
         if tasks.error is not None:
             raise tasks.error
+
+    async def _drop_misread(self, collector: ResultCollector) -> None:
+        """Discard the restored rollouts that may have got a misread task, without any results."""
+        misread = self._misread.unfinished
+        groups = {entry.group for entry in collector.ledger.entries() if entry.prompt in misread}
+        if groups:
+            log.warning(
+                "Starting over %s that an earlier release misread.", counted(len(groups), "task")
+            )
+        for group in groups:
+            await JobController.drop(collector, group, "misread")
 
     async def _collect(
         self,

@@ -19,6 +19,7 @@ import msgspec
 from attrs import evolve, frozen
 
 from quiesce.batch.task_files import Task, TaskFile, TaskFileError
+from quiesce.batch.task_files.overview import TaskOverview
 
 NAME_FIELDS = ("name", "id", "task_id", "instance_id")
 _INDEXES = re.compile(r"([0-9]+)(-([0-9]*))?")
@@ -137,10 +138,12 @@ class ChosenTasks:
     def __init__(self, tasks: Iterable[Task], order: Sequence[int]) -> None:
         self._file = tempfile.TemporaryFile()  # noqa: SIM115  `close` closes it.
         self._offsets = dict.fromkeys(order, -1)
+        self.overview = TaskOverview()
         for index, task in enumerate(islice(tasks, max(order) + 1)):
             if index in self._offsets:
                 self._offsets[index] = self._file.tell()
                 self._file.write(line_of(task))
+                self.overview.add(task.fields)
 
     def __len__(self) -> int:
         return len(self._offsets)

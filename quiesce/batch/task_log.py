@@ -15,6 +15,7 @@ from itertools import chain, count, islice
 from pathlib import Path
 from typing import Any, NamedTuple
 
+from quiesce.batch.misread import MisreadTasks, was_misread
 from quiesce.batch.selection import ChosenTasks, line_of
 from quiesce.batch.task_files import Task, TaskFile, TaskFileError
 from quiesce.fsm.ports.logs import logger
@@ -44,6 +45,7 @@ class TaskLog:
 
     Attributes:
         error: What has stopped the reading of the file, if anything has.
+        misread: The tasks that are handed out as they are read now, and not as they were logged.
     """
 
     def __init__(self, tasks: TaskFile, folder: Path) -> None:
@@ -57,6 +59,7 @@ class TaskLog:
         self._unfinished: dict[int, _Location] = {}
         self._to_repeat: dict[int, None] = {}  # unfinished tasks that have no group
         self.error: TaskFileError | None = None
+        self.misread = MisreadTasks()
         self._log = LineFile(folder / FILE)
 
     def open(
@@ -104,7 +107,9 @@ class TaskLog:
                 raise self._make_missing_error(index)
             if location := self._out_of_order.get(index):
                 self._compare(index, task, self._read(location) + b"\n")
-            elif self._start(index, line_of(task)) in finished:
+            else:
+                self._start(index, line_of(task))
+            if index in finished:
                 self.finish(index)
 
     async def flush(self) -> None:
@@ -123,6 +128,7 @@ class TaskLog:
     def finish(self, index: int) -> None:
         """Forget where a finished task is stored in the log, to free memory."""
         self._unfinished.pop(index, None)
+        self.misread.unfinished.pop(index, None)
 
     def position(self, index: int) -> int:
         """Return how many tasks had started before this unfinished one."""
@@ -149,7 +155,7 @@ class TaskLog:
     def task(self, index: int) -> dict[str, Any]:
         """Read the fields of a started, unfinished task from the log."""
         task: dict[str, Any] = json.loads(self._read(self._unfinished[index]))
-        return task
+        return self.misread.unfinished.get(index, task)
 
     def state_dict(self) -> dict[str, Any]:
         """Return the state to save in a snapshot, which is the number of tasks drawn."""
@@ -210,13 +216,16 @@ class TaskLog:
         before = json.loads(logged)
         now = task.fields
         # Nothing has changed if only the order of the fields differs.
-        if changed := [key for key in before | now if _text(before, key) != _text(now, key)]:
+        different = [key for key in before | now if _text(before, key) != _text(now, key)]
+        if changed := [key for key in different if not was_misread(before, task, key)]:
             key = changed[0]
             raise self._make_error(
                 f"{os.fspath(self._tasks.path)}, {task.where}: task {index} has changed since it "
                 f"started, in {join_names(map(repr, changed))}. It had {_text(before, key):.80}, "
                 f"and now has {_text(now, key):.80}."
             )
+        if different:
+            self.misread.add(index, task)
 
     def _make_missing_error(self, index: int) -> JobError:
         count = sum(1 for _ in self._tasks)

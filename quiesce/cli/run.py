@@ -111,7 +111,7 @@ def _run(args: argparse.Namespace) -> int:
                 tasks, args.out, settings, workers=args.workers, pass_reward=args.pass_reward,
                 concurrency=args.concurrency or (4 if settings.has_sandbox else 32),
                 retry_failed=retry_failed, cluster=cluster_of(args.ray), keep_going=args.keep_going,
-                archive=archive, selection=selection,
+                archive=archive, selection=selection, show=print_lines,
             )  # fmt: skip
             try:
                 if stopped := _play(run):

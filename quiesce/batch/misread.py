@@ -1,0 +1,70 @@
+"""Lets a run continue whose started tasks were misread by release 0.3.0 or an earlier one."""
+
+from __future__ import annotations
+
+import contextlib
+import json
+from collections.abc import Iterator, Mapping
+from pathlib import Path
+from typing import Any
+
+from quiesce.batch.task_files import Task
+from quiesce.fsm.ports.logs import counted
+
+
+class MisreadTasks:
+    """The started tasks that are now read differently, although their file is the same.
+
+    The log of started tasks keeps the old reading, since any older snapshot may have its rollouts.
+
+    Attributes:
+        unfinished: The right fields of those that have no results, by index.
+    """
+
+    def __init__(self) -> None:
+        self.unfinished: dict[int, dict[str, Any]] = {}
+        self._hashes: dict[int, int] = {}  # of the right fields
+
+    def add(self, index: int, task: Task) -> None:
+        self.unfinished[index] = task.fields
+        self._hashes[index] = _hash(task.fields)
+
+    def lines(self, results: Path) -> Iterator[str]:
+        """Yield a line for the summary if some of the results are those of a misread task."""
+        if not self._hashes:
+            return
+        count = 0
+        with results.open("rb") as file:
+            for line in file:
+                with contextlib.suppress(ValueError, KeyError):
+                    row = json.loads(line)
+                    count += self._hashes[row["task_index"]] != _hash(json.loads(row["task"]))
+        if count:
+            yield (
+                f"MISREAD      {counted(count, 'rollout')} got a task that an earlier release "
+                "misread; correct the rewards with --rescore"
+            )
+
+
+def was_misread(before: Mapping[str, Any], task: Task, key: str) -> bool:
+    """Return whether a correction of the reader explains why a field differs from `before`."""
+    return key in task.corrected and (
+        before.get(key) in ("", None) or _decoded(before[key]) == _decoded(task.fields[key])
+    )
+
+
+def _decoded(value: Any) -> Any:
+    """Parse each text within `value` that is JSON."""
+    match value:
+        case dict():
+            return {key: _decoded(item) for key, item in value.items()}
+        case list():
+            return list(map(_decoded, value))
+        case str():
+            with contextlib.suppress(ValueError):
+                return _decoded(json.loads(value))
+    return value
+
+
+def _hash(fields: Mapping[str, Any]) -> int:
+    return hash(json.dumps(fields, sort_keys=True))
