@@ -215,6 +215,19 @@ async def test_a_forwarded_call_gets_the_error_of_its_first_sample(
     assert bool(policy.models.sampled) != is_known
 
 
+async def test_a_fault_of_a_token_route_does_not_cost_a_call_its_tokens(tmp_path):
+    async def without_tokens(_host):
+        return httpx.Response(200, json={"choices": [{"message": {"content": "hi"}}]})
+
+    policy = TokenPolicy(tmp_path)
+    await policy.call({wire.ROLLOUT: "p0_g0"})
+    policy.models._chat = without_tokens
+    policy.models.statuses = [500]
+    assert code(await policy.call()) == (502, wire.GENERATION_FAILED)
+    await policy.call()
+    assert [len(row["token_ids"]) for row in policy.sink.rows.values()] == [LENGTH] * 2
+
+
 async def test_weight_update_checks_include_the_model_server_that_rollouts_moved_to(
     tmp_path, monkeypatch
 ):

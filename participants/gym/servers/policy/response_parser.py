@@ -71,6 +71,11 @@ class ModelReply:
         return self.error is not None and bool(_OF_OUTPUT.search(self.error))
 
     @property
+    def lacks_token_ids(self) -> bool:
+        outputs = best_effort(lambda: self.format.outputs(self.data)) or []
+        return self.succeeded and not any(output.ids for output in outputs)
+
+    @property
     def finish_reasons(self) -> list[str]:
         return self.format.finish_reasons(self.data)
 

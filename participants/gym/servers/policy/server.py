@@ -703,6 +703,10 @@ class PolicyServer(Part[CallLedger]):
         if await is_hidden_abort(model_reply, attempt.send, self._is_model_paused):
             attempt.note_interruption()
             raise Refused(wire.GENERATION_ABORTED, "a paused model server ended the generation")
+        if attempt.faults and self._generator.is_on and model_reply.lacks_token_ids:
+            attempt.note_interruption()  # A fault must not cost the call its tokens (G1).
+            why = f"{attempt.upstream.name} failed at {attempt.faults[-1]}"
+            raise Refused(wire.GENERATION_FAILED, why)
         return model_reply
 
     async def _is_model_paused(self, is_vllm: bool) -> bool:

@@ -35,7 +35,13 @@ from quiesce.participants.gym.client.connections import (
 from quiesce.participants.gym.client.plain_http import Pieces
 from quiesce.participants.gym.client.urls import base_url
 from quiesce.participants.gym.protocol import weights, wire, work
-from quiesce.participants.gym.protocol.blame import is_rejection, is_turned_away
+from quiesce.participants.gym.protocol.blame import (
+    SETUP,
+    TRY_LATER,
+    blame_for,
+    is_rejection,
+    is_turned_away,
+)
 from quiesce.participants.gym.protocol.ends import RETRY_PAUSES_S
 from quiesce.participants.gym.protocol.model_routes import generates
 from quiesce.participants.gym.protocol.offload import offload_if_long
@@ -62,19 +68,19 @@ from quiesce.participants.rollouts.reply import UNCOMPRESSED, Reply, as_unparsab
 log = logger("quiesce.gym.policy")
 T = TypeVar("T")
 
-IN_A_ROW = 3  # consecutive calls that need fewer fields before that becomes the default
 RECHECK_CALLS = 100  # every 100th call tries all fields again, since servers get replaced
 CONFIRMATIONS = 5  # how often an error that names no field must recur to count as a rejection
 _NOT_UNDERSTOOD, _VAGUE = (400, 422, 501), (404, 500)
 _BROKEN = (200, 500, 502, 504)  # An error with any other status precedes the generation.
 _NONFINITE = "json compliant"  # The server could not encode the logprob of a sampled token.
-_OF_A_FIELD = re.compile(
-    r"log.?prob|token.?ids|json compliant|not (supported|permitted)"
+_OF_A_FIELD = re.compile(r"log.?prob|token.?ids", re.IGNORECASE)
+_UNSUPPORTED = re.compile(
+    r"not (support|permitted)"
     r"|(unknown|unsupported|unrecognized|unexpected|extra)[\w ]{0,20}(field|param|arg|input)",
     re.IGNORECASE,
 )
 
-TRIES = 3  # attempts for a request whose connection is lost
+TRIES = 3  # attempts for a request whose connection is lost, or whose error may be transient
 IDLE_S = 0.25  # longer than the gaps between a tool's consecutive model calls
 MAX_KINDS = 1024  # size of the caches of request kinds and URLs
 _NO_TIMEOUT = httpx.Timeout(None).as_dict()
@@ -97,17 +103,23 @@ _OURS = frozenset(
 def _rejects_fields(model_reply: ModelReply, sent: ModelRequest) -> bool:
     """Return whether the model server seems to reject the fields added to get token ids.
 
-    That is so if its error calls the request invalid, or mentions one of those fields.
+    That is so if its error calls the request invalid or mentions one of those fields, and has no
+    other known cause.
     """
-    if model_reply.error is None or not sent.added:
+    status, error = model_reply.reply.status, model_reply.error
+    if error is None or not sent.added or _NONFINITE in error.lower():
         return False
-    return _names_a_field(model_reply.error, sent) or model_reply.reply.status in _NOT_UNDERSTOOD
+    if blame_for(status, error) in (TRY_LATER, SETUP):
+        return bool(_UNSUPPORTED.search(error))
+    return _names_a_field(error, sent) or status in _NOT_UNDERSTOOD
 
 
 def _names_a_field(error: str, sent: ModelRequest) -> bool:
     # Skip plain words such as `include`, which any error may contain.
     names = (name for name in sent.added if not name.isalpha())
-    return any(name in error for name in names) or bool(_OF_A_FIELD.search(error))
+    return any(name in error for name in names) or bool(
+        _OF_A_FIELD.search(error) or _UNSUPPORTED.search(error)
+    )
 
 
 def _may_reject_output(model_reply: ModelReply, sent: ModelRequest) -> bool:
@@ -116,12 +128,8 @@ def _may_reject_output(model_reply: ModelReply, sent: ModelRequest) -> bool:
     return is_rejection(model_reply.reply.status, error) and not _names_a_field(error, sent)
 
 
-def _may_reject_fields(model_reply: ModelReply, sent: ModelRequest) -> bool:
-    """Return whether a request to which quiesce added fields failed with a 404 or 500.
-
-    Such an error may be a rejection of those fields, or just transient.
-    """
-    return bool(sent.added) and model_reply.reply.status in _VAGUE
+def _may_be_transient(model_reply: ModelReply) -> bool:
+    return model_reply.reply.status in _VAGUE or _NONFINITE in (model_reply.error or "").lower()
 
 
 def _request_kind(request: Mapping[str, Any]) -> Hashable:
@@ -137,14 +145,11 @@ def _request_kind(request: Mapping[str, Any]) -> Hashable:
 class _AcceptedLevel:
     """Tracks which token-requesting fields the model server accepts for one kind of request.
 
-    Losing the tokens of many calls is worse than a few rejections, so fields are dropped slowly and
-    added back quickly.
+    Fields that it has accepted are never dropped, because training needs the tokens.
     """
 
-    _level: int = 0
-    _has_succeeded: bool = False
+    _level: int | None = None
     _calls: int = 0
-    _lower_in_a_row: int = 0
 
     def first_level(self) -> int:
         """Count a model call, and return which set of token-requesting fields to try first.
@@ -152,21 +157,17 @@ class _AcceptedLevel:
         Level 0 has the most fields. It is tried again now and then, even if it was rejected.
         """
         self._calls += 1
-        return self._level if self._calls % RECHECK_CALLS else 0
+        return (self._level or 0) if self._calls % RECHECK_CALLS else 0
 
-    def record_success(self, level: int, *, refused: bool) -> bool:
-        """Record which set of token-requesting fields a model server has accepted.
+    def covers(self, level: int) -> bool:
+        """Return whether the server has accepted this level's fields."""
+        return self._level is not None and self._level <= level
 
-        Return whether fewer fields are sent from now on.
-
-        Args:
-            level: The index of the set. Level 0 has the most fields.
-            refused: Whether the server clearly rejected a try with more fields.
-        """
-        self._lower_in_a_row = self._lower_in_a_row + 1 if level > self._level else 0
-        falls = self._lower_in_a_row >= (1 if refused and not self._has_succeeded else IN_A_ROW)
-        if falls or level <= self._level:
-            self._level, self._has_succeeded, self._lower_in_a_row = level, True, 0
+    def record_success(self, level: int) -> bool:
+        """Record that the server has accepted a level. Return whether fewer fields are now sent."""
+        falls = self._level is None and level > 0
+        if not self.covers(level):
+            self._level = level
         return falls
 
 
@@ -306,8 +307,8 @@ class Upstream:
     ) -> ModelReply:
         """Send a model call with added fields that ask for token ids and logprobs.
 
-        If the server rejects them, fewer are added, and finally none (W12). Raises
-        Refused(upstream_unreachable).
+        If the server rejects fields that it has never accepted, fewer are added, and finally none
+        (W12). Raises Refused(upstream_unreachable).
 
         Args:
             own: The agent loop's request.
@@ -318,7 +319,8 @@ class Upstream:
         api, options = own.format, own.options or {}
         levels = api.asks_for(options) if self._adds_fields and own.is_trained else [{}]
         accepted = self._accepted_level(api.name, _request_kind(options))
-        level, refused, retried = accepted.first_level(), False, False
+        level = accepted.first_level()
+        tries = 1
         unexplained: tuple[ModelRequest, ModelReply] | None = None
         while True:
             sent = with_capture_fields(own, levels[level])
@@ -327,27 +329,27 @@ class Upstream:
             try:
                 model_reply = await self._with_retries(send, stream.is_replaceable)
             except httpx.RequestError as error:
-                if not (isinstance(error, _LOST) and sent.added and stream.is_replaceable()):
-                    raise _unreachable(error) from error
-                level = len(levels) - 1  # a handler that crashes on a field drops its connection
+                raise _unreachable(error) from error
+            if not sent.added or model_reply.is_unparsable or not stream.is_replaceable():
+                break
+            if _may_be_transient(model_reply) and tries < TRIES:
+                tries += 1
                 continue
-            if model_reply.is_unparsable or not stream.is_replaceable():
+            if not _rejects_fields(model_reply, sent):
                 break
-            if _rejects_fields(model_reply, sent):
-                level, refused = level + 1, True
-                if unexplained is None and _may_reject_output(model_reply, sent):
-                    unexplained = (sent, model_reply)
-            elif _may_reject_fields(model_reply, sent):
-                # Retry once unchanged, so that a transient error loses no tokens.
-                level, retried = level + retried, True
-            else:
+            if unexplained is None and _may_reject_output(model_reply, sent):
+                unexplained = (sent, model_reply)
+            if accepted.covers(level):
                 break
-        if unexplained is not None and model_reply.succeeded and stream.is_replaceable():
+            level += 1
+        may_be_valid = model_reply.succeeded or accepted.covers(level)
+        if unexplained is not None and may_be_valid and stream.is_replaceable():
             sent, first = unexplained
-            if await self._can_succeed(request, sent, before_send):
+            repeats = CONFIRMATIONS if model_reply.succeeded else TRIES - 1
+            if await self._can_succeed(request, sent, before_send, repeats):
                 # The fields were not the cause, so the first sample stands (G17).
                 return evolve(first, reply=as_unparsable(first.reply))
-        if model_reply.succeeded and accepted.record_success(level, refused=refused):
+        if model_reply.succeeded and accepted.record_success(level):
             log.warning(
                 "%s rejects the fields %s in some requests for %s. Requests with the same model "
                 "and options are now sent without them, so token ids or logprobs may be missing.",
@@ -356,11 +358,11 @@ class Upstream:
         return model_reply
 
     async def _can_succeed(
-        self, request: Request, sent: ModelRequest, before_send: Callable[[], None]
+        self, request: Request, sent: ModelRequest, before_send: Callable[[], None], tries: int
     ) -> bool:
         """Return whether a failed request succeeds if it is repeated. The reply is not used."""
         send = partial(self._send_and_read, request, sent, ReplyStream(), before_send)
-        for _ in range(CONFIRMATIONS):
+        for _ in range(tries):
             with suppress(httpx.RequestError):
                 if (await send(True)).succeeded:
                     return True
@@ -474,7 +476,7 @@ async def _reporting_loss(
     except Refused:
         on_lost()
     if (error := model_reply.error) is not None:
-        has_broken = model_reply.reply.status in _BROKEN and not _names_a_field(error, sent)
+        has_broken = model_reply.reply.status in _BROKEN and not _rejects_fields(model_reply, sent)
         # A paused vLLM begins a stream with its error.
         first_event = next(iter(model_reply.events or ()), None)
         if model_reply.format.has_failed(first_event) and is_turned_away(200, error):

@@ -18,7 +18,7 @@ from functools import partial
 from typing import Any, Literal
 
 import httpx
-from attrs import frozen
+from attrs import field, frozen
 from starlette.requests import Request
 
 from quiesce.fsm.ports.logs import logger
@@ -85,6 +85,7 @@ class CallAttempt:
         before_send: Raises Refused if a generation may no longer begin.
         until_unfrozen: Waits out a pause that has frozen this call, and may change the weights.
         on_change: Called when `tokens` has changed.
+        faults: The routes that have answered with an error that may be transient.
     """
 
     request: Request
@@ -101,6 +102,7 @@ class CallAttempt:
     before_send: Callable[[], None]
     until_unfrozen: Callable[[], Awaitable[None]]
     on_change: Callable[[], None]
+    faults: list[str] = field(factory=list)
 
     @property
     def has_prefix(self) -> bool:
@@ -124,6 +126,8 @@ class CallAttempt:
             await response.aclose()
             status = response.status_code
             raise Refused(wire.UNREACHABLE, f"{self.upstream.name} answered {path} with {status}")
+        if response.status_code in (429, 500, 502, 504):  # G3 covers 503.
+            self.faults.append(path)
         return response
 
     async def send(

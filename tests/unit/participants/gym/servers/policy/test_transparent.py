@@ -18,6 +18,7 @@ from quiesce.participants.gym.servers.policy import response_parser, upstream
 from quiesce.participants.gym.servers.policy.upstream import TRIES
 from quiesce.participants.rollouts.model_apis import APIS
 from quiesce.participants.rollouts.model_apis.sse import event_of
+from quiesce.participants.rollouts.reply import UNPARSABLE
 from quiesce.participants.testing.virtual_time import run
 from quiesce.testing import check_loop
 from tests.gym_world import GymHarness, code
@@ -235,7 +236,7 @@ async def test_the_loop_receives_the_cause_when_the_retries_run_out(tmp_path):
     [heard] = await job.hears(STREAMED)
     assert code(heard) == (502, wire.UNREACHABLE)
     assert "the cable was pulled" in heard.text
-    assert (len(job.requests), job.column()) == (2 * TRIES, [])
+    assert (len(job.requests), job.column()) == (TRIES, [])
 
 
 @pytest.mark.parametrize(("path", "new"), [(PATH, [False, True]), ("/update_weights", [True])])
@@ -248,10 +249,17 @@ async def test_of_calls_without_a_rollout_only_harmless_ones_are_sent_again(tmp_
 # -- fields that we added --------------------------------------------------------------------------
 
 REFUSALS = {
-    **{str(s): lambda s=s: httpx.Response(s, text="no") for s in (400, 404, 422, 500, 501)},
-    **{str(s): lambda s=s: httpx.Response(s, json=NO_LOGPROBS) for s in (200, 403, 503)},
+    **{str(s): lambda s=s: httpx.Response(s, text="no") for s in (400, 422, 501)},
+    **{str(s): lambda s=s: httpx.Response(s, json=NO_LOGPROBS) for s in (200, 403, 500, 503)},
     "an event": lambda: stream(event_of(NO_LOGPROBS), DONE),
     "a later event": lambda: stream(stripped(""), event_of(NO_LOGPROBS)),
+}
+FAULTS = {
+    "404": lambda: httpx.Response(404),
+    "500": lambda: httpx.Response(500),
+    "a crash in logprobs": lambda: httpx.Response(500, text="out of memory in gather_logprobs"),
+    "NaN": lambda: httpx.Response(400, text="Out of range float values are not JSON compliant"),
+    "no adapter": lambda: httpx.Response(400, text="Got LoRA adapter that has never been loaded"),
     "a dropped connection": lambda: stream(stripped(""), LOST),
 }
 
@@ -261,7 +269,7 @@ async def test_a_refusal_of_the_capture_fields_never_reaches_the_loop(tmp_path, 
     job = TransparencyHarness(
         tmp_path, lambda asked: generation(asked) if asked == STREAMED else refusal()
     )
-    heard = await job.hears(*[STREAMED] * (upstream.IN_A_ROW + 1))
+    heard = await job.hears(*[STREAMED] * 3)
     assert {reply.content for reply in heard} == {stripped("hi") + DONE}
     assert [json.loads(sent.content) for sent in job.requests[-2:]] == [STREAMED] * 2, "learned"
 
@@ -279,9 +287,16 @@ async def test_a_refusal_for_one_kind_of_request_does_not_disable_capture_for_ot
 
 @pytest.mark.parametrize("status", [404, 500])
 async def test_a_transient_error_is_retried_with_the_capture_fields(tmp_path, status):
-    job = TransparencyHarness(tmp_path, after(httpx.Response(status)))
-    await job.hears(PLAIN, PLAIN)
-    assert [sent.content for sent in job.requests] == [job.requests[0].content] * 3
+    job = TransparencyHarness(tmp_path, after(httpx.Response(status), httpx.Response(status)))
+    await job.hears(PLAIN)
+    assert job.column() == [[7]]
+
+
+@pytest.mark.parametrize("fault", FAULTS.values(), ids=FAULTS)
+async def test_a_fault_drops_no_field_even_of_the_first_call(tmp_path, fault):
+    job = TransparencyHarness(tmp_path, lambda _: fault())
+    await job.hears(STREAMED)
+    assert len({sent.content for sent in job.requests}) == 1
 
 
 async def test_the_word_include_in_an_error_is_not_taken_for_a_refused_field(tmp_path):
@@ -292,14 +307,22 @@ async def test_the_word_include_in_an_error_is_not_taken_for_a_refused_field(tmp
     assert (heard.status_code, len(job.requests)) == (503, 1)
 
 
-async def test_one_refusal_among_successes_does_not_disable_capture(tmp_path):
+@pytest.mark.parametrize("refusal", REFUSALS.values(), ids=REFUSALS)
+async def test_fields_that_the_server_has_accepted_are_never_dropped(tmp_path, refusal):
     def model(asked):
-        refused = asked.get("logprobs") and asked["messages"] == ["NaN"]
-        return REFUSALS["400"]() if refused else generation(asked)
+        refused = asked.get("logprobs") and asked["messages"] == ["odd"]
+        return refusal() if refused else generation(asked)
 
     job = TransparencyHarness(tmp_path, model)
-    await job.hears(PLAIN, {"messages": ["NaN"]}, PLAIN)
-    assert job.column() == [[7], [], [7]]
+    await job.hears(STREAMED, *[STREAMED | {"messages": ["odd"]}] * 4, STREAMED)
+    assert job.column() == [[7], [7]]
+
+
+async def test_a_sample_that_the_server_rejects_after_a_success_is_not_replaced(tmp_path):
+    job = TransparencyHarness(tmp_path, after(generation({"logprobs": True}), REFUSALS["400"]()))
+    _, heard = await job.hears(PLAIN, PLAIN)
+    assert UNPARSABLE in heard.headers.items()
+    assert job.column() == [[7]]
 
 
 async def test_refused_capture_fields_are_tried_again_later(tmp_path, monkeypatch):
