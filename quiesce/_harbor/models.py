@@ -18,6 +18,7 @@ from starlette.requests import Request
 from starlette.responses import Response
 
 from quiesce._harbor.recorder import TrialRecorder
+from quiesce.participants.gym.client import tls
 from quiesce.participants.gym.servers.http import asgi, limits
 from quiesce.participants.gym.servers.http.listening import serving
 from quiesce.participants.gym.servers.program.gateway import _HARMLESS, _PLAIN_PATH
@@ -37,7 +38,8 @@ async def recording(agent: Any, recorder: TrialRecorder) -> AsyncIterator[None]:
             _record_terminus(agent, recorder)
         elif isinstance(agent, BaseInstalledAgent) and agent.model_connection.execution_base_url:
             recorder.origin = "/".join(agent.model_connection.execution_base_url.split("/")[:3])
-            client = await stack.enter_async_context(httpx.AsyncClient(timeout=None))
+            client = httpx.AsyncClient(timeout=None, verify=tls.client_context())
+            await stack.enter_async_context(client)
             gateway = _ModelGateway(recorder, client)
             recorder.gateway_url = (
                 await stack.enter_async_context(serving(gateway, 0)) + gateway.prefix

@@ -25,6 +25,7 @@ from quiesce.fsm.ports.outcome import Refused
 from quiesce.gym import GymCoordinator, GymServer, HttpSink, PolicyServer, ResourceServer
 from quiesce.participants.gym.client import tls
 from quiesce.participants.gym.client.connections import ConnectionPool
+from quiesce.participants.gym.protocol import blame
 from quiesce.participants.gym.servers.policy.sink import receiver
 from quiesce.participants.gym.servers.runs.service_router import ServiceRouter
 from quiesce.participants.gym.servers.serve import serve
@@ -157,6 +158,28 @@ async def test_authorities_in_ssl_cert_file_are_trusted(tmp_path, ca, environmen
             assert await ask(f"https://{address}") == "done"
         finally:
             tls._files.cache_clear()
+
+
+@pytest.mark.parametrize("place", ["OpenSSL", "distribution"])
+async def test_the_systems_authorities_are_trusted_unless_a_variable_replaces_them(
+    tmp_path, ca, environment, monkeypatch, place
+):
+    if place == "OpenSSL":
+        paths = ssl.get_default_verify_paths()._replace(openssl_cafile=ca)
+        monkeypatch.setattr(ssl, "get_default_verify_paths", lambda: paths)
+    else:
+        monkeypatch.setattr(tls, "SYSTEM_BUNDLES", [tmp_path / "missing", ca])
+    monkeypatch.setattr(tls, "_files", tls._ReloadingContext)
+    for name in ("SSL_CERT_FILE", "SSL_CERT_DIR"):
+        monkeypatch.delenv(name, raising=False)
+    environment(certificate(tmp_path, "127.0.0.1"), None)
+    async with served(DONE) as address:
+        environment(None, None)
+        assert await ask(f"https://{address}") == "done"
+        monkeypatch.setenv("SSL_CERT_DIR", str(tmp_path))
+        with pytest.raises(httpx.ConnectError) as raised:
+            await ask(f"https://{address}")
+    assert blame.blame_for(502, str(raised.value)) == blame.SETUP
 
 
 async def test_the_documented_commands_create_valid_certificates(tmp_path, environment):

@@ -5,6 +5,7 @@ Certificates may be renewed while a job runs, so changed files are reloaded for 
 
 from __future__ import annotations
 
+import contextlib
 import functools
 import os
 import re
@@ -17,6 +18,11 @@ from quiesce.fsm.ports.logs import logger
 log = logger("quiesce.gym")
 
 CERT, CA = "QUIESCE_TLS_CERT_FILE", "QUIESCE_TLS_CA_FILE"
+SYSTEM_BUNDLES = (
+    "/etc/ssl/certs/ca-certificates.crt",  # Debian, Ubuntu, Alpine and Arch
+    "/etc/pki/ca-trust/extracted/pem/tls-ca-bundle.pem",  # Fedora and RHEL
+    "/etc/ssl/ca-bundle.pem",  # SUSE
+)
 # Advice for the user, by a substring of OpenSSL's error message.
 _ADVICE = {
     "wrong version number": "this server speaks http: write http:// in its URL",
@@ -137,6 +143,15 @@ def _paths() -> tuple[str | None, str | None]:
     return cert or None, ca or None
 
 
+def _trust_system_store(context: ssl.SSLContext) -> None:
+    """Add the system's authorities. A Python with its own OpenSSL may not know where they are."""
+    paths = ssl.get_default_verify_paths()
+    context.load_verify_locations(capath=paths.openssl_capath)
+    for bundle in set(map(os.path.realpath, (paths.openssl_cafile, *SYSTEM_BUNDLES))):
+        with contextlib.suppress(OSError):
+            context.load_verify_locations(bundle)
+
+
 def _build_context(is_server: bool, cert: str | None, ca: str | None) -> ssl.SSLContext:
     """Build a server or client SSL context from these PEM files, or raise ValueError."""
     if is_server:
@@ -145,6 +160,8 @@ def _build_context(is_server: bool, cert: str | None, ca: str | None) -> ssl.SSL
             context.verify_mode = ssl.CERT_REQUIRED
     else:
         context = httpx.create_ssl_context()
+        if not (os.environ.get("SSL_CERT_FILE") or os.environ.get("SSL_CERT_DIR")):
+            _trust_system_store(context)
     # Without a password, OpenSSL would prompt for one on the terminal.
     load_cert = functools.partial(context.load_cert_chain, password="")
     for name, path, load, what in (

@@ -58,7 +58,7 @@ ERRORS: tuple[tuple[Blame, str, str], ...] = (
     (SETUP, "Bedrock", r"(AccessDenied|UnrecognizedClient|ExpiredToken)Exception"),
     (SETUP, "Bedrock", r"security token included in the request|unable to locate credentials"),
     (SETUP, "LiteLLM", r"expired_key|token_not_found_in_db|_model_access_denied"),
-    (SETUP, "OpenSSL", r"CERTIFICATE_VERIFY_FAILED"),
+    (SETUP, "OpenSSL", r"certificate.verify.failed"),
     # The model's name is wrong.
     (SETUP, "OpenAI, Azure, Groq", r"model_not_found|DeploymentNotFound|model_decommissioned"),
     (SETUP, "vLLM, Ollama, Gemini", r"\bmodel(s/| )\S+ (does not exist|(is )?not found)"),
