@@ -27,6 +27,7 @@ from quiesce.participants.local.run import (
 )
 from quiesce.participants.rollouts.journal import new_record
 from quiesce.participants.rollouts.json_values import as_json
+from quiesce.participants.rollouts.url_keys import masked_error, masked_result
 
 T = TypeVar("T")
 MAX_REPEATS, REPEAT_DELAY_S = 60, 1.0  # for a call whose reply `repeat_if` rejects
@@ -126,11 +127,12 @@ class ActiveRun:
                 self.over = True  # the unsent changes may hold that error, which is not saved (E1)
                 if self.run.options.archives:
                     with suppress(Exception):
-                        await self.call("archive_run", [], None, f"{type(error).__name__}: {error}")
+                        message = masked_error(f"{type(error).__name__}: {error}")
+                        await self.call("archive_run", [], None, message)
                 raise
             self.run.drop_unused()
             if self.run.options.archives:
-                await self.send("archive_run", readable_result(result), None)
+                await self.send("archive_run", masked_result(readable_result(result)), None)
             await self.send("end", [call for call, got in self.run.returned.items() if got])
             return result
 

@@ -6,7 +6,7 @@ import functools
 import hashlib
 import os
 import re
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator, Mapping
 from urllib.parse import quote, quote_plus, unquote
 
 from quiesce.fsm.ports.secrets import KEY_NAME, MIN_KEY_CHARS, replace_url_keys
@@ -27,6 +27,8 @@ _IN_HEADERS = re.compile(
 _ARGUMENT = re.compile("(?<![^?&])([^?&=/]+)=([^&]*)")
 LONG_KEY_CHARS = 16  # shorter values are often words or the ids of records
 _KEY_VARIABLE = re.compile(r"(?i)(key|token|secret|passw(?:or)?d)(?:_?\d+)?$")
+_SECRET_VARIABLE = re.compile(r"(?i)(key|token|secret|passw(?:or)?d)s?(?:_?\d+)?$")
+_PASSWORD = re.compile("(?i)secret|passw")
 _DATA_VARIABLE = re.compile(
     r"(?i)(?:^|_)(?:cache|sort|partition|primary|object|idempotency|public|page|next)_?(?:key|token)"
 )
@@ -40,6 +42,8 @@ _IN_BODIES = re.compile(
 # faster.
 _NAME_END = re.compile(r'":(?<=(?i:key|ken|ret|ion|ord)":)')
 _VALUE = re.compile(r'''":\s*"[^"\\]*(?:\\.[^"\\]*)*"''')
+
+_other_variables = set[tuple[str, str]]()
 
 
 @functools.lru_cache(256)  # nearly all calls have the same header names
@@ -88,6 +92,31 @@ def keys_in_environment() -> list[str]:
         is_secret = _CREDENTIAL.search(name) or _looks_random(value)
         if is_secret and looks_like_key(value) and not _DATA_VARIABLE.search(name):
             keys.append(value)
+    return keys
+
+
+def add_known_keys(variables: Mapping[str, str], keys: Iterable[str | None]) -> None:
+    """Tell `known_keys` of variables that are not in the environment, and of API keys."""
+    _other_variables.update(variables.items(), [("API_KEY", key) for key in keys if key])
+
+
+def known_keys(*, only_sure: bool) -> set[str]:
+    """Return the secrets in this process's variables, without placeholders such as `not-needed`.
+
+    Args:
+        only_sure: Leave out values that may be data, or may occur in it by chance.
+    """
+    keys = set[str]()
+    own = [(name, os.environ.get(name, "")) for name in filter(_SECRET_VARIABLE.search, os.environ)]
+    for name, value in (*own, *_other_variables):
+        if not _SECRET_VARIABLE.search(name) or _DATA_VARIABLE.search(name):
+            continue
+        for key in map(str.strip, (value, *value.split(","))):
+            is_long = len(key) >= LONG_KEY_CHARS
+            is_sure = is_long and (_CREDENTIAL.search(name) or _looks_random(key))
+            is_likely = is_long or any(map(str.isdigit, key)) or _PASSWORD.search(name)
+            if is_sure or (is_likely and len(key) >= MIN_KEY_CHARS and not only_sure):
+                keys.add(key)
     return keys
 
 

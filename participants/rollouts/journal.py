@@ -468,7 +468,7 @@ class Journal:
         event = None if number else self.next_event()
         number = number or self.issued + 1
         if "=" in route:
-            self.keys.note(number, route, self._has_received, model=model)
+            self.keys.note(number, route, self.has_received, model=model)
         route = recorded_route(route)
         if event is not None and self.issued >= event.issued:
             raise ReplayMismatch(
@@ -502,7 +502,7 @@ class Journal:
         self.version = next(_VERSIONS)
         return entry
 
-    def _has_received(self, text: str) -> bool:
+    def has_received(self, text: str) -> bool:
         """Return whether the task or a server's reply to an earlier call contains this text."""
         calls = (entry for entry in reversed(self._entries[: self.issued]) if entry.server != STEP)
         data = text.encode()

@@ -7,13 +7,16 @@ recorded, so their keys come back from the environment.
 
 A plain `?key=` or `?token=` may just as well be an id. Unless something else shows that it is a
 secret, it is hidden only in errors and redirects, because changing data would change rewards.
+
+A result and an error also lose the keys of the process's variables, wherever they quote them.
 """
 
 from __future__ import annotations
 
+import functools
 import hashlib
 import re
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from typing import Any, NamedTuple
 from urllib.parse import unquote
 
@@ -22,6 +25,7 @@ from quiesce.participants.rollouts.credentials import (
     LONG_KEY_CHARS,
     key_arguments,
     keys_in_environment,
+    known_keys,
     looks_like_key,
     url_forms,
 )
@@ -141,23 +145,48 @@ class UrlKeys:
             if sent.is_sure or not only_sure
         }
 
-    def mask_result(self, result: Any) -> Any:
-        """Return a JSON value with the keys in its strings masked."""
-        return self._mask_json(result, _environment_masks())
+    def mask_result(
+        self, result: Any, was_received: Callable[[str], bool] = lambda _: False
+    ) -> Any:
+        """Return a JSON value with the keys in its strings masked.
 
-    def _mask_json(self, value: Any, environment: Mapping[str, str]) -> Any:
-        if isinstance(value, dict):
-            return {
-                self._mask(name, environment): self._mask_json(member, environment)
-                for name, member in value.items()
-            }
-        if isinstance(value, list):
-            return [self._mask_json(item, environment) for item in value]
-        return self._mask(value, environment) if isinstance(value, str) else value
+        A value that came from the task, the model or a tool stays, as a trainer may grade it.
+        """
+        environment = _environment_masks()
+        known = {key: _masks_of([key]) for key in known_keys(only_sure=True)}
+        is_data = functools.cache(was_received)
+
+        def masked(value: Any) -> Any:
+            if isinstance(value, dict):
+                return {masked(name): masked(member) for name, member in value.items()}
+            if isinstance(value, list):
+                return list(map(masked, value))
+            if not isinstance(value, str):
+                return value
+            found = (key for key in known if any(form in value for form in known[key]))
+            masks = _masks_of(key for key in found if not is_data(key))
+            return self._mask(_replaced(value, masks), environment)
+
+        return masked(result)
 
     def mask_error(self, error: str) -> str:
         """Mask everything that may be a key, because an error is only for people to read."""
-        return redacted_urls(_replaced(error, self._masks(only_sure=False) | _environment_masks()))
+        masks = _masks_of(known_keys(only_sure=False)) | _environment_masks()
+        return redacted_urls(_replaced(error, masks | self._masks(only_sure=False)))
+
+
+def masked_error(error: str) -> str:
+    """Mask the keys in an error that belongs to no journal."""
+    return UrlKeys("").mask_error(error)
+
+
+def masked_result(result: Any) -> Any:
+    """Mask the keys in a result that belongs to no journal."""
+    return UrlKeys("").mask_result(result)
+
+
+def _masks_of(keys: Iterable[str]) -> dict[str, str]:
+    return {form: "***" for key in keys for form in (*url_forms(key), repr(key)[1:-1])}
 
 
 def converted(reply: Reply, convert: Callable[[str], str]) -> Reply:

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import os
-import re
 import sys
 from collections import Counter
 from collections.abc import Iterable, Iterator
@@ -11,31 +9,26 @@ from collections.abc import Iterable, Iterator
 from tqdm import tqdm
 
 from quiesce.fsm.ports.logs import counted, plain
-from quiesce.fsm.ports.secrets import MIN_KEY_CHARS, redacted_urls
 from quiesce.jobs.variables import dotenv_values
 from quiesce.participants.gym.protocol.wire import RunReply
+from quiesce.participants.rollouts.credentials import add_known_keys
+from quiesce.participants.rollouts.url_keys import masked_error
 
 MAX_KINDS = 20
 MAX_MESSAGE_CHARS = 2000
-_SECRET_NAME = re.compile(r"(?i)(KEY|TOKEN|SECRET|PASSWORD)S?(_?[0-9]+)?$")
 _BREAKPOINT_ADVICE = "The debugger has quit. It gets your input only in a run with --foreground."
 
 
 def without_secrets(text: str, known: Iterable[str | None] = ()) -> str:
-    """Hide the `known` keys, those of URLs, and those in variables that are named like keys."""
-    variables = [*os.environ.items(), *dotenv_values().items()]
-    secrets = [value.strip() for name, value in variables if _SECRET_NAME.search(name)]
-    for secret in sorted([*secrets, *filter(None, known)], key=len, reverse=True):
-        if len(secret) >= MIN_KEY_CHARS:
-            text = text.replace(secret, "***")
-    return redacted_urls(text)
+    """Mask the keys in text that no worker has masked, such as an earlier release's error."""
+    add_known_keys(dotenv_values(), known)
+    return masked_error(text)
 
 
 class AgentErrors:
     """The exceptions of an agent. Those with the same type and frames are of one kind."""
 
-    def __init__(self, api_key: str | None) -> None:
-        self._api_key = api_key
+    def __init__(self, _api_key: str | None = None) -> None:
         self._counts = Counter[tuple[str, str]]()
         self._first_rollouts: dict[tuple[str, str], str] = {}
 
@@ -53,7 +46,7 @@ class AgentErrors:
             f"The agent has raised an exception in {reply.rollout_id}.",
             "Traceback (most recent call last):",
             reply.frames,
-            without_secrets(reply.error, [self._api_key])[:MAX_MESSAGE_CHARS],
+            reply.error[:MAX_MESSAGE_CHARS],
         ]
         if name == "BdbQuit":
             lines.append(_BREAKPOINT_ADVICE)

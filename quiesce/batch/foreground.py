@@ -55,7 +55,7 @@ async def play_in_foreground(name: str, task: dict[str, Any], settings: BatchSet
             rl.open_dispatch(frozenset())
             [[rollout]] = await SideRollouts(rl, 1).evaluate([task], 1, {}, raises=False)
     if rl.last_reply is not None:
-        AgentErrors(settings.api_key()).add(evolve(rl.last_reply, rollout_id=name))
+        AgentErrors().add(evolve(rl.last_reply, rollout_id=name))
     return rollout
 
 

@@ -160,7 +160,7 @@ class BatchRun:
         self.costs: dict[str, float] = {}
         self._capacity = settings.capacity(concurrency, workers, is_local=not cluster)
         self._console: Console | None = None
-        self._errors = AgentErrors(settings.api_key())
+        self._errors = AgentErrors()
         self._misread = MisreadTasks()
         self.not_chosen = 0
         self.has_opened_results = False

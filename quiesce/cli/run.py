@@ -129,7 +129,6 @@ def _foreground(
     args: argparse.Namespace, tasks: TaskFile, selection: TaskSelection, settings: BatchSettings
 ) -> int:
     """Run `quiesce run --foreground`, and return its exit code."""
-    from quiesce.batch.agent_errors import without_secrets
     from quiesce.batch.foreground import play_in_foreground
 
     if args.ray or args.drill or args.rescore:
@@ -141,7 +140,7 @@ def _foreground(
         lines.append(f"result       {json.dumps(rollout.result, ensure_ascii=False)}")
     else:
         lines.append(f"error        {rollout.error:.300}")
-    print_lines(without_secrets(line, [settings.api_key()]) for line in lines)
+    print_lines(lines)
     return OK if rollout.error is None else SOME_FAILED
 
 

@@ -25,7 +25,7 @@ from quiesce.jobs.proxies import OutboundTransport, note_choices
 from quiesce.jobs.sandboxes import SAVE_POINTS, sandbox_for
 from quiesce.jobs.serializing import Serializer, loads
 from quiesce.jobs.tools import Tool, Tools, app_of, named_tools
-from quiesce.jobs.variables import NO_KEY, ModelAccess
+from quiesce.jobs.variables import NO_KEY, ModelAccess, dotenv_values
 from quiesce.jobs.watched_tool import WatchedTool
 from quiesce.jobs.worker_monitor import RESTART_WITHIN_S
 from quiesce.participants.data_plane.plane import CaptureSink
@@ -45,6 +45,7 @@ from quiesce.participants.gym.servers.policy.tokens import generation
 from quiesce.participants.gym.servers.program.server import ProgramServer
 from quiesce.participants.gym.servers.resource.server import ResourceServer
 from quiesce.participants.gym.servers.runs import retries
+from quiesce.participants.rollouts.credentials import add_known_keys
 from quiesce.participants.rollouts.reply import reply_headers
 from quiesce.participants.terminal.client import SERVICE as TERMINAL
 from quiesce.participants.terminal.server import TerminalServer
@@ -225,6 +226,7 @@ class ServerSpec:
             unpickled only in the server's own process, because that imports the user's code.
         environment: Variables to set in that process first.
         model_access: How the clients in that process get the model's key, if they should.
+        masked_key: The model's key, to mask in results and errors.
     """
 
     kind: wire.Kind
@@ -232,10 +234,12 @@ class ServerSpec:
     builder: bytes = field(repr=False)
     environment: Mapping[str, str] = field(factory=dict, repr=False, hash=False)
     model_access: ModelAccess | None = field(default=None, hash=False)
+    masked_key: str | None = field(default=None, repr=False)
 
     def build(self, context: ServerContext) -> App:
         """Unpickle the server's builder, and return the ASGI app that it builds."""
         os.environ.update(self.environment)
+        add_known_keys(dotenv_values(), [self.masked_key])
         build: Callable[[str, ServerContext], ControlPlane] = loads(self.builder)
         app = build(self.name, context)
         app.gate.expect_frequent_saves()
@@ -350,7 +354,8 @@ def server_specs(
         ),
         "the agent",
     )
-    return specs + [ServerSpec("agent", f"agent/{number}", builder) for number in range(workers)]
+    names = (f"agent/{number}" for number in range(workers))
+    return specs + [ServerSpec("agent", name, builder, masked_key=api_key) for name in names]
 
 
 def model_urls(model: str | Sequence[str]) -> list[str]:

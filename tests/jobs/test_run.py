@@ -255,6 +255,16 @@ def test_rate_limits_are_waited_out_and_the_key_is_never_written(folder, model):
     assert KEY not in written.decode(errors="replace") + out + err
 
 
+def test_an_exception_is_stored_without_the_keys_of_the_model_and_of_dotenv(folder):
+    (folder.path / ".env").write_text(f"SEARCH_API_KEY={KEY[::-1]}")
+    (folder.path / "leaks.py").write_text(
+        f"async def run(task):\n    raise ValueError('{KEY} {KEY[::-1]}')"
+    )
+    folder.write([{}])
+    folder.run("--api-key-env", "LOGIN", agent=("--agent", "leaks:run"), env={"LOGIN": KEY})
+    assert [one["error"] for one in folder.results()] == ["ValueError: *** ***"]
+
+
 def test_a_wrong_key_stops_the_run_and_fails_no_task(folder, model):
     model.refuse = lambda request: JSONResponse({"error": "Incorrect API key"}, 401)
     folder.write(tasks_of("", 20))

@@ -84,6 +84,41 @@ async def test_an_error_does_not_quote_a_key(tmp_path):
     assert reply.error == "ValueError: *** failed at 'http://tools/add?key=***&n=1'"
 
 
+@pytest.mark.parametrize(
+    ("variable", "value", "in_error", "in_result"),
+    [
+        ("SEARCH_API_KEY", KEY, "***", "***"),
+        ("HF_TOKEN", f"hf_{CORE}\n", "***\n", "***\n"),
+        ("DB_PASSWORD", "swordfish", "***", "swordfish"),
+        ("OPENAI_API_KEY", "EMPTY", "EMPTY", "EMPTY"),
+        ("OPENAI_API_KEY", "not-needed", "not-needed", "not-needed"),
+        ("EOS_TOKEN", "<|im_end|>", "<|im_end|>", "<|im_end|>"),
+        ("CACHE_KEY", CORE, CORE, CORE),
+    ],
+)
+async def test_an_error_and_a_result_lose_the_keys_of_variables(
+    tmp_path, monkeypatch, *, variable, value, in_error, in_result
+):
+    async def raises(task, http):
+        raise ValueError(f"Bearer {value}.")
+
+    async def returns(task, http):
+        return {"reward": len(value), "log": [f"Bearer {value}."]}
+
+    monkeypatch.setenv(variable, value)
+    assert (await GymHarness(tmp_path, raises).run()).error == f"ValueError: Bearer {in_error}."
+    reply = await GymHarness(tmp_path, returns).run()
+    assert reply.result == {"reward": len(value), "log": [f"Bearer {in_result}."]}
+
+
+def test_an_answer_that_equals_a_variable_stays_in_the_result(monkeypatch):
+    monkeypatch.setenv("FLAG_SECRET", CORE)
+    journal = Journal(new_record("loop"))
+    entry = journal.issue("policy", "POST", "/", "", model=True)
+    journal.settle(entry, Reply(200, (), CORE.encode()), 0)
+    assert journal.keys.mask_result([CORE], journal.has_received) == [CORE]
+
+
 def test_values_from_the_task_or_the_model_stay_in_the_result():
     journal = Journal(new_record("loop", '{"id": "a-value-from-the-task"}'))
     entry = journal.issue("policy", "POST", "/", "", model=True)

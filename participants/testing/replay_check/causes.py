@@ -10,6 +10,7 @@ from typing import Any, TypedDict
 
 from quiesce.participants.histories.history import History, requests_of
 from quiesce.participants.rollouts.journal import JOB_EVENT, REPLY, STEP, TIMER, Entry
+from quiesce.participants.rollouts.url_keys import masked_error, masked_result
 from quiesce.participants.testing.differences import Place, difference, first_place
 from quiesce.participants.testing.replay_check.server import IssuedCall, Stop
 from quiesce.participants.testing.replay_check.verdict import (
@@ -56,6 +57,12 @@ def explain_stop(history: History, stop: Stop) -> Explanation:
     else:
         cause = f"waits where the saved run continued with {_mask_ids(then.what)}"
     return Explanation(cause=cause, detail=stop.detail, hint=TIMERS, then=then, now=ACT_WAITS)
+
+
+def is_same_ending(history: History, result: Any, error: str | None) -> bool:
+    """Compare without keys, because earlier releases kept them."""
+    is_same_error = error == (history.error and masked_error(history.error))
+    return is_same_error and masked_result(result) == masked_result(history.result)
 
 
 def explain_ending(history: History, result: Any, error: str | None) -> Explanation:

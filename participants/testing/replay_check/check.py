@@ -8,7 +8,6 @@ from typing import Any
 
 from attrs import evolve
 
-from quiesce.fsm.ports.secrets import redacted_urls
 from quiesce.participants.gym.protocol.wire import RAN_AGAIN, RunReply
 from quiesce.participants.gym.servers.agent.server import AgentServer, Loop
 from quiesce.participants.gym.servers.hold.routes import ControlPlane
@@ -16,11 +15,13 @@ from quiesce.participants.gym.servers.program.server import ProgramServer
 from quiesce.participants.histories.history import NO_JOURNAL, History, requests_of
 from quiesce.participants.rollouts.journal import Kind
 from quiesce.participants.rollouts.unrecorded import rerun_reason
+from quiesce.participants.rollouts.url_keys import masked_error
 from quiesce.participants.testing.replay_check import local_rollouts, programs
 from quiesce.participants.testing.replay_check.causes import (
     ACT_RAISES,
     explain_ending,
     explain_stop,
+    is_same_ending,
     saved_act,
 )
 from quiesce.participants.testing.replay_check.server import ReplayServer, Stop
@@ -183,8 +184,7 @@ def _verdict_for_reply(verdict: Verdict, history: History, reply: RunReply) -> V
     """Complete the check's result for a loop that ended, comparing with any saved ending."""
     if not history.finished:
         return verdict
-    saved_error = history.error and redacted_urls(history.error)  # earlier releases kept keys
-    if (reply.result, reply.error) == (history.result, saved_error):
+    if is_same_ending(history, reply.result, reply.error):
         return evolve(verdict, outcome=SAME_RESULT)
     return evolve(
         verdict, outcome=OTHER_RESULT, **explain_ending(history, reply.result, reply.error)
@@ -201,7 +201,7 @@ def _verdict_for_error(history: History, error: BaseException, end: Stop | RunRe
         error = error.exceptions[0]
     matched_calls = end.matched_calls if isinstance(end, Stop) else len(history.journal.entries)
     kind, where = type(error).__name__, raised_at(error)
-    message = redacted_urls(f"{kind}: {error}").removesuffix(": ")
+    message = masked_error(f"{kind}: {error}").removesuffix(": ")
     return verdict_at(
         history, RAISES, matched_calls, cause=f"raises {kind} {where and 'at '}{where}".rstrip(),
         detail=message, where=where, then=saved_act(history, matched_calls),

@@ -20,12 +20,14 @@ from quiesce.participants.local.playing import ActiveRun
 from quiesce.participants.local.run import LocalRun, RunOptions, StartOver
 from quiesce.participants.rollouts.credentials import recorded_body
 from quiesce.participants.rollouts.journal import Entry
+from quiesce.participants.rollouts.url_keys import masked_error, masked_result
 from quiesce.participants.testing.replay_check.causes import (
     ACT_RAISES,
     ACT_RETURNS,
     Explanation,
     explain_bodies,
     explain_ending,
+    is_same_ending,
 )
 from quiesce.participants.testing.replay_check.user_frames import raised_at
 from quiesce.participants.testing.replay_check.verdict import (
@@ -184,7 +186,7 @@ def _verdict(history: History, run: _DryRun, limit_s: float) -> Verdict:
     error = run.ending and run.ending.error
     if run.diverged:
         return verdict_at(history, DIVERGES, matched, cause="starts over", detail=run.diverged)
-    if error and (missed or _error_text(error) != history.error):
+    if error and (missed or _error_text(error) != masked_error(history.error or "")):
         where = raised_at(error)
         cause = f"raises {type(error).__name__} {where and 'at '}{where}".rstrip()
         now = Act(ACT_RAISES.what, _error_text(error))
@@ -237,10 +239,11 @@ def _verdict_for_ending(history: History, run: _DryRun) -> Verdict:
         cause = f"an extra call at the end: {now.what}"
         return verdict_at(history, DIVERGES, calls, cause=cause, then=ACT_RETURNS, now=now)
     result, raised = run.ending
+    result = masked_result(result)
     error = None if raised is None else _error_text(raised)
     if (history.result, history.error) == (None, None):  # only kept rollouts have their results
         return verdict
-    if (result, error) == (history.result, history.error):
+    if is_same_ending(history, result, error):
         return evolve(verdict, outcome=SAME_RESULT)
     return evolve(verdict, outcome=OTHER_RESULT, **explain_ending(history, result, error))
 
@@ -252,4 +255,4 @@ def _describe(server: str, method: str) -> str:
 
 def _error_text(error: Exception) -> str:
     """Format an exception as "Type: message"."""
-    return f"{type(error).__name__}: {error}"
+    return masked_error(f"{type(error).__name__}: {error}")

@@ -60,6 +60,7 @@ from quiesce.participants.gym.servers.runs.resume import plan_for
 from quiesce.participants.gym.servers.runs.rollout_states import GATE, RetainedResult, SavedRun
 from quiesce.participants.gym.servers.runs.server import RunServer
 from quiesce.participants.gym.servers.runs.service_router import ServiceRouter
+from quiesce.participants.rollouts.credentials import add_known_keys
 from quiesce.participants.rollouts.journal import Journal, ReplayMismatch, other_models
 from quiesce.participants.rollouts.recorder import RECORDERS
 from quiesce.participants.rollouts.resume import ResumePlan
@@ -216,6 +217,7 @@ class ProgramServer(RunServer[ProgramRun]):
         _check_arguments(sandbox, reward, door_host)
         super().__init__(name, ServiceRouter(servers, inner, policy), root, token, run_token)
         self._command_line = CommandLine.of(command, env or {}, files or {})
+        add_known_keys({name: str(value) for name, value in (env or {}).items()}, ())
         self._sandbox, self._reward, self.counts = sandbox, reward, Counter[str]()
         folder = None if scratch is None else Path(scratch).expanduser().absolute()
         if folder is not None:

@@ -297,6 +297,20 @@ def test_a_run_that_raised_is_archived_with_its_error(tmp_path):
     assert asyncio.run(replay(history, game))
 
 
+@pytest.mark.parametrize("fails", [False, True])
+def test_a_run_is_archived_without_a_key_and_still_replays(tmp_path, monkeypatch, fails):
+    async def leaks(task):
+        await ask("first")
+        if fails:
+            raise RuntimeError(key)
+        return key
+
+    monkeypatch.setenv("SEARCH_API_KEY", key := "made-up-0123456789abcdef")
+    history = kept(tmp_path / "kept", leaks)
+    assert (history.error or history.result).endswith("***")
+    assert asyncio.run(replay(history, leaks))
+
+
 def test_the_replay_check_lets_parallel_tasks_reach_their_own_ends(tmp_path):
     history = evolve(kept(tmp_path / "kept", two_games), finished=False)
     assert asyncio.run(replay(history, partial(two_games, turns=5))).outcome == "goes_on"
