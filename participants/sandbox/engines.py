@@ -45,6 +45,7 @@ MIN_MEMORY_BYTES = 1 << 26
 COMMAND_TIMEOUT_S, PULL_TIMEOUT_S = 600.0, 3600.0
 # Docker's client adds these to a container if its own configuration names a proxy.
 _PROXY_NAMES = (*proxies.URL_NAMES, *proxies.BYPASS_NAMES, "all_proxy", "ALL_PROXY")
+_COLOR = re.compile(r"\x1b\[[\d;]*m")  # Docker's legacy builder prints a step's stderr in red.
 # Podman logs its warnings in the first two forms, and Docker in the third.
 _WARNING = re.compile(
     r'^(?:time=.* level=warning msg="(.*)"|(?:WARN\[\d+\]|WARNING:) (.*)|(.*limit.* ignored.*))$',
@@ -255,7 +256,7 @@ async def run_program(
     except (FileNotFoundError, PermissionError) as error:
         raise HostUnusable(f"cannot run `{what}`: {error}") from None
     if done.returncode:
-        why = redacted_urls(done.stderr.strip())
+        why = redacted_urls(_COLOR.sub("", done.stderr).strip())
         if len(why) > 2 * SHOWN_CHARS:  # A panic begins with its cause, and a build ends with it.
             why = f"{why[:SHOWN_CHARS]} [...] {why[-SHOWN_CHARS:]}"
         raise SandboxError(f"`{what}` failed: {why}")
@@ -316,14 +317,13 @@ class ContainerEngine:
         # A name without a value unsets the variable, because `start` hides it from the client.
         return [*flags, *(f"--env={name}" for name in _PROXY_NAMES if name not in values)]
 
-    @property
-    def build_flags(self) -> list[str]:
-        """The flags by which both engines build alike."""
+    async def build_flags(self) -> list[str]:
+        """Return the flags by which both engines build alike."""
         if self.is_podman:
             return ["--format=docker"]  # The OCI format has no SHELL and no HEALTHCHECK.
-        # Only Docker's default builder loads an image by itself.
-        names = [name for name in _PROXY_NAMES if name in os.environ]
-        return ["--load", *(f"--build-arg={name}" for name in names)]
+        # Buildx may keep the image in its builder. The legacy builder keeps failed containers.
+        flag = "--load" if "--load" in await self("build", "--help") else "--force-rm"
+        return [flag, *(f"--build-arg={name}" for name in _PROXY_NAMES if name in os.environ)]
 
     async def check(self) -> None:
         """Raise HostUnusable if the engine does not work at all, as without its daemon."""

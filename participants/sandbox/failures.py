@@ -110,7 +110,9 @@ async def start_sandbox(
     while True:
         try:
             return await sandbox.start(launch, state, contents)
-        except ValueError as error:
+        except (UnusableImage, ValueError) as error:
+            # The rollout's own failure is held back until another rollout has succeeded (O3).
+            warn_once(f"A task's sandbox cannot start. {error}")
             raise UnusableImage(str(error)) from error
         except RegistryUnavailable as error:
             if (pause_s := next(pauses_s, None)) is None:

@@ -159,7 +159,7 @@ async def _image(
             image_id = await _build(engine, build, config)
         except SandboxError as error:
             await engine.check()
-            failure = image_error(error, "the task's image", is_build=True)
+            failure = image_error(error, f"the task's image in {build.context}", is_build=True)
             with contextlib.suppress(OSError):
                 (notes / type(failure).__name__).write_text(str(failure), "utf-8")
             raise failure from None
@@ -172,7 +172,7 @@ async def _build(engine: ContainerEngine, spec: ServiceBuild, config: Environmen
     """Build an image, and return its id."""
     with tempfile.NamedTemporaryFile(buffering=0) as file:
         file.write(spec.recipe)
-        flags = (*engine.build_flags, *spec.flags, "-f", file.name)
+        flags = (*await engine.build_flags(), *spec.flags, "-f", file.name)
         command = (engine.path, "build", "-q", *flags, spec.context)
         build = partial(
             run_program, *command, timeout_s=config.build_timeout_sec, warns_of=str(spec.context)

@@ -5,6 +5,7 @@ import shlex
 import pytest
 
 from quiesce.participants.sandbox import failures
+from quiesce.participants.sandbox.engines import ContainerEngine
 from quiesce.participants.sandbox.failures import HostUnusable, RegistryUnavailable, UnusableImage
 from quiesce.sandbox import ContainerSandbox, Contents, Launch, SandboxError
 
@@ -45,12 +46,14 @@ def test_an_engines_output_says_whose_fault_it_is(output, is_build, kind):
     assert type(failures.image_error(SandboxError(output), "it", is_build=is_build)) is kind
 
 
-async def test_a_missing_image_is_pulled_once_for_all_rollouts(tmp_path):
+async def test_a_missing_image_is_pulled_once_for_all_rollouts(tmp_path, caplog):
+    failures.warn_once.cache_clear()
     sandbox = sandbox_with_engine(tmp_path, "manifest unknown")
     for _ in range(3):
         with pytest.raises(UnusableImage):
             await start(sandbox)
     assert (tmp_path / "engine.log").read_text().split().count("pull") == 1
+    assert caplog.text.count("image:1") == 1
 
 
 async def test_a_start_waits_for_a_registry_but_not_for_ever(tmp_path, monkeypatch):
@@ -63,3 +66,11 @@ async def test_a_start_waits_for_a_registry_but_not_for_ever(tmp_path, monkeypat
 async def test_no_image_is_blamed_for_an_engine_that_does_not_work(tmp_path):
     with pytest.raises(HostUnusable, match="socket not found"):
         await start(sandbox_with_engine(tmp_path, "socket not found", working="rm"))
+
+
+@pytest.mark.parametrize("flag", ["--load", "--force-rm"], ids=["buildx", "legacy"])
+async def test_a_build_gets_only_flags_that_dockers_builder_has(tmp_path, flag):
+    docker = tmp_path / "docker"
+    docker.write_text(f"#!/bin/sh\necho Options: {flag}")
+    docker.chmod(0o755)
+    assert {"--load", "--force-rm"} & {*await ContainerEngine(docker).build_flags()} == {flag}
