@@ -108,7 +108,7 @@ test-all: ## Run every case of every suite except test-vllm and test-latest, whi
 		mutants check docs types test-install test-stores test-nemo-gym slow test-trl test-trainers \
 		test-model-servers test-routers test-weight-updates test-vllm-release test-hosts test-cluster test-launchers \
 		test-nfs soak $(THEN) \
-	$(MAKE) --no-print-directory --keep-going test-programs test-terminal HARNESSES=all $(THEN) \
+	$(MAKE) --no-print-directory --keep-going test-programs test-terminal test-docker HARNESSES=all $(THEN) \
 	$(MAKE) --no-print-directory test-nemo-gym GYM=0.7 $(END)
 
 test-security: .venv/test ## Test the rules of SECURITY.md, and print case counts
@@ -193,6 +193,9 @@ test-programs: .venv/test .venv-programs/$(or $(HARNESSES),ready) ## Test coding
 test-terminal: .venv-terminal/ready .venv-containers/ready ## Kill terminal tasks on Podman and gVisor; needs root
 	unshare --net --pid --kill-child --mount-proc sh -c 'ip link set lo up && "$$@"; exit' - \
 		.venv-terminal/bin/pytest tests/terminal $(ARGS)
+
+test-docker: .venv-docker/ready ## Run those tests on a Docker Engine that it installs and starts; needs root
+	ENGINE=docker $(MAKE) --no-print-directory test-terminal
 
 # The trainer of the drills runs in $(FULL).
 test-nemo-gym: $(FULL)/demo ## Test wrapped NeMo Gym servers; SHORT=1 runs one drill, not its own tests

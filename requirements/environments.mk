@@ -134,7 +134,7 @@ AFTER_terminal = $(AFTER_programs)
 # Harbor needs Python 3.12.
 .venv-terminal/ready: VENV_PYTHON = $(lastword $(PYTHONS))
 
-.venv-containers/ready: requirements/containers.sh
+.venv-containers/ready .venv-docker/ready: .venv-%/ready: requirements/%.sh
 	$< $(@D)
 	touch $@
 

@@ -7,15 +7,23 @@ from pathlib import Path
 import pytest
 
 from quiesce.participants.sandbox.failures import warn_once
-from tests.terminal.containers import IMAGE, private_engines
+from tests.terminal.containers import ENGINE, IMAGE, private_engines
 
 # Only `make test-terminal` installs Harbor.
 collect_ignore_glob = [] if importlib.util.find_spec("harbor") else ["test_*.py"]
 
 
+def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
+    """On Docker, leave out the cases that are named for gVisor, before a sample is drawn."""
+    if ENGINE == "docker":
+        left_out = [item for item in items if "gvisor" in item.nodeid.lower()]
+        config.hook.pytest_deselected(items=left_out)
+        items[:] = [item for item in items if item not in left_out]
+
+
 @pytest.fixture(scope="session", autouse=True)
 def image() -> Iterator[str]:
-    """Yield the name of a Debian image, and put podman and runsc on the inherited PATH."""
+    """Yield the name of a Debian image, and put the engine on the inherited PATH."""
     if Path("/proc/net/route").read_text().splitlines()[1:]:
         pytest.skip("needs a network namespace without routes: make test-terminal")
     with private_engines():

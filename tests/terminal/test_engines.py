@@ -1,4 +1,4 @@
-"""ContainerSandbox and GvisorSandbox on real Podman and gVisor."""
+"""ContainerSandbox and GvisorSandbox on real engines."""
 
 import asyncio
 import base64
@@ -28,7 +28,7 @@ from quiesce.sandbox import (
 )
 from quiesce.testing import SandboxConformance
 from tests.sandboxes import NO_DOOR, as_tool, check_saves_of_many_files
-from tests.terminal.containers import IMAGE, needs_tun
+from tests.terminal.containers import ENGINE, IMAGE, needs_podman, needs_tun
 
 pytestmark = [pytest.mark.terminal, pytest.mark.sampled(10)]
 on_both = pytest.mark.parametrize("kind", [ContainerSandbox, GvisorSandbox])
@@ -71,7 +71,7 @@ def output(*command):
 
 
 def containers(scratch):
-    rows = output("podman", "ps", "--all", "--format={{.Names}} {{.Labels}}").splitlines()
+    rows = output(ENGINE, "ps", "--all", "--format={{.Names}} {{.Labels}}").splitlines()
     return [row.split()[0] for row in rows if f"{scratch}/" in row]
 
 
@@ -82,8 +82,8 @@ def bare_image(tmp_path_factory):
     with tarfile.open(archive, "w", dereference=True) as tar:
         for path in {*programs, *re.findall(r"(/\S+) \(", output("ldd", *programs))}:
             tar.add(path)
-    changes = ("USER=1234:56", "WORKDIR=/testbed", "ENV=OF_IMAGE=yes", "ENTRYPOINT=/missing")
-    output("podman", "import", "-q", *(f"--change={c}" for c in changes), archive, "localhost/bare")
+    changes = ("USER 1234:56", "WORKDIR /testbed", "ENV OF_IMAGE=yes", "ENTRYPOINT /missing")
+    output(ENGINE, "import", *(f"--change={c}" for c in changes), archive, "localhost/bare")
     return "localhost/bare"
 
 
@@ -94,7 +94,7 @@ async def test_a_state_fits_another_build_only_if_its_files_are_equal(kind, tmp_
             f"FROM {IMAGE}\nRUN echo {text} > /opt/built; touch /opt/source; "
             f"touch -d {year}-01-01 /opt/*; date +%N >> /var/log/dpkg.log"
         )
-        return kind(output("podman", "build", "-q", tmp_path).split()[-1], scratch=tmp_path)
+        return kind(output(ENGINE, "build", "-q", tmp_path).split()[-1], scratch=tmp_path)
 
     async with as_tool(build(2001, "same")) as box:
         await box.sh("touch -d 2002-01-01 /opt/source")
@@ -116,7 +116,7 @@ async def test_each_task_can_have_its_own_image_without_python(kind, tmp_path, b
         assert await box.sh("id -u", user="root") == "0\n"
         await box.sh("echo echo saved > file")
         saved = await box.save()
-    output("podman", "tag", bare_image, "localhost/renamed")
+    output(ENGINE, "tag", bare_image, "localhost/renamed")
     async with as_tool(sandbox, saved, task={"image": "localhost/renamed"}) as box:
         assert await box.sh(": >> file; . ./file") == "saved\n"
     with pytest.raises(SandboxError, match="another image"):
@@ -165,8 +165,8 @@ async def test_every_user_can_create_temporary_files(kind, tmp_path):
 
 @on_both
 async def test_a_program_starts_without_a_writable_home_folder(kind, tmp_path, bare_image):
-    container = output("podman", "create", "--network=none", bare_image).strip()
-    image = output("podman", "commit", "-q", "--change=ENV=HOME=/bin", container).strip()
+    container = output(ENGINE, "create", "--network=none", bare_image).strip()
+    image = output(ENGINE, "commit", "--change=ENV HOME=/bin", container).strip()
     async with ended_program(kind(image, scratch=tmp_path), Contents()) as check:
         assert await check("test ! -w ~; : > ${TMPDIR-/tmp}/file; echo ~") == "/bin\n"
 
@@ -234,6 +234,7 @@ async def test_resource_limits_are_enforced_and_there_is_no_network(kind, tmp_pa
                 await sandbox.exec(box.name, large)
 
 
+@needs_podman
 def test_checkpoints_under_a_memory_limit_are_not_written_to_memory(monkeypatch):
     with pytest.raises(SandboxError, match="memory_bytes"):
         GvisorSandbox(IMAGE, scratch="/dev/shm/new", memory_bytes=1 << 30)
@@ -248,7 +249,7 @@ async def test_calls_to_a_killed_sandbox_raise_sandbox_died(kind, tmp_path):
         running = asyncio.create_task(box.sh("touch started; sleep 9999"))
         await box.sh("until [ -e started ]; do sleep 0.05; done")
         if kind is ContainerSandbox:
-            output("podman", "kill", *containers(tmp_path))
+            output(ENGINE, "kill", *containers(tmp_path))
         else:
             root = next(tmp_path.glob("*/*/state"))
             output("runsc", f"--root={root}", "kill", *containers(tmp_path), "KILL")
@@ -271,6 +272,7 @@ async def test_only_the_containers_of_a_dead_job_are_removed(kind, tmp_path):
         await living.sh("true")
 
 
+@needs_podman
 async def test_a_failed_restore_rejects_only_a_checkpoint_of_another_cpu(tmp_path):
     runsc, failure = tmp_path / "runsc", tmp_path / "failure"
     runsc.write_text(f"""#!/bin/sh
@@ -287,6 +289,7 @@ async def test_a_failed_restore_rejects_only_a_checkpoint_of_another_cpu(tmp_pat
         assert raised.type is kind
 
 
+@needs_podman
 async def test_tmux_and_a_server_are_restored_and_checkpoints_share_chunks(tmp_path):
     async with as_tool(GvisorSandbox(IMAGE, scratch=tmp_path)) as box:
         await box.sh("head -c 30M /dev/urandom > large")
@@ -303,6 +306,7 @@ async def test_tmux_and_a_server_are_restored_and_checkpoints_share_chunks(tmp_p
     assert seen.split() == ["remembered", "/etc", "2"]
 
 
+@needs_podman
 async def test_blocked_processes_do_not_notice_a_checkpoint(tmp_path):
     async with as_tool(GvisorSandbox(IMAGE, scratch=tmp_path)) as box:
         await box.sh(BLOCKED)
@@ -313,6 +317,7 @@ async def test_blocked_processes_do_not_notice_a_checkpoint(tmp_path):
                 assert seen.split() == ["opened", "line", "0", "accepted"]
 
 
+@needs_podman
 async def test_a_wait_for_a_signal_does_not_notice_a_checkpoint(tmp_path):
     waiter = """import ctypes, signal
 signal.pthread_sigmask(signal.SIG_BLOCK, [10])
@@ -326,6 +331,7 @@ print(flush=True); print(wait(signals, None))"""
         assert await box.sh(script) == "10\n"
 
 
+@needs_podman
 async def test_an_open_connection_to_the_host_prevents_a_checkpoint(tmp_path):
     writers = asyncio.Queue()
     async with await asyncio.start_server(lambda _, w: writers.put(w), "127.0.0.1", 0) as server:
@@ -426,6 +432,7 @@ async def test_only_a_connection_that_leaves_gvisor_prevents_a_checkpoint(tmp_pa
                 assert "PONG" in await each.sh(use.format("localhost"))
 
 
+@needs_podman
 async def test_a_checkpoint_restores_with_newer_scripts_but_not_with_a_newer_libc(
     tmp_path, monkeypatch
 ):

@@ -18,7 +18,14 @@ from quiesce.rollouts import ToolCall
 from quiesce.sandbox import ExecResult
 from tests.jobs.model import Model, served, until, wait_until
 from tests.jobs.support import finish, python
-from tests.terminal.containers import IMAGE, MINI_FOLDERS, needs_tun
+from tests.terminal.containers import (
+    ENGINE,
+    IMAGE,
+    MINI_FOLDERS,
+    containers,
+    needs_podman,
+    needs_tun,
+)
 
 pytestmark = [pytest.mark.terminal, pytest.mark.timeout(1200)]
 HARBOR = f"{sys.prefix}/bin/harbor"
@@ -129,16 +136,14 @@ def kill_and_resume(folder, model, agent, environment):
         return trial_result(folder, process)
 
 
-def containers():
-    return set(subprocess.check_output(["podman", "ps", "-aq"], text=True).split())
-
-
 @pytest.mark.parametrize(
     ("agent", "environment", "value", "repeats"),
     [
         ("terminus-2", "Gvisor", RANDOM, False),
         pytest.param("mini-swe-agent", "Gvisor", RANDOM, False, marks=rarely),
-        pytest.param("mini-swe-agent", "Container", "7", False, marks=rarely),
+        pytest.param("mini-swe-agent", "Container", "7", False, marks=rarely)
+        if ENGINE == "podman"
+        else ("mini-swe-agent", "Docker", "7", False),
         pytest.param("terminus-2", "Container", RANDOM, True, marks=rarely),
     ],
 )
@@ -152,6 +157,7 @@ def test_a_resumed_job_continues_its_trial(typist, tmp_path, *, agent, environme
 
 @rarely
 @needs_tun
+@needs_podman
 def test_a_task_with_harbors_defaults_has_a_network_and_continues(typist, tmp_path):
     write_task(task := tmp_path / "task", f"grep eth0 /proc/net/route && {TEST}", image=False)
     (task / "task.toml").write_text("")
@@ -168,13 +174,14 @@ def test_a_trial_continues_when_its_container_dies(typist, tmp_path):
     typist.value, before = "7", containers()
     with harbor_run(tmp_path, typist, "mini-swe-agent", "Container") as process:
         wait_for(process, lambda: typist.is_holding)
-        subprocess.run(["podman", "kill", *containers() - before], check=True)
+        subprocess.run([ENGINE, "kill", *containers() - before], check=True)
         typist.holds = False
         assert trial_result(tmp_path, process) == (1, None)
     assert [step for step in typist.answered if step < 2] == [0, 1]
 
 
 @rarely
+@needs_podman
 def test_a_trial_is_graded_at_its_time_limit(typist, tmp_path):
     write_task(tmp_path / "task", test="true", timeout_s=2)
     with harbor_run(tmp_path, typist, "mini-swe-agent", "Gvisor") as process:
@@ -182,6 +189,7 @@ def test_a_trial_is_graded_at_its_time_limit(typist, tmp_path):
 
 
 @rarely
+@needs_podman
 async def test_terminus_continues_in_a_job(typist, tmp_path):
     write_task(tmp_path / "task")
     agent = TerminalAgent(harbor.terminus_2("openai/m", api_base=typist.url), sandbox="gvisor")

@@ -11,15 +11,15 @@ from quiesce import CommandAgent, Job, harbor
 from quiesce.sandbox import ContainerSandbox, GvisorSandbox
 from tests.jobs.model import Model, served
 from tests.program_world import until
-from tests.terminal.containers import IMAGE
+from tests.terminal.containers import ENGINE, IMAGE
 from tests.terminal.tasks import SolvingModel, write_tasks
 from tests.terminal.trainer import agent_for
 
 pytestmark = [pytest.mark.terminal, pytest.mark.timeout(600)]
 
 
-def podman(*arguments):
-    return set(subprocess.check_output(["podman", *arguments], text=True, timeout=120).split())
+def engine(*arguments):
+    return set(subprocess.check_output([ENGINE, *arguments], text=True, timeout=120).split())
 
 
 @pytest.mark.sampled(1)
@@ -43,13 +43,13 @@ async def test_forks_finish_the_task_of_their_parent(tmp_path, kind, sandbox, ta
 async def test_a_program_continues_when_its_container_is_killed(tmp_path):
     write_tasks(tmp_path, [task := "git-recover"])
     with served(model := SolvingModel()) as url:
-        model.limit, others = 4, podman("ps", "-q")
+        model.limit, others = 4, engine("ps", "-q")
         agent = agent_for("program", "container", url)
         async with Job(tmp_path / "job", agent=agent, model=url) as job:
             playing = asyncio.create_task(job.play(1, harbor.tasks(tmp_path / task)))
             await until(lambda: model.waiting or playing.done())
             model.earliest.clear()
-            podman("kill", *podman("ps", "-q") - others)
+            engine("kill", *engine("ps", "-q") - others)
             model.limit = math.inf
             [[rollout]] = await playing
     assert (rollout.reward, rollout.turns, len(rollout.row["recovered_at"])) == (1, 7, 1)
@@ -68,13 +68,13 @@ async def test_a_restored_program_has_the_effects_of_its_entry_point_once(tmp_pa
     with (tmp_path / task / "tests/test.sh").open("a") as tests:
         tests.write("cat ~/.starts; curl -so /dev/null localhost:8000 && echo served")
     with served(model := SolvingModel()) as url:
-        model.limit, others = 4, podman("ps", "-q")
+        model.limit, others = 4, engine("ps", "-q")
         agent = agent_for("program", "container", url)
         async with Job(tmp_path / "job", agent=agent, model=url) as job:
             playing = asyncio.create_task(job.play(1, harbor.tasks(tmp_path / task)))
             await until(lambda: model.waiting or playing.done())
             model.earliest.clear()
-            podman("kill", *podman("ps", "-q") - others)
+            engine("kill", *engine("ps", "-q") - others)
             model.limit = math.inf
             [[rollout]] = await playing
     assert (rollout.reward, len(rollout.row["recovered_at"])) == (1, 1)

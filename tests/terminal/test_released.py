@@ -9,8 +9,9 @@ from tests.released import kept, named, unpack
 from tests.released.image import load_image
 from tests.released.jobs import finish_and_check
 from tests.released.record_jobs import GVISOR, check_out, play_and_kill
+from tests.terminal.containers import needs_podman
 
-pytestmark = [pytest.mark.terminal, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.terminal, pytest.mark.timeout(600), needs_podman]
 
 
 @pytest.mark.parametrize("archive", kept("terminals/*"), ids=named)

@@ -16,7 +16,7 @@ from quiesce import CommandAgent, Job, TerminalAgent, harbor
 from quiesce.participants.terminal.harbor_keys import KEYS
 from tests.jobs.model import Model, wait_until
 from tests.jobs.support import finish, python
-from tests.terminal.containers import IMAGE
+from tests.terminal.containers import ENGINE, IMAGE, containers, needs_podman
 
 pytestmark = [pytest.mark.terminal, pytest.mark.timeout(1200)]
 
@@ -96,7 +96,7 @@ def tasks(tmp_path_factory):
     context = tmp_path_factory.mktemp("image")
     (context / "Dockerfile").write_text(f"FROM {IMAGE}\nCOPY test.sh /tests/")
     (context / "test.sh").write_text("[ -e extra ]; echo $? > /logs/verifier/reward.txt")
-    subprocess.run(["podman", "build", "-qt", "localhost/verifier:1", context], check=True)
+    subprocess.run([ENGINE, "build", "-qt", "localhost/verifier:1", context], check=True)
     return folder
 
 
@@ -171,6 +171,7 @@ async def test_a_job_of_programs_on_gvisor_gives_harbors_rewards(tmp_path, tasks
     [TerminalAgent(FOLLOW, sandbox="gvisor"), CommandAgent(PROGRAM, sandbox="gvisor")],
     ids=["function", "program"],
 )
+@needs_podman
 async def test_a_solution_that_destroys_the_sandbox_in_the_tests_gets_0(tmp_path, agent):
     case = {
         "toml": "environment.memory_mb = 256",
@@ -218,11 +219,6 @@ async def test_a_separate_verifier_gets_what_a_hook_collects_in_another_service(
     assert (await play_case(tmp_path, case)).reward == 1
 
 
-def containers():
-    listed = subprocess.run(["podman", "ps", "-aq"], capture_output=True, text=True, check=True)
-    return set(listed.stdout.split())
-
-
 @pytest.mark.parametrize("moment", ["agent", "verifier"])
 def test_a_separate_verifier_gets_the_artifacts_after_a_kill(tmp_path, moment):
     case = {
@@ -235,7 +231,7 @@ def test_a_separate_verifier_gets_the_artifacts_after_a_kill(tmp_path, moment):
     earlier = containers()
 
     def is_verifying():
-        commands = (["podman", "exec", one, "ls", "/began"] for one in containers() - earlier)
+        commands = ([ENGINE, "exec", one, "ls", "/began"] for one in containers() - earlier)
         return any(subprocess.call(line, stderr=subprocess.DEVNULL) == 0 for line in commands)
 
     with Model().running() as model:

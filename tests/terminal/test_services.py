@@ -1,4 +1,4 @@
-"""Harbor tasks with an ENTRYPOINT or a Compose file, on real Podman and gVisor."""
+"""Harbor tasks with an ENTRYPOINT or a Compose file, on real engines."""
 
 import asyncio
 import shutil
@@ -14,7 +14,7 @@ from quiesce.participants.terminal.images import task_sandbox
 from quiesce.sandbox import Contents, IncompleteState, Launch, SandboxDied, StateRejected
 from tests.jobs.support import python
 from tests.sandboxes import as_tool
-from tests.terminal.containers import IMAGE, needs_tun
+from tests.terminal.containers import ENGINE, IMAGE, needs_tun
 from tests.terminal.tasks import write_task
 from tests.terminal.test_harbor import HARBOR, trial_result
 
@@ -100,16 +100,16 @@ def task_with(tmp_path, files, environment=""):
     return harbor.tasks(tmp_path / "task")[0]
 
 
-def podman(*words):
-    return subprocess.check_output(["podman", *words], text=True, timeout=300).split()
+def engine(*words):
+    return subprocess.check_output([ENGINE, *words], text=True, timeout=300).split()
 
 
 def left(scratch, *filters):
     """Return the containers and volumes of the sandboxes with this scratch folder."""
-    label = f"--filter=label=quiesce.scratch={scratch}/quiesce-podman-0"
+    label = f"--filter=label=quiesce.scratch={scratch}/quiesce-{ENGINE}-0"
     if filters:
-        return podman("ps", "-q", label, *filters)
-    return podman("ps", "-aq", label) + podman("volume", "ls", "-q", label)
+        return engine("ps", "-q", label, *filters)
+    return engine("ps", "-aq", label) + engine("volume", "ls", "-q", label)
 
 
 @on_both
@@ -200,7 +200,9 @@ async def test_a_service_that_fails_to_start_is_an_error_of_the_task(files, caus
 async def test_one_service_has_its_settings_and_continues(kind, tmp_path):
     files = {
         COMPOSE: ONE_SERVICE,
-        "environment/Dockerfile": f"FROM {IMAGE}\nARG COLOR\nENV COLOR=$COLOR\nCOPY . /srv/work",
+        "environment/Dockerfile": f"FROM {IMAGE}\nARG COLOR\nENV COLOR=$COLOR\nCOPY . /srv/work"
+        # The runc of Debian's Docker gives a tmpfs its folder's mode, whatever the options say.
+        + "\nRUN chmod 1777 /var/cache" * (ENGINE == "docker"),
         "environment/settings.env": "# A comment\nFILE='a $b'\nFLAG=overridden\n",
         "environment/data/seed": "seed\n",
         "environment/data/old/file": "",
@@ -254,7 +256,7 @@ async def test_the_main_service_dies_with_the_container_of_another(tmp_path):
     compose = f"services: {{db: {{image: '{IMAGE}', command: redis-server, expose: [6379]}}}}"
     task = task_with(tmp_path, {COMPOSE: compose})
     async with as_tool(task_sandbox("container", scratch=tmp_path), task=task) as box:
-        podman("kill", *left(tmp_path, r"--filter=name=\."))
+        engine("kill", *left(tmp_path, r"--filter=name=\."))
         with pytest.raises(SandboxDied):
             await box.sh("sleep infinity")
     assert left(tmp_path) == []
@@ -266,9 +268,9 @@ async def test_services_end_with_their_server_and_the_next_removes_them(is_wiped
     crash = [sys.executable, "-c", CRASH, tmp_path / "task", tmp_path]
     await asyncio.to_thread(subprocess.run, crash, check=True)
     assert len(left(tmp_path)) == 5
-    podman("wait", *left(tmp_path, "--all"))
+    engine("wait", *left(tmp_path, "--all"))
     if is_wiped:
-        shutil.rmtree(tmp_path / "quiesce-podman-0")
+        shutil.rmtree(tmp_path / f"quiesce-{ENGINE}-0")
     plain = task_with(tmp_path / "plain", {})
     async with as_tool(task_sandbox("container", scratch=tmp_path), task=plain):
         pass

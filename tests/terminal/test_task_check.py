@@ -7,7 +7,7 @@ import pytest
 from quiesce import Job, TerminalAgent, harbor
 from tests.jobs.model import Model, wait_until
 from tests.jobs.support import finish, python
-from tests.terminal.containers import IMAGE
+from tests.terminal.containers import IMAGE, needs_podman
 from tests.terminal.tasks import write_task
 
 pytestmark = [pytest.mark.terminal, pytest.mark.timeout(1200)]
@@ -73,6 +73,7 @@ def model():
         yield model
 
 
+@needs_podman
 def test_a_check_lists_every_problem_and_the_next_run_follows_it(tmp_path, model):
     tasks = tmp_path / "tasks"
     write(tasks / "good", f"test -e out && {ON_GVISOR}")
@@ -116,6 +117,7 @@ def test_a_changed_task_is_checked_again_and_a_failed_one_on_request(tmp_path):
     assert (code, "mended" in err, "half" in err) == (0, False, True)
 
 
+@needs_podman
 async def test_a_job_gets_the_usable_tasks_and_each_runs_where_it_has_passed(tmp_path, model):
     variables = "[solution.env]\nNAME = 'out'\n[agent]\nuser = 'nobody'"
     own = "cd /tmp; [ $DEBIAN_FRONTEND = noninteractive ] && touch $NAME"
@@ -138,6 +140,7 @@ async def test_a_job_gets_the_usable_tasks_and_each_runs_where_it_has_passed(tmp
 @pytest.mark.parametrize(
     "agent", [("--agent", FOLLOW), ("--command", PROGRAM)], ids=["function", "program"]
 )
+@needs_podman
 def test_an_unchecked_task_with_a_known_gap_continues_in_a_container(tmp_path, model, agent):
     steps = "echo >> turns\n" * 3
     count = "[ $(wc -l < turns) = 3 ]"
