@@ -71,7 +71,7 @@ STEPS = (
     Step("demo", SLOW, 60, args=f"--policy scripted --seed 1 {SHORT_DEMO}"),
     Step("test-install", SLOW, 120, skips=""),
     Step("test-agents", SLOW, 100, args=HALF, skips=BASE),
-    Step("test-terminal", SLOW, 480, skips="/dev/net/tun"),
+    Step("test-terminal", SLOW, 480, skips="/dev/net/tun|needs Docker"),
     Step("test-docker", SLOW, 480, skips="/dev/net/tun|needs Podman"),
     Step("test-environments", SLOW, 60, skips=BASE),
     Step("test-model-servers", SLOW, 300, args=HALF, skips=""),

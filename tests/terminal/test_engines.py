@@ -27,6 +27,7 @@ from quiesce.sandbox import (
     StateRejected,
 )
 from quiesce.testing import SandboxConformance
+from tests.fresh import REPOSITORY
 from tests.sandboxes import NO_DOOR, as_tool, check_saves_of_many_files
 from tests.terminal.containers import ENGINE, IMAGE, needs_podman, needs_tun
 
@@ -212,6 +213,19 @@ async def test_another_users_command_has_no_privileges(kind, tmp_path):
         assert (done.stdout, done.code) == (b"12 12 12\n", 1)
         request = ExecRequest(["sleep", "9999"], user="12", timeout_s=0.01)
         assert (await sandbox.exec(box.name, request)).timed_out
+
+
+@pytest.mark.skipif(ENGINE != "docker", reason="needs Docker")
+async def test_the_manuals_exec_sandbox_restores_its_files():
+    page = (REPOSITORY / "docs/reference/sandboxes.md").read_text()
+    code = page.partition("This example is for Docker:\n\n```python")[2].partition("```")[0]
+    exec(code.replace("/testbed", "/app"), example := {})
+    task = {"image": IMAGE}
+    async with as_tool(example["sandbox"], task=task) as box:
+        await box.sh("echo saved > file")
+        saved = await box.save()
+    async with as_tool(box.sandbox, saved, task=task) as box:
+        assert await box.sh("cat file") == "saved\n"
 
 
 async def test_a_container_with_many_files_saves_every_change(tmp_path):
