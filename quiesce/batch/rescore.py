@@ -417,7 +417,7 @@ class Rescoring:
         with contextlib.suppress(OSError, ValueError, KeyError):
             old = (self._folder / SUMMARY_FILE).read_text()
             self._backup.with_name(f"summary{self._backup.suffixes[-2]}.json").write_text(old)
-            self._costs = json.loads(old)["costs"]
+            self._costs = defaultdict(float, json.loads(old)["costs"])
         # This comes first, because a second rescoring finds changed tasks by the old results.
         accept_changes(self._folder, self._changed_tasks)
         draft.seek(0)
