@@ -36,6 +36,7 @@ from quiesce.participants.controller.ledger import (
 )
 from quiesce.participants.controller.state import Found, Loaded, Records
 from quiesce.participants.controller.training_queue import TrainingQueue
+from quiesce.participants.data_plane.participant import ROW_MISSING
 from quiesce.participants.gym.protocol.merge import join_names
 from quiesce.participants.gym.protocol.placement import home, service_of
 from quiesce.participants.gym.protocol.wire import NEEDS_REPAIR, capture_key
@@ -112,7 +113,8 @@ def _entry_after_restore(
         # Anything that Gym has belongs to a history that was already discarded and counted.
         return entry.restarted(BEGAN_AFTER, counted=False)
     if name in gym.restarts:
-        return entry.restarted(gym.restarts[name], counted=gym.restarts[name] != NEWER_THAN_PART)
+        is_excused = gym.restarts[name] in (NEWER_THAN_PART, ROW_MISSING)
+        return entry.restarted(gym.restarts[name], counted=not is_excused)
     is_carried = entry.server in gym.carried
     if is_carried and (part is None or part["attempt_index"] < entry.lineage):
         return entry.restarted(BEGAN_AFTER, counted=False)

@@ -35,6 +35,7 @@ FOLDER = "rollouts"  # the folder below a root in which the commands look for ar
 SEGMENT = re.compile(r"rollouts_\d+_\d{8}T\d{6}Z_[0-9a-f]+_\d+\.jsonl")
 SEGMENT_BYTES = 64 << 20
 LIMIT_S = 10.0
+MAX_WAIT_S = 1800.0  # The archive may have a disk of its own, whose failure stops no save.
 
 
 @define(eq=False)
@@ -63,7 +64,8 @@ class RolloutArchive:
     Args:
         segment_bytes: The file size at which a new file is started.
         limit_s: The longest time that one attempt waits for the disk.
-        waits: Whether `keep` tries until the disk works. Otherwise a failure loses the line.
+        waits: Whether `keep` tries until the disk works, and raises OSError after `MAX_WAIT_S`.
+            Otherwise a failure loses the line.
 
     Raises:
         ValueError: The folder's path is an obvious mistake.
@@ -82,6 +84,7 @@ class RolloutArchive:
         self._write_lock = asyncio.Lock()  # held for as long as a thread writes
         self._overdue = False
         self._errors = ThrottledLog(log)
+        self._waits = waits
         write = self._write_lines
         self._append = LineAppender(write, self.folder).append if waits else GroupCommit(write)
 
@@ -97,9 +100,15 @@ class RolloutArchive:
         """Like `keep`, for the line that `encode` returns, with its newline, in a thread."""
         line = _Line(encode, incarnation)
         try:
-            await self._append([line])
+            async with asyncio.timeout(MAX_WAIT_S if self._waits else None):
+                await self._append([line])
             error = line.error
         except OSError as failure:
+            if self._waits:
+                raise OSError(
+                    f"Could not write to {self.folder} for {MAX_WAIT_S:g} s. Repair that disk and "
+                    "start again, and the rollouts continue."
+                ) from failure
             error = failure
         if error is not None:
             self._errors.record(

@@ -28,7 +28,7 @@ def without_secrets(text: str, known: Iterable[str | None] = ()) -> str:
 class AgentErrors:
     """The exceptions of an agent. Those with the same type and frames are of one kind."""
 
-    def __init__(self, _api_key: str | None = None) -> None:
+    def __init__(self) -> None:
         self._counts = Counter[tuple[str, str]]()
         self._first_rollouts: dict[tuple[str, str], str] = {}
 

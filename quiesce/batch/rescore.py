@@ -148,7 +148,7 @@ class Rescoring:
         self._recordings = defaultdict[str, list[FoundRun]](list)
         self._changed_tasks: dict[int, bytes] = {}
         self._counts = Counter[str]()
-        self._errors = AgentErrors(settings.api_key())
+        self._errors = AgentErrors()
         self._backup = self._folder
         self._flaws: list[int] = []
         self.summary = BatchSummary(earlier.samples, pass_reward)

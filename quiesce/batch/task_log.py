@@ -236,7 +236,8 @@ class TaskLog:
     def _make_error(self, problem: str) -> JobError:
         return JobError(
             f"{problem} Tasks may only be appended. Undo the change, or use another --out. "
-            f"{self._log.path} has the tasks as they were."
+            f"{self._log.path} has the tasks as they were. If you have changed nothing, that "
+            "file is damaged, and you can delete it."
         )
 
 

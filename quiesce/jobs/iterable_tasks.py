@@ -14,6 +14,7 @@ import contextlib
 import json
 from collections import Counter
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping
+from itertools import chain
 from typing import Any
 
 from attrs import define, evolve, field, frozen
@@ -301,7 +302,7 @@ class IterableController(StreamController):
     async def redraw(self, group: str) -> None:
         members = self.ledger.group(group)
         if members and str(members[0].prompt) not in self.loader.tasks:
-            # A step had taken the group before the restart, so only its rows have the task.
+            # In a snapshot of 0.3.0, only the rows of a claimed group have its task.
             await self._recover_task(group)
         await super().redraw(group)
 
@@ -311,8 +312,10 @@ class IterableController(StreamController):
 
     def state(self) -> RlCut:
         loader = self.loader
-        waiting = (self.ledger.group(group)[0].prompt for group in self.waiting_groups())
-        needed = {*waiting, *loader.position.spare, *self.failed}
+        # A claimed group needs its task too, in case its rows get damaged.
+        groups = chain(self.waiting_groups(), *self.replay.claims.values())
+        untrained = (self.ledger.group(group)[0].prompt for group in groups)
+        needed = {*untrained, *loader.position.spare, *self.failed}
         loader.tasks = {key: task for key, task in loader.tasks.items() if task.prompt in needed}
         cut = super().state()
         ours = {

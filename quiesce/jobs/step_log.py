@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import contextlib
 import json
+import os
 from collections import Counter
 from collections.abc import Iterator, Sequence
 from itertools import chain
@@ -103,6 +104,8 @@ class StepLog:
             groups=[[LoggedRollout.of(rollout) for rollout in group] for group in groups],
         )
         if self._is_open:
+            if not os.path.lexists(self._file.path):  # It may be deleted at any time.
+                self._file.close()
             text = json.dumps(msgspec.to_builtins(line), separators=(",", ":"))
             self._file.append(f"{text}\n".encode())
             await self._file.flush()

@@ -84,7 +84,9 @@ class Stream:
                 *(step, self._version, max_staleness),
             )
         self.rl.bell.notify()
-        while True:
+        # A call that was cancelled may have claimed this step's groups already.
+        batch: Sequence[str] | None = self.rl.replay.claimed_by(step)
+        while batch is None:
             changed = self.rl.bell.next_event()
             await self.redraw(self._misfits(step), "they do not fit max_staleness any more")
             self._keep_pumping()

@@ -90,6 +90,7 @@ class LineFile:
         """Make the appended lines durable. After an OSError, the next call writes them again."""
         with self._disk_lock:
             if data := bytes(self._unsynced):
+                self.open()
                 offset = self.write(data)
                 with self._buffer_lock:
                     del self._unsynced[: len(data)]

@@ -99,6 +99,7 @@ class ChangingTasks(list):
     ("tasks", "hit", "attempts"),
     [
         (lambda: iter(tasks_of(1, 1)), ["p0_g0"], [2, 1, 1]),
+        (lambda: iter(tasks_of(1, 1)), ["p0_g0", "p0_g1", "p0_g2"], [2, 2, 2]),
         (lambda: ChangingTasks([{}]), ["p0_g0", "p0_g1"], [2, 2, 2]),
     ],
 )

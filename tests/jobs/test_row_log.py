@@ -5,6 +5,7 @@ import os
 import resource
 import signal
 import sys
+from unittest import mock
 
 import pytest
 
@@ -12,6 +13,7 @@ from quiesce import Job, TooManyFailures
 from quiesce._query import saved
 from quiesce.controller import DataPlanePart, MemoryDataPlane
 from quiesce.jobs import runtime
+from quiesce.jobs.step_log import StepLog
 from quiesce.participants.data_plane import log_plane
 from quiesce.rollouts import read
 from quiesce.storage.parts.shared_log import LogWriter
@@ -98,6 +100,16 @@ async def test_a_disk_that_stays_full_stops_the_job(model, tmp_path, monkeypatch
             resource.prlimit(pids["policy/0"], resource.RLIMIT_FSIZE, (0, 0))
             model.release()
             await playing
+
+
+async def test_a_stream_that_is_cancelled_while_it_waits_for_the_disk_keeps_its_step(
+    model, tmp_path
+):
+    async with Job(tmp_path, tasks=tasks_of(1), **options(model.url)) as job:
+        cancelling = mock.patch.object(StepLog, "add", side_effect=asyncio.CancelledError)
+        with cancelling, pytest.raises(asyncio.CancelledError):
+            await anext(job.stream(2))
+        assert [len(groups) async for groups in job.stream(2)] == [2]
 
 
 async def train(folder, url):

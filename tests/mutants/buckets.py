@@ -58,7 +58,7 @@ ROWS = (
     Safeguard(ROOT, '{"", ".", ".."} & {*above, name}', "set()",
               "F9.6: a download stays below the folder",
               f"{OF_BUCKET}::test_a_manifest_cannot_name_a_file_outside_its_snapshot"),
-    Safeguard(ROOT, "if found != entry:", "if False:",
+    Safeguard(ROOT, "if found != entry and", "if False and",
               "F9.6: downloads must match the manifest's digests",
               f"{OF_BUCKET}::test_damage_in_the_bucket_is_refused"),
     Safeguard(ROOT, "self.uploaded.objects.pop(name, None)", "pass",

@@ -45,7 +45,7 @@ ROWS = (
     Safeguard("storage/folder/draft.py", " if f.path.startswith(folders)", "",
               "C8: the seal still checks the other parts",
               f"{OF_PARTS}::test_only_a_reported_part_is_sealed_without_checking_its_files"),
-    Safeguard("participants/data_plane/log_participant.py", ".rows.copy()", ".rows",
+    Safeguard("participants/data_plane/log_participant.py", "].copy()", "]",
               "C9: rows that change after the release are saved as they were at the cut",
               f"{OF_PARTS}::test_the_rows_are_saved_and_checked_as_they_were_at_the_cut"),
     Safeguard(APPENDER, " or number <= self._last_batch[relay]", "",

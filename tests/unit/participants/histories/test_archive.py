@@ -164,6 +164,12 @@ async def test_a_waiting_archive_has_each_line_once_after_failed_syncs(tmp_path,
     assert sorted(ids_in(tmp_path)) == names
 
 
+async def test_a_waiting_archive_does_not_wait_for_ever(tmp_path, monkeypatch):
+    monkeypatch.setattr(f"{RolloutArchive.__module__}.MAX_WAIT_S", 0.01)
+    with pytest.raises(OSError, match="Repair that disk"):
+        await RolloutArchive(tmp_path / "volume" / "rollouts", waits=True).keep(ended(), 1)
+
+
 def test_a_damaged_line_gives_no_tokens():
     line = encode_line(ended("p0"), 1)
     assert decode_line(line, "", "rows").history.rollout_id == "p0"
