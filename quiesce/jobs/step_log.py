@@ -16,6 +16,7 @@ from pathlib import Path
 
 import msgspec
 
+from quiesce.fsm.ports.daemons import to_daemon
 from quiesce.fsm.ports.logs import logger
 from quiesce.jobs.results import Group, Rollout
 from quiesce.storage.disk.line_file import LineFile, open_inheriting
@@ -104,7 +105,7 @@ class StepLog:
             groups=[[LoggedRollout.of(rollout) for rollout in group] for group in groups],
         )
         if self._is_open:
-            if not os.path.lexists(self._file.path):  # It may be deleted at any time.
+            if not await to_daemon(os.path.lexists, self._file.path):  # A user has deleted it.
                 self._file.close()
             text = json.dumps(msgspec.to_builtins(line), separators=(",", ":"))
             self._file.append(f"{text}\n".encode())
