@@ -120,6 +120,24 @@ ROWS = (
     Safeguard(SHARED_LOG, " and id_of(line) == line_id", "",
               "F12.5: a line is verified against the id that refers to it",
               f"{OF_SHARED_LOG}::test_a_damaged_line_is_never_content"),
+    Safeguard("participants/data_plane/row_index.py", " or excess_bytes > 0", "",
+              "F12.4: mostly dead segments are emptied",
+              f"{OF_ROW_LOG}::test_space_follows_the_live_rows_while_a_long_rollout_plays"),
+    Safeguard("participants/data_plane/records.py", " or self.has(positions_name(TRAIN))", "",
+              "F12.6: a row log of schema version 2 is read",
+              f"{OF_ROW_LOG}::test_a_log_of_schema_version_2_has_all_its_rows"),
+    Safeguard("participants/controller/restoring.py", "ROWS_DAMAGED, counted=False", "ROWS_DAMAGED",
+              "F13.2: damage does not count against a task",
+              "tests/jobs/test_damaged_rows.py::"
+              "test_a_restore_plays_only_the_damaged_rollouts_again"),
+    Safeguard("participants/histories/archive.py", ".append if waits", ".append if False",
+              "F13.3: a job's rollout waits for its archive line",
+              "tests/unit/participants/histories/test_archive.py::"
+              "test_a_waiting_archive_has_each_line_once_after_failed_syncs"),
+    Safeguard("quiesce/batch/results_file.py", "return damaged or failed", "return failed",
+              "F13.4: only the samples that lack a line are played again",
+              "tests/unit/quiesce/batch/test_damaged_results.py::"
+              "test_only_the_lines_that_a_hole_has_hit_are_played_again"),
     Safeguard("storage/disk/appender.py", "os.fsync(fd)", "pass",
               "F13.1: a line is stored only once it is synced",
               "tests/unit/storage/disk/test_line_file.py::"

@@ -25,9 +25,10 @@ from quiesce.participants.data_plane.log_plane import LogDataPlane
 from quiesce.participants.data_plane.row_index import RowsDamaged
 from quiesce.storage.disk import appender, durable
 from quiesce.storage.folder.draft import FolderDraft, FolderPart
-from quiesce.storage.folder.reader import verify_snapshot
+from quiesce.storage.folder.reader import open_snapshot, verify_snapshot
 from quiesce.storage.parts.shared_log import line_of
 from tests.conformance.test_data_plane import KeepsEverything
+from tests.released import HERE, unpack
 from tests.unit.participants.data_plane.rows import capture_rows
 from tests.unit.participants.data_plane.test_carried import Histories
 from tests.unit.participants.data_plane.test_sharing import changes, content, fill, restored
@@ -187,6 +188,14 @@ async def test_snapshots_open_on_either_kind_of_plane(tmp_path):
     await plane.close()
     async with restored(tmp_path) as job:
         assert await content(job.plane) == expected
+
+
+def test_a_log_of_schema_version_2_has_all_its_rows(tmp_path):
+    unpack(HERE / "d6839125" / "jobs" / "stream.tar.xz", tmp_path)
+    snapshot = max(tmp_path.glob("job/snapshot_*"))
+    manifest = verify_snapshot(snapshot)
+    found = LogPart.inspect(open_snapshot(manifest, snapshot.parent).part("data_plane"))
+    assert found["capture_rows"] == manifest.facts["data_plane"]["capture_rows"] > 0
 
 
 def flip_bit(path, offset):

@@ -6,7 +6,7 @@ from itertools import product
 from pathlib import Path
 
 import pytest
-from hypothesis import given
+from hypothesis import example, given
 from hypothesis import strategies as st
 
 from quiesce import JobError
@@ -36,6 +36,7 @@ def finish_run(folder):
 
 
 @given(st.integers(0, len(INTACT) - 1), st.integers(1, 900), st.booleans())
+@example(len(LINES[0, 0]) + 9, 1, False)
 def test_only_the_lines_that_a_hole_has_hit_are_played_again(start, size, is_end):
     damaged = INTACT[:start] + bytes(size) + INTACT[start + size :] * (not is_end)
     with tempfile.TemporaryDirectory() as folder:
