@@ -156,18 +156,12 @@ class UrlKeys:
         known = {key: _masks_of([key]) for key in known_keys(only_sure=True)}
         is_data = functools.cache(was_received)
 
-        def masked(value: Any) -> Any:
-            if isinstance(value, dict):
-                return {masked(name): masked(member) for name, member in value.items()}
-            if isinstance(value, list):
-                return list(map(masked, value))
-            if not isinstance(value, str):
-                return value
+        def masked(value: str) -> str:
             found = (key for key in known if any(form in value for form in known[key]))
             masks = _masks_of(key for key in found if not is_data(key))
             return self._mask(_replaced(value, masks), environment)
 
-        return masked(result)
+        return _map_strings(result, masked)
 
     def mask_error(self, error: str) -> str:
         """Mask everything that may be a key, because an error is only for people to read."""
@@ -183,6 +177,17 @@ def masked_error(error: str) -> str:
 def masked_result(result: Any) -> Any:
     """Mask the keys in a result that belongs to no journal."""
     return UrlKeys("").mask_result(result)
+
+
+def _map_strings(value: Any, convert: Callable[[str], str]) -> Any:
+    if isinstance(value, dict):
+        return {
+            _map_strings(name, convert): _map_strings(member, convert)
+            for name, member in value.items()
+        }
+    if isinstance(value, list):
+        return [_map_strings(item, convert) for item in value]
+    return convert(value) if isinstance(value, str) else value
 
 
 def _masks_of(keys: Iterable[str]) -> dict[str, str]:
