@@ -74,7 +74,7 @@ def test_another_schema_is_refused(tmp_path: Path) -> None:
     snapshot = saved(root)
     newer = evolve(read_manifest(snapshot), schema_version=9)
     (snapshot / "manifest.json").write_bytes(encode(newer))
-    with pytest.raises(SnapshotRejected, match=r"manifest\.json.*schema.*9.*2"):
+    with pytest.raises(SnapshotRejected, match=r"manifest\.json.*schema.*9.*3"):
         restoring(root, [MemoryParticipant("sandboxes")])
 
 
