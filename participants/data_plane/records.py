@@ -21,7 +21,7 @@ from quiesce.participants.data_plane import encoding
 from quiesce.participants.data_plane.log_lines import index_name
 from quiesce.participants.data_plane.packed import PackedRow
 from quiesce.participants.data_plane.plane import TRAIN, Tag
-from quiesce.participants.data_plane.saved_log import SavedLog, positions_name, rows_by_position
+from quiesce.participants.data_plane.saved_log import SavedRowLog, positions_name, rows_by_position
 from quiesce.participants.data_plane.tokens import Chunk
 from quiesce.storage.format.jsontext import loads
 from quiesce.storage.parts.part import SavedFolder, has_records, reject
@@ -90,10 +90,10 @@ class SavedRows:
         return self.has(index_name(TRAIN)) or self.has(positions_name(TRAIN))
 
     @cached_property
-    def log(self) -> SavedLog:
+    def log(self) -> SavedRowLog:
         """The snapshot's row log. The first access reads all of it."""
         with self._reading_log():
-            return SavedLog(cast("SavedFolder", self.saved))
+            return SavedRowLog(cast("SavedFolder", self.saved))
 
     def damaged(self) -> Mapping[str, Sequence[str]]:
         """Return the keys of the rows that all other methods leave out, by partition (F12.5)."""

@@ -34,7 +34,7 @@ class SavedRow(NamedTuple):
     location: Location
 
 
-class SavedLog:
+class SavedRowLog:
     """The intact rows of a snapshot's log. It raises OSError, or ValueError for a bad index.
 
     Attributes:

@@ -276,7 +276,7 @@ def read_table(
     # The csv module has only one limit for the whole process, so it is never lowered.
     csv.field_size_limit(max(csv.field_size_limit(), MAX_CELL_LENGTH))
     header, lines = read_header(lines, options)
-    table = Table(header, options, typed)
+    table = TaskTable(header, options, typed)
     names = header.names[: table.width]
     # Only rows that fail the quick test below go through the thorough checks.
     plain_width = -1 if "" in names else len(names)
@@ -305,7 +305,7 @@ def read_table(
         raise _quote_error(str(error), line, offset + rows.line_num - 1) from None
 
 
-class Table:
+class TaskTable:
     """Matches the cells of a row to the header, and rejects rows that may not be tasks."""
 
     def __init__(self, header: Header, options: TableOptions, typed: Collection[str]) -> None:

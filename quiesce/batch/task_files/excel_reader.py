@@ -26,7 +26,7 @@ from openpyxl.worksheet.cell_range import CellRange
 from openpyxl.xml.constants import SHARED_STRINGS
 from openpyxl.xml.functions import fromstring, iterparse
 
-from quiesce.batch.task_files.csv_reader import BLANK, Header, Table, TableOptions, read_header
+from quiesce.batch.task_files.csv_reader import BLANK, Header, TableOptions, TaskTable, read_header
 from quiesce.batch.task_files.shards import listing
 from quiesce.batch.task_files.task import (
     MAX_RECORD_SIZE,
@@ -56,7 +56,7 @@ def read_excel(
             workbook = _Workbook(file)
             sheet = _Sheet(workbook, workbook.choose_sheet(sheet_name))
             header, _ = read_header(sheet.lines(), evolve(options, delimiter=",", quotes=True))
-            yield from sheet.tasks(header, Table(header, options, typed))
+            yield from sheet.tasks(header, TaskTable(header, options, typed))
     except _DAMAGE as error:
         raise ReadError(
             f"The file is not a valid Excel workbook ({error}). Save it again as .xlsx. If it is "
@@ -163,7 +163,7 @@ class _Sheet:
             yield record.getvalue()
             previous = number
 
-    def tasks(self, header: Header, table: Table) -> Iterator[Task]:
+    def tasks(self, header: Header, table: TaskTable) -> Iterator[Task]:
         """Yield the rows below the header. A merged cell gives its text to all that it covers."""
         merged: list[tuple[Any, str]] = []
         end = header.last_line  # of the row above, with its merged cells
