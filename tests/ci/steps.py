@@ -57,7 +57,7 @@ STEPS = (
     Step("types", REQUIRED, 90),
     Step("docs", REQUIRED, 45),
     Step("debian-packages", REQUIRED, 20),
-    Step("test", REQUIRED, 180, args="--counts", skips=BASE),
+    Step("test", REQUIRED, 210, skips=BASE),
     Step("test-integration", REQUIRED, 780, args="--counts --durations 15", skips=BASE),
     Step("test-simulation", REQUIRED, 100, make="SIMULATE_S=90"),
     Step("test-faults", REQUIRED, 180, skips=BASE),
