@@ -11,7 +11,8 @@ from typing import Any
 from attrs import evolve
 
 from quiesce.batch.provenance import models_of, sampling_of
-from quiesce.batch.results_file import MARKS, ResultsFile, RolloutResult
+from quiesce.batch.results_file import ResultsFile
+from quiesce.batch.rollout_result import MARKS, RolloutResult
 from quiesce.batch.task_log import TaskLog
 from quiesce.fsm.tables.rollout import POLICIES
 from quiesce.jobs.controllers import JobController, JobPump

@@ -11,7 +11,7 @@ from collections.abc import Awaitable, Callable, Mapping
 from tqdm import tqdm
 
 from quiesce.batch.console import Console
-from quiesce.batch.results_file import BatchSummary
+from quiesce.batch.summary import BatchSummary
 from quiesce.fsm.ports.logs import counted
 from quiesce.participants.gym.protocol.wire import RATE_LIMITED_CALLS, RETRIED_CALLS
 

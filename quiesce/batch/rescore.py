@@ -27,20 +27,18 @@ from quiesce.batch.agent_errors import AgentErrors, without_secrets
 from quiesce.batch.collector import result_text, reward_of
 from quiesce.batch.fork import scratch_servers
 from quiesce.batch.results_file import (
-    DAMAGED,
     RESULTS_FILE,
     RETRIED_FILE,
-    SUMMARY_FILE,
-    BatchSummary,
     IndexSet,
     ResultsFile,
-    RolloutResult,
     encoded,
     read_tasks,
     warn_of_damage,
 )
+from quiesce.batch.rollout_result import DAMAGED, RolloutResult
 from quiesce.batch.selection import line_of, names_of
 from quiesce.batch.settings import BatchSettings
+from quiesce.batch.summary import SUMMARY_FILE, BatchSummary
 from quiesce.batch.task_files import TaskFile
 from quiesce.batch.task_log import accept_changes
 from quiesce.fsm.ports.daemons import to_daemon

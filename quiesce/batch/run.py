@@ -20,9 +20,10 @@ from quiesce.batch.collector import ResultCollector
 from quiesce.batch.console import Console, open_console
 from quiesce.batch.misread import MisreadTasks
 from quiesce.batch.progress import StatusLine
-from quiesce.batch.results_file import BatchSummary, ResultsFile
+from quiesce.batch.results_file import ResultsFile
 from quiesce.batch.selection import ChosenTasks, TaskSelection, line_of
 from quiesce.batch.settings import BatchSettings
+from quiesce.batch.summary import BatchSummary
 from quiesce.batch.task_files import TaskFile
 from quiesce.batch.task_files.overview import TaskOverview
 from quiesce.batch.task_log import TaskLog

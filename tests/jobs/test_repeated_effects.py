@@ -4,7 +4,9 @@ import asyncio
 import json
 
 from quiesce import Job
-from quiesce.batch.results_file import BatchSummary, ResultsFile, RolloutResult
+from quiesce.batch.results_file import ResultsFile
+from quiesce.batch.rollout_result import RolloutResult
+from quiesce.batch.summary import BatchSummary
 from quiesce.cli import main
 from quiesce.participants.controller.training_rows import with_all_resumptions
 from tests.jobs import drilled_agents

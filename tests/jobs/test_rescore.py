@@ -5,7 +5,8 @@ import textwrap
 
 import pytest
 
-from quiesce.batch.results_file import BatchSummary, ResultsFile
+from quiesce.batch.results_file import ResultsFile
+from quiesce.batch.summary import BatchSummary
 from tests.jobs.model import Model, reply_to
 from tests.jobs.test_run import PROGRAM, Folder
 from tests.sandboxes import needs_bubblewrap

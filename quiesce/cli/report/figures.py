@@ -13,7 +13,8 @@ from typing import Any
 from attrs import asdict, frozen
 
 from quiesce._query.locations import USAGE, Failed
-from quiesce.batch.results_file import BatchSummary, RolloutResult
+from quiesce.batch.rollout_result import RolloutResult
+from quiesce.batch.summary import BatchSummary
 from quiesce.cli.report.folders import Folder, PlayedTask
 from quiesce.fsm.ports.logs import counted
 from quiesce.participants.rollouts.json_values import finite

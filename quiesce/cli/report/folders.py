@@ -18,17 +18,11 @@ from quiesce._query import archive_files
 from quiesce._query.archive_files import Warn
 from quiesce._query.locations import Failed, root_of
 from quiesce._query.search import FoundRun, Search
-from quiesce.batch.results_file import (
-    RESULTS_FILE,
-    SUMMARY_FILE,
-    BatchSummary,
-    IndexSet,
-    RolloutResult,
-    has_damage,
-    read_tasks,
-)
+from quiesce.batch.results_file import RESULTS_FILE, IndexSet, has_damage, read_tasks
+from quiesce.batch.rollout_result import RolloutResult
 from quiesce.batch.run import DIGEST_FILE
 from quiesce.batch.settings import BatchSettings
+from quiesce.batch.summary import SUMMARY_FILE, BatchSummary
 from quiesce.cli.report.masking import Masker
 from quiesce.fsm.ports.logs import counted
 from quiesce.jobs.errors import JobError

@@ -9,7 +9,7 @@ from unittest import mock
 import pytest
 
 from quiesce import CommandAgent, TerminalAgent, harbor
-from quiesce.batch.results_file import BatchSummary
+from quiesce.batch.summary import BatchSummary
 from quiesce.batch.task_files import TaskFile, TaskFileError
 from quiesce.jobs.sandboxes import is_folder
 from quiesce.participants.sandbox import engines

@@ -8,7 +8,8 @@ from unittest import mock
 import pytest
 
 from quiesce import harbor
-from quiesce.batch.results_file import BatchSummary, RolloutResult
+from quiesce.batch.rollout_result import RolloutResult
+from quiesce.batch.summary import BatchSummary
 from quiesce.participants.terminal.commands import CopyFailed
 from quiesce.participants.terminal.harbor_artifacts import ArtifactStore
 from quiesce.participants.terminal.harbor_tasks import Artifact

@@ -10,7 +10,9 @@ from hypothesis import example, given
 from hypothesis import strategies as st
 
 from quiesce import JobError
-from quiesce.batch.results_file import BatchSummary, ResultsFile, RolloutResult, encoded
+from quiesce.batch.results_file import ResultsFile, encoded
+from quiesce.batch.rollout_result import RolloutResult
+from quiesce.batch.summary import BatchSummary
 
 
 def result(index, sample):

@@ -8,7 +8,9 @@ import pytest
 from msgspec.structs import replace
 
 from quiesce.batch import results_file
-from quiesce.batch.results_file import BatchSummary, ResultsFile, RolloutResult
+from quiesce.batch.results_file import ResultsFile
+from quiesce.batch.rollout_result import RolloutResult
+from quiesce.batch.summary import BatchSummary
 
 
 def results_of(index, rewards):

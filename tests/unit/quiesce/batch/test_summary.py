@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from quiesce.batch.results_file import SUMMARY_FILE, BatchSummary
+from quiesce.batch.summary import SUMMARY_FILE, BatchSummary
 
 
 def test_a_full_disk_leaves_the_earlier_summary(tmp_path, monkeypatch):

@@ -17,8 +17,10 @@ from typing import Any
 import pytest
 from attrs import evolve
 
-from quiesce.batch.results_file import BatchSummary, ResultsFile, RolloutResult
+from quiesce.batch.results_file import ResultsFile
+from quiesce.batch.rollout_result import RolloutResult
 from quiesce.batch.settings import BatchSettings
+from quiesce.batch.summary import BatchSummary
 from quiesce.cli import main
 from quiesce.cli.report import table
 from quiesce.cli.report.masking import Masker
