@@ -11,9 +11,14 @@ from quiesce.participants.data_plane.plane import Row
 _LIMIT_REASONS = frozenset({"length", "max_tokens", "max_output_tokens"})
 
 
+def count_replies(finish_reasons: str) -> tuple[int, int]:
+    """Return how many replies a row's JSON list has, and how many reached their token limit."""
+    reasons = " ".join(json.loads(finish_reasons)).split()
+    return len(reasons), sum(reason in _LIMIT_REASONS for reason in reasons)
+
+
 def _is_truncated(row: Row) -> bool:
-    reasons = " ".join(json.loads(row.get("finish_reason", "[]")))
-    return not _LIMIT_REASONS.isdisjoint(reasons.split())
+    return count_replies(row.get("finish_reason", "[]"))[1] > 0
 
 
 def _has_any(*columns: str) -> Callable[[Row], bool]:

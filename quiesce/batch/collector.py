@@ -12,17 +12,18 @@ from attrs import evolve
 
 from quiesce.batch.provenance import models_of, sampling_of
 from quiesce.batch.results_file import ResultsFile
-from quiesce.batch.rollout_result import MARKS, RolloutResult
+from quiesce.batch.rollout_result import DERIVED_MARKS, MARKS, RolloutResult
 from quiesce.batch.task_log import TaskLog
 from quiesce.fsm.tables.rollout import POLICIES
 from quiesce.jobs.controllers import JobController, JobPump
 from quiesce.jobs.errors import JobError
 from quiesce.jobs.model_check import describe_mismatch
-from quiesce.jobs.results import has_reward
+from quiesce.jobs.results import assemble, has_reward
 from quiesce.jobs.runtime import Runtime
 from quiesce.participants.controller import training_rows
 from quiesce.participants.controller.evidence import MIN_TASKS_ONCE_WORKING
 from quiesce.participants.controller.ledger import LedgerEntry
+from quiesce.participants.controller.marks import count_replies, marks_of
 from quiesce.participants.data_plane.packed import get_packed
 from quiesce.participants.data_plane.plane import CAPTURE, TRAIN, Row
 from quiesce.participants.data_plane.row_index import RowsDamaged
@@ -239,6 +240,7 @@ class ResultCollector(JobController):
                 RolloutResult(
                     id=entry.rollout_id, task_index=index, sample=entry.generation, task=task,
                     status="failed" if row["error"] else "ok", model=row.get(_MODEL_NAMES, ""),
+                    marks=_marks_text(row),
                     **{name: row[name] for name in _COLUMNS if name in row},
                 )
                 for entry, row in zip(members, rows, strict=True)
@@ -255,12 +257,19 @@ _COLUMNS = (
     "turns",
     "prompt_tokens",
     "generated_tokens",
+    "replies",
+    "truncated_replies",
     "result",
     "sampling",
     "agent_digest",
     *MARKS,
 )
 _MODEL_NAMES = "model_names"  # The row's own column "model" lists the model of each call.
+
+
+def _marks_text(row: Row) -> str:
+    marks = marks_of(row)
+    return " ".join(name for name in marks if marks[name] and name not in DERIVED_MARKS)
 
 
 def _is_false_start(reply: RunReply) -> bool:
@@ -271,8 +280,14 @@ def _result_row(agent_digest: str, calls: Sequence[Row], reply: RunReply) -> dic
     """Build a rollout's row for the results file: reward, error, token counts and result."""
     history = History.of_reply(reply)
     counts: Mapping[str, Any] = tokens(history)
+    finish_reasons = json.dumps([call.get("finish_reason", "") for call in calls])
+    replies, truncated = count_replies(finish_reasons)
     row = {
-        "turns": reply.turns,
+        # A training row without tokens has the columns from which the marks follow.
+        **assemble((), evolve(reply, result=None)),
+        "finish_reason": finish_reasons,
+        "replies": replies,
+        "truncated_replies": truncated,
         "prompt_tokens": counts["prompt"] or 0,
         "generated_tokens": counts["generated"] or 0,
         "result": result_text(reply.result),

@@ -35,7 +35,7 @@ from quiesce.batch.results_file import (
     read_tasks,
     warn_of_damage,
 )
-from quiesce.batch.rollout_result import DAMAGED, RolloutResult
+from quiesce.batch.rollout_result import RolloutResult
 from quiesce.batch.selection import line_of, names_of
 from quiesce.batch.settings import BatchSettings
 from quiesce.batch.summary import SUMMARY_FILE, BatchSummary
@@ -47,6 +47,7 @@ from quiesce.fsm.ports.outcome import Refused
 from quiesce.jobs.controllers import with_generation
 from quiesce.jobs.errors import JobError
 from quiesce.jobs.launcher import START_TIMEOUT_S
+from quiesce.jobs.scores import DAMAGED
 from quiesce.participants.data_plane.memory import MemoryDataPlane
 from quiesce.participants.gym.client.actor import GymCoordinator
 from quiesce.participants.gym.protocol import wire
@@ -149,7 +150,7 @@ class Rescoring:
         self._errors = AgentErrors()
         self._backup = self._folder
         self._flaws: list[int] = []
-        self.summary = BatchSummary(earlier.samples, pass_reward)
+        self.summary = BatchSummary(earlier.samples, pass_reward, settings.failed_reward)
         self.summary.skipped = tasks.skipped
         self.left = Counter[str]()
         self._examples: dict[str, str] = {}  # a rollout for each reason
@@ -424,3 +425,5 @@ class Rescoring:
         if not self.left:
             generation = {name: getattr(self._earlier, name) for name in GENERATION_SETTINGS}
             evolve(self._settings, **generation).write(self._folder)
+        else:
+            evolve(self._earlier, failed_reward=self._settings.failed_reward).write(self._folder)

@@ -11,10 +11,11 @@ from pathlib import Path
 
 import msgspec
 
-from quiesce.batch.rollout_result import DAMAGED, NEWER_COLUMNS, PROVENANCE, RolloutResult
+from quiesce.batch.rollout_result import NEWER_COLUMNS, PROVENANCE, RolloutResult
 from quiesce.batch.summary import BatchSummary, printed
 from quiesce.fsm.ports.logs import logger
 from quiesce.jobs.errors import JobError
+from quiesce.jobs.scores import DAMAGED
 from quiesce.participants.gym.protocol.merge import join_names
 from quiesce.storage.disk.line_file import LineFile
 
@@ -98,7 +99,7 @@ class ResultsFile:
             flaws: list[int] = []
             has_retries = False
             for data, results in read_tasks(self._file, summary.samples, IndexSet(), flaws.append):
-                self._lacks_columns |= b'"agent_digest":' not in data
+                self._lacks_columns |= b'"marks":' not in data
                 if is_retried(results):
                     has_retries = True
                 else:
@@ -185,8 +186,7 @@ class ResultsFile:
             if earlier.sample not in played:
                 by_sample[earlier.sample] = earlier
             elif earlier.end != DAMAGED:
-                again = by_sample[earlier.sample]
-                again.attempts = max(again.attempts, earlier.attempts + 1)
+                by_sample[earlier.sample].count_as_retry_of(earlier)
         results = [by_sample[sample] for sample in range(self.summary.samples)]
         if self._lacks_columns:  # `datasets` refuses columns that appear late.
             self._file.replace(map(_with_newer_columns, self._file.lines()))
@@ -212,7 +212,7 @@ class ResultsFile:
         Otherwise Hugging Face `datasets` would infer that the reward column is empty.
         """
         is_late = self._unscored_start_bytes > MAX_UNSCORED_START_BYTES
-        if is_late and self.summary.mean_reward is not None:
+        if is_late and self.summary.survivors:
             self._file.sync()
             first = next(data for data, results in self._tasks() if _has_reward(results))
             self._file.replace(chain([first], (data for data, _ in self._tasks() if data != first)))
@@ -238,7 +238,7 @@ class ResultsFile:
         """
         self.finished.add(results[0].task_index)
         self.summary.add(results)
-        if self.summary.mean_reward is None:
+        if not self.summary.survivors:
             self._unscored_start_bytes += len(data)
 
     def _tasks(self) -> Iterator[tuple[bytes, list[RolloutResult]]]:

@@ -3,9 +3,13 @@
 from __future__ import annotations
 
 import json
+from itertools import compress
 from typing import Any
 
 import msgspec
+
+from quiesce.jobs.scores import Samples
+from quiesce.participants.gym.protocol.ends import LOST
 
 MARKS = ("ran_again", "repeated_effects", "regenerated", "went_back")
 # The columns that say what was measured, with their keys in the summary and their printed labels.
@@ -18,10 +22,15 @@ PROVENANCE = {
 NEWER_COLUMNS = {
     "end": "",
     "attempts": 1,
+    "resampled": 0,
+    "replies": 0,
+    "truncated_replies": 0,
+    "marks": "",
     **dict.fromkeys(MARKS, False),
     **dict.fromkeys(PROVENANCE, ""),
 }
-DAMAGED = "damaged"  # the `end` of a result that stands in for a lost line
+# Retries and rescoring change these marks, so they follow from other columns and are not stored.
+DERIVED_MARKS = ("failed", "started_over", "resampled")
 
 
 class RolloutResult(msgspec.Struct, kw_only=True):
@@ -39,9 +48,13 @@ class RolloutResult(msgspec.Struct, kw_only=True):
     end: str = ""
     error: str = ""
     attempts: int = 1
+    resampled: int = 0
     turns: int = 0
     prompt_tokens: int = 0
     generated_tokens: int = 0
+    replies: int = 0
+    truncated_replies: int = 0
+    marks: str = ""  # separated by spaces
     ran_again: bool = False
     repeated_effects: bool = False
     regenerated: bool = False
@@ -53,6 +66,9 @@ class RolloutResult(msgspec.Struct, kw_only=True):
     result: str = "null"
 
     def __post_init__(self) -> None:
+        if not self.end:  # 0.2.0 told an outage only by its text.
+            failure = LOST if self.error.startswith("Given up: ") else "failed"
+            self.end = failure if self.failed else "result"
         # A failed verifier is an error to report, although its reward still counts in the mean.
         if not self.failed and (error := self.verifier_field("verifier_error")):
             self.status = "failed"
@@ -68,3 +84,15 @@ class RolloutResult(msgspec.Struct, kw_only=True):
     @property
     def failed(self) -> bool:
         return self.status != "ok"
+
+    def all_marks(self) -> set[str]:
+        """Return the marks in `marks`, and those that other columns give."""
+        derived = compress(DERIVED_MARKS, (self.failed, self.attempts > 1, self.resampled))
+        return {*self.marks.split(), *derived, *(mark for mark in MARKS if getattr(self, mark))}
+
+    def count_as_retry_of(self, earlier: RolloutResult) -> None:
+        """Carry over the failed samples of the line that this one replaces."""
+        self.attempts = max(self.attempts, earlier.attempts + 1)
+        self.resampled += len(Samples.of([earlier]))
+        self.replies += earlier.replies
+        self.truncated_replies += earlier.truncated_replies

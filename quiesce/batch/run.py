@@ -156,7 +156,7 @@ class BatchRun:
         self._retention = ArchiveRetention(archive or Archive(), store)
         self._runtime = Runtime(store, settings.specs(workers), config_of(None), cluster)
         self.folder: Path = self._runtime.root
-        self.summary = BatchSummary(settings.samples, pass_reward)
+        self.summary = BatchSummary(settings.samples, pass_reward, settings.failed_reward)
         self.summary.skipped = tasks.skipped
         self.costs: dict[str, float] = {}
         self._capacity = settings.capacity(concurrency, workers, is_local=not cluster)

@@ -57,6 +57,7 @@ class BatchSettings:
     max_turns: int | None = None
     timeout_s: float | None = None
     samples: int = 1
+    failed_reward: float = 0.0
     token_ids: bool = False
     api_key_env: str | None = None
     keep_openai_key: bool = False

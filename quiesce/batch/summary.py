@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 import json
-import math
 from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
 from quiesce.batch.rollout_result import PROVENANCE, RolloutResult
+from quiesce.fsm.ports.logs import counted
+from quiesce.jobs.scores import OUTAGE_ENDS, Samples, TaskMean, gives_rewards, mean_of
 
 SUMMARY_FILE = "summary.json"
 MAX_VALUES = 20  # of each provenance column, in a summary
@@ -23,57 +24,74 @@ class BatchSummary:
     Args:
         samples: The number of rollouts of each task.
         pass_reward: The least reward with which a rollout passes.
+        failed_reward: What a sample without a reward counts as.
+
+    Attributes:
+        count: How many samples the mean and pass@k cover.
+        survivors: How many of those have a reward of their own.
+        resampled: How many of those had failed, and were replaced by another attempt.
+        outages: How many rollouts are left out.
     """
 
-    def __init__(self, samples: int, pass_reward: float = 1.0) -> None:
-        self.samples, self._pass_reward = samples, pass_reward
+    def __init__(self, samples: int, pass_reward: float = 1.0, failed_reward: float = 0.0) -> None:
+        self.samples = samples
+        self._pass_reward = pass_reward
+        self._failed_reward = failed_reward
+        self.rollouts = 0
+        self.count = 0
+        self.survivors = 0
+        self.resampled = 0
+        self.outages = 0
+        self._replies = 0
+        self._truncated_replies = 0
         self.tasks = self.failed = self.turns = self.prompt_tokens = self.generated_tokens = 0
         self.unscored = 0
-        self.verifier_errors = 0  # failed rollouts that have a reward, and so are in the mean
+        self.verifier_errors = 0  # failed rollouts that have a reward of their own
         self._named_sums: dict[str, float] = {}
-        self._verified = 0  # the rollouts over which those are averaged
         self.provenance = {column: Counter[str]() for column in PROVENANCE}
-        self.went_back = 0
-        self.ran_again = 0
-        self.repeated_effects = 0
+        self._marks = Counter[str]()
         self.skipped: Mapping[str, str] = {}  # why each task that is not played was left out
         self.first_failure: RolloutResult | None = None
-        self._scored_tasks, self._mean, self._squares = 0, 0.0, 0.0
+        self._reward = TaskMean()
+        self._survivor_reward = TaskMean()
         powers = (2**power for power in range(samples.bit_length()))
         self._passes = dict.fromkeys(sorted({*powers, samples}), 0.0)
+        self._pass_counts = Counter[int]()
 
     def add(self, results: Sequence[RolloutResult]) -> None:
         """Add the results of all samples of one task to the statistics."""
         self.tasks += 1
+        self.rollouts += len(results)
         for result in results:
             self.turns += result.turns
             self.prompt_tokens += result.prompt_tokens
             self.generated_tokens += result.generated_tokens
-            self.went_back += result.went_back
-            self.ran_again += result.ran_again
-            self.repeated_effects += result.repeated_effects
+            self.resampled += result.resampled
+            self.outages += result.end in OUTAGE_ENDS
+            self._replies += result.replies
+            self._truncated_replies += result.truncated_replies
+            for mark in result.all_marks():
+                self._marks[mark] += 1
             if result.failed:
                 self.failed += 1
                 self.verifier_errors += result.reward is not None
                 self.first_failure = self.first_failure or result
-            elif result.reward is None:
-                self.unscored += 1
             self._count_provenance(result)
             self._count_named_rewards(result)
-        rewards = [result.reward for result in results if result.reward is not None]
-        if rewards:
-            # The samples of a task are correlated, so the task is the unit (Welford's method).
-            mean = math.fsum(rewards) / len(rewards)
-            self._scored_tasks += 1
-            delta = mean - self._mean
-            self._mean += delta / self._scored_tasks
-            self._squares += delta * (mean - self._mean)
-        if passed := sum(reward >= self._pass_reward for reward in rewards):
-            # The unbiased estimator of Chen et al. (2021), arXiv:2107.03374.
-            for k in self._passes:
-                self._passes[k] += 1 - math.comb(self.samples - passed, k) / math.comb(
-                    self.samples, k
-                )
+        samples = Samples.of(results)
+        count = len(samples)
+        self.count += count
+        self.survivors += len(samples.survivors)
+        self.unscored += samples.unscored
+        # Retries stop at a success, so equal weights for the tasks would flatter the policy.
+        if count:
+            self._reward.add(mean_of(samples.rewards(self._failed_reward)), count)
+        if samples.survivors:
+            self._survivor_reward.add(mean_of(samples.survivors))
+        for k in self._passes:
+            if k <= count:
+                self._passes[k] += count * samples.pass_at(k, self._pass_reward)
+                self._pass_counts[k] += count
 
     def _count_provenance(self, result: RolloutResult) -> None:
         for column, counts in self.provenance.items():
@@ -86,7 +104,6 @@ class BatchSummary:
         named = result.verifier_field("rewards")
         if not isinstance(named, dict):
             named = {}
-        self._verified += bool(named) or result.reward is not None
         for name, value in named.items():
             has_room = name in self._named_sums or len(self._named_sums) < MAX_VALUES
             if has_room and name != "reward" and isinstance(value, int | float):
@@ -95,38 +112,57 @@ class BatchSummary:
     @property
     def named_rewards(self) -> dict[str, float]:
         """The mean of each named reward of Harbor tasks. As in Harbor, a missing one is 0."""
-        return {name: total / self._verified for name, total in sorted(self._named_sums.items())}
+        return {name: total / self.count for name, total in sorted(self._named_sums.items())}
 
     @property
     def mean_reward(self) -> float | None:
-        """The mean of the tasks' mean rewards, or None if no task has a reward."""
-        return self._mean if self._scored_tasks else None
+        """The mean over all samples, or None if there are none or the agent gives no rewards."""
+        return self._reward.mean if gives_rewards(self.survivors, self.unscored) else None
 
     @property
     def standard_error(self) -> float | None:
-        """The standard error of `mean_reward`, or None with fewer than two scored tasks."""
-        count = self._scored_tasks
-        return math.sqrt(self._squares / (count - 1) / count) if count > 1 else None
+        """The standard error of `mean_reward`, or None with fewer than two tasks."""
+        return None if self.mean_reward is None else self._reward.error
+
+    @property
+    def survivor_mean(self) -> float | None:
+        """The mean of the tasks' means, over only the rollouts that have a reward."""
+        return self._survivor_reward.mean
 
     @property
     def pass_at_k(self) -> dict[int, float]:
         """The estimated pass@k for each power of two k, and for the number of samples."""
-        passes = self._passes if self._scored_tasks else {}
-        return {k: total / self.tasks for k, total in passes.items()}
+        counts = {} if self.mean_reward is None else self._pass_counts
+        return {k: self._passes[k] / count for k, count in counts.items()}
+
+    @property
+    def marks(self) -> dict[str, float]:
+        """The share of rollouts with each mark that occurs."""
+        return {name: count / self.rollouts for name, count in sorted(self._marks.items())}
+
+    @property
+    def truncated_reply_share(self) -> float | None:
+        return self._truncated_replies / self._replies if self._replies else None
 
     def facts(self, costs: Mapping[str, float]) -> dict[str, Any]:
         """Return the statistics and `costs` as the content of `summary.json`."""
         return {
             "tasks": self.tasks,
-            "rollouts": self.tasks * self.samples,
+            "rollouts": self.rollouts,
             "failed": self.failed,
             "skipped": len(self.skipped),
             "unscored": self.unscored,
             "verifier_errors": self.verifier_errors,
             **{key: dict(self.provenance[column]) for column, (key, _) in PROVENANCE.items()},
-            "went_back": self.went_back,
-            "ran_again": self.ran_again,
-            "repeated_effects": self.repeated_effects,
+            **{mark: self._marks[mark] for mark in ("went_back", "ran_again", "repeated_effects")},
+            "marks": self.marks,
+            "truncated_reply_share": self.truncated_reply_share,
+            "count": self.count,
+            "resampled": self.resampled,
+            "outages": self.outages,
+            "failed_reward": self._failed_reward,
+            "survivor_count": self.survivors,
+            "survivor_mean": self.survivor_mean,
             "mean_reward": self.mean_reward,
             "standard_error": self.standard_error,
             "named_rewards": self.named_rewards,
@@ -147,8 +183,7 @@ class BatchSummary:
 
     def lines(self, costs: Mapping[str, float]) -> Iterator[str]:
         """Yield the lines of the summary that is printed at the end of a run."""
-        rollouts = self.tasks * self.samples
-        yield f"tasks        {self.tasks:,} ({rollouts:,} rollouts, {self.failed:,} failed)"
+        yield f"tasks        {self.tasks:,} ({self.rollouts:,} rollouts, {self.failed:,} failed)"
         if self.skipped:
             yield (
                 f"skipped      {len(self.skipped):,} more tasks, which the score leaves out; "
@@ -157,11 +192,13 @@ class BatchSummary:
         if self.mean_reward is not None:
             error = self.standard_error
             spread = "" if error is None else f" +- {error:.2g} (standard error)"
-            yield f"mean reward  {self.mean_reward:.4g}{spread}{self._describe_left_out()}"
+            yield f"mean reward  {self.mean_reward:.4g}{spread}"
             passes = ", ".join(f"pass@{k} {share:.3f}" for k, share in self.pass_at_k.items())
             yield f"passed       {passes} (reward >= {self._pass_reward:g})"
         elif self.unscored:
             yield f"mean reward  none, because {self.unscored:,} rollouts returned no reward"
+        for label, text in self.details().items():
+            yield f"{label:<12} {text}"
         if self.verifier_errors:
             yield (
                 f"verifier     gave no reward in {self.verifier_errors:,} of the failed rollouts; "
@@ -174,30 +211,50 @@ class BatchSummary:
         has_counts = self.prompt_tokens or self.generated_tokens or not self.turns
         yield f"tokens       {tokens if has_counts else 'not reported'}, in {self.turns:,} turns"
         turns, start_overs = int(costs["turns_redone"]), int(costs["start_overs"])
-        if turns or start_overs or self.went_back:
-            lost = {"started over": start_overs, "went back to an earlier turn": self.went_back}
+        went_back = self._marks["went_back"]
+        ran_again = self._marks["ran_again"]
+        repeated_effects = self._marks["repeated_effects"]
+        if turns or start_overs or went_back:
+            lost = {"started over": start_overs, "went back to an earlier turn": went_back}
             ways = (f"; {count:,} rollouts {how}" for how, count in lost.items() if count)
             yield f"redone       at least {turns:,} turns{''.join(ways)}"
-        elif not (self.ran_again or self.repeated_effects):
+        elif not (ran_again or repeated_effects):
             yield "redone       none recorded"
-        if self.ran_again:
-            yield f"ran again    {self.ran_again:,} rollouts, with saved replies for equal requests"
-        if self.repeated_effects:
+        if ran_again:
+            yield f"ran again    {ran_again:,} rollouts, with saved replies for equal requests"
+        if repeated_effects:
             yield (
-                f"repeated     {self.repeated_effects:,} rollouts may have had an effect twice, "
+                f"repeated     {repeated_effects:,} rollouts may have had an effect twice, "
                 "which can change a reward; see the column repeated_effects"
             )
         if self.first_failure is not None:
             yield f"first error  {self.first_failure.id}: {self.first_failure.error:.300}"
 
-    def _describe_left_out(self) -> str:
-        """Say which rollouts the mean lacks."""
-        failed = self.failed - self.verifier_errors
-        counts = {"failed": failed, "have no reward": self.unscored}
-        reasons = " and ".join(f"{count:,} {what}" for what, count in counts.items() if count)
-        rollouts = self.tasks * self.samples
-        scored = rollouts - failed - self.unscored
-        return reasons and f", of {scored:,} of {rollouts:,} rollouts; {reasons}"
+    def details(self) -> dict[str, str]:
+        """Return, by label, what a reader must know about the samples behind the mean."""
+        details = {}
+        if self.mean_reward is not None and self.survivors < self.count:
+            kinds = {
+                "failed": self.failed - self.verifier_errors - self.outages,
+                "failed and were played again": self.resampled,
+                "returned no reward": self.unscored,
+            }
+            causes = ", ".join(f"{count:,} {what}" for what, count in kinds.items() if count)
+            details["counted"] = (
+                f"{self.count - self.survivors:,} of {counted(self.count, 'sample')} as reward "
+                f"{self._failed_reward:g} (--failed-reward): {causes}"
+            )
+            if self.survivors:
+                details["survivors"] = (
+                    f"mean {self.survivor_mean:.4g}, of the other {self.survivors:,}"
+                )
+        if self.outages:
+            details["left out"] = f"{counted(self.outages, 'rollout')} lost to outages or damage"
+        if share := self.truncated_reply_share:
+            details["truncated"] = f"{100 * share:.3g}% of the replies hit their token limit"
+        if marks := ", ".join(f"{name} {100 * part:.3g}%" for name, part in self.marks.items()):
+            details["marks"] = f"{marks} of the rollouts"
+        return details
 
     def _provenance_lines(self) -> Iterator[str]:
         for column, (_, label) in PROVENANCE.items():

@@ -152,6 +152,12 @@ def age_s(text: str) -> float:
     raise argparse.ArgumentTypeError(f"{text!r} is not an age such as 90s, 30min, 12h, 7d or 2w")
 
 
+def finite_number(text: str) -> float:
+    if not math.isfinite(number := float(text)):
+        raise argparse.ArgumentTypeError(f"{text!r} is not a finite number")
+    return number
+
+
 def duration_s(text: str) -> float:
     """Parse a positive duration such as 8h. A bare number means seconds."""
     found_s = parsing.number(text) or parsing.duration_s(text)

@@ -6,7 +6,7 @@ import argparse
 import sys
 
 from quiesce.batch import task_files
-from quiesce.cli.command import age_s, at_least, duration_s, size_bytes
+from quiesce.cli.command import age_s, at_least, duration_s, finite_number, size_bytes
 
 
 def add_run_arguments(parser: argparse.ArgumentParser) -> None:
@@ -165,6 +165,12 @@ def _add_scores(parser: argparse.ArgumentParser) -> None:
         default=1.0,
         metavar="R",
         help="the least reward that passes, for pass@k (default: 1)",
+    )
+    add(
+        "--failed-reward",
+        type=finite_number,
+        metavar="R",
+        help="what a failed rollout counts as in the mean (default: 0)",
     )
     add("--retry-failed", action="store_true", help="play the failed rollouts again")
     add(

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import json
 from collections import Counter, defaultdict
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from functools import partial
@@ -14,20 +15,22 @@ from attrs import evolve, field, frozen
 from quiesce.fsm.ports import strict
 from quiesce.fsm.ports.logs import logger
 from quiesce.fsm.ports.store import Fence
-from quiesce.fsm.tables.rollout import POLICIES, ErrorPolicy
+from quiesce.fsm.tables.rollout import GIVE_UP, OWN_FAILURES, POLICIES, ErrorPolicy
+from quiesce.jobs.discards import Discards
 from quiesce.jobs.errors import SetupError
 from quiesce.jobs.model_check import ModelCheck
 from quiesce.jobs.pacing import Pacer
-from quiesce.jobs.results import Group, as_played, assemble, groups_of
+from quiesce.jobs.results import Group, Rollout, as_played, assemble, groups_of
 from quiesce.jobs.sent_mark import SentMark
+from quiesce.jobs.step_log import DISCARDED_REASONS, DroppedGroups, LoggedRollout
 from quiesce.jobs.step_metrics import Durations
 from quiesce.participants.controller.bookkeeping import LazyRecords
 from quiesce.participants.controller.controller import RlController
 from quiesce.participants.controller.dispatch import DispatchGate
-from quiesce.participants.controller.ledger import LedgerEntry
+from quiesce.participants.controller.ledger import BAD_RESULT, MASKED, LedgerEntry
 from quiesce.participants.controller.loader import OtherDataSet
 from quiesce.participants.controller.pumps import RolloutPump
-from quiesce.participants.controller.restoring import OTHER_PROMPTS, ROWS_DAMAGED
+from quiesce.participants.controller.restoring import GAVE_UP, OTHER_PROMPTS, ROWS_DAMAGED
 from quiesce.participants.controller.results import end_columns
 from quiesce.participants.controller.state import Found, Loaded, Records, RlCut
 from quiesce.participants.controller.steps import StepRollouts, Task
@@ -37,7 +40,7 @@ from quiesce.participants.data_plane.plane import CAPTURE, TRAIN, Row
 from quiesce.participants.data_plane.row_index import RowsDamaged
 from quiesce.participants.gym.client.actor import GymCoordinator
 from quiesce.participants.gym.protocol.merge import join_names
-from quiesce.participants.gym.protocol.wire import RunReply, RunRequest, describe_reason
+from quiesce.participants.gym.protocol.wire import RunReply, RunRequest, describe_reason, error_in
 from quiesce.participants.histories.archive import RolloutArchive
 from quiesce.participants.histories.forking import ForkPoint
 from quiesce.participants.rollouts.sampling import Parameters, checked_sampling
@@ -47,8 +50,8 @@ log = logger("quiesce.job")
 
 REDRAWN = "redrawn"  # the drop reason of a group whose task is played again
 _BIAS = (
-    " The failed sample is discarded, so the rewards look better than the policy is, and training "
-    'never penalizes the failure. Pass on_error="return" to the Job to receive such rollouts.'
+    " The failed sample counts in job.metrics(), but training never penalizes it. Pass "
+    'on_error="return" to the Job to receive such rollouts.'
 )
 # Each kind of job has its own key in the state of its loader.
 _KINDS = {
@@ -114,6 +117,7 @@ class JobController(RlController):
         self.sampling: Parameters = {}
         self._saved_sampling: Parameters = {}
         self.sent_mark = SentMark()
+        self.discards = Discards({})
         if keep_rollouts is not None:
             self._archive = RolloutArchive(keep_rollouts, waits=True)
         self.archive = self._archive
@@ -160,10 +164,14 @@ class JobController(RlController):
         return evolve(request, during_pause=side.during_pause, sampling=dict(side.sampling))
 
     def _extra_columns(self, entry: LedgerEntry, reply: RunReply) -> Mapping[str, Any]:
-        return {**super()._extra_columns(entry, reply), **end_columns(reply, entry)}
+        columns = {**super()._extra_columns(entry, reply), **end_columns(reply, entry)}
+        if reasons := self.discards.finish_reasons(entry):
+            columns[DISCARDED_REASONS] = json.dumps(reasons)
+        return columns
 
     def state(self) -> RlCut:
         cut = super().state()
+        cut = evolve(cut, records={**cut.records, **self.discards.records(self.ledger)})
         if self.sampling:
             cut = evolve(cut, records={**cut.records, "sampling": [self.sampling]})
         if not self.side_batches:
@@ -182,7 +190,50 @@ class JobController(RlController):
     async def finish(self, request: RunRequest, reply: RunReply) -> bool:
         if self.durations is not None:
             self.durations.end(request.rollout_id)
-        return await super().finish(request, reply)
+        try:
+            return await super().finish(request, reply)
+        except ValueError:
+            await self._note_failure(request, reply, BAD_RESULT)
+            raise
+
+    async def keep(self, request: RunRequest, reply: RunReply) -> None:
+        await super().keep(request, reply)
+        if (error := error_in(reply)) and error.kind in OWN_FAILURES:
+            await self._note_failure(request, reply, error.kind)
+
+    async def _note_failure(self, request: RunRequest, reply: RunReply, end: str) -> None:
+        """Retain the figures of a failed attempt that may be discarded."""
+        if end in self._policy.reported:
+            return
+        calls: Iterable[Row] = ()
+        with contextlib.suppress(KeyError, OSError):  # The failure counts even without its replies.
+            calls = await self._text_columns(CAPTURE, reply.rows, "finish_reason")
+        if entry := self.in_flight(request):
+            self.discards.add_failure(entry, end, [call.get("finish_reason", "") for call in calls])
+
+    async def _drop(self, group: str, reason: str, *, put_back: bool) -> None:
+        if reason == GAVE_UP and self._policy.last_resort == GIVE_UP:
+            await self.gate.wait_open()  # Siblings may finish during a save.
+            await self._note_giving_up(group)
+        await super()._drop(group, reason, put_back=put_back)
+
+    async def _note_giving_up(self, group: str) -> None:
+        members = [one for one in self.ledger.group(group) if not (one.is_closed or one.is_side)]
+        rollouts = []
+        for entry in members:
+            logged = self.discards.failures_of(entry)
+            if entry.needs_row and entry.reason != MASKED:
+                with contextlib.suppress(KeyError):  # A damaged row is an outage.
+                    [row] = (await super()._training_rows([entry.row_key])).values()
+                    logged = LoggedRollout.of(Rollout.of(row, {}))
+            if logged is not None:
+                rollouts.append(logged)
+        if rollouts:
+            self.discards.add_group(group, GAVE_UP, rollouts, self.replay)
+
+    def dropped_groups(self, step: int) -> DroppedGroups:
+        """Return the groups that were sampled for this step in vain. Call it after the claim."""
+        return self.discards.claim(step, self.ledger, later=())
 
     async def start_over(self, request: RunRequest, reason: str, *, counted: bool = True) -> None:
         """Start a rollout over, and warn of the 1st, 10th, 100th and so on for each reason."""
@@ -257,7 +308,11 @@ class JobController(RlController):
         batches = [strict.read(SideBatch, record, "an evaluation or fork") for record in records]
         [record] = (state or {}).get("sampling", [{}])
         sampling = checked_sampling(record)
+        discards = Discards(state or {})
         loaded = await super().load(state, found)
+        self.discards = discards
+        if sampling != self.sampling:
+            discards.forget_groups()
         self._saved_sampling = sampling
         self.side_batches = {batch.name: batch for batch in batches}
         return loaded

@@ -7,13 +7,14 @@ import inspect
 from collections.abc import Callable, Sequence
 
 from quiesce.fsm.ports.logs import logger
+from quiesce.jobs.discards import FILTERED
 from quiesce.jobs.results import Group
+from quiesce.jobs.step_log import LoggedRollout
 from quiesce.jobs.stream_controller import StreamController
 
 log = logger("quiesce.job")
 
 Keep = Callable[[Group], object]
-FILTERED = "filtered"  # the drop reason of a group that the trainer has rejected
 WARN_AFTER_STEPS = 10  # It warns once this many steps' worth of groups are rejected in a row.
 
 
@@ -69,12 +70,13 @@ class GroupFilter:
             if (name := next(waiting, None)) is None:
                 await changed.wait()
             elif (group := await rl.finished_group(name)) is not None:
+                figures = list(map(LoggedRollout.of, group))  # `keep` may edit the list.
                 verdict = keep(group)
                 if inspect.isawaitable(verdict):
                     verdict = await verdict
-                await self._apply(name, is_kept=bool(verdict))
+                await self._apply(name, figures, is_kept=bool(verdict))
 
-    async def _apply(self, name: str, *, is_kept: bool) -> None:
+    async def _apply(self, name: str, figures: list[LoggedRollout], *, is_kept: bool) -> None:
         if is_kept:
             self._accepted.add(name)
             self._rejected_in_a_row = 0
@@ -85,6 +87,7 @@ class GroupFilter:
         if self._rejected_in_a_row >= self._warn_at:
             self._warn_at *= 2
             self._warn()
+        self._rl.discards.add_group(name, FILTERED, figures, self._rl.replay)
         await self._rl.drop(name, FILTERED)
 
     def _warn(self) -> None:

@@ -34,6 +34,7 @@ from quiesce.jobs.capacity import Capacity
 from quiesce.jobs.checkpoints import Checkpoints
 from quiesce.jobs.cluster.settings import RayCluster, cluster_of
 from quiesce.jobs.controllers import Steps
+from quiesce.jobs.errors import RolloutsFailed
 from quiesce.jobs.group_filter import Keep
 from quiesce.jobs.growth import CheckpointWarning
 from quiesce.jobs.iterable_tasks import IterableController, IterableLoader
@@ -44,8 +45,8 @@ from quiesce.jobs.results import Group, Rollout
 from quiesce.jobs.runtime import Runtime, config_of, default_notices
 from quiesce.jobs.servers import server_specs
 from quiesce.jobs.side_rollouts import SideRollouts, saved_history
-from quiesce.jobs.step_log import StepLog
-from quiesce.jobs.step_metrics import Durations, group_metrics, step_metrics
+from quiesce.jobs.step_log import DroppedGroups, StepLog
+from quiesce.jobs.step_metrics import Durations, group_metrics, timing_metrics
 from quiesce.jobs.stream import Stream
 from quiesce.jobs.stream_controller import StreamController, StreamLoader, VersionedLoader
 from quiesce.jobs.task_reader import is_list, task_list
@@ -116,8 +117,10 @@ class Job:
         timeout_s: The time limit of each rollout. Pauses and waits for a server do not count.
             A step returns a rollout that exceeds it as failed, whatever `on_error` is.
         on_error: With "return", a rollout that fails is returned with its tokens, and without a
-            reward. With "retry", a step samples it again, which biases the rewards, and `evaluate`
+            reward. With "retry", a step samples it again, which biases training, and `evaluate`
             and `fork` raise.
+        failed_reward: What a sample without a reward counts as in `metrics` and `quiesce report`.
+            It changes no rollout.
         max_start_overs: How many times a rollout may start over before it is given up.
         max_masked: How many rollouts a group may lack after outages. By default they are repeated.
         keep_rollouts: Whether to keep finished rollouts in the folder, to read or fork them.
@@ -162,6 +165,7 @@ class Job:
         api_key: str | None = None,
         timeout_s: float | None = None,
         on_error: OnError = "retry",
+        failed_reward: float = 0.0,
         max_start_overs: int = 4,
         max_masked: int = 0,
         keep_rollouts: bool | Archive = True,
@@ -180,6 +184,9 @@ class Job:
         self._loaded_step = None if step is None else _at_least(0, "step", step)
         check_choice("on_error", on_error, OnError)
         self._on_error = on_error
+        if finite(to_builtins(failed_reward)) is None:
+            raise ValueError(f"failed_reward must be a finite number, not {failed_reward!r:.80}.")
+        self._failed_reward = float(failed_reward)
         if timeout_s is not None and (finite(to_builtins(timeout_s)) or 0) <= 0:
             raise ValueError(f"timeout_s must be a positive number, not {timeout_s!r:.80}.")
         self._trained = TrainedModels.of(trained_models)
@@ -214,7 +221,7 @@ class Job:
         self._has_gone_back = False
         self._durations = Durations()
         self._step_metrics: dict[str, float] = {}
-        self._step_log = StepLog(self._runtime.root)
+        self._step_log = StepLog(self._runtime.root, self._failed_reward)
         self._state = JOB.initial
         self._step_state = JOB_STEP.initial
 
@@ -247,13 +254,14 @@ class Job:
         """Return a flat dict for a logger such as wandb, with the figures of the last step.
 
         It has the step's rewards, lengths, ends, marks, staleness and durations, the mean of each
-        number in its results, and `costs`. docs/reference/recipes.md lists the keys.
+        number in its results, and `costs`. The rewards cover every sample except outages, with
+        `failed_reward` for a failure. docs/reference/recipes.md lists the keys.
 
         Args:
             groups: Describe these instead, such as those of an evaluation.
         """
         if groups is not None:
-            return group_metrics(list(groups))
+            return group_metrics(list(groups), self._failed_reward, DroppedGroups())
         return self._step_metrics | {f"costs/{name}": cost for name, cost in self.costs.items()}
 
     async def play(self, step: int, tasks: Iterable[Task]) -> list[Group]:
@@ -293,12 +301,13 @@ class Job:
         self._running.checkpoints.requested_step = step
         try:
             groups = await source.groups(step, tasks)
+            dropped = source.rl.dropped_groups(step)
             # Save now, because the trainer may next block the event loop and so the periodic saves.
             await self._running.checkpoints.save_step()
-            await self._log_step(step, groups)
+            await self._log_step(step, groups, dropped)
         finally:
             self._note("played")
-        self._set_step(step, groups, began_s)
+        self._set_step(step, groups, dropped, began_s)
         return groups
 
     async def stream(
@@ -336,10 +345,12 @@ class Job:
             began_s = now_s()
             self._running.checkpoints.requested_step = step
             groups = await source.groups(step, count, max_staleness, keep)
+            dropped = source.rl.dropped_groups(step)
+            if groups or dropped:
+                await self._log_step(step, groups or [], dropped)
             if groups is None:
                 return
-            await self._log_step(step, groups)
-            self._set_step(step, groups, began_s)
+            self._set_step(step, groups, dropped, began_s, is_filtered=keep is not None)
             source.warn_if_blocked()
             yield groups
 
@@ -475,9 +486,13 @@ class Job:
         self._runtime.warn_if_version_is_unknown()
         raises = self._on_error != "return"
         step = self._step
-        groups = await side_rollouts.evaluate(
-            tasks, samples, checked_sampling(sampling), raises=raises
-        )
+        try:
+            groups = await side_rollouts.evaluate(
+                tasks, samples, checked_sampling(sampling), raises=raises
+            )
+        except RolloutsFailed as error:
+            await self._log_step(step, error.groups, is_evaluation=True)
+            raise
         await self._log_step(step, groups, is_evaluation=True)
         return groups
 
@@ -581,21 +596,38 @@ class Job:
         self._state = JOB.next(self._state, event) or self._state
         self._step_state = JOB_STEP.next(self._step_state, event) or self._step_state
 
-    def _set_step(self, step: int, groups: list[Group], began_s: float) -> None:
+    def _set_step(
+        self,
+        step: int,
+        groups: list[Group],
+        dropped: DroppedGroups,
+        began_s: float,
+        *,
+        is_filtered: bool = False,
+    ) -> None:
         """Move on to the step whose groups the trainer has waited for since `began_s`."""
         self._step = step
         durations_s = self._durations.take(groups, self._running.source.rl.ledger.get)
-        self._step_metrics = step_metrics(groups, step, durations_s, now_s() - began_s)
+        timing = timing_metrics(groups, step, durations_s, now_s() - began_s)
+        figures = group_metrics(groups, self._failed_reward, dropped, is_filtered=is_filtered)
+        self._step_metrics = figures | timing
         self._checkpoint_warning.check(step - self._checkpoints[-1])
         # A trainer that never calls `new_weights` may load this step's weights at any time.
         self._running.side_rollouts.advance(step, None if self._has_sent_weights else step)
 
     async def _log_step(
-        self, step: int, groups: list[Group], *, is_evaluation: bool = False
+        self,
+        step: int,
+        groups: list[Group],
+        dropped: DroppedGroups | None = None,
+        *,
+        is_evaluation: bool = False,
     ) -> None:
         if self._keep_rollouts:
             incarnation = self._running.source.rl.incarnation
-            await self._step_log.add(step, groups, incarnation, is_evaluation=is_evaluation)
+            await self._step_log.add(
+                step, groups, incarnation, is_evaluation=is_evaluation, dropped=dropped
+            )
 
     def _submitted_groups(self, step: int) -> SideRollouts:
         """Move on to `step`, for a trainer that submits its groups instead of playing steps."""
@@ -658,6 +690,7 @@ class Job:
         )
         await source.start(self._step)
         if self._fresh_rollouts:
+            source.rl.discards.forget_groups()
             await source.redraw(source.rl.waiting_groups(), "fresh_rollouts is set")
         elif self._has_gone_back and (saved_groups := source.rl.waiting_groups()):
             log.warning(

@@ -19,13 +19,20 @@ import msgspec
 from quiesce.fsm.ports.daemons import to_daemon
 from quiesce.fsm.ports.logs import logger
 from quiesce.jobs.results import Group, Rollout
+from quiesce.participants.controller.marks import count_replies, marks_of
 from quiesce.storage.disk.line_file import LineFile, open_inheriting
 
 FILE = "steps.jsonl"
+DISCARDED_REASONS = "discarded_finish_reason"  # a column of a rollout that was sampled again
 
 
 class LoggedRollout(msgspec.Struct, omit_defaults=True):
-    """The figures of a `Rollout`, which outlive its line in the archive."""
+    """The figures of a `Rollout`, which outlive its line in the archive.
+
+    Attributes:
+        replies: How many replies have a finish reason, including those of discarded failures.
+        repeated_effects: The only mark that earlier releases logged.
+    """
 
     id: str
     end: str = "result"
@@ -34,19 +41,38 @@ class LoggedRollout(msgspec.Struct, omit_defaults=True):
     tokens: int = 0
     resampled: int = 0
     repeated_effects: bool = False
+    marks: tuple[str, ...] = ()
+    replies: int = 0
+    truncated_replies: int = 0
 
     @classmethod
     def of(cls, rollout: Rollout) -> LoggedRollout:
-        has_reward = rollout.error is None and "reward" in rollout.packed_row
+        row = rollout.packed_row
+        has_reward = rollout.error is None and "reward" in row
+        counts = [
+            count_replies(row.get(name, "[]")) for name in ("finish_reason", DISCARDED_REASONS)
+        ]
         return cls(
             id=rollout.id,
             end=rollout.end,
             reward=rollout.reward if has_reward else None,
             turns=rollout.turns,
-            tokens=len(rollout.packed_row.get("token_ids", ())),
+            tokens=len(row.get("token_ids", ())),
             resampled=rollout.resampled,
-            repeated_effects=rollout.repeated_effects,
+            marks=tuple(name for name, is_set in marks_of(row).items() if is_set),
+            replies=sum(replies for replies, _ in counts),
+            truncated_replies=sum(truncated for _, truncated in counts),
         )
+
+
+class DroppedGroups(msgspec.Struct, omit_defaults=True):
+    """The groups that were sampled for a step, but that `keep` rejected or that kept failing."""
+
+    rejected: list[list[LoggedRollout]] = []
+    given_up: list[list[LoggedRollout]] = []
+
+    def __bool__(self) -> bool:
+        return bool(self.rejected or self.given_up)
 
 
 class LoggedStep(msgspec.Struct):
@@ -56,6 +82,7 @@ class LoggedStep(msgspec.Struct):
         step: For an evaluation, the last step before it.
         models: How many rollouts have called each model.
         sampling: How many rollouts have used each set of parameters, which is a JSON text.
+        groups: They are empty if the line only has what a stream dropped after its last step.
     """
 
     step: int
@@ -64,12 +91,15 @@ class LoggedStep(msgspec.Struct):
     models: dict[str, int]
     sampling: dict[str, int]
     groups: list[list[LoggedRollout]]
+    dropped: DroppedGroups = msgspec.field(default_factory=DroppedGroups)
+    failed_reward: float = 0.0
 
 
 class StepLog:
     """Appends to the file in a job's root."""
 
-    def __init__(self, root: Path) -> None:
+    def __init__(self, root: Path, failed_reward: float = 0.0) -> None:
+        self._failed_reward = failed_reward
         self._file = LineFile(root / FILE, open_inheriting)
         self._is_open = False
 
@@ -93,7 +123,13 @@ class StepLog:
             yield
 
     async def add(
-        self, step: int, groups: Sequence[Group], incarnation: int, *, is_evaluation: bool = False
+        self,
+        step: int,
+        groups: Sequence[Group],
+        incarnation: int,
+        *,
+        is_evaluation: bool = False,
+        dropped: DroppedGroups | None = None,
     ) -> None:
         """Append a line, and wait until it is durable."""
         line = LoggedStep(
@@ -103,6 +139,8 @@ class StepLog:
             models=_count_values(groups, "model"),
             sampling=_count_values(groups, "sampling"),
             groups=[[LoggedRollout.of(rollout) for rollout in group] for group in groups],
+            dropped=dropped or DroppedGroups(),
+            failed_reward=self._failed_reward,
         )
         if self._is_open:
             if not await to_daemon(os.path.lexists, self._file.path):  # A user has deleted it.

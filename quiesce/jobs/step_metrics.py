@@ -3,14 +3,19 @@
 from __future__ import annotations
 
 from collections import Counter, defaultdict
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from itertools import chain
 from statistics import fmean, pstdev
 from typing import Any
 
+from msgspec.structs import replace
+
 from quiesce.fsm.running.timing import now_s
 from quiesce.fsm.tables.rollout import OWN_FAILURES
-from quiesce.jobs.results import Group, Rollout
-from quiesce.participants.controller.marks import marks_of
+from quiesce.jobs.results import Group
+from quiesce.jobs.scores import Samples, gives_rewards, mean_of
+from quiesce.jobs.step_log import DroppedGroups, LoggedRollout
+from quiesce.participants.controller.marks import MARKS
 from quiesce.participants.gym.protocol.weights import UNKNOWN_VERSION
 from quiesce.participants.rollouts.json_values import finite
 
@@ -43,64 +48,81 @@ class Durations:
         return taken
 
 
-def step_metrics(
+def timing_metrics(
     groups: Sequence[Group], step: int, durations_s: Sequence[float], waited_s: float
 ) -> dict[str, float]:
-    """Return the figures of a training step, which its trainer has waited for so long."""
+    """Return the staleness and durations of a step, which its trainer has waited for so long."""
     tokens = Counter[int]()  # by the number of steps that their weights lag
     for row in (rollout.packed_row for group in groups for rollout in group):
         spans = zip(row.get("span_versions", ()), row.get("span_lengths", ()), strict=True)
         for version, length in spans:
             if version != UNKNOWN_VERSION and length:
                 tokens[step - 1 - int(version)] += int(length)
-    metrics = group_metrics(groups) | _summary("duration_s", durations_s) | {"wait_s": waited_s}
+    metrics = _summary("duration_s", durations_s) | {"wait_s": waited_s}
     if tokens:
         metrics["staleness/mean"] = fmean(tokens.keys(), tokens.values())
         metrics["staleness/max"] = max(tokens)
     return metrics
 
 
-def group_metrics(groups: Sequence[Group]) -> dict[str, float]:
+def group_metrics(
+    groups: Sequence[Group],
+    failed_reward: float,
+    dropped: DroppedGroups,
+    *,
+    is_filtered: bool = False,
+) -> dict[str, float]:
     """Return the figures of any groups. One that has no values, such as a reward, is left out."""
-    rollouts = [rollout for group in groups for rollout in group]
-    rows = [rollout.packed_row for rollout in rollouts]
-    metrics: dict[str, float] = {"groups": len(groups), "rollouts": len(rollouts)}
-    if rewards := _rewards(rollouts):
-        metrics |= _summary("reward", rewards)
-        metrics["reward/std"] = pstdev(rewards)
-        metrics["reward/uniform_groups"] = fmean(len(set(_rewards(one))) < 2 for one in groups)
-    metrics |= _summary("turns", [rollout.turns for rollout in rollouts])
-    metrics |= _summary("generated_tokens", [len(row.get("token_ids", ())) for row in rows])
-    longest = [max(row.get("prompt_lengths", ()), default=0) for row in rows]
+    logged = [[LoggedRollout.of(rollout) for rollout in group] for group in groups]
+    metrics = _outcomes(logged, dropped.given_up, failed_reward)
+    if is_filtered or dropped.rejected:
+        unfiltered = _outcomes(logged + dropped.rejected, dropped.given_up, failed_reward)
+        metrics |= {f"unfiltered/{name}": value for name, value in unfiltered.items()}
+    longest = [max(one.packed_row.get("prompt_lengths", ()), default=0) for one in chain(*groups)]
     metrics |= _summary("longest_prompt_tokens", longest)
-    shares = Counter(dict.fromkeys((f"ends/{end}" for end in _ENDS), 0))
     results = defaultdict[str, list[float]](list)
-    for rollout in rollouts:
-        shares[f"ends/{rollout.end}"] += 1
-        shares.update(
-            {f"marks/{name}": int(on) for name, on in marks_of(rollout.packed_row).items()}
-        )
+    for rollout in chain(*groups):
         for name, number in _numbers(rollout.result, "result"):
             results[name].append(number)
     results.pop("result/reward", None)
-    metrics |= {name: count / len(rollouts) for name, count in shares.items() if rollouts}
     commonest = sorted(results, key=lambda name: -len(results[name]))[:MAX_RESULT_KEYS]
-    return metrics | {name: _mean(results[name]) for name in sorted(commonest)}
+    return metrics | {name: mean_of(results[name]) for name in sorted(commonest)}
 
 
-def _rewards(rollouts: Iterable[Rollout]) -> list[float]:
-    return [one.reward for one in rollouts if one.error is None and "reward" in one.packed_row]
+def _outcomes(
+    groups: list[list[LoggedRollout]], given_up: list[list[LoggedRollout]], failed_reward: float
+) -> dict[str, float]:
+    rollouts = list(chain(*groups))
+    sampled = list(chain(rollouts, *given_up))
+    metrics: dict[str, float] = {"groups": len(groups), "rollouts": len(rollouts)}
+    samples = Samples.of(sampled)
+    if samples and gives_rewards(len(samples.survivors), samples.unscored):
+        rewards = samples.rewards(failed_reward)
+        metrics |= _summary("reward", rewards)
+        metrics["reward/std"] = pstdev(rewards)
+        metrics["reward/count"] = len(samples)
+        metrics["reward/survivor_count"] = len(samples.survivors)
+        if samples.survivors:
+            metrics["reward/survivor_mean"] = mean_of(samples.survivors)
+        # A discarded attempt gives the trainer no signal.
+        trained = (Samples.of(replace(one, resampled=0) for one in group) for group in groups)
+        metrics["reward/uniform_groups"] = fmean(
+            len(set(group.rewards(failed_reward))) < 2 for group in trained
+        )
+    if replies := sum(one.replies for one in sampled):
+        metrics["truncated_reply_share"] = sum(one.truncated_replies for one in sampled) / replies
+    metrics |= _summary("turns", [rollout.turns for rollout in rollouts])
+    metrics |= _summary("generated_tokens", [rollout.tokens for rollout in rollouts])
+    counts = Counter({f"ends/{end}": 0 for end in _ENDS} | {f"marks/{name}": 0 for name in MARKS})
+    for rollout in rollouts:
+        counts.update([f"ends/{rollout.end}", *(f"marks/{name}" for name in rollout.marks)])
+    return metrics | {name: count / len(rollouts) for name, count in counts.items() if rollouts}
 
 
 def _summary(name: str, values: Sequence[float]) -> dict[str, float]:
     if not values:
         return {}
-    return {f"{name}/mean": _mean(values), f"{name}/min": min(values), f"{name}/max": max(values)}
-
-
-def _mean(values: Sequence[float]) -> float:
-    # `fmean` raises if the sum overflows, and a figure for a logger must not end a step.
-    return sum(values) / len(values)
+    return {f"{name}/mean": mean_of(values), f"{name}/min": min(values), f"{name}/max": max(values)}
 
 
 def _numbers(value: Any, path: str) -> Iterator[tuple[str, float]]:

@@ -13,6 +13,7 @@ from attrs import evolve, frozen
 from quiesce.fsm.ports import strict
 from quiesce.jobs.controllers import REDRAWN, JobController, with_generation
 from quiesce.jobs.results import Group, as_played, groups_of
+from quiesce.jobs.step_log import DroppedGroups
 from quiesce.participants.controller.bookkeeping import LazyRecords
 from quiesce.participants.controller.ledger import LedgerEntry
 from quiesce.participants.controller.loader import IfOther, ListLoader, Loader
@@ -180,6 +181,13 @@ class StreamController(JobController):
         for name in self.replay.claimed_by(step) or ():
             self._given_tasks.pop(name, None)
         return groups
+
+    def dropped_groups(self, step: int) -> DroppedGroups:
+        """Return those that ended before the step's last group, or all if no step follows."""
+        if self.loader.exhausted and not self.waiting_groups():
+            return super().dropped_groups(step)
+        last = (self.replay.claimed_by(step) or ())[-1:]
+        return self.discards.claim(step, self.ledger, later=last + self.replay.buffered)
 
     async def finished_group(self, name: str) -> Group | None:
         """Return a complete group that no step has claimed, or None if it was dropped meanwhile."""

@@ -6,7 +6,7 @@ import argparse
 from functools import partial
 
 from quiesce._query.locations import OK, path_of
-from quiesce.cli.command import Command, at_least, print_problem, print_result
+from quiesce.cli.command import Command, at_least, finite_number, print_problem, print_result
 
 CONVERSATIONS = 1000
 
@@ -21,6 +21,12 @@ def _arguments(parser: argparse.ArgumentParser) -> None:
         default=[],
         metavar="FIELD",
         help="show rewards by this field of the task, such as level or meta.topic; repeatable",
+    )
+    add(
+        "--failed-reward",
+        type=finite_number,
+        metavar="R",
+        help="what a failed rollout counts as (default: as in the run or job)",
     )
     add("--out", default="report.html", metavar="FILE", help="the page (default: report.html)")
     add(
@@ -42,7 +48,9 @@ def _run(args: argparse.Namespace) -> int:
     fields = list(dict.fromkeys(args.by))
     warn = partial(print_problem, "report")
     paths = [args.run] if args.other is None else [args.run, args.other]
-    report = ReportFigures([read_folder(path, fields, warn) for path in paths], fields)
+    report = ReportFigures(
+        [read_folder(path, fields, warn) for path in paths], fields, args.failed_reward
+    )
     file.write_text(page(report, args.conversations), encoding="utf-8")
     print_result(args, report.facts(), [*report.lines(), f"wrote {file}"])
     return OK

@@ -7,16 +7,18 @@ import math
 from collections import Counter, defaultdict
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import cached_property
+from itertools import chain
 from statistics import fmean
 from typing import Any
 
-from attrs import asdict, frozen
+from attrs import asdict, evolve, frozen
 
 from quiesce._query.locations import USAGE, Failed
 from quiesce.batch.rollout_result import RolloutResult
 from quiesce.batch.summary import BatchSummary
 from quiesce.cli.report.folders import Folder, PlayedTask
 from quiesce.fsm.ports.logs import counted
+from quiesce.jobs.scores import Samples, TaskMean, gives_rewards
 from quiesce.participants.rollouts.json_values import finite
 
 STEP = "step"
@@ -27,13 +29,14 @@ MEASURED = {"model": "Model", "sampling": "Sampling", "agent_digest": "Agent cod
 
 @frozen
 class Score:
-    """The mean reward of some tasks, and the rollouts that it leaves out.
+    """The mean reward of some tasks, with the other figures of a `BatchSummary`.
 
     Attributes:
         error: The standard error of the mean, over tasks.
-        verifier_errors: How many of the failed rollouts have a reward, and so are in the mean.
+        verifier_errors: How many of the failed rollouts have a reward of their own.
         unscored: How many rollouts have a result but no reward.
         passes: pass@k by k. It is empty unless all tasks have the same number of rollouts.
+        unfiltered: The score with the tasks that `keep` has rejected, if there are any.
     """
 
     mean: float | None
@@ -44,23 +47,45 @@ class Score:
     verifier_errors: int
     unscored: int
     passes: dict[int, float]
+    count: int
+    resampled: int
+    outages: int
+    survivor_count: int
+    survivor_mean: float | None
+    marks: dict[str, float]
+    truncated_reply_share: float | None
+    details: dict[str, str]
+    unfiltered: Score | None
 
     @classmethod
-    def of(cls, tasks: Sequence[PlayedTask], pass_reward: float = 1.0) -> Score:
-        groups = [[rollout.result for rollout in task.rollouts] for task in tasks]
+    def of(cls, tasks: Sequence[PlayedTask], pass_reward: float, failed_reward: float) -> Score:
+        groups = [task.results for task in tasks if not task.is_rejected]
+        unfiltered = None
+        if len(groups) < len(tasks):
+            everything = [evolve(task, is_rejected=False) for task in tasks]
+            unfiltered = cls.of(everything, pass_reward, failed_reward)
         sizes = set(map(len, groups))
-        summary = BatchSummary(max(sizes, default=1), pass_reward)
+        summary = BatchSummary(max(sizes, default=1), pass_reward, failed_reward)
         for group in groups:
             summary.add(group)
         return cls(
             mean=summary.mean_reward,
             error=summary.standard_error,
             tasks=summary.tasks,
-            rollouts=sum(map(len, groups)),
+            rollouts=summary.rollouts,
             failed=summary.failed,
             verifier_errors=summary.verifier_errors,
             unscored=summary.unscored,
             passes=summary.pass_at_k if len(sizes) == 1 else {},
+            count=summary.count,
+            resampled=summary.resampled,
+            outages=summary.outages,
+            survivor_mean=summary.survivor_mean,
+            marks=summary.marks,
+            truncated_reply_share=summary.truncated_reply_share,
+            survivor_count=summary.survivors,
+            details=summary.details(),
+            unfiltered=unfiltered,
         )
 
 
@@ -70,13 +95,13 @@ def is_unscored(result: RolloutResult) -> bool:
 
 @frozen
 class Difference:
-    """The second folder's reward minus the first one's, over the tasks that both have scored.
+    """The second folder's reward minus the first one's, over the tasks that both have sampled.
 
-    Tasks with equal contents count as one.
+    Tasks with equal contents count as one. Those that `keep` has rejected count too.
 
     Attributes:
         higher: In how many pairs the second folder has the higher reward.
-        unscored: How many tasks both have, although at least one has no reward for them.
+        unscored: How many tasks both have, although one has only outages or gives no rewards.
         unpaired: How many tasks of each folder the other one lacks.
     """
 
@@ -90,26 +115,29 @@ class Difference:
 
     @classmethod
     def of(
-        cls, first_tasks: Iterable[PlayedTask], second_tasks: Iterable[PlayedTask]
+        cls,
+        first_tasks: Iterable[PlayedTask],
+        second_tasks: Iterable[PlayedTask],
+        failed_reward: float,
     ) -> Difference:
-        first = _rewards_by_contents(first_tasks)
-        second = _rewards_by_contents(second_tasks)
+        first = _results_by_contents(first_tasks)
+        second = _results_by_contents(second_tasks)
         shared = [key for key in first if key in second]
-        differences = [
-            fmean(second[key]) - fmean(first[key]) for key in shared if first[key] and second[key]
-        ]
-        summary = BatchSummary(1)
-        for difference in differences:
-            summary.add(
-                [
-                    RolloutResult(
-                        id="", task_index=0, sample=0, status="ok", reward=difference, task=""
-                    )
-                ]
-            )
+        paired = [key for key in shared if Samples.of(first[key]) and Samples.of(second[key])]
+        totals = (Samples.of(chain(*side.values())) for side in (first, second))
+        if not all(gives_rewards(len(total.survivors), total.unscored) for total in totals):
+            paired = []
+        sides = (
+            _task_terms([side[key] for key in paired], failed_reward) for side in (first, second)
+        )
+        estimate = TaskMean()
+        differences = []
+        for (first_mean, first_term), (second_mean, second_term) in zip(*sides, strict=True):
+            differences.append(second_mean - first_mean)
+            estimate.add(second_term - first_term)
         return cls(
-            mean=summary.mean_reward,
-            error=summary.standard_error,
+            mean=estimate.mean,
+            error=estimate.error,
             pairs=len(differences),
             higher=sum(difference > 0 for difference in differences),
             lower=sum(difference < 0 for difference in differences),
@@ -118,14 +146,33 @@ class Difference:
         )
 
 
-def _rewards_by_contents(tasks: Iterable[PlayedTask]) -> dict[object, list[float]]:
-    rewards = defaultdict[object, list[float]](list)
+def _results_by_contents(tasks: Iterable[PlayedTask]) -> dict[object, list[RolloutResult]]:
+    results = defaultdict[object, list[RolloutResult]](list)
     for task in tasks:
         key = task.digest or object()  # A task whose contents are unknown has no partner.
-        rewards[key] += (
-            one.result.reward for one in task.rollouts if one.result.reward is not None
-        )
-    return rewards
+        results[key] += task.results
+    return results
+
+
+def _task_terms(
+    tasks: Sequence[Sequence[RolloutResult]], failed_reward: float
+) -> Iterator[tuple[float, float]]:
+    """Yield each task's mean, and its term in the linearized mean of all (the delta method).
+
+    The two differ only after retries, which add weight to their task as they do in a `Score`.
+    """
+    if not tasks:
+        return
+    means = []
+    weights = []
+    for results in tasks:
+        samples = Samples.of(results)
+        means.append(fmean(samples.rewards(failed_reward)))
+        weights.append(len(samples) / sum(bool(Samples.of([result])) for result in results))
+    overall = fmean(means, weights)
+    usual_weight = fmean(weights)
+    for mean, weight in zip(means, weights, strict=True):
+        yield mean, mean + (weight / usual_weight - 1) * (mean - overall)
 
 
 @frozen
@@ -140,6 +187,7 @@ class TaskSubset:
     value: Any
     tasks: Sequence[Sequence[PlayedTask]]
     pass_rewards: Sequence[float]
+    failed_reward: float
 
     @property
     def label(self) -> str:
@@ -147,10 +195,12 @@ class TaskSubset:
 
     @cached_property
     def scores(self) -> list[Score]:
-        return list(map(Score.of, self.tasks, self.pass_rewards))
+        sides = zip(self.tasks, self.pass_rewards, strict=True)
+        return [Score.of(tasks, pass_reward, self.failed_reward) for tasks, pass_reward in sides]
 
     def difference(self) -> Difference | None:
-        return Difference.of(*self.tasks) if len(self.tasks) == 2 else None
+        first, *others = self.tasks
+        return Difference.of(first, others[0], self.failed_reward) if others else None
 
 
 def label_of(value: Any) -> str:
@@ -163,14 +213,27 @@ class ReportFigures:
     """The figures of one folder, or of two and their difference.
 
     Raises:
-        Failed: No task has one of the `fields`.
+        Failed: No task has one of the `fields`, or the folders count failures differently.
     """
 
-    def __init__(self, folders: Sequence[Folder], fields: Sequence[str]) -> None:
+    def __init__(
+        self, folders: Sequence[Folder], fields: Sequence[str], failed_reward: float | None = None
+    ) -> None:
+        if failed_reward is None:
+            failed_reward = folders[0].failed_reward
+            if (other := folders[-1].failed_reward) != failed_reward:
+                raise Failed(
+                    f"One folder counts a failure as {failed_reward:g}, and the other as "
+                    f"{other:g}. Choose one reward for both with --failed-reward.",
+                    USAGE,
+                )
+        self.failed_reward = failed_reward
         self.folders = folders
         self.names = _names(folders)
         self._pass_rewards = [folder.pass_reward for folder in folders]
-        everything = TaskSubset(None, [folder.tasks for folder in folders], self._pass_rewards)
+        everything = TaskSubset(
+            None, [folder.tasks for folder in folders], self._pass_rewards, self.failed_reward
+        )
         self.scores = everything.scores
         self.difference = everything.difference()
         self.steps = [
@@ -195,7 +258,8 @@ class ReportFigures:
                 _, tasks = parts.setdefault(key, (value, [[] for _ in self.folders]))
                 tasks[side].append(task)
         return sorted(
-            (TaskSubset(*part, self._pass_rewards) for part in parts.values()), key=_order
+            (TaskSubset(*part, self._pass_rewards, self.failed_reward) for part in parts.values()),
+            key=_order,
         )
 
     def _evaluations(self) -> list[TaskSubset]:
@@ -207,7 +271,10 @@ class ReportFigures:
                 step = tasks[0].step or 0
                 parts.setdefault((step, earlier[step]), [[] for _ in self.folders])[side] = tasks
                 earlier[step] += 1
-        return [TaskSubset(key[0], parts[key], self._pass_rewards) for key in sorted(parts)]
+        return [
+            TaskSubset(key[0], parts[key], self._pass_rewards, self.failed_reward)
+            for key in sorted(parts)
+        ]
 
     def _list_fields(self) -> str:
         names = sorted({name for folder in self.folders for name in folder.fields})
@@ -236,6 +303,7 @@ class ReportFigures:
 
         return {
             "names": self.names,
+            "failed_reward": self.failed_reward,
             "notices": list(self.notices()),
             "scores": [asdict(score) for score in self.scores],
             "difference": _as_dict(self.difference),
@@ -248,11 +316,9 @@ class ReportFigures:
     def lines(self) -> Iterator[str]:
         """Yield the main figures for the terminal."""
         for name, score in zip(self.names, self.scores, strict=True):
-            yield (
-                f"{name}: mean reward {_estimate(score)} over {counted(score.tasks, 'task')} "
-                f"({counted(score.rollouts, 'rollout')}, {score.failed:,} failed, "
-                f"{score.unscored:,} unscored)"
-            )
+            yield from _score_lines(name, score)
+            if score.unfiltered:
+                yield from _score_lines(f"{name}, before the filter", score.unfiltered)
         if difference := self.difference:
             yield (
                 f"{self.names[1]} - {self.names[0]}: {_estimate(difference)} over "
@@ -260,6 +326,16 @@ class ReportFigures:
                 f"a partner, {difference.unscored:,} without a reward)"
             )
         yield from self.notices()
+
+
+def _score_lines(name: str, score: Score) -> Iterator[str]:
+    yield (
+        f"{name}: mean reward {_estimate(score)} over {counted(score.tasks, 'task')} "
+        f"({counted(score.rollouts, 'rollout')}, {score.failed:,} failed, "
+        f"{score.unscored:,} unscored)"
+    )
+    for label, text in score.details.items():
+        yield f"  {label:<10} {text}"
 
 
 def _notices(folder: Folder) -> Iterator[str]:

@@ -7,6 +7,7 @@ import hashlib
 import json
 from collections import Counter, defaultdict
 from collections.abc import Mapping, Sequence
+from itertools import chain
 from pathlib import Path
 from typing import Any
 
@@ -18,7 +19,7 @@ from quiesce._query import archive_files
 from quiesce._query.archive_files import Warn
 from quiesce._query.locations import Failed, root_of
 from quiesce._query.search import FoundRun, Search
-from quiesce.batch.results_file import RESULTS_FILE, IndexSet, has_damage, read_tasks
+from quiesce.batch.results_file import RESULTS_FILE, IndexSet, read_tasks
 from quiesce.batch.rollout_result import RolloutResult
 from quiesce.batch.run import DIGEST_FILE
 from quiesce.batch.settings import BatchSettings
@@ -27,6 +28,7 @@ from quiesce.cli.report.masking import Masker
 from quiesce.fsm.ports.logs import counted
 from quiesce.jobs.errors import JobError
 from quiesce.jobs.step_log import LoggedRollout, LoggedStep, read_steps
+from quiesce.participants.gym.protocol.ends import AGENT_ERROR
 from quiesce.participants.histories.archive import FOLDER
 from quiesce.participants.histories.conversation import tokens
 from quiesce.participants.histories.found import StoredHistory
@@ -69,6 +71,7 @@ class PlayedTask:
     Attributes:
         digest: A digest of its contents, or None if they were not kept.
         values: Its value for each field of `--by` that it has.
+        is_rejected: Whether the `keep` of a stream has dropped it.
     """
 
     rollouts: Sequence[RolloutFigures]
@@ -76,6 +79,11 @@ class PlayedTask:
     preview: str
     values: Mapping[str, Any]
     step: int | None = None
+    is_rejected: bool = False
+
+    @property
+    def results(self) -> list[RolloutResult]:
+        return [rollout.result for rollout in self.rollouts]
 
 
 @define
@@ -115,6 +123,7 @@ class Folder:
     masker: Masker
     recovery: Recovery
     pass_reward: float = 1.0
+    failed_reward: float = 0.0
     tasks: list[PlayedTask] = field(factory=list)
     evaluations: list[list[PlayedTask]] = field(factory=list)
     measured: dict[str, Counter[str]] = field(factory=lambda: defaultdict(Counter))
@@ -165,8 +174,10 @@ def _read(root: Path, fields: Sequence[str], warn: Warn) -> Folder:
         )
     reader = _Reader(folder, fields)
     if settings is not None:
+        folder.failed_reward = settings.failed_reward
         reader.read_results(settings.samples)
     elif steps:
+        folder.failed_reward = steps[-1].failed_reward
         reader.read_steps(steps)
     if settings is None and not folder.tasks:
         reader.read_archive()
@@ -212,15 +223,13 @@ class _Reader:
         flaws: list[int] = []
         with contextlib.suppress(FileNotFoundError):
             for _, results in read_tasks(file, samples, IndexSet(), flaws.append):
-                if has_damage(results):
-                    continue
                 summary.add(results)
                 contents = value_of(results[0].task)
                 folder.tasks.append(self._task(contents, [*map(self._of_result, results)]))
         if flaws:
             folder.notices.append(
                 f"Line {min(flaws):,} of {RESULTS_FILE} is damaged, or its task is still being "
-                "written. Tasks that lack a result are left out."
+                "written. Rollouts that lack a result are left out."
             )
         folder.measured.update(summary.provenance)
         with contextlib.suppress(FileNotFoundError, ValueError, TypeError):
@@ -235,7 +244,6 @@ class _Reader:
         result.task = ""
         result.result = ""
         result.error = self._folder.shortened(result.error)
-        result.end = result.end or ("failed" if result.failed else "result")
         runs = self._runs.get(result.id)
         return (
             RolloutFigures(result, runs[-1], runs[-1].head.incarnation)
@@ -248,16 +256,17 @@ class _Reader:
         folder = self._folder
         has_training = not all(step.is_evaluation for step in steps)
         listed = set[str]()
-        resampled = 0
         for step in steps:
-            ids = {rollout.id for group in step.groups for rollout in group}
+            kept = step.groups + step.dropped.given_up
+            ids = {rollout.id for rollout in chain(*kept, *step.dropped.rejected)}
             if step.is_evaluation and ids <= listed:  # A restart has returned it once more.
                 continue
             listed |= ids
-            tasks = [
-                self._job_task([self._of_logged(one, step.incarnation) for one in group], step.step)
-                for group in step.groups
-            ]
+            tasks = []
+            for index, group in enumerate(kept + step.dropped.rejected):
+                rollouts = [self._of_logged(one, step.incarnation) for one in group]
+                task = self._job_task(rollouts, step.step if step.groups else None)
+                tasks.append(evolve(task, is_rejected=index >= len(kept)))
             if step.is_evaluation:
                 folder.evaluations.append(tasks)
             else:
@@ -265,17 +274,11 @@ class _Reader:
             if not step.is_evaluation:
                 folder.measured["model"].update(step.models)
                 folder.measured["sampling"].update(step.sampling)
-            resampled += sum(one.resampled for group in step.groups for one in group)
         self._runs = defaultdict(list, {n: r for n, r in self._runs.items() if n not in listed})
         if self._runs and has_training:
             folder.notices.append(
                 f"The page leaves out {counted(len(self._runs), 'finished rollout')} that no "
                 "recorded step has returned, such as those of the step in progress."
-            )
-        if resampled:
-            folder.notices.append(
-                f"The job discarded {counted(resampled, 'failed attempt')} and sampled again, so "
-                "the rewards look better than the policy is."
             )
 
     def _of_logged(self, logged: LoggedRollout, incarnation: int) -> RolloutFigures:
@@ -290,12 +293,19 @@ class _Reader:
         """Read the newest run of each rollout, for a job that has not recorded any step."""
         folder = self._folder
         groups = defaultdict[object, list[RolloutFigures]](list)
-        for *_, run in self._runs.values():
+        for *earlier, run in self._runs.values():
             if (found := folder.load(run, brief=True)) is None:
                 continue
             history = found.history
             reward = found.reward if history.error is None else None
             logged = LoggedRollout(history.rollout_id, history.end, reward, found.turns or 0)
+            # A run of an earlier start may be the same sample, which a restore has finished again.
+            replaced = (
+                folder.load(one, brief=True)
+                for one in earlier
+                if one.head.incarnation == run.head.incarnation and one.head.run < run.head.run
+            )
+            logged.resampled = sum(one.history.end == AGENT_ERROR for one in replaced if one)
             rollout = RolloutFigures(self._result_of(logged, found), run, found.incarnation)
             if history.prompt is None:
                 groups[json.dumps(self._contents([rollout]) or logged.id)].append(rollout)
@@ -337,7 +347,11 @@ class _Reader:
             error=self._folder.shortened(found.history.error or "") if found else "",
             turns=logged.turns,
             generated_tokens=logged.tokens or (found and found.tokens) or 0,
-            repeated_effects=logged.repeated_effects,
+            repeated_effects=logged.repeated_effects or "repeated_effects" in logged.marks,
+            resampled=logged.resampled,
+            replies=logged.replies,
+            truncated_replies=logged.truncated_replies,
+            marks=" ".join(logged.marks),
         )
 
     def _job_task(self, rollouts: Sequence[RolloutFigures], step: int | None) -> PlayedTask:

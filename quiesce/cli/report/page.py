@@ -25,6 +25,7 @@ from quiesce.cli.report.folders import Folder
 from quiesce.cli.report.markup import Content, Markup, render, tag
 from quiesce.cli.report.table import RolloutTable
 from quiesce.fsm.ports.logs import counted
+from quiesce.jobs.scores import Samples, gives_rewards
 from quiesce.participants.rollouts.model_apis.content import value_of
 
 MOST_VALUES = 200  # of a field
@@ -37,6 +38,7 @@ ENDS = {
     "result": "Finished with a reward",
     "unscored": "Finished without a reward",
     "failed": "Failed",
+    "resampled": "Failed, and was played again",
     "agent_error": "The agent raised an error",
     "timeout": "Ran out of time",
     "crash": "Crashed its worker or sandbox",
@@ -156,7 +158,7 @@ def _headline(report: ReportFigures) -> Markup:
         _score_card([_badge(report, side), name if report.difference else title], score)
         for side, (name, score) in enumerate(zip(report.names, report.scores, strict=True))
     ]
-    explanation = "± is one standard error over tasks. Each task counts once, with its mean reward."
+    explanation = "± is one standard error over tasks. Every sample counts, except for outages."
     if difference := report.difference:
         cards.append(_difference_card(difference))
         explanation = f"Mean rewards. {explanation} Tasks are paired by their contents."
@@ -176,16 +178,22 @@ def _card(title: Content, figure: Content, *lines: Content) -> Markup:
 
 
 def _score_card(title: Content, score: Score) -> Markup:
-    failed = score.failed - score.verifier_errors
-    left_out = f"Left out: {failed:,} failed, {score.unscored:,} unscored"
+    lines = [f"{label.capitalize()}: {text}" for label, text in score.details.items()]
     if score.verifier_errors:
-        left_out += f". Included: {counted(score.verifier_errors, 'failed verifier')}"
+        lines.append(f"Included: {counted(score.verifier_errors, 'failed verifier')}")
     return _card(
         title,
         _estimate(score),
         f"{counted(score.tasks, 'task')}, {counted(score.rollouts, 'rollout')}",
-        tag("span", left_out, class_="bad" if score.failed or score.unscored else None),
+        ["Before the filter: ", _estimate(score.unfiltered)] if score.unfiltered else None,
+        *lines,
     )
+
+
+def _unfiltered(score: Score) -> Markup | None:
+    if score.unfiltered is None:
+        return None
+    return tag("div", _estimate(score.unfiltered, in_table=True), " unfiltered", class_="dim")
 
 
 def _difference_card(difference: Difference) -> Markup:
@@ -305,11 +313,17 @@ def _scores(report: ReportFigures, heading: str, parts: Sequence[TaskSubset], ax
     for part in parts:
         rows: list[list[Content]] = [
             [
-                tag("td", _badge(report, side), _estimate(score, in_table=True), class_="mean"),
+                tag(
+                    "td",
+                    _badge(report, side),
+                    _estimate(score, in_table=True),
+                    _unfiltered(score),
+                    class_="mean",
+                ),
                 tag("td", charts.whisker(score, axis, SIDES[side]), class_="plot"),
                 _count(score.tasks, label="task" if score.tasks == 1 else "tasks"),
-                _count(score.rollouts),
-                _count(score.failed, "bad", "failed"),
+                _count(score.rollouts + score.resampled),
+                _count(score.failed + score.resampled, "bad", "failed"),
                 _count(score.unscored, "bad", "unscored"),
             ]
             for side, score in enumerate(part.scores)
@@ -344,15 +358,11 @@ def _shares(report: ReportFigures, counts: Sequence[Counter[str]], labels: Itera
 
 
 def _distribution(report: ReportFigures) -> Markup:
-    rewards = [
-        Counter(
-            rollout.result.reward
-            for task in folder.tasks
-            for rollout in task.rollouts
-            if rollout.result.reward is not None
-        )
-        for folder in report.folders
-    ]
+    rewards = []
+    for folder in report.folders:
+        samples = Samples.of(result for task in folder.tasks for result in task.results)
+        is_scored = gives_rewards(len(samples.survivors), samples.unscored)
+        rewards.append(Counter(samples.rewards(report.failed_reward) if is_scored else ()))
     values = sorted({reward for counts in rewards for reward in counts})
     labels = {value: f"{value:g}" for value in values}
     if len(values) > MOST_BARS:
@@ -367,8 +377,9 @@ def _distribution(report: ReportFigures) -> Markup:
 def _ends(report: ReportFigures) -> Markup:
     counts = []
     for folder in report.folders:
-        results = (rollout.result for task in folder.tasks for rollout in task.rollouts)
-        ends = ("unscored" if is_unscored(result) else result.end for result in results)
+        results = [result for task in folder.tasks for result in task.results]
+        ends = ["unscored" if is_unscored(result) else result.end for result in results]
+        ends += ["resampled"] * sum(result.resampled for result in results)
         counts.append(Counter(ENDS.get(end, end.replace("_", " ").capitalize()) for end in ends))
     return _shares(report, counts, dict(sum(counts, Counter[str]()).most_common()))
 
