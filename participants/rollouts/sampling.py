@@ -31,6 +31,7 @@ class Sampling(TypedDict, total=False):
 
 
 Parameters = Mapping[str, float]  # a `Sampling` that has been checked
+Renamed = Mapping[str, str | None]  # a server's own names for parameters, or None if it lacks one
 
 ALL_TOKENS = -1  # as top_k. vLLM also takes 0, but SGLang does not.
 # The values with which a model samples from its own distribution.
@@ -75,7 +76,7 @@ def checked_sampling(given: object) -> dict[str, float]:
     return checked
 
 
-def sampling_in(fields: Any) -> dict[str, Any]:
+def sampling_in(fields: Any, renamed: Renamed) -> dict[str, Any]:
     """Return the sampling parameters among a request's fields, which need not be numbers.
 
     SGLang takes a list with an object for each prompt. Values that differ then remain a list.
@@ -83,7 +84,7 @@ def sampling_in(fields: Any) -> dict[str, Any]:
     objects = fields if isinstance(fields, list) else [fields]
     found = {}
     for name in NEUTRAL:
-        values = [mapping(one).get(name) for one in objects]
+        values = [mapping(one).get(renamed.get(name) or name) for one in objects]
         if name == "top_k":
             values = [ALL_TOKENS if value == 0 else value for value in values]
         if any(value is not None for value in values):

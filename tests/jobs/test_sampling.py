@@ -6,6 +6,8 @@ from functools import partial
 import httpx
 import numpy as np
 import pytest
+from starlette.requests import Request
+from starlette.responses import JSONResponse
 
 from quiesce import Job, cli
 from quiesce.participants.controller.training_rows import assemble
@@ -38,8 +40,9 @@ async def one_call(root, path, body, **policy):
     received = []
 
     class Upstream:
-        async def app(self, _scope, receive, send):
-            received.append(json.loads((await receive())["body"]))
+        async def app(self, scope, receive, send):
+            if scope["method"] == "POST":
+                received.append(json.loads((await receive())["body"]))
             await send({"type": "http.response.start", "status": 200, "headers": []})
             await send({"type": "http.response.body", "body": b"{}"})
 
@@ -89,6 +92,87 @@ async def test_each_api_gets_the_parameters_that_it_has(
     assert sent == body | changes
     assert json.loads(row["sampling"]) == recorded
     assert ("min_p" in caplog.text) == ("min_p" not in recorded)
+
+
+class Server:
+    """Lists itself as `owner` after `starting` requests, and refuses one field at a time."""
+
+    def __init__(self, owner="", refuses=(), starting=0):
+        self.owner = owner
+        self.refuses = refuses
+        self.starting = starting
+        self.received = []
+
+    async def app(self, scope, receive, send):
+        listing = {"data": [{"id": "org/model", "owned_by": self.owner}]}
+        response = JSONResponse(listing, 503 if self.starting > 0 else 200)
+        self.starting -= 1
+        if scope["method"] == "POST":
+            self.received.append(body := await Request(scope, receive).json())
+            response = JSONResponse({})
+            for name in body.keys() & self.refuses:
+                response = JSONResponse({"error": {"message": f"Unknown argument: {name}"}}, 400)
+        await response(scope, receive, send)
+
+    async def two_calls(self, root, sampling, own, path="/v1/chat/completions"):
+        """Return the parameters that the calls' rows have."""
+
+        async def loop(_, http):
+            for _ in range(2):
+                await http.post(f"http://policy{path}", json={"messages": MESSAGES, **own})
+            return {"reward": 1.0}
+
+        world = GymHarness(root, loop, self, policy={"tokens": "given", "sampling": sampling})
+        await world.run()
+        return [json.loads(row["sampling"]) for row in world.sink.rows.values()]
+
+
+PENALTY = {"repetition_penalty": 1.5}
+
+
+@pytest.mark.parametrize(
+    ("owner", "sampling", "own", "sent", "recorded"),
+    [
+        ("vllm", PENALTY, {}, PENALTY, PENALTY),
+        ("llamacpp", PENALTY, {"repeat_penalty": 2}, {"repeat_penalty": 1.5}, PENALTY),
+        ("llamacpp", {}, PENALTY, PENALTY, {}),
+        ("llamacpp", {}, {"repeat_penalty": 1.5}, {"repeat_penalty": 1.5}, PENALTY),
+        ("library", {"top_k": 5, "top_p": 0.5}, {}, {"top_p": 0.5}, {"top_p": 0.5}),
+        ("org/model", {"presence_penalty": 0}, {"presence_penalty": 1}, {}, {}),
+    ],
+)
+async def test_each_server_gets_its_own_names(tmp_path, *, owner, sampling, own, sent, recorded):
+    server = Server(owner)
+    assert await server.two_calls(tmp_path, sampling, own) == [recorded] * 2
+    assert server.received == [{"messages": MESSAGES, **sent}] * 2
+
+
+async def test_a_row_omits_what_a_server_got_before_it_was_known(tmp_path):
+    assert await Server("llamacpp", starting=1).two_calls(tmp_path, PENALTY, {}) == [{}, PENALTY]
+
+
+@pytest.mark.parametrize("path", ["/v1/chat/completions", "/v1/messages"])
+async def test_a_refused_off_value_is_left_out(tmp_path, path):
+    server = Server(refuses=("top_k", "temperature"))
+    sampling = {"top_k": 0, "temperature": 1, "top_p": 1}
+    assert await server.two_calls(tmp_path, sampling, {"top_k": 5}, path) == [{"top_p": 1}] * 2
+    assert server.received[2:] == [{"messages": MESSAGES, "top_p": 1}] * 2
+
+
+async def test_any_other_refused_value_is_never_left_out(tmp_path):
+    server = Server(refuses=("top_k",))
+    assert await server.two_calls(tmp_path, {"top_k": 5}, {}) == []
+
+
+async def test_a_job_gets_its_tokens_from_a_server_that_refuses_an_off_value(tmp_path, model):
+    refusal = JSONResponse({"error": {"message": "Unknown argument: top_k"}}, 400)
+    model.refuse = lambda _: refusal if "top_k" in model.requests[-1][2] else None
+    options = {"sampling": {"top_k": 0}, "trained_models": "policy", "group_size": 3}
+    async with Job(tmp_path, agent=judged, model=model.url, **options) as job:
+        [group] = await job.play(1, [{"url": model.url}])
+    for rollout in group:
+        assert (rollout.sampling, rollout.attempts, rollout.regenerated) == ([OWN], 1, False)
+        assert rollout.trajectories
 
 
 async def test_tgi_is_greedy_without_its_sampling_fields(tmp_path):

@@ -109,8 +109,8 @@ ROWS = (
               "W78: a call to a model that the job does not name is no turn",
               "tests/jobs/test_trained_models.py"
               "::test_a_call_to_another_model_is_unchanged_and_is_no_turn"),
-    Safeguard("participants/rollouts/model_apis/api.py", "(sampling_in(own) | known)",
-              "(known | sampling_in(own))",
+    Safeguard("participants/rollouts/model_apis/api.py", "(sampling_in(own, renamed) | known)",
+              "(known | sampling_in(own, renamed))",
               "W90: a row has the parameters that were sent, and not the agent's",
               "tests/jobs/test_sampling.py::test_each_api_gets_the_parameters_that_it_has"),
     Safeguard("participants/gym/servers/policy/logprobs_probe.py",

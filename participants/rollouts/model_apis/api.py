@@ -12,7 +12,7 @@ from attrs import define, field, frozen
 
 from quiesce.participants.rollouts.json_values import mapping
 from quiesce.participants.rollouts.model_apis.content import Message
-from quiesce.participants.rollouts.sampling import NEUTRAL, Parameters, sampling_in
+from quiesce.participants.rollouts.sampling import NEUTRAL, Parameters, Renamed, sampling_in
 
 DONE = "[DONE]"
 ABORT, ERROR = "abort", "error"  # the finish reasons of a generation that did not finish
@@ -206,18 +206,19 @@ class ModelApi:
     spell_sampling: Callable[[dict[str, Any]], dict[str, Any]] = dict
 
     def with_sampling(
-        self, request: Mapping[str, Any], sampling: Parameters
+        self, request: Mapping[str, Any], sampling: Parameters, renamed: Renamed
     ) -> tuple[dict[str, Any], Parameters]:
         """Return the fields that set `sampling` in a request, and all parameters that it then has.
 
-        Parameters that this API lacks are left out of both.
+        Parameters that this API or its server lacks are left out of both.
         """
-        known = {name: sampling[name] for name in sampling if name in self.sampling_names}
+        names = {name for name in self.sampling_names if renamed.get(name, name)}
+        known = {name: sampling[name] for name in sampling if name in names}
         own = request.get(self.sampling_field) if self.sampling_field else request
-        found = (sampling_in(own) | known).items()
-        parameters = {name: value for name, value in found if name in self.sampling_names}
+        found = (sampling_in(own, renamed) | known).items()
+        parameters = {name: value for name, value in found if name in names}
         if not (self.sampling_field and known):
-            return known, parameters
+            return {renamed.get(name) or name: known[name] for name in known}, parameters
         if isinstance(own, list):  # SGLang takes an object for each prompt of a batch.
             return {self.sampling_field: [{**mapping(one), **known} for one in own]}, parameters
         return {self.sampling_field: self.spell_sampling({**mapping(own), **known})}, parameters

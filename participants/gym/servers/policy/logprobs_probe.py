@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import json
 import re
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from typing import Any, Literal
 
 from attrs import frozen
@@ -23,6 +23,7 @@ IGNORED: Mapping[LogprobsMode, tuple[str, ...]] = {
     "temperature": ("top_p", "top_k", "min_p"),
     "raw": tuple(NEUTRAL),
 }
+LIST_TIMEOUT_S = 15.0
 PROMPT = "A random word:"  # No model is sure of the next token.
 ZERO = 1e-3  # A logprob that is closer to 0 is that of a certain token.
 NOISE = 0.2  # Equal requests may get logprobs that differ by this much.
@@ -44,9 +45,9 @@ class ServerSampling:
     responses_lack_min_p: bool = False
 
 
-async def listed_model(send: Send) -> Mapping[str, Any]:
-    """Return the server's first model, which is empty if it lists none. Raises Refused."""
-    return next(iter(mappings((await _json(send, "/v1/models")).get("data"))), {})
+async def listed_models(send: Send) -> Sequence[Mapping[str, Any]]:
+    """Return the server's models, if it lists them. Raises Refused."""
+    return mappings((await _json(send, "/v1/models")).get("data"))
 
 
 async def probe(send: Send, model: Mapping[str, Any]) -> ServerSampling | None:
@@ -115,7 +116,7 @@ async def _defaults(send: Send, owner: object) -> Parameters | None:
         return NEUTRAL if is_neutral else None
     chat = {"messages": [{"role": "user", "content": PROMPT}]}
     rendered = (await _json(send, "/v1/chat/completions/render", chat)).get("sampling_params")
-    return None if rendered is None else {**NEUTRAL, **sampling_in(rendered)}
+    return None if rendered is None else {**NEUTRAL, **sampling_in(rendered, {})}
 
 
 async def _json(send: Send, path: str, body: object = None) -> Mapping[str, Any]:

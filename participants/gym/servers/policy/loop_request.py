@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 from array import array
-from collections.abc import Container, Iterable, Mapping, Sequence
+from collections.abc import Callable, Container, Iterable, Mapping, Sequence
 from itertools import repeat
 from typing import Any
 
@@ -17,6 +17,7 @@ from quiesce.participants.rollouts.json_values import mapping
 from quiesce.participants.rollouts.model_apis import api_of
 from quiesce.participants.rollouts.model_apis.api import ModelApi
 from quiesce.participants.rollouts.model_apis.fields import TEXTS, first_ids, text_length
+from quiesce.participants.rollouts.sampling import Renamed
 from quiesce.participants.rollouts.trained_models import TrainedModels, model_of
 
 _SOURCES = ("request", "reply")
@@ -88,6 +89,7 @@ class LoopRequest:
         is_trained: Whether the job trains that model. If not, the request is sent unchanged (W78).
         omitted_images: The new images that its row leaves to the journal, by id.
         sampling: The sampling parameters that it sets, whether or not their values are numbers.
+        renamed: The names by which those were written and read.
     """
 
     body: bytes
@@ -101,6 +103,7 @@ class LoopRequest:
     is_trained: bool = True
     omitted_images: Mapping[str, Any] = {}
     sampling: Mapping[str, Any] = field(factory=dict)
+    renamed: Renamed = field(factory=dict)
 
     def body_with(self, fields: Mapping[str, Any]) -> Pieces:
         """Return the pieces of the body, a JSON object, with these fields added or replaced."""
@@ -118,6 +121,7 @@ def read_request(
     stored_images: Container[str] = (),
     *,
     sampling: Mapping[str, float] = {},
+    renamed_for: Callable[[ModelApi, str], Renamed] = lambda *_: {},
     trained: TrainedModels | None = None,
     image_ids: ImageIds | None = None,
     omits_images: bool = False,
@@ -131,6 +135,7 @@ def read_request(
         overrides: Fields to set in the request.
         stored_images: The ids of the images that an earlier row of the rollout has.
         sampling: Sampling parameters that replace the request's own.
+        renamed_for: Returns the server's names for them, given the API and the model.
         trained: The models to which `overrides` and `sampling` apply. The default is all.
         image_ids: Knows the images of the rollout's previous request.
         omits_images: Whether the row gets only the ids of its new images.
@@ -139,10 +144,12 @@ def read_request(
     model = model_of(mapping(data))
     is_trained = trained is None or trained.includes(model)
     api = api_of(path, data)
-    sampling_fields, parameters = api.with_sampling(mapping(data), sampling)
+    renamed = renamed_for(api, model)
+    sampling_fields, parameters = api.with_sampling(mapping(data), sampling, renamed)
+    replaced = renamed.keys() & sampling.keys() & mapping(data).keys()
     changes = {**overrides, **sampling_fields}
-    if is_trained and isinstance(data, dict) and not changes.items() <= data.items():
-        data |= changes
+    if is_trained and isinstance(data, dict) and (replaced or not changes.items() <= data.items()):
+        data = {name: value for name, value in data.items() if name not in replaced} | changes
         body = parser.dumps(data).encode()
     fields = mapping(data)
     chars, images = _measured(fields, api.prompt)
@@ -164,6 +171,7 @@ def read_request(
         model=model,
         is_trained=is_trained,
         sampling=parameters,
+        renamed=renamed,
     )
 
 

@@ -18,11 +18,13 @@ from quiesce.fsm.running.timing import now_s
 from quiesce.participants.gym.protocol import wire
 from quiesce.participants.gym.servers.policy.logprobs_probe import (
     IGNORED,
+    LIST_TIMEOUT_S,
     ServerSampling,
-    listed_model,
+    listed_models,
     probe,
 )
 from quiesce.participants.gym.servers.policy.loop_request import LoopRequest
+from quiesce.participants.gym.servers.policy.sampling_names import SamplingNames
 from quiesce.participants.gym.servers.policy.tokens.interface import Send
 from quiesce.participants.gym.servers.policy.upstream import Upstream
 from quiesce.participants.rollouts.json_values import finite
@@ -30,7 +32,6 @@ from quiesce.participants.rollouts.sampling import NEUTRAL, Parameters, Sampling
 
 log = logger("quiesce.gym.policy")
 
-LIST_TIMEOUT_S = 15.0
 PROBE_TIMEOUT_S = 120.0  # Its requests wait in the same queue in which the calls would wait.
 PROBE_EVERY_S = 60.0  # while the probe finds nothing
 PROBE_UNREACHABLE_EVERY_S = 1.0
@@ -55,6 +56,7 @@ class Sampler:
         self._sampling = checked_sampling(sampling)
         self._checks_logprobs = check_logprobs
         self._servers = defaultdict[Upstream, _Probing](_Probing)
+        self.names = defaultdict[Upstream, SamplingNames](SamplingNames)
         self._warned = set[tuple[str, ...]]()
 
     def parameters_for(self, headers: Mapping[str, str]) -> Parameters:
@@ -94,7 +96,7 @@ class Sampler:
         model: Mapping[str, Any] = {}
         try:
             async with asyncio.timeout(LIST_TIMEOUT_S):
-                model = await listed_model(send)
+                model = next(iter(await listed_models(send)), {})
             async with asyncio.timeout(PROBE_TIMEOUT_S):
                 server.found = await probe(send, model) if model else None
         except Refused:
@@ -112,6 +114,7 @@ class Sampler:
 
     def forget(self, upstream: Upstream) -> None:
         """Probe a lost model server again, because it may restart with other flags."""
+        self.names.pop(upstream, None)
         server = self._servers[upstream]
         if server.found is not None:
             self._servers[upstream] = _Probing()
@@ -134,9 +137,10 @@ class Sampler:
             parameters.pop("min_p", None)
         if names := [name for name in wanted if parameters.get(name) != wanted[name]]:
             self._warn_once(
-                ("unapplied", request.format.name),
+                ("unapplied", request.format.name, *names),
                 f"Cannot set {', '.join(names)} in the API that the agent calls "
-                f"({request.format.path or 'an unknown one'}). Set that on the model server.",
+                f"({request.format.path or 'an unknown one'}) on this model server, so the "
+                "server's own setting applies. Change it there.",
             )
         self._check_logprobs(parameters, server)
         # Only the server knows what it makes of any other value, such as a string.

@@ -79,8 +79,9 @@ from quiesce.participants.gym.servers.policy.tokens.generation import (
 from quiesce.participants.gym.servers.policy.updates import Freezer, Updates
 from quiesce.participants.gym.servers.policy.upstream import Upstream
 from quiesce.participants.rollouts.json_values import mapping
+from quiesce.participants.rollouts.model_apis.api import ModelApi
 from quiesce.participants.rollouts.reply import Reply, body_digest, call_id, reply_headers
-from quiesce.participants.rollouts.sampling import Sampling
+from quiesce.participants.rollouts.sampling import Renamed, Sampling
 from quiesce.participants.rollouts.trained_models import (
     MAX_NAME_CHARS,
     OTHER_MODEL,
@@ -504,27 +505,45 @@ class PolicyServer(Part[CallLedger]):
         after, after_row = call_in(request.headers, wire.AFTER), request.headers.get(wire.ROW, "")
         is_turn = generates(request.scope)
         sampling = self._sampler.parameters_for(request.headers)
+        overrides = self._overrides() if is_turn else {}
+
+        async def read(renamed_for: Callable[[ModelApi, str], Renamed]) -> LoopRequest:
+            reading = partial(
+                read_request,
+                request.scope["path"] if is_turn else "",
+                body,
+                ledger.prompts.parser,
+                overrides,
+                ledger.images_up_to(after, after_row),
+                trained=self._trained,
+                sampling=sampling,
+                renamed_for=renamed_for,
+                image_ids=ledger.prompts.image_ids,
+                omits_images=wire.HOLDS_IMAGES in request.headers,
+            )
+            return await offload_if(len(body) > LONG_REQUEST_BYTES, reading)
+
         async with self._abortable() if is_turn else contextlib.nullcontext():
-            loop_request = await offload_if(
-                len(body) > LONG_REQUEST_BYTES,
-                partial(
-                    read_request, request.scope["path"] if is_turn else "", body,
-                    ledger.prompts.parser, self._overrides() if is_turn else {},
-                    ledger.images_up_to(after, after_row), trained=self._trained,
-                    sampling=sampling, image_ids=ledger.prompts.image_ids,
-                    omits_images=wire.HOLDS_IMAGES in request.headers,
-                ),
-            )  # fmt: skip
+            # The rollout usually stays on its server, and then its request is read only once.
+            names = self._sampler.names[self._replicas.upstreams[ledger.replica]]
+            loop_request = await read(partial(names.renamed, sampling))
             if self._refuses_turns and is_turn and loop_request.is_trained:
                 raise Refused(
                     wire.NOT_RECORDED, "It is scored again, but has made a new model call."
                 )
             replica = self._choose_replica(caller, ledger)
             first_label = self._label(loop_request, replica, version)
-            model_reply = await self._generate(
-                caller, ledger, call, request, loop_request, replica=replica, version=version
+            upstream = self._replicas.upstreams[replica]
+            loop_request, model_reply = await self._sampler.names[upstream].generate(
+                loop_request,
+                sampling,
+                open_route=partial(upstream.open_route, request),
+                respell=lambda renamed: read(lambda *_: renamed),
+                generate=partial(
+                    self._generate, caller, ledger, call, request, replica=replica, version=version
+                ),
             )
-            server = self._sampler.known_of(self._replicas.upstreams[replica])
+            server = self._sampler.known_of(upstream)
         if isinstance(model_reply, TokenReply):
             row = self._capture.row_of_tokens(loop_request, model_reply.reply, model_reply.output)
             row = {**row, **model_reply.columns}
