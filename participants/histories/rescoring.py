@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from typing import Any
 
 from attrs import evolve
@@ -19,11 +19,17 @@ from quiesce.participants.rollouts.unrecorded import EVENT, Unrecorded
 
 
 def until_last_reply(
-    history: History, task: Mapping[str, Any], trained: TrainedModels, *, reruns_tools: bool
+    history: History,
+    task: Mapping[str, Any],
+    trained: TrainedModels,
+    *,
+    reruns_tools: bool,
+    is_outdated: Callable[[Entry], bool],
 ) -> tuple[dict[str, Any], bool]:
     """Return a `RunRequest.past` that ends with the policy's last reply.
 
     The answers of judges that follow it remain, so that equal requests are not paid for twice.
+    A call that `is_outdated` is made again wherever it is, unless it is the policy's.
 
     Returns:
         The value of `past`, and whether it has results of tools or steps.
@@ -35,16 +41,19 @@ def until_last_reply(
     journal = history.journal
     if journal.kind == "program":
         return ForkPoint.of(history, None, [None]).inherited_history(history.rollout_id, 0), False
-    issued = max((entry.number for entry in _policy_calls(journal, trained)), default=0)
+    turns = {entry.number for entry in _policy_calls(journal, trained)}
+    outdated = {entry.number for entry in journal.entries if is_outdated(entry)} - turns
+    issued = max(turns, default=0)
     for entry in journal.entries[issued:]:
-        if not (_is_model_call(entry) and entry.outcome and entry.outcome.good):
+        is_answer = _is_model_call(entry) and entry.outcome and entry.outcome.good
+        if not is_answer or entry.number in outdated:
             break
         issued += 1
     journal = truncated(journal, issued, _events_needed(journal, issued))
     if reruns_tools:
-        entries = (
-            entry if _is_model_call(entry) else as_unused(entry) for entry in journal.entries
-        )
+        outdated |= {entry.number for entry in journal.entries if not _is_model_call(entry)}
+    if reruns_tools or any(number <= issued for number in outdated):
+        entries = (as_unused(one) if one.number in outdated else one for one in journal.entries)
         reason = Unrecorded(EVENT, "executes its tools again for a new score")
         journal = evolve(journal, entries=tuple(entries), unrecorded=(*journal.unrecorded, reason))
     has_tools = any(

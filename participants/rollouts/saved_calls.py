@@ -75,9 +75,13 @@ class SavedCalls:
 
     Args:
         on_difference: Called with a description of the first difference.
+        is_rescored: Whether the policy refuses new turns. A new call to it is then a judge's, which
+            ends no series.
     """
 
-    def __init__(self, journal: Journal, on_difference: Callable[[str], None]) -> None:
+    def __init__(
+        self, journal: Journal, on_difference: Callable[[str], None], *, is_rescored: bool
+    ) -> None:
         self._journal = journal
         self._on_difference: Callable[[str], None] | None = on_difference
         self._sessions = set(journal.revisions)
@@ -85,7 +89,11 @@ class SavedCalls:
         for entry in journal.begin_rerun():
             self._left[self._series_of(entry.server, entry.route)].append(entry)
         # In such a series, a new call may only mean that one task is ahead of the others.
-        self._concurrent = {series for series, calls in self._left.items() if _overlap(calls)}
+        self._concurrent = {
+            series
+            for series, calls in self._left.items()
+            if _overlap(calls) or (is_rescored and calls[0].call is not None)
+        }
         self._has_skipped_step = False
         self._turns_before_new_call: int | None = None
 

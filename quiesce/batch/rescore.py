@@ -17,6 +17,7 @@ from functools import partial
 from itertools import chain, count
 from typing import IO, Any
 
+import httpx
 from attrs import evolve
 from msgspec.structs import replace
 from tqdm import tqdm
@@ -37,7 +38,7 @@ from quiesce.batch.results_file import (
 )
 from quiesce.batch.rollout_result import RolloutResult
 from quiesce.batch.selection import line_of, names_of
-from quiesce.batch.settings import BatchSettings
+from quiesce.batch.settings import MODEL, TOOL, BatchSettings
 from quiesce.batch.summary import SUMMARY_FILE, BatchSummary
 from quiesce.batch.task_files import TaskFile
 from quiesce.batch.task_log import accept_changes
@@ -62,6 +63,8 @@ from quiesce.participants.histories.rescoring import (
     repeats_every_turn,
     until_last_reply,
 )
+from quiesce.participants.replay.other_hosts import is_model_route
+from quiesce.participants.rollouts.journal import Entry
 from quiesce.participants.rollouts.tagged_values import task_as_json
 from quiesce.participants.terminal.harbor_tasks import FOLDER_FIELD
 from quiesce.storage.disk.line_file import LineFile
@@ -134,7 +137,7 @@ class Rescoring:
             )
         self._tasks = tasks
         self._settings = evolve(settings, samples=earlier.samples, forkable=earlier.forkable)
-        self._earlier = earlier
+        self._earlier = evolve(earlier, moved=settings.moved_since(earlier))
         self._specs = self._settings.specs(workers, rescores=True)
         self._concurrency = concurrency
         self._reruns_tools = reruns_tools
@@ -167,6 +170,8 @@ class Rescoring:
             await to_daemon(self._find_recordings)
             await to_daemon(self._check_trained_models)
             await to_daemon(self._cancel_retries)
+            # From here on, the archive may have answers from the new addresses.
+            await to_daemon(partial(self._earlier.write, self._folder))
             results = stack.enter_context(contextlib.closing(LineFile(self._folder / RESULTS_FILE)))
             results.open()
             self._task_copies = stack.enter_context(self._scratch_file())
@@ -355,7 +360,9 @@ class Rescoring:
         """Run the current agent on a recording, and check that it has the same turns."""
         trained = self._settings.trained()
         try:
-            past, reuses_tools = until_last_reply(old, task, trained, reruns_tools=reruns_tools)
+            past, reuses_tools = until_last_reply(
+                old, task, trained, reruns_tools=reruns_tools, is_outdated=self._is_of_moved_judge
+            )
         except Refused:
             raise NotRescored(NO_SANDBOX) from None
         for tries_left in reversed(range(TRIES)):
@@ -374,6 +381,14 @@ class Rescoring:
             raise NotRescored(OTHER_REQUESTS, "The agent now ends before its last recorded call.")
         self._counts.update(reused=reuses_tools and not self._has_terminal)
         return reply
+
+    def _is_of_moved_judge(self, entry: Entry) -> bool:
+        """Return whether a model has answered this call from behind an address that has changed."""
+        if entry.method != "POST" or entry.is_other_host:  # Such a call has its own address.
+            return False
+        if entry.call is not None:
+            return MODEL in self._earlier.moved
+        return TOOL in self._earlier.moved and is_model_route(httpx.URL(entry.route))
 
     async def _run_once(
         self, name: str, number: int, task: dict[str, Any], past: dict[str, Any]

@@ -29,11 +29,18 @@ log = logger("quiesce.job")
 
 FILE, FORMAT = "run.json", 1
 SANDBOX = "sandbox"  # what --forkable calls the sandbox of an agent
+MODEL = "model"
+TOOL = "tool"
 
 
 @frozen(kw_only=True)
 class BatchSettings:
-    """The options of `quiesce run` that can change a result. docs/guide/run.md explains them."""
+    """The options of `quiesce run` that can change a result. docs/guide/run.md explains them.
+
+    Attributes:
+        moved: `MODEL` and `TOOL`, if such a server has had several addresses in this folder. A
+            recording does not say which of them has answered.
+    """
 
     models: tuple[str, ...] = ()
     model_name: str | None = None
@@ -63,6 +70,7 @@ class BatchSettings:
     keep_openai_key: bool = False
     replay_effects: bool = False
     no_call_retries: bool = False
+    moved: tuple[str, ...] = ()
 
     def specs(self, workers: int, *, rescores: bool = False) -> list[ServerSpec]:
         """Return the specs of the servers to start. With `rescores`, they refuse new turns.
@@ -155,10 +163,22 @@ class BatchSettings:
             )
         return key or None
 
+    def moved_since(self, earlier: BatchSettings) -> tuple[str, ...]:
+        """Return `moved` for a folder that had the settings `earlier`, and now gets these."""
+        now = self._without_secrets()
+        moved = {*self.moved, *earlier.moved}
+        if _roots(now.models) != _roots(earlier.models):
+            moved.add(MODEL)
+        if now.tools != earlier.tools:
+            moved.add(TOOL)
+        return tuple(sorted(moved))
+
     def write(self, folder: Path) -> None:
         """Write the settings without passwords, and without the values of environment variables."""
         draft = folder / f"{FILE}.tmp"
         record = {"format": FORMAT, **asdict(self._without_secrets())}
+        if earlier := self.read(folder):
+            record["moved"] = self.moved_since(earlier)
         with open(draft, "wb") as file:
             file.write(msgspec.json.format(msgspec.json.encode(record)) + b"\n")
             file.flush()
@@ -185,6 +205,7 @@ class BatchSettings:
         names = [
             name
             for name in now
+            if name not in ("moved", "failed_reward")  # These change no rollout.
             if msgspec.to_builtins(now[name]) != msgspec.to_builtins(before[name])
         ]
         return [f"{name} was {before[name]!r}, and is now {now[name]!r}" for name in names]
@@ -255,3 +276,7 @@ class BatchSettings:
             tool = Tool(url=target) if "://" in target else Tool(target)
             tools[name] = evolve(tool, mode=mode, forkable=name in self.forkable)
         return tools
+
+
+def _roots(urls: tuple[str, ...]) -> set[str]:
+    return {url.rstrip("/").removesuffix("/v1") for url in urls}

@@ -4,6 +4,7 @@ import json
 import textwrap
 
 import pytest
+from starlette.responses import JSONResponse
 
 from quiesce.batch.results_file import ResultsFile
 from quiesce.batch.summary import BatchSummary
@@ -60,6 +61,11 @@ async def run(task):
         await ask(f"{{random.random()}} {{uuid.uuid4()}} {{time.time()}}")
     if kind == "prompt":
         await ask(f"{{kind}} {{FACTOR}}")
+    if kind.startswith("moved"):
+        url = {{"host": JUDGE, "beside": URL, "tool": "http://judge/v1"}}[kind.split()[1]]
+        await ask(kind)
+        verdict = await ask(kind, url, "judge")
+        return verdict + (0 * await ask("more") if "early" in kind else 0)
     number = await ask(kind)
     if kind == "typo":
         return FACTOR * number if IS_FIXED else task["anwser"]
@@ -150,6 +156,33 @@ def test_every_kind_of_grader_is_run_again_and_the_model_never(tmp_path, model):
         assert [one["reward"] for one in listed] == list(rewards(folder).values())
         assert run()[0] == 0  # It accepts the corrected answer key, and has nothing to play.
         assert calls_to_policy(model) == calls
+
+
+def test_a_judge_at_another_address_is_asked(tmp_path, model):
+    folder = Folder(tmp_path, model)
+    places = ("host", "beside", "tool")
+    kinds = [f"moved {place} {when}" for place in places for when in ("early", "last")]
+    folder.write([{"kind": kind} for kind in kinds])
+    (tmp_path / "graded.py").write_text(AGENT.format(factor=1))
+
+    def run(server, judge, *more):
+        folder.model = server
+        tool = f"judge={judge.url}"
+        agent = *OPTIONS[:2], "--trained-model", "m", "--tool", tool
+        with Model().running() as host:
+            host.refuse = judge.refuse
+            code, out, err = folder.run(*more, agent=agent, env={"JUDGE": f"{host.url}/v1"})
+        assert code == 0, out + err
+        return rewards(folder)
+
+    with Model().running() as old, Model().running() as new, Model().running() as beside:
+        verdict = {"choices": [{"message": {"content": "77"}, "finish_reason": "stop"}]}
+        new.refuse = beside.refuse = lambda _: JSONResponse(verdict)
+        first = run(model, old)
+        calls = calls_to_policy(model)
+        assert run(beside, new, "--rescore") == dict.fromkeys(kinds, 77)
+        assert run(model, old, "--rescore") == first
+    assert (calls_to_policy(model), calls_to_policy(beside)) == (calls, 0)
 
 
 def test_a_changed_task_file_is_rescored_and_retried_without_a_wrong_reward(tmp_path, model):

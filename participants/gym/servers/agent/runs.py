@@ -74,7 +74,11 @@ class LoopRun(ServerRun):
         super().__init__(request, plan, Journal(record), mark_dirty)
         self.saved_calls = None
         if salt:
-            self.saved_calls = SavedCalls(self.journal, partial(_log_difference, self.rollout_id))
+            self.saved_calls = SavedCalls(
+                self.journal,
+                partial(_log_difference, self.rollout_id),
+                is_rescored=plan.cause == "rescored",
+            )
             self.journal.note_resumption("ran_again")
         self._gate, self.write_ahead = gate, write_ahead
         self._since_s: dict[int, float] = {}  # when each call in flight left the gate

@@ -320,7 +320,9 @@ class JournalTransport(httpx.AsyncBaseTransport):
         journal = self._run.journal
         expected = journal.entry(journal.issued + 1).digest if journal.unreplayed else ""
         digest = self._digests.digest(body, expected)
-        if journal.unreplayed and other_hosts.SENDER in request.extensions:
+        # For a new score, a judge at another address is another judge (B8).
+        may_have_moved = journal.unreplayed and self._run.plan.cause != "rescored"
+        if may_have_moved and other_hosts.SENDER in request.extensions:
             server = other_hosts.saved_server(journal, server, request.method, path, digest)
         kind = server, request.method, path, digest
         is_tool = not model and other_hosts.SENDER not in request.extensions
