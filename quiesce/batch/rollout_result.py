@@ -9,7 +9,7 @@ from typing import Any
 import msgspec
 
 from quiesce.jobs.scores import Samples
-from quiesce.participants.gym.protocol.ends import LOST
+from quiesce.participants.gym.protocol.ends import LOST, TASK_ERROR
 
 MARKS = ("ran_again", "repeated_effects", "regenerated", "went_back")
 # The columns that say what was measured, with their keys in the summary and their printed labels.
@@ -93,6 +93,7 @@ class RolloutResult(msgspec.Struct, kw_only=True):
     def count_as_retry_of(self, earlier: RolloutResult) -> None:
         """Carry over the failed samples of the line that this one replaces."""
         self.attempts = max(self.attempts, earlier.attempts + 1)
-        self.resampled += len(Samples.of([earlier]))
+        could_not_start = earlier.end == TASK_ERROR and not earlier.turns
+        self.resampled += earlier.resampled if could_not_start else len(Samples.of([earlier]))
         self.replies += earlier.replies
         self.truncated_replies += earlier.truncated_replies

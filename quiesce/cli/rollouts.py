@@ -212,6 +212,8 @@ class Table:
             line += ": " + ", ".join(f"{n:,} {state}" for state, n in self._states.most_common())
         if self._rewarded:
             line += f"; mean reward {self._rewards / self._rewarded:.4g}"
+            if self._rewarded < shown:
+                line += f" of the {self._rewarded:,} with a reward"
         yield line
 
 

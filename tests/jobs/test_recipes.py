@@ -149,7 +149,8 @@ async def test_a_step_plays_and_is_saved_beside_a_checkpoint_and_has_metrics(mod
     assert 0 < metrics["duration_s/min"] <= metrics["duration_s/max"] <= metrics["wait_s"]
     expected = {
         "rollouts": 4,
-        "reward/mean": 1 / 3,
+        "reward/mean": 1 / 4,
+        "reward/survivor_mean": 1 / 3,
         "reward/uniform_groups": 0.5,
         "turns/max": 3,
         "ends/agent_error": 0.25,

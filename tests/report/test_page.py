@@ -120,7 +120,7 @@ def test_a_run_shows_the_figures_of_its_summary(browser, run):
         f"{summary['mean_reward']:.4g} ± {summary['standard_error']:.2g}",
         f"{summary['pass_at_k']['1']:.3f}",
     ]
-    assert "2 failed, 2 unscored" in browser.texts(".card")[0]
+    assert "2 failed, 2 returned no reward" in browser.texts(".card")[0]
     facts = browser.texts(".facts td")
     assert facts[:3] == [HOSTILE, "temperature 0.5", *summary["agent_digests"]]
     assert browser.texts(".notice") == []
@@ -151,7 +151,7 @@ def test_the_turns_that_a_kill_did_not_cost_are_counted(browser, played):
 def test_a_run_pairs_with_a_job(browser, both):
     browser.open(both.page)
     assert browser.texts(".figure")[2] == "0 ± 0"
-    assert (both.difference["pairs"], both.difference["unscored"]) == (6, 2)
+    assert (both.difference["pairs"], both.difference["unscored"]) == (8, 0)
     assert both.difference["unpaired"] == [0, 0]
 
 

@@ -150,7 +150,7 @@ def test_a_run_gives_harbors_rewards_and_reports_its_exceptions(tmp_path, tasks,
     summary = json.loads((tmp_path / "out/summary.json").read_text())
     assert (summary["failed"], summary["verifier_errors"]) == (len(failed), len(broken))
     passed = sum(rewards.get("reward", 0) for rewards in harbors_rewards.values())
-    assert summary["mean_reward"] == pytest.approx(passed / (len(CASES) - 1))
+    assert summary["mean_reward"] == pytest.approx(passed / len(CASES))
 
 
 async def test_a_job_of_programs_on_gvisor_gives_harbors_rewards(tmp_path, tasks, harbors_rewards):

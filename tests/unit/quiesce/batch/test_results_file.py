@@ -34,7 +34,7 @@ def opened(folder):
 def test_a_reward_is_moved_up_only_if_a_loader_would_miss_it(
     tmp_path, monkeypatch, scored, order, restarts
 ):
-    monkeypatch.setattr(results_file, "MAX_UNSCORED_START_BYTES", 700)  # one task, but not two
+    monkeypatch.setattr(results_file, "MAX_UNSCORED_START_BYTES", 900)  # one task, but not two
     with opened(tmp_path) as results:
         for index in range(5):
             results.add(results_of(index, [None, 1.0 if index in scored else None]))
@@ -51,7 +51,7 @@ def test_a_reward_is_moved_up_only_if_a_loader_would_miss_it(
 
 
 def failed(result):
-    return replace(result, status="failed", reward=None)
+    return replace(result, status="failed", end="agent_error", reward=None)
 
 
 def test_retrying_keeps_the_good_siblings_across_restarts(tmp_path):
@@ -75,7 +75,7 @@ def test_retrying_keeps_the_good_siblings_across_restarts(tmp_path):
     assert os.listdir(tmp_path) == [results_file.RESULTS_FILE]
 
 
-def test_the_summary_counts_what_the_mean_lacks_and_what_it_mixes(tmp_path, caplog):
+def test_the_summary_counts_what_has_no_reward_and_what_it_mixes(tmp_path, caplog):
     with opened(tmp_path) as results:
         for index, model in enumerate(["small", "small", "large", "large"]):
             first, second = results_of(index, [1.0, None])
@@ -85,7 +85,7 @@ def test_the_summary_counts_what_the_mean_lacks_and_what_it_mixes(tmp_path, capl
     assert (facts["failed"], facts["unscored"]) == (1, 3)
     assert (facts["models"], facts["sampling"]) == ({"small": 2, "large": 2}, {"{}": 4})
     printed = "\n".join(results.summary.lines({"turns_redone": 0, "start_overs": 0}))
-    assert "of 4 of 8 rollouts" in printed
+    assert "4 of 8 samples as reward 0" in printed
     assert "MIXED: small in 2; large in 2" in printed
     assert len(caplog.records) == 1
 
@@ -97,3 +97,34 @@ def test_only_the_chosen_tasks_are_retried(tmp_path):
     retrying = ResultsFile(tmp_path, BatchSummary(samples=2), retry_failed=True, chosen={1})
     with contextlib.closing(retrying):
         assert (list(retrying.finished), list(retrying.being_retried)) == ([0], [1])
+
+
+@pytest.mark.parametrize(
+    ("end", "turns", "mean"),
+    [("timeout", 0, 2 / 3), ("task_error", 1, 2 / 3), ("task_error", 0, 1), ("lost", 0, 1)],
+)
+def test_a_retried_rollout_still_counts_if_it_was_a_sample(tmp_path, end, turns, mean):
+    first, second = results_of(0, [1.0, 1.0])
+    with opened(tmp_path) as results:
+        results.add([first, replace(second, status="failed", reward=None, end=end, turns=turns)])
+    with contextlib.closing(ResultsFile(tmp_path, BatchSummary(2), retry_failed=True)) as results:
+        results.add([second])
+    assert results.summary.mean_reward == mean
+
+
+@pytest.mark.parametrize("outage", [{"end": "lost"}, {"end": "damaged"}, {"error": "Given up: x"}])
+def test_an_outage_is_in_no_score(outage):
+    lost = RolloutResult(id="", task_index=0, sample=1, status="failed", task="{}", **outage)
+    summary = BatchSummary(2)
+    summary.add([*results_of(0, [1.0]), lost])
+    summary.add(results_of(1, [1.0, 0.0]))
+    assert (summary.mean_reward, summary.standard_error) == pytest.approx((2 / 3, 2 / 9))
+    assert (summary.pass_at_k, summary.outages) == ({1: 2 / 3, 2: 1}, 1)
+
+
+def test_a_failure_never_passes_and_an_agent_without_rewards_has_no_score():
+    summary = BatchSummary(1, pass_reward=0)
+    summary.add([failed(*results_of(0, [None]))])
+    assert (summary.mean_reward, summary.pass_at_k) == (0, {1: 0})
+    summary.add(results_of(1, [None]))
+    assert (summary.mean_reward, summary.pass_at_k) == (None, {})

@@ -94,13 +94,10 @@ def test_the_figures_equal_the_summary(report: Reporter, tmp_path: Path) -> None
     run = write_run(tmp_path / "run", [({"n": n}, some) for n, some in enumerate(rewards)])
     summary = json.loads((run / "summary.json").read_text())
     [score] = report(run)["scores"]
-    assert score == {
-        "mean": summary["mean_reward"],
-        "error": summary["standard_error"],
-        "passes": summary["pass_at_k"],
-        **{name: summary[name] for name in ("tasks", "rollouts", "failed", "unscored")},
-        "verifier_errors": 0,
-    }
+    names = {"mean": "mean_reward", "error": "standard_error", "passes": "pass_at_k"}
+    for name in score.keys() - {"details", "unfiltered"}:
+        assert score[name] == summary[names.get(name, name)]
+    assert score["mean"] == pytest.approx(0.31)
     assert (score["failed"], score["unscored"]) == (3, 1)
 
 
@@ -109,7 +106,7 @@ def test_a_failed_verifier_is_not_left_out(report: Reporter, page: Path, tmp_pat
     run = write_run(tmp_path / "run", [({"harbor_task": "a"}, (0, 0))], result=result)
     [score] = report(run)["scores"]
     assert (score["mean"], score["failed"], score["verifier_errors"]) == (0, 2, 2)
-    assert "Left out: 0 failed" in page.read_text()
+    assert "Included: 2 failed verifiers" in page.read_text()
 
 
 def test_rewards_are_split_by_a_field(report: Reporter, tmp_path: Path) -> None:
@@ -123,7 +120,7 @@ def test_rewards_are_split_by_a_field(report: Reporter, tmp_path: Path) -> None:
     parts = report(run, "--by", "meta.level")["by"]["meta.level"]
     figures = ("mean", "error", "failed", "unscored")
     assert [(part["value"], *map(part["scores"][0].get, figures)) for part in parts] == [
-        (9, 0.5, None, 0, 1),
+        (9, 0.25, None, 0, 1),
         (10, 0.5, 0.5, 1, 0),
         (None, 0, None, 0, 0),
     ]
@@ -135,16 +132,28 @@ def test_tasks_are_paired_by_their_contents(report: Reporter, tmp_path: Path) ->
     second = [({"k": 0, "n": n}, (n * n / 10, FAILED)) for n in (7, 6, 4, 3, 2, 1)]
     second.append(({"n": 5, "k": 0}, (FAILED, None)))
     facts = report(write_run(tmp_path / "a", first), write_run(tmp_path / "b", second))
-    differences = [n * n / 10 - n / 20 for n in (1, 2, 3, 4)]
+    differences = [n * n / 20 - n / 20 for n in (1, 2, 3, 4)] + [-5 / 20]
     assert facts["difference"] == {
         "mean": pytest.approx(mean(differences)),
-        "error": pytest.approx(stdev(differences) / math.sqrt(4)),
-        "pairs": 4,
-        "higher": 4,
-        "lower": 0,
-        "unscored": 1,
+        "error": pytest.approx(stdev(differences) / math.sqrt(5)),
+        "pairs": 5,
+        "higher": 3,
+        "lower": 1,
+        "unscored": 0,
         "unpaired": [1, 2],
     }
+
+
+def test_retries_win_no_comparison(report: Reporter, tmp_path: Path) -> None:
+    first = write_run(tmp_path / "a", [({"n": n}, (1, 0)) for n in range(2)])
+    second = write_run(tmp_path / "b", [({"n": 0}, (1, 1))])
+    write_run(second, [({"n": 1}, (1, 1))], resampled=3, marks="any_mark")
+    facts = report(first, second)
+    assert facts["difference"]["mean"] == pytest.approx(4 / 10 - 1 / 2)
+    assert facts["difference"]["error"] == pytest.approx(facts["scores"][1]["error"])
+    assert facts["scores"][1]["marks"] == {"any_mark": 0.5, "resampled": 0.5}
+    BatchSettings(samples=2, failed_reward=-1).write(second)
+    assert "--failed-reward" in report(first, second, code=2)
 
 
 def test_harbor_tasks_are_paired_across_folders(report: Reporter, tmp_path: Path) -> None:
@@ -174,7 +183,7 @@ def test_a_file_that_is_being_written_stays_as_it_is(report: Reporter, tmp_path:
     run = write_run(tmp_path / "run", [({"n": 0}, (1, 1)), ({"n": 1}, (0, 0))])
     torn = (run / "results.jsonl").read_bytes()[:-9]
     (run / "results.jsonl").write_bytes(torn)
-    assert report(run)["scores"][0]["mean"] == 1
+    assert report(run)["scores"][0]["mean"] == pytest.approx(2 / 3)
     assert "results.jsonl is damaged" in report(run)["notices"][0]
     assert (run / "results.jsonl").read_bytes() == torn
     (run / "results.jsonl").write_bytes(torn + b"\n{}\n")

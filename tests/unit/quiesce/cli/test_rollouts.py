@@ -61,7 +61,7 @@ def test_the_table_has_a_row_per_rollout_and_a_summary(
         'p2_g0-f1      2      20       1  finished  result       p2_g0   ask="sum"',
         'p2_g1         4      40       -  finished  agent_error  -       ask="sum"',
         'p10_g0        1      10      -1  finished  result       -       ask="sum"',
-        "4 rollouts in 1 kept file: 4 finished; mean reward 0.1667",
+        "4 rollouts in 1 kept file: 4 finished; mean reward 0.1667 of the 3 with a reward",
     ]
     assert run_cli(["rollouts", folder, "--turns", "9"]) == (0, "0 of 4 rollouts in 1 kept file\n")
 
