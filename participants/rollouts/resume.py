@@ -76,10 +76,20 @@ class ResumePlan:
         """Whether the run skips steps that have worked on its temporary files (H30)."""
         return self._has_step_files and self.way != "rerun_with_steps"
 
+    def has_new_judge(self, diverged: Journal) -> bool:
+        """Return whether a rescoring has diverged at a judge, and still needs later turns (B8)."""
+        if self.cause != "rescored" or self.way != "replay":
+            return False
+        left = diverged.unclaimed()
+        return any(entry.call is not None for entry in left) and left[0].is_other_host
+
     def running_again(self, diverged: Journal) -> ResumePlan:
         """Return the plan for starting over with the replies of a run that has diverged."""
         return evolve(
-            self, journal=diverged.record(), way="rerun_with_steps", sessions="rebuild_on_demand"
+            self,
+            journal=diverged.record(),
+            way="rerun" if self.has_new_judge(diverged) else "rerun_with_steps",
+            sessions="rebuild_on_demand",
         )
 
     def going_back(self, diverged: Journal) -> ResumePlan:

@@ -239,7 +239,8 @@ class AgentServer(RunServer[LoopRun]):
     def _replace(self, request: wire.RunRequest, run: LoopRun, detail: str) -> None:
         """Let another run take over from one that has diverged, if that can save any turns."""
         plan = run.plan
-        if plan.go_backs_left and not run.scheduler.may_send.is_set():
+        may_go_back = plan.go_backs_left and not plan.has_new_judge(run.journal)
+        if may_go_back and not run.scheduler.may_send.is_set():
             self._go_back(request, run, detail)
         elif plan.is_fork or plan.way == "rerun_with_steps":
             return
