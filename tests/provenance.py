@@ -4,7 +4,7 @@ from quiesce.participants.gym.protocol import wire
 
 # These columns record what happened to a rollout, so a crash is expected to change them.
 PROVENANCE = {"incarnation", "rolled_back", *(f"{kind}_at" for kind in wire.RESUMPTIONS)}
-PROVENANCE |= {"attempts", "regenerated"}
+PROVENANCE |= {"attempts", "regenerated", "marks"}
 
 
 def without_provenance(row):

@@ -14,7 +14,7 @@ DAMAGED = "damaged"  # the `end` of a result that stands in for a lost line
 OUTAGE_ENDS = frozenset({LOST, DAMAGED, *OUTAGES})
 
 
-class Ended(Protocol):
+class EndedRollout(Protocol):
     """A rollout that has ended, after `resampled` attempts that failed and were discarded."""
 
     end: str
@@ -37,7 +37,7 @@ class Samples:
     unscored: int = 0
 
     @classmethod
-    def of(cls, rollouts: Iterable[Ended]) -> Samples:
+    def of(cls, rollouts: Iterable[EndedRollout]) -> Samples:
         samples = cls()
         for rollout in rollouts:
             samples.failures += rollout.resampled
