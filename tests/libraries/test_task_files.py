@@ -246,6 +246,25 @@ def test_xlsxwriters_texts_and_given_results_are_read(new_path, tasks):
     assert read(path, column_types={"answer": "int"}) == tasks
 
 
+@pytest.mark.parametrize(
+    ("cell", "formula", "is_read"),
+    [("A2", "=3-3", True), ("B2", "=1+1", False), ("A2", "=LEN(A1)", False)],
+)
+def test_a_zero_counts_if_formulas_like_it_were_given_results(new_path, cell, formula, is_read):
+    import xlsxwriter
+
+    with xlsxwriter.Workbook(path := new_path("t.xlsx")) as book:
+        sheet = book.add_worksheet()
+        sheet.write_row("A1", ["answer", "level"])
+        sheet.write_formula(cell, formula, None, 0)
+        sheet.write_formula("A3", "=6*7", None, 42)
+    if is_read:
+        assert [task["answer"] for task in read(path)] == ["0", "42"]
+    else:
+        with pytest.raises(TaskFileError, match=f"{cell} was never calculated"):
+            read(path)
+
+
 @pytest.mark.parametrize("mode", ["auto", "manual"])
 def test_a_result_of_zero_counts_only_in_a_calculated_workbook(new_path, mode):
     import xlsxwriter

@@ -16,36 +16,26 @@ from typing import Any
 from attrs import frozen
 
 from quiesce.batch.task_files.column_types import check_columns_exist
-from quiesce.batch.task_files.task import EmptyFile, ReadError, Task, excerpt
+from quiesce.batch.task_files.notes import BLANK, NUMBER, TableRow, refuse_notes
+from quiesce.batch.task_files.task import (
+    ID_FIELDS,
+    PROMPT_FIELDS,
+    EmptyFile,
+    ReadError,
+    Task,
+    excerpt,
+)
 
 DELIMITERS = "\t,;"
 # Decoded text never contains this surrogate, so with it as the delimiter a line is one cell.
 NO_DELIMITER = "\udfff"
 MAX_TITLE_LINES = 20
 MAX_RECORD_LINES = 200  # that are searched for the first delimiter
-_COMMON_NAMES = frozenset(
-    [
-        "id",
-        "task",
-        "task_id",
-        "instance_id",
-        "prompt",
-        "question",
-        "problem",
-        "problem_statement",
-        "instruction",
-        "input",
-        "text",
-        "query",
-        "messages",
-        "answer",
-    ]
-)
+_COMMON_NAMES = ID_FIELDS | PROMPT_FIELDS | {"answer"}
 _SEPARATOR_LINE = re.compile(r'"?sep=(.)"?[,;\t]*[\r\n]*', re.IGNORECASE)
 _QUOTED_CELL = re.compile(r'(?:^|(?<=[,;\t])) *"(?:[^"]|"")*(?:"|$)')
 _QUOTED_ROW = re.compile(r'"[\w"]+([,;\t][\w"]+)+"[,;\s]*')
 _SINGLE_NAME = re.compile(r"[^\W\d][\w.-]{0,39}")
-_NUMBER = re.compile(r"[-+]?\d[\d.,:/-]*")
 _SENTENCE = re.compile(r"^# |[?!。？]$|\s\S+[.:]$|(\S+\s+){6}")  # noqa: RUF001
 
 # This also bounds the memory that an unclosed quote can take.
@@ -53,10 +43,6 @@ MAX_CELL_LENGTH = 1 << 26
 _TOTAL_LABELS = frozenset({"Total", "TOTAL", "Total:", "Totals", "Grand Total", "Sum", "SUM"})
 _UNIT_OR_RULE = re.compile(r"\s*(:?-*:?|[(\[][^\d\s\"',()\[\]]{1,8}[)\]])\s*")
 _NUMBER_OR_EMPTY = re.compile(r"[-+\d.,%\s]*")
-BLANK = " \t\r\n\xa0\x1a"
-_NOTE_LABEL = re.compile(
-    r"(?i)(sources?|(foot)?notes?|remarks?|(grand |sub)?totals?|sum|average|mean) ?(:|$)|[†‡©]"
-)
 
 
 @frozen
@@ -136,7 +122,7 @@ def _looks_like_names(cells: Iterable[str]) -> bool:
     """Return whether there are several cells and each could be the name of a column."""
     names = [cell.strip() for cell in cells if cell.strip()]
     return len(names) > 1 and not any(
-        len(name) > 80 or _NUMBER.fullmatch(name) or _SENTENCE.search(name) for name in names
+        len(name) > 80 or NUMBER.fullmatch(name) or _SENTENCE.search(name) for name in names
     )
 
 
@@ -150,7 +136,7 @@ def _is_header(names: list[str], *, below_title: bool) -> bool:
         return bool(_SINGLE_NAME.fullmatch(filled[0]))
     is_terse = all(len(name.split()) <= 3 for name in filled)
     if is_terse and _has_common_name(names):
-        return not any(map(_NUMBER.fullmatch, filled))
+        return not any(map(NUMBER.fullmatch, filled))
     return _looks_like_names(names) and (is_terse or _has_common_name(names))
 
 
@@ -276,7 +262,14 @@ def read_table(
     # The csv module has only one limit for the whole process, so it is never lowered.
     csv.field_size_limit(max(csv.field_size_limit(), MAX_CELL_LENGTH))
     header, lines = read_header(lines, options)
-    table = TaskTable(header, options, typed)
+    yield from tasks_of(_rows(lines, header, TaskTable(header, typed)), options)
+
+
+def tasks_of(rows: Iterator[TableRow], options: TableOptions) -> Iterator[Task]:
+    return (row.task for row in rows) if options.notes_are_tasks else refuse_notes(rows)
+
+
+def _rows(lines: Iterator[str], header: Header, table: TaskTable) -> Iterator[TableRow]:
     names = header.names[: table.width]
     # Only rows that fail the quick test below go through the thorough checks.
     plain_width = -1 if "" in names else len(names)
@@ -297,8 +290,7 @@ def read_table(
             elif "".join(row).strip(BLANK):
                 fields = table.fields(row, line)
             if fields:
-                table.check_is_not_a_note(fields, line, is_apart=is_apart)
-                yield Task(f"line {line}", fields)
+                yield TableRow(Task(f"line {line}", fields), line, is_apart)
             is_apart = not fields
             line = offset + rows.line_num
     except csv.Error as error:
@@ -308,17 +300,13 @@ def read_table(
 class TaskTable:
     """Matches the cells of a row to the header, and rejects rows that may not be tasks."""
 
-    def __init__(self, header: Header, options: TableOptions, typed: Collection[str]) -> None:
+    def __init__(self, header: Header, typed: Collection[str]) -> None:
         self._header = header
         self._named = [(index, name) for index, name in enumerate(header.names) if name]
         self._unnamed = [index for index, name in enumerate(header.names) if not name]
         self._may_be_title = header.is_guessed and not _has_common_name(header.names)
         self._first_row_width: int | None = None
         self.width = self._named[-1][0] + 1
-        self._notes_are_tasks = options.notes_are_tasks
-        self._previous: dict[str, str] = {}
-        self._has_adjacent_rows = False
-        self._sufficient: set[str] = set()  # columns that were the only filled one of some task
         if "" not in header.names[: self.width]:
             check_columns_exist(typed, header.names[: self.width], header.line)
 
@@ -348,46 +336,6 @@ class TaskTable:
                 line,
             )
         return fields
-
-    def check_is_not_a_note(self, fields: dict[str, str], line: int, *, is_apart: bool) -> None:
-        """Raise ReadError if a row is unlike the tasks above it, and like a footnote or heading.
-
-        Call it for each row in turn. `is_apart` says whether the layout sets the row apart, as a
-        blank row above it does.
-        """
-        may_be_note = is_apart or "" in fields.values()
-        if may_be_note and self._is_note(fields, is_apart and self._has_adjacent_rows):
-            self.refuse_note(fields, line)
-        self._has_adjacent_rows |= not is_apart
-        self._previous = fields
-
-    def refuse_note(self, fields: dict[str, str], line: int) -> None:
-        """Raise ReadError for a row that looks like a note, unless a flag says that it is none."""
-        if not self._notes_are_tasks:
-            raise ReadError(
-                f"{excerpt(' '.join(fields.values()))} looks like a note, a heading or a total. "
-                "Remove the row. If it is a task, pass --notes-are-tasks.",
-                line,
-            )
-
-    def _is_note(self, fields: dict[str, str], is_apart: bool) -> bool:
-        filled = {name: text for name, cell in fields.items() if (text := cell.strip(BLANK))}
-        name, text = next(iter(filled.items()))
-        above = self._previous.get(name, "")
-        has_label = bool(above and _NOTE_LABEL.match(text) and not _NOTE_LABEL.match(above))
-        if len(fields) == 1:
-            return is_apart and has_label
-        if len(filled) > 1:
-            is_header = all(cell in fields for cell in filled.values())
-            return is_apart and (is_header or (has_label and bool(_NOTE_LABEL.fullmatch(text))))
-        is_usual = name in self._sufficient
-        self._sufficient.add(name)
-        if _NUMBER.fullmatch(text) or text.endswith("?"):
-            return False
-        has_label |= bool(above) and text.startswith(("*", "#")) and text[0] != above[0]
-        if is_usual:
-            return is_apart and (has_label or sum(map(bool, self._previous.values())) > 1)
-        return is_apart or has_label or (above.isdigit() and " " in text)
 
     def _check_is_not_units(self, row: list[str], line: int) -> None:
         """Raise ReadError if the row has only dashes or units, like a second header line."""

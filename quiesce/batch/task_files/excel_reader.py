@@ -18,6 +18,7 @@ from zipfile import BadZipFile
 
 from attrs import evolve
 from openpyxl.cell.text import Text
+from openpyxl.packaging.relationship import get_dependents, get_rels_path
 from openpyxl.reader.excel import ExcelReader
 from openpyxl.utils import get_column_letter
 from openpyxl.utils.escape import unescape
@@ -26,7 +27,14 @@ from openpyxl.worksheet.cell_range import CellRange
 from openpyxl.xml.constants import SHARED_STRINGS
 from openpyxl.xml.functions import fromstring, iterparse
 
-from quiesce.batch.task_files.csv_reader import BLANK, Header, TableOptions, TaskTable, read_header
+from quiesce.batch.task_files.csv_reader import (
+    Header,
+    TableOptions,
+    TaskTable,
+    read_header,
+    tasks_of,
+)
+from quiesce.batch.task_files.notes import BLANK, FontStyle, TableRow
 from quiesce.batch.task_files.shards import listing
 from quiesce.batch.task_files.task import (
     MAX_RECORD_SIZE,
@@ -40,6 +48,8 @@ Cell = dict[str, Any]  # as `_SheetParser.parse_cell` returns it
 
 _BLOCK_BYTES = 1 << 16
 _AGGREGATE = re.compile(r"(SUM|SUBTOTAL|AVERAGE)\(")
+_FUNCTION = re.compile(r"\w+\(")
+_PLACEHOLDERS = ("", "0", "00:00:00", "PT0S")  # A cell's format may turn 0 into a time.
 # XML parsers raise subclasses of SyntaxError.
 _DAMAGE = (BadZipFile, zlib.error, EOFError, OSError, LookupError, SyntaxError, ValueError)
 
@@ -56,7 +66,7 @@ def read_excel(
             workbook = _Workbook(file)
             sheet = _Sheet(workbook, workbook.choose_sheet(sheet_name))
             header, _ = read_header(sheet.lines(), evolve(options, delimiter=",", quotes=True))
-            yield from sheet.tasks(header, TaskTable(header, options, typed))
+            yield from tasks_of(sheet.rows(header, TaskTable(header, typed)), options)
     except _DAMAGE as error:
         raise ReadError(
             f"The file is not a valid Excel workbook ({error}). Save it again as .xlsx. If it is "
@@ -128,6 +138,21 @@ class _Workbook(ExcelReader):  # type: ignore[misc]
             raise EmptyFile
         raise ReadError(f"The sheets with data are {listing([*sheets])}. Choose one with --sheet.")
 
+    def declared_tables(self, sheet: Any) -> Iterator[tuple[Any, int]]:
+        """Yield the range of each of a sheet's tables, and its last row above any totals."""
+        if (path := get_rels_path(sheet._worksheet_path)) in self.valid_files:
+            for relation in get_dependents(self.archive, path):
+                if relation.Type.endswith("/table"):
+                    table = fromstring(self.archive.read(relation.target))
+                    area = CellRange(table.get("ref"))
+                    yield area, area.max_row - int(table.get("totalsRowCount", 0))
+
+    def font_styles(self) -> dict[int, FontStyle]:
+        """Return the font of each style, by the style's number."""
+        fonts = [FontStyle(font.sz or 11, bool(font.b), bool(font.i)) for font in self.wb._fonts]
+        styles = enumerate(self.wb._cell_styles)
+        return {number: fonts[one.fontId] for number, one in styles if one.fontId < len(fonts)}
+
     def _check_record_sizes(self, part: str) -> None:
         """Refuse an oversized row or text before the XML parser holds it in memory."""
         size = 0
@@ -138,20 +163,54 @@ class _Workbook(ExcelReader):  # type: ignore[misc]
                     raise OversizedRecord(part)
 
 
+class _Placeholders:
+    """Finds the formulas without a result, in a workbook that was never calculated.
+
+    XlsxWriter stores 0 unless it is given the result. So a 0 is a result only if a formula of the
+    same kind has another one.
+    """
+
+    def __init__(self) -> None:
+        self._arrays: list[Any] = []  # the ranges of array formulas
+        self._kinds_with_results: set[object] = set()
+
+    def add(self, cell: Cell) -> None:
+        """Note a cell. All must be added before `has` is called."""
+        formula = cell["formula"]
+        if formula is not None and formula.get("t") == "array" and ":" in formula.get("ref"):
+            self._arrays.append(CellRange(formula.get("ref")))
+        if (kind := self._kind_of(cell)) and _text_of(cell["value"]) not in _PLACEHOLDERS:
+            self._kinds_with_results.add(kind)
+
+    def has(self, cell: Cell) -> bool:
+        kind = self._kind_of(cell)
+        return kind is not None and kind not in self._kinds_with_results
+
+    def _kind_of(self, cell: Cell) -> object:
+        """Return a formula's column and functions, or the range of the array that fills a cell."""
+        if (formula := cell["formula"]) is not None:
+            return cell["column"], frozenset(_FUNCTION.findall(formula.text or ""))
+        return next((area.coord for area in self._arrays if _name_of(cell) in area), None)
+
+
 class _Sheet:
-    """The rows of a sheet as text. A first pass finds its width and its merged ranges."""
+    """The rows of a sheet as text. A first pass finds its width, formulas and merged ranges."""
 
     def __init__(self, workbook: _Workbook, sheet: Any) -> None:
         self._sheet = sheet
-        self._is_calculated = workbook.is_calculated
+        self._tables = list(workbook.declared_tables(sheet))
+        self._fonts = workbook.font_styles()
+        self._placeholders = None if workbook.is_calculated else _Placeholders()
+        self._width = 0
         parser = _SheetParser(sheet)
-        self._width = max(
-            cell["column"] for _, cells in parser.rows() for cell in cells if _is_filled(cell)
-        )
+        for _, cells in parser.rows():
+            for cell in filter(_is_filled, cells):
+                self._width = max(self._width, cell["column"])
+                if self._placeholders:
+                    self._placeholders.add(cell)
         self._merged_from: dict[int, list[Any]] = {}  # by their first row
         for area in parser.merged_cells.mergeCell if parser.merged_cells else ():
             self._merged_from.setdefault(area.min_row, []).append(area)
-        self._array_formulas: list[Any] = []  # their ranges
 
     def lines(self) -> Iterator[str]:
         """Yield each row as a record of CSV."""
@@ -163,7 +222,7 @@ class _Sheet:
             yield record.getvalue()
             previous = number
 
-    def tasks(self, header: Header, table: TaskTable) -> Iterator[Task]:
+    def rows(self, header: Header, table: TaskTable) -> Iterator[TableRow]:
         """Yield the rows below the header. A merged cell gives its text to all that it covers."""
         merged: list[tuple[Any, str]] = []
         end = header.last_line  # of the row above, with its merged cells
@@ -183,12 +242,26 @@ class _Sheet:
             shared = _merged_fields(merged, header, number)
             above = [(area, text) for area, text in merged if area.min_row < number]
             from_above = _merged_fields(above, header, number)
-            if shared and not from_above and sum(map(bool, fields.values())) == 1:
-                table.refuse_note(fields, number)  # one text across the table
-            is_apart = number > end + 1 or any(map(_is_aggregate, cells))
-            table.check_is_not_a_note(fields | from_above, number, is_apart=is_apart)
-            yield Task(f"row {number}", fields | shared, shared.keys())
+            is_across = bool(shared) and not from_above and sum(map(bool, fields.values())) == 1
+            yield TableRow(
+                Task(f"row {number}", fields | shared, shared.keys()),
+                number,
+                is_apart=number > end + 1 or any(map(_is_aggregate, cells)),
+                is_note=is_across or self._is_declared_note(header, number, fields | shared),
+                font=self._fonts.get(next(filter(_is_filled, cells))["style_id"]),
+            )
             end = max([number, *(area.max_row for area, _ in merged)])
+
+    def _is_declared_note(self, header: Header, number: int, fields: dict[str, str]) -> bool | None:
+        """Return whether the header's declared table rules a row out, or None if it cannot tell."""
+        for area, last_row in self._tables:
+            if area.min_row == header.line:
+                if number <= area.max_row:
+                    return number > last_row
+                # A program may append tasks without extending the table.
+                if number == area.max_row + 1 and sum(map(bool, fields.values())) == 1:
+                    return True
+        return None
 
     def _texts(self, cells: list[Cell]) -> list[str]:
         row = [""] * self._width
@@ -199,20 +272,11 @@ class _Sheet:
 
     def _check_value(self, cell: Cell) -> None:
         """Raise ReadError if a cell has an error, or a placeholder for a formula's result."""
-        name = f"{get_column_letter(cell['column'])}{cell['row']}"
+        name = _name_of(cell)
         if cell["data_type"] == "e":
             raise ReadError(f"Cell {name} has the error {cell['value']}. Correct or clear it.")
-        formula = cell["formula"]
-        if self._is_calculated:
-            is_missing = formula is not None and (cell["value"], cell["data_type"]) == (None, "n")
-        else:
-            if formula is not None and formula.get("t") == "array":
-                self._array_formulas.append(CellRange(formula.get("ref")))
-            # XlsxWriter stores 0, which a cell's format may turn into a time.
-            is_missing = _text_of(cell["value"]) in ("", "0", "00:00:00", "PT0S") and (
-                formula is not None or any(name in area for area in self._array_formulas)
-            )
-        if is_missing:
+        is_empty = cell["formula"] is not None and (cell["value"], cell["data_type"]) == (None, "n")
+        if is_empty or (self._placeholders and self._placeholders.has(cell)):
             raise ReadError(
                 f"The formula in cell {name} was never calculated. Open the workbook in a "
                 "spreadsheet program, recalculate it (Ctrl+Shift+F9 in LibreOffice), and save it."
@@ -232,6 +296,10 @@ def _merged_fields(merged: list[tuple[Any, str]], header: Header, number: int) -
         start = area.min_col if area.min_row == number else area.min_col - 1
         fields.update(dict.fromkeys(filter(None, header.names[start : area.max_col]), text))
     return fields
+
+
+def _name_of(cell: Cell) -> str:
+    return f"{get_column_letter(cell['column'])}{cell['row']}"
 
 
 def _is_filled(cell: Cell) -> bool:

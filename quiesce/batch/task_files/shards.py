@@ -7,13 +7,14 @@ import json
 import os
 import re
 import shlex
-from collections.abc import Collection, Iterable, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from itertools import groupby, takewhile
 from pathlib import Path
 from typing import Any
 from urllib.parse import unquote
 
-from quiesce.batch.task_files.task import ReadError
+from quiesce.batch.task_files.task import ReadError, Task
+from quiesce.batch.task_files.versions import describe_overlap
 
 _METADATA = frozenset({"dataset_info.json", "dataset_infos.json"})
 # Shards differ in their numbers, and in the hashes or UUIDs that Hugging Face and Spark add.
@@ -26,9 +27,8 @@ _BEFORE_VERSION = re.compile(
       [-_.\ ]?
     ) $"""
 )
-_DATE_OR_RELEASE = re.compile(
-    r"(?<![0-9])((19|20)[0-9]{2}([-_.][0-9]{2}){1,2}|[0-9](\.[0-9]{1,2})+)(?![0-9])"
-)
+_RELEASE = re.compile(r"(?<![0-9])[0-9](\.[0-9]{1,2})+(?![0-9])")
+_YEAR_OR_ZERO = re.compile(r"(19|20)[0-9]{2}|0+")
 _PARTITION = re.compile(r"([^=/]+)=([^=/]*)")
 # The names that Spark, pyarrow, Dask, DuckDB, Polars and Hive give to the files of a partition.
 _PARTITION_FILE = re.compile(r"part[-.][0-9]|data_[0-9]|[0-9a-f]{32}|[0-9_]+(\.|$)")
@@ -89,15 +89,21 @@ def in_folder(folder: Path, suffixes: Collection[str], split: str | None) -> lis
             f"Cannot tell which files have the tasks: {listing(patterns)}. Choose a "
             "word of their names with --split, or give a subfolder, a file or a glob."
         )
-    if not _are_numbered_as_shards([path.name for path in files]):
-        pattern = shlex.quote(os.path.join(glob.escape(str(folder)), patterns[0]))
-        raise ReadError(
-            f"{listing([str(names[path]) for path in files])} could be versions or shards. "
-            f"Give one file or, to play them all, the glob {pattern}."
-        )
     for _, shards in groupby(files, lambda path: path.parent):
         _check_complete(list(shards))
     return files
+
+
+def refuse_versions(
+    folder: Path, files: Sequence[Path], read: Callable[[Path], Iterator[Task]]
+) -> None:
+    """Raise ReadError if the names or the tasks of a folder's files show them to be versions."""
+    if evidence := _evidence_of_versions(files, read):
+        pattern = os.path.join(glob.escape(str(folder)), _pattern_of(files[0].relative_to(folder)))
+        raise ReadError(
+            f"The files seem to be versions and not shards, because {evidence}. "
+            f"Give one file or, to play them all, the glob {shlex.quote(pattern)}."
+        )
 
 
 def partition_fields(given: Path, files: Sequence[Path]) -> list[dict[str, Any]]:
@@ -172,10 +178,11 @@ def _pattern_of(name: Path) -> str:
     return str(Path(*folders, _SERIAL.sub("*", name.name)))
 
 
-def _are_numbered_as_shards(names: Sequence[str]) -> bool:
-    """Return whether the numbers in which names differ count shards, and not versions or years."""
-    if all(re.fullmatch(r"[0-9]{1,3}\.\D+", name) for name in names):
-        return True
+def _evidence_of_versions(
+    files: Sequence[Path], read: Callable[[Path], Iterator[Task]]
+) -> str | None:
+    names = [path.name for path in files]
+    unexplained = set[str]()  # the numbers in the names that may count either
     for serials in zip(*map(_SERIAL.finditer, names), strict=False):
         texts = {serial[0] for serial in serials}
         start = serials[0].start()
@@ -185,14 +192,18 @@ def _are_numbered_as_shards(names: Sequence[str]) -> bool:
         if len(texts) == 1 or is_hash or is_marked or re.match("part-[0-9]{5}", before):
             continue
         if _BEFORE_VERSION.search(before) or any(
-            start in range(*found.span()) for found in _DATE_OR_RELEASE.finditer(names[0])
+            start in range(*found.span()) for found in _RELEASE.finditer(names[0])
         ):
-            return False
-        is_padded = any(text.startswith("0") for text in texts)
-        is_range_end = re.search(r"(?<![0-9])0+[-_]$", before)  # as in 0-999 and 1000-1999
-        if not (is_padded or is_range_end or texts == {str(n + 1) for n in range(len(texts))}):
-            return False
-    return True
+            return f"they are named {listing(names)}"
+        unexplained |= texts
+    if not unexplained:
+        return None
+    # Each year's exam, and each worker of a program, may number its tasks from the start.
+    compares_ids = not any(map(_YEAR_OR_ZERO.fullmatch, unexplained))
+    for _, siblings in groupby(files, lambda path: path.parent):
+        if overlap := describe_overlap(list(siblings), read, compares_ids=compares_ids):
+            return overlap
+    return None
 
 
 def _check_no_stale_files(folder: Path) -> None:

@@ -9,6 +9,22 @@ from attrs import field, frozen
 
 # In characters of text, or bytes of a binary format. It is more than an agent server accepts.
 MAX_RECORD_SIZE = 100_000_000
+# The usual names of the columns that identify a task, and of those that state it.
+ID_FIELDS = frozenset(["id", "task_id", "instance_id"])
+PROMPT_FIELDS = frozenset(
+    [
+        "task",
+        "prompt",
+        "question",
+        "problem",
+        "problem_statement",
+        "instruction",
+        "input",
+        "text",
+        "query",
+        "messages",
+    ]
+)
 
 
 @frozen

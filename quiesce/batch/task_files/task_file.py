@@ -103,6 +103,7 @@ class TaskFile:
     skip_unsupported: bool = field(default=False, kw_only=True)
     review: Callable[[dict[str, Any]], Any] | None = field(default=None, kw_only=True, eq=False)
     skipped: dict[str, str] = field(factory=dict, init=False, eq=False)
+    _known_shards: set[Path] = field(factory=set, init=False, eq=False, repr=False)
     _first_read: threading.Lock = field(factory=threading.Lock, init=False, eq=False, repr=False)
 
     def __attrs_post_init__(self) -> None:
@@ -134,7 +135,12 @@ class TaskFile:
         """Read the files from the start, and yield their tasks. Raises TaskFileError."""
         task = None
         files = self.files()
-        for path, partition in zip(files, shards.partition_fields(self.path, files), strict=True):
+        partitions = dict(zip(files, shards.partition_fields(self.path, files), strict=True))
+        if self.path.is_dir() and not self.more_paths and not self._known_shards.issuperset(files):
+            with _explaining(self.path):
+                shards.refuse_versions(self.path, files, lambda p: self._read(p, partitions[p]))
+            self._known_shards.update(files)
+        for path, partition in partitions.items():
             suffix = "" if path == self.path else f" of {path}"
             for task in self._read(path, partition):
                 yield Task(task.where + suffix, task.fields, task.corrected) if suffix else task

@@ -153,3 +153,42 @@ def test_a_row_that_may_be_a_note_needs_a_flag(files, good_rows, note):
 )
 def test_a_task_with_an_empty_cell_or_a_label_is_no_note(files, rows):
     assert len(files.read("t.csv", f"task,answer\n{rows}")) == 2
+
+
+@pytest.mark.parametrize(
+    "content",
+    [
+        "task,answer|a,x|b,y|From our survey,",
+        "task,answer|a,x|b,y|From our survey,|of last year,",
+        "Frage,Antwort|a,x|b,y|c,z|Vertraulich,",
+        "topic,question|sums,a|Harder ones,|sums,b",
+        "task,answer|Sums,|a,x||Products,|b,y",
+        "task,hint|a,x|b,|c,y||From our survey,",
+        "task|a|b|Source: us",
+    ],
+)
+def test_a_lone_text_that_is_unlike_the_tasks_needs_a_flag(files, content):
+    assert "--notes-are-tasks" in files.error("t.csv", content.replace("|", "\n"))
+
+
+@pytest.mark.parametrize(
+    "content",
+    [
+        "task,answer|a,x|b,y|Prove it,|c,z",
+        "task,hint|a,x|b,|c,y|d,z|Prove it,",
+        "task,hint|a,x|b,|c,y||Prove it,|d,z",
+        "task,hint|a,x|b,||c,y||Prove it,",
+        "task,hint|Write a song,x|Write a joke,y||Write a poem,",
+        "task,answer|a,x|b,y" + "|Prove it," * 6,
+        "task|a|b||Prove it",
+    ],
+)
+def test_a_lone_text_that_is_like_the_tasks_is_one(files, content):
+    _, *rows = filter(None, content.split("|"))
+    tasks = files.read("t.csv", content.replace("|", "\n"))
+    assert [",".join(task.values()) for task in tasks] == rows
+
+
+def test_an_empty_cell_below_a_converted_one_is_read(files):
+    tasks = files.read("t.csv", "id,task,hint\n1,a,x\n2,b,", "--column-type id=int")
+    assert [task["id"] for task in tasks] == [1, 2]

@@ -100,3 +100,43 @@ def test_a_row_is_limited_but_a_sheet_is_not(files, monkeypatch):
     cell = "x" * 30_000
     assert len(files.read("t.xlsx", workbook(tasks=[["task"], *[[cell]] * 10]))) == 10
     assert "larger than" in files.error("t.xlsx", workbook(tasks=[["task"], [cell] * 10]))
+
+
+def formatted(rows, table=None, totals=None, **fonts):
+    book = openpyxl.Workbook()
+    for row in rows.split("|"):
+        book.active.append(row.split(","))
+    if table:
+        declared = openpyxl.worksheet.table.Table(displayName="T", ref=table, totalsRowCount=totals)
+        book.active.add_table(declared)
+    for cell, font in fonts.items():
+        book.active[cell].font = openpyxl.styles.Font(**font)
+    book.save(content := io.BytesIO())
+    return content.getvalue()
+
+
+@pytest.mark.parametrize(
+    ("rows", "layout"),
+    [
+        ("task|a|b|c|From our survey", {"A5": {"italic": True}}),
+        ("task,hint|a,x|b|c|From our survey", {"A5": {"size": 8}}),
+        ("task,answer|a,x|Harder ones|b,y", {"A3": {"bold": True}}),
+        ("task|a|From our survey", {"table": "A1:A2"}),
+        ("task,answer|a,1|Ergebnis,1", {"table": "A1:B3", "totals": 1}),
+    ],
+)
+def test_a_font_or_a_declared_table_shows_a_note(files, rows, layout):
+    assert len(files.read("t.xlsx", formatted(rows))) == rows.count("|")
+    assert "--notes-are-tasks" in files.error("t.xlsx", formatted(rows, **layout))
+
+
+@pytest.mark.parametrize(
+    ("rows", "layout"),
+    [
+        ("task,answer|a,x|b,y|c,z||Prove it", {"table": "A1:B6"}),
+        ("task,answer|a,x|b,y|c,z|appended,z", {"table": "A1:B4"}),
+        ("task|a|b|c|d", {"A5": {"bold": True}}),
+    ],
+)
+def test_a_declared_appended_or_highlighted_task_is_read(files, rows, layout):
+    assert len(files.read("t.xlsx", formatted(rows, **layout))) == 4

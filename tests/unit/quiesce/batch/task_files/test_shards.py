@@ -118,9 +118,6 @@ def test_a_harbor_folder_is_not_taken_for_shards(tmp_path):
         "t-rev-1,t-rev-2",
         "t-1.0,t-1.1",
         "t (1),t (2)",
-        "t_2023,t_2024",
-        "t_2024-01-01,t_2024-01-02",
-        "t_100,t_1000",
         "v1-part-0,v2-part-0",
     ],
 )
@@ -132,11 +129,66 @@ def test_files_that_may_be_versions_need_the_glob_that_the_error_names(tmp_path,
 
 
 @pytest.mark.parametrize(
-    "stems", ["dev1,dev2", "t_v2_0,t_v2_1", "t.003,t.007", "3,7", "t_0-99,t_100-199"]
+    "stems",
+    [
+        "dev1,dev2",
+        "t_v2_0,t_v2_1",
+        "t.003,t.007",
+        "3,7",
+        "t_0-99,t_100-199",
+        "t_2023,t_2024",
+        "t_2024-01-01,t_2024-01-02",
+        "t_100,t_1000",
+    ],
 )
 def test_files_with_a_counter_are_shards(tmp_path, stems):
     write(tmp_path, *(names := [f"{stem}.jsonl" for stem in stems.split(",")]))
     assert read(tmp_path) == names
+
+
+def exam(topic, count=10, column="question", first_id=1, answer="yes"):
+    return [
+        {"id": first_id + n, "system": "Think. " * 9, column: f"On {topic} {n}", "answer": answer}
+        for n in range(count)
+    ]
+
+
+def write_tasks(folder, stems, *files):
+    for stem, tasks in zip(stems.split(","), files, strict=True):
+        (folder / f"{stem}.jsonl").write_text("\n".join(map(json.dumps, tasks)))
+
+
+@pytest.mark.parametrize(
+    ("stems", "old", "new"),
+    [
+        ("t_1,t_2", exam("a"), exam("reworded")),
+        ("t_1,t_2", exam("a"), exam("a", first_id=50, answer="no")[::-1]),
+        ("t_2023,t_2024", exam("a", column="Frage"), exam("a", column="Frage", answer="no")),
+        ("t_10,t_100", exam("a"), exam("a", 100)),
+        ("00,01", [{"seed": 1}], [{"seed": 1}, {"seed": 2}]),
+    ],
+)
+def test_numbered_files_that_repeat_tasks_are_versions(tmp_path, stems, old, new):
+    write_tasks(tmp_path, stems, old, new)
+    with pytest.raises(TaskFileError, match="versions") as caught:
+        next(iter(TaskFile(tmp_path)))
+    assert [task.fields for task in TaskFile(shlex.split(str(caught.value)[:-1])[-1])] == old + new
+
+
+@pytest.mark.parametrize(
+    ("stems", "files"),
+    [
+        ("t_1,t_2", [exam("a"), exam("b", first_id=11) + exam("a", 1)]),
+        ("t_1,t_2", [[{"level": n % 3} for n in range(9)]] * 2),
+        ("t_2023,t_2024", [exam("a"), exam("b")]),
+        ("t_0,t_1", [exam("a"), exam("b")]),
+        ("part-1,part-2", [exam("a")] * 2),
+        ("t_1,t_2,t_3", [[{"prompt": "Win.", "seed": n}] for n in range(3)]),
+    ],
+)
+def test_shards_may_have_some_values_in_common(tmp_path, stems, files):
+    write_tasks(tmp_path, stems, *files)
+    assert len(list(TaskFile(tmp_path))) == sum(map(len, files))
 
 
 def test_a_split_chooses_a_version(tmp_path):
