@@ -239,8 +239,14 @@ class RlController:
             generations = self._generations(prompt)
             in_turn = [servers[(first + index) % len(servers)] for index in generations]
             group = self._group_name(number, prompt)
-            self.ledger.reserve(permit, group, prompt, in_turn, generations)
+            self.ledger.reserve(
+                permit, group, prompt, in_turn, generations, first_run=self._first_run(group)
+            )
             return group
+
+    def _first_run(self, group: str) -> int:  # noqa: ARG002
+        """Return the number from which the runs of a new group's rollouts count."""
+        return 0
 
     def _generations(self, prompt: int) -> Sequence[int]:  # noqa: ARG002
         """Return the indexes in a prompt's group for which rollouts are to be played."""

@@ -319,10 +319,13 @@ class RolloutLedger:
         prompt: int,
         servers: Sequence[str],
         generations: Sequence[int] = (),
+        *,
+        first_run: int = 0,
     ) -> None:
         """Add a group for a drawn prompt, with one rollout for each item of `servers`.
 
-        `generations` has their indexes in the group, which by default count from 0.
+        `generations` has their indexes in the group, which by default count from 0. Their runs
+        count from `first_run`.
         """
         permit.check("draw")
         _require(
@@ -337,6 +340,8 @@ class RolloutLedger:
                     generation=number,
                     prompt=to_builtins(prompt),  # A loader may return a NumPy integer.
                     server=server,
+                    attempt_index=first_run,
+                    lineage=first_run,
                 )
             )
 

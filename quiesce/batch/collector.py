@@ -14,6 +14,7 @@ from quiesce.batch.provenance import models_of, sampling_of
 from quiesce.batch.results_file import ResultsFile
 from quiesce.batch.rollout_result import DERIVED_MARKS, MARKS, RolloutResult
 from quiesce.batch.task_log import TaskLog
+from quiesce.fsm.ports.logs import counted, logger
 from quiesce.fsm.tables.rollout import POLICIES
 from quiesce.jobs.controllers import JobController, JobPump
 from quiesce.jobs.errors import JobError
@@ -24,6 +25,8 @@ from quiesce.participants.controller import training_rows
 from quiesce.participants.controller.evidence import MIN_TASKS_ONCE_WORKING
 from quiesce.participants.controller.ledger import LedgerEntry
 from quiesce.participants.controller.marks import count_replies, marks_of
+from quiesce.participants.controller.restoring import GymPart
+from quiesce.participants.controller.state import Found, Loaded, Records
 from quiesce.participants.data_plane.packed import get_packed
 from quiesce.participants.data_plane.plane import CAPTURE, TRAIN, Row
 from quiesce.participants.data_plane.row_index import RowsDamaged
@@ -39,7 +42,13 @@ from quiesce.participants.histories.history import History
 from quiesce.participants.rollouts.tagged_values import untagged
 from quiesce.participants.rollouts.trained_models import SENT_MODEL
 
-ALREADY_FINISHED, FALSE_START = "already_finished", "false_start"  # why restored work is discarded
+log = logger("quiesce.run")
+
+# Why restored work is discarded.
+ALREADY_FINISHED = "already_finished"
+FALSE_START = "false_start"
+MISREAD = "misread"
+
 MAX_FALSE_STARTS = 8
 CLEANUP_EVERY_S = 0.05
 
@@ -73,6 +82,16 @@ class ResultCollector(JobController):
         self.on_reply: Callable[[RunReply], None] = lambda _: None
         self._withheld: dict[str, str] = {}  # the cause of each group's false start
         self._restored: set[str] = set()  # rollouts that continue, and have not ended yet
+        self._unused_runs: dict[str, int] = {}  # the first such number of each restored group
+
+    async def load(self, state: Records | None, found: Found | None) -> Loaded:
+        loaded = await super().load(state, found)
+        gym = GymPart.read(found.gym if found else {})
+        runs = [(entry.attempt_index, entry.rollout_id) for entry in self.ledger.entries()]
+        for name, saved in {**gym.continuations, **gym.finished}.items():
+            runs.append((saved["attempt_index"] + 1, name))  # A restore renumbers it (R3).
+        self._unused_runs = {name.rpartition("_g")[0]: run + 1 for run, name in sorted(runs)}
+        return loaded
 
     async def collect(self, results: ResultsFile, concurrency: int) -> None:
         """Play all tasks that have no results. Call it after the restore."""
@@ -113,7 +132,10 @@ class ResultCollector(JobController):
         return [
             entry.rollout_id
             for entry in self.ledger.entries()
-            if entry.unfinished and not entry.starts_fresh and entry.prompt not in results.finished
+            if entry.unfinished
+            and not entry.starts_fresh
+            and entry.prompt not in results.finished
+            and not self._tasks.misread.has_wrong_rollouts(entry.prompt)
         ]
 
     async def keep(self, request: RunRequest, reply: RunReply) -> None:
@@ -172,14 +194,17 @@ class ResultCollector(JobController):
         await super().drop(group, reason, put_back=put_back)
 
     async def _drop_stale_groups(self) -> None:
-        """Discard the restored rollouts of tasks that have results, or failed before turn 1."""
+        """Discard the restored groups that have results, a false start or a misread task."""
         entries = [entry for entry in self.ledger.entries() if not entry.is_closed]
         rows = await self.plane.get_rows(
             TRAIN, [entry.row_key for entry in entries if entry.needs_row]
         )
         stale = {e.group: FALSE_START for e in entries if FALSE_START in rows.get(e.rollout_id, ())}
         stale |= {e.group: ALREADY_FINISHED for e in entries if not self._is_needed(e)}
-        for group, reason in stale.items():
+        misread = {e.group for e in entries if self._tasks.misread.has_wrong_rollouts(e.prompt)}
+        if count := len(misread - stale.keys()):
+            log.warning("Starting over %s that an earlier release misread.", counted(count, "task"))
+        for group, reason in (dict.fromkeys(misread, MISREAD) | stale).items():
             await super().drop(group, reason)
         # A task that is played again gets the same group name, so its old group must be gone.
         await self.tend()
@@ -210,6 +235,10 @@ class ResultCollector(JobController):
     def _group_name(self, number: int, prompt: int) -> str:  # noqa: ARG002
         """Name a task's group of rollouts after the task's index `prompt`, such as `p7`."""
         return f"p{prompt}"
+
+    def _first_run(self, group: str) -> int:
+        # Servers refuse the run numbers of a restored group that had the same name.
+        return self._unused_runs.get(group, 0)
 
     def _generations(self, prompt: int) -> Sequence[int]:
         return self._results.samples_to_play(prompt)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import hashlib
 import json
 from collections.abc import Iterator, Mapping
 from pathlib import Path
@@ -19,15 +20,32 @@ class MisreadTasks:
 
     Attributes:
         unfinished: The right fields of those that have no results, by index.
+        redrawn: For those that were drawn again, a digest of the fields that their rollouts got.
+            Snapshots save it.
     """
 
     def __init__(self) -> None:
         self.unfinished: dict[int, dict[str, Any]] = {}
-        self._hashes: dict[int, int] = {}  # of the right fields
+        self.redrawn: dict[int, str] = {}
+        self._hashes: dict[int, str] = {}  # of the right fields
 
     def add(self, index: int, task: Task) -> None:
         self.unfinished[index] = task.fields
         self._hashes[index] = _hash(task.fields)
+
+    def note_drawn(self, index: int) -> None:
+        if index in self.unfinished:
+            self.redrawn[index] = self._hashes[index]
+        else:
+            self.redrawn.pop(index, None)
+
+    def finish(self, index: int) -> None:
+        self.unfinished.pop(index, None)
+        self.redrawn.pop(index, None)
+
+    def has_wrong_rollouts(self, index: int) -> bool:
+        """Return whether a task's restored rollouts got other fields than it has now."""
+        return self.redrawn.get(index) != self._hashes.get(index)
 
     def lines(self, results: Path) -> Iterator[str]:
         """Yield a line for the summary if some of the results are those of a misread task."""
@@ -66,5 +84,5 @@ def _decoded(value: Any) -> Any:
     return value
 
 
-def _hash(fields: Mapping[str, Any]) -> int:
-    return hash(json.dumps(fields, sort_keys=True))
+def _hash(fields: Mapping[str, Any]) -> str:
+    return hashlib.sha256(json.dumps(fields, sort_keys=True).encode()).hexdigest()[:16]

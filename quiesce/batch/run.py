@@ -32,7 +32,6 @@ from quiesce.fsm.ports.logs import counted, logger
 from quiesce.fsm.ports.outcome import Restored
 from quiesce.jobs.archiving import Archive, ArchiveRetention
 from quiesce.jobs.cluster.settings import RayCluster
-from quiesce.jobs.controllers import JobController
 from quiesce.jobs.errors import JobError
 from quiesce.jobs.model_check import ModelCheck
 from quiesce.jobs.replica_check import check_replicas
@@ -235,7 +234,6 @@ class BatchRun:
             begun = {entry.prompt for entry in collector.ledger.entries() if not entry.is_closed}
             begun.update(results.being_retried)
             await to_daemon(tasks.open, results.finished, begun, scan.chosen)
-            await self._drop_misread(collector)
             if scan.chosen is not None:
                 self._count_not_chosen(scan.chosen, results.finished, begun)
                 scan.total = len(scan.chosen) + self.not_chosen
@@ -251,17 +249,6 @@ class BatchRun:
             await to_daemon(results.move_a_reward_to_the_start)
         if tasks.error is not None:
             raise tasks.error
-
-    async def _drop_misread(self, collector: ResultCollector) -> None:
-        """Discard the restored rollouts that may have got a misread task, without any results."""
-        misread = self._misread.unfinished
-        groups = {entry.group for entry in collector.ledger.entries() if entry.prompt in misread}
-        if groups:
-            log.warning(
-                "Starting over %s that an earlier release misread.", counted(len(groups), "task")
-            )
-        for group in groups:
-            await JobController.drop(collector, group, "misread")
 
     async def _collect(
         self,

@@ -128,7 +128,7 @@ class TaskLog:
     def finish(self, index: int) -> None:
         """Forget where a finished task is stored in the log, to free memory."""
         self._unfinished.pop(index, None)
-        self.misread.unfinished.pop(index, None)
+        self.misread.finish(index)
 
     def position(self, index: int) -> int:
         """Return how many tasks had started before this unfinished one."""
@@ -145,6 +145,7 @@ class TaskLog:
             return None
         index = next(iter(self._to_repeat)) if self._to_repeat else self._start_next()
         self._to_repeat.pop(index, None)
+        self.misread.note_drawn(index)
         self.drawn += 1
         return index
 
@@ -158,14 +159,18 @@ class TaskLog:
         return self.misread.unfinished.get(index, task)
 
     def state_dict(self) -> dict[str, Any]:
-        """Return the state to save in a snapshot, which is the number of tasks drawn."""
-        return {"task_file_drawn": self.drawn}
+        """Return the state to save in a snapshot."""
+        return {
+            "task_file_drawn": self.drawn,
+            "redrawn": [*map(list, self.misread.redrawn.items())],
+        }
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
-        """Restore the number of tasks drawn from a snapshot. Raises ValueError if it is invalid."""
+        """Restore the state from a snapshot. Raises ValueError if it is invalid."""
         if type(drawn := state.get("task_file_drawn")) is not int:
             raise ValueError(f"the saved number of drawn tasks must be an integer, not {drawn!r}")
         self.drawn = drawn
+        self.misread.redrawn = dict(state.get("redrawn", ()))
 
     def _has_started(self, index: int) -> bool:
         return index < self._first_unstarted or index in self._out_of_order

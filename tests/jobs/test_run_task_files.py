@@ -38,3 +38,24 @@ def test_misread_tasks_start_over_and_their_results_are_reported(tmp_path, model
     code, out, err = folder.run()
     assert (code, "MISREAD" in out) == (0, False), err
     folder.assert_complete(tasks)
+
+
+def test_a_misread_task_starts_over_once_however_often_it_was_restored(tmp_path, model):
+    folder = Folder(tmp_path, model)
+    tasks = tasks_of("", 1)
+    model.holds = lambda prompt, turn: turn == 2
+    for metadata in ({}, {}, {}, {"ARROW:extension:name": "arrow.json"}):
+        write(folder, tasks, metadata)
+        with folder.start() as process:
+            wait_until(lambda: model.held or process.poll() is not None)
+            process.terminate()
+            finish(process)
+        wait_until(lambda: not model.held)
+    model.release()
+    model.calls.clear()
+    code, _, err = folder.run()
+    assert code == 0, err
+    folder.assert_complete(tasks)
+    assert [turn for _, turn in model.calls] == [2]
+    assert folder.results()[0]["attempts"] == 2
+    assert json.loads((folder.out / "summary.json").read_text())["costs"]["start_overs"] == 0
