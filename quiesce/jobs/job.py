@@ -34,7 +34,6 @@ from quiesce.jobs.capacity import Capacity
 from quiesce.jobs.checkpoints import Checkpoints
 from quiesce.jobs.cluster.settings import RayCluster, cluster_of
 from quiesce.jobs.controllers import Steps
-from quiesce.jobs.errors import RolloutsFailed
 from quiesce.jobs.group_filter import Keep
 from quiesce.jobs.growth import CheckpointWarning
 from quiesce.jobs.iterable_tasks import IterableController, IterableLoader
@@ -485,16 +484,10 @@ class Job:
         self._capacity.check(len(tasks) * samples)
         self._runtime.warn_if_version_is_unknown()
         raises = self._on_error != "return"
-        step = self._step
-        try:
-            groups = await side_rollouts.evaluate(
-                tasks, samples, checked_sampling(sampling), raises=raises
-            )
-        except RolloutsFailed as error:
-            await self._log_step(step, error.groups, is_evaluation=True)
-            raise
-        await self._log_step(step, groups, is_evaluation=True)
-        return groups
+        record = partial(self._log_step, self._step, is_evaluation=True)
+        return await side_rollouts.evaluate(
+            tasks, samples, checked_sampling(sampling), raises=raises, record=record
+        )
 
     async def fork(
         self,

@@ -11,7 +11,15 @@ import asyncio
 import contextlib
 import hashlib
 from collections import Counter
-from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from collections.abc import (
+    AsyncIterator,
+    Awaitable,
+    Callable,
+    Collection,
+    Iterator,
+    Mapping,
+    Sequence,
+)
 from functools import partial
 from pathlib import Path
 
@@ -30,7 +38,7 @@ from quiesce.jobs.results import Group, Rollout, as_played
 from quiesce.participants.controller.cleanup import SEND_TIMEOUT_S
 from quiesce.participants.controller.controller import RETIRE_TIMEOUT_S
 from quiesce.participants.controller.costs import capture_keys
-from quiesce.participants.controller.dispatch import ChangeNotifier, call_gym
+from quiesce.participants.controller.dispatch import ChangeNotifier, DispatchGate, call_gym
 from quiesce.participants.controller.recovery_steps import RecoverySteps
 from quiesce.participants.controller.steps import Task
 from quiesce.participants.controller.training_rows import digest, keys_by_rollout
@@ -117,9 +125,18 @@ class SideRollouts:
         await asyncio.gather(*tasks, return_exceptions=True)
 
     async def evaluate(
-        self, tasks: Sequence[Task], samples: int, sampling: Parameters, *, raises: bool
+        self,
+        tasks: Sequence[Task],
+        samples: int,
+        sampling: Parameters,
+        *,
+        raises: bool,
+        record: Callable[[list[Group]], Awaitable[None]] | None = None,
     ) -> list[Group]:
-        """Play `samples` rollouts of each task, and return a group for each task."""
+        """Play `samples` rollouts of each task, and return a group for each task.
+
+        `record` gets the groups, even failed ones, while snapshots still save them.
+        """
         sent = [task_as_json(task, f"task {n} is not JSON") for n, task in enumerate(tasks)]
         members = [
             SideTask(
@@ -128,9 +145,16 @@ class SideRollouts:
             for index, task in enumerate(sent)
             for sample in range(samples)
         ]
-        rows = iter(await self._play([sent, samples], members, new_rollout_id, {}, raises=raises))
-        played = map(as_played, tasks, sent)
-        groups = [[Rollout.of(next(rows), task) for _ in range(samples)] for task in played]
+        async with self._played(
+            [sent, samples], members, new_rollout_id, {}, raises=raises
+        ) as rows:
+            remaining = iter(rows)
+            played = map(as_played, tasks, sent)
+            groups = [
+                [Rollout.of(next(remaining), task) for _ in range(samples)] for task in played
+            ]
+            if record:
+                await record(groups)
         if raises:
             _raise_failures(groups, members)
         return groups
@@ -210,13 +234,14 @@ class SideRollouts:
         arguments = [point.parent, point.task, replies, repr(actions)]
         members = [SideTask(f"a fork of {point.parent}", point.task, point)] * len(actions)
         new_id = partial(new_rollout_id, point.parent)
-        rows = await self._play(arguments, members, new_id, shared, raises=raises)
-        group = [Rollout.of(row, untagged(parent.task or {})) for row in rows]
+        async with self._played(arguments, members, new_id, shared, raises=raises) as rows:
+            group = [Rollout.of(row, untagged(parent.task or {})) for row in rows]
         if raises:
             _raise_failures([group], members)
         return group
 
-    async def _play(
+    @contextlib.asynccontextmanager
+    async def _played(
         self,
         arguments: object,
         members: Sequence[SideTask],
@@ -224,8 +249,11 @@ class SideRollouts:
         shared: Mapping[str, Row],
         *,
         raises: bool,
-    ) -> list[Row]:
-        """Play or continue the rollouts of one call, and return their rows."""
+    ) -> AsyncIterator[list[Row]]:
+        """Play or continue the rollouts of one call, yield their rows, and then remove them.
+
+        The caller must return without another await, at which the job's end would lose them.
+        """
         rl = self._rl
         # Without parameters, a call keeps the name under which earlier releases saved it.
         if sampling := {**rl.sampling, **members[0].sampling}:
@@ -239,15 +267,17 @@ class SideRollouts:
             self._calls[call] += 1
         new = SideBatch(name, self._step, self._version, ())
         try:
-            rows = await self._play_batch(new, members, new_id, shared, raises=raises)
+            yield await self._play_batch(new, members, new_id, shared, raises=raises)
+            if batch := rl.side_batches.get(name):
+                await self._retire(batch.rollouts, rl._gate_of(batch.rollouts[0]))
+            await self._drop(name)
         except SetupError:
             self._calls[call] -= 1  # The next equal call continues these rollouts.
             raise
         except BaseException:
             self._release_soon(name)
             raise
-        await self._release(name)
-        return rows
+        self._in_background(rl.tend)
 
     async def _play_batch(
         self,
@@ -310,19 +340,26 @@ class SideRollouts:
             await asyncio.sleep(CANCEL_GRACE_S)
             await self._release(name)
 
-        task = asyncio.create_task(release())
+        self._in_background(release)
+
+    def _in_background(self, release: Callable[[], Awaitable[None]]) -> None:
+        task = asyncio.ensure_future(release())
         self._releases.add(task)
         task.add_done_callback(self._releases.discard)
 
     async def _release(self, *names: str) -> None:
         """Remove these batches' rollouts from the ledger, the servers and the data plane."""
+        await self._retire(*await self._drop(*names))
+
+    async def _drop(self, *names: str) -> tuple[Sequence[str], DispatchGate]:
+        """Remove these batches from the ledger, and return their rollouts and their gate."""
         rl = self._rl
         async with rl.mutation("drop") as permit:
             keys = await capture_keys(rl.plane)
             batches = [rl.side_batches.pop(name) for name in names if name in rl.side_batches]
             ids = tuple(rollout_id for batch in batches for rollout_id in batch.rollouts)
             if not ids:
-                return
+                return (), rl.gate
             rows = keys_by_rollout(keys, ids)
             gate = rl._gate_of(ids[0])
             for rollout_id in ids:
@@ -330,6 +367,12 @@ class SideRollouts:
                 rl.forks.points.pop(rollout_id, None)
                 if self._is_open(rollout_id):
                     rl.ledger.drop(permit, rollout_id, "", rows)
+        return ids, gate
+
+    async def _retire(self, ids: Sequence[str], gate: DispatchGate) -> None:
+        if not ids:
+            return
+        rl = self._rl
         await gate.wait_open()
         with contextlib.suppress(Refused):  # That server merely keeps its sessions for longer.
             await call_gym(rl.gym.retire(ids, RETIRE_TIMEOUT_S, rl.incarnation))

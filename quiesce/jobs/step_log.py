@@ -166,7 +166,8 @@ def _count_values(groups: Sequence[Group], column: str) -> dict[str, int]:
 def read_steps(root: Path) -> list[LoggedStep]:
     """Return the steps and evaluations that led to the job's present state, oldest first.
 
-    A step that is played again, as after a crash, replaces all lines from that step on.
+    A step that is played again, as after a crash, replaces all lines from that step on. An
+    evaluation that was logged both before and after a crash counts once.
     """
     steps: list[LoggedStep] = []
     last_step = 0
@@ -176,8 +177,16 @@ def read_steps(root: Path) -> list[LoggedStep]:
                 new = msgspec.convert(json.loads(line), LoggedStep)
             except ValueError:  # A crash has torn it.
                 continue
-            if not new.is_evaluation and new.step <= last_step:
+            if new.is_evaluation:
+                steps = [old for old in steps if not _is_same_evaluation(old, new)]
+            elif new.step <= last_step:
                 steps = [old for old in steps if old.step < new.step]
             last_step = max(last_step, new.step) if new.is_evaluation else new.step
             steps.append(new)
     return steps
+
+
+def _is_same_evaluation(old: LoggedStep, new: LoggedStep) -> bool:
+    if not old.is_evaluation or old.step != new.step:
+        return False
+    return [one.id for one in chain(*old.groups)] == [one.id for one in chain(*new.groups)]

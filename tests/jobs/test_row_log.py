@@ -13,8 +13,9 @@ from quiesce import Job, TooManyFailures
 from quiesce._query import saved
 from quiesce.controller import DataPlanePart, MemoryDataPlane
 from quiesce.jobs import runtime
-from quiesce.jobs.step_log import StepLog
+from quiesce.jobs.step_log import StepLog, read_steps
 from quiesce.participants.data_plane import log_plane
+from quiesce.participants.gym.client.actor import GymCoordinator
 from quiesce.rollouts import read
 from quiesce.storage.parts.shared_log import LogWriter
 from tests.jobs.model import until, wait_until
@@ -110,6 +111,31 @@ async def test_a_stream_that_is_cancelled_while_it_waits_for_the_disk_keeps_its_
         with cancelling, pytest.raises(asyncio.CancelledError):
             await anext(job.stream(2))
         assert [len(groups) async for groups in job.stream(2)] == [2]
+
+
+@pytest.mark.parametrize("slow", [(StepLog, "add"), (GymCoordinator, "retire")])
+async def test_a_job_that_ends_just_before_an_evaluation_returns_keeps_it(model, tmp_path, slow):
+    async def hang(*_, **__):
+        await asyncio.Event().wait()
+
+    async with Job(tmp_path, **options(model.url)) as job:
+        with mock.patch.object(*slow, side_effect=hang) as waiting:
+            evaluating = asyncio.create_task(job.evaluate(tasks_of(1, 1)))
+            await until(lambda: waiting.called)
+        evaluating.cancel()
+        await asyncio.wait([evaluating])
+    async with Job(tmp_path, **options(model.url)) as job:
+        [[rollout]] = await job.evaluate(tasks_of(1, 1))
+    assert (rollout.result, model.repeated) == (expected(rollout.task, 0), set())
+    assert len(read_steps(tmp_path)) == 1
+
+
+async def test_a_deleted_step_log_is_created_again(tmp_path):
+    with (log := StepLog(tmp_path)).opened():
+        await log.add(1, [], 1)
+        (tmp_path / "steps.jsonl").unlink()
+        await log.add(2, [], 1)
+    assert [line.step for line in read_steps(tmp_path)] == [2]
 
 
 async def train(folder, url):
