@@ -32,6 +32,7 @@ from quiesce.batch.results_file import (
     RETRIED_FILE,
     IndexSet,
     ResultsFile,
+    count_lost_lines,
     encoded,
     read_tasks,
     warn_of_damage,
@@ -169,10 +170,11 @@ class Rescoring:
                 raise JobError(f"A run is using {self._folder}. Stop it, or wait for it.") from None
             await to_daemon(self._find_recordings)
             await to_daemon(self._check_trained_models)
-            await to_daemon(self._cancel_retries)
             # From here on, the archive may have answers from the new addresses.
             await to_daemon(partial(self._earlier.write, self._folder))
             results = stack.enter_context(contextlib.closing(LineFile(self._folder / RESULTS_FILE)))
+            lost = await to_daemon(count_lost_lines, results)
+            await to_daemon(self._cancel_retries)
             results.open()
             self._task_copies = stack.enter_context(self._scratch_file())
             self._places = await to_daemon(self._copy_tasks, results)
@@ -185,6 +187,8 @@ class Rescoring:
                         draft.write(encoded(rows))
                         self.summary.add(rows)
                         bar.update()
+            # A task that has lost all its lines has no row that could count them.
+            self.left |= Counter({NO_LINE: lost})
             self._publish(results, draft)
 
     def lines(self) -> Iterator[str]:
@@ -201,7 +205,8 @@ class Rescoring:
             )
         for reason, rollouts in self.left.items():
             yield f"NOT RESCORED {rollouts:,} rollouts, because {reason}"
-            yield f"             The first is {self._examples[reason]}"
+            if reason in self._examples:
+                yield f"             The first is {self._examples[reason]}"
         yield f"results      {self._folder / RESULTS_FILE}"
         yield f"old results  {self._backup}"
 

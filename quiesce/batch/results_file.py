@@ -5,6 +5,7 @@ from __future__ import annotations
 import codecs
 import contextlib
 import json
+import re
 from collections.abc import Callable, Collection, Container, Iterator, Sequence
 from itertools import chain
 from pathlib import Path
@@ -16,6 +17,7 @@ from quiesce.batch.summary import BatchSummary, printed
 from quiesce.fsm.ports.logs import logger
 from quiesce.jobs.errors import JobError
 from quiesce.jobs.scores import DAMAGED
+from quiesce.participants.gym.protocol.ends import LOST
 from quiesce.participants.gym.protocol.merge import join_names
 from quiesce.storage.disk.line_file import LineFile
 
@@ -27,6 +29,11 @@ MAX_TASKS = 1 << 32
 # Hugging Face `datasets` takes the type of each column from the first 10 MB of a file.
 MAX_UNSCORED_START_BYTES = 8 << 20
 _DECODER = msgspec.json.Decoder(RolloutResult)
+# A line as a run writes it. Texts escape their quotes, so none can imitate its start or its end.
+_WRITTEN_LINE = re.compile(
+    rb'(\{"id":(?:(?!\{"id":).)*?,"result":"(?:[^"\\]|\\.)*+"'
+    rb'(?:,"\w+":[\w"]+)*\})'  # the columns that were added to an earlier release's line
+)
 
 
 class IndexSet(Collection[int]):
@@ -90,9 +97,12 @@ class ResultsFile:
             int, tuple[int, int]
         ] = {}  # the offset and size of each task's lines
 
-        def is_retried(results: Sequence[RolloutResult]) -> bool:
+        def retries_failures(results: Sequence[RolloutResult]) -> bool:
             is_chosen = chosen is None or results[0].task_index in chosen
-            return has_damage(results) or (retry_failed and is_chosen and _has_failure(results))
+            return retry_failed and is_chosen and _has_failure(results)
+
+        def is_retried(results: Sequence[RolloutResult]) -> bool:
+            return has_damage(results) or retries_failures(results)
 
         try:
             self._file.open()
@@ -109,7 +119,7 @@ class ResultsFile:
             if flaws or has_retries:
                 self._set_aside(is_retried)
             if self._retried.path.exists():
-                self._find_retried()
+                self._find_retried(retries_failures)
         except BaseException:
             self._file.close()
             self._retried.close()
@@ -132,8 +142,13 @@ class ResultsFile:
             warn_of_damage(file, flaws, file.back_up(f"{DAMAGED}-"))
             file.replace(data for data, _ in read_tasks(file, self.summary.samples))
 
-    def _find_retried(self) -> None:
+    def _find_retried(self, retries_failures: Callable[[Sequence[RolloutResult]], bool]) -> None:
         self._open_retried()
+        # Damaged samples are played alone. As failures, they are played along with the others.
+        self._retried.replace(
+            encoded([*map(_as_failure, results)]) if retries_failures(results) else data
+            for data, results in read_tasks(self._retried, self.summary.samples)
+        )
         offset = 0
         for data, results in read_tasks(self._retried, self.summary.samples):
             if results[0].task_index not in self.finished:
@@ -296,8 +311,7 @@ def _intact_results(
     has_any = False
     for number, raw in enumerate(file.lines(), 1):
         line = b""
-        # After a power cut, zeros can stand for what never reached the disk, even a newline.
-        for piece in filter(None, raw.removeprefix(codecs.BOM_UTF8).split(b"\0")):
+        for piece in _pieces(raw):
             try:
                 result = _DECODER.decode(piece)
             except ValueError as error:
@@ -314,6 +328,33 @@ def _intact_results(
             f"No line of {file.path} is a result. If it was edited, save it as JSON Lines in "
             "UTF-8. Otherwise move it away to play all tasks again."
         )
+
+
+def _pieces(line: bytes) -> list[bytes]:
+    """Return the parts of a line that may be results. Damage may have replaced a newline."""
+    if _is_one_value(line):
+        return [line]
+    # After a power cut, zeros stand for what never reached the disk.
+    parts = re.split(rb"\0+", line.removeprefix(codecs.BOM_UTF8))
+    return [piece for part in parts for piece in _WRITTEN_LINE.split(part) if _is_one_value(piece)]
+
+
+def _is_one_value(data: bytes) -> bool:
+    """Return whether this is JSON, and not two lines that garbage has joined into one object."""
+    try:
+        msgspec.json.decode(data.decode(), type=msgspec.Raw)
+    except (ValueError, RecursionError):
+        return b"NaN" in data and _is_json_object(data)  # A script has edited it.
+    return data.count(b'"task_index":') < 2
+
+
+def count_lost_lines(file: LineFile) -> int:
+    """Count the lines at which damage has cost a result, and more than a newline."""
+    return sum(
+        len(line.strip().removeprefix(codecs.BOM_UTF8))
+        > sum(len(piece.strip()) + 1 for piece in _pieces(line) if _is_json_object(piece))
+        for line in file.lines()
+    )
 
 
 def _is_json_object(data: bytes) -> bool:
@@ -333,6 +374,12 @@ def _stand_in(sibling: RolloutResult, sample: int) -> tuple[bytes, RolloutResult
         task=sibling.task,
     )
     return encoded([result]), result
+
+
+def _as_failure(result: RolloutResult) -> RolloutResult:
+    if result.end != DAMAGED:
+        return result
+    return msgspec.structs.replace(result, end=LOST, error="Its line was damaged.", attempts=0)
 
 
 def _edited(file: LineFile, number: int, why: str) -> JobError:
@@ -373,5 +420,5 @@ def _has_reward(results: Sequence[RolloutResult]) -> bool:
 
 
 def _has_failure(results: Sequence[RolloutResult]) -> bool:
-    """Return whether any of the rollouts failed."""
-    return any(result.failed for result in results)
+    """Return whether any of the rollouts failed, and has not merely lost its line."""
+    return any(result.failed and result.end != DAMAGED for result in results)

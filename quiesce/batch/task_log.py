@@ -1,7 +1,8 @@
 """The tasks of a run: read from the user's file as they are needed, and logged when they start.
 
 The log is what a later start compares the file with, and where unfinished tasks are read from.
-A line is `[index, object]`, or only the object if no task before it in the file has yet to start.
+A line is `[index, object, checksum]`, so that damage is not taken for a change of the file. Release
+0.3.0 wrote no checksum, and only the object if no task before it in the file had yet to start.
 """
 
 from __future__ import annotations
@@ -10,12 +11,14 @@ import contextlib
 import json
 import os
 import re
+import zlib
 from collections.abc import Collection, Iterable, Iterator, Mapping
 from itertools import chain, count, islice
 from pathlib import Path
 from typing import Any, NamedTuple
 
 from quiesce.batch.misread import MisreadTasks, was_misread
+from quiesce.batch.results_file import IndexSet
 from quiesce.batch.selection import ChosenTasks, line_of
 from quiesce.batch.task_files import Task, TaskFile, TaskFileError
 from quiesce.fsm.ports.logs import logger
@@ -25,7 +28,7 @@ from quiesce.storage.disk.line_file import LineFile
 from quiesce.storage.format.jsontext import loads
 
 FILE = "started.jsonl"
-_WITH_INDEX = re.compile(rb"\[([0-9]+),(\{.*\})\]\n")
+_WITH_INDEX = re.compile(rb"\[([0-9]+),(\{.*\})(,[0-9]+)?\]\n")
 
 
 class _Location(NamedTuple):
@@ -81,8 +84,8 @@ class TaskLog:
         offset = 0
         for line in self._log.lines():
             index = self._note_line(line, offset)
-            if line.startswith(b"{"):
-                self._compare(index, _advance(tasks, index), line)
+            if index not in self._out_of_order:
+                self._compare(index, _advance(tasks, index), _parse(line)[1])
             if index in finished:
                 self.finish(index)
             offset += len(line)
@@ -99,14 +102,14 @@ class TaskLog:
         self._next = next(self._unread, None)
 
     def _check_out_of_order(self, finished: Collection[int], begun: Collection[int]) -> None:
-        """Compare the tasks that are logged with an index, and log those that a power loss cut."""
+        """Compare the tasks that started out of order, and log those that a power loss cut."""
         unlogged = (index for index in chain(finished, begun) if not self._has_started(index))
         tasks = enumerate(self._tasks)
         for index in sorted({*self._out_of_order, *unlogged}):
             if (task := _advance(tasks, index)) is None:
                 raise self._make_missing_error(index)
             if location := self._out_of_order.get(index):
-                self._compare(index, task, self._read(location) + b"\n")
+                self._compare(index, task, self._read(location))
             else:
                 self._start(index, line_of(task))
             if index in finished:
@@ -187,26 +190,22 @@ class TaskLog:
         return index
 
     def _start(self, index: int, line: bytes) -> int:
-        if index != self._first_unstarted:
-            line = b"[%d,%b]\n" % (index, line[:-1])
+        line = _log_line(index, line[:-1])
         return self._note_line(line, self._log.append(line))
 
     def _note_line(self, line: bytes, offset: int) -> int:
         """Remember where a line of the log has its task, and return that task's index."""
-        position = self._started
+        given, task = _parse(line)
+        index = self._first_unstarted if given is None else given
+        location = _Location(offset + line.index(b"{"), len(task), self._started)
         self._started += 1
-        if line.startswith(b"{"):
-            index = self._first_unstarted
+        self._unfinished[index] = location
+        if index == self._first_unstarted:
             self._first_unstarted += 1
             while self._first_unstarted in self._out_of_order:
                 self._first_unstarted += 1
-            self._unfinished[index] = _Location(offset, len(line), position)
-        elif found := _WITH_INDEX.fullmatch(line):
-            index = int(found[1])
-            location = _Location(offset + found.start(2), len(found[2]), position)
-            self._out_of_order[index] = self._unfinished[index] = location
         else:
-            raise JobError(f"{self._log.path}, line {position + 1}, is damaged. Delete that file.")
+            self._out_of_order[index] = location
         return index
 
     def _read(self, location: _Location) -> bytes:
@@ -216,7 +215,7 @@ class TaskLog:
         """Raise JobError if a task is missing or has changed since it was logged as started."""
         if task is None:
             raise self._make_missing_error(index)
-        if line_of(task) == logged:
+        if line_of(task)[:-1] == logged:
             return
         before = json.loads(logged)
         now = task.fields
@@ -249,7 +248,7 @@ class TaskLog:
 def _open_intact(log: LineFile) -> None:
     """Open the log. If it is damaged, back it up and end it there.
 
-    A line's number gives its task, so later lines are of no use. The task file supplies them again.
+    Lines count by their position, so later ones are of no use. The task file supplies them again.
     """
     log.open()
     for intact, line in enumerate(log.lines()):
@@ -265,12 +264,25 @@ def _open_intact(log: LineFile) -> None:
             return
 
 
+def _log_line(index: int, task: bytes) -> bytes:
+    content = b"%d,%b" % (index, task)
+    return b"[%b,%d]\n" % (content, zlib.crc32(content))
+
+
+def _parse(line: bytes) -> tuple[int | None, bytes]:
+    """Return an intact line's index, if it has one, and its task's object."""
+    found = _WITH_INDEX.fullmatch(line)
+    return (int(found[1]), found[2]) if found else (None, line[:-1])
+
+
 def _is_intact(line: bytes) -> bool:
+    if (found := _WITH_INDEX.fullmatch(line)) and found[3]:
+        return line == _log_line(int(found[1]), found[2])
     try:
         loads(line)
     except ValueError:
         return False
-    return line.endswith(b"\n")
+    return bool(found) or (line.startswith(b"{") and line.endswith(b"\n"))
 
 
 def _advance(tasks: Iterator[tuple[int, Task]], index: int) -> Task | None:
@@ -285,14 +297,12 @@ def accept_changes(folder: Path, lines: Mapping[int, bytes]) -> None:
     """Log these tasks, by index, as they are now, because their results now belong to them."""
 
     def updated(log: LineFile) -> Iterator[bytes]:
-        out_of_order: set[int] = set()
-        in_order = (index for index in count() if index not in out_of_order)
-        for line in log.lines():
-            if found := _WITH_INDEX.fullmatch(line):
-                out_of_order.add(int(found[1]))
-                yield line.replace(found[2], lines.get(int(found[1]), found[2]).rstrip())
-            else:
-                yield lines.get(next(in_order), line)
+        logged = IndexSet()
+        in_order = (index for index in count() if index not in logged)
+        for given, task in map(_parse, log.lines()):
+            index = next(in_order) if given is None else given
+            logged.add(index)
+            yield _log_line(index, lines.get(index, task).rstrip())
 
     if lines:
         with contextlib.closing(LineFile(folder / FILE)) as log:

@@ -8,7 +8,8 @@ from starlette.responses import JSONResponse
 
 from quiesce.batch.results_file import ResultsFile
 from quiesce.batch.summary import BatchSummary
-from tests.jobs.model import Model, reply_to
+from tests.jobs.model import Model, reply_to, wait_until
+from tests.jobs.support import finish
 from tests.jobs.test_run import PROGRAM, Folder
 from tests.sandboxes import needs_bubblewrap
 
@@ -225,6 +226,36 @@ def test_what_a_rescoring_could_not_reach_is_reported(tmp_path, model, kind):
         code, out, err = run("--rescore", "--rerun-tools")
         assert (code, rewards(folder)) == (0, right), out + err
     assert {call for call in model.repeated if call[0] != "more"} == set()
+
+
+def test_a_rescoring_reports_a_task_that_has_lost_its_only_line(tmp_path, model):
+    folder = Folder(tmp_path, model)
+    run = start_and_fix(folder, model, ["plain", "step"])
+    results = folder.out / "results.jsonl"
+    results.write_bytes(results.read_bytes().replace(b"p0_g0", b"p0\0g0"))
+    assert run("--rescore")[0] == 3
+    assert rewards(folder) == {"step": 10 * int(reply_to(["step"]))}
+
+
+def test_an_unfinished_run_is_rescored_twice_and_then_continues(tmp_path, model):
+    folder = Folder(tmp_path, model)
+    options = {"agent": OPTIONS[:2], "env": {"JUDGE": ""}}
+    (tmp_path / "graded.py").write_text(AGENT.format(factor=1))
+    unfinished = {"kind": "halfway", "factor": 1}
+    folder.write([unfinished, {"kind": "key", "factor": 1}])
+    model.holds = lambda prompt, turn: prompt == "more"
+    with folder.start(**options) as process:
+        wait_until(lambda: model.held and (folder.out / "results.jsonl").read_text())
+        process.terminate()
+        finish(process)
+    model.release()
+    for factor in (10, 100):
+        folder.write([unfinished, {"kind": "key", "factor": factor}])
+        assert folder.run("--rescore", **options)[0] == 0
+        assert rewards(folder) == (rescored := {"key": factor * int(reply_to(["key"]))})
+    assert folder.run(**options)[0] == 0
+    assert rewards(folder) == rescored | {"halfway": int(reply_to(["halfway"]))}
+    assert model.repeated <= {("more", 0)}
 
 
 TERMINAL_AGENT = """

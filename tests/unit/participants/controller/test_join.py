@@ -202,3 +202,10 @@ def test_gym_part_reads_the_restore_facts_of_the_gym_participant() -> None:
     assert dict(gym.restarts) == OUT
     assert gym.rollouts() == {f"p0_g{number}" for number in range(5)}
     assert GymPart.read({}) == GymPart()
+
+
+@pytest.mark.parametrize(("reason", "counted"), [("row_missing", 0), ("restart_only", 1)])
+def test_a_row_that_storage_has_lost_does_not_count_against_the_task(reason, counted) -> None:
+    gym = GymPart.read({"_restarts": {NAME: reason}})
+    after = _entry_after_restore(entry("dispatched"), gym, (), ())
+    assert (after.starts_fresh, after.start_overs) == (True, counted)

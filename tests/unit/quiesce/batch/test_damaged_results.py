@@ -10,9 +10,10 @@ from hypothesis import example, given
 from hypothesis import strategies as st
 
 from quiesce import JobError
-from quiesce.batch.results_file import ResultsFile, encoded
+from quiesce.batch.results_file import ResultsFile, count_lost_lines, encoded
 from quiesce.batch.rollout_result import RolloutResult
 from quiesce.batch.summary import BatchSummary
+from quiesce.storage.disk.line_file import LineFile
 
 
 def result(index, sample):
@@ -54,7 +55,32 @@ def test_only_the_lines_that_a_hole_has_hit_are_played_again(start, size, is_end
 )
 def test_an_editor_costs_no_result(tmp_path, content):
     (tmp_path / "results.jsonl").write_bytes(content)
+    assert not count_lost_lines(LineFile(tmp_path / "results.jsonl"))
     assert not finish_run(tmp_path)
+
+
+@pytest.mark.parametrize("bit", range(8))
+def test_a_flipped_newline_costs_no_result(tmp_path, bit):
+    test_an_editor_costs_no_result(tmp_path, INTACT.replace(b"\n", bytes([10 ^ 1 << bit])))
+
+
+@pytest.mark.parametrize("start", range(-24, 1))
+def test_garbage_across_a_newline_costs_only_the_lines_that_it_hit(tmp_path, start):
+    at = len(LINES[0, 0]) + start
+    damaged = INTACT[:at] + b"\xff" * 12 + INTACT[at + 12 :]
+    (tmp_path / "results.jsonl").write_bytes(damaged)
+    assert count_lost_lines(LineFile(tmp_path / "results.jsonl")) == 1
+    assert finish_run(tmp_path) == {at for at, line in LINES.items() if line[:-1] not in damaged}
+
+
+@pytest.mark.parametrize("starts", [[True], [False, True], [True, False]])
+def test_one_retry_plays_both_the_failed_and_the_damaged_samples(tmp_path, starts):
+    (tmp_path / "results.jsonl").write_bytes(INTACT.replace(b"p0_g1", b"p0\0g1"))
+    for retry_failed in starts:
+        results = ResultsFile(tmp_path, BatchSummary(3), retry_failed=retry_failed, chosen={0})
+        with contextlib.closing(results):
+            samples = results.samples_to_play(0)
+    assert samples == [0, 1]
 
 
 @pytest.mark.parametrize(

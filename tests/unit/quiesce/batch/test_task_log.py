@@ -7,7 +7,7 @@ import pytest
 
 from quiesce.batch.selection import TaskSelection
 from quiesce.batch.task_files import TaskFile
-from quiesce.batch.task_log import TaskLog
+from quiesce.batch.task_log import TaskLog, accept_changes
 from quiesce.jobs.errors import JobError
 
 
@@ -46,8 +46,6 @@ def test_each_start_draws_what_it_has_chosen_and_what_was_begun(tmp_path):
         assert drawn == {
             n: ({"n": n}, place) for n, place in {4: 1, 5: 2, 1: 4, 3: 5, 6: 6}.items()
         }
-    # Only the tasks that were out of order need an index, and so memory.
-    assert (tmp_path / "started.jsonl").read_text().count("[") == 3
 
 
 def test_tasks_that_a_power_loss_has_cut_from_the_log_are_logged_again(tmp_path):
@@ -64,3 +62,26 @@ def test_only_a_change_to_a_task_that_has_started_is_refused(tmp_path):
         write(tmp_path, tasks)
         with pytest.raises(JobError, match=problem):
             draw_all(tmp_path, ("0",))
+
+
+@pytest.mark.parametrize("bit", [0, 2, 5, 7])
+def test_a_flipped_bit_is_not_taken_for_a_changed_task(tmp_path, bit):
+    write(tmp_path, [{"n": 4}, {"n": 5}])
+    drawn = draw_all(tmp_path)
+    intact = (path := tmp_path / "started.jsonl").read_bytes()
+    for at, byte in enumerate(intact):
+        path.write_bytes(intact[:at] + bytes([byte ^ 1 << bit]) + intact[at + 1 :])
+        assert draw_all(tmp_path, begun={1, 0}) == drawn
+        assert path.read_bytes() == intact
+
+
+def test_a_log_without_checksums_is_continued_and_rescored(tmp_path):
+    write(tmp_path, tasks := [{"n": n} for n in range(4)])
+    (tmp_path / "started.jsonl").write_text('[1,{"n":1}]\n{"n":0}\n{"n":2}\n')
+    assert list(draw_all(tmp_path)) == [1, 0, 2, 3]
+    tasks[2] = {"n": 9}
+    write(tmp_path, tasks)
+    with pytest.raises(JobError, match="task 2 has changed"):
+        draw_all(tmp_path)
+    accept_changes(tmp_path, {2: b'{"n":9}\n'})
+    assert draw_all(tmp_path)[2] == ({"n": 9}, 2)
