@@ -14,7 +14,7 @@ import os
 import time
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from functools import partial
-from typing import Generic, Literal, NamedTuple, Self, TypeVar
+from typing import Any, Generic, Literal, NamedTuple, Self, TypeVar
 from urllib.parse import unquote
 
 from attrs import evolve, field, frozen
@@ -31,7 +31,7 @@ from quiesce.participants.rollouts.deltas import (
 from quiesce.participants.rollouts.reply import Reply, call_id, call_number
 from quiesce.participants.rollouts.trained_models import OTHER_MODEL
 from quiesce.participants.rollouts.unrecorded import Unrecorded
-from quiesce.participants.rollouts.url_keys import UrlKeys, converted
+from quiesce.participants.rollouts.url_keys import UrlKeys, converted, spells_out
 
 T = TypeVar("T")
 
@@ -468,7 +468,7 @@ class Journal:
         event = None if number else self.next_event()
         number = number or self.issued + 1
         if "=" in route:
-            self.keys.note(number, route, self.has_received, model=model)
+            self.keys.note(number, route, self._has_received, model=model)
         route = recorded_route(route)
         if event is not None and self.issued >= event.issued:
             raise ReplayMismatch(
@@ -502,7 +502,19 @@ class Journal:
         self.version = next(_VERSIONS)
         return entry
 
-    def has_received(self, text: str) -> bool:
+    def masked_result(self, result: Any, task: Mapping[str, Any]) -> Any:
+        """Mask the keys in a result, except values that came from the task or from a server."""
+
+        def is_data(value: str) -> bool:
+            calls = (entry for entry in self._entries[: self.issued] if entry.server != STEP)
+            bodies = [reply.body for _, reply in _replies_of(calls)]
+            # The agent may have added a key to its task since that was recorded.
+            given = self.task or repr(task)
+            return any(spells_out(body, value) for body in (given.encode(), *bodies))
+
+        return self.keys.mask_result(result, is_data)
+
+    def _has_received(self, text: str) -> bool:
         """Return whether the task or a server's reply to an earlier call contains this text."""
         calls = (entry for entry in reversed(self._entries[: self.issued]) if entry.server != STEP)
         data = text.encode()

@@ -13,9 +13,12 @@ A result and an error also lose the keys of the process's variables, wherever th
 
 from __future__ import annotations
 
+import contextlib
 import functools
 import hashlib
+import json
 import re
+from collections import defaultdict
 from collections.abc import Callable, Iterable, Mapping
 from typing import Any, NamedTuple
 from urllib.parse import unquote
@@ -35,6 +38,7 @@ from quiesce.participants.rollouts.scanning import match_starts
 MAX_KEYS = 16  # a loop that signs its URLs has a new one for every call
 _QUERY_START = re.compile(r"\?[\w.-]")
 _QUERY = re.compile(r"\?[\w.-]+=")
+_JSON_STRING = re.compile(rb'(?:"(\w+)":\s*)?("(?:[^"\\\n]++|\\.)*+")')  # with its member's name
 _URL_IN_EXCEPTION = re.compile(r"(?:for|with|,) url[:=]? ?\S+")  # httpx, requests and aiohttp
 
 
@@ -177,6 +181,17 @@ def masked_error(error: str) -> str:
 def masked_result(result: Any) -> Any:
     """Mask the keys in a result that belongs to no journal."""
     return UrlKeys("").mask_result(result)
+
+
+def spells_out(body: bytes, text: str) -> bool:
+    """Return whether a body has this text, even in JSON's escapes or across a stream's events."""
+    if text in body.decode(errors="surrogateescape"):
+        return True
+    pieces = defaultdict[bytes, list[str]](list)
+    for name, string in _JSON_STRING.findall(body):
+        with contextlib.suppress(ValueError):
+            pieces[name].append(json.loads(string))
+    return any(text in "".join(strings) for strings in pieces.values())
 
 
 def _map_strings(value: Any, convert: Callable[[str], str]) -> Any:

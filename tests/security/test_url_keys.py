@@ -14,6 +14,7 @@ from quiesce.gym import StepFailed, step
 from quiesce.jobs.errors import JobError
 from quiesce.participants.rollouts.credentials import recorded_route
 from quiesce.participants.rollouts.journal import STEP, Journal, new_record, truncated
+from quiesce.participants.rollouts.model_apis.sse import event_of
 from quiesce.participants.rollouts.reply import Reply
 from tests.gym_world import GymHarness, fence
 from tests.security.test_credentials import written
@@ -111,12 +112,28 @@ async def test_an_error_and_a_result_lose_the_keys_of_variables(
     assert reply.result == {"reward": len(value), "log": [f"Bearer {in_result}."]}
 
 
-def test_an_answer_that_equals_a_variable_stays_in_the_result(monkeypatch):
-    monkeypatch.setenv("FLAG_SECRET", CORE)
+@pytest.mark.parametrize(
+    "body",
+    [
+        KEY.encode(),
+        f'"{KEY}"'.replace("/", "\\/").encode(),
+        b"".join(event_of({"id": "c", "choices": [{"delta": {"content": c}}]}) for c in KEY),
+    ],
+    ids=["plain", "escaped", "streamed"],
+)
+def test_an_answer_that_equals_a_variable_stays_in_the_result(monkeypatch, body):
+    monkeypatch.setenv("FLAG_SECRET", KEY)
     journal = Journal(new_record("loop"))
     entry = journal.issue("policy", "POST", "/", "", model=True)
-    journal.settle(entry, Reply(200, (), CORE.encode()), 0)
-    assert journal.keys.mask_result([CORE], journal.has_received) == [CORE]
+    journal.settle(entry, Reply(200, (), body), 0)
+    assert journal.masked_result([KEY], {}) == [KEY]
+
+
+def test_a_value_of_a_task_that_is_not_recorded_stays_in_the_result(monkeypatch):
+    monkeypatch.setenv("FLAG_SECRET", KEY)
+    journal = Journal(new_record("loop"))
+    assert journal.masked_result([KEY], {"flag": KEY}) == [KEY]
+    assert journal.masked_result([KEY], {}) == ["***"]
 
 
 def test_values_from_the_task_or_the_model_stay_in_the_result():

@@ -234,7 +234,7 @@ def build_run_reply(run: ServerRun, result: Any, failure: RunError | None) -> wi
     except BadValue as problem:
         result = None
         failure = failure or RunError(BAD_RESULT, str(problem))
-    result = run.journal.keys.mask_result(result, run.journal.has_received)
+    result = run.journal.masked_result(result, run.task)
     error = None if failure is None else run.journal.keys.mask_error(failure.message)
     return wire.RunReply(
         rollout_id=run.rollout_id,
