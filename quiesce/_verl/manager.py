@@ -57,8 +57,7 @@ class JobManager(AgentLoopManagerTQ):  # type: ignore[misc]
         options = instantiate(config.get("quiesce") or {}, _convert_="all")
         resolved: Any = OmegaConf.to_container(config, resolve=True)
         self._settings = Settings.of(resolved, options)
-        if "folder" not in options:  # verl creates its own folder only at its first checkpoint.
-            self._settings.job_options["folder"].parent.mkdir(parents=True, exist_ok=True)
+        self._settings.create_verl_folder(resolved)
         super().__init__(config, *others, **named)
         self.agent_loop_workers_class = ray.remote(RowWriter)
         self._training: _Training | None = None

@@ -127,6 +127,15 @@ class Settings:
             ),
         )
 
+    def create_verl_folder(self, config: Mapping[str, Any]) -> None:
+        """Create verl's folder if the job's is in it. verl does so only at its first checkpoint."""
+        own = Path(_get(config, "trainer.default_local_dir")).expanduser().absolute()
+        folder = self.job_options["folder"]
+        if isinstance(folder, str | Path):
+            path = Path(folder).expanduser().absolute()
+            if path.is_relative_to(own):
+                path.parent.mkdir(parents=True, exist_ok=True)
+
 
 def _get(config: Any, path: str) -> Any:
     for name in path.split("."):

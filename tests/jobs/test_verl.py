@@ -268,3 +268,10 @@ async def test_submitted_groups_stay_until_forgotten_and_wait_for_their_weights(
         await job.checkpoint()
     assert {prompt for prompt, _ in model.repeated} == {"trained/0", "trained/1"}
     assert "has not committed" not in caplog.text
+
+
+@pytest.mark.parametrize(("folder", "created"), [("~/a/b/job", ["a", "b"]), ("~/typo/job", [])])
+def test_only_a_folder_within_verls_own_is_created(tmp_path, monkeypatch, folder, created):
+    monkeypatch.setenv("HOME", str(tmp_path))
+    settings(folder=folder).create_verl_folder({"trainer": {"default_local_dir": "~/a/b"}})
+    assert [path.name for path in tmp_path.rglob("*")] == created
