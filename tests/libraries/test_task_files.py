@@ -214,6 +214,33 @@ def test_partition_columns_are_fields(new_path, pd, tasks):
         assert_same(sorted(found, key=lambda task: task["id"]), tasks)
 
 
+def test_a_partition_column_keeps_the_type_that_pandas_recorded(new_path, pd):
+    tasks = [{"task": "a", "answer": "42", "hard": False, "weight": 0.5}]
+    pd.DataFrame(tasks).to_parquet(folder := new_path("parts"), partition_cols=[*tasks[0]][1:])
+    assert_same(read(folder), tasks)
+
+
+def test_a_folder_that_was_written_twice_is_refused(new_path, pd):
+    frame = pd.DataFrame({"task": ["a", "b"], "topic": "sums"})
+    folder = new_path("parts")
+    for answer in ("old", "new"):
+        frame.assign(answer=answer).to_parquet(folder, partition_cols=["topic"])
+    with pytest.raises(TaskFileError, match="versions"):
+        read(folder)
+
+
+def test_the_sum_of_a_column_is_no_task(new_path):
+    import xlsxwriter
+
+    with xlsxwriter.Workbook(path := new_path("t.xlsx")) as book:
+        sheet = book.add_worksheet()
+        sheet.write_column("A1", ["task", "a", "b", "Gesamt"])
+        sheet.write_column("B1", ["answer", 1, 2])
+        sheet.write_formula("B4", "=SUM(B2:B3)", None, 3)
+    with pytest.raises(TaskFileError, match="a total"):
+        read(path)
+
+
 @given(tasks=tables(a=st.sampled_from("xy"), b=st.sampled_from("xy"), task=CELLS), engine=ENGINES)
 def test_a_merged_cell_belongs_to_each_of_its_rows(new_path, pd, tasks, engine):
     frame = pd.DataFrame(tasks).set_index(["a", "b", "id"])

@@ -16,7 +16,7 @@ from typing import Any
 from attrs import frozen
 
 from quiesce.batch.task_files.column_types import check_columns_exist
-from quiesce.batch.task_files.notes import BLANK, NUMBER, TableRow, refuse_notes
+from quiesce.batch.task_files.notes import BLANK, TableRow, refuse_notes
 from quiesce.batch.task_files.task import (
     ID_FIELDS,
     PROMPT_FIELDS,
@@ -31,11 +31,12 @@ DELIMITERS = "\t,;"
 NO_DELIMITER = "\udfff"
 MAX_TITLE_LINES = 20
 MAX_RECORD_LINES = 200  # that are searched for the first delimiter
-_COMMON_NAMES = ID_FIELDS | PROMPT_FIELDS | {"answer"}
+COMMON_NAMES = ID_FIELDS | PROMPT_FIELDS | {"answer"}
 _SEPARATOR_LINE = re.compile(r'"?sep=(.)"?[,;\t]*[\r\n]*', re.IGNORECASE)
 _QUOTED_CELL = re.compile(r'(?:^|(?<=[,;\t])) *"(?:[^"]|"")*(?:"|$)')
 _QUOTED_ROW = re.compile(r'"[\w"]+([,;\t][\w"]+)+"[,;\s]*')
 _SINGLE_NAME = re.compile(r"[^\W\d][\w.-]{0,39}")
+_NUMBER = re.compile(r"[-+]?\d[\d.,:/-]*")
 _SENTENCE = re.compile(r"^# |[?!。？]$|\s\S+[.:]$|(\S+\s+){6}")  # noqa: RUF001
 
 # This also bounds the memory that an unclosed quote can take.
@@ -115,14 +116,14 @@ def read_header(lines: Iterator[str], options: TableOptions) -> tuple[Header, It
 
 def _has_common_name(cells: Iterable[str]) -> bool:
     """Return whether any cell is a typical column name, such as "id" or "prompt"."""
-    return any(cell.strip().lower() in _COMMON_NAMES for cell in cells)
+    return any(cell.strip().lower() in COMMON_NAMES for cell in cells)
 
 
 def _looks_like_names(cells: Iterable[str]) -> bool:
     """Return whether there are several cells and each could be the name of a column."""
     names = [cell.strip() for cell in cells if cell.strip()]
     return len(names) > 1 and not any(
-        len(name) > 80 or NUMBER.fullmatch(name) or _SENTENCE.search(name) for name in names
+        len(name) > 80 or _NUMBER.fullmatch(name) or _SENTENCE.search(name) for name in names
     )
 
 
@@ -136,7 +137,7 @@ def _is_header(names: list[str], *, below_title: bool) -> bool:
         return bool(_SINGLE_NAME.fullmatch(filled[0]))
     is_terse = all(len(name.split()) <= 3 for name in filled)
     if is_terse and _has_common_name(names):
-        return not any(map(NUMBER.fullmatch, filled))
+        return not any(map(_NUMBER.fullmatch, filled))
     return _looks_like_names(names) and (is_terse or _has_common_name(names))
 
 

@@ -28,6 +28,7 @@ from openpyxl.xml.constants import SHARED_STRINGS
 from openpyxl.xml.functions import fromstring, iterparse
 
 from quiesce.batch.task_files.csv_reader import (
+    COMMON_NAMES,
     Header,
     TableOptions,
     TaskTable,
@@ -240,14 +241,18 @@ class _Sheet:
                 continue
             fields = table.fields(row, number)
             shared = _merged_fields(merged, header, number)
-            above = [(area, text) for area, text in merged if area.min_row < number]
-            from_above = _merged_fields(above, header, number)
-            is_across = bool(shared) and not from_above and sum(map(bool, fields.values())) == 1
+            spans = [
+                any(header.names[area.min_col : area.max_col])
+                for area, _ in merged
+                if area.min_row == number
+            ]
+            is_across = len(merged) == 1 and any(spans) and sum(map(bool, fields.values())) == 1
+            is_note = is_across or any(map(_sums_rows_above, cells))
             yield TableRow(
                 Task(f"row {number}", fields | shared, shared.keys()),
                 number,
                 is_apart=number > end + 1 or any(map(_is_aggregate, cells)),
-                is_note=is_across or self._is_declared_note(header, number, fields | shared),
+                is_note=is_note or self._is_declared_note(header, number, fields | shared),
                 font=self._fonts.get(next(filter(_is_filled, cells))["style_id"]),
             )
             end = max([number, *(area.max_row for area, _ in merged)])
@@ -294,7 +299,10 @@ def _merged_fields(merged: list[tuple[Any, str]], header: Header, number: int) -
                 number,
             )
         start = area.min_col if area.min_row == number else area.min_col - 1
-        fields.update(dict.fromkeys(filter(None, header.names[start : area.max_col]), text))
+        # A prompt or an answer is widened only to fit. It is not its neighbour's value too.
+        is_widened = "".join(header.names[area.min_col - 1 : area.min_col]).lower() in COMMON_NAMES
+        end = area.min_col if is_widened else area.max_col
+        fields.update(dict.fromkeys(filter(None, header.names[start:end]), text))
     return fields
 
 
@@ -308,6 +316,14 @@ def _is_filled(cell: Cell) -> bool:
 
 def _is_aggregate(cell: Cell) -> bool:
     return cell["formula"] is not None and bool(_AGGREGATE.match(cell["formula"].text or ""))
+
+
+def _sums_rows_above(cell: Cell) -> bool:
+    if not _is_aggregate(cell):
+        return False
+    column = get_column_letter(cell["column"])
+    cells_above = rf"[(,]{column}\d+:{column}{cell['row'] - 1}\)"
+    return bool(re.search(cells_above, cell["formula"].text.replace("$", "")))
 
 
 def _text_of(value: Any) -> str:

@@ -15,7 +15,6 @@ from attrs import define
 from quiesce.batch.task_files.task import ID_FIELDS, PROMPT_FIELDS, ReadError, Task, excerpt
 
 BLANK = " \t\r\n\xa0\x1a"
-NUMBER = re.compile(r"[-+]?\d[\d.,:/-]*")
 MAX_FOOTNOTE_ROWS = 5
 MIN_ROWS_FOR_RULE = 3  # that fill a column or share a font, before an exception means something
 _LABEL = re.compile(
@@ -37,7 +36,7 @@ class TableRow:
 
     Attributes:
         is_apart: Whether a blank row or a sum sets it apart from the row above.
-        is_note: What a declared table or merged cells say that it is, if they do.
+        is_note: What a declared table, merged cells or a sum say that it is, if they do.
         font: That of its first filled cell.
     """
 
@@ -113,17 +112,22 @@ class _RowsAbove:
 
     def is_note(self, row: TableRow, *, is_at_end: bool) -> bool:
         fields = row.task.fields
-        if row.is_note or not (row.is_apart or is_at_end or "" in fields.values()):
+        is_unusual = "" in fields.values() or next(iter(fields.values())).endswith(":")
+        if row.is_note or not (row.is_apart or is_at_end or is_unusual):
             return bool(row.is_note)
         filled = _filled(fields)
         name, text = next(iter(filled.items()))
         above = self._previous.get(name, "")
         is_apart = row.is_apart and self._gaps < self._count
         has_label = bool(above and _LABEL.match(text) and not _LABEL.match(above))
+        breaks_numbers = above.isdigit() and " " in text
         if len(filled) > 1:
+            if has_label and _LABEL.fullmatch(text):
+                return is_apart or text.endswith(":")
             is_header = all(cell in fields for cell in filled.values())
-            return is_apart and (is_header or (has_label and bool(_LABEL.fullmatch(text))))
-        if NUMBER.fullmatch(text) or text.endswith(("?", "\N{FULLWIDTH QUESTION MARK}")):
+            return is_apart and (is_header or (breaks_numbers and name.lower() in ID_FIELDS))
+        is_id = _CODE.fullmatch(text) and _CODE.fullmatch(above) and not _ANSWER_NAME.search(name)
+        if is_id or text.endswith(("?", "\N{FULLWIDTH QUESTION MARK}")):
             return False
         is_fine_print = is_at_end and row.is_note is None and self._is_fine_print(row.font)
         if len(fields) == 1:
@@ -140,9 +144,9 @@ class _RowsAbove:
             return is_apart and is_at_end and not self._gaps
         return (
             is_apart
-            or (above.isdigit() and " " in text)
+            or breaks_numbers
             or (row.font is not None and row.font not in self._fonts)
-            or self._lacks_required_cell(name, text, is_at_end=is_at_end)
+            or self._lacks_required_cell(name, is_at_end=is_at_end)
         )
 
     def _is_fine_print(self, font: FontStyle | None) -> bool:
@@ -156,10 +160,10 @@ class _RowsAbove:
         words = {one.partition(" ")[0] for one in texts}
         return len(words) == 1 and words.isdisjoint({"The", "A", "An", "This", "All", "In"})
 
-    def _lacks_required_cell(self, name: str, text: str, *, is_at_end: bool) -> bool:
+    def _lacks_required_cell(self, name: str, *, is_at_end: bool) -> bool:
         """Return whether a lone text leaves a column empty that no task can do without."""
         lacking = {other.lower() for other in self._previous.keys() - self._optional - {name}}
-        if not lacking or _CODE.fullmatch(text):
+        if not lacking:
             return False
         if name.lower() not in PROMPT_FIELDS and lacking & PROMPT_FIELDS:
             return True

@@ -122,6 +122,19 @@ def _open_arrow(source: Any) -> Iterator[tuple[Any, Iterator[Any]]]:
             yield stream.schema, iter(stream)
 
 
+def pandas_types(path: Path) -> dict[str, type]:
+    """Return the types that pandas has recorded, which include those of partition columns."""
+    kinds = {"bool": bool, "float": float, "unicode": str, "str": str}
+    with pa.OSFile(bytes(path)) as source:
+        columns = (pq.read_schema(source).pandas_metadata or {}).get("columns", ())
+    return {
+        column["name"]: kind
+        for column in columns
+        for prefix, kind in kinds.items()
+        if any(str(column.get(key)).startswith(prefix) for key in ("pandas_type", "numpy_type"))
+    }
+
+
 def _pandas_index(schema: Any, path: Path, format_name: str) -> dict[str, range]:
     """Return a named index of evenly spaced numbers, which pandas stores without a column."""
     match (schema.pandas_metadata or {}).get("index_columns"):

@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import contextlib
 import glob
 import json
 import os
 import re
 import shlex
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
+from functools import partial
 from itertools import groupby, takewhile
 from pathlib import Path
 from typing import Any
@@ -28,12 +30,16 @@ _BEFORE_VERSION = re.compile(
     ) $"""
 )
 _RELEASE = re.compile(r"(?<![0-9])[0-9](\.[0-9]{1,2})+(?![0-9])")
-_YEAR_OR_ZERO = re.compile(r"(19|20)[0-9]{2}|0+")
+_YEAR_OR_WORKER = re.compile(r"(19|20)[0-9]{2}|0+|[0-9a-f-]{16,}")
 _PARTITION = re.compile(r"([^=/]+)=([^=/]*)")
 # The names that Spark, pyarrow, Dask, DuckDB, Polars and Hive give to the files of a partition.
 _PARTITION_FILE = re.compile(r"part[-.][0-9]|data_[0-9]|[0-9a-f]{32}|[0-9_]+(\.|$)")
 _NULL_PARTITION = "__HIVE_DEFAULT_PARTITION__"
-_INTEGER = re.compile(r"0|-?[1-9][0-9]*")
+_FORMS: dict[type, re.Pattern[str]] = {
+    int: re.compile(r"0|-?[1-9][0-9]*"),
+    float: re.compile(r"-?(0|[1-9][0-9]*)(\.[0-9]+)?(e[-+]?[0-9]+)?"),
+    bool: re.compile(r"(?i)true|false"),
+}
 _SHOWN_NAMES = 8
 
 
@@ -128,12 +134,23 @@ def partition_fields(given: Path, files: Sequence[Path]) -> list[dict[str, Any]]
         found.append(
             {unquote(p[1]): None if p[2] == _NULL_PARTITION else unquote(p[2]) for p in pairs}
         )
+    declared = _declared_types(files[0]) if any(found) else {}
     for name in {name for fields in found for name in fields}:
         filled = [fields for fields in found if fields.get(name) is not None]
-        if all(_INTEGER.fullmatch(fields[name]) for fields in filled):
+        kind = declared.get(name, int)
+        if kind is not str and all(_FORMS[kind].fullmatch(fields[name]) for fields in filled):
             for fields in filled:
-                fields[name] = int(fields[name])
+                fields[name] = kind(json.loads(fields[name].lower()))
     return found
+
+
+def _declared_types(path: Path) -> dict[str, type]:
+    if path.suffix == ".parquet":
+        with contextlib.suppress(ImportError, OSError, ValueError):  # Its reader reports those.
+            from quiesce.batch.task_files.parquet_reader import pandas_types
+
+            return pandas_types(path)
+    return {}
 
 
 def listing(names: Sequence[str]) -> str:
@@ -189,6 +206,8 @@ def _evidence_of_versions(
         before = names[0][:start]
         is_hash = any(re.search("[a-f]", text) for text in texts)
         is_marked = _BEFORE_SHARD.search(before) or _NUMBERED.match(names[0], start)
+        if is_hash and len(texts) > 1 and not _NUMBERED.search(names[0]):
+            unexplained |= texts  # pyarrow leaves the old files when a folder is written again.
         if len(texts) == 1 or is_hash or is_marked or re.match("part-[0-9]{5}", before):
             continue
         if _BEFORE_VERSION.search(before) or any(
@@ -199,9 +218,10 @@ def _evidence_of_versions(
     if not unexplained:
         return None
     # Each year's exam, and each worker of a program, may number its tasks from the start.
-    compares_ids = not any(map(_YEAR_OR_ZERO.fullmatch, unexplained))
-    for _, siblings in groupby(files, lambda path: path.parent):
-        if overlap := describe_overlap(list(siblings), read, compares_ids=compares_ids):
+    compares_ids = not any(map(_YEAR_OR_WORKER.fullmatch, unexplained))
+    compare = partial(describe_overlap, read=read, share=1 / len(files), compares_ids=compares_ids)
+    for _, group in groupby(files, lambda path: path.parent):
+        if len(siblings := list(group)) > 1 and (overlap := compare(siblings)):
             return overlap
     return None
 

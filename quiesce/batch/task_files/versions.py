@@ -23,13 +23,20 @@ _encode = msgspec.json.Encoder(order="sorted").encode
 
 
 def describe_overlap(
-    files: Sequence[Path], read: Callable[[Path], Iterator[Task]], *, compares_ids: bool
+    files: Sequence[Path],
+    read: Callable[[Path], Iterator[Task]],
+    *,
+    share: float,
+    compares_ids: bool,
 ) -> str | None:
-    """Say which two files repeat each other's tasks, or return None if none do."""
+    """Say which two files repeat each other's tasks, or return None if none do.
+
+    `share` is the part of the sample's limits that each file gets.
+    """
     first_files = defaultdict[str, dict[int, Path]](dict)  # by identity, then by hash
     sizes = {}
     for path in files:
-        tasks = _sample(read(path), 1 / len(files))
+        tasks = _sample(read(path), share)
         sizes[path] = len(tasks)
         # With a file for each task, nothing shows whether a prompt is just a common instruction.
         compares_prompts = len(tasks) > 1 or len(files) == 2

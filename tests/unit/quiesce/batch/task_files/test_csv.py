@@ -165,6 +165,10 @@ def test_a_task_with_an_empty_cell_or_a_label_is_no_note(files, rows):
         "task,answer|Sums,|a,x||Products,|b,y",
         "task,hint|a,x|b,|c,y||From our survey,",
         "task|a|b|Source: us",
+        "task,answer|a,1|b,2|,3",
+        "task,answer|a,x|b,y||2024-01-02,",
+        "task,answer|a,x|Source:,our survey",
+        "id,task,answer|1,a,x||Exported by,Ann,",
     ],
 )
 def test_a_lone_text_that_is_unlike_the_tasks_needs_a_flag(files, content):

@@ -76,6 +76,12 @@ def test_cells_that_are_merged_for_the_layout_add_no_tasks_or_fields(files):
     assert files.read("t.xlsx", content) == [{"task": task, "answer": "x"} for task in "ab"]
 
 
+def test_a_widened_prompt_does_not_become_the_answer(files):
+    rows = [["task", "answer", "low", "high"], ["a", None, 5]]
+    [task] = files.read("t.xlsx", workbook("A2:B2", "C2:D2", tasks=rows))
+    assert task == {"task": "a", "answer": "", "low": "5", "high": "5"}
+
+
 def test_a_heading_across_the_table_is_refused(files):
     content = workbook("A2:B2", tasks=[["task", "answer"], ["Sums"], ["1+1", 2]])
     assert "--notes-are-tasks" in files.error("t.xlsx", content)
