@@ -70,6 +70,7 @@ class ErrorPolicy:
         last_resort: `REPORT` or `GIVE_UP`, for a rollout that has no retry left.
         compares: Whether other rollouts count as evidence of whose fault a failure is.
         stops: Whether the job stops if that evidence shows that every task fails alike.
+        trusts_samples: Whether a failure that follows a turn is always an outcome.
         waits_for_start: Whether outages are waited out even if nothing has worked yet.
     """
 
@@ -78,6 +79,7 @@ class ErrorPolicy:
     compares: bool = False
     stops: bool = True
     waits_for_start: bool = True
+    trusts_samples: bool = False
 
     def decide(self, kind: str, *, may_retry: bool) -> str:
         """Return the event that follows a failure of this kind."""
@@ -89,5 +91,5 @@ class ErrorPolicy:
 # These are the values of `Job(on_error=...)`.
 POLICIES = {
     "retry": ErrorPolicy(frozenset({"timeout"}), GIVE_UP, compares=True),
-    "return": ErrorPolicy(OWN_FAILURES, REPORT, compares=True),
+    "return": ErrorPolicy(OWN_FAILURES, REPORT, compares=True, trusts_samples=True),
 }

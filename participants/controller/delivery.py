@@ -23,8 +23,8 @@ _log = logger("quiesce.pump")
 # A run that is refused with one of these codes can never finish.
 LOST = wire.LOST | SURELY_LOST | {wire.NO_CONTINUATION, wire.REPLAY_MISMATCH, ROWS_MISSING}
 LOST |= {wire.RESTART_ONLY}
-# No other server or run would help with these.
-FINAL = frozenset({wire.TOO_LARGE, NOT_FORKABLE, wire.NEEDS_REPAIR})
+# Sending the same run again would not help with these.
+FINAL = frozenset({wire.TOO_LARGE, NOT_FORKABLE, wire.NEEDS_REPAIR, wire.WITHHELD})
 UNRELEASED = "silent"  # The server has not confirmed the end of a save, so nothing is sent to it.
 MAX_RETRY_DELAY_S = 30.0
 

@@ -25,7 +25,12 @@ from quiesce.fsm.tables.rollout import (
 from quiesce.fsm.tables.save import FAILED, OK
 from quiesce.participants.controller.controller import RlController
 from quiesce.participants.controller.delivery import Backoff, RunDelivery
-from quiesce.participants.controller.evidence import MIN_TASKS, FailureEvidence, Suspect
+from quiesce.participants.controller.evidence import (
+    FIRST_CALL_REFUSED,
+    MIN_TASKS,
+    FailureEvidence,
+    Suspect,
+)
 from quiesce.participants.controller.ledger import BAD_RESULT, LOOP_FAILED, LedgerEntry
 from quiesce.participants.controller.restoring import GAVE_UP
 from quiesce.participants.controller.results import ROWS_MISSING
@@ -94,6 +99,7 @@ class RolloutDriver:
         self._rl = rl
         self._backoff = backoff
         self._plane_errors = ThrottledLog(_log)
+        self._logged_frames: set[str] = set()
         self._outages: dict[str, _Outages] = {}
         self.reset(ErrorPolicy())
 
@@ -160,8 +166,8 @@ class RolloutDriver:
         try:
             outcome = await self.delivery.follow(entry.server, run.request)
         except Refused as refusal:
-            if refusal.code == wire.NEEDS_REPAIR and is_old:
-                return await self._continue_after_repair(run)
+            if refusal.code == wire.WITHHELD or (refusal.code == wire.NEEDS_REPAIR and is_old):
+                return await self._resubmit(run, refusal.code)
             return self._refused(run, refusal)
         if outcome is None:
             return MOVED if self._rl._is_unfinished(run.name) else WITHDRAWN
@@ -173,18 +179,41 @@ class RolloutDriver:
             run.error = RunError(ends.LOST, wire.describe_reason(run.reason))
             return LOST
         if entry.reason == wire.NEEDS_REPAIR and entry.result_digest == outcome.result_digest:
-            return await self._continue_after_repair(run)
-        if outcome.error_kind == ends.SETUP_ERROR and (is_old or run.request.expect != "fresh"):
+            return await self._resubmit(run, wire.NEEDS_REPAIR)
+        may_be_setup = outcome.refusal or outcome.error_kind == ends.SETUP_ERROR
+        if may_be_setup and (is_old or run.request.expect != "fresh"):
             # Its journal may hold an error from before the repair.
             run.reason = ends.SETUP_ERROR
             run.is_excused = True
-            run.error = RunError(ends.SETUP_ERROR, str(outcome.error))
+            run.error = RunError(ends.SETUP_ERROR, outcome.refusal or str(outcome.error))
             return LOST
+        if outcome.turns:
+            self.evidence.add_turn()
+        elif outcome.refusal and (why := await self._blames_setup_for(run, outcome.refusal)):
+            run.reply = outcome
+            run.error = RunError(ends.SETUP_ERROR, why)
+            return BROKEN
         return await self._received(run, outcome)
 
-    async def _continue_after_repair(self, run: _Run) -> str:
-        await self.delivery.recovery.resubmit(run.request, wire.NEEDS_REPAIR)
+    async def _resubmit(self, run: _Run, reason: str) -> str:
+        await self.delivery.recovery.resubmit(run.request, reason)
         return MOVED
+
+    async def _blames_setup_for(self, run: _Run, refusal: str) -> str | None:
+        """Hold a run whose first call was refused, even if its agent has scored that (O3)."""
+        if (
+            not (self.policy.compares and self.policy.stops)
+            or self.evidence.successes > run.successes
+        ):
+            return None
+        suspect = Suspect(
+            run.name,
+            task=self._rl._describe_task(run.entry),
+            signature=FIRST_CALL_REFUSED,
+            description=f"the first model call of {self._describe(run)} was refused. {refusal}",
+            is_repeat=run.entry.reason == ends.SETUP_ERROR,
+        )
+        return await self.evidence.blames_setup(suspect)
 
     def _refused(self, run: _Run, refusal: Refused) -> str:
         if refusal.code == wire.NEEDS_REPAIR:
@@ -259,7 +288,17 @@ class RolloutDriver:
             return OK
         if run.reply.is_outage:
             return self._compare_outage(run, run.reply.turns)
-        is_of_task = error.kind == ends.TASK_ERROR and evidence.has_worked
+        if self.policy.trusts_samples and run.reply.turns:
+            evidence.add_outcome()
+            if error.frames and error.frames not in self._logged_frames:
+                self._logged_frames.add(error.frames)
+                _log.warning(
+                    "%s is returned as failed, and so are later rollouts that fail here. %s",
+                    self._describe(run),
+                    _with_frames(error),
+                )
+            return OK
+        is_of_task = run.reply.refusal or (error.kind == ends.TASK_ERROR and evidence.has_worked)
         if is_of_task or evidence.successes > run.successes or not self.policy.stops:
             evidence.add_own_failure()
             return OK
@@ -271,6 +310,7 @@ class RolloutDriver:
             description=f"{self._describe(run)} failed with {_with_frames(error)}",
             retries_left=run.retries_left if will_retry else 0,
             is_repeat=run.entry.reason in (wire.NEEDS_REPAIR, NOT_REPLAYED),
+            is_replay=run.request.after_repair and run.reply.replayed == run.reply.turns > 0,
         )
         if why := await evidence.blames_setup(suspect):
             run.error = RunError(error.kind, why)
@@ -295,6 +335,8 @@ class RolloutDriver:
     async def _decide(self, run: _Run) -> str:
         if self._rl.in_flight(run.request) is None:
             return WITHDRAWN
+        if run.name == self.evidence.canary and run.request.after_repair:
+            return RETRY
         return self.policy.decide(run.error.kind, may_retry=run.is_excused or run.retries_left > 0)
 
     async def _start_over(self, run: _Run) -> str:

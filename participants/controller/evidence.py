@@ -16,6 +16,8 @@ from attrs import field, frozen
 # How many tasks in a row must fail alike before the set-up is blamed.
 MIN_TASKS = 8
 MIN_TASKS_ONCE_WORKING = 24
+MIN_REFUSED_TASKS = 2  # if there are no more, and the model has never answered
+FIRST_CALL_REFUSED = "first_call_refused"  # a signature
 FALSE_ALARM_RATE = 1e-6
 # A hold ends after this long, because the rollouts that still play may be waiting for the held one.
 MAX_HOLD_S = 600.0
@@ -30,6 +32,7 @@ class Suspect:
         signature: It is equal for failures that are alike.
         retries_left: How often the rollout would start over before its failure counts.
         is_repeat: Whether a job has already stopped for this rollout.
+        is_replay: Whether all its turns are from before that stop.
     """
 
     rollout_id: str
@@ -38,6 +41,7 @@ class Suspect:
     description: str = field(repr=False)
     retries_left: int = 0
     is_repeat: bool = False
+    is_replay: bool = False
 
 
 class FailureEvidence:
@@ -51,6 +55,7 @@ class FailureEvidence:
     def __init__(self, on_hold: Callable[[str], None]) -> None:
         self.successes = 0
         self.has_worked = False
+        self._has_had_turn = False
         self.canary = ""
         self.held: dict[Suspect, asyncio.Future[str | None]] = {}
         self._on_hold = on_hold
@@ -79,6 +84,17 @@ class FailureEvidence:
     def add_success(self) -> None:
         self.successes += 1
         self.has_worked = True
+        self._end_streak()
+        self._release(None)
+
+    def add_turn(self) -> None:
+        """Note that the model has answered a rollout, so it does not refuse every first call."""
+        self._has_had_turn = True
+        self._streak.pop(FIRST_CALL_REFUSED, None)
+
+    def add_outcome(self) -> None:
+        """Note a failure that is its sample's, so those that are held are not every task's."""
+        self.add_own_failure()
         self._end_streak()
         self._release(None)
 
@@ -111,10 +127,12 @@ class FailureEvidence:
     def conclude(self) -> None:
         """Decide about the held failures, now that no other rollout can give evidence."""
         alike = filter(self._is_widespread, self.held)
-        first = min(alike, key=lambda suspect: suspect.retries_left, default=None)
+        first = min(
+            alike, key=lambda suspect: (suspect.retries_left, suspect.is_replay), default=None
+        )
         if first is None:
             self._release(None)
-        elif first.retries_left:
+        elif first.retries_left or first.is_replay:  # The repair may have been the model's.
             self.canary = first.rollout_id
             self.held.pop(first).set_result(None)
         else:
@@ -126,7 +144,10 @@ class FailureEvidence:
             )
 
     def _is_widespread(self, suspect: Suspect) -> bool:
-        return len(self._streak[suspect.signature]) >= self.tasks_needed
+        is_unanswered = not (self.has_worked or self._has_had_turn)
+        is_refusal = is_unanswered and suspect.signature == FIRST_CALL_REFUSED
+        needed = MIN_REFUSED_TASKS if is_refusal else self.tasks_needed
+        return len(self._streak[suspect.signature]) >= needed
 
     def _end_streak(self) -> None:
         self._earlier_failures += sum(map(len, self._streak.values()))

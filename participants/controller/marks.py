@@ -33,6 +33,7 @@ MARKS: Mapping[str, Callable[[Row], object]] = {
     "started_over": lambda row: row.get("attempts", 1) > 1,
     "resampled": lambda row: row.get("resampled", 0),
     "regenerated": _has_any("regenerated_at"),
+    "server_error": _has_any("server_error_at"),
     "ran_again": _has_any("ran_again_at"),
     "repeated_effects": _has_any("repeated_effects_at"),
 }

@@ -73,6 +73,7 @@ class Failure:
     kind: str
     message: str
     good: bool = False
+    verdict: str = ""  # whose fault it is (W83)
 
 
 @frozen

@@ -101,7 +101,8 @@ def _outcome_record(
 ) -> dict[str, Any]:
     """Serialize a reply or failure. A reply may quote byte ranges of replies in `entries`."""
     if isinstance(outcome, Failure):
-        return {"error": outcome.kind, "message": outcome.message}
+        verdict = {"verdict": outcome.verdict} if outcome.verdict else {}
+        return {"error": outcome.kind, "message": outcome.message, **verdict}
     record: dict[str, Any] = {"status": outcome.status, "headers": outcome.headers}
     try:
         if isinstance(outcome, PatchedReply):
@@ -213,11 +214,12 @@ class _Outcome(Struct, gc=False):
     body: str | None = None
     body_base64: bytes | None = None  # msgspec decodes it
     pieces: list[str | _Range] | None = None
+    verdict: str = ""
 
     def build(self, outcomes: _Outcomes) -> Reply | Failure:
         """Build the `Reply` or `Failure`, taking quoted ranges of other replies from `outcomes`."""
         if self.error is not None and self.message is not None:
-            return Failure(self.error, self.message)
+            return Failure(self.error, self.message, verdict=self.verdict)
         if self.status is None or self.headers is None:
             raise ValueError(
                 "a recorded call's outcome is neither a reply nor a failure. It needs a status "

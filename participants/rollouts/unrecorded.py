@@ -25,6 +25,10 @@ class Unrecorded(NamedTuple):
     what: str
 
 
+# No saved step or session of such a rollout counts any longer, so it may begin new ones (W88).
+NEW_SESSIONS = Unrecorded(EVENT, "has used its tools or steps during an outage")
+
+
 def rerun_reason(actions: Iterable[Unrecorded]) -> str | None:
     """Return the action because of which a rollout runs again instead of being replayed, if any.
 

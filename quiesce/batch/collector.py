@@ -74,7 +74,12 @@ class ResultCollector(JobController):
             group_size=samples,
             assemble=training_rows.takes_packed_rows(partial(_result_row, agent_digest)),
             keep_rollouts=runtime.root / archive.FOLDER,
-            policy=evolve(POLICIES["return"], stops=not keep_going, waits_for_start=False),
+            policy=evolve(
+                POLICIES["return"],
+                stops=not keep_going,
+                waits_for_start=False,
+                trusts_samples=False,
+            ),
         )
         self._tasks = tasks
         self._has_worked, self._false_starts = False, 0

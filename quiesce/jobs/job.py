@@ -191,6 +191,7 @@ class Job:
         self._trained = TrainedModels.of(trained_models)
         self._sampling = checked_sampling(sampling)
         specs = server_specs(
+            max_masked=max_masked,
             agent=agent, model=model, tools={} if tools is None else tools, api_key=api_key,
             workers=_at_least(1, "workers", workers), trained_models=self._trained.names,
             agent_options=agent_options, policy_options=policy_options, timeout_s=timeout_s,

@@ -93,7 +93,8 @@ class HostedApi(httpx.AsyncBaseTransport):
             pause_s = requested_s or next(pauses_s)
             left_s -= pause_s
             is_limited = status == 429 or requested_s is not None
-            if left_s < 0 or not is_limited or blame_for(status, response.text) != TRY_LATER:
+            meaning = blame_for(status, response.text, has_retry_after=requested_s is not None)
+            if left_s < 0 or not is_limited or meaning != TRY_LATER:
                 return response
             await asyncio.sleep(pause_s)
 
@@ -271,6 +272,7 @@ def server_specs(
     agent_options: Mapping[str, Any] = {},
     policy_options: Mapping[str, Any] = {},
     waits_for_start: bool = True,
+    max_masked: int = 0,
 ) -> list[ServerSpec]:
     """Return the servers of a job. Raises ValueError.
 
@@ -333,7 +335,13 @@ def server_specs(
         for number in range(tool.replicas):
             specs.append(ServerSpec("resource", f"{name}/{number}", builder))
             urls[f"{name}/{number}"] = tool.url or f"http://{name}"
+    irreversible = {
+        name
+        for name, tool in named.items()
+        if tool.isolation == "shared" and tool.mode != "stateless"
+    }
     if isinstance(agent, TerminalAgent):
+        irreversible.add(TERMINAL)
         builder = dumps(_Terminals(evolve(agent, function="")), "the sandbox")
         for number in range(workers):
             specs.append(ServerSpec("resource", f"{TERMINAL}/{number}", builder))
@@ -350,6 +358,8 @@ def server_specs(
             needs_tokens,
             outside,
             waits_for_start,
+            not max_masked,
+            frozenset(irreversible),
             hosted,
         ),
         "the agent",
@@ -487,6 +497,8 @@ class _Agent:
     needs_tokens: bool
     outside_urls: Sequence[str]
     waits_for_start: bool
+    waits_for_tools: bool
+    irreversible_tools: frozenset[str]
     hosted_tools: Sequence[str]
 
     def __call__(self, name: str, context: ServerContext) -> ControlPlane:
@@ -525,7 +537,10 @@ class _Agent:
         if context.locate is not None:
             agent_server._router.locate = context.locate
         if has_retries:
-            agent_server._router.retries = retries.Retries(waits_for_start=self.waits_for_start)
+            agent_server._router.retries = retries.Retries(
+                waits_for_start=self.waits_for_start, waits_for_tools=self.waits_for_tools
+            )
+            agent_server._router.irreversible = self.irreversible_tools
         note_choices(self.outside_urls, is_on_cluster=context.is_on_cluster)
         return agent_server.app
 

@@ -411,7 +411,7 @@ class _SidePump(JobPump):
         return self._driver.refusal
 
     def _error_policy(self) -> ErrorPolicy:
-        return POLICIES["return"]
+        return evolve(POLICIES["return"], trusts_samples=self.rl._error_policy().trusts_samples)
 
     def _waiting(self, groups: Collection[str] | None) -> Iterator[str]:  # noqa: ARG002
         return (name for name in self._remaining if name not in self._running)

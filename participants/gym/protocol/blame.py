@@ -1,14 +1,15 @@
 """Says whose fault a failed reply is (W81).
 
 Providers disagree about status codes. An empty account is a 400, a 402 or a 429, and a prompt that
-is too long is a 400, a 429 or a 500. So an error's type and words count first, and its status last.
+is too long is a 400, a 429 or a 500. So an error's typed code counts first, then `Retry-After`,
+then its words, and its status last.
 """
 
 from __future__ import annotations
 
 import json
 import re
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from typing import Final, Literal
 
 from quiesce.participants.rollouts.json_values import json_of, mapping
@@ -19,14 +20,21 @@ SETUP: Final = "setup"  # No request succeeds until a person repairs something.
 REQUEST: Final = "request"  # A healthy server refuses this request, or what it generated for it.
 UNKNOWN: Final = "unknown"  # Only the outcomes of other requests can tell.
 
-# Each row has a meaning, who sends such errors, and a pattern for their type or message. The first
-# match counts, because a specific message often comes with a general type.
+# Each row of these tables has a meaning, who sends such errors, and a pattern. Its first match
+# counts. These messages outrank all else, because they look like a rate limit or an overload.
+EXCEPTIONS: tuple[tuple[Blame, str, str], ...] = (
+    (REQUEST, "OpenAI, Anthropic, Groq", r"request.too.large"),
+    (REQUEST, "SGLang", r"out of memory even after retracting all other requests"),
+    (SETUP, "Gemini", r"prepayment credits are depleted|exceeded its (monthly )?spending cap"),
+    (SETUP, "Anthropic", r"specified [\w ]*usage limits"),
+    (SETUP, "LiteLLM", r"crossed budget"),
+)
 ERRORS: tuple[tuple[Blame, str, str], ...] = (
     # The request is too large.
     (REQUEST, "most servers", r"context.?(length|window|size)|(prompt|input) is too long"),
     (REQUEST, "vLLM", r"maximum model length|max_model_len"),
     (REQUEST, "SGLang, llama.cpp", r"(exceeds?|longer than) the [\w' ]{0,20}context"),
-    (REQUEST, "OpenAI, Anthropic, Groq", r"request.too.large|string_above_max_length"),
+    (REQUEST, "OpenAI", r"string_above_max_length"),
     (REQUEST, "Gemini", r"exceeds the maximum number of tokens"),
     (REQUEST, "Anthropic, OpenAI", r"exceed context limit|tokens exceed the configured limit"),
     (REQUEST, "TGI, Bedrock", r"`inputs` tokens \+ `max_new_tokens`|too many input tokens"),
@@ -44,12 +52,11 @@ ERRORS: tuple[tuple[Blame, str, str], ...] = (
     (REQUEST, "OpenAI, Bedrock", r"model produced invalid"),
     (REQUEST, "Ollama, llama.cpp", r"(error parsing|failed to parse) (tool.call|input at pos)"),
     (REQUEST, "vLLM", r"HarmonyError|unexpected tokens remaining in message header"),
-    # The account is empty. Gemini describes its rate limit in OpenAI's words for that.
-    (TRY_LATER, "Gemini", r"RESOURCE_EXHAUSTED"),
+    # The account is empty.
     (SETUP, "OpenAI", r"insufficient_quota|exceeded your current quota|billing_(hard|not_active)"),
-    (SETUP, "Anthropic", r"billing_error|credit balance is too low|specified [\w ]*usage limits"),
+    (SETUP, "Anthropic", r"billing_error|credit balance is too low|spend_limit"),
     (SETUP, "OpenRouter, DeepSeek", r"insufficient (credits|balance)|key limit exceeded"),
-    (SETUP, "LiteLLM", r"budget.?exceeded|ExceededBudget|budget has been exceeded|crossed budget"),
+    (SETUP, "LiteLLM", r"budget.?exceeded|ExceededBudget|budget has been exceeded"),
     (SETUP, "xAI", r"used all available credits"),
     # A key or a certificate is wrong.
     (SETUP, "OpenAI", r"invalid_api_key|account_deactivated|unsupported_country"),
@@ -66,33 +73,39 @@ ERRORS: tuple[tuple[Blame, str, str], ...] = (
     (SETUP, "OpenRouter, LiteLLM", r"not a valid model ID|invalid model name"),
     (SETUP, "Bedrock", r"model identifier is invalid"),
     (SETUP, "SGLang", r"adapter that has never been loaded"),
-    # The server is busy or down.
-    (TRY_LATER, "most servers", r"rate.?limit|too many requests|overloaded|service.?unavailable"),
-    (TRY_LATER, "OpenAI, Anthropic", r'"(server_error|api_error|timeout_error)"'),
-    (TRY_LATER, "Gemini", r'"status": ?"(UNAVAILABLE|INTERNAL|DEADLINE_EXCEEDED)"'),
-    (TRY_LATER, "Bedrock", r"(Throttling|ModelNotReady|ModelTimeout|InternalServer)Exception"),
-    (TRY_LATER, "LiteLLM", r"no deployments available|no healthy deployments|no_db_connection"),
-    (
-        TRY_LATER,
-        "LiteLLM, Mistral",
-        r"APIConnectionError|connection[ _]error|tier capacity exceeded",
-    ),
-    (TRY_LATER, "vLLM", r"engine.?(core.?)?(is.)?dead|EngineCore encountered|loop has errored"),
-    (TRY_LATER, "SGLang", r"(request|generation) (is |was )?aborted|queue is full"),
-    (TRY_LATER, "local servers", r"out of memory|shutting down|loading model"),
-    (TRY_LATER, "OpenEnv", r"CAPACITY_REACHED|FACTORY_ERROR"),
 )
+# The documented ways to say "try later", each with its source. An internal error or a timeout is
+# not among them, because a sample can cause those.
+OVERLOADS: Mapping[str, str] = {
+    "OpenAI's error codes": r"rate.?limit.(exceeded|reached)|is (currently )?overloaded|slow_down",
+    "Anthropic's API errors": r'rate_limit_error|overloaded_error|"Overloaded"',
+    "Gemini's troubleshooting guide": r'RESOURCE_EXHAUSTED|"(?-i:UNAVAILABLE)"',
+    "Bedrock's InvokeModel errors": r"(Throttling|ModelNotReady|ServiceUnavailable)Exception",
+    "OpenRouter's error page": r"in_flight_budget",
+    "Mistral's replies": r"tier.capacity.exceeded",
+    "LiteLLM's exceptions.py": r"litellm\.(RateLimit|ServiceUnavailable)Error|no_db_connection",
+    "LiteLLM's router.py": r"no deployments available|no healthy deployments",
+    "vLLM's exceptions.py": r"engine.?(core.?)?(is.)?dead|EngineCore encountered|loop has errored",
+    "SGLang's scheduler.py": r"(request|generation) (is |was )?aborted|queue is full",
+    "SGLang's schedule_batch.py": r"KV pool exhausted|(prefill|decode) out of memory",
+    "PyTorch's OutOfMemoryError": r"(CUDA|HIP) out of memory",
+    "llama.cpp's server": r'unavailable_error|"Loading model"',
+    "OpenEnv's WSErrorCode": r"CAPACITY_REACHED|FACTORY_ERROR",
+}
 STATUSES: Mapping[int, Blame] = {
     401: SETUP,
     402: SETUP,
     407: SETUP,
     413: REQUEST,
-    **dict.fromkeys((408, 429, 502, 503, 504, 520, 521, 522, 523, 524, 529), TRY_LATER),
+    **dict.fromkeys((429, 503, 529), TRY_LATER),
 }
 MAX_ERROR_CHARS = 4000  # A longer error quotes the request, which may contain any words.
 QUOTE_WORDS = 4  # Fewer words in a row may be in both an error and its request by chance.
 
-_PATTERNS = [(blame, re.compile(pattern, re.IGNORECASE)) for blame, _, pattern in ERRORS]
+_OVERLOAD = re.compile("|".join(OVERLOADS.values()), re.IGNORECASE)
+_TYPED = re.compile(
+    r"""["'](?:type|code|status|reason|error_type|error_code)\\*["']: ?\\*["'](\w+)"""
+)
 _INNER_STATUS = re.compile(r'"(?:code|status|status_code)": ?"?([45]\d\d)\b')
 _INVALID = re.compile(
     r'"(type|code|error_type)": ?"(invalid_request|bad.?request|validation)', re.IGNORECASE
@@ -102,17 +115,28 @@ _ESCAPE = re.compile(r"\\+(?:u([0-9a-fA-F]{4})|[nrt])")
 _WORD = re.compile(r"\w+|[^\x00-\x7f]", re.ASCII)  # Some scripts have no spaces.
 
 
-def blame_for(status: int, error: str) -> Blame:
+def blame_for(status: int, error: str, *, has_retry_after: bool = False) -> Blame:
     """Return what an error means.
 
     Args:
         status: The HTTP status of the reply, or 200 for an error in a stream or on a WebSocket.
         error: The reply's body, or the error in it.
     """
-    for blame, pattern in _PATTERNS:
-        if pattern.search(error, 0, MAX_ERROR_CHARS):
-            return blame
-    return STATUSES.get(real_status(status, error), UNKNOWN)
+    words = error[:MAX_ERROR_CHARS]
+    codes = json.dumps(_TYPED.findall(words))
+    if meaning := _first_match(EXCEPTIONS, words) or _first_match(ERRORS, codes):
+        return meaning
+    if has_retry_after or _OVERLOAD.search(codes):
+        return TRY_LATER
+    if meaning := _first_match(ERRORS, words):
+        return meaning
+    return (
+        TRY_LATER if _OVERLOAD.search(words) else STATUSES.get(real_status(status, error), UNKNOWN)
+    )
+
+
+def _first_match(table: Iterable[tuple[Blame, str, str]], text: str) -> Blame | None:
+    return next((row[0] for row in table if re.search(row[2], text, re.IGNORECASE)), None)
 
 
 def without_quotes(error: str, request: str) -> str:

@@ -14,6 +14,7 @@ OFFER = f"{PREFIX}/offer"  # an optional route of resource servers
 # Headers of resource calls.
 # Sent with `recovery.REWIND`. It allows a rewind without a recall, because no server was lost.
 BRANCH = "x-quiesce-branch"
+ANEW = "anew"  # as its value: the agent has new ids, as if its rollout had started over (W88)
 FORK = "x-quiesce-fork"  # the caller is a fork, and may send its parent's ids and cookies
 
 # In an agent's counts, unless it is 0: saved branches whose sessions do not match their journals

@@ -47,6 +47,8 @@ REVISION = "x-quiesce-revision"  # the session's revision, in a resource server'
 ROW = "x-quiesce-row"  # key of the token-capture row, in a policy server's reply
 MODEL_ERROR = "x-quiesce-model-error"  # in a policy server's reply: it failed despite its status
 RESENT = "x-quiesce-resent"  # a lost policy server may have begun to generate this call
+PROBE = "x-quiesce-probe"  # in a request that checks a server: the rollout whose call has failed
+NO_REPLY = "x-quiesce-no-reply"  # in the 502 of a job's proxy: the tool has not answered
 SAMPLED_AGAIN = "x-quiesce-sampled-again"  # in a policy server's reply: it replaces a lost sample
 DURING_PAUSE = "x-quiesce-during-pause"  # `RunRequest.during_pause` of the calling run
 SAMPLING = "x-quiesce-sampling"  # `RunRequest.sampling` of the calling run, as JSON
@@ -95,12 +97,14 @@ REPLAY_MISMATCH, UNCERTAIN, BUSY = "replay_mismatch", "uncertain", "busy"
 TOKENS_MISSING = "tokens_missing"  # 422: the reply has no token ids, and they are required
 # 503 and 502: the model server returned a success status, but did not finish the generation.
 GENERATION_ABORTED, GENERATION_FAILED = "generation_aborted", "generation_failed"
+GENERATION_ERROR = "generation_error"  # 502: it finished with an error, which the sample may cause
 # These are reasons for a rollout to start over, rather than errors of a control request.
 NOT_PARKED, RESTART_ONLY, TWO_OWNERS = "not_parked", "restart_only", "two_owners"
 SERVER_LOST, SERVER_AWAY = "server_lost", "server_away"  # the run may be recovered
 NOT_RECORDED = "not_recorded"  # a rollout that is scored again needs a new reply (B8)
 WORKER_RESTARTED = "worker_restarted"  # likewise, and the recovery counts towards no limit (L22)
 NEEDS_REPAIR = "needs_repair"  # the run is suspended until a person has repaired the set-up
+WITHHELD = "withheld"  # the run is suspended, and its next run repeats a failed call (W88)
 NO_CAPACITY = "no_capacity"  # an environment cannot begin another session yet
 GIVEN_UP = "given_up"  # raised by the coordinator when it has declared an agent server lost
 UNAUTHORIZED, BAD_REQUEST, BAD_STATE = "unauthorized", "bad_request", "invalid_checkpoint_state"
@@ -128,13 +132,15 @@ _OPTIONAL = frozenset(
         "error_kind",
         "frames",
         "images",
+        "refusal",
     }
 )
 WENT_BACK = "went_back"
 RAN_AGAIN = "ran_again"
 REPEATED_EFFECTS = "repeated_effects"
 REGENERATED = "regenerated"
-# The ways in which a run continues a history that an earlier run began.
+SERVER_ERROR = "server_error"
+# The ways in which a run continues a history after something has interrupted it.
 RESUMPTIONS = (
     "restored",
     "recovered",
@@ -144,6 +150,7 @@ RESUMPTIONS = (
     RAN_AGAIN,
     REPEATED_EFFECTS,
     REGENERATED,
+    SERVER_ERROR,
 )
 
 # Why a rollout starts over (`Restart.reason`), worded for users who know neither the source nor the
@@ -519,6 +526,8 @@ class RunReply:
         frames: Where the agent's exception was raised. It is sent only if there was one.
         images: By id, the images that the rows omit. It is sent only if the run has ended its
             worker, so that `journal` is incomplete.
+        refusal: The error of its first model call. It is sent only if the run has no turn, and
+            the model had answered no agent yet (O3).
     """
 
     rollout_id: str
@@ -536,6 +545,7 @@ class RunReply:
     error_kind: ErrorKind | None = None
     frames: str = field(default="", repr=False)
     images: dict[str, Any] = field(factory=dict, repr=False)
+    refusal: str = ""
 
     @property
     def end(self) -> End:

@@ -121,12 +121,12 @@ def _noting_unreached_model(host: Any) -> Iterator[None]:
     """Note a call to another host's model that fails before it can be recorded (W79)."""
     caller = callers.LIVE.get(callers.recording_run())
     if caller and caller.unreached and (body := _unsent_model_request()):
-        caller.unreached.pop(body, None)
+        caller.unreached.pop(other_hosts.messages_key(body), None)
     try:
         yield
     except OSError:
         if caller and (body := _unsent_model_request()):
-            caller.unreached[body] = str(host)
+            caller.unreached[other_hosts.messages_key(body)] = str(host)
         raise
 
 

@@ -13,10 +13,10 @@ import asyncio
 import contextlib
 import random
 from collections import defaultdict
-from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Mapping
+from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
 from contextvars import Context
 from functools import cache, partial
-from typing import Any, TypeVar
+from typing import Any
 
 import httpx
 
@@ -33,11 +33,15 @@ from quiesce.participants.gym.servers.agent.rebuilding import (
     revision_of,
 )
 from quiesce.participants.gym.servers.agent.runs import ALIGNING, LoopRun
+from quiesce.participants.gym.servers.agent.withholding import can_withhold, withhold
 from quiesce.participants.gym.servers.hold.gate import GateView
 from quiesce.participants.gym.servers.hold.model_users import ModelUsers, tool_work
 from quiesce.participants.gym.servers.http.asgi import encoded
+from quiesce.participants.gym.servers.runs import outages, retries
 from quiesce.participants.gym.servers.runs.calls import (
     DELAYED,
+    READ_TIMEOUT,
+    TIMEOUT_S,
     UNSENDABLE,
     CallSender,
     Outcome,
@@ -57,15 +61,14 @@ from quiesce.participants.gym.servers.runs.service_router import ServiceRouter
 from quiesce.participants.replay import other_hosts
 from quiesce.participants.replay.event_loop import yielding_chunks
 from quiesce.participants.replay.fast_forward import FastForward
-from quiesce.participants.replay.work_time import EPSILON_S, POLL_S, OpenCall
-from quiesce.participants.rollouts.journal import REPLY, Entry, Failure
+from quiesce.participants.replay.work_time import EPSILON_S, POLL_S, OpenCall, Work
+from quiesce.participants.rollouts.journal import REPLY, Entry, Failure, rewound
 from quiesce.participants.rollouts.model_apis import sse
 from quiesce.participants.rollouts.model_apis.sse import is_stream, subscribes
 from quiesce.participants.rollouts.reply import UNCOMPRESSED, Reply, parse_unsigned
 from quiesce.participants.rollouts.websocket_calls import PIPELINED
 
 log = logger("quiesce.gym.agent")
-T = TypeVar("T")
 
 _DECODING_HEADERS = frozenset({"content-encoding", "content-length", "transfer-encoding"})
 
@@ -81,7 +84,7 @@ MAX_QUEUED_S = 600.0
 LONG_QUEUED_S = 10.0
 LONG_BODY_BYTES = 1 << 15  # Hashing a shorter body costs less than a header.
 ADMISSION_PAUSE_S = 2.0  # on average, between two tries to enter a full environment
-READ_TIMEOUT = Failure(httpx.ReadTimeout.__name__, "")
+MAX_SETUP_ERRORS = 30  # An agent that has got as many for one request may go on trying for ever.
 
 WITHDRAWN = "Withdrawn"  # the failure of a tool call that the loop abandoned before it was sent
 # After one of these failures, a tool may still apply the call.
@@ -126,12 +129,12 @@ def _take_read_timeout(request: httpx.Request) -> float | None:
     """Return the request's read timeout, and keep the network from applying it in real time."""
     timeouts = request.extensions.get("timeout", {})
     request.extensions["timeout"] = {**timeouts, "read": None, "write": None}
-    limit_s: float | None = timeouts.get("read")
+    limit_s: float | None = request.extensions.setdefault(TIMEOUT_S, timeouts.get("read"))
     return limit_s
 
 
 async def _times_out(call: OpenCall, sending: asyncio.Future[Any], limit_s: float) -> bool:
-    """Finish a call when `sending` ends or its server has been silent for too long."""
+    """End a call's try when `sending` ends or its server has been silent for too long."""
     while not (sending.done() or call.is_silent_for(limit_s)):
         left_s = limit_s - call.estimate.silent_s
         if left_s > EPSILON_S:
@@ -142,7 +145,9 @@ async def _times_out(call: OpenCall, sending: asyncio.Future[Any], limit_s: floa
         return False
     worked_s, silent_s = call.last_try if sending.done() else call.estimate
     is_late = not sending.done() or silent_s > limit_s
-    call.finish(worked_s - silent_s + limit_s if is_late else worked_s)
+    if is_late:
+        call.end_try()
+        call.last_try = Work(worked_s - silent_s + limit_s, limit_s)
     return is_late
 
 
@@ -355,16 +360,15 @@ class OutgoingCalls(CallSender):
             await self._clock.until_due(entry.number)
             await self._wait_at_gate(entry, lambda: not self._gate.holds_replies)
 
-    async def _within(
-        self, entry: Entry, limit_s: float | None, send: Coroutine[Any, Any, T]
-    ) -> T | None:
-        """Await `send`, or cancel it and return None when the client's read timeout expires."""
-        if limit_s is None:
-            return await send
-        sending = asyncio.create_task(send)
+    async def _in_time(
+        self, entry: Entry, request: httpx.Request, send: Callable[[], Awaitable[Outcome]], /
+    ) -> Outcome:
+        if (limit_s := _take_read_timeout(request)) is None:
+            return await send()
+        sending = asyncio.ensure_future(send())
         try:
             is_late = await _times_out(self._clock.call(entry.number), sending, limit_s)
-            return None if is_late else await sending
+            return READ_TIMEOUT if is_late else await sending
         finally:
             await _cancel(sending)
 
@@ -394,7 +398,12 @@ class OutgoingCalls(CallSender):
         outgoing = _outgoing_request(url, request, body)
         live = self._resource_call if entry.call is None else self._model_call
         try:
-            return await live(entry, outgoing)
+            if self._run.messages and self._has_had_its_chance(entry):
+                record = self._run.journal.record()
+                await self._withhold(entry, outages.model_obstacle(record, self._run.messages))
+            outcome = await live(entry, outgoing)
+            if self._would_lose_turns(entry, outcome):
+                await self._withhold(entry, outages.tool_obstacle(self._run.journal.record(), {}))
         except Exception as error:
             if not isinstance(error, Refused):  # a bug, so the call's outcome is unknown
                 log.exception(
@@ -403,6 +412,27 @@ class OutgoingCalls(CallSender):
                 )
                 error = self._run.cancel(wire.UNCERTAIN, repr(error))
             return httpx.TransportError(str(error), request=request)
+        return outcome
+
+    def _has_had_its_chance(self, entry: Entry) -> bool:
+        """Return whether the run must go back before this call, if it is to go back (W88)."""
+        messages = self._run.messages
+        equal = (number for number, key in messages.items() if key == messages.get(entry.number))
+        verdicts = [retries.verdict_on(self._run.journal.entry(number).outcome) for number in equal]
+        is_futile = verdicts.count(retries.SETUP) >= MAX_SETUP_ERRORS
+        return is_futile or entry.server in self._router.irreversible
+
+    def _would_lose_turns(self, entry: Entry, outcome: Outcome) -> bool:
+        """Return whether a tool is still out, while the run catches up with its saved turns."""
+        setback = self._router.retries.setbacks.get(self._run.rollout_id)
+        if setback is None or self._run.journal.replayed_turns >= setback.turns:
+            return False
+        return entry.call is None and retries.verdict_on(outcome) == retries.OUTAGE
+
+    async def _withhold(self, entry: Entry, obstacle: outages.Obstacle | None) -> None:
+        if obstacle is not None and can_withhold(self._run, self._router, obstacle):
+            self._move(entry, GATE)
+            raise await withhold(self._run, self._router, obstacle)
 
     async def _model_call(self, entry: Entry, request: httpx.Request) -> Outcome:
         """Send a model call and journal its outcome, waiting out any pause on the way."""
@@ -413,9 +443,7 @@ class OutgoingCalls(CallSender):
             request.headers[wire.DIGEST] = entry.digest
         if entry.holds_images:
             request.headers[wire.HOLDS_IMAGES] = "yes"
-        limit_s = _take_read_timeout(request)
-        answered = await self._within(entry, limit_s, self.call_model(entry, request))
-        outcome, row = answered or (READ_TIMEOUT, None)
+        outcome, row = await self.call_model(entry, request)
         await self._until_due(entry)
         self.settle(entry, outcome, row=row)
         return outcome
@@ -455,24 +483,42 @@ class OutgoingCalls(CallSender):
         """
         call = self._clock.call(entry.number)
         limit_s = _take_read_timeout(request)
-        is_judge = entry.server in self._router.unsaved and _is_for_model(request)
-        send = self._send_to_judge if is_judge else self._send_to_session
-        is_late = False
-        if limit_s is None:
-            outcome = await send(entry, request)
-        else:
-            sending = asyncio.create_task(send(entry, request))
-            try:
-                is_late = await _times_out(call, sending, limit_s)
-                if is_late and not sending.done():
-                    await self._deliver_timeout(entry, sending)
+        kind: Kind = "judge" if _is_for_model(request) else "tool"
+        # An unsaved session forgets a failed call to a model (W84).
+        is_repeatable = kind == "judge" and entry.server in self._router.unsaved
+        sending: asyncio.Task[Outcome] | None = None
+
+        async def send() -> Outcome:
+            nonlocal sending
+            if limit_s is None:
+                outcome = await self._send_to_session(entry, request)
+            else:
+                if sending is not None:
+                    await _cancel(sending)
+                sending = asyncio.create_task(self._send_to_session(entry, request))
+                if await _times_out(call, sending, limit_s):
+                    return READ_TIMEOUT
                 outcome = await sending
-            finally:
+                sending = None
+            if kind == "judge":  # A refusal of quiesce's own must not be taken for the model's.
+                await self._check_refusal(outcome)
+            return outcome
+
+        try:
+            outcome = received = await self._with_retries(
+                entry, request, kind, send, is_repeatable=is_repeatable
+            )
+            call.finish()
+            if sending is not None:
+                if not sending.done():
+                    self._move(entry, RESOURCE)
+                    await self._deliver_timeout(entry, sending, received)
+                outcome = await sending
+        finally:
+            if sending is not None:
                 await _cancel(sending)
-        call.finish()
         await self._wait_at_gate(entry, lambda: not self._gate.holds_replies)
         await self._check_refusal(outcome)
-        received = READ_TIMEOUT if is_late else outcome
         self.settle(entry, received, revision=revision_of(outcome))
         if not self._clock.is_due(entry.number):
             self._run.journal.note_times(entry, call.began_s, call.at_s)
@@ -488,11 +534,10 @@ class OutgoingCalls(CallSender):
         await self._wait_at_gate(entry, lambda: not self._gate.closed)
         self._stateless.add(entry.number)
         try:
-            limit_s = _take_read_timeout(request)
             kind: Kind = "judge" if _is_for_model(request) else "tool"
             send_once = partial(self._send_with_retries, entry, request, {})
-            send = self._with_retries(entry, request, kind, send_once)
-            outcome = await self._within(entry, limit_s, send) or READ_TIMEOUT
+            send = partial(self._in_time, entry, request, send_once)
+            outcome = await self._with_retries(entry, request, kind, send)
         finally:
             self._stateless.discard(entry.number)
         await self._wait_at_gate(entry, lambda: not self._gate.closed)
@@ -531,7 +576,9 @@ class OutgoingCalls(CallSender):
         first = next((call for call in later if call.server == entry.server), entry).number
         if journal.is_inherited(first):
             raise self._run.cancel(branching.NOT_FORKABLE, detail_of(outcome))
-        raise await self._run.suspend(wire.SERVER_LOST, detail_of(outcome), before=first)
+        raise await self._run.suspend(
+            wire.SERVER_LOST, detail_of(outcome), partial(rewound, number=first)
+        )
 
     def _move(self, entry: Entry, place: str) -> None:
         """Record what a call is waiting for, so that a save knows whether to wait for it.
@@ -540,16 +587,6 @@ class OutgoingCalls(CallSender):
         stateless servers are always recorded as STATELESS, which saves do not wait for.
         """
         super()._move(entry, STATELESS if entry.number in self._stateless else place)
-
-    async def _send_to_judge(self, entry: Entry, request: httpx.Request) -> Outcome:
-        """Repeat a call to a model in an unsaved session, which forgets failed ones (W84)."""
-
-        async def send() -> Outcome:
-            outcome = await self._send_to_session(entry, request)
-            await self._check_refusal(outcome)
-            return outcome
-
-        return await self._with_retries(entry, request, "judge", send)
 
     async def _send_to_session(self, entry: Entry, request: httpx.Request) -> Outcome:
         """Send a call to its session, which a recovered run rebuilds first if necessary."""
@@ -561,7 +598,9 @@ class OutgoingCalls(CallSender):
             code, number = wire.REVISION_MISMATCH, diverged.entry.number
             if self._run.journal.is_inherited(number):  # it would no longer be the same fork (B5)
                 raise self._run.cancel(code, str(diverged)) from None
-            raise await self._run.suspend(code, str(diverged), before=number) from None
+            raise await self._run.suspend(
+                code, str(diverged), partial(rewound, number=number)
+            ) from None
 
     @contextlib.asynccontextmanager
     async def _server_lock(self, entry: Entry, request: httpx.Request) -> AsyncIterator[None]:
@@ -680,7 +719,9 @@ class OutgoingCalls(CallSender):
                 if code_of(outcome) != wire.PARKED or revision_of(outcome) is not None:
                     return outcome, never_sent
 
-    async def _deliver_timeout(self, entry: Entry, sending: asyncio.Task[Outcome]) -> None:
+    async def _deliver_timeout(
+        self, entry: Entry, sending: asyncio.Task[Outcome], failure: Outcome
+    ) -> None:
         """Give the loop its read timeout when that is due, unless the request ends first."""
         due = asyncio.create_task(self._clock.until_due(entry.number))
         try:
@@ -689,8 +730,8 @@ class OutgoingCalls(CallSender):
             await _cancel(due)
         await self._gate.until(lambda: not self._gate.holds_replies)
         if not sending.done():
-            self.settle(entry, READ_TIMEOUT)
-            self._deliver(entry, READ_TIMEOUT)
+            self.settle(entry, failure)
+            self._deliver(entry, failure)
 
 
 def _is_for_model(request: httpx.Request) -> bool:

@@ -24,7 +24,6 @@ from quiesce.participants.gym.servers.runs.outages import (
     describe_failure,
     describe_reply,
     is_unsupported,
-    verdict_on,
 )
 from quiesce.participants.replay.context import current_run
 from quiesce.participants.replay.scheduler import Scheduler
@@ -132,7 +131,7 @@ class ExternalEpisode:
         reply = await self._transport.calls.call_untrained(outgoing)
         if not isinstance(reply, Reply):
             reply = Reply(httpx.codes.BAD_GATEWAY, (), reply.message.encode())
-        if verdict_on(reply) in (retries.UNEXPLAINED, retries.UNPROVEN):
+        if retries.verdict_on(reply) == retries.UNEXPLAINED:
             raise ends.RunFailed(ends.TASK_ERROR, f"An untrained call got {describe_reply(reply)}")
         if (failure := describe_failure(reply, model=True)) and not is_unsupported(reply):
             raise ends.Outage(ends.MODEL_SERVER, f"an untrained call failed ({failure})")

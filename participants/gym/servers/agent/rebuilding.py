@@ -22,6 +22,7 @@ from quiesce.participants.gym.servers.runs.calls import (
 )
 from quiesce.participants.rollouts.journal import Entry, Failure
 from quiesce.participants.rollouts.reply import Reply, parse_unsigned
+from quiesce.participants.rollouts.unrecorded import NEW_SESSIONS
 
 # Sends a call with extra headers, which override its own, and retries until its outcome is known.
 Send = Callable[[Entry, httpx.Request, Mapping[str, str]], Awaitable[Outcome]]
@@ -77,6 +78,8 @@ class SessionRebuilder:
         calls = self._journal.record().entries
         has_branched = any(call.unused and call.server == entry.server for call in calls)
         branch = {branching.BRANCH: "yes"} if has_branched or self._has_no_snapshot else {}
+        if not limit and NEW_SESSIONS in self._journal.unrecorded:
+            branch = {branching.BRANCH: branching.ANEW}
         while code_of(outcome) == wire.REVISION_MISMATCH and limit >= 0:
             outcome = await self._send(entry, request, {recovery.REWIND: str(limit), **branch})
             revision = revision_of(outcome)

@@ -47,6 +47,7 @@ class LoopRun(ServerRun):
     Attributes:
         replace: If set, it is called when the run diverges, and may replace it with another.
         saved_calls: In a rerun, the calls that it may repeat.
+        messages: The `messages_key` of each call to any model, from the first that failed (W88).
     """
 
     scheduler_class = Scheduler
@@ -73,6 +74,7 @@ class LoopRun(ServerRun):
             salt = now.seed
         super().__init__(request, plan, Journal(record), mark_dirty)
         self.saved_calls = None
+        self.messages: dict[int, int] = {}
         if salt:
             self.saved_calls = SavedCalls(
                 self.journal,
@@ -112,6 +114,10 @@ class LoopRun(ServerRun):
             if self.scheduler.jobs.waits_for_loop:  # An abandoned thread may hold a shared lock.
                 self.scheduler.fail_open_calls(httpx.TransportError(self.why_over))
             self.scheduler.release()
+
+    @property
+    def stateless_tools(self) -> frozenset[str]:
+        return self._gate.stateless
 
     @property
     def why_over(self) -> str:

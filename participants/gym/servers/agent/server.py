@@ -28,6 +28,7 @@ from quiesce.participants.gym.servers.agent.runs import LoopRun
 from quiesce.participants.gym.servers.agent.transport import JournalTransport
 from quiesce.participants.gym.servers.agent.trials import Trials
 from quiesce.participants.gym.servers.agent.watchdog import Watchdog
+from quiesce.participants.gym.servers.agent.withholding import can_withhold, withhold
 from quiesce.participants.gym.servers.hold.model_users import ModelUsers
 from quiesce.participants.gym.servers.hold.part import Read
 from quiesce.participants.gym.servers.hold.routes import Route
@@ -292,7 +293,14 @@ class AgentServer(RunServer[LoopRun]):
         if uncaptured is not None and not self._allows_uncaptured:
             result = None
             error = RunError(AGENT_ERROR, uncaptured)
-        if run.saved_calls is not None and not run.over:
+        obstacle = self._obstacle_of(run, error, unreached)
+        if (
+            obstacle is not None
+            and self.mode == "export"
+            and can_withhold(run, self._router, obstacle)
+        ):
+            run.withhold = partial(withhold, run, self._router, obstacle)
+        elif run.saved_calls is not None and not run.over:
             try:
                 run.saved_calls.finish(has_failed=error is not None)
             except ReplayMismatch as mismatch:
@@ -300,12 +308,22 @@ class AgentServer(RunServer[LoopRun]):
         run.note_repeated_effects()
         if run.lacked_files or open_files.are_used_up():  # The loop may have caught the error.
             error = outages.OUT_OF_FILES
+        return result, outages.rollout_error(run.journal.record(), error, obstacle)
+
+    def _obstacle_of(
+        self, run: LoopRun, error: RunError | None, unreached: Mapping[int, str]
+    ) -> outages.Obstacle | None:
+        """Return a failure that no sample has caused, and that the agent has not overcome."""
+        record = run.journal.record()
         retries = self._router.retries
-        if retries and unreached:
+        if run.over or outages.reported_outage(record):
+            return None
+        if retries.repeats and unreached:
             detail = f"the agent could not connect to the model at {min(unreached.values())}"
-            error = RunError.of_outage(TOOL_SERVER, detail)
-        excuse = partial(retries.is_part_of_task, run.rollout_id) if retries else None
-        return result, outages.rollout_error(run.journal.record(), error, excuse)
+            return outages.Obstacle(None, RunError.of_outage(TOOL_SERVER, detail))
+        excuse = partial(retries.is_part_of_task, run.rollout_id) if retries.repeats else None
+        of_model = outages.model_obstacle(record, run.messages, error)
+        return of_model or outages.tool_obstacle(record, run.messages, excuse)
 
     async def _call_loop(self, run: LoopRun) -> tuple[Any, RunError | None]:
         """Run the user's agent loop, and return (result, None) or (None, error).
@@ -315,6 +333,7 @@ class AgentServer(RunServer[LoopRun]):
         transport = self._new_transport(run, self._router)
         transport.records_requests = self._records_requests
         transport.holds_images = self._holds_images
+        transport.calls.can_go_back = self.mode == "export"
         transport.calls.model_users = self._model_users
         run.scheduler.transport = transport
         run.scheduler.adopt_this_task()

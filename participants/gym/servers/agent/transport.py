@@ -27,6 +27,8 @@ from quiesce.participants.gym.servers.agent.calls import OutgoingCalls, response
 from quiesce.participants.gym.servers.agent.runs import LoopRun, rebuild_transport_error
 from quiesce.participants.gym.servers.hold.gate import GateView
 from quiesce.participants.gym.servers.runs import rollout_states
+from quiesce.participants.gym.servers.runs.calls import path_of
+from quiesce.participants.gym.servers.runs.retries import verdict_on
 from quiesce.participants.gym.servers.runs.service_router import ServiceRouter
 from quiesce.participants.replay import call_inputs, other_hosts
 from quiesce.participants.replay.callers import is_for_worker
@@ -284,7 +286,11 @@ class JournalTransport(httpx.AsyncBaseTransport):
         entry = self._issue(server, route, request, body)
         self.calls.store_request(entry, url, request, body)
         begin = functools.partial(self.calls.begin, entry, url, request, body)
+        if self._run.messages:
+            self._note_messages(entry, body)
         outcome = await self._outcome_of(entry, begin)
+        if not outcome.good or verdict_on(outcome):
+            self._note_messages(entry, body)
         if isinstance(outcome, Failure):
             if sender:
                 raise sender.error_of(outcome)
@@ -294,6 +300,10 @@ class JournalTransport(httpx.AsyncBaseTransport):
                 outcome, self._router.url_for(server, self._run.rollout_id, b"/")
             )
         return response_of(outcome)
+
+    def _note_messages(self, entry: Entry, body: bytes) -> None:
+        if entry.call is not None or other_hosts.is_model_call(path_of(entry), body):
+            self._run.messages[entry.number] = other_hosts.messages_key(body)
 
     def _find(self, request: httpx.Request) -> tuple[str, bytes]:
         """Return the request's service and route. Raises if unknown, or the run is cancelled."""

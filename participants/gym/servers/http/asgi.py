@@ -50,6 +50,7 @@ STATUS = {
     wire.IO_ERROR: 500,
     wire.UNREACHABLE: 502,
     wire.GENERATION_FAILED: 502,
+    wire.GENERATION_ERROR: 502,
     wire.GENERATION_ABORTED: 503,
     wire.TOKENS_MISSING: 422,
 }

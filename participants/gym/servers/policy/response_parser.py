@@ -86,7 +86,9 @@ class ModelReply:
         if ABORT in (reasons := self.finish_reasons):
             raise Refused(wire.GENERATION_ABORTED, ABORTED)
         if ERROR in reasons:
-            raise _failed("ended the generation with an error")
+            raise Refused(
+                wire.GENERATION_ERROR, "the model server ended the generation with an error"
+            )
         if self.unfinished and (reasons or not self.events):
             raise _failed("closed the stream before the generation ended")
         if self._is_empty():

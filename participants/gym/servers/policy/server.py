@@ -278,8 +278,13 @@ class PolicyServer(Part[CallLedger]):
         body, upstreams = await read_body(request, limits.CALL_BYTES), self._replicas.upstreams
         can_move = suits_any_replica(request.scope)
         moves_left = len(upstreams) - 1 if can_move else 0
+        # A probe is about the model server that has failed a rollout's call.
+        probed = self._ledgers.entries.get(request.headers.get(wire.PROBE, ""))
         while True:
-            replica = self._replicas.choose_without_rollout() if can_move else 0
+            if probed is not None:
+                replica = self._replicas.choose(request.headers[wire.PROBE], probed.replica)
+            else:
+                replica = self._replicas.choose_without_rollout() if can_move else 0
             try:
                 return await upstreams[replica].forward(request, body)
             except Refused as refusal:
@@ -551,10 +556,10 @@ class PolicyServer(Part[CallLedger]):
         elif is_turn or (request.method == "POST" and mapping(model_reply.data).get("choices")):
             model_reply.check_finished()
             is_regenerated = call_in(request.headers, wire.CALL) in ledger.tokens.interrupted
+            if not loop_request.is_trained:
+                return _with_other_model(model_reply.for_the_caller(), loop_request.model)
             if not model_reply.succeeded:
                 return model_reply.for_the_caller()
-            if not loop_request.is_trained:
-                return _with_other_model(model_reply.reply, loop_request.model)
             version = self._label(loop_request, replica, first_label)
             row = await self._capture.row(loop_request, model_reply, CallVersions(version, version))
             self._capture.check(request.scope["path"], model_reply, row)

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import functools
+import json
 import re
 from collections.abc import AsyncIterator, Awaitable, Callable, Hashable, Iterator, Mapping
 from contextlib import aclosing, contextmanager, suppress
@@ -60,6 +61,7 @@ from quiesce.participants.gym.servers.policy.response_parser import (
     read,
     unless_aborted,
 )
+from quiesce.participants.gym.servers.runs.probes import short_request
 from quiesce.participants.rollouts.json_values import json_of
 from quiesce.participants.rollouts.model_apis import UNKNOWN, api_of, sse
 from quiesce.participants.rollouts.model_apis.api import ModelApi
@@ -70,7 +72,7 @@ T = TypeVar("T")
 
 RECHECK_CALLS = 100  # every 100th call tries all fields again, since servers get replaced
 CONFIRMATIONS = 5  # how often an error that names no field must recur to count as a rejection
-_NOT_UNDERSTOOD, _VAGUE = (400, 422, 501), (404, 500)
+_NOT_UNDERSTOOD = (400, 422, 501)
 _BROKEN = (200, 500, 502, 504)  # An error with any other status precedes the generation.
 _NONFINITE = "json compliant"  # The server could not encode the logprob of a sampled token.
 _OF_A_FIELD = re.compile(r"log.?prob|token.?ids", re.IGNORECASE)
@@ -80,7 +82,7 @@ _UNSUPPORTED = re.compile(
     re.IGNORECASE,
 )
 
-TRIES = 3  # attempts for a request whose connection is lost, or whose error may be transient
+TRIES = 3  # attempts for a request whose connection is lost, or whose logprobs cannot be encoded
 IDLE_S = 0.25  # longer than the gaps between a tool's consecutive model calls
 MAX_KINDS = 1024  # size of the caches of request kinds and URLs
 _NO_TIMEOUT = httpx.Timeout(None).as_dict()
@@ -89,7 +91,7 @@ _OURS = frozenset(
     {
         wire.ROLLOUT, wire.RUN, wire.LINEAGE, wire.CALL, wire.AFTER, correction.HEADER,
         wire.DURING_PAUSE, wire.DIGEST, wire.HOLDS_IMAGES, wire.SAMPLING, weights.HEADER,
-        work.HEADER,
+        work.HEADER, wire.PROBE,
         "x-quiesce-within",  # other releases send it
         "host", "content-length", "keep-alive", *UNCOMPRESSED,
         # The body is forwarded in one piece.
@@ -126,10 +128,6 @@ def _may_reject_output(model_reply: ModelReply, sent: ModelRequest) -> bool:
     """Return whether an error calls the request invalid, but names no field and no server fault."""
     error = model_reply.error or ""
     return is_rejection(model_reply.reply.status, error) and not _names_a_field(error, sent)
-
-
-def _may_be_transient(model_reply: ModelReply) -> bool:
-    return model_reply.reply.status in _VAGUE or _NONFINITE in (model_reply.error or "").lower()
 
 
 def _request_kind(request: Mapping[str, Any]) -> Hashable:
@@ -332,21 +330,24 @@ class Upstream:
                 raise _unreachable(error) from error
             if not sent.added or model_reply.is_unparsable or not stream.is_replaceable():
                 break
-            if _may_be_transient(model_reply) and tries < TRIES:
+            # Only the added fields make such a sample fail.
+            if _NONFINITE in (model_reply.error or "").lower() and tries < TRIES:
                 tries += 1
                 continue
-            if not _rejects_fields(model_reply, sent):
-                break
-            if unexplained is None and _may_reject_output(model_reply, sent):
-                unexplained = (sent, model_reply)
             if accepted.covers(level):
+                break
+            if _rejects_fields(model_reply, sent):
+                if unexplained is None and _may_reject_output(model_reply, sent):
+                    unexplained = (sent, model_reply)
+            elif model_reply.reply.status != 500 or not await self._crashes_on(
+                request, sent, levels[level]
+            ):
                 break
             level += 1
         may_be_valid = model_reply.succeeded or accepted.covers(level)
         if unexplained is not None and may_be_valid and stream.is_replaceable():
             sent, first = unexplained
-            repeats = CONFIRMATIONS if model_reply.succeeded else TRIES - 1
-            if await self._can_succeed(request, sent, before_send, repeats):
+            if await self._can_succeed(request, sent, before_send):
                 # The fields were not the cause, so the first sample stands (G17).
                 return evolve(first, reply=as_unparsable(first.reply))
         if model_reply.succeeded and accepted.record_success(level):
@@ -357,12 +358,25 @@ class Upstream:
             )  # fmt: skip
         return model_reply
 
+    async def _crashes_on(
+        self, request: Request, sent: ModelRequest, fields: Mapping[str, Any]
+    ) -> bool:
+        """Return whether a greeting gets a 500 each time with the added fields, but not without."""
+        if (plain := short_request(b"".join(sent.body))) is None:
+            return False
+        with_fields = json.dumps({**json.loads(plain), **fields}).encode()
+        for body, status in [(with_fields, 500), (plain, 200)] * CONFIRMATIONS:
+            async with aclosing(await self._open(request, body)) as response:
+                if response.status_code != status:
+                    return False
+        return True
+
     async def _can_succeed(
-        self, request: Request, sent: ModelRequest, before_send: Callable[[], None], tries: int
+        self, request: Request, sent: ModelRequest, before_send: Callable[[], None]
     ) -> bool:
         """Return whether a failed request succeeds if it is repeated. The reply is not used."""
         send = partial(self._send_and_read, request, sent, ReplyStream(), before_send)
-        for _ in range(tries):
+        for _ in range(CONFIRMATIONS):
             with suppress(httpx.RequestError):
                 if (await send(True)).succeeded:
                     return True

@@ -729,7 +729,11 @@ def _check_end(attempt: ProgramAttempt, ended: Exit) -> None:
     if outage := attempt.lost_calls.outage:  # a lost call was not repeated (P15)
         raise Outage(MODEL_SERVER, outage)
     journal = attempt.run.journal
-    if error := outages.blamed_error(journal.record(), has_raised=not journal.committed()):
+    error = None if journal.committed() else outages.last_refusal(journal.record())
+    obstacle = outages.model_obstacle(journal.record(), {})
+    if obstacle is not None and obstacle.error.kind != MODEL_SERVER:  # `lost_calls` has those.
+        error = obstacle.error
+    if error is not None:
         raise RunFailed(error.kind, error.message)
     if attempt.run.journal.forks:  # its only reply may have been supplied
         return

@@ -200,7 +200,10 @@ class ResourceServer(Part[ResourceSession]):
         marked = wire.ROLLOUT in headers
         if recovery.MAY_DEFER in headers:  # An app may pass its headers on to another tool.
             scope["headers"] = [pair for pair in scope["headers"] if pair[0] != _MAY_DEFER]
-        if self.mode == "stateless" or (not marked and subscribes(request)):
+        is_tool_probe = wire.PROBE in headers and request.method != "POST"
+        if is_tool_probe and not getattr(self.inner, "takes_probes", False):
+            await Response(status_code=204)(scope, receive, send)  # The app's process responds.
+        elif self.mode == "stateless" or (not marked and subscribes(request)):
             await self.inner(scope, receive, send)  # it changes nothing, and may never end
         elif not marked:
             await self._serve_other_call(scope, receive, send)
@@ -405,6 +408,12 @@ class ResourceServer(Part[ResourceSession]):
         if caller.recovering:
             if (limit := number_in(request.headers, recovery.REWIND)) is not None:
                 is_branch = branching.BRANCH in request.headers
+                is_anew = request.headers.get(branching.BRANCH) == branching.ANEW
+                if is_anew and not self._can_reset(session):
+                    rewind(rollout_id, session, None, 0, self._states)
+                    self._reply_cache.drop(rollout_id)
+                    self._recovery_cache.by_rollout.pop(rollout_id, None)
+                    self.gate.touch()
                 return self._rewind(rollout_id, session, limit, branch=is_branch)
             # A recovered run gets the cached response (L4).
             if cached := self._reply_cache.get(rollout_id, identity.request_id, str(identity)):

@@ -24,12 +24,18 @@ from quiesce.participants.gym.servers.runs import retries
 from quiesce.participants.gym.servers.runs.rollout_states import GATE, MODEL, RETRY, ServerRun
 from quiesce.participants.gym.servers.runs.service_router import ServiceRouter
 from quiesce.participants.replay import other_hosts
-from quiesce.participants.replay.work_time import OpenCall, Work
+from quiesce.participants.replay.work_time import POLL_S, OpenCall, Work
 from quiesce.participants.rollouts.journal import Entry, Failure
 from quiesce.participants.rollouts.json_values import json_of, mapping
+from quiesce.participants.rollouts.model_apis import replies
 from quiesce.participants.rollouts.model_apis.sse import is_stream
 from quiesce.participants.rollouts.reply import Reply, reply_headers
 
+MIN_PROBE_TIMEOUT_S = 5.0
+MAX_PROBE_TIMEOUT_S = 600.0
+PROBE_PATH = "/x-quiesce/probe"
+READ_TIMEOUT = Failure(httpx.ReadTimeout.__name__, "")
+TIMEOUT_S = "quiesce_timeout_s"  # the extension of a request that holds its client's read timeout
 FAILED_GENERATIONS = 3  # the attempts of one call, before its agent gets the error
 UNSENDABLE = httpx.LocalProtocolError.__name__  # such as a line break in a header; no retry helps
 DELAYED = "DelayedByOutage"  # in older journals: the loop abandoned a call during its retries
@@ -44,6 +50,8 @@ Outcome = Reply | Failure
 class CallSender:
     """Makes the calls of one run."""
 
+    can_go_back = False  # whether the run can return to a call whose error its agent has seen
+
     def __init__(self, run: ServerRun, gate: GateView, router: ServiceRouter) -> None:
         self._run, self._gate, self._router = run, gate, router
 
@@ -53,13 +61,23 @@ class CallSender:
         The call waits while the server is paused. Retries are safe, because the policy server
         recognizes calls by their number.
         """
-        send = partial(self._send_to_policy, entry, request)
-        try:
-            outcome = await self._with_retries(entry, request, kind_at_policy(request), send)
-        except asyncio.CancelledError:
-            self.abandon(entry)
-            raise
+
+        async def send() -> Outcome:
+            try:
+                return await self._send_to_policy(entry, request)
+            except asyncio.CancelledError:
+                self.abandon(entry)
+                raise
+
+        send_in_time = partial(self._in_time, entry, request, send)
+        outcome = await self._with_retries(entry, request, kind_at_policy(request), send_in_time)
         return outcome, dict(outcome.headers).get(wire.ROW) if isinstance(outcome, Reply) else None
+
+    async def _in_time(
+        self, _entry: Entry, _request: httpx.Request, send: Callable[[], Awaitable[Outcome]], /
+    ) -> Outcome:
+        """Make one try, within the client's read timeout if that is known."""
+        return await send()
 
     async def _with_retries(
         self,
@@ -67,25 +85,39 @@ class CallSender:
         request: httpx.Request,
         kind: retries.Kind | None,
         send: Callable[[], Awaitable[Outcome]],
+        *,
+        is_repeatable: bool = True,
     ) -> Outcome:
         """Call `send` until the agent may have its outcome, or suspend the run for a repair (W82).
 
         Args:
             entry: None for a call to the policy server that is not journaled.
-            kind: None if the request is not safe to repeat.
+            kind: None if nothing is known about the request's effects.
         """
         router = self._router
-        if router.retries is None or kind is None:
+        if kind is None:
             return await send()
         server = entry.server if entry else router.policy
-        call = retries.RepeatableCall(
-            server=server,
+        run = self._run
+        call = retries.OutgoingCall(
+            rollout_id=run.rollout_id,
+            server=router.server_for(server, run.rollout_id)
+            if server in router.services
+            else server,
             name="The model server" if server == router.policy else f"The server {server}",
             kind=kind,
             path=request.url.path,
             body=request.content,
+            # The requests of a new session may have new ids.
+            position=(
+                run.lineage,
+                entry and entry.digest if is_repeatable else run.journal.revisions.get(server, 0),
+            ),
+            is_repeatable=is_repeatable,
+            can_go_back=self.can_go_back and entry is not None,
             send=send,
             probe=partial(self._probe, server, request),
+            was_sampled=self._was_sampled,
             waiting=partial(self._waiting, entry),
             until_open=partial(self._gate.until, lambda: not self._gate.closed),
             clock_s=self._run.clock.holds.open.read_s,
@@ -112,20 +144,59 @@ class CallSender:
         finally:
             self._run.clock.close_call(number, is_delivered=False)
 
-    async def _probe(self, service: str, request: httpx.Request, body: bytes) -> Outcome:
-        """Send `request` with another body, as a call that belongs to no rollout."""
+    def _was_sampled(self, text: bytes) -> bool:
+        turns = (entry.outcome for entry in self._run.journal.committed())
+        return any(
+            text.decode(errors="replace") in replies.text_in(turn)
+            for turn in turns
+            if isinstance(turn, Reply)
+        )
+
+    async def _probe(self, service: str, request: httpx.Request, body: bytes) -> int:
+        """Return the status of a probe, with this body for a model and none for a tool.
+
+        A model gets as long as the agent's client would wait. A pause may freeze or stop it, so
+        neither the time nor a failure counts then.
+        """
+        clock_s = self._run.clock.holds.open.read_s
+        limit_s = request.extensions.get(TIMEOUT_S) or MAX_PROBE_TIMEOUT_S
+        limit_s = min(max(limit_s if body else 0.0, MIN_PROBE_TIMEOUT_S), MAX_PROBE_TIMEOUT_S)
+        while True:
+            await self._gate.until(lambda: not self._gate.closed)
+            end_s = clock_s() + limit_s
+            probing = asyncio.create_task(self._send_probe(service, request, body))
+            try:
+                while not probing.done() and (left_s := end_s - clock_s()) > 0:
+                    await asyncio.wait([probing], timeout=max(left_s, POLL_S))
+                status = probing.result() if probing.done() else 504
+            finally:
+                probing.cancel()
+            if status == 200 or not self._gate.closed:
+                return status
+
+    async def _send_probe(self, service: str, request: httpx.Request, body: bytes) -> int:
         if sender := request.extensions.get(other_hosts.SENDER):
-            outcome: Outcome = await sender.with_body(body).send()
-            return outcome
+            return retries.status_of(await sender.with_body(body).send())
         ours = {name for name in request.headers if name.startswith("x-quiesce-")}
         ours.add("content-length")
-        headers = replace_headers(request.headers.raw, {}, without=map(str.encode, ours))
-        probe = httpx.Request(request.method, request.url, headers=headers, content=body)
-        return await self._send_unrecorded(service, probe)
+        mark = {wire.PROBE: self._run.rollout_id}
+        headers = replace_headers(request.headers.raw, mark, without=map(str.encode, ours))
+        if body:
+            probe = httpx.Request(request.method, request.url, headers=headers, content=body)
+            return retries.status_of(await self._send_unrecorded(service, probe))
+        # A gateway passes OPTIONS on to the same backend, where it runs no handler of the tool.
+        for method, path in (("OPTIONS", request.url.raw_path), ("GET", PROBE_PATH.encode())):
+            url = request.url.copy_with(raw_path=path.partition(b"?")[0])
+            outcome = await self._send_unrecorded(
+                service, httpx.Request(method, url, headers=headers)
+            )
+            if (status := retries.status_of(outcome)) != httpx.codes.NOT_IMPLEMENTED:
+                break
+        return status if status in (502, 503, 504) else 200
 
     async def _send_unrecorded(self, service: str, request: httpx.Request) -> Outcome:
         router = self._router
-        if service == router.policy and router.retries is not None:
+        if service == router.policy and router.retries.repeats:
             request.headers[retries.SEND_ONCE] = "yes"
         transport = router.transports[router.server_for(service, self._run.rollout_id)]
         try:
@@ -264,7 +335,7 @@ class CallSender:
         reply = Reply(response.status_code, reply_headers(response.headers.raw), content)
         if entry.call is not None and is_stream(response.headers):
             reply = correction.apply(reply)
-        if entry.call is None and reply.good and router.retries is not None:
+        if entry.call is None and reply.good:
             router.retries.record_tool_success(entry.server, path_of(entry))
         return reply, dict(reply.headers), False
 

@@ -4,10 +4,13 @@ from __future__ import annotations
 
 import sys
 import traceback
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from itertools import starmap
 from types import FrameType
+from typing import NamedTuple
 from urllib.parse import unquote
+
+from attrs import evolve
 
 from quiesce.participants import open_files
 from quiesce.participants.gym.protocol import blame, ends, wire
@@ -20,6 +23,7 @@ from quiesce.participants.gym.servers.runs.calls import (
     error_code_of,
     path_of,
 )
+from quiesce.participants.gym.servers.runs.retries import verdict_on
 from quiesce.participants.replay.other_hosts import is_model_path
 from quiesce.participants.rollouts.journal import REPLY, STEP, Entry, Failure, Record
 from quiesce.participants.rollouts.model_apis import UNKNOWN, api_of
@@ -31,16 +35,23 @@ OUT_OF_FILES = RunError.of_outage(ends.SANDBOX, f"the agent's process {open_file
 ToolExcuse = Callable[[str, str, int], bool]
 
 
+class Obstacle(NamedTuple):
+    """A failure that no sample has caused. It has no `entry` if its call was not recorded."""
+
+    entry: Entry | None
+    error: RunError
+
+
 def describe_failure(outcome: Outcome, *, model: bool) -> str:
     """Describe a call's server or network failure, or return "" if there was none.
 
     `model` says whether the call went to the model. An invalid request is no such failure.
     """
+    if verdict := verdict_on(outcome):
+        return describe_reply(outcome) if verdict in (retries.OUTAGE, retries.SETUP) else ""
     if isinstance(outcome, Failure):
         return "" if outcome.kind == UNSENDABLE else outcome.kind
     if model and UNPARSABLE in outcome.headers:
-        return ""
-    if verdict_on(outcome):  # `blamed_error` decides about these.
         return ""
     if model and wire.MODEL_ERROR in dict(outcome.headers):
         return f"an error with status {outcome.status}"
@@ -104,57 +115,95 @@ def _nested_errors(error: BaseException | None, seen: set[int]) -> Iterator[Base
 
 
 def rollout_error(
-    record: Record, error: RunError | None, is_part_of_task: ToolExcuse | None = None
+    record: Record, error: RunError | None, obstacle: Obstacle | None
 ) -> RunError | None:
     """Return the error to report for a finished agent loop, or None if it succeeded.
 
-    `error` is what the loop raised. A server failure found in its journal `record` goes first.
-    `is_part_of_task` may excuse a tool's error, given its server, path and status.
+    `error` is what the loop raised. A server's failure goes first.
     """
     if error is not None and error.kind in ends.OUTAGES:
         return error
-    outage = _reported_outage(record) or model_outage(record, error) or _judge_outage(record)
-    outage = outage or _tool_outage(record, is_part_of_task)
-    outage = outage or blamed_error(
-        record, has_raised=bool(error and error.kind == ends.AGENT_ERROR)
-    )
-    if outage is None or error is None:
-        return outage or error
+    cause = reported_outage(record) or (obstacle.error if obstacle else None)
+    if cause is None and error is not None and error.kind == ends.AGENT_ERROR:
+        cause = last_refusal(record)
+    if cause is None or error is None:
+        return cause or error
     return RunError(
-        outage.kind, f"{outage.message}; then the loop raised {error.message}", error.frames
+        cause.kind, f"{cause.message}; then the loop raised {error.message}", error.frames
     )
 
 
-def model_outage(record: Record, error: RunError | None = None) -> RunError | None:
-    """Describe a failed model call that has affected the rollout, if there is one.
+def model_obstacle(
+    record: Record, messages: Mapping[int, int], error: RunError | None = None
+) -> Obstacle | None:
+    """Return the first failed call to the policy or a judge that the agent has not overcome (W88).
 
-    A failure is harmless only if the agent retried the same request with success. Any other
-    reaction, such as skipping a turn, changes the rollout. `record` is the rollout's journal, and
-    `error` is what the agent raised, if anything.
+    Any reaction but getting the same messages answered, such as skipping a turn, changes the
+    rollout. `messages` has their keys by call number, and `error` is what the agent raised.
     """
     calls = [
-        (entry, outcome) for entry, outcome in _completed_calls(record) if entry.call is not None
+        pair for pair in _completed_calls(record) if pair[0].call or pair[0].number in messages
     ]
+    failed = [pair for pair in calls if _is_obstacle(pair[1])]
+    if not failed:
+        return None
+    answered = [entry for entry, outcome in calls if not _is_obstacle(outcome)]
     issued = {event.number: event.issued for event in record.events if event.kind == REPLY}
-    failures = {entry.number: describe_failure(outcome, model=True) for entry, outcome in calls}
-    healthy = [entry for entry, _ in calls if not failures[entry.number]]
-    last_answer = {(entry.route, entry.digest): entry.number for entry in healthy}
-    working_routes = {entry.route for entry in healthy}
-    for entry, outcome in calls:
-        if not (failure := failures[entry.number]):
-            continue
-        # An equal request that was sent before this one failed does not count as a retry.
-        if last_answer.get((entry.route, entry.digest), 0) > issued.get(entry.number, entry.number):
-            continue
-        # No outage if the agent only probed for an API, or if a wrong setup made it raise.
-        never_worked = is_unsupported(outcome) and entry.route not in working_routes
-        if never_worked and (error is not None or any(item.committed for item in healthy)):
-            continue
-        return RunError.of_outage(
-            ends.MODEL_SERVER,
-            f"{_describe_call(entry)} failed ({failure}), and no retry of it succeeded",
-        )
-    return None
+
+    def key_of(entry: Entry) -> object:
+        return messages.get(entry.number, entry.digest)
+
+    def is_overcome(entry: Entry, outcome: Outcome) -> bool:
+        # A request that was sent before this one failed is no reaction to that.
+        later = [
+            other for other in answered if other.number > issued.get(entry.number, entry.number)
+        ]
+        retried = (other for other in later if key_of(other) == key_of(entry))
+        if any(other.server == entry.server or _has_succeeded(other) for other in retried):
+            return True
+        if verdict_on(outcome) == retries.NO_ROUTE:
+            routes = {other.route for other in later if other.server == entry.server}
+            return bool(routes - {entry.route}) or not (error or _generates(entry))
+        if verdict_on(outcome) or not is_unsupported(outcome) or _needs_repair(entry, outcome):
+            return False
+        # The agent has only tried out an API, or a wrong set-up has made it raise.
+        has_worked = any(other.route == entry.route for other in answered)
+        has_ended = error is not None or any(other.committed for other in answered)
+        return entry.call is None or (has_ended and not has_worked)
+
+    if not (left := [pair for pair in failed if not is_overcome(*pair)]):
+        return None
+    first = left[0][0]
+    # If a fallback is only busy, then waiting is enough.
+    alike = (pair for pair in left if key_of(pair[0]) == key_of(first))
+    entry, outcome = min(alike, key=lambda pair: _needs_repair(*pair))
+    call = _describe_call(entry)
+    if _needs_repair(entry, outcome):
+        return Obstacle(first, RunError(ends.SETUP_ERROR, f"{call} got {describe_reply(outcome)}"))
+    if verdict_on(outcome) == retries.UNEXPLAINED:
+        return Obstacle(first, RunError(ends.TASK_ERROR, f"{call} got {describe_reply(outcome)}"))
+    detail = (
+        f"{call} failed ({describe_failure(outcome, model=True)}), and no retry of it succeeded"
+    )
+    cause: ends.Cause = ends.TOOL_SERVER if entry.call is None else ends.MODEL_SERVER
+    return Obstacle(first, RunError.of_outage(cause, detail))
+
+
+def _is_obstacle(outcome: Outcome) -> bool:
+    is_lasting = verdict_on(outcome) in (retries.NO_ROUTE, retries.UNEXPLAINED)
+    return is_lasting or bool(describe_failure(outcome, model=True))
+
+
+def _has_succeeded(entry: Entry) -> bool:
+    return entry.outcome is not None and entry.outcome.good and not verdict_on(entry.outcome)
+
+
+def _needs_repair(entry: Entry, outcome: Outcome) -> bool:
+    if verdict := verdict_on(outcome):
+        return verdict in (retries.SETUP, retries.NO_ROUTE)
+    if entry.call is not None or not isinstance(outcome, Reply):
+        return False
+    return blame.blame_for(outcome.status, outcome.body.decode(errors="replace")) == blame.SETUP
 
 
 def is_unsupported(outcome: Outcome) -> bool:
@@ -163,95 +212,78 @@ def is_unsupported(outcome: Outcome) -> bool:
     return isinstance(outcome, Reply) and (blame.may_lack_route(outcome.status) or no_tokens)
 
 
-def verdict_on(outcome: Outcome) -> str | None:
-    """Return why `Retries` passed this error on to the agent, if it did."""
-    return dict(outcome.headers).get(retries.VERDICT) if isinstance(outcome, Reply) else None
+def describe_reply(reply: Outcome) -> str:
+    if isinstance(reply, Failure):
+        return f"no reply: {reply.kind} {reply.message[: retries.SHOWN_CHARS]}".rstrip()
+    words = " ".join((blame.error_in(reply.status, reply.body) or "").split())
+    words = unquote(dict(reply.headers).get(retries.WORDS, "")) or words[: retries.SHOWN_CHARS]
+    return f"status {reply.status}: {words}"
 
 
-def describe_reply(reply: Reply) -> str:
-    words = unquote(dict(reply.headers).get(retries.WORDS, ""))
-    words = words or " ".join((blame.error_in(reply.status, reply.body) or "").split())
-    return f"status {reply.status}: {words[: retries.SHOWN_CHARS]}"
-
-
-def blamed_error(record: Record, *, has_raised: bool) -> RunError | None:
-    """Return the error of a run whose agent has not got past an error with a verdict (W83)."""
-    replies = [pair for pair in _completed_calls(record) if pair[0].method == "POST"]
-    for index, (entry, reply) in enumerate(replies):
-        if not isinstance(reply, Reply) or (verdict := verdict_on(reply)) is None:
-            continue
-        answered_later = [
-            later
-            for later, outcome in replies[index + 1 :]
-            if later.server == entry.server and outcome.good and not verdict_on(outcome)
-        ]
-        if verdict == retries.UNEXPLAINED:
-            is_handled = any(later.digest == entry.digest for later in answered_later)
-        elif verdict == retries.NO_ROUTE:
-            is_handled = not (has_raised or _generates(entry)) or any(
-                later.server == entry.server
-                and later.route != entry.route
-                and verdict_on(outcome) != retries.NO_ROUTE
-                for later, outcome in replies[index + 1 :]
+def last_refusal(record: Record) -> RunError | None:
+    """Describe a refusal that was a model's last reply, as the cause of an exception (W83)."""
+    last = {pair[0].server: pair for pair in _completed_calls(record) if pair[0].method == "POST"}
+    for entry, outcome in last.values():
+        if verdict_on(outcome) in (retries.REFUSED, retries.UNPROVEN):
+            return RunError(
+                ends.TASK_ERROR, f"{_describe_call(entry)} got {describe_reply(outcome)}"
             )
-        else:
-            is_handled = bool(answered_later) or (verdict == retries.REFUSED and not has_raised)
-        if not is_handled:
-            kind: ends.ErrorKind = (
-                ends.SETUP_ERROR if verdict == retries.NO_ROUTE else ends.TASK_ERROR
-            )
-            return RunError(kind, f"{_describe_call(entry)} got {describe_reply(reply)}")
     return None
+
+
+def with_errors_met(reply: wire.RunReply, record: Record) -> wire.RunReply:
+    """Add the server errors that a run has met to its reply, and a refusal of its first call."""
+    turns = 0
+    met_at = []
+    for entry, outcome in _completed_calls(record):
+        turns += entry.committed
+        verdict = verdict_on(outcome)
+        is_5xx = isinstance(outcome, Reply) and outcome.status >= 500
+        if is_5xx or verdict in (retries.SERVER_ERROR, retries.OUTAGE):
+            met_at.append(turns)
+        elif verdict == retries.UNPROVEN and not reply.turns:
+            reply = evolve(reply, refusal=f"{_describe_call(entry)} got {describe_reply(outcome)}")
+    if not met_at:
+        return reply
+    return evolve(reply, resumptions=reply.resumptions | {wire.SERVER_ERROR: tuple(met_at)})
 
 
 def _generates(entry: Entry) -> bool:
     return api_of(path_of(entry)) is not UNKNOWN or is_model_path(path_of(entry))
 
 
-def _judge_outage(record: Record) -> RunError | None:
-    """Describe a failed call to a model among the tools, unless a retry of it succeeded (W84)."""
-    last = {
-        (entry.server, entry.route, entry.digest): (entry, outcome)
-        for entry, outcome in _tool_calls(record)
-        if is_model_path(path_of(entry))
-    }
-    for entry, outcome in last.values():
-        if not (failure := describe_failure(outcome, model=True)):
-            continue
-        if isinstance(outcome, Reply):
-            failure = describe_reply(outcome)
-            text = outcome.body.decode(errors="replace")
-            if blame.blame_for(outcome.status, text) == blame.SETUP:
-                return RunError(ends.SETUP_ERROR, f"{_describe_call(entry)} got {failure}")
-        if not is_unsupported(outcome):
-            return RunError.of_outage(ends.TOOL_SERVER, f"{_describe_call(entry)} got {failure}")
-    return None
+def tool_obstacle(
+    record: Record, messages: Mapping[int, int], is_part_of_task: ToolExcuse | None = None
+) -> Obstacle | None:
+    """Return the first call of an outage that has lasted until a tool's last call, if any.
 
-
-def _tool_calls(record: Record) -> Iterator[tuple[Entry, Outcome]]:
+    `is_part_of_task` may excuse a tool's "try later", given its server, path and status.
+    """
+    failing: dict[str, tuple[Entry, Outcome]] = {}
     for entry, outcome in _completed_calls(record):
-        if entry.call is None and entry.server != STEP and not entry.is_other_host:
-            yield entry, outcome
-
-
-def _tool_outage(record: Record, is_part_of_task: ToolExcuse | None) -> RunError | None:
-    """Describe a tool server whose last call failed, if there is one."""
-    last = {entry.server: (entry, outcome) for entry, outcome in _tool_calls(record)}
-    for entry, outcome in last.values():
-        answered_late = isinstance(outcome, Failure) and entry.revision is not None
-        if (failure := describe_failure(outcome, model=False)) and not answered_late:
-            status = outcome.status if isinstance(outcome, Reply) else None
-            if status and is_part_of_task and is_part_of_task(entry.server, path_of(entry), status):
-                continue
-            return RunError.of_outage(
-                ends.TOOL_SERVER,
-                f"{_describe_call(entry)} failed ({failure}), and no later call to that "
-                "server succeeded",
+        if entry.call or entry.server == STEP or entry.is_other_host or entry.number in messages:
+            continue
+        is_late = isinstance(outcome, Failure) and entry.revision is not None
+        if describe_failure(outcome, model=False) and (verdict_on(outcome) or not is_late):
+            failing.setdefault(entry.server, (entry, outcome))
+        elif not (isinstance(outcome, Reply) and outcome.status in (404, 410)):  # a lost session
+            failing.pop(entry.server, None)
+    for entry, outcome in failing.values():
+        status = (
+            outcome.status if isinstance(outcome, Reply) and retries.asks_to_wait(outcome) else 0
+        )
+        if not (
+            status and is_part_of_task and is_part_of_task(entry.server, path_of(entry), status)
+        ):
+            detail = (
+                f"{_describe_call(entry)} failed ({describe_failure(outcome, model=False)}), and "
+                "no later call to that server succeeded"
             )
+            return Obstacle(entry, RunError.of_outage(ends.TOOL_SERVER, detail))
     return None
 
 
-def _reported_outage(record: Record) -> RunError | None:
+def reported_outage(record: Record) -> RunError | None:
     """Return the first outage that a call in the journal reports explicitly, if any."""
     return next(filter(None, starmap(_reported, _completed_calls(record))), None)
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import hashlib
 import json
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from functools import partial
 from typing import Any
 
@@ -16,7 +16,7 @@ from quiesce.participants.gym.protocol import wire
 from quiesce.participants.gym.protocol.ends import BAD_RESULT, RunError
 from quiesce.participants.gym.servers.hold.chunked_records import SavedIncrements
 from quiesce.participants.replay.work_time import WorkClock
-from quiesce.participants.rollouts.journal import Journal, Record, other_models, rewound
+from quiesce.participants.rollouts.journal import Journal, Record, other_models
 from quiesce.participants.rollouts.records import encode_journal
 from quiesce.participants.rollouts.resume import ResumePlan
 from quiesce.participants.rollouts.tagged_values import result_as_json
@@ -65,6 +65,7 @@ class ServerRun:
         self.suspended_state: SavedRun | None = (
             None  # the state to recover from, once it is suspended
         )
+        self.withhold: Callable[[], Awaitable[Refused]] | None = None  # replaces its result (W88)
         self.work: asyncio.Task[Any] | None = None  # the task that runs the rollout
         self.reply: asyncio.Future[wire.RunReply] = asyncio.get_running_loop().create_future()
         self.reply.add_done_callback(lambda reply: reply.cancelled() or reply.exception())
@@ -102,14 +103,16 @@ class ServerRun:
         """Cancel the run because its replay differs from the saved run."""
         return self.cancel(wire.REPLAY_MISMATCH, detail)
 
-    async def suspend(self, code: str, detail: str, before: int | None = None) -> Refused:
+    async def suspend(
+        self, code: str, detail: str, rewind: Callable[[Record], Record] | None = None
+    ) -> Refused:
         """Cancel the run, but retain its journal so that a later run can continue from it (L6).
 
         Args:
-            before: If given, rewind the journal to just before the response to this call.
+            rewind: Returns the journal to retain, given the whole one.
         """
         if await self._wait_until_savable() and not self.over:
-            self.suspended_state = self._saved(before)
+            self.suspended_state = self._saved(rewind)
         return self.cancel(code, detail)
 
     async def _wait_until_savable(self) -> bool:
@@ -119,15 +122,11 @@ class ServerRun:
         """
         return True
 
-    def _saved(self, before: int | None) -> SavedRun:
-        """Return the run as a `SavedRun`.
-
-        If `before` is a call's number, the journal is cut off just before that call's response.
-        """
+    def _saved(self, rewind: Callable[[Record], Record] | None) -> SavedRun:
         if isinstance(saved := self.state_to_save(), SavedRun):
             return saved
         whole = self.record()
-        record = whole if before is None else rewound(whole, before)
+        record = whole if rewind is None else rewind(whole)
         journal = Journal(record)
         if len(record.events) < len(whole.events):
             journal.note_going_back(Journal(whole))

@@ -33,6 +33,7 @@ from quiesce.participants.gym.servers.http.asgi import (
     read_message,
     serve_non_http,
 )
+from quiesce.participants.gym.servers.runs import outages
 from quiesce.participants.gym.servers.runs.resume import expected_state, plan_for, recovered_state
 from quiesce.participants.gym.servers.runs.rollout_states import (
     GATE,
@@ -127,7 +128,7 @@ class RunServer(Part[SavedRun | RetainedResult], Generic[R]):
     async def _status(self, message: wire.Control) -> wire.Report:
         """Report the pause state, with the counts of calls that wait to be sent again."""
         report = await self.gate.compare(message)
-        waiting = +self._router.retries.waiting if self._router.retries else {}
+        waiting = +self._router.retries.waiting
         return evolve(report, counts={**report.counts, **waiting})
 
     def trust_addresses(self) -> None:
@@ -375,6 +376,8 @@ class RunServer(Part[SavedRun | RetainedResult], Generic[R]):
         run.move(RESULT, GATE)
         gate = self.gate.seen_by(run.during_pause)
         gate.wake_drain()
+        if not run.over and run.withhold is not None:
+            await run.withhold()
         if not run.over:
             await gate.until_open()  # no result is recorded during a hold (H6)
         if run.over:
@@ -385,7 +388,9 @@ class RunServer(Part[SavedRun | RetainedResult], Generic[R]):
             )
             run.diverge(detail)
             return
-        reply = build_run_reply(run, *run.work.result())
+        reply = outages.with_errors_met(
+            build_run_reply(run, *run.work.result()), run.journal.record()
+        )
         self._rollouts.put(run.rollout_id, RetainedResult(reply, run.run.incarnation))
         run.finish(reply)
         self.gate.touch()
@@ -462,6 +467,7 @@ class RunServer(Part[SavedRun | RetainedResult], Generic[R]):
             self._closed[rollout_id] = self._rollouts.entries[rollout_id].run
             self._rollouts.drop(rollout_id)
             self._router.forget(rollout_id)
+            self._router.retries.forget(rollout_id)
             self._closed.move_to_end(rollout_id)
             self.gate.touch()
         while len(self._closed) > MAX_CLOSED:

@@ -37,7 +37,8 @@ class ServiceRouter:
     Attributes:
         reached: The services that have been reached at least once.
         unsaved: The tools whose sessions a restored loop builds anew, by running again (H26).
-        retries: Repeats failed calls in a job. Without it, agents get their errors (W82).
+        irreversible: The tools whose state cannot go back, and cannot be built anew (W88).
+        retries: Judges failed calls, and repeats them in a job (W82).
         locate: Returns where a policy server runs. At another place, it counts as another (L10).
 
     Raises:
@@ -67,7 +68,8 @@ class ServiceRouter:
         # By tool, the time within which its supervisor restarts it if a call blocks it (L23).
         self.max_blocked_s: Mapping[str, float] = {}
         self.unsaved = frozenset[str]()
-        self.retries: Retries | None = None
+        self.irreversible = frozenset[str]()
+        self.retries = Retries(repeats=False)
         self.locate: Callable[[str], object] = lambda _: None
         self.failing = set[str]()  # servers that have not responded since a call or probe failed
         self.responses = Counter[str]()  # by server
