@@ -73,6 +73,7 @@ from quiesce.storage.folder.store import FolderStore
 
 log = logger("quiesce.run")
 
+MAX_WITHHELD_RUNS = 6  # Each waits longer for its judge (W88).
 TRIES = 3  # for a rollout whose worker dies
 # The replies were made with the run's own values of these settings, whatever a rescoring is given.
 GENERATION_SETTINGS = ("models", "model_name", "sampling", "token_ids")
@@ -374,7 +375,7 @@ class Rescoring:
             # A worker's death hits all of its rollouts, so they try again one at a time.
             async with self._retrying if tries_left < TRIES - 1 else contextlib.nullcontext():
                 try:
-                    reply = await self._run_once(old.rollout_id, next(numbers), task, past)
+                    reply = await self._run_once(old.rollout_id, numbers, task, past)
                     break
                 except Refused as refusal:
                     if (reason := self._reason_for(refusal)) != SERVER_FAILED or not tries_left:
@@ -396,21 +397,31 @@ class Rescoring:
         return TOOL in self._earlier.moved and is_model_route(httpx.URL(entry.route))
 
     async def _run_once(
-        self, name: str, number: int, task: dict[str, Any], past: dict[str, Any]
+        self, name: str, numbers: Iterator[int], task: dict[str, Any], past: dict[str, Any]
     ) -> wire.RunReply:
         request = wire.RunRequest(
             rollout_id=name,
-            attempt_index=number,
+            attempt_index=0,
             incarnation=0,
-            lineage=number,
+            lineage=0,
             expect="fresh",
             task=task,
             past=past,
             go_back=self._settings.command is None,  # A program would only warn of it.
             with_journal=True,
         )
+        runs_left = MAX_WITHHELD_RUNS
         try:
-            return await self._gym.run_rollout(home(name, await self._gym.agents()), request)
+            server = home(name, await self._gym.agents())
+            while True:
+                number = next(numbers)
+                request = evolve(request, attempt_index=number, lineage=number)
+                try:
+                    return await self._gym.run_rollout(server, request)
+                except Refused as refusal:
+                    runs_left -= 1
+                    if refusal.code != wire.WITHHELD or not runs_left:
+                        raise
         finally:
             with contextlib.suppress(Refused):
                 await self._gym.retire([name], TIMEOUT_S, 0)

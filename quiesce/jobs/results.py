@@ -140,6 +140,11 @@ class Rollout:
         """Whether an interrupted reply was sampled again, which favors short replies."""
         return bool(self.packed_row.get("regenerated_at"))
 
+    @property
+    def server_error(self) -> bool:
+        """Whether its agent got a server's error or a client's timeout. Its result still counts."""
+        return bool(self.packed_row.get("server_error_at"))
+
 
 Group = list[Rollout]
 

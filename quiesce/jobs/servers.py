@@ -44,7 +44,7 @@ from quiesce.participants.gym.servers.policy.sink import HttpSink
 from quiesce.participants.gym.servers.policy.tokens import generation
 from quiesce.participants.gym.servers.program.server import ProgramServer
 from quiesce.participants.gym.servers.resource.server import ResourceServer
-from quiesce.participants.gym.servers.runs import retries
+from quiesce.participants.gym.servers.runs import call_errors, retries
 from quiesce.participants.rollouts.credentials import add_known_keys
 from quiesce.participants.rollouts.reply import reply_headers
 from quiesce.participants.terminal.client import SERVICE as TERMINAL
@@ -89,7 +89,7 @@ class HostedApi(httpx.AsyncBaseTransport):
                 return response
             if status == 401 and _key_of(request) == NO_KEY:
                 self._warn_of_placeholder()
-            requested_s = retries.retry_after_s(response.headers)
+            requested_s = call_errors.retry_after_s(response.headers)
             pause_s = requested_s or next(pauses_s)
             left_s -= pause_s
             is_limited = status == 429 or requested_s is not None

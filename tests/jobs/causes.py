@@ -47,5 +47,8 @@ def table():
             STOPS: "The job stops, and keeps the turns for after the repair",
         }.get(cause.end, f"It ends as `{cause.end}`, with its tokens")
         default = "It is sampled again" if cause.is_resampled else "The same"
+        if cause.does == "bug":
+            default = "The job stops"
+            outcome = "A run stops, and keeps the turns. A `Job` stops only if there were no turns"
         rows.append(f"| {cause.blame} | {cause.example} | {outcome} | {default} |")
     return "\n".join(rows) + "\n"

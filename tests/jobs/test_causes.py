@@ -116,7 +116,7 @@ async def test_a_cause_means_the_same_at_every_entry_point(tmp_path, model, caus
                 await world.play(entry)
             assert model.calls["t0", 0] == 2
             return
-        if (entry, cause.does) == ("fork", "bug"):  # One call has one task, which proves nothing.
+        if cause.does == "bug" and entry not in ("retry", "run"):  # It follows a turn.
             assert {it.end for it in await world.play(entry)} == {"agent_error"}
             return
         if cause.end == STOPS:

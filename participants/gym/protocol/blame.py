@@ -87,8 +87,8 @@ OVERLOADS: Mapping[str, str] = {
     "LiteLLM's router.py": r"no deployments available|no healthy deployments",
     "vLLM's exceptions.py": r"engine.?(core.?)?(is.)?dead|EngineCore encountered|loop has errored",
     "SGLang's scheduler.py": r"(request|generation) (is |was )?aborted|queue is full",
-    "SGLang's schedule_batch.py": r"KV pool exhausted|(prefill|decode) out of memory",
-    "PyTorch's OutOfMemoryError": r"(CUDA|HIP) out of memory",
+    "SGLang's schedule_batch.py": r"KV pool exhausted",
+    "PyTorch's OutOfMemoryError": r"out of memory",
     "llama.cpp's server": r'unavailable_error|"Loading model"',
     "OpenEnv's WSErrorCode": r"CAPACITY_REACHED|FACTORY_ERROR",
 }

@@ -37,7 +37,8 @@ from quiesce.participants.gym.servers.agent.withholding import can_withhold, wit
 from quiesce.participants.gym.servers.hold.gate import GateView
 from quiesce.participants.gym.servers.hold.model_users import ModelUsers, tool_work
 from quiesce.participants.gym.servers.http.asgi import encoded
-from quiesce.participants.gym.servers.runs import outages, retries
+from quiesce.participants.gym.servers.runs import call_errors, outages
+from quiesce.participants.gym.servers.runs.call_errors import Kind
 from quiesce.participants.gym.servers.runs.calls import (
     DELAYED,
     READ_TIMEOUT,
@@ -49,7 +50,6 @@ from quiesce.participants.gym.servers.runs.calls import (
     detail_of,
     replace_headers,
 )
-from quiesce.participants.gym.servers.runs.retries import Kind
 from quiesce.participants.gym.servers.runs.rollout_states import (
     GATE,
     RESOURCE,
@@ -418,8 +418,10 @@ class OutgoingCalls(CallSender):
         """Return whether the run must go back before this call, if it is to go back (W88)."""
         messages = self._run.messages
         equal = (number for number, key in messages.items() if key == messages.get(entry.number))
-        verdicts = [retries.verdict_on(self._run.journal.entry(number).outcome) for number in equal]
-        is_futile = verdicts.count(retries.SETUP) >= MAX_SETUP_ERRORS
+        verdicts = [
+            call_errors.verdict_on(self._run.journal.entry(number).outcome) for number in equal
+        ]
+        is_futile = verdicts.count(call_errors.SETUP) >= MAX_SETUP_ERRORS
         return is_futile or entry.server in self._router.irreversible
 
     def _would_lose_turns(self, entry: Entry, outcome: Outcome) -> bool:
@@ -427,7 +429,7 @@ class OutgoingCalls(CallSender):
         setback = self._router.retries.setbacks.get(self._run.rollout_id)
         if setback is None or self._run.journal.replayed_turns >= setback.turns:
             return False
-        return entry.call is None and retries.verdict_on(outcome) == retries.OUTAGE
+        return entry.call is None and call_errors.verdict_on(outcome) == call_errors.OUTAGE
 
     async def _withhold(self, entry: Entry, obstacle: outages.Obstacle | None) -> None:
         if obstacle is not None and can_withhold(self._run, self._router, obstacle):

@@ -19,7 +19,7 @@ from attrs import evolve, frozen
 from quiesce.fsm.ports.outcome import Refused
 from quiesce.participants.gym.protocol import ends
 from quiesce.participants.gym.servers.agent import control_messages
-from quiesce.participants.gym.servers.runs import retries
+from quiesce.participants.gym.servers.runs import call_errors
 from quiesce.participants.gym.servers.runs.outages import (
     describe_failure,
     describe_reply,
@@ -131,7 +131,7 @@ class ExternalEpisode:
         reply = await self._transport.calls.call_untrained(outgoing)
         if not isinstance(reply, Reply):
             reply = Reply(httpx.codes.BAD_GATEWAY, (), reply.message.encode())
-        if retries.verdict_on(reply) == retries.UNEXPLAINED:
+        if call_errors.verdict_on(reply) == call_errors.UNEXPLAINED:
             raise ends.RunFailed(ends.TASK_ERROR, f"An untrained call got {describe_reply(reply)}")
         if (failure := describe_failure(reply, model=True)) and not is_unsupported(reply):
             raise ends.Outage(ends.MODEL_SERVER, f"an untrained call failed ({failure})")

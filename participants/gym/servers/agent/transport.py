@@ -27,8 +27,8 @@ from quiesce.participants.gym.servers.agent.calls import OutgoingCalls, response
 from quiesce.participants.gym.servers.agent.runs import LoopRun, rebuild_transport_error
 from quiesce.participants.gym.servers.hold.gate import GateView
 from quiesce.participants.gym.servers.runs import rollout_states
+from quiesce.participants.gym.servers.runs.call_errors import verdict_on
 from quiesce.participants.gym.servers.runs.calls import path_of
-from quiesce.participants.gym.servers.runs.retries import verdict_on
 from quiesce.participants.gym.servers.runs.service_router import ServiceRouter
 from quiesce.participants.replay import call_inputs, other_hosts
 from quiesce.participants.replay.callers import is_for_worker

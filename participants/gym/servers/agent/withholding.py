@@ -13,7 +13,7 @@ from attrs import evolve
 from quiesce.fsm.ports.outcome import Refused
 from quiesce.participants.gym.protocol import ends, wire
 from quiesce.participants.gym.servers.agent.runs import LoopRun
-from quiesce.participants.gym.servers.runs import retries
+from quiesce.participants.gym.servers.runs import call_errors, retries
 from quiesce.participants.gym.servers.runs.outages import Obstacle
 from quiesce.participants.gym.servers.runs.service_router import ServiceRouter
 from quiesce.participants.rollouts.journal import STEP, Entry, Record, as_unused, rewound
@@ -33,13 +33,13 @@ def can_withhold(run: LoopRun, router: ServiceRouter, obstacle: Obstacle) -> boo
     entry = obstacle.entry
     if not router.retries.repeats or obstacle.error.kind == ends.TASK_ERROR:
         return False
-    if entry is not None and not retries.verdict_on(entry.outcome):
+    if entry is not None and not call_errors.verdict_on(entry.outcome):
         return False
     if run.journal.forks and _has_effects(run, router, entry):
         return False  # New sessions would not have its parent's state.
     if entry is None or entry.number in run.messages:
         return True
-    is_busy = isinstance(entry.outcome, Reply) and retries.asks_to_wait(entry.outcome)
+    is_busy = isinstance(entry.outcome, Reply) and call_errors.asks_to_wait(entry.outcome)
     if is_busy and router.retries.setback_of(run.rollout_id).waited_s >= MAX_BUSY_TOOL_S:
         return False
     has_turns = bool(run.journal.committed())
@@ -85,7 +85,7 @@ def _before(run: LoopRun, router: ServiceRouter, failed: Entry | None, record: R
         return rewound(record, failed.number)
 
     def is_made_again(entry: Entry) -> bool:
-        has_failed = retries.verdict_on(entry.outcome) in retries.NOT_THE_SAMPLES
+        has_failed = call_errors.verdict_on(entry.outcome) in call_errors.NOT_THE_SAMPLES
         return has_failed or (has_effects and _may_have_effect(run, router, entry))
 
     # The agent runs again, and gets its saved replies while its requests are equal (H26).

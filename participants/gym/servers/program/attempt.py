@@ -30,6 +30,7 @@ from quiesce.participants.sandbox.port import Program, State
 PATIENCE_S = 120.0  # how long a replay waits for other conversations once one is at its open call
 NESTED_PATIENCE_S = 5.0  # the same, if shell commands may have made all remaining calls
 TIMEOUT_CODES = (124, 137, 143, -9)  # how `timeout` may end when its time is up
+MAX_DELAY_SHARE = 0.1  # of a wait, up to which a hang-up can still be the sample's outcome
 NOTICEABLE_S = 0.1  # a delay of ours that may have made a program hang up
 
 
@@ -138,6 +139,13 @@ class ProgramAttempt:
                 met_hold = not holds.open.is_running or holds.released_s > began_s
                 held = met_hold or delay_s > NOTICEABLE_S
                 lost.hung_up(request, sequence, waited_s, held=held)
+                if (
+                    self.live.is_set()
+                    and not self.run.over
+                    and delay_s <= MAX_DELAY_SHARE * waited_s
+                ):
+                    outgoing = self.policy_request("POST", target, headers, body)
+                    lost.check_hang_up(request, self._calls.model_responds(outgoing, waited_s))
             raise
         if isinstance(outcome, Reply):
             self.saver.conversations.record_reply(request, outcome)

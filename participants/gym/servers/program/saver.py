@@ -10,7 +10,8 @@ from __future__ import annotations
 import asyncio
 import itertools
 from collections import Counter
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Coroutine
+from typing import Any
 
 from attrs import evolve, frozen
 
@@ -92,6 +93,7 @@ class LostCalls:
         self._working_paths = set[str]()
         self._sequence, self._last_answered = itertools.count(1), 0
         self._last_begun = ""
+        self._checks: dict[str, asyncio.Task[bool]] = {}  # whether the model worked at a hang-up
 
     def __bool__(self) -> bool:
         """Return whether there is a lost call that the program has not repeated yet."""
@@ -103,6 +105,8 @@ class LostCalls:
         self._lost.pop(request.end, None)
         self._cancelled.pop(request.end, None)
         self._probes.pop(request.end, None)
+        if check := self._checks.pop(request.end, None):
+            check.cancel()
         for end in self._cancelled.keys() & request.prefixes:
             self._lost[end] = "it hung up"
         return next(self._sequence)
@@ -142,6 +146,19 @@ class LostCalls:
             self.failed(request, f"it hung up after {waited_s:.0f} s. Raise its HTTP timeout")
         else:
             self._cancelled[request.end] = sequence
+
+    def check_hang_up(self, request: Request, model_responds: Coroutine[Any, Any, bool]) -> None:
+        """Begin to find out whether only this call's reply took too long (P15)."""
+        self._checks[request.end] = asyncio.create_task(model_responds)
+
+    async def accept_hang_ups(self) -> bool:
+        """Make outcomes of the hang-ups on a model that worked. Return whether one was lost."""
+        had_outage = bool(self.outage)
+        for end, check in list(self._checks.items()):
+            if await check:
+                self._lost.pop(end, None)
+                self._cancelled.pop(end, None)
+        return had_outage and not self.outage
 
     def defer(self, request: Request, error: Reply) -> None:
         """Keep an error reply, to deliver it when the program retries the request.

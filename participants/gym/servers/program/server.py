@@ -488,6 +488,8 @@ class ProgramServer(RunServer[ProgramRun]):
                 program = await self._start_program(attempt, launch, contents)
                 ended = await _wait_for_exit(attempt, program)
             # The gateway has closed for this program, so calls left open now count as lost.
+            if await attempt.lost_calls.accept_hang_ups():
+                run.journal.note_resumption(wire.SERVER_ERROR)
             _check_end(attempt, ended)
             limit = _ending_limit(attempt, ended)
             if limit is not None:

@@ -20,7 +20,8 @@ from quiesce.participants.gym.protocol.ends import RETRY_PAUSES_S
 from quiesce.participants.gym.protocol.model_routes import generates, suits_any_replica
 from quiesce.participants.gym.servers.hold.gate import GateView
 from quiesce.participants.gym.servers.http import correction
-from quiesce.participants.gym.servers.runs import retries
+from quiesce.participants.gym.servers.runs import call_errors, retries
+from quiesce.participants.gym.servers.runs.probes import short_request
 from quiesce.participants.gym.servers.runs.rollout_states import GATE, MODEL, RETRY, ServerRun
 from quiesce.participants.gym.servers.runs.service_router import ServiceRouter
 from quiesce.participants.replay import other_hosts
@@ -83,7 +84,7 @@ class CallSender:
         self,
         entry: Entry | None,
         request: httpx.Request,
-        kind: retries.Kind | None,
+        kind: call_errors.Kind | None,
         send: Callable[[], Awaitable[Outcome]],
         *,
         is_repeatable: bool = True,
@@ -99,7 +100,7 @@ class CallSender:
             return await send()
         server = entry.server if entry else router.policy
         run = self._run
-        call = retries.OutgoingCall(
+        call = call_errors.OutgoingCall(
             rollout_id=run.rollout_id,
             server=router.server_for(server, run.rollout_id)
             if server in router.services
@@ -144,6 +145,12 @@ class CallSender:
         finally:
             self._run.clock.close_call(number, is_delivered=False)
 
+    async def model_responds(self, request: httpx.Request, timeout_s: float) -> bool:
+        """Return whether the model of this request answers a probe within a client's timeout."""
+        request.extensions[TIMEOUT_S] = timeout_s
+        body = short_request(request.content)
+        return body is not None and await self._probe(self._router.policy, request, body) < 500
+
     def _was_sampled(self, text: bytes) -> bool:
         turns = (entry.outcome for entry in self._run.journal.committed())
         return any(
@@ -176,21 +183,22 @@ class CallSender:
 
     async def _send_probe(self, service: str, request: httpx.Request, body: bytes) -> int:
         if sender := request.extensions.get(other_hosts.SENDER):
-            return retries.status_of(await sender.with_body(body).send())
+            return call_errors.status_of(await sender.with_body(body).send())
         ours = {name for name in request.headers if name.startswith("x-quiesce-")}
         ours.add("content-length")
         mark = {wire.PROBE: self._run.rollout_id}
         headers = replace_headers(request.headers.raw, mark, without=map(str.encode, ours))
         if body:
             probe = httpx.Request(request.method, request.url, headers=headers, content=body)
-            return retries.status_of(await self._send_unrecorded(service, probe))
+            return call_errors.status_of(await self._send_unrecorded(service, probe))
         # A gateway passes OPTIONS on to the same backend, where it runs no handler of the tool.
         for method, path in (("OPTIONS", request.url.raw_path), ("GET", PROBE_PATH.encode())):
             url = request.url.copy_with(raw_path=path.partition(b"?")[0])
             outcome = await self._send_unrecorded(
                 service, httpx.Request(method, url, headers=headers)
             )
-            if (status := retries.status_of(outcome)) != httpx.codes.NOT_IMPLEMENTED:
+            status = outcome.status if isinstance(outcome, Reply) else httpx.codes.BAD_GATEWAY
+            if status != httpx.codes.NOT_IMPLEMENTED:
                 break
         return status if status in (502, 503, 504) else 200
 
@@ -451,7 +459,7 @@ class CallSender:
             )
 
 
-def kind_at_policy(request: httpx.Request) -> retries.Kind | None:
+def kind_at_policy(request: httpx.Request) -> call_errors.Kind | None:
     """Classify a request to the policy server. None means that it may change the model server."""
     scope = {"method": request.method, "path": request.url.path}
     if generates(scope):

@@ -15,7 +15,8 @@ from attrs import evolve
 from quiesce.participants import open_files
 from quiesce.participants.gym.protocol import blame, ends, wire
 from quiesce.participants.gym.protocol.ends import Outage, RunError, RunFailed
-from quiesce.participants.gym.servers.runs import retries
+from quiesce.participants.gym.servers.runs import call_errors
+from quiesce.participants.gym.servers.runs.call_errors import verdict_on
 from quiesce.participants.gym.servers.runs.calls import (
     DELAYED,
     UNSENDABLE,
@@ -23,7 +24,6 @@ from quiesce.participants.gym.servers.runs.calls import (
     error_code_of,
     path_of,
 )
-from quiesce.participants.gym.servers.runs.retries import verdict_on
 from quiesce.participants.replay.other_hosts import is_model_path
 from quiesce.participants.rollouts.journal import REPLY, STEP, Entry, Failure, Record
 from quiesce.participants.rollouts.model_apis import UNKNOWN, api_of
@@ -48,7 +48,7 @@ def describe_failure(outcome: Outcome, *, model: bool) -> str:
     `model` says whether the call went to the model. An invalid request is no such failure.
     """
     if verdict := verdict_on(outcome):
-        return describe_reply(outcome) if verdict in (retries.OUTAGE, retries.SETUP) else ""
+        return describe_reply(outcome) if verdict in (call_errors.OUTAGE, call_errors.SETUP) else ""
     if isinstance(outcome, Failure):
         return "" if outcome.kind == UNSENDABLE else outcome.kind
     if model and UNPARSABLE in outcome.headers:
@@ -161,7 +161,7 @@ def model_obstacle(
         retried = (other for other in later if key_of(other) == key_of(entry))
         if any(other.server == entry.server or _has_succeeded(other) for other in retried):
             return True
-        if verdict_on(outcome) == retries.NO_ROUTE:
+        if verdict_on(outcome) == call_errors.NO_ROUTE:
             routes = {other.route for other in later if other.server == entry.server}
             return bool(routes - {entry.route}) or not (error or _generates(entry))
         if verdict_on(outcome) or not is_unsupported(outcome) or _needs_repair(entry, outcome):
@@ -180,7 +180,7 @@ def model_obstacle(
     call = _describe_call(entry)
     if _needs_repair(entry, outcome):
         return Obstacle(first, RunError(ends.SETUP_ERROR, f"{call} got {describe_reply(outcome)}"))
-    if verdict_on(outcome) == retries.UNEXPLAINED:
+    if verdict_on(outcome) == call_errors.UNEXPLAINED:
         return Obstacle(first, RunError(ends.TASK_ERROR, f"{call} got {describe_reply(outcome)}"))
     detail = (
         f"{call} failed ({describe_failure(outcome, model=True)}), and no retry of it succeeded"
@@ -190,7 +190,7 @@ def model_obstacle(
 
 
 def _is_obstacle(outcome: Outcome) -> bool:
-    is_lasting = verdict_on(outcome) in (retries.NO_ROUTE, retries.UNEXPLAINED)
+    is_lasting = verdict_on(outcome) in (call_errors.NO_ROUTE, call_errors.UNEXPLAINED)
     return is_lasting or bool(describe_failure(outcome, model=True))
 
 
@@ -200,7 +200,7 @@ def _has_succeeded(entry: Entry) -> bool:
 
 def _needs_repair(entry: Entry, outcome: Outcome) -> bool:
     if verdict := verdict_on(outcome):
-        return verdict in (retries.SETUP, retries.NO_ROUTE)
+        return verdict in (call_errors.SETUP, call_errors.NO_ROUTE)
     if entry.call is not None or not isinstance(outcome, Reply):
         return False
     return blame.blame_for(outcome.status, outcome.body.decode(errors="replace")) == blame.SETUP
@@ -214,9 +214,11 @@ def is_unsupported(outcome: Outcome) -> bool:
 
 def describe_reply(reply: Outcome) -> str:
     if isinstance(reply, Failure):
-        return f"no reply: {reply.kind} {reply.message[: retries.SHOWN_CHARS]}".rstrip()
+        return f"no reply: {reply.kind} {reply.message[: call_errors.SHOWN_CHARS]}".rstrip()
     words = " ".join((blame.error_in(reply.status, reply.body) or "").split())
-    words = unquote(dict(reply.headers).get(retries.WORDS, "")) or words[: retries.SHOWN_CHARS]
+    words = (
+        unquote(dict(reply.headers).get(call_errors.WORDS, "")) or words[: call_errors.SHOWN_CHARS]
+    )
     return f"status {reply.status}: {words}"
 
 
@@ -224,7 +226,7 @@ def last_refusal(record: Record) -> RunError | None:
     """Describe a refusal that was a model's last reply, as the cause of an exception (W83)."""
     last = {pair[0].server: pair for pair in _completed_calls(record) if pair[0].method == "POST"}
     for entry, outcome in last.values():
-        if verdict_on(outcome) in (retries.REFUSED, retries.UNPROVEN):
+        if verdict_on(outcome) in (call_errors.REFUSED, call_errors.UNPROVEN):
             return RunError(
                 ends.TASK_ERROR, f"{_describe_call(entry)} got {describe_reply(outcome)}"
             )
@@ -239,9 +241,9 @@ def with_errors_met(reply: wire.RunReply, record: Record) -> wire.RunReply:
         turns += entry.committed
         verdict = verdict_on(outcome)
         is_5xx = isinstance(outcome, Reply) and outcome.status >= 500
-        if is_5xx or verdict in (retries.SERVER_ERROR, retries.OUTAGE):
+        if is_5xx or verdict in (call_errors.SERVER_ERROR, call_errors.OUTAGE):
             met_at.append(turns)
-        elif verdict == retries.UNPROVEN and not reply.turns:
+        elif verdict == call_errors.UNPROVEN and not reply.turns:
             reply = evolve(reply, refusal=f"{_describe_call(entry)} got {describe_reply(outcome)}")
     if not met_at:
         return reply
@@ -270,7 +272,9 @@ def tool_obstacle(
             failing.pop(entry.server, None)
     for entry, outcome in failing.values():
         status = (
-            outcome.status if isinstance(outcome, Reply) and retries.asks_to_wait(outcome) else 0
+            outcome.status
+            if isinstance(outcome, Reply) and call_errors.asks_to_wait(outcome)
+            else 0
         )
         if not (
             status and is_part_of_task and is_part_of_task(entry.server, path_of(entry), status)

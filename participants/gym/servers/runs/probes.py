@@ -53,6 +53,7 @@ class ServiceHealth:
         good_body: The last request of an agent that succeeded.
         worked_at_s: When the latest successful request was sent.
         failed_at_s: When the latest failed probe was sent, and `failed_status` is what it got.
+        is_failing: Whether no later request has succeeded.
         recoveries: How many calls have succeeded after waiting.
         on_trial: The call that is sent alone, because it may be what brings the server down.
     """
@@ -61,11 +62,16 @@ class ServiceHealth:
     worked_at_s: float = -math.inf
     failed_at_s: float = -math.inf
     failed_status: int = 0
+    is_failing: bool = False
     recoveries: int = 0
     on_trial: object = None
     _begun: int = 0
     _ended: int = 0
     _probing: asyncio.Lock = field(factory=asyncio.Lock)
+
+    def record_success(self, sent_s: float) -> None:
+        self.worked_at_s = max(self.worked_at_s, sent_s)
+        self.is_failing &= sent_s < self.failed_at_s
 
     async def status(self, probe: Callable[[], Awaitable[int]]) -> int:
         """Return the status of a request that is sent from now on, which is 200 for any success."""
@@ -74,9 +80,10 @@ class ServiceHealth:
             if max(self.worked_at_s, self.failed_at_s) <= since_s:
                 sent_s = now_s()
                 if (status := await probe()) < 400:
-                    self.worked_at_s = max(self.worked_at_s, sent_s)
+                    self.record_success(sent_s)
                     return 200
                 if self.worked_at_s <= since_s:
+                    self.is_failing = True
                     self.failed_at_s = sent_s
                     self.failed_status = status
             return 200 if self.worked_at_s > since_s else self.failed_status

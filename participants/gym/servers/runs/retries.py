@@ -10,32 +10,35 @@ import asyncio
 import functools
 import math
 import random
-import re
 from collections import Counter
-from collections.abc import Awaitable, Callable, Iterator, Mapping
-from contextlib import AbstractContextManager, contextmanager
-from datetime import UTC, datetime
-from email.utils import parsedate_to_datetime
-from typing import Literal
-from urllib.parse import quote
+from collections.abc import Iterator
+from contextlib import contextmanager
 
-import httpx
-from attrs import define, evolve, field, frozen
+from attrs import define, frozen
 
 from quiesce.fsm.ports.logs import logger
 from quiesce.fsm.running.timing import now_s
-from quiesce.participants.gym.protocol import blame, ends, wire
+from quiesce.participants.gym.protocol import blame, wire
+from quiesce.participants.gym.servers.runs.call_errors import (
+    NO_ROUTE,
+    OUTAGE,
+    REFUSED,
+    SERVER_ERROR,
+    SETUP,
+    UNEXPLAINED,
+    UNPROVEN,
+    CallError,
+    Outcome,
+    OutgoingCall,
+    call_error_of,
+    retry_after_s,
+    suggests_no_route,
+)
 from quiesce.participants.gym.servers.runs.probes import HAS_EFFECTS, ServiceHealth, short_request
-from quiesce.participants.rollouts.journal import Failure
-from quiesce.participants.rollouts.json_values import json_of, mapping
-from quiesce.participants.rollouts.reply import UNPARSABLE, Reply
-from quiesce.participants.rollouts.sampling import NEUTRAL
+from quiesce.participants.rollouts.reply import Reply
 from quiesce.participants.rollouts.trained_models import OTHER_MODEL
 
 log = logger("quiesce.gym.agent")
-Outcome = Reply | Failure
-Kind = Literal["policy", "judge", "query", "tool"]
-
 MAX_WAIT_S = 1800.0  # for a service that is busy or down
 BRIEF_WAIT_S = 3.0  # for one that is probably set up wrongly
 UNKNOWN_WAIT_S = 30.0  # for a tool, or for a model that has answered nothing but 500
@@ -44,80 +47,11 @@ FIRST_PAUSE_S = 0.25
 MAX_PAUSE_S = 8.0
 STRIKES = 3  # how often a request must fail while others succeed, or bring its server down
 MAX_SERVICES = 1024
-SHOWN_CHARS = 300
 SEND_ONCE = "x-quiesce-send-once"  # in a request of no rollout, whose caller does the repeating
-
-# This header says whose fault an error is. It is journaled with the reply (W83).
-VERDICT = "x-quiesce-verdict"
-REFUSED = "refused"  # The request is at fault, and the agent may handle that.
-UNPROVEN = "unproven"  # The same, but so far no agent's request has succeeded.
-SERVER_ERROR = "server_error"  # A server that works has failed on this request.
-UNEXPLAINED = "unexplained"  # Only this request is told to try later, again and again.
-NO_ROUTE = "no_route"  # Nothing has worked on this route, so the agent may be trying it out.
-OUTAGE = "outage"  # The server is busy or down.
-SETUP = "setup"  # It needs a repair.
-NOT_THE_SAMPLES = (NO_ROUTE, OUTAGE, SETUP)
-WORDS = "x-quiesce-error-words"  # beside a verdict: the error without prompts and keys (W29)
-
-_MODEL_NAME = re.compile(rb'"model":\s*"([^"]{0,200})"')
-# The exceptions of HTTP clients for a request that was not sent, and for a lost connection.
-_UNSENT = re.compile(r"Connect(Error|Timeout|or|ionRefused|ionTimeout)|PoolTimeout|ProxyError")
-_LOST = re.compile(
-    r"Connect|(Read|Write|RemoteProtocol|ClientOS|ClientPayload)Error|Disconnected"
-    r"|SSLEOFError|BrokenPipeError|IncompleteRead"
-)
-_OWN_REFUSALS = (wire.TOKENS_MISSING, wire.IO_ERROR, wire.PARKED, wire.CONFLICT, wire.STALE_ATTEMPT)
 
 
 class NeedsRepair(Exception):
     """A call cannot succeed until a person repairs the set-up. The message says what is wrong."""
-
-
-@frozen
-class OutgoingCall:
-    """A request to a model or a tool.
-
-    Attributes:
-        name: What messages call its server.
-        kind: A "policy" call may be a turn, and a "judge" call is never trained on. A "query" goes
-            to the model server but generates nothing.
-        position: Identifies it among its rollout's calls to this server, even in a later run.
-        can_go_back: Whether its run can return to it after the agent has seen its error (W88).
-        send: Sends it once.
-        probe: Returns the status of a request outside the rollout. A model gets the given body,
-            at the same URL with the same key.
-        waiting: Encloses the time between two tries.
-        until_open: Waits for the end of any pause.
-        clock_s: Returns a time that leaves out pauses.
-        mask: Removes keys from a message.
-        was_sampled: Returns whether a turn of the rollout contains this text.
-    """
-
-    rollout_id: str
-    server: str
-    name: str
-    kind: Kind
-    path: str
-    body: bytes = field(repr=False)
-    position: object
-    is_repeatable: bool
-    can_go_back: bool
-    send: Callable[[], Awaitable[Outcome]]
-    probe: Callable[[bytes], Awaitable[int]]
-    waiting: Callable[[], AbstractContextManager[None]]
-    until_open: Callable[[], Awaitable[None]]
-    clock_s: Callable[[], float]
-    mask: Callable[[str], str]
-    was_sampled: Callable[[bytes], bool]
-
-    @property
-    def model(self) -> bytes:
-        found = _MODEL_NAME.search(self.body)
-        return found[1] if found else b""
-
-    def without_quotes(self, error: str) -> str:
-        """Remove from an error what it quotes of this request, except for the model's name."""
-        return blame.without_quotes(error, _MODEL_NAME.sub(b"", self.body).decode(errors="replace"))
 
 
 @frozen
@@ -134,49 +68,6 @@ class Setback:
     turns: int = 0
 
 
-@frozen
-class _Error:
-    """A failed try. Without a reply, `status` is the 502 or 504 that a proxy would send."""
-
-    outcome: Outcome
-    status: int
-    text: str
-    meaning: blame.Blame
-    is_unreachable: bool = False
-
-    @property
-    def headers(self) -> dict[str, str]:
-        return dict(self.outcome.headers) if isinstance(self.outcome, Reply) else {}
-
-    def refuses_our_sampling(self, call: OutgoingCall) -> bool:
-        """Return whether it names a sampling field that the agent has not sent itself."""
-        is_refusal = self.meaning == blame.UNKNOWN and self.status in (400, 422)
-        names = (name for name in NEUTRAL if name in self.text and name.encode() not in call.body)
-        return call.kind == "policy" and is_refusal and any(names)
-
-    def words(self, call: OutgoingCall) -> str:
-        words = " ".join(call.without_quotes(call.mask(self.text)).split())[:SHOWN_CHARS]
-        advice = " Check `sampling` or --sampling." if self.refuses_our_sampling(call) else ""
-        return words + advice
-
-    def describe(self, call: OutgoingCall) -> str:
-        words = self.words(call)
-        if self.is_unreachable:
-            return (
-                f"{call.name} cannot be reached. Check its URL, and that it is running. The error "
-                f"was: {words}"
-            )
-        if isinstance(self.outcome, Failure):
-            return f"{call.name} did not answer in time."
-        return f"{call.name} answered {self.status}: {words}"
-
-    def with_verdict(self, call: OutgoingCall, verdict: str) -> Outcome:
-        if isinstance(self.outcome, Failure):
-            return evolve(self.outcome, verdict=verdict)
-        added = (VERDICT, verdict), (WORDS, quote(self.words(call)))
-        return evolve(self.outcome, headers=(*self.outcome.headers, *added))
-
-
 @define
 class _Tries:
     """The evidence against one request.
@@ -187,17 +78,24 @@ class _Tries:
         strikes: How often in a row it was turned away while others succeeded.
         crashes: How often it has lost its connection or its server, which had seemed to work.
         was_down: Whether the server then failed a probe.
+        met_outage: Whether the server had just failed a probe when the last try was sent.
         was_alone: Whether no other call was in flight beside the last try.
     """
 
-    error: _Error | None = None
+    error: CallError | None = None
     sent_s: float = 0.0
     since_s: float = 0.0
     recoveries: int = 0
     strikes: int = 0
     crashes: int = 0
     was_down: bool = False
+    met_outage: bool = False
     was_alone: bool = False
+
+    def status_beside(self, service: ServiceHealth) -> int:
+        """Return the status of a probe that failed during the last try or just before, or 0."""
+        is_beside = self.met_outage or service.failed_at_s > self.sent_s
+        return service.failed_status if is_beside else 0
 
 
 class Retries:
@@ -279,15 +177,16 @@ class Retries:
     async def _send(self, call: OutgoingCall, service: ServiceHealth, tries: _Tries) -> Outcome:
         """Make one try, and record what it shows."""
         tries.sent_s = now_s()
+        tries.met_outage = service.is_failing and now_s() - service.failed_at_s < BRIEF_WAIT_S
         with service.sending() as is_alone:
             outcome = await call.send()
         tries.was_alone = is_alone()
         earlier = tries.error
-        error = tries.error = _error_of(call, outcome)
+        error = tries.error = call_error_of(call, outcome)
         if error is None and isinstance(outcome, Reply) and outcome.status < 300:
             self._answering.add(call.server)
             service.good_body = call.body
-            service.worked_at_s = max(service.worked_at_s, tries.sent_s)
+            service.record_success(tries.sent_s)
             service.recoveries += earlier is not None
         elif error is not None:
             if error.meaning == blame.TRY_LATER:
@@ -297,7 +196,7 @@ class Retries:
         return outcome
 
     @contextmanager
-    def _counting(self, error: _Error) -> Iterator[None]:
+    def _counting(self, error: CallError) -> Iterator[None]:
         name = wire.RATE_LIMITED_CALLS if error.status == 429 else wire.RETRIED_CALLS
         self.waiting[name] += 1
         try:
@@ -306,7 +205,7 @@ class Retries:
             self.waiting[name] -= 1
 
     async def _verdict(
-        self, call: OutgoingCall, service: ServiceHealth, error: _Error, tries: _Tries
+        self, call: OutgoingCall, service: ServiceHealth, error: CallError, tries: _Tries
     ) -> str:
         """Return whose fault an error is, or "" to leave that to the reply alone (W50)."""
         has_worked = service.good_body is not None
@@ -314,7 +213,7 @@ class Retries:
         is_servers = error.status >= 500 or error.status == 408
         if call.kind == "tool" and error.status == 500 and is_unknown:
             return SERVER_ERROR  # An app that raises on any body would fail a probe too.
-        may_lack_route = not has_worked and _may_lack_route(call, error)
+        may_lack_route = not has_worked and suggests_no_route(call, error)
         # An engine that dies may still say so, but one that is merely full has a status for that.
         may_have_died = is_unknown or (tries.was_down and error.status not in blame.STATUSES)
         if is_servers and may_have_died and not may_lack_route:
@@ -333,14 +232,14 @@ class Retries:
             return await _verdict_on_turning_away(call, service, error, tries)
         return await _verdict_on_refusal(call, service, error, tries)
 
-    def _has_sampled_model(self, call: OutgoingCall, error: _Error) -> bool:
+    def _has_sampled_model(self, call: OutgoingCall, error: CallError) -> bool:
         """Return whether a server that works lacks a model whose name the policy has written."""
         is_named = bool(call.model) and call.model in error.text.encode(errors="replace")
         is_missing = is_named and error.status in (400, 404) and call.server in self._answering
         return is_missing and call.was_sampled(call.model)
 
     def _seems_misconfigured(
-        self, call: OutgoingCall, service: ServiceHealth, error: _Error, tries: _Tries
+        self, call: OutgoingCall, service: ServiceHealth, error: CallError, tries: _Tries
     ) -> bool:
         """Return whether a model that has never worked has had enough time to start."""
         if call.kind == "tool" or service.worked_at_s > -math.inf or error.meaning != blame.UNKNOWN:
@@ -350,7 +249,7 @@ class Retries:
             return error.status == 500 and waited_s >= UNKNOWN_WAIT_S
         return waited_s >= BRIEF_WAIT_S
 
-    def _waits(self, call: OutgoingCall, error: _Error, waited_s: float, pause_s: float) -> bool:
+    def _waits(self, call: OutgoingCall, error: CallError, waited_s: float, pause_s: float) -> bool:
         """Return whether a call is sent again after this pause, unseen by its agent."""
         if not (self.repeats and call.is_repeatable) or waited_s + pause_s > MAX_WAIT_S:
             return False
@@ -364,7 +263,7 @@ class Retries:
         return key not in self._usual_statuses and max(waited_s, pause_s) < UNKNOWN_WAIT_S
 
     def _for_agent(
-        self, call: OutgoingCall, service: ServiceHealth, error: _Error, verdict: str
+        self, call: OutgoingCall, service: ServiceHealth, error: CallError, verdict: str
     ) -> Outcome:
         """Return the error with its verdict. Raises NeedsRepair if it is not for the agent."""
         if verdict in (SERVER_ERROR, UNEXPLAINED):
@@ -406,7 +305,7 @@ class Retries:
         ends_s.clear()
         return True
 
-    def _warn(self, call: OutgoingCall, error: _Error, consequence: str) -> None:
+    def _warn(self, call: OutgoingCall, error: CallError, consequence: str) -> None:
         if self.may_warn((call.name, error.status, consequence)):
             log.warning("%s %s", consequence, error.describe(call))
 
@@ -418,18 +317,11 @@ class Retries:
         return is_due
 
 
-def verdict_on(outcome: Outcome | None) -> str:
-    """Return whose fault `Retries` has found this error to be, or "" if it has no verdict."""
-    if isinstance(outcome, Reply):
-        return dict(outcome.headers).get(VERDICT, "")
-    return "" if outcome is None else outcome.verdict
-
-
 def describe_long_wait(error: str) -> str:
     return f"A call would have to wait for more than {MAX_WAIT_S / 60:.0f} minutes. {error}"
 
 
-def _agent_sees(call: OutgoingCall, error: _Error) -> bool:
+def _agent_sees(call: OutgoingCall, error: CallError) -> bool:
     """Return whether the agent gets the first chance to overcome a model's error (W88)."""
     is_judge = call.kind == "judge" or OTHER_MODEL in error.headers
     return call.can_go_back and (is_judge or error.status == 401)
@@ -442,25 +334,25 @@ async def _take_turn(call: OutgoingCall, service: ServiceHealth, tries: _Tries) 
     is_suspect = tries.was_down and tries.crashes >= STRIKES - 1
     with call.waiting():
         await service.wait_for_turn(tries, is_suspect=is_suspect)
-        is_known_up = not is_suspect and service.worked_at_s > service.failed_at_s
+        is_known_up = not (is_suspect or service.is_failing)
         is_up = not tries.was_down or is_known_up or (await _probe(call, service) or 200) < 500
         await call.until_open()
     return is_up
 
 
 async def _verdict_on_failure(
-    call: OutgoingCall, service: ServiceHealth, error: _Error, tries: _Tries
+    call: OutgoingCall, service: ServiceHealth, error: CallError, tries: _Tries
 ) -> str:
     """Judge a server's error, a timeout or a lost connection."""
-    has_failed_probe = service.failed_at_s > tries.sent_s and service.failed_status >= 500
-    status = service.failed_status if has_failed_probe else await _probe(call, service)
+    known = tries.status_beside(service)
+    status = known if known >= 500 else await _probe(call, service)
     if status is None:
         return OUTAGE if error.is_unreachable else SERVER_ERROR
     tries.was_down = status >= 500
     if not tries.was_down:
         if not error.is_unreachable:
             return SERVER_ERROR if error.meaning == blame.UNKNOWN else OUTAGE
-        if _UNSENT.search(error.text):
+        if error.was_never_sent:
             return OUTAGE
     tries.crashes += 1
     is_culprit = tries.crashes >= STRIKES and (tries.was_alone or not tries.was_down)
@@ -468,7 +360,7 @@ async def _verdict_on_failure(
 
 
 async def _verdict_on_turning_away(
-    call: OutgoingCall, service: ServiceHealth, error: _Error, tries: _Tries
+    call: OutgoingCall, service: ServiceHealth, error: CallError, tries: _Tries
 ) -> str:
     """Judge a model's claim that it is busy or needs a repair."""
     waited_s = call.clock_s() - tries.since_s
@@ -491,14 +383,14 @@ async def _verdict_on_turning_away(
 
 
 async def _verdict_on_refusal(
-    call: OutgoingCall, service: ServiceHealth, error: _Error, tries: _Tries
+    call: OutgoingCall, service: ServiceHealth, error: CallError, tries: _Tries
 ) -> str:
     """Judge a model's claim that the request is at fault."""
     if error.meaning == blame.UNKNOWN:
-        has_failed_probe = service.failed_at_s > tries.sent_s
-        status = service.failed_status if has_failed_probe else await _probe(call, service)
-        if status == error.status:
+        if await _probe(call, service) == error.status:
             return OUTAGE if call.clock_s() - tries.since_s < BRIEF_WAIT_S else SETUP
+        if tries.status_beside(service) == error.status:  # An outage has just ended.
+            return OUTAGE
     if service.good_body is not None or error.status >= 500:
         return REFUSED
     if call.kind == "policy" and OTHER_MODEL not in error.headers:
@@ -531,96 +423,9 @@ async def _probe(
     return await service.status(best_status)
 
 
-def status_of(outcome: Outcome) -> int:
-    """Return 200 for a model's success, and otherwise its status or the one that a proxy sends."""
-    if isinstance(outcome, Failure):
-        return 504 if "Timeout" in outcome.kind and not _UNSENT.search(outcome.kind) else 502
-    error = blame.error_in(outcome.status, outcome.body)
-    return 200 if error is None else blame.real_status(outcome.status, error)
-
-
-def _may_lack_route(call: OutgoingCall, error: _Error) -> bool:
-    """Return whether an error may only mean that the server does not offer this API."""
-    if blame.blame_for(httpx.codes.NOT_FOUND, error.text) != blame.UNKNOWN:
-        return False  # Its words name another cause.
-    if call.path.endswith("/chat/completions"):  # This is missing only for base models.
-        return error.status in (404, 405, 501) or "chat template" in error.text
-    return blame.may_lack_route(error.status) or error.status == 400
-
-
-def _error_of(call: OutgoingCall, outcome: Outcome) -> _Error | None:
-    """Return a server's error, or None if the outcome goes to the agent as it is."""
-    if isinstance(outcome, Reply):
-        return _tool_error(outcome) if call.kind == "tool" else _model_error(call, outcome)
-    status = status_of(outcome)
-    if status == 502 and not (_UNSENT.search(outcome.kind) or _LOST.search(outcome.kind)):
-        return None
-    words = f"{outcome.kind}: {outcome.message}"
-    return _Error(outcome, status, words, blame.blame_for(status, words), status == 502)
-
-
-def _model_error(call: OutgoingCall, reply: Reply) -> _Error | None:
-    headers = dict(reply.headers)
-    if wire.ROW in headers or ends.HEADER in headers or UNPARSABLE in reply.headers:
-        return None
-    if (text := blame.error_in(reply.status, reply.body)) is None:
-        return None
-    own = mapping(mapping(json_of(reply.body)).get("error"))
-    code = own.get("code") if "detail" in own else None
-    if code in _OWN_REFUSALS:
-        return None
-    status = blame.real_status(reply.status, text)
-    if code in (wire.UNREACHABLE, wire.GENERATION_ABORTED) or wire.NO_REPLY in headers:
-        text = str(own.get("detail", text))
-        is_setup = blame.blame_for(status, text) == blame.SETUP
-        return _Error(reply, status, text, blame.SETUP if is_setup else blame.UNKNOWN, True)
-    # Searching a long prompt is slow, and a busy server, which refuses many calls, quotes none.
-    words = text if status in blame.STATUSES else call.without_quotes(text)
-    meaning = blame.blame_for(status, words, has_retry_after=retry_after_s(headers) is not None)
-    return _Error(reply, status, text, meaning)
-
-
-def _tool_error(reply: Reply) -> _Error | None:
-    """Return a tool's error. Its words do not count, because they may quote the agent."""
-    headers = dict(reply.headers)
-    if not (asks_to_wait(reply) or reply.status in (500, 502, 504)):
-        return None
-    if headers.get(ends.HEADER) == ends.SANDBOX:  # What the call needs is gone.
-        return None
-    meaning: blame.Blame = blame.TRY_LATER if asks_to_wait(reply) else blame.UNKNOWN
-    text = reply.body.decode(errors="replace")
-    return _Error(reply, reply.status, text, meaning, wire.NO_REPLY in headers)
-
-
-def asks_to_wait(reply: Reply) -> bool:
-    """Return whether a tool says "try later", or reports an outage."""
-    headers = dict(reply.headers)
-    has_time = reply.status >= 500 and "retry-after" in headers
-    return has_time or reply.status in (429, 503) or ends.HEADER in headers
-
-
 def growing_pauses_s() -> Iterator[float]:
     """Yield the pauses between a call's tries. They vary, so that calls do not return together."""
     pause_s = FIRST_PAUSE_S
     while True:
         yield pause_s * random.uniform(1.0, 1.25)
         pause_s = min(2 * pause_s, MAX_PAUSE_S)
-
-
-def retry_after_s(headers: Mapping[str, str]) -> float | None:
-    """Return the seconds that a response asks its client to wait, if it says so."""
-    for name, unit_s in (("retry-after-ms", 0.001), ("retry-after", 1.0)):
-        try:
-            return _bounded(float(headers.get(name, "")) * unit_s)
-        except ValueError:
-            continue
-    try:
-        when = parsedate_to_datetime(headers.get("retry-after", ""))
-    except ValueError:
-        return None
-    return _bounded((when.replace(tzinfo=when.tzinfo or UTC) - datetime.now(UTC)).total_seconds())
-
-
-def _bounded(wait_s: float) -> float:
-    """Clamp a wait to between 50 ms and one day."""
-    return max(0.05, min(wait_s, 86_400.0))

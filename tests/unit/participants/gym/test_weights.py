@@ -56,6 +56,9 @@ class Model:
         path = request.url.path
         if self.statuses.get(path):
             answer = Response(status_code=self.statuses[path].pop(0))
+        elif "Say OK." in str(body):  # A probe is short.
+            await self.running.wait()
+            answer = JSONResponse({"choices": [{"message": {"content": "OK"}}]})
         elif path == "/v1/chat/completions":
             answer = await self._generate()
         elif path.endswith(("/resume", "/continue_generation")):

@@ -48,7 +48,8 @@ def world_of(root, loop):
 @pytest.mark.parametrize(
     ("urls", "statuses", "end"),
     [
-        ([MODEL], [502], "model_server"),
+        ([MODEL], [502] * 9, "model_server"),
+        ([MODEL], [502], "result"),
         ([MODEL, f"{TOOLS}/add"], [503], "model_server"),
         ([MODEL], [429], "model_server"),
         ([MODEL], [500] * 9, "model_server"),

@@ -17,6 +17,7 @@ from starlette.routing import Route
 
 from quiesce.fsm.running.timing import now_s
 from quiesce.participants.gym.protocol import blame, wire
+from quiesce.participants.gym.servers.agent import withholding
 from quiesce.participants.gym.servers.agent.external import EpisodeRequest, ExternalEpisode
 from quiesce.participants.gym.servers.http.listening import serving
 from quiesce.participants.gym.servers.runs import retries
@@ -26,6 +27,7 @@ from tests.gym_world import GymHarness, Upstream, code, fence
 CHAT = "/v1/chat/completions"
 KEY = "sk-0123456789abcdefghij"
 NO_CREDIT = (400, f"Your credit balance is too low for {KEY}.")
+PROBE = "Say OK."
 HOSTS = ["policy", "tools", "elsewhere", "episode", "unsaved"]
 
 
@@ -36,6 +38,10 @@ class Provider(Upstream):
         super().__init__()
         self.error_for = error_for
         self.prompts = []
+
+    @property
+    def answered(self):
+        return [asked for asked in self.asked if PROBE not in str(asked)]
 
     async def answer(self, request):
         self.prompts.append((await request.json())["messages"][-1]["content"])
@@ -72,6 +78,7 @@ class World(GymHarness):
             self.agent._router.unsaved = frozenset({host})
             self.resource._part.agents_rerun = True
         self.host = host
+        self.runs = itertools.count()
         self.paths = paths
         self.prompts = prompts
         self.raises = raises
@@ -80,6 +87,17 @@ class World(GymHarness):
         self.agent._router.retries = retries.Retries(waits_for_start=False)
         self.agent._keeps_replies = True
         self.agent.gate.stateless = frozenset({"tools"} if mode == "stateless" else ())
+
+    def start(self, *_, **changes):
+        return asyncio.create_task(self._follow(changes))
+
+    async def _follow(self, changes):
+        """Continue a withheld run, as the trainer does."""
+        while True:
+            response = await super().start(**changes | {"attempt_index": next(self.runs)})
+            if response.is_success or code(response)[1] != wire.WITHHELD:
+                return response
+            changes["expect"] = "recovery"
 
     async def _loop(self, task, http):
         if self.host == "elsewhere":
@@ -140,10 +158,23 @@ def play(*arguments, **options):
         (200, '{"code": 402}', "setup"),
         (400, '{"type": "invalid_request_error"}', "unknown"),
         (500, "Internal Server Error", "unknown"),
+        (500, '{"type": "server_error", "message": "Expecting a delimiter"}', "unknown"),
+        (504, "Gateway Timeout", "unknown"),
+        (500, "Cannot parse the call tell(text=we hit a rate limit", "unknown"),
+        (500, "Retraction host KV pool exhausted. Aborting the request.", "try_later"),
+        (500, "Out of memory even after retracting all other requests", "request"),
+        (529, '{"type": "overloaded_error", "message": "Try a smaller context size"}', "try_later"),
+        (429, '"type": "rate_limit_error", "error_code": "enforced_spend_limit_reached"', "setup"),
+        (429, 'prepayment credits are depleted", "status": "RESOURCE_EXHAUSTED"', "setup"),
     ],
 )
 def test_an_errors_type_and_words_count_before_its_status(status, error, meaning):
     assert blame.blame_for(status, error) == meaning
+
+
+def test_retry_after_outranks_words_and_statuses_but_not_typed_codes():
+    assert blame.blame_for(402, "Insufficient credits", has_retry_after=True) == "try_later"
+    assert blame.blame_for(429, '{"code": "insufficient_quota"}', has_retry_after=True) == "setup"
 
 
 def test_generated_text_is_no_error():
@@ -163,7 +194,8 @@ def test_a_call_waits_out_an_outage_without_using_time_or_delaying_a_save(tmp_pa
         assert not running.done()
         world.upstream.error_for = lambda _: None
         reply = await running
-        assert (reply.result, reply.error, len(world.upstream.asked)) == ([200] * 3, None, 3)
+        calls = 4 if host == "unsaved" else 3  # A new session gets the first call again.
+        assert (reply.result, reply.error, len(world.upstream.answered)) == ([200] * 3, None, calls)
 
     virtual_time.run(main())
 
@@ -182,7 +214,7 @@ def test_a_broken_set_up_suspends_the_run_until_it_is_repaired(tmp_path, monkeyp
         world.upstream.error_for = lambda _: None
         reply = await world.run(attempt_index=1, expect="recovery")
         calls = 4 if host == "unsaved" else 3  # A new session gets the first call again.
-        assert (reply.result, reply.error, len(world.upstream.asked)) == ([200] * 3, None, calls)
+        assert (reply.result, reply.error, len(world.upstream.answered)) == ([200] * 3, None, calls)
 
     virtual_time.run(main())
 
@@ -193,7 +225,9 @@ def test_a_broken_set_up_suspends_the_run_until_it_is_repaired(tmp_path, monkeyp
     [
         ((429, "Request too large"), None),
         ((403, "Not this one."), None),
-        ((500, "Oops."), "task_error"),
+        ((500, "Oops."), None),
+        ((502, "Bad gateway"), None),
+        ((504, "Too slow"), None),
         ((503, "Not this one."), "task_error"),
         (NO_CREDIT, "task_error"),
     ],
@@ -202,14 +236,17 @@ def test_an_error_that_only_one_request_gets_goes_to_its_agent(tmp_path, host, e
     reply, prompts = play(tmp_path, host, {"b": error}.get)
     assert reply.error_kind == kind
     if kind is None:
-        tries = 2 if error[0] == 403 and host != "policy" else 1
-        assert (reply.result, prompts.count("b")) == ([200, error[0], 200], tries)
+        assert (reply.result, prompts.count("b")) == ([200, error[0], 200], 1)
+        assert host == "episode" or ("server_error" in reply.resumptions) == (error[0] >= 500)
 
 
 @pytest.mark.parametrize("error", [(400, "prompt is too long"), (403, "No."), (500, "Oops.")])
 def test_a_bad_first_task_fails_alone_and_is_not_sampled_again(tmp_path, error):
     reply, prompts = play(tmp_path, "policy", {"a": error}.get, raises=True)
-    assert (reply.error_kind, prompts.count("a")) == ("task_error", 1)
+    assert (reply.error_kind, prompts.count("a")) == (
+        "agent_error" if error[0] == 500 else "task_error",
+        1,
+    )
 
 
 @pytest.mark.parametrize(
@@ -217,11 +254,12 @@ def test_a_bad_first_task_fails_alone_and_is_not_sampled_again(tmp_path, error):
     [
         (["/v1/responses", "/v1/messages", CHAT], None),
         ([CHAT, "/tokenize", "/extra"], None),
-        ([CHAT, "/v1/responses"], "setup_error"),
+        ([CHAT, "/v1/responses"], wire.NEEDS_REPAIR),
     ],
 )
-def test_an_agent_may_try_a_route_and_fall_back(tmp_path, paths, kind):
-    assert play(tmp_path, "policy", {}.get, paths=paths)[0].error_kind == kind
+async def test_an_agent_may_try_a_route_and_fall_back(tmp_path, paths, kind):
+    error = (await World(tmp_path, "policy", {}.get, paths=paths).start()).json()["error"]
+    assert (error and error["code"]) == kind
 
 
 @pytest.mark.parametrize("waits_for_start", [True, False])
@@ -240,9 +278,9 @@ def test_only_a_job_waits_for_a_server_that_has_never_answered(tmp_path, waits_f
     virtual_time.run(main())
 
 
-async def test_a_client_whose_socket_is_closed_after_a_reply_gets_retries_and_probes(tmp_path):
+async def test_a_client_whose_socket_is_closed_after_a_reply_gets_probes(tmp_path):
     errors = {"a": [(503, "")], "b": [(403, "No.")] * 99}
-    judge = Provider(lambda prompt: (errors[prompt] or [None]).pop())
+    judge = Provider(lambda prompt: (errors.get(prompt) or [None]).pop())
 
     def ask(prompt):
         body = json.dumps({"messages": [{"content": prompt}]}).encode()
@@ -254,13 +292,13 @@ async def test_a_client_whose_socket_is_closed_after_a_reply_gets_retries_and_pr
             return response.status
 
     async def loop(task, http):
-        return [await asyncio.to_thread(ask, prompt) for prompt in "ab"]
+        return [await asyncio.to_thread(ask, prompt) for prompt in "aab"]
 
     async with serving(judge.app, 0) as url:
         world = GymHarness(tmp_path, loop)
         world.agent._router.retries = retries.Retries(waits_for_start=False)
-        assert (await world.run()).result == [200, 403]
-    assert judge.prompts == ["a", "a", "b", "a", "b", "a"]
+        assert (await world.run()).result == [503, 200, 403]
+    assert judge.prompts == ["a", "a", "b", PROBE]
 
 
 def test_a_stateless_tool_is_waited_for_until_that_was_in_vain(tmp_path):
@@ -271,11 +309,11 @@ def test_a_stateless_tool_is_waited_for_until_that_was_in_vain(tmp_path):
     assert reply.result == [200, 429, 429]
 
 
-@pytest.mark.parametrize(("path", "kind"), [("/search", None), (CHAT, "tool_server")])
-def test_a_call_to_a_session_is_not_repeated(tmp_path, path, kind):
+def test_a_call_to_a_session_is_not_repeated(tmp_path, caplog):
     errors = {"b": (503, "")}
-    reply, prompts = play(tmp_path, "tools", errors.get, paths=[path] * 3, mode="restart_only")
-    assert (reply.error_kind, prompts) == (kind, ["a", "b", "c"])
+    reply, prompts = play(tmp_path, "tools", errors.get, paths=["/search"] * 3, mode="restart_only")
+    assert (reply.error_kind, prompts) == (None, ["a", "b", "c"])
+    assert "sent again" not in caplog.text
 
 
 @pytest.mark.parametrize(("failing", "last_kind"), [("c", None), ("abc", "tool_server")])
@@ -291,9 +329,9 @@ def test_a_prompt_that_an_error_quotes_decides_nothing_and_is_not_logged(tmp_pat
     prompt = f'Fix the "{words}"\nin my café app.'
     errors = {prompt: (500, f"Cannot render {prompt!r}")}
     reply, prompts = play(tmp_path, "policy", errors.get, prompts=[prompt])
-    assert (reply.error_kind, prompts.count(prompt)) == ("task_error", 1)
-    assert "Cannot render" in reply.error
-    assert words not in caplog.text + reply.error
+    assert (reply.error_kind, prompts.count(prompt)) == (None, 1)
+    assert "Cannot render" in caplog.text
+    assert words not in caplog.text
 
 
 def test_a_first_task_with_an_error_of_the_set_up_does_not_stop_the_others(tmp_path):
@@ -302,14 +340,31 @@ def test_a_first_task_with_an_error_of_the_set_up_does_not_stop_the_others(tmp_p
     assert KEY not in reply.error
 
 
-@pytest.mark.parametrize("host", HOSTS[1:])
-def test_a_judges_error_that_ends_before_the_probe_is_not_scored(tmp_path, host):
-    errors = {"b": (400, "No.")}
-    assert play(tmp_path, host, lambda prompt: errors.pop(prompt, None))[0].result == [200] * 3
+@pytest.mark.parametrize("host", HOSTS)
+@pytest.mark.parametrize("status", [500, 502, 504])
+def test_an_error_that_a_probe_gets_too_is_waited_out(tmp_path, host, status):
+    errors = iter([None] + [(status, "Oops.")] * 20)
+    reply, _ = play(tmp_path, host, lambda _: next(errors, None))
+    assert (reply.result, reply.error) == ([200] * 3, None)
+    assert "server_error" not in reply.resumptions
+
+
+@pytest.mark.parametrize("host", HOSTS)
+def test_a_call_that_brings_a_recovered_server_down_again_is_an_outcome(tmp_path, host):
+    crashes_s = []
+
+    def error_for(prompt):
+        is_down = crashes_s and now_s() < crashes_s[-1] + 20
+        if prompt == "b" and not is_down:
+            crashes_s.append(now_s())
+        return (502, "Bad gateway") if is_down or prompt == "b" else None
+
+    reply, _ = play(tmp_path, host, error_for, prompts="ab")
+    assert (reply.result, reply.error, len(crashes_s)) == ([200, 502], None, retries.STRIKES)
 
 
 def test_a_turn_that_fails_at_the_end_of_an_outage_is_repeated(tmp_path):
-    statuses = iter([200, 400, 400, 400, 400, 200, 400])
+    statuses = iter([200, 400, 400, 400, 400, 400])
     errors = {400: (400, "No.")}
     assert (
         play(tmp_path, "policy", lambda _: errors.get(next(statuses, 200)))[0].result == [200] * 3
@@ -322,17 +377,18 @@ def test_a_model_may_be_missing_for_a_moment(tmp_path):
 
 
 @pytest.mark.parametrize("error", [httpx.ReadTimeout(""), TimeoutError(), ssl.SSLEOFError()])
-@pytest.mark.parametrize(("times", "kind"), [(6, None), (99, "task_error")])
-def test_a_judge_that_does_not_answer_is_not_scored(tmp_path, error, times, kind):
+@pytest.mark.parametrize("is_down", [True, False])
+def test_a_judge_that_does_not_answer_is_scored_only_if_it_answers_others(tmp_path, error, is_down):
     tries = itertools.count()
 
     def stall(prompt):
-        if prompt == "b" and next(tries) < times:
+        if 0 < next(tries) < 9 if is_down else prompt == "b":
             raise error
 
     reply, _ = play(tmp_path, "elsewhere", stall)
-    assert reply.error_kind == kind
-    assert kind or reply.result == [200] * 3
+    assert (reply.result, reply.error_kind) == (
+        ([200] * 3, None) if is_down else (None, "agent_error")
+    )
 
 
 def test_a_pause_does_not_count_as_waiting(tmp_path, monkeypatch):
@@ -354,11 +410,12 @@ def test_a_pause_does_not_count_as_waiting(tmp_path, monkeypatch):
 
 @pytest.mark.parametrize(
     ("path", "falls_back", "kind"),
-    [(CHAT, False, "tool_server"), (CHAT, True, None), ("/telemetry", False, None)],
+    [(CHAT, False, wire.WITHHELD), (CHAT, True, None), ("/telemetry", False, None)],
 )
 async def test_a_judge_that_refuses_a_blocking_client_is_not_scored(
-    tmp_path, path, falls_back, kind
+    tmp_path, monkeypatch, path, falls_back, kind
 ):
+    monkeypatch.setattr(withholding, "FIRST_PAUSE_S", 0)
     body = json.dumps({"messages": [{"content": "a"}]}).encode()
 
     def ask():
@@ -372,4 +429,5 @@ async def test_a_judge_that_refuses_a_blocking_client_is_not_scored(
         async with serving(Upstream().app, 0) as url:
             world = GymHarness(tmp_path, lambda *_: asyncio.to_thread(ask))
             world.agent._router.retries = retries.Retries(waits_for_start=False)
-            assert (await world.run()).error_kind == kind
+            error = (await world.start()).json()["error"]
+            assert (error and error["code"]) == kind

@@ -409,8 +409,9 @@ async def test_the_outcome_of_a_timed_out_call_is_requested_without_the_timeout(
 
     class TakesLonger(httpx.AsyncBaseTransport):
         async def handle_async_request(self, request: httpx.Request) -> httpx.Response:
-            assert request.extensions["timeout"]["read"] is None
-            await timed_out.wait()
+            if wire.PROBE not in request.headers:
+                assert request.extensions["timeout"]["read"] is None
+                await timed_out.wait()
             return await tools.handle_async_request(request)
 
     async def loop(task, http):

@@ -52,7 +52,6 @@ ABORTS = {
 }
 DISGUISED = {
     **ABORTS,
-    "finish reason error": (PATH, plain(choices("error"))),
     "a stream that ends early": (PATH, streamed(chunk("a", 1))),
     "an empty stream": (PATH, streamed()),
     "no choices": (PATH, plain({"choices": None})),
@@ -88,7 +87,7 @@ async def test_a_judge_gets_no_aborted_generation_either(tmp_path, path, failure
 
 @pytest.mark.parametrize(
     ("reason", "error", "tries"),
-    [("abort", (503, wire.GENERATION_ABORTED), 60), ("error", (502, wire.GENERATION_FAILED), 3)],
+    [("abort", (503, wire.GENERATION_ABORTED), 60), ("error", (502, wire.GENERATION_ERROR), 1)],
 )
 async def test_a_server_that_never_finishes_is_an_outage(tmp_path, reason, error, tries):
     async def loop(http):
@@ -97,7 +96,7 @@ async def test_a_server_that_never_finishes_is_an_outage(tmp_path, reason, error
     job = TransparencyHarness(tmp_path, lambda _: httpx.Response(200, json=choices(reason)))
     job._loop = loop
     reply = await job.world.run()
-    assert (reply.end, tuple(reply.result), len(job.requests)) == ("model_server", error, tries)
+    assert (reply.end, tuple(reply.result), len(job.calls)) == ("model_server", error, tries)
 
 
 def error(status, message="no", **more):
@@ -105,13 +104,15 @@ def error(status, message="no", **more):
 
 
 SERVER_FAULTS = {
-    **{str(status): error(status) for status in (401, 403, 404, 408, 409, 424, 429, 500, 503, 529)},
-    "status 200": error(200),
+    **{str(status): error(status) for status in (401, 403, 404, 409, 424, 429, 503, 529)},
     "status 400": error(400, "EngineDeadError: EngineCore encountered an issue"),
-    "in a stream": streamed(chunk("a", 1), {"error": {"message": "no", "code": 500}}, DONE),
+    "in a stream": streamed(chunk("a", 1), {"error": {"message": "no", "code": 503}}, DONE),
 }
 REQUEST_FAULTS = {
-    **{str(status): error(status) for status in (400, 413, 422)},
+    "status 200": error(200),
+    "finish reason error": plain(choices("error")),
+    "500 in a stream": streamed(chunk("a", 1), {"error": {"message": "no", "code": 500}}, DONE),
+    **{str(status): error(status) for status in (400, 408, 413, 422, 500, 502, 504)},
     "an overflow with 500": error(500, "the request exceeds the available context size"),
     "in a stream": streamed({"error": {"message": "no", "code": 400}}, DONE),
     "of Anthropic": streamed({"type": "error", "error": {"type": "invalid_request_error"}}),

@@ -18,7 +18,6 @@ from quiesce.participants.gym.servers.policy import response_parser, upstream
 from quiesce.participants.gym.servers.policy.upstream import TRIES
 from quiesce.participants.rollouts.model_apis import APIS
 from quiesce.participants.rollouts.model_apis.sse import event_of
-from quiesce.participants.rollouts.reply import UNPARSABLE
 from quiesce.participants.testing.virtual_time import run
 from quiesce.testing import check_loop
 from tests.gym_world import GymHarness, code
@@ -90,6 +89,11 @@ class TransparencyHarness:
 
         await self.play(loop)
         return heard
+
+    @property
+    def calls(self):
+        """The requests that the model has received, without probes."""
+        return [sent for sent in self.requests if b"Say OK." not in sent.content]
 
     def column(self, name="token_ids"):
         return [row[name] for row in self.world.sink.rows.values()]
@@ -236,7 +240,7 @@ async def test_the_loop_receives_the_cause_when_the_retries_run_out(tmp_path):
     [heard] = await job.hears(STREAMED)
     assert code(heard) == (502, wire.UNREACHABLE)
     assert "the cable was pulled" in heard.text
-    assert (len(job.requests), job.column()) == (TRIES, [])
+    assert (len(job.calls), job.column()) == (TRIES, [])
 
 
 @pytest.mark.parametrize(("path", "new"), [(PATH, [False, True]), ("/update_weights", [True])])
@@ -286,17 +290,26 @@ async def test_a_refusal_for_one_kind_of_request_does_not_disable_capture_for_ot
 
 
 @pytest.mark.parametrize("status", [404, 500])
-async def test_a_transient_error_is_retried_with_the_capture_fields(tmp_path, status):
-    job = TransparencyHarness(tmp_path, after(httpx.Response(status), httpx.Response(status)))
-    await job.hears(PLAIN)
-    assert job.column() == [[7]]
+async def test_an_error_is_not_replaced_by_another_sample(tmp_path, status):
+    job = TransparencyHarness(tmp_path, after(httpx.Response(status)))
+    first, _ = await job.hears(PLAIN, PLAIN)
+    assert (first.status_code, len(job.calls), job.column()) == (status, 2, [[7]])
+
+
+async def test_fields_on_which_a_server_always_crashes_are_dropped(tmp_path):
+    job = TransparencyHarness(
+        tmp_path,
+        lambda body: httpx.Response(500) if "return_token_ids" in body else generation(body),
+    )
+    [heard] = await job.hears(PLAIN)
+    assert heard.status_code == 200
 
 
 @pytest.mark.parametrize("fault", FAULTS.values(), ids=FAULTS)
 async def test_a_fault_drops_no_field_even_of_the_first_call(tmp_path, fault):
     job = TransparencyHarness(tmp_path, lambda _: fault())
     await job.hears(STREAMED)
-    assert len({sent.content for sent in job.requests}) == 1
+    assert len({sent.content for sent in job.calls}) == 1
 
 
 async def test_the_word_include_in_an_error_is_not_taken_for_a_refused_field(tmp_path):
@@ -321,8 +334,7 @@ async def test_fields_that_the_server_has_accepted_are_never_dropped(tmp_path, r
 async def test_a_sample_that_the_server_rejects_after_a_success_is_not_replaced(tmp_path):
     job = TransparencyHarness(tmp_path, after(generation({"logprobs": True}), REFUSALS["400"]()))
     _, heard = await job.hears(PLAIN, PLAIN)
-    assert UNPARSABLE in heard.headers.items()
-    assert job.column() == [[7]]
+    assert (heard.status_code, len(job.calls), job.column()) == (400, 2, [[7]])
 
 
 async def test_refused_capture_fields_are_tried_again_later(tmp_path, monkeypatch):

@@ -1,0 +1,195 @@
+"""An agent's result stands, unless its sample cannot have caused the failure (W82, W88, O3)."""
+
+import asyncio
+import json
+from collections import Counter
+
+import pytest
+from starlette.requests import Request
+from starlette.responses import JSONResponse, Response
+
+from quiesce import Job, SetupError, Tool
+from tests.jobs import model as model_module
+from tests.jobs import scoring_agents
+from tests.jobs.model import Model, served
+from tests.jobs.support import finish, python
+
+AGENTS = scoring_agents.__name__
+PROBE = "Say OK."
+
+
+@pytest.fixture
+def judge():
+    with Model().running() as running:
+        yield running
+
+
+def tasks_for(model, count, **fields):
+    return [{"name": f"t{n}", "model": model.url, **fields} for n in range(count)]
+
+
+async def play(folder, model, agent, tasks, **options):
+    async with Job(folder / "out", agent=f"{AGENTS}:{agent}", model=model.url, **options) as job:
+        return [rollout for [rollout] in await job.play(1, tasks)]
+
+
+def run(folder, model, agent, *flags):
+    """Return the exit code and the rewards of `quiesce run`."""
+    line = f"-m quiesce run tasks.jsonl --out out --agent {AGENTS}:{agent} --model {model.url}"
+    with python(*line.split(), *flags, cwd=folder) as process:
+        code, _, _ = finish(process)
+    lines = (folder / "out/results.jsonl").read_text().splitlines()
+    return code, [json.loads(line)["reward"] for line in lines]
+
+
+def resampled(model):
+    return {prompt for prompt, _ in model.repeated} - {PROBE}
+
+
+def refuse(server, status, message, when):
+    """Have a server refuse each request for whose prompt and body `when` is true."""
+
+    def answer(_):
+        body = server.requests[-1][2]
+        is_refused = when(body["messages"][0]["content"], body)
+        return JSONResponse({"error": {"message": message}}, status) if is_refused else None
+
+    server.refuse = answer
+
+
+def http_app(answer):
+    async def app(scope, receive, send):
+        if scope["type"] == "http":
+            await (await answer(Request(scope, receive)))(scope, receive, send)
+
+    return app
+
+
+@pytest.mark.parametrize("mode", ["stateless", "restart_only"])
+async def test_an_error_that_a_sample_causes_in_a_healthy_tool_counts(tmp_path, model, mode):
+    runs = Counter()
+
+    async def answer(request):
+        if request.method != "POST":
+            return Response(status_code=405)
+        task = await request.json()
+        runs[task["name"]] += 1
+        while task["timeout_s"] and not await request.is_disconnected():  # noqa: ASYNC110
+            await asyncio.sleep(0.05)
+        return Response(status_code=task["status"])
+
+    ways = [(200, None), (500, None), (502, None), (504, None), (200, 1)]
+    with served(http_app(answer)) as url:
+        tasks = tasks_for(model, len(ways), tool=url)
+        for task, (status, timeout_s) in zip(tasks, ways, strict=True):
+            task.update(status=status, timeout_s=timeout_s)
+        rollouts = await play(tmp_path, model, "runs_code", tasks, tools={url: Tool(mode=mode)})
+    assert [(it.reward, it.server_error) for it in rollouts] == [(1, False)] + [(0, True)] * 4
+    assert set(runs.values()) == {1}
+    assert not resampled(model)
+
+
+async def test_only_the_call_that_keeps_killing_a_tool_is_scored_for_that(tmp_path, model):
+    state = Counter()
+
+    async def answer(request):
+        crashes = state["crashes"]
+        if state["down"]:
+            state["down"] -= request.method != "POST"  # It is back after a few probes.
+            return Response(status_code=502)
+        if request.method == "POST":
+            if (await request.json())["name"] == "t0":
+                state.update(crashes=1, down=3)
+            await asyncio.sleep(0.5 * (state["crashes"] == crashes))
+        return Response(status_code=200 if state["crashes"] == crashes else 502)
+
+    with served(http_app(answer)) as url:
+        tools = {url: Tool(mode="stateless")}
+        rollouts = await play(
+            tmp_path, model, "runs_code", tasks_for(model, 6, tool=url), tools=tools
+        )
+    assert [it.reward for it in rollouts] == [0, 1, 1, 1, 1, 1]
+    assert not resampled(model)
+
+
+@pytest.mark.parametrize("state", ["app", "url", "step"])
+async def test_a_rollout_goes_back_to_a_busy_judge_and_applies_nothing_twice(
+    tmp_path, model, judge, state
+):
+    refusals = iter([True] * 3)
+    refuse(judge, 503, "Busy.", lambda prompt, _: prompt == "t0 1" and next(refusals, False))
+    with served(scoring_agents.counter) as url:
+        tools = {"app": {url: f"{AGENTS}:counter"}, "url": {"counter": url}, "step": {}}[state]
+        tasks = tasks_for(model, 2, judge=judge.url, tool=url if tools else "")
+        rollouts = await play(tmp_path, model, "counts_and_judges", tasks, tools=tools)
+    assert [(it.reward, it.turns, it.attempts) for it in rollouts] == [(6, 3, 1)] * 2
+    assert not resampled(model)
+
+
+async def test_a_rollout_keeps_its_turns_when_a_tool_loses_its_sessions(tmp_path, model, judge):
+    calls = Counter()
+
+    async def app(scope, receive, send):
+        calls[scope["type"]] += 1
+        if calls["http"] in (3, 4):  # the third call, and the probe
+            scoring_agents.TOTALS.clear()
+            await Response(status_code=502)(scope, receive, send)
+        else:
+            await scoring_agents.counter(scope, receive, send)
+
+    with served(app) as url:
+        tasks = tasks_for(model, 1, judge=judge.url, tool=url)
+        [rollout] = await play(tmp_path, model, "counts_and_judges", tasks, tools={"counter": url})
+    assert (rollout.reward, rollout.turns, resampled(model)) == (6, 3, set())
+
+
+async def test_an_agent_renews_its_token_for_the_policy_and_a_judge(tmp_path, model, judge):
+    for server in (model, judge):
+        server.refuse = lambda it: (
+            Response("", 401) if it.headers.get("x-key") == "expired" else None
+        )
+    rollouts = await play(tmp_path, model, "renews_its_token", tasks_for(model, 4, judge=judge.url))
+    assert [(it.reward, it.turns) for it in rollouts] == [(1, 2)] * 4
+
+
+async def test_a_weak_policy_gets_its_failures_and_one_traceback(tmp_path, model, caplog):
+    rollouts = await play(tmp_path, model, "needs_json", tasks_for(model, 32), on_error="return")
+    assert [(it.end, it.turns) for it in rollouts] == [("agent_error", 1)] * 32
+    assert caplog.text.count("Traceback") == 1
+
+
+def test_a_run_that_a_broken_model_has_stopped_continues_with_a_good_one(
+    tmp_path, model, monkeypatch
+):
+    (tmp_path / "tasks.jsonl").write_text("\n".join(map(json.dumps, tasks_for(model, 8))))
+    assert run(tmp_path, model, "needs_json") == (1, [])
+    monkeypatch.setattr(model_module, "reply_to", lambda _: '{"reward": 1}')
+    code, rewards = run(tmp_path, model, "needs_json")
+    assert (code, Counter(rewards)) == (3, {1: 1, None: 7})
+
+
+@pytest.mark.parametrize("refused", ["every prompt", "one prompt", "a field of the judge"])
+async def test_refusals_are_scored_unless_every_first_call_gets_one(
+    tmp_path, model, judge, refused
+):
+    if refused == "a field of the judge":
+        refuse(judge, 400, "Not with that.", lambda _, body: "temperature" in body)
+    else:
+        prefix = "t" if refused == "every prompt" else "t0"
+        refuse(model, 400, "Not with that context size.", lambda it, _: it.startswith(prefix))
+    tasks = tasks_for(model, 4, judge=judge.url)
+    if refused != "one prompt":
+        with pytest.raises(SetupError, match="Not with that"):
+            await play(tmp_path, model, "scores_refusals", tasks, on_error="return")
+        model.refuse = judge.refuse = lambda _: None
+    rollouts = await play(tmp_path, model, "scores_refusals", tasks, on_error="return")
+    assert [it.reward for it in rollouts] == [refused != "one prompt", 1, 1, 1]
+
+
+def test_rescoring_waits_for_a_busy_judge(tmp_path, model, judge):
+    (tmp_path / "tasks.jsonl").write_text(json.dumps(*tasks_for(model, 1, judge=judge.url)))
+    assert run(tmp_path, model, "has_no_judge") == (0, [0.5])
+    refusals = iter([True] * 4)
+    refuse(judge, 503, "Busy.", lambda *_: next(refusals, False))
+    assert run(tmp_path, model, "scores_refusals", "--rescore") == (0, [1])
+    assert next(refusals, None) is None
