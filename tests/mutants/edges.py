@@ -20,7 +20,7 @@ ROWS = (
     Safeguard("participants/gym/servers/policy/upstream.py", "if accepted.covers(level):", "if False:",
               "W12: accepted fields are never dropped",
               f"{HEARD}::test_fields_that_the_server_has_accepted_are_never_dropped"),
-    Safeguard(f"{POLICY}/upstream.py", "if not _rejects_fields(model_reply, sent):", "if model_reply.succeeded:",
+    Safeguard(f"{POLICY}/upstream.py", "if _rejects_fields(model_reply, sent):", "if not model_reply.succeeded:",
               "W12: a transient error does not disable token capture",
               f"{HEARD}::test_a_fault_drops_no_field_even_of_the_first_call"),
     Safeguard("participants/gym/servers/agent/transport.py", "if _mentions_address(entry, url.netloc):", "if False:",

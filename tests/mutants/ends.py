@@ -19,7 +19,7 @@ ROWS = (
     Safeguard(f"{SERVERS}/runs/retries.py", "tries.was_down = status >= 500", "pass",
               "W82: an error that all requests get is not scored",
               f"{OF_RETRIES}::test_a_broken_set_up_suspends_the_run_until_it_is_repaired"),
-    Safeguard(f"{SERVERS}/runs/outages.py", "if verdict == call_errors.UNEXPLAINED:", "if False:",
+    Safeguard(f"{SERVERS}/runs/outages.py", "if verdict_on(outcome) == call_errors.UNEXPLAINED:", "if False:",
               "W83: an unexplained error is not scored",
               f"{OF_RETRIES}::test_an_error_that_only_one_request_gets_goes_to_its_agent"),
     Safeguard(f"{SERVERS}/runs/retries.py", "tries.was_down = status >= 500", "tries.was_down = True",

@@ -101,7 +101,7 @@ ROWS = (
               f"{FALLBACK}::test_a_handoff_does_not_skip_what_the_program_did_at_its_next_turn"),
     Safeguard(f"{PROGRAM}/attempt.py", "if not self.budget.reached:",
               "if False:", "P15: a disconnect is not scored as reward 0",
-              f"{SLOW}::test_a_hang_up_is_an_outage_unless_the_call_was_plainly_not_needed"),
+              f"{SLOW}::test_a_hang_up_on_a_working_model_is_an_outage_only_after_a_hold"),
     Safeguard(f"{PROGRAM}/saver.py", "if self.lost_calls or ",
               "if ", "P15: a restore does not hide a lost call",
               f"{SLOW}::"

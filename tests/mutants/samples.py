@@ -14,7 +14,7 @@ OF_DIGESTS = "tests/unit/participants/replay/test_digests.py"
 
 # fmt: off
 ROWS = (
-    Safeguard(f"{RUNS}/outages.py", "model_outage(record, error) or ", "",
+    Safeguard(f"{RUNS}/outages.py", " or (obstacle.error if obstacle else None)", "",
               "T1: a rollout that a failed model call has changed gets no reward",
               f"{OF_FAILURES}::test_a_failure_is_an_outage_unless_a_retry_of_the_request_succeeds"),
     Safeguard(f"{GYM}/servers/resource/sessions.py", "next(_REWINDS)", "self.rewind + 1",
@@ -121,7 +121,7 @@ ROWS = (
     Safeguard("quiesce/jobs/replica_check.py", "one.names.isdisjoint(other.names)", "False",
               "W92: servers with different models are refused",
               "tests/jobs/test_replica_check.py::test_a_run_refuses_different_models"),
-    Safeguard(f"{RUNS}/outages.py", " and not entry.is_other_host", "",
+    Safeguard(f"{RUNS}/outages.py", "if entry.is_other_host and not verdict_on(outcome):", "if False:",
               "W79: the failure of a model on another host is no outage",
               "tests/unit/participants/replay/test_other_hosts.py"
               "::test_an_overloaded_judge_gets_the_clients_request_once"),

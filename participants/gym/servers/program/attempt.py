@@ -139,11 +139,8 @@ class ProgramAttempt:
                 met_hold = not holds.open.is_running or holds.released_s > began_s
                 held = met_hold or delay_s > NOTICEABLE_S
                 lost.hung_up(request, sequence, waited_s, held=held)
-                if (
-                    self.live.is_set()
-                    and not self.run.over
-                    and delay_s <= MAX_DELAY_SHARE * waited_s
-                ):
+                was_delayed = held and delay_s > MAX_DELAY_SHARE * waited_s
+                if self.live.is_set() and not (was_delayed or self.run.over):
                     outgoing = self.policy_request("POST", target, headers, body)
                     lost.check_hang_up(request, self._calls.model_responds(outgoing, waited_s))
             raise

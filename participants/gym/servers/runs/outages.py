@@ -161,6 +161,8 @@ def model_obstacle(
         retried = (other for other in later if key_of(other) == key_of(entry))
         if any(other.server == entry.server or _has_succeeded(other) for other in retried):
             return True
+        if entry.is_other_host and not verdict_on(outcome):  # Calls are not repeated here (W79).
+            return True
         if verdict_on(outcome) == call_errors.NO_ROUTE:
             routes = {other.route for other in later if other.server == entry.server}
             return bool(routes - {entry.route}) or not (error or _generates(entry))

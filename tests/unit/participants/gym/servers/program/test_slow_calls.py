@@ -3,6 +3,7 @@
 import asyncio
 import contextlib
 import json
+import math
 
 import httpx
 import pytest
@@ -11,7 +12,7 @@ from quiesce.fsm.ports.outcome import Refused
 from quiesce.fsm.ports.pause_block import enclosing_pause
 from quiesce.participants.gym.protocol.weights import pause_id
 from quiesce.participants.gym.protocol.wire import RunRequest
-from quiesce.participants.gym.servers.program import gateway, saver
+from quiesce.participants.gym.servers.program import attempt, gateway, saver
 from quiesce.participants.gym.servers.runs.retries import Retries
 from quiesce.participants.rollouts.model_apis import api_of, sse
 from tests.program_world import ROLLOUT, TOOLS, DictSandbox, ProgramServerHarness, until
@@ -160,13 +161,16 @@ async def tells_the_model(box):
 @pytest.mark.parametrize(
     ("then", "held", "end"),
     [
-        (ends, False, "model_server"),
-        (tells_the_model, False, "model_server"),
+        (ends, False, "result"),
+        (tells_the_model, False, "result"),
         (does_something_else, True, "model_server"),
         (does_something_else, False, "result"),
     ],
 )
-async def test_a_hang_up_is_an_outage_unless_the_call_was_plainly_not_needed(root, then, held, end):
+async def test_a_hang_up_on_a_working_model_is_an_outage_only_after_a_hold(
+    root, monkeypatch, then, held, end
+):
+    monkeypatch.setattr(attempt, "MAX_DELAY_SHARE", -math.inf if held else math.inf)
     reply, _ = await played(root, then, held=held)
     assert (reply.end, reply.result is None) == (end, end != "result")
 
@@ -184,7 +188,8 @@ async def test_a_retry_is_the_only_turn_of_its_request(root):
     assert (reply.result["reward"], reply.rows) == (0.0, ("p0_g0/call-1", "p0_g0/call-3"))
 
 
-async def test_a_program_that_ends_before_its_hang_up_is_noticed_gets_no_reward(root):
+async def test_a_program_that_ends_before_its_hang_up_is_noticed_gets_no_reward(root, monkeypatch):
+    monkeypatch.setattr("quiesce.participants.gym.servers.runs.calls.MAX_PROBE_TIMEOUT_S", 0)
     calls = []
 
     async def program(box):
