@@ -105,7 +105,7 @@ ROWS = (
     Safeguard(f"{PROGRAM}/saver.py", "if self.lost_calls or ",
               "if ", "P15: a restore does not hide a lost call",
               f"{SLOW}::"
-              "test_a_program_that_times_out_and_continues_gets_no_reward_and_no_save_point"),
+              "test_a_program_that_times_out_and_continues_gets_no_save_point"),
     Safeguard(f"{PROGRAM}/attempt.py", "await self.budget.admit()",
               "pass", "P16: a limit ends a rollout",
               f"{BUDGET}::test_a_limit_ends_a_rollout_after_the_same_tools"),

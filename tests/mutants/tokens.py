@@ -79,7 +79,7 @@ ROWS = (
     Safeguard(GENERATION, "await rendered.write_reply(send, first_token)", "pass",
               "G16: a broken parser is not blamed on the sample",
               f"{OF_CALLS}::test_a_parser_that_fails_on_anything_is_a_failed_generation"),
-    Safeguard(f"{POLICY}/upstream.py", "unexplained = (sent, model_reply)", "pass",
+    Safeguard(f"{POLICY}/upstream.py", "if response.status_code != expected:", "if False:",
               "G17: a retry with fewer fields does not replace a malformed reply",
               f"{OF_CALLS}::test_a_forwarded_call_gets_the_error_of_its_first_sample"),
     Safeguard(f"{POLICY}/server.py", "if wire.RESENT in request.headers:", "if False:",

@@ -211,7 +211,7 @@ async def test_a_forwarded_call_gets_the_error_of_its_first_sample(
     policy.models._chat = fail_once
     response = await policy.call(n=1)
     assert (response.status_code, response.text) == (status, error)
-    assert UNPARSABLE in response.headers.items()
+    assert (UNPARSABLE in response.headers.items()) == is_known
     assert bool(policy.models.sampled) != is_known
 
 

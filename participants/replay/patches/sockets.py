@@ -32,6 +32,7 @@ from quiesce.participants.replay.patches import http_bytes
 from quiesce.participants.replay.patches.http_bytes import RequestReader
 from quiesce.participants.replay.patches.httpx_clients import transport_of
 from quiesce.participants.replay.patches.replacing import host_and_port, replace
+from quiesce.participants.rollouts.model_apis.prompts import messages_key
 from quiesce.participants.rollouts.unrecorded import CONNECTION
 
 # not AF_UNIX, which the event loop uses to wake itself
@@ -121,12 +122,12 @@ def _noting_unreached_model(host: Any) -> Iterator[None]:
     """Note a call to another host's model that fails before it can be recorded (W79)."""
     caller = callers.LIVE.get(callers.recording_run())
     if caller and caller.unreached and (body := _unsent_model_request()):
-        caller.unreached.pop(other_hosts.messages_key(body), None)
+        caller.unreached.pop(messages_key(body), None)
     try:
         yield
     except OSError:
         if caller and (body := _unsent_model_request()):
-            caller.unreached[other_hosts.messages_key(body)] = str(host)
+            caller.unreached[messages_key(body)] = str(host)
         raise
 
 

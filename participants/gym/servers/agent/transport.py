@@ -41,6 +41,7 @@ from quiesce.participants.rollouts.credentials import recorded_body
 from quiesce.participants.rollouts.deltas import Patch, Patcher, without_excerpts
 from quiesce.participants.rollouts.images import may_have_image
 from quiesce.participants.rollouts.journal import STEP, Address, Entry, Failure, ReplayMismatch
+from quiesce.participants.rollouts.model_apis.prompts import messages_key
 from quiesce.participants.rollouts.reply import Reply
 from quiesce.participants.rollouts.unrecorded import STEP_FILES
 
@@ -303,7 +304,7 @@ class JournalTransport(httpx.AsyncBaseTransport):
 
     def _note_messages(self, entry: Entry, body: bytes) -> None:
         if entry.call is not None or other_hosts.is_model_call(path_of(entry), body):
-            self._run.messages[entry.number] = other_hosts.messages_key(body)
+            self._run.messages[entry.number] = messages_key(body)
 
     def _find(self, request: httpx.Request) -> tuple[str, bytes]:
         """Return the request's service and route. Raises if unknown, or the run is cancelled."""

@@ -9,16 +9,15 @@ from __future__ import annotations
 
 import asyncio
 import functools
-import json
 import re
 from collections.abc import AsyncIterator, Awaitable, Callable, Hashable, Iterator, Mapping
-from contextlib import aclosing, contextmanager, suppress
+from contextlib import aclosing, contextmanager
 from functools import partial
 from typing import Any, TypeVar
 from urllib.parse import quote, unquote
 
 import httpx
-from attrs import define, evolve
+from attrs import define
 from starlette.requests import Request
 from starlette.responses import Response, StreamingResponse
 
@@ -40,7 +39,6 @@ from quiesce.participants.gym.protocol.blame import (
     SETUP,
     TRY_LATER,
     blame_for,
-    is_rejection,
     is_turned_away,
 )
 from quiesce.participants.gym.protocol.ends import RETRY_PAUSES_S
@@ -50,6 +48,7 @@ from quiesce.participants.gym.servers.http import correction
 from quiesce.participants.gym.servers.http.asgi import encoded, join_url
 from quiesce.participants.gym.servers.policy.loop_request import LoopRequest
 from quiesce.participants.gym.servers.policy.model_servers import url_at_root
+from quiesce.participants.gym.servers.policy.model_time import uncharged
 from quiesce.participants.gym.servers.policy.reply_stream import ReplyStream
 from quiesce.participants.gym.servers.policy.request_rewrite import (
     ModelRequest,
@@ -61,11 +60,11 @@ from quiesce.participants.gym.servers.policy.response_parser import (
     read,
     unless_aborted,
 )
-from quiesce.participants.gym.servers.runs.probes import short_request
 from quiesce.participants.rollouts.json_values import json_of
 from quiesce.participants.rollouts.model_apis import UNKNOWN, api_of, sse
 from quiesce.participants.rollouts.model_apis.api import ModelApi
-from quiesce.participants.rollouts.reply import UNCOMPRESSED, Reply, as_unparsable, reply_headers
+from quiesce.participants.rollouts.model_apis.prompts import short_request
+from quiesce.participants.rollouts.reply import UNCOMPRESSED, Reply, reply_headers
 
 log = logger("quiesce.gym.policy")
 T = TypeVar("T")
@@ -122,12 +121,6 @@ def _names_a_field(error: str, sent: ModelRequest) -> bool:
     return any(name in error for name in names) or bool(
         _OF_A_FIELD.search(error) or _UNSUPPORTED.search(error)
     )
-
-
-def _may_reject_output(model_reply: ModelReply, sent: ModelRequest) -> bool:
-    """Return whether an error calls the request invalid, but names no field and no server fault."""
-    error = model_reply.error or ""
-    return is_rejection(model_reply.reply.status, error) and not _names_a_field(error, sent)
 
 
 def _request_kind(request: Mapping[str, Any]) -> Hashable:
@@ -319,7 +312,6 @@ class Upstream:
         accepted = self._accepted_level(api.name, _request_kind(options))
         level = accepted.first_level()
         tries = 1
-        unexplained: tuple[ModelRequest, ModelReply] | None = None
         while True:
             sent = with_capture_fields(own, levels[level])
             send = partial(self._send_and_read, request, sent, stream, before_send)
@@ -336,20 +328,11 @@ class Upstream:
                 continue
             if accepted.covers(level):
                 break
-            if _rejects_fields(model_reply, sent):
-                if unexplained is None and _may_reject_output(model_reply, sent):
-                    unexplained = (sent, model_reply)
-            elif model_reply.reply.status != 500 or not await self._crashes_on(
-                request, sent, levels[level]
-            ):
+            # Once the server has accepted only fewer fields, a rejection needs no new proof.
+            is_known = accepted.covers(len(levels)) and _rejects_fields(model_reply, sent)
+            if not (is_known or await self._is_due_to_fields(request, own, sent, model_reply)):
                 break
             level += 1
-        may_be_valid = model_reply.succeeded or accepted.covers(level)
-        if unexplained is not None and may_be_valid and stream.is_replaceable():
-            sent, first = unexplained
-            if await self._can_succeed(request, sent, before_send):
-                # The fields were not the cause, so the first sample stands (G17).
-                return evolve(first, reply=as_unparsable(first.reply))
         if model_reply.succeeded and accepted.record_success(level):
             log.warning(
                 "%s rejects the fields %s in some requests for %s. Requests with the same model "
@@ -358,29 +341,27 @@ class Upstream:
             )  # fmt: skip
         return model_reply
 
-    async def _crashes_on(
-        self, request: Request, sent: ModelRequest, fields: Mapping[str, Any]
+    async def _is_due_to_fields(
+        self, request: Request, own: LoopRequest, sent: ModelRequest, model_reply: ModelReply
     ) -> bool:
-        """Return whether a greeting gets a 500 each time with the added fields, but not without."""
-        if (plain := short_request(b"".join(sent.body))) is None:
-            return False
-        with_fields = json.dumps({**json.loads(plain), **fields}).encode()
-        for body, status in [(with_fields, 500), (plain, 200)] * CONFIRMATIONS:
-            async with aclosing(await self._open(request, body)) as response:
-                if response.status_code != status:
-                    return False
-        return True
+        """Return whether the added fields have caused an error, and not the sample (G17).
 
-    async def _can_succeed(
-        self, request: Request, sent: ModelRequest, before_send: Callable[[], None]
-    ) -> bool:
-        """Return whether a failed request succeeds if it is repeated. The reply is not used."""
-        send = partial(self._send_and_read, request, sent, ReplyStream(), before_send)
-        for _ in range(CONFIRMATIONS):
-            with suppress(httpx.RequestError):
-                if (await send(True)).succeeded:
-                    return True
-        return False
+        Unless the error names one, a greeting must get it each time with them, and never without.
+        """
+        status = model_reply.reply.status
+        is_rejected = _rejects_fields(model_reply, sent)
+        if is_rejected and _names_a_field(model_reply.error or "", sent):
+            return True
+        if not is_rejected and status != httpx.codes.INTERNAL_SERVER_ERROR:
+            return False
+        bodies = (b"".join(each.body) for each in (sent, with_capture_fields(own, {})))
+        with_fields, plain = (short_request(body, keeps_settings=True) or body for body in bodies)
+        with uncharged():
+            for body, expected in [(with_fields, status), (plain, 200)] * CONFIRMATIONS:
+                async with aclosing(await self._open(request, body)) as response:
+                    if response.status_code != expected:
+                        return False
+        return True
 
     async def _with_retries(
         self, send: Callable[[bool], Awaitable[T]], may_repeat: Callable[[], bool]

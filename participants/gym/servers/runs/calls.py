@@ -21,7 +21,6 @@ from quiesce.participants.gym.protocol.model_routes import generates, suits_any_
 from quiesce.participants.gym.servers.hold.gate import GateView
 from quiesce.participants.gym.servers.http import correction
 from quiesce.participants.gym.servers.runs import call_errors, retries
-from quiesce.participants.gym.servers.runs.probes import short_request
 from quiesce.participants.gym.servers.runs.rollout_states import GATE, MODEL, RETRY, ServerRun
 from quiesce.participants.gym.servers.runs.service_router import ServiceRouter
 from quiesce.participants.replay import other_hosts
@@ -29,6 +28,7 @@ from quiesce.participants.replay.work_time import POLL_S, OpenCall, Work
 from quiesce.participants.rollouts.journal import Entry, Failure
 from quiesce.participants.rollouts.json_values import json_of, mapping
 from quiesce.participants.rollouts.model_apis import replies
+from quiesce.participants.rollouts.model_apis.prompts import short_request
 from quiesce.participants.rollouts.model_apis.sse import is_stream
 from quiesce.participants.rollouts.reply import Reply, reply_headers
 

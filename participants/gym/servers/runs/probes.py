@@ -3,46 +3,16 @@
 from __future__ import annotations
 
 import asyncio
-import json
 import math
-import re
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager
 
 from attrs import define, field
 
 from quiesce.fsm.running.timing import now_s
-from quiesce.participants.replay.other_hosts import INSTRUCTIONS
-from quiesce.participants.rollouts.json_values import json_of, mapping
 
 MAX_TRIAL_WAIT_S = 120.0  # The calls in flight may be long, or wait for those that are kept out.
 TRIAL_POLL_S = 0.25
-# With these, a provider extends a stored conversation or calls tools itself.
-HAS_EFFECTS = re.compile(rb'"(conversation|container|mcp_servers|server_label)":')
-
-_GREETING = "Say OK."
-_PROMPTS = {
-    "messages": [{"role": "user", "content": _GREETING}],
-    "contents": [{"role": "user", "parts": [{"text": _GREETING}]}],
-    **dict.fromkeys(("prompt", "input", "text"), _GREETING),
-}
-_LIMITS = dict.fromkeys(("max_tokens", "max_completion_tokens", "max_output_tokens"), 16)
-
-
-def short_request(body: bytes, *, keeps_settings: bool = False) -> bytes | None:
-    """Return a greeting for the same model in the same format, if that format is known."""
-    request = mapping(json_of(body))
-    prompt = next((name for name in _PROMPTS if name in request), None)
-    if prompt is None:
-        return None
-    if keeps_settings and not HAS_EFFECTS.search(body):
-        fields = {name: value for name, value in request.items() if name not in INSTRUCTIONS}
-    else:
-        fields = {name: request[name] for name in ("model", "anthropic_version") if name in request}
-        fields |= {name: limit for name, limit in _LIMITS.items() if name in request}
-        if prompt == "messages" and _LIMITS.keys().isdisjoint(fields):
-            fields["max_completion_tokens"] = 16  # A policy may ramble on any prompt.
-    return json.dumps(fields | {prompt: _PROMPTS[prompt]}).encode()
 
 
 @define

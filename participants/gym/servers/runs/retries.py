@@ -34,7 +34,8 @@ from quiesce.participants.gym.servers.runs.call_errors import (
     retry_after_s,
     suggests_no_route,
 )
-from quiesce.participants.gym.servers.runs.probes import HAS_EFFECTS, ServiceHealth, short_request
+from quiesce.participants.gym.servers.runs.probes import ServiceHealth
+from quiesce.participants.rollouts.model_apis.prompts import HAS_EFFECTS, short_request
 from quiesce.participants.rollouts.reply import Reply
 from quiesce.participants.rollouts.trained_models import OTHER_MODEL
 

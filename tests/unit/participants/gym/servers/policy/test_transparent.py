@@ -271,7 +271,7 @@ FAULTS = {
 @pytest.mark.parametrize("refusal", REFUSALS.values(), ids=REFUSALS)
 async def test_a_refusal_of_the_capture_fields_never_reaches_the_loop(tmp_path, refusal):
     job = TransparencyHarness(
-        tmp_path, lambda asked: generation(asked) if asked == STREAMED else refusal()
+        tmp_path, lambda asked: generation(asked) if asked.keys() == STREAMED.keys() else refusal()
     )
     heard = await job.hears(*[STREAMED] * 3)
     assert {reply.content for reply in heard} == {stripped("hi") + DONE}
@@ -339,7 +339,11 @@ async def test_a_sample_that_the_server_rejects_after_a_success_is_not_replaced(
 
 async def test_refused_capture_fields_are_tried_again_later(tmp_path, monkeypatch):
     def model(asked):
-        return REFUSALS["400"]() if asked != PLAIN and not job.column() else generation(asked)
+        return (
+            REFUSALS["400"]()
+            if asked.keys() != PLAIN.keys() and not job.column()
+            else generation(asked)
+        )
 
     monkeypatch.setattr(upstream, "RECHECK_CALLS", 3)
     job = TransparencyHarness(tmp_path, model)

@@ -175,12 +175,11 @@ async def test_a_hang_up_on_a_working_model_is_an_outage_only_after_a_hold(
     assert (reply.end, reply.result is None) == (end, end != "result")
 
 
-async def test_a_program_that_times_out_and_continues_gets_no_reward_and_no_save_point(
-    root, monkeypatch
-):
+async def test_a_program_that_times_out_and_continues_gets_no_save_point(root, monkeypatch):
     monkeypatch.setattr(saver, "DELIBERATE_S", 0.0)
+    monkeypatch.setattr(attempt, "MAX_DELAY_SHARE", math.inf)
     reply, world = await played(root, does_something_else)
-    assert (reply.end, world.server.counts["save_points"]) == ("model_server", 2)
+    assert (reply.end, world.server.counts["save_points"]) == ("result", 2)
 
 
 async def test_a_retry_is_the_only_turn_of_its_request(root):
