@@ -11,7 +11,7 @@ import msgspec
 from quiesce.jobs.scores import Samples
 from quiesce.participants.gym.protocol.ends import LOST, TASK_ERROR
 
-MARKS = ("ran_again", "repeated_effects", "regenerated", "went_back")
+MARKS = ("ran_again", "repeated_effects", "regenerated", "went_back", "server_error")
 # The columns that say what was measured, with their keys in the summary and their printed labels.
 PROVENANCE = {
     "model": ("models", "model"),
@@ -59,6 +59,7 @@ class RolloutResult(msgspec.Struct, kw_only=True):
     repeated_effects: bool = False
     regenerated: bool = False
     went_back: bool = False
+    server_error: bool = False
     model: str = ""
     sampling: str = ""
     agent_digest: str = ""
