@@ -94,7 +94,8 @@ def test_results_and_rows_of_an_earlier_release_get_the_new_columns(tmp_path):
     marks = dict.fromkeys(["ran_again", "repeated_effects", "regenerated", "went_back"], False)
     unknown = dict.fromkeys(["end", "model", "sampling", "agent_digest"], "")
     counts = dict.fromkeys(("resampled", "replies", "truncated_replies"), 0)
-    assert lines[0] == old | marks | unknown | counts | {"attempts": 1, "marks": ""}
+    others = {"attempts": 1, "marks": "", "server_error": False}
+    assert lines[0] == old | marks | unknown | counts | others
     assert [line["ran_again"] for line in lines] == [False, False, True]
     row = with_all_resumptions({"restored_at": [2]})
     assert (row["restored_at"], row["ran_again_at"], row["repeated_effects_at"]) == ([2], [], [])
