@@ -8,7 +8,7 @@ from typing import Any
 
 import msgspec
 
-from quiesce.jobs.scores import Samples
+from quiesce.jobs.scores import OUTAGE_ENDS
 from quiesce.participants.gym.protocol.ends import LOST, TASK_ERROR
 
 MARKS = ("ran_again", "repeated_effects", "regenerated", "went_back", "server_error")
@@ -95,6 +95,9 @@ class RolloutResult(msgspec.Struct, kw_only=True):
         """Carry over the failed samples of the line that this one replaces."""
         self.attempts = max(self.attempts, earlier.attempts + 1)
         could_not_start = earlier.end == TASK_ERROR and not earlier.turns
-        self.resampled += earlier.resampled if could_not_start else len(Samples.of([earlier]))
+        # The failure of other code says nothing about this one, and the summary shows the mix.
+        if earlier.agent_digest in ("", self.agent_digest):
+            was_sample = not could_not_start and earlier.end not in OUTAGE_ENDS
+            self.resampled += earlier.resampled + was_sample
         self.replies += earlier.replies
         self.truncated_replies += earlier.truncated_replies

@@ -28,8 +28,8 @@ class BatchSummary:
 
     Attributes:
         count: How many samples the mean and pass@k cover.
-        survivors: How many of those have a reward of their own.
-        resampled: How many of those had failed, and were replaced by another attempt.
+        survivors: How many rollouts have a reward in the end.
+        resampled: How many had failed, and were replaced by another attempt.
         outages: How many rollouts are left out.
     """
 
@@ -41,6 +41,7 @@ class BatchSummary:
         self.count = 0
         self.survivors = 0
         self.resampled = 0
+        self._failures = 0
         self.outages = 0
         self._replies = 0
         self._truncated_replies = 0
@@ -66,7 +67,7 @@ class BatchSummary:
             self.turns += result.turns
             self.prompt_tokens += result.prompt_tokens
             self.generated_tokens += result.generated_tokens
-            self.resampled += result.resampled
+            self.resampled += bool(result.resampled)
             self.outages += result.end in OUTAGE_ENDS
             self._replies += result.replies
             self._truncated_replies += result.truncated_replies
@@ -83,7 +84,7 @@ class BatchSummary:
         self.count += count
         self.survivors += len(samples.survivors)
         self.unscored += samples.unscored
-        # Retries stop at a success, so equal weights for the tasks would flatter the policy.
+        self._failures += samples.failures
         if count:
             self._reward.add(mean_of(samples.rewards(self._failed_reward)), count)
         if samples.survivors:
@@ -233,20 +234,20 @@ class BatchSummary:
     def details(self) -> dict[str, str]:
         """Return, by label, what a reader must know about the samples behind the mean."""
         details = {}
-        if self.mean_reward is not None and self.survivors < self.count:
+        if self.mean_reward is not None and (self._failures or self.unscored):
             kinds = {
-                "failed": self.failed - self.verifier_errors - self.outages,
+                "failed": self._failures - self.resampled,
                 "failed and were played again": self.resampled,
                 "returned no reward": self.unscored,
             }
             causes = ", ".join(f"{count:,} {what}" for what, count in kinds.items() if count)
             details["counted"] = (
-                f"{self.count - self.survivors:,} of {counted(self.count, 'sample')} as reward "
+                f"{sum(kinds.values()):,} of {counted(self.count, 'sample')} as reward "
                 f"{self._failed_reward:g} (--failed-reward): {causes}"
             )
             if self.survivors:
                 details["survivors"] = (
-                    f"mean {self.survivor_mean:.4g}, of the other {self.survivors:,}"
+                    f"mean {self.survivor_mean:.4g}, of {self.survivors:,} with a reward"
                 )
         if self.outages:
             details["left out"] = f"{counted(self.outages, 'rollout')} lost to outages or damage"

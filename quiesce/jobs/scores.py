@@ -24,14 +24,19 @@ class EndedRollout(Protocol):
 
 @define
 class Samples:
-    """All attempts that were sampled for some rollouts, except those that an outage has ended.
+    """The first sampled attempt of each of some rollouts, apart from outages.
+
+    Only failures get further attempts. Counting those in place of the first would flatter the
+    policy, and counting them beside it would give hard tasks more weight.
 
     Attributes:
-        survivors: The rewards of those that have one.
+        scored: The rewards of the first attempts that have one.
+        survivors: The rewards of the rollouts that have one in the end.
         failures: How many have failed, whether they were returned or discarded.
         unscored: How many have a result without a reward.
     """
 
+    scored: list[float] = field(factory=list)
     survivors: list[float] = field(factory=list)
     failures: int = 0
     unscored: int = 0
@@ -40,9 +45,12 @@ class Samples:
     def of(cls, rollouts: Iterable[EndedRollout]) -> Samples:
         samples = cls()
         for rollout in rollouts:
-            samples.failures += rollout.resampled
             if rollout.reward is not None:
                 samples.survivors.append(rollout.reward)
+            if rollout.resampled:
+                samples.failures += 1
+            elif rollout.reward is not None:
+                samples.scored.append(rollout.reward)
             elif rollout.end == "result":
                 samples.unscored += 1
             elif rollout.end not in OUTAGE_ENDS:
@@ -50,15 +58,15 @@ class Samples:
         return samples
 
     def __len__(self) -> int:
-        return len(self.survivors) + self.failures + self.unscored
+        return len(self.scored) + self.failures + self.unscored
 
     def rewards(self, failed_reward: float) -> list[float]:
         """Return a reward for each sample."""
-        return self.survivors + [failed_reward] * (self.failures + self.unscored)
+        return self.scored + [failed_reward] * (self.failures + self.unscored)
 
     def pass_at(self, k: int, pass_reward: float) -> float:
         """Estimate pass@k from k or more samples of a task, as in arXiv:2107.03374."""
-        passed = sum(reward >= pass_reward for reward in self.survivors)
+        passed = sum(reward >= pass_reward for reward in self.scored)
         return 1 - math.comb(len(self) - passed, k) / math.comb(len(self), k)
 
 

@@ -127,14 +127,14 @@ class Difference:
         totals = (Samples.of(chain(*side.values())) for side in (first, second))
         if not all(gives_rewards(len(total.survivors), total.unscored) for total in totals):
             paired = []
-        sides = (
-            _task_terms([side[key] for key in paired], failed_reward) for side in (first, second)
-        )
         estimate = TaskMean()
         differences = []
-        for (first_mean, first_term), (second_mean, second_term) in zip(*sides, strict=True):
-            differences.append(second_mean - first_mean)
-            estimate.add(second_term - first_term)
+        for key in paired:
+            before, after = (
+                Samples.of(side[key]).rewards(failed_reward) for side in (first, second)
+            )
+            differences.append(fmean(after) - fmean(before))
+            estimate.add(differences[-1])
         return cls(
             mean=estimate.mean,
             error=estimate.error,
@@ -152,27 +152,6 @@ def _results_by_contents(tasks: Iterable[PlayedTask]) -> dict[object, list[Rollo
         key = task.digest or object()  # A task whose contents are unknown has no partner.
         results[key] += task.results
     return results
-
-
-def _task_terms(
-    tasks: Sequence[Sequence[RolloutResult]], failed_reward: float
-) -> Iterator[tuple[float, float]]:
-    """Yield each task's mean, and its term in the linearized mean of all (the delta method).
-
-    The two differ only after retries, which add weight to their task as they do in a `Score`.
-    """
-    if not tasks:
-        return
-    means = []
-    weights = []
-    for results in tasks:
-        samples = Samples.of(results)
-        means.append(fmean(samples.rewards(failed_reward)))
-        weights.append(len(samples) / sum(bool(Samples.of([result])) for result in results))
-    overall = fmean(means, weights)
-    usual_weight = fmean(weights)
-    for mean, weight in zip(means, weights, strict=True):
-        yield mean, mean + (weight / usual_weight - 1) * (mean - overall)
 
 
 @frozen

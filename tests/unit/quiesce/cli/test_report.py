@@ -149,7 +149,7 @@ def test_retries_win_no_comparison(report: Reporter, tmp_path: Path) -> None:
     second = write_run(tmp_path / "b", [({"n": 0}, (1, 1))])
     write_run(second, [({"n": 1}, (1, 1))], resampled=3, marks="any_mark")
     facts = report(first, second)
-    assert facts["difference"]["mean"] == pytest.approx(4 / 10 - 1 / 2)
+    assert facts["difference"]["mean"] == 0
     assert facts["difference"]["error"] == pytest.approx(facts["scores"][1]["error"])
     assert facts["scores"][1]["marks"] == {"any_mark": 0.5, "resampled": 0.5}
     BatchSettings(samples=2, failed_reward=-1).write(second)
