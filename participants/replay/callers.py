@@ -47,7 +47,7 @@ class Caller:
         is_model: Returns whether a URL belongs to the run's model server.
         scope: The run's `Scope`, from when it first starts a helper until it ends.
         missed: How it made a model call that is not among its turns, if it did.
-        unreached: The hosts of models to which it could not connect, by `messages_key`.
+        unreached: The models to which it could not connect and why, by `messages_key`.
         child_mark: The value of `_CHILD_MARK` when it first used a forked process.
     """
 

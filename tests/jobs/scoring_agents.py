@@ -2,6 +2,7 @@
 
 import json
 import uuid
+from pathlib import Path
 
 import httpx
 from starlette.applications import Starlette
@@ -27,7 +28,7 @@ counter = Starlette(routes=[Route("/add/{key}", _add, methods=["POST", "DELETE"]
 
 async def ask(url, prompt, *, key="", **fields):
     body = {"model": "m", "messages": [{"role": "user", "content": prompt}], **fields}
-    reply = await client.post(f"{url}/v1/chat/completions", json=body, headers={"x-key": key})
+    reply = await client.post(f"{url}/v1/chat/completions", json=body, headers={"api-key": key})
     return reply.raise_for_status().json()["choices"][0]["message"]["content"]
 
 
@@ -37,6 +38,8 @@ async def runs_code(task):
         reply = await client.post(f"{task['tool']}/run", json=task, timeout=task.get("timeout_s"))
     except httpx.TimeoutException:
         return 0
+    if task.get("closes"):
+        await client.post(f"{task['tool']}/close")
     return int(reply.is_success)
 
 
@@ -73,6 +76,17 @@ async def renews_its_token(task):
         except httpx.HTTPStatusError:
             await ask(url, task["name"], key="new")
     return 1
+
+
+@step
+def _fetch_token(path):
+    return Path(path).read_text()
+
+
+async def fetches_its_token(task):
+    token = _fetch_token(task["token"])
+    await ask(task["model"], task["name"])
+    return bool(await ask(task["judge"], task["name"], key=token))
 
 
 async def has_no_judge(task):

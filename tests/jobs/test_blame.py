@@ -116,14 +116,34 @@ async def test_only_the_call_that_keeps_killing_a_tool_is_scored_for_that(tmp_pa
 async def test_a_rollout_goes_back_to_a_busy_judge_and_applies_nothing_twice(
     tmp_path, model, judge, state
 ):
-    refusals = iter([True] * 3)
-    refuse(judge, 503, "Busy.", lambda prompt, _: prompt == "t0 1" and next(refusals, False))
+    # The outage lasts until the agent has seen it, and has taken its next turn.
+    refuse(judge, 503, "Busy.", lambda prompt, _: prompt == "t0 1" and not model.calls["t0 2", 0])
     with served(scoring_agents.counter) as url:
         tools = {"app": {url: f"{AGENTS}:counter"}, "url": {"counter": url}, "step": {}}[state]
         tasks = tasks_for(model, 2, judge=judge.url, tool=url if tools else "")
         rollouts = await play(tmp_path, model, "counts_and_judges", tasks, tools=tools)
     assert [(it.reward, it.turns, it.attempts) for it in rollouts] == [(6, 3, 1)] * 2
     assert not resampled(model)
+
+
+async def test_a_rollout_with_state_waits_out_a_brief_outage_of_its_judge(tmp_path, model, judge):
+    refusals = iter([True])
+    refuse(judge, 429, "Busy.", lambda *_: next(refusals, False))
+    tasks = tasks_for(model, 1, judge=judge.url, tool="")
+    [rollout] = await play(tmp_path, model, "counts_and_judges", tasks)
+    assert (rollout.reward, rollout.ran_again) == (6, False)
+
+
+async def test_closing_a_session_does_not_hide_its_outage(tmp_path, model):
+    statuses = iter([503])
+
+    async def answer(_):
+        return Response(status_code=next(statuses, 200))
+
+    with served(http_app(answer)) as url:
+        tasks = tasks_for(model, 1, tool=url, closes=True)
+        [rollout] = await play(tmp_path, model, "runs_code", tasks, tools={"code": url})
+    assert (rollout.reward, resampled(model)) == (1, set())
 
 
 async def test_a_rollout_keeps_its_turns_when_a_tool_loses_its_sessions(tmp_path, model, judge):
@@ -146,10 +166,22 @@ async def test_a_rollout_keeps_its_turns_when_a_tool_loses_its_sessions(tmp_path
 async def test_an_agent_renews_its_token_for_the_policy_and_a_judge(tmp_path, model, judge):
     for server in (model, judge):
         server.refuse = lambda it: (
-            Response("", 401) if it.headers.get("x-key") == "expired" else None
+            Response("", 401) if it.headers.get("api-key") == "expired" else None
         )
     rollouts = await play(tmp_path, model, "renews_its_token", tasks_for(model, 4, judge=judge.url))
     assert [(it.reward, it.turns) for it in rollouts] == [(1, 2)] * 4
+
+
+async def test_a_restart_fetches_a_refused_token_again(tmp_path, model, judge):
+    judge.refuse = lambda it: Response("", 401) if it.headers["api-key"] == "revoked" else None
+    token = tmp_path / "token"
+    token.write_text("revoked")
+    tasks = tasks_for(model, 1, judge=judge.url, token=str(token))
+    with pytest.raises(SetupError):
+        await play(tmp_path, model, "fetches_its_token", tasks)
+    token.write_text("renewed")
+    [rollout] = await play(tmp_path, model, "fetches_its_token", tasks)
+    assert (rollout.reward, resampled(model)) == (1, set())
 
 
 async def test_a_weak_policy_gets_its_failures_and_one_traceback(tmp_path, model, caplog):

@@ -125,9 +125,9 @@ def _noting_unreached_model(host: Any) -> Iterator[None]:
         caller.unreached.pop(messages_key(body), None)
     try:
         yield
-    except OSError:
+    except OSError as error:
         if caller and (body := _unsent_model_request()):
-            caller.unreached[messages_key(body)] = str(host)
+            caller.unreached[messages_key(body)] = f"{host} ({error})"
         raise
 
 
@@ -174,7 +174,8 @@ def _when_connected(real: Any) -> Any:
 def _wrap_socket(real: Any) -> Any:
     def wrap_socket(self: ssl.SSLContext, sock: Any, *args: Any, **options: Any) -> Any:
         address = _POSTPONED.pop(sock, None)
-        wrapped = real(self, sock, *args, **options)
+        with _noting_unreached_model(options.get("server_hostname")):
+            wrapped = real(self, sock, *args, **options)
         if address is not None:
             _POSTPONED[wrapped] = address
         if sock in _UNUSED:

@@ -35,7 +35,10 @@ def short_request(body: bytes, *, keeps_settings: bool = False) -> bytes | None:
         fields |= {name: limit for name, limit in _LIMITS.items() if name in request}
         if prompt == "messages" and _LIMITS.keys().isdisjoint(fields):
             fields["max_completion_tokens"] = 16  # A policy may ramble on any prompt.
-    return json.dumps(fields | {prompt: _PROMPTS[prompt]}).encode()
+    text = json.dumps(fields | {prompt: _PROMPTS[prompt]})
+    if '"json_object"' in text:  # OpenAI's JSON mode needs that word in the prompt.
+        text = text.replace(_GREETING, f"{_GREETING} Use JSON.")
+    return text.encode()
 
 
 def messages_key(body: bytes) -> int:

@@ -48,6 +48,7 @@ from quiesce.participants.gym.servers.runs.calls import (
     Outcome,
     code_of,
     detail_of,
+    path_of,
     replace_headers,
 )
 from quiesce.participants.gym.servers.runs.rollout_states import (
@@ -62,8 +63,10 @@ from quiesce.participants.replay import other_hosts
 from quiesce.participants.replay.event_loop import yielding_chunks
 from quiesce.participants.replay.fast_forward import FastForward
 from quiesce.participants.replay.work_time import EPSILON_S, POLL_S, OpenCall, Work
+from quiesce.participants.rollouts.credentials import is_credential
 from quiesce.participants.rollouts.journal import REPLY, Entry, Failure, rewound
 from quiesce.participants.rollouts.model_apis import sse
+from quiesce.participants.rollouts.model_apis.prompts import messages_key
 from quiesce.participants.rollouts.model_apis.sse import is_stream, subscribes
 from quiesce.participants.rollouts.reply import UNCOMPRESSED, Reply, parse_unsigned
 from quiesce.participants.rollouts.websocket_calls import PIPELINED
@@ -84,6 +87,7 @@ MAX_QUEUED_S = 600.0
 LONG_QUEUED_S = 10.0
 LONG_BODY_BYTES = 1 << 15  # Hashing a shorter body costs less than a header.
 ADMISSION_PAUSE_S = 2.0  # on average, between two tries to enter a full environment
+MIN_KEY_CHARS = 6  # A shorter one is a placeholder, such as EMPTY.
 MAX_SETUP_ERRORS = 30  # An agent that has got as many for one request may go on trying for ever.
 
 WITHDRAWN = "Withdrawn"  # the failure of a tool call that the loop abandoned before it was sent
@@ -402,6 +406,8 @@ class OutgoingCalls(CallSender):
                 record = self._run.journal.record()
                 await self._withhold(entry, outages.model_obstacle(record, self._run.messages))
             outcome = await live(entry, outgoing)
+            if call_errors.verdict_on(outcome) == call_errors.SETUP:
+                self._run.has_recorded_key |= self._has_received_key(outgoing)
             if self._would_lose_turns(entry, outcome):
                 await self._withhold(entry, outages.tool_obstacle(self._run.journal.record(), {}))
         except Exception as error:
@@ -413,6 +419,31 @@ class OutgoingCalls(CallSender):
                 error = self._run.cancel(wire.UNCERTAIN, repr(error))
             return httpx.TransportError(str(error), request=request)
         return outcome
+
+    def note_messages(self, entry: Entry, body: bytes, *, is_answered: bool = False) -> None:
+        """Record a call's messages if it goes to a model, and any failures that it overcomes."""
+        if entry.call is None and not other_hosts.is_model_call(path_of(entry), body):
+            return
+        run = self._run
+        key = run.messages[entry.number] = messages_key(body)
+        if not is_answered:
+            return
+        run.unreached.pop(key, None)
+        for other in (
+            run.journal.entry(number) for number, equal in run.messages.items() if equal == key
+        ):
+            is_fallback = (other.server, other.digest) != (entry.server, entry.digest)
+            if is_fallback and call_errors.verdict_on(other.outcome) == call_errors.OUTAGE:
+                self._router.retries.record_fallback(self._name_of(other.server))
+
+    def _has_received_key(self, request: httpx.Request) -> bool:
+        values = (
+            value for name, value in request.headers.raw if is_credential(name.decode("latin-1"))
+        )
+        keys = [key for value in values if len(key := value.rpartition(b" ")[2]) >= MIN_KEY_CHARS]
+        outcomes = (entry.outcome for entry in self._run.journal.record().entries if not entry.call)
+        bodies = [it.body for it in outcomes if isinstance(it, Reply) and it.good]
+        return any(key in body for key in keys for body in bodies)
 
     def _has_had_its_chance(self, entry: Entry) -> bool:
         """Return whether the run must go back before this call, if it is to go back (W88)."""

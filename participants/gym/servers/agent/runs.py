@@ -48,6 +48,8 @@ class LoopRun(ServerRun):
         replace: If set, it is called when the run diverges, and may replace it with another.
         saved_calls: In a rerun, the calls that it may repeat.
         messages: The `messages_key` of each call to any model, from the first that failed (W88).
+        has_recorded_key: Whether a key that was refused has come from a step or a session.
+        unreached: By such a key, why a call failed before it could be recorded.
     """
 
     scheduler_class = Scheduler
@@ -74,6 +76,8 @@ class LoopRun(ServerRun):
             salt = now.seed
         super().__init__(request, plan, Journal(record), mark_dirty)
         self.saved_calls = None
+        self.has_recorded_key = False
+        self.unreached: dict[int, str] = {}
         self.messages: dict[int, int] = {}
         if salt:
             self.saved_calls = SavedCalls(

@@ -20,8 +20,14 @@ from quiesce.fsm.ports.logs import logger
 from quiesce.fsm.ports.outcome import Refused
 from quiesce.fsm.ports.parsing import check_choice
 from quiesce.participants import open_files
-from quiesce.participants.gym.protocol import branching, weights, wire
-from quiesce.participants.gym.protocol.ends import AGENT_ERROR, TOOL_SERVER, RunError, RunFailed
+from quiesce.participants.gym.protocol import blame, branching, weights, wire
+from quiesce.participants.gym.protocol.ends import (
+    AGENT_ERROR,
+    SETUP_ERROR,
+    TOOL_SERVER,
+    RunError,
+    RunFailed,
+)
 from quiesce.participants.gym.servers.agent import control_messages, external
 from quiesce.participants.gym.servers.agent.activity import ActivityRecord, Findings
 from quiesce.participants.gym.servers.agent.runs import LoopRun
@@ -249,6 +255,8 @@ class AgentServer(RunServer[LoopRun]):
             log.info("%s runs again, because %s", run.rollout_id, detail)
             if not rerun_reason(run.journal.unrecorded):
                 run.journal.note_unrecorded(Unrecorded(EVENT, "did not repeat its saved calls"))
+                if run.rollout_id in self._router.retries.setbacks:  # It may have cached the error.
+                    run.journal.note_resumption(wire.SERVER_ERROR)
             self._take_over(request, run, plan.running_again(run.journal))
 
     def _take_over(self, request: wire.RunRequest, run: LoopRun, plan: ResumePlan) -> LoopRun:
@@ -283,7 +291,7 @@ class AgentServer(RunServer[LoopRun]):
         if the loop returned normally (W50).
         """
         callers.begin(run.scheduler, self._is_model)
-        unreached = callers.LIVE[run.scheduler].unreached
+        run.unreached = callers.LIVE[run.scheduler].unreached
         try:
             result, error = await self._call_loop(run)
         finally:
@@ -293,7 +301,7 @@ class AgentServer(RunServer[LoopRun]):
         if uncaptured is not None and not self._allows_uncaptured:
             result = None
             error = RunError(AGENT_ERROR, uncaptured)
-        obstacle = self._obstacle_of(run, error, unreached)
+        obstacle = self._obstacle_of(run, error)
         if (
             obstacle is not None
             and self.mode == "export"
@@ -310,16 +318,16 @@ class AgentServer(RunServer[LoopRun]):
             error = outages.OUT_OF_FILES
         return result, outages.rollout_error(run.journal.record(), error, obstacle)
 
-    def _obstacle_of(
-        self, run: LoopRun, error: RunError | None, unreached: Mapping[int, str]
-    ) -> outages.Obstacle | None:
+    def _obstacle_of(self, run: LoopRun, error: RunError | None) -> outages.Obstacle | None:
         """Return a failure that no sample has caused, and that the agent has not overcome."""
         record = run.journal.record()
         retries = self._router.retries
         if run.over or outages.reported_outage(record):
             return None
-        if retries.repeats and unreached:
-            detail = f"the agent could not connect to the model at {min(unreached.values())}"
+        if retries.repeats and run.unreached:
+            detail = f"the agent could not connect to the model at {min(run.unreached.values())}"
+            if blame.blame_for(httpx.codes.BAD_GATEWAY, detail) == blame.SETUP:
+                return outages.Obstacle(None, RunError(SETUP_ERROR, detail))
             return outages.Obstacle(None, RunError.of_outage(TOOL_SERVER, detail))
         excuse = partial(retries.is_part_of_task, run.rollout_id) if retries.repeats else None
         of_model = outages.model_obstacle(record, run.messages, error)

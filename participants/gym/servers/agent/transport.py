@@ -28,7 +28,6 @@ from quiesce.participants.gym.servers.agent.runs import LoopRun, rebuild_transpo
 from quiesce.participants.gym.servers.hold.gate import GateView
 from quiesce.participants.gym.servers.runs import rollout_states
 from quiesce.participants.gym.servers.runs.call_errors import verdict_on
-from quiesce.participants.gym.servers.runs.calls import path_of
 from quiesce.participants.gym.servers.runs.service_router import ServiceRouter
 from quiesce.participants.replay import call_inputs, other_hosts
 from quiesce.participants.replay.callers import is_for_worker
@@ -41,7 +40,6 @@ from quiesce.participants.rollouts.credentials import recorded_body
 from quiesce.participants.rollouts.deltas import Patch, Patcher, without_excerpts
 from quiesce.participants.rollouts.images import may_have_image
 from quiesce.participants.rollouts.journal import STEP, Address, Entry, Failure, ReplayMismatch
-from quiesce.participants.rollouts.model_apis.prompts import messages_key
 from quiesce.participants.rollouts.reply import Reply
 from quiesce.participants.rollouts.unrecorded import STEP_FILES
 
@@ -288,10 +286,11 @@ class JournalTransport(httpx.AsyncBaseTransport):
         self.calls.store_request(entry, url, request, body)
         begin = functools.partial(self.calls.begin, entry, url, request, body)
         if self._run.messages:
-            self._note_messages(entry, body)
+            self.calls.note_messages(entry, body)
         outcome = await self._outcome_of(entry, begin)
-        if not outcome.good or verdict_on(outcome):
-            self._note_messages(entry, body)
+        is_answered = outcome.good and not verdict_on(outcome)
+        if not is_answered or self._run.messages or self._run.unreached:
+            self.calls.note_messages(entry, body, is_answered=is_answered)
         if isinstance(outcome, Failure):
             if sender:
                 raise sender.error_of(outcome)
@@ -301,10 +300,6 @@ class JournalTransport(httpx.AsyncBaseTransport):
                 outcome, self._router.url_for(server, self._run.rollout_id, b"/")
             )
         return response_of(outcome)
-
-    def _note_messages(self, entry: Entry, body: bytes) -> None:
-        if entry.call is not None or other_hosts.is_model_call(path_of(entry), body):
-            self._run.messages[entry.number] = messages_key(body)
 
     def _find(self, request: httpx.Request) -> tuple[str, bytes]:
         """Return the request's service and route. Raises if unknown, or the run is cancelled."""

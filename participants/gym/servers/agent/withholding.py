@@ -54,7 +54,7 @@ async def withhold(run: LoopRun, router: ServiceRouter, obstacle: Obstacle) -> R
     setback = router.retries.setbacks.pop(run.rollout_id, retries.Setback())
     if error.kind == ends.SETUP_ERROR:
         # An error that an earlier run has recorded may be from before the repair.
-        is_new = entry is not None and entry.attempt_index == run.run.attempt_index
+        is_new = entry is None or entry.attempt_index == run.run.attempt_index
         return await suspend(wire.NEEDS_REPAIR if is_new else wire.WITHHELD, message)
     if setback.waited_s >= retries.MAX_WAIT_S:
         return await suspend(wire.NEEDS_REPAIR, retries.describe_long_wait(message))
@@ -81,6 +81,7 @@ async def withhold(run: LoopRun, router: ServiceRouter, obstacle: Obstacle) -> R
 def _before(run: LoopRun, router: ServiceRouter, failed: Entry | None, record: Record) -> Record:
     """Return a journal from which the failed call is made again, and no other is applied twice."""
     has_effects = _has_effects(run, router, failed)
+    has_effects |= run.has_recorded_key  # A replay would give the agent the refused key again.
     if failed and not (has_effects or rerun_reason(record.unrecorded)):
         return rewound(record, failed.number)
 

@@ -58,6 +58,7 @@ class OutgoingCall:
             to the model server but generates nothing.
         position: Identifies it among its rollout's calls to this server, even in a later run.
         can_go_back: Whether its run can return to it after the agent has seen its error (W88).
+        risks_turns: Returns whether its run might have to run again for that.
         send: Sends it once.
         probe: Returns the status of a request outside the rollout. A model gets the given body,
             at the same URL with the same key.
@@ -77,6 +78,7 @@ class OutgoingCall:
     position: object
     is_repeatable: bool
     can_go_back: bool
+    risks_turns: Callable[[], bool]
     send: Callable[[], Awaitable[Outcome]]
     probe: Callable[[bytes], Awaitable[int]]
     waiting: Callable[[], AbstractContextManager[None]]

@@ -31,6 +31,7 @@ from quiesce.participants.rollouts.model_apis import replies
 from quiesce.participants.rollouts.model_apis.prompts import short_request
 from quiesce.participants.rollouts.model_apis.sse import is_stream
 from quiesce.participants.rollouts.reply import Reply, reply_headers
+from quiesce.participants.rollouts.saved_calls import is_user_step
 
 MIN_PROBE_TIMEOUT_S = 5.0
 MAX_PROBE_TIMEOUT_S = 600.0
@@ -105,7 +106,7 @@ class CallSender:
             server=router.server_for(server, run.rollout_id)
             if server in router.services
             else server,
-            name="The model server" if server == router.policy else f"The server {server}",
+            name=self._name_of(server),
             kind=kind,
             path=request.url.path,
             body=request.content,
@@ -116,6 +117,7 @@ class CallSender:
             ),
             is_repeatable=is_repeatable,
             can_go_back=self.can_go_back and entry is not None,
+            risks_turns=self._risks_turns,
             send=send,
             probe=partial(self._probe, server, request),
             was_sampled=self._was_sampled,
@@ -150,6 +152,14 @@ class CallSender:
         request.extensions[TIMEOUT_S] = timeout_s
         body = short_request(request.content)
         return body is not None and await self._probe(self._router.policy, request, body) < 500
+
+    def _name_of(self, server: str) -> str:
+        return "The model server" if server == self._router.policy else f"The server {server}"
+
+    def _risks_turns(self) -> bool:
+        record = self._run.journal.record()
+        has_state = any(entry.revision or is_user_step(entry) for entry in record.entries)
+        return bool(self._run.journal.committed()) and (has_state or bool(record.unrecorded))
 
     def _was_sampled(self, text: bytes) -> bool:
         turns = (entry.outcome for entry in self._run.journal.committed())

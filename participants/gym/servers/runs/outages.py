@@ -259,20 +259,39 @@ def _generates(entry: Entry) -> bool:
 def tool_obstacle(
     record: Record, messages: Mapping[int, int], is_part_of_task: ToolExcuse | None = None
 ) -> Obstacle | None:
-    """Return the first call of an outage that has lasted until a tool's last call, if any.
+    """Return the first call that has met a tool's outage, unless the agent has got past that.
 
+    It has if the tool later answers on that route or after another turn, or if any tool answers the
+    same request. A call that only closes the session must not hide the outage.
     `is_part_of_task` may excuse a tool's "try later", given its server, path and status.
     """
-    failing: dict[str, tuple[Entry, Outcome]] = {}
+    failing: list[tuple[Entry, Outcome]] = []
+    last_turn = 0
+
+    def is_overcome(failed: Entry, later: Entry) -> bool:
+        if failed.server != later.server:
+            return failed.method == "POST" and (failed.route, failed.digest) == (
+                later.route,
+                later.digest,
+            )
+        is_unjudged = not verdict_on(failed.outcome)
+        return (
+            is_unjudged
+            or last_turn > failed.number
+            or (failed.method, path_of(failed)) == (later.method, path_of(later))
+        )
+
     for entry, outcome in _completed_calls(record):
+        last_turn = entry.number if entry.committed else last_turn
         if entry.call or entry.server == STEP or entry.is_other_host or entry.number in messages:
             continue
         is_late = isinstance(outcome, Failure) and entry.revision is not None
         if describe_failure(outcome, model=False) and (verdict_on(outcome) or not is_late):
-            failing.setdefault(entry.server, (entry, outcome))
+            failing.append((entry, outcome))
         elif not (isinstance(outcome, Reply) and outcome.status in (404, 410)):  # a lost session
-            failing.pop(entry.server, None)
-    for entry, outcome in failing.values():
+            failing = [pair for pair in failing if not is_overcome(pair[0], entry)]
+    first_of_each = {pair[0].server: pair for pair in reversed(failing)}
+    for entry, outcome in sorted(first_of_each.values(), key=lambda pair: pair[0].number):
         status = (
             outcome.status
             if isinstance(outcome, Reply) and call_errors.asks_to_wait(outcome)
@@ -283,7 +302,7 @@ def tool_obstacle(
         ):
             detail = (
                 f"{_describe_call(entry)} failed ({describe_failure(outcome, model=False)}), and "
-                "no later call to that server succeeded"
+                "no retry of it succeeded"
             )
             return Obstacle(entry, RunError.of_outage(ends.TOOL_SERVER, detail))
     return None

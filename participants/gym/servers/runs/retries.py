@@ -44,10 +44,13 @@ MAX_WAIT_S = 1800.0  # for a service that is busy or down
 BRIEF_WAIT_S = 3.0  # for one that is probably set up wrongly
 UNKNOWN_WAIT_S = 30.0  # for a tool, or for a model that has answered nothing but 500
 SUSPECT_AFTER_S = 40.0  # With the strikes, this outlasts a limit per minute.
+FIRST_SCOUT_S = 15.0
+NEXT_SCOUT_S = 120.0
 FIRST_PAUSE_S = 0.25
 MAX_PAUSE_S = 8.0
 STRIKES = 3  # how often a request must fail while others succeed, or bring its server down
 MAX_SERVICES = 1024
+_IF_OPTIONAL = " If the agent can do without it, make the call in a `quiesce.gym.step`."
 SEND_ONCE = "x-quiesce-send-once"  # in a request of no rollout, whose caller does the repeating
 
 
@@ -120,6 +123,8 @@ class Retries:
         self._tool_ends = functools.lru_cache(MAX_SERVICES)(lambda *_: list[float]())
         self._tool_route = functools.lru_cache(MAX_SERVICES)(lambda *_: ServiceHealth())
         self._suspects: dict[str, dict[object, _Tries]] = {}  # by rollout, for its next run
+        self._with_fallback = set[str]()
+        self._next_scout_s: dict[str, float] = {}
         self._answering = set[str]()
         self._usual_statuses = set[tuple[str, int]]()  # of tools, for which waiting did not help
         self._warned_at_s: dict[object, float] = {}
@@ -171,7 +176,8 @@ class Retries:
                         suspects = self._suspects.setdefault(call.rollout_id, {})
                         suspects[call.server, call.position] = tries
                     return self._for_agent(call, service, error, verdict)
-                self._warn(call, error, "Calls wait, and are sent again.")
+                advice = _IF_OPTIONAL if call.kind == "judge" else ""
+                self._warn(call, error, f"Calls wait, and are sent again.{advice}")
                 await asyncio.sleep(pause_s)
                 await call.until_open()
 
@@ -256,12 +262,30 @@ class Retries:
             return False
         if call.kind != "tool":
             patience_s = self.setback_of(call.rollout_id).patience_s
-            return waited_s < patience_s or not _agent_sees(call, error)
+            if waited_s < patience_s or not _agent_sees(call, error):
+                return True
+            return error.status != 401 and call.risks_turns() and self._spares(call, waited_s)
         key = call.server, error.status
         if waited_s >= UNKNOWN_WAIT_S and error.meaning == blame.TRY_LATER:
             self._usual_statuses.add(key)
             self._warn(call, error, "Waiting did not help, so agents now get this status at once.")
         return key not in self._usual_statuses and max(waited_s, pause_s) < UNKNOWN_WAIT_S
+
+    def _spares(self, call: OutgoingCall, waited_s: float) -> bool:
+        """Return whether a run that may lose turns by going back waits for its judge instead (W88).
+
+        Now and then one run gets the error, to show whether agents have a fallback.
+        """
+        if call.name in self._with_fallback:
+            return False
+        if waited_s < FIRST_SCOUT_S or now_s() < self._next_scout_s.get(call.name, -math.inf):
+            return True
+        self._next_scout_s[call.name] = now_s() + NEXT_SCOUT_S
+        return False
+
+    def record_fallback(self, name: str) -> None:
+        """Note that an agent has had another model answer in place of this server's."""
+        self._with_fallback.add(name)
 
     def _for_agent(
         self, call: OutgoingCall, service: ServiceHealth, error: CallError, verdict: str
@@ -355,6 +379,8 @@ async def _verdict_on_failure(
             return SERVER_ERROR if error.meaning == blame.UNKNOWN else OUTAGE
         if error.was_never_sent:
             return OUTAGE
+        if not call.is_repeatable:  # Only a new sample could take its place.
+            return SERVER_ERROR
     tries.crashes += 1
     is_culprit = tries.crashes >= STRIKES and (tries.was_alone or not tries.was_down)
     return SERVER_ERROR if is_culprit else OUTAGE
@@ -376,7 +402,9 @@ async def _verdict_on_turning_away(
         return SETUP  # An account that is nearly empty may still pay for a short probe.
     if await _probe(call, service, is_full_size=True) == 200:
         tries.strikes += 1
-        return UNEXPLAINED if tries.strikes >= STRIKES else OUTAGE
+        if tries.strikes < STRIKES:
+            return OUTAGE
+        return SERVER_ERROR if error.status == 500 else UNEXPLAINED
     tries.strikes = 0
     # A model is missing for a moment while its adapter is loaded again.
     may_be_loading = error.status == 404 and has_worked and waited_s < BRIEF_WAIT_S

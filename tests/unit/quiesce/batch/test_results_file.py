@@ -101,7 +101,7 @@ def test_only_the_chosen_tasks_are_retried(tmp_path):
 
 @pytest.mark.parametrize(
     ("end", "turns", "mean"),
-    [("timeout", 0, 2 / 3), ("task_error", 1, 2 / 3), ("task_error", 0, 1), ("lost", 0, 1)],
+    [("timeout", 0, 0.5), ("task_error", 1, 0.5), ("task_error", 0, 1), ("lost", 0, 1)],
 )
 def test_a_retried_rollout_still_counts_if_it_was_a_sample(tmp_path, end, turns, mean):
     first, second = results_of(0, [1.0, 1.0])

@@ -431,3 +431,32 @@ async def test_a_judge_that_refuses_a_blocking_client_is_not_scored(
             world.agent._router.retries = retries.Retries(waits_for_start=False)
             error = (await world.start()).json()["error"]
             assert (error and error["code"]) == kind
+
+
+def test_a_lack_of_memory_that_only_one_request_meets_is_its_outcome(tmp_path):
+    reply, _ = play(tmp_path, "policy", {"b": (500, "CUDA out of memory")}.get)
+    assert (reply.result, reply.error) == ([200, 500, 200], None)
+
+
+@pytest.mark.parametrize("falls_back", [True, False])
+async def test_a_judges_certificate_stops_a_blocking_client_that_has_no_fallback(
+    tmp_path, monkeypatch, falls_back
+):
+    body = {"messages": [{"content": "a"}]}
+
+    def refuse(*_):
+        raise ssl.SSLCertVerificationError("certificate verify failed")
+
+    async def loop(task, http):
+        url = f"https://127.0.0.1:{listener.getsockname()[1]}{CHAT}"
+        with pytest.raises(urllib.error.URLError):
+            await asyncio.to_thread(urllib.request.urlopen, url, json.dumps(body).encode())
+        if falls_back:
+            await http.post(f"http://policy{CHAT}", json=body)
+
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        world = GymHarness(tmp_path, loop)
+        world.agent._router.retries = retries.Retries()
+        monkeypatch.setattr(ssl.SSLSocket, "do_handshake", refuse)
+        error = (await world.start()).json()["error"]
+    assert (error and error["code"]) == (None if falls_back else wire.NEEDS_REPAIR)
