@@ -20,7 +20,7 @@ from concurrent.futures import FIRST_COMPLETED, ProcessPoolExecutor, wait
 import msgspec
 
 from tests import sampling
-from tests.simulation.cases import Case, case_of
+from tests.simulation.cases import Case, case_of, is_job_seed
 from tests.simulation.runner import play, shrink, warm_up
 from tests.simulation.story import Story
 
@@ -87,6 +87,7 @@ def main() -> None:
     add = parser.add_argument
     add("--seconds", type=float, default=float("inf"), help="start no seed after this time")
     add("--seeds", metavar="FIRST:END", help="the default follows from the sample, and has no end")
+    add("--only-jobs", action="store_true", help="skip the seeds of the assembled parts")
     add("--workers", type=int, default=len(os.sched_getaffinity(0)))
     add("--replay", metavar="SEED|JSON")
     add("--no-shrink", action="store_true", help="replay the case as it is")
@@ -104,6 +105,7 @@ def main() -> None:
     else:
         seeds = itertools.count(random.Random(sampling.name()).randrange(10**9))
         seeds = range(*map(int, given.seeds.split(":"))) if given.seeds else seeds
+        seeds = filter(is_job_seed, seeds) if given.only_jobs else seeds
         passed = explore(seeds, given.seconds, given.workers)
     sys.stdout.flush()
     os._exit(not passed)  # The killed processes of the warm-up must not be finalized.

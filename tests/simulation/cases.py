@@ -7,7 +7,6 @@ from typing import Literal
 
 from msgspec import Struct
 
-from tests.simulation.jobs import cases as job_cases
 from tests.simulation.jobs.cases import JobSetup, job_setup
 
 
@@ -93,17 +92,20 @@ JOB_ROUTES = (
 
 def case_of(seed: int) -> Case:
     """Return a case for the assembled parts for every third seed, and else for an entry point."""
-    return job_case(seed) if seed % 3 else parts_case(seed)
+    return job_case(seed) if is_job_seed(seed) else parts_case(seed)
+
+
+def is_job_seed(seed: int) -> bool:
+    return seed % 3 != 0
 
 
 def job_case(seed: int) -> Case:
     dice = random.Random(seed)
     setup = job_setup(dice)
-    # A fault that loses a malformed reply would rightly give its rollout another one.
-    count = 0 if setup.bad_task == "malformed" else dice.choice([0, 1, 1, 2, 3, 4])
+    count = dice.choice([0, 1, 1, 2, 3, 4])
     events = []
     at_s = 1.0
-    for kind in dice.choices(list(job_cases.FAULTS), list(job_cases.FAULTS.values()), k=count):
+    for kind in dice.choices(list(setup.faults), list(setup.faults.values()), k=count):
         at_s += dice.uniform(0, dice.choice([4, 12, 12 + setup.longest_tool_s]))
         timing = _timing(dice, JOB_ROUTES)
         for_s = dice.choice([1, 5, 20])

@@ -25,6 +25,9 @@ from tests.simulation.jobs import oracle as job_oracle
 from tests.simulation.jobs.cases import JobSetup
 from tests.simulation.jobs.execution import Execution
 from tests.simulation.jobs.machine import Machine
+from tests.simulation.jobs.plain import RepeatingProvider
+from tests.simulation.jobs.programs import Record
+from tests.simulation.jobs.provider import Provider
 from tests.simulation.local_job import LocalTrainer
 from tests.simulation.story import Story
 
@@ -118,17 +121,26 @@ def _play_here(case: Case, story: Story, *, is_verbose: bool) -> None:
 
 
 def _compare(folder, case: Case, story: Story, *, is_verbose: bool) -> None:
-    """Play a case without quiesce and then with it, and record the differences."""
+    """Play a case with quiesce, then without it on the same samples, and record the differences."""
+    provider = Provider(story, case.setup)
 
-    def execution(story: Story) -> Execution:
+    def execution(story: Story, provider: Provider) -> Execution:
         wire = Wire(story, is_verbose=is_verbose)
-        return Execution(Machine(_new_loop(case.seed), folder, case, story, wire))
+        return Execution(
+            Machine(_new_loop(case.seed), folder, case, story, wire, provider=provider)
+        )
 
-    plain = execution(Story(case.seed))
-    plain.without_quiesce()
-    job = execution(story)
-    job.with_quiesce(plain.took_s)
-    job.machine.wait_for(job_oracle.check(job, plain))
+    def reference(record: Record, setup: JobSetup = case.setup) -> Execution:
+        untold = Story(case.seed)
+        plain = execution(untold, RepeatingProvider(untold, setup, provider, record))
+        plain.without_quiesce()
+        return plain
+
+    # The job's time limits follow from a run in which all samples are good.
+    plain_s = reference(Record(), structs.replace(case.setup, flaw="")).took_s
+    job = execution(story, provider)
+    job.with_quiesce(plain_s)
+    job_oracle.check(job, reference)
     story.counts[f"seeds of {case.setup.entry}"] += 1
     story.is_over = True
 

@@ -5,7 +5,9 @@ from __future__ import annotations
 import random
 from typing import Literal
 
-from msgspec import Struct
+from msgspec import Struct, structs
+
+from tests.simulation.jobs.user_code import MODEL_LIMIT_S
 
 HABITS = {
     "catches": 0.7,  # It scores a failed model call with 0.
@@ -16,6 +18,7 @@ HABITS = {
     "limits_client": 0.1,  # It has the same limit as its HTTP client's timeout.
     "limits_tool": 0.2,  # The slowest commands exceed this limit without quiesce too.
     "shares_slots": 0.1,  # The rollouts of a process share a semaphore.
+    "falls_back": 0.3,  # It asks a second judge if the first one fails.
 }
 FAULTS = {
     "crash": 6,
@@ -28,11 +31,23 @@ FAULTS = {
     "no_credit": 0.5,
     "judge_outage": 0.5,
     "judge_overload": 0.5,
+    "model_broken": 0.5,
+    "model_unreachable": 0.5,
+    "judge_broken": 0.5,
+    "judge_unreachable": 0.5,
 }
+# These apply only to a tool that runs outside the job.
+TOOL_FAULTS = {"tool_broken": 2, "tool_unreachable": 2, "tool_reports_outage": 2}
+# What a bad sample makes a healthy server do. The agent raises on a "malformed" one.
+MODEL_FLAWS = ("model_400", "model_500", "model_timeout")
+TOOL_FLAWS = ("tool_500", "tool_502", "tool_504", "tool_timeout")
+JUDGE_FLAWS = ("judge_500", "judge_timeout")
+FLAWS = ("malformed", *MODEL_FLAWS, *TOOL_FLAWS, *JUDGE_FLAWS)
 QUICK_TOOL_S = (0.01, 0.05, 0.1)
 SLOW_TOOL_S = (5, 5, 7, 12, 30, 60)
 GROUP_SIZE = 2
-GROUPS_PER_STEP = 2
+FORKED_TASK = "task0"
+FORKED = f"{FORKED_TASK}.0"
 JUDGE_URLS = {
     "none": "",
     "declared": "http://judge/v1",
@@ -49,8 +64,12 @@ class JobSetup(Struct, omit_defaults=True, frozen=True, tag="job"):
             run, and the latter has sessions. "function" and "step" run in the agent's process.
         tool_error: The status with which the tool answers some commands, after their effect.
         bad_task: What the model does with the second task. It rejects an "overflow" with 400 from
-            the second turn, and an "oversized" prompt with 429. Its first reply to a "malformed"
-            one makes the agent raise.
+            the second turn, and an "oversized" prompt with 429.
+        flaw: Which of `FLAWS` the policy's bad samples have, if it draws any.
+        starts_weak: Every sample of the first step is malformed.
+        returns_errors: A `Job` gets `on_error="return"` even if it could finish without.
+        first_judge: The error that it always answers with, so that the agent needs its second one.
+        expired_token: The model that answers 401 until the agent renews its token.
         has_timeout: `quiesce run` gets a `--timeout` that no rollout reaches without quiesce.
     """
 
@@ -60,7 +79,12 @@ class JobSetup(Struct, omit_defaults=True, frozen=True, tag="job"):
     tool_error: Literal[422, 500] = 422
     habits: tuple[str, ...] = ()
     judge: Literal["none", "declared", "undeclared", "on_policy_server"] = "none"
-    bad_task: Literal["none", "overflow", "oversized", "malformed"] = "none"
+    bad_task: Literal["none", "overflow", "oversized"] = "none"
+    flaw: str = ""
+    starts_weak: bool = False
+    returns_errors: bool = False
+    first_judge: Literal["works", "retired", "overload", "quota"] = "works"
+    expired_token: Literal["none", "policy", "judge"] = "none"
     steps: int = 1
     turns: int = 2
     workers: int = 1
@@ -72,18 +96,40 @@ class JobSetup(Struct, omit_defaults=True, frozen=True, tag="job"):
     has_timeout: bool = False
 
     @property
+    def groups_per_step(self) -> int:
+        # Eight tasks that fail alike look like a bug in the agent.
+        return 8 if self.starts_weak else 2
+
+    @property
+    def on_error(self) -> str:
+        always_fails = self.starts_weak or self.bad_task != "none"
+        return "return" if self.returns_errors or always_fails or self.entry == "run" else "retry"
+
+    @property
+    def faults(self) -> dict[str, float]:
+        return FAULTS | (TOOL_FAULTS if self.tool in ("stateless", "server") else {})
+
+    @property
     def longest_tool_s(self) -> float:
         return max(SLOW_TOOL_S if self.has_slow_tools else QUICK_TOOL_S)
 
     @property
+    def flaw_s(self) -> float:
+        """How long the agent's client waits for a call that a bad sample makes too slow."""
+        if self.flaw == "tool_timeout":
+            return self.longest_tool_s + 2
+        return MODEL_LIMIT_S if self.flaw.endswith("timeout") else 0
+
+    @property
     def queued_calls(self) -> int:
         """How many model calls longer a rollout may wait if it gets another place in the queue."""
-        rollouts = self.steps * GROUPS_PER_STEP * GROUP_SIZE
+        rollouts = self.steps * self.groups_per_step * GROUP_SIZE
         return rollouts // 2 if "shares_slots" in self.habits else 0
 
     @property
     def has_time_limit(self) -> bool:
-        return self.has_timeout or any(habit.startswith("limits_") for habit in self.habits)
+        has_habit = any(habit.startswith("limits_") for habit in self.habits)
+        return self.has_timeout or has_habit or self.flaw_s > 0
 
     def task(self, name: str, seed: int) -> dict:
         """Return a task. It lists the commands of each turn, for each rollout of its group."""
@@ -104,11 +150,15 @@ class JobSetup(Struct, omit_defaults=True, frozen=True, tag="job"):
             "habits": list(self.habits),
             "tool": self.tool,
             "judge_url": JUDGE_URLS[self.judge],
+            "backup_url": "http://backup/v1"
+            if self.judge == "undeclared"
+            else JUDGE_URLS[self.judge],
+            "timeouts_s": {self.flaw.removesuffix("_timeout"): self.flaw_s} if self.flaw_s else {},
             "commands": [[commands() for _ in range(self.turns + n)] for n in range(GROUP_SIZE)],
         }
 
     def tasks(self, seed: int) -> list[dict]:
-        return [self.task(f"task{n}", seed) for n in range(self.steps * GROUPS_PER_STEP)]
+        return [self.task(f"task{n}", seed) for n in range(self.steps * self.groups_per_step)]
 
 
 def job_setup(dice: random.Random) -> JobSetup:
@@ -118,16 +168,16 @@ def job_setup(dice: random.Random) -> JobSetup:
     entry = one_of(play=1, stream=1, run=1)
     is_job = entry != "run"
     tool = one_of(replay=5, codec=3 * is_job, stateless=2, server=0.5, function=1, step=1)
-    bad_task = one_of(none=30, overflow=4, oversized=0.5, malformed=1)
+    bad_task = one_of(none=30, overflow=4, oversized=0.5)
     # An agent that scored a 429 would be no reference, because quiesce rightly keeps that from it.
     shares = HABITS | ({"catches": 0} if bad_task == "oversized" else {})
-    return JobSetup(
+    setup = JobSetup(
         entry=entry,
         tool=tool,
         has_slow_tools=dice.random() < 0.4,
         tool_error=500 if dice.random() < 0.15 else 422,
         habits=tuple(habit for habit, share in shares.items() if dice.random() < share),
-        judge=one_of(none=12, declared=5, undeclared=1, on_policy_server=1),
+        judge=one_of(none=8, declared=4, undeclared=3, on_policy_server=2),
         bad_task=bad_task,
         steps=dice.choice([1, 2] if entry == "play" else [2, 3]),
         turns=dice.choice([2, 2, 3]),
@@ -138,4 +188,17 @@ def job_setup(dice: random.Random) -> JobSetup:
         evaluates=is_job and dice.random() < 0.3,
         forks=is_job and tool != "server" and dice.random() < 0.3,
         has_timeout=not is_job and dice.random() < 0.3,
+        returns_errors=dice.random() < 0.5,
+    )
+    has_judge = setup.judge != "none"
+    flaws = ["malformed", *MODEL_FLAWS, *JUDGE_FLAWS * 2 * has_judge]
+    flaws += TOOL_FLAWS * (tool not in ("function", "step"))
+    first_judge = one_of(works=3, retired=1, overload=1, quota=1)
+    if dice.random() < 0.04:
+        setup = structs.replace(setup, starts_weak=True, steps=2, forks=False, has_slow_tools=False)
+    return structs.replace(
+        setup,
+        flaw=dice.choice(flaws) if dice.random() < 0.6 else "",
+        first_judge=first_judge if has_judge and "falls_back" in setup.habits else "works",
+        expired_token=one_of(none=10, policy=1, judge=3 * has_judge),
     )

@@ -9,11 +9,14 @@ import signal
 from attrs import define, field
 
 from quiesce import JobError, Refused
+from tests.harness.processes import Process
 from tests.simulation.cases import Event
 from tests.simulation.jobs import faults
 from tests.simulation.jobs.machine import Killed, Machine
+from tests.simulation.jobs.outages import PROBE_LAG_S
 from tests.simulation.jobs.plain import play_plain
 from tests.simulation.jobs.programs import Record, new_job, quiesce_run, train
+from tests.simulation.jobs.provider import MAX_BAD_SAMPLES
 from tests.simulation.model import MODEL_S
 from tests.simulation.story import now_s
 
@@ -24,9 +27,12 @@ PATIENCE_S = 400.0  # This outlasts a save that waits for its default deadline.
 
 @define
 class Fault:
+    """An injected fault. It has a `victim` if it has killed only one server."""
+
     kind: str
     began_s: float
     ended_s: float = math.inf
+    victim: Process | None = None
 
 
 @define
@@ -43,17 +49,21 @@ class Execution:
     took_s: float | None = None
 
     def without_quiesce(self) -> None:
-        """Play the case without its faults, which must not change any sample."""
+        """Play the case without its faults."""
         self.machine.execute(lambda: asyncio.run(play_plain(self.machine, self.record)))
         self.took_s = self.machine.loop.time()
 
     def with_quiesce(self, plain_s: float) -> None:
-        """Play the case, which takes `plain_s` without quiesce."""
+        """Play the case, which takes `plain_s` without quiesce if all samples are good."""
         machine = self.machine
+        setup = machine.case.setup
+        plain_s += MAX_BAD_SAMPLES * setup.flaw_s * (1 + setup.queued_calls)
+        if setup.flaw == "judge_500":
+            plain_s += 2 * MODEL_S  # The second judge may have to answer both questions again.
 
         def program() -> None:
-            if machine.case.setup.entry == "run":
-                margin_s = TIMEOUT_MARGIN_S + machine.case.setup.queued_calls * MODEL_S
+            if setup.entry == "run":
+                margin_s = TIMEOUT_MARGIN_S + setup.queued_calls * MODEL_S
                 quiesce_run(machine, self.record, plain_s + margin_s)
             else:
                 asyncio.run(train(new_job(machine), machine, self.record))
@@ -77,8 +87,10 @@ class Execution:
         while isinstance(error, BaseExceptionGroup):
             error = error.exceptions[0]
         story.tell(f"the program ends with {error!r}")
+        # Only `quiesce run` may stop early for an outage. Neither can wait for credit.
+        reasons = faults.OF_PROVIDERS if self.machine.case.setup.entry == "run" else ["no_credit"]
         outages = [
-            it for it in self.faults if it.kind in faults.OF_PROVIDERS and it.ended_s > started_s
+            it for it in self.faults if it.kind in reasons and it.ended_s + PROBE_LAG_S > started_s
         ]
         was_signalled = isinstance(error, Killed) or error.args[:1] == (128 + signal.SIGTERM,)
         has_given_up = outages and isinstance(error, JobError | Refused | SystemExit)
@@ -95,7 +107,7 @@ class Execution:
         self.machine.story.tell(f"EVENT {event}")
         self.machine.story.counts["events"] += 1
         self.faults.append(fault := Fault(event.kind, now_s()))
-        await faults.ALL[event.kind](self.machine, event)
+        fault.victim = await faults.ALL[event.kind](self.machine, event)
         fault.ended_s = now_s()
 
     async def _give_up(self, after_s: float) -> None:

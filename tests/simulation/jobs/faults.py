@@ -9,6 +9,7 @@ from functools import partial
 from tests.harness.processes import Process
 from tests.simulation.cases import Event
 from tests.simulation.jobs.machine import Machine
+from tests.simulation.jobs.outages import Outage
 from tests.simulation.story import now_s
 from tests.simulation.trainer import until_death
 
@@ -28,8 +29,10 @@ async def preempt(machine: Machine, _: Event) -> None:
     trainer.kill()
 
 
-async def kill_server(machine: Machine, event: Event) -> None:
-    _server(machine, event).kill()
+async def kill_server(machine: Machine, event: Event) -> Process:
+    victim = _server(machine, event)
+    victim.kill()
+    return victim
 
 
 async def block_server(machine: Machine, event: Event) -> None:
@@ -55,8 +58,8 @@ async def _block(process: Process, for_s: float) -> None:
     process.go_on()
 
 
-async def _refuse(model: str, error: str, machine: Machine, event: Event) -> None:
-    machine.provider.failing[model] = error, now_s() + event.for_s
+async def _refuse(server: str, error: str, machine: Machine, event: Event) -> None:
+    machine.outages.append(Outage(server, error, now_s(), now_s() + event.for_s))
     await asyncio.sleep(event.for_s)
 
 
@@ -66,6 +69,13 @@ OF_PROVIDERS = {
     "no_credit": partial(_refuse, "policy", "no_credit"),
     "judge_outage": partial(_refuse, "judge", "outage"),
     "judge_overload": partial(_refuse, "judge", "overload"),
+    "model_broken": partial(_refuse, "policy", "500"),
+    "model_unreachable": partial(_refuse, "policy", "unreachable"),
+    "judge_broken": partial(_refuse, "judge", "500"),
+    "judge_unreachable": partial(_refuse, "judge", "unreachable"),
+    "tool_broken": partial(_refuse, "tool", "502"),
+    "tool_unreachable": partial(_refuse, "tool", "unreachable"),
+    "tool_reports_outage": partial(_refuse, "tool", "reported"),
 }
 KILLS = {it.__name__: it for it in (crash, preempt, kill_server)}
 ALL = KILLS | OF_PROVIDERS | {it.__name__: it for it in (block_server, block_trainer)}

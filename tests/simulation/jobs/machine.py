@@ -9,6 +9,7 @@ import copy
 import importlib
 import signal
 import sys
+from collections import defaultdict
 from pathlib import Path
 from unittest import mock
 
@@ -22,9 +23,10 @@ from quiesce.participants.data_plane.log_participant import LogPart
 from quiesce.participants.data_plane.log_plane import LogDataPlane
 from quiesce.participants.gym.client.connections import ConnectionPool
 from tests.harness.network import Host, url_of
-from tests.harness.processes import Process, ProcessLoop
+from tests.harness.processes import OWN, Process, ProcessLoop
 from tests.simulation.cases import Case
 from tests.simulation.cluster import TOKEN, Wire
+from tests.simulation.jobs.outages import Outage, caller_of
 from tests.simulation.jobs.provider import Provider
 from tests.simulation.story import Story
 from tests.simulation.trainer import until_death
@@ -43,20 +45,33 @@ class Machine:
     Attributes:
         trainer: The process of the program that runs now, or that ran last.
         servers: The names of the servers that this program has started.
+        carriers: For each rollout, the processes that have sent or forwarded its model calls.
     """
 
-    def __init__(self, loop: ProcessLoop, folder: Path, case: Case, story: Story, wire: Wire):
+    def __init__(
+        self,
+        loop: ProcessLoop,
+        folder: Path,
+        case: Case,
+        story: Story,
+        wire: Wire,
+        *,
+        provider: Provider,
+    ):
         self.loop = loop
         self.folder = folder
         self.case = case
         self.story = story
         self.wire = wire
-        self.provider = Provider(story, case.setup.bad_task)
+        self.provider = provider
+        self.outages: list[Outage] = []
+        self.carriers: dict[str | None, list[Process]] = defaultdict(list)
         self.outside = Process("outside")
         self.trainer = Process(TRAINER, "dead")
         self.servers: list[str] = []
         self._imports = []
-        wire.hosts["model"] = wire.hosts["judge"] = Host(self.outside, self.provider.app)
+        for name in ("model", "judge", "backup"):
+            wire.hosts[name] = Host(self.outside, self.provider.app)
         wire.hosts["shell"] = Host(self.outside, self.import_user_code().app)
 
     def import_user_code(self):
@@ -88,8 +103,11 @@ class Machine:
             return context.run(program)
 
     async def send(self, request: httpx.Request) -> httpx.Response:
+        caller = caller_of(await request.aread())
+        if request.url.path.endswith("/completions"):
+            self.carriers[caller].append(OWN.get())
         # Like a real socket, the network knows nothing of the rollout that uses it.
-        delivery = self.wire.handle_async_request(request)
+        delivery = self._deliver(request)
         try:
             async with asyncio.timeout(request.extensions.get("timeout", {}).get("read")):
                 response = await asyncio.create_task(delivery, context=contextvars.Context())
@@ -97,6 +115,16 @@ class Machine:
             raise httpx.ReadTimeout("timed out", request=request) from None
         unread = httpx.ByteStream(response.content)
         return httpx.Response(response.status_code, headers=response.headers, stream=unread)
+
+    async def _deliver(self, request: httpx.Request) -> httpx.Response:
+        for outage in reversed(self.outages):
+            if outage.refuses(request):
+                await asyncio.sleep(self.loop.latency_s())
+                caller = caller_of(request.content) or "a probe"
+                self.story.tell(f"the {outage.server} refuses {caller}: {outage.error}")
+                self.story.counts["requests refused"] += 1
+                return outage.refuse(request)
+        return await self.wire.handle_async_request(request)
 
     def _backend(self, store, root, specs, cluster):
         plane = LogDataPlane(root, segment_bytes=8192)

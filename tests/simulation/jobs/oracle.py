@@ -4,35 +4,52 @@ from __future__ import annotations
 
 import json
 from collections import Counter, defaultdict
-from collections.abc import Iterator
-from itertools import pairwise, zip_longest
+from collections.abc import Callable, Iterator
+from itertools import zip_longest
+
+from attrs import evolve
 
 from tests.simulation.jobs import faults
+from tests.simulation.jobs.cases import FORKED
 from tests.simulation.jobs.execution import RESTART_S, Execution
-from tests.simulation.jobs.programs import FORKED_TASK, PUSH_S, TRAIN_S, Sample
-from tests.simulation.jobs.provider import Completion
+from tests.simulation.jobs.losses import AT_RISK_S, followed_refusal, is_explained, may_start_over
+from tests.simulation.jobs.programs import PUSH_S, TRAIN_S, Record, Sample
+from tests.simulation.jobs.provider import PROBE_S, Completion
+from tests.simulation.jobs.user_code import OVERRUN_S
 from tests.simulation.model import MODEL_S
 
-AT_RISK_S = 3.0  # A kill may lose the replies of this long before it.
 OVERHEAD_SHARE = 0.05
 SLACK_S = 2.0
 RECOVERY_S = 5.0
-FORKED = f"{FORKED_TASK}.0"
 JUDGE_TOKENS = "wrong tokens: the judge's"
 
 Failures = Iterator[tuple[str, object]]
 
 
-async def check(job: Execution, plain: Execution) -> None:
+def check(job: Execution, reference: Callable[[Record], Execution]) -> None:
+    """Record the job's failures. `reference` plays a record's samples without quiesce."""
     story = job.machine.story
-    story.counts["samples compared"] += len(job.record.received)
-    expected = {sample.name: sample for sample in plain.record.final()}
+    received = job.record.received
+    plain = reference(job.record)
+    kept = plain.machine.provider.repeated
+    lost = [it for it in job.machine.provider.samples() if it not in kept]
+    story.counts["samples compared"] += len(received)
+    story.counts["bad samples kept"] += sum(bool(it.flaw) for it in kept)
+    expected = _by_name(plain.record.final())
+    latest = _by_name(received)
     wrong = []
-    for sample in job.record.received:
+    for count, sample in enumerate(received, 1):
+        right = expected
+        if sample.result != latest[sample.name].result:  # A crash has undone it.
+            right = _by_name(
+                reference(evolve(job.record, received=received[:count])).record.final()
+            )
         # A fork inherits whatever is wrong with its parent, which has been checked before it.
         if not (wrong and sample.name.startswith("fork")):
-            wrong += _result(sample, expected[sample.name])
-    failures = [*wrong, *(it for sample in job.record.received for it in _tokens(sample, job))]
+            wrong += _result(sample, right[sample.name])
+    failures = list(wrong)
+    for sample in received:
+        failures += [*_tokens(sample, job), *_errors(sample, job)]
     names = sorted(sample.name for sample in job.record.final())
     if len(set(names)) < len(names):
         failures.append(("samples are repeated", names))
@@ -40,7 +57,11 @@ async def check(job: Execution, plain: Execution) -> None:
         failures.append(("samples are missing", names))
     # A rollout that takes another path also sends other requests, and takes another time.
     elif job.took_s is not None and not wrong:
-        failures += [*_requests(job, plain), *_repeats(job, plain), *_speed(job, plain)]
+        failures += [
+            *_requests(job, plain, lost),
+            *_losses(job, plain, lost),
+            *_speed(job, plain, lost),
+        ]
     for kind, detail in failures:
         story.fail(kind, detail)
 
@@ -61,17 +82,34 @@ def _result(sample: Sample, expected: Sample) -> Failures:
         yield "wrong reward", f"{sample.name} has {sample.reward}, not {expected.reward}"
 
 
+def _errors(sample: Sample, job: Execution) -> Failures:
+    """Check that a failure is returned only on request, and that a server's error is marked."""
+    setup = job.machine.case.setup
+    if sample.result is None:
+        if sample.step and setup.on_error == "retry":
+            yield "a failure is not sampled again", sample.name
+        return
+    seen = " ".join(sample.result["seen"])
+    if "status 5" in seen:
+        if not sample.has_server_error:
+            yield "wrong mark: no server_error", f"{sample.name} saw {seen}"
+    elif sample.has_server_error and "timeout" not in seen:
+        is_flawed = any(it.flaw for it in job.machine.provider.replies_in(sample.result))
+        if not (is_flawed or job.machine.outages or setup.first_judge == "overload"):
+            yield "wrong mark: a needless server_error", f"{sample.name} saw {seen}"
+
+
 def _tokens(sample: Sample, job: Execution) -> Failures:
     """Check that exactly the policy's replies to this rollout are trained on, in their contexts."""
     if sample.result is None:
         return
     completions = job.machine.provider.completions
-    replies = [completions[it] for it in sample.result["reply_ids"] if it in completions]
-    caller = FORKED if sample.name.startswith("fork") else sample.name
+    replies = job.machine.provider.replies_in(sample.result)
+    caller = sample.caller
     if any(reply.caller != caller for reply in replies):
         yield "replies of another rollout", sample.name
     when = ": after a timeout" if "model: timeout" in sample.result["seen"] else ""
-    verdicts = [it for it in completions.values() if it.model == "judge" and it.caller == caller]
+    verdicts = [it for it in completions.values() if it.model != "policy" and it.caller == caller]
     if sample.trajectories is None:
         counts = sum(len(it.prompt) for it in replies), sum(len(it.text) for it in replies)
         if sample.token_counts != counts:
@@ -105,63 +143,73 @@ def _tokens(sample: Sample, job: Execution) -> Failures:
         yield "stale tokens", f"{sample.name} in step {sample.step}"
 
 
-def _requests(job: Execution, plain: Execution) -> Failures:
-    if others := _by_request(job).keys() ^ _by_request(plain).keys():
-        yield "other requests: model", min(others)
+def _requests(job: Execution, plain: Execution, lost: list[Completion]) -> Failures:
+    """Check that the servers get the reference's requests, and those of discarded attempts."""
+    ours, theirs = _by_request(job), _by_request(plain)
+    for request in sorted(ours.keys() ^ theirs.keys()):
+        reply = (ours.get(request) or theirs[request])[0]
+        is_discarded = any(map(reply.follows, lost)) or followed_refusal(reply, job)
+        if request in theirs or not is_discarded:
+            yield "other requests: model", request
+
+    lost_values = {(it.caller, it.text) for it in lost}
     ours, theirs = (Counter(map(json.dumps, it.machine.commands())) for it in (job, plain))
-    if others := ours.keys() ^ theirs.keys():
-        yield "other requests: tool", min(others)
-    elif (repeated := ours - theirs) and all(it.kind not in faults.KILLS for it in job.faults):
-        yield "repeated work: tool", min(repeated)
+    was_killed = any(it.kind in faults.KILLS for it in job.faults)
+    for request in sorted((ours - theirs) + (theirs - ours)):
+        command = json.loads(request)
+        if (command["caller"], str(command["value"])) in lost_values:
+            continue
+        if not (ours[request] and theirs[request]):
+            yield "other requests: tool", request
+        elif ours[request] > theirs[request] and not was_killed:
+            yield "repeated work: tool", request
 
 
-def _repeats(job: Execution, plain: Execution) -> Failures:
-    """Check that a reply is generated again only if a kill or an abort has just hit it."""
-    windows_s = [(it.began_s, it.ended_s) for it in job.faults if it.kind in faults.KILLS]
-    if job.machine.case.setup.generations == "abort":
-        windows_s += job.record.updates_s
-    # Nothing is saved while a process is blocked, or during a weight update.
-    gaps_s = [(it.began_s, it.ended_s) for it in job.faults if it.kind.startswith("block")]
-    gaps_s += [(start_s, end_s + PUSH_S) for start_s, end_s in job.record.updates_s]
-    for gap_start_s, gap_end_s in sorted(gaps_s, reverse=True):
-        windows_s += [
-            (gap_start_s, end_s)
-            for start_s, end_s in windows_s
-            if gap_start_s <= start_s <= gap_end_s + 1
-        ]
-
-    def was_interrupted(reply: Completion, again: Completion) -> bool:
-        last_s = min(reply.ended_s + AT_RISK_S, again.began_s)
-        return any(start_s <= last_s and reply.began_s < end_s + 1 for start_s, end_s in windows_s)
-
+def _losses(job: Execution, plain: Execution, lost: list[Completion]) -> Failures:
+    """Check that a sample is discarded, or a verdict repeated, only if a fault has just hit it."""
+    unexplained = [it for it in lost if not is_explained(it, job)]
     expected = _by_request(plain)
     for request, replies in _by_request(job).items():
-        lost = [reply for reply, again in pairwise(replies) if not was_interrupted(reply, again)]
-        if lost and len(lost) >= len(expected[request]):
-            # A fork sends the requests of its parent, so the two cannot be told apart.
-            caller = lost[0].caller
-            is_extra = caller.startswith("test") or (
-                caller == FORKED and "fork" in job.record.extras
-            )
-            if is_extra and job.record.outdated_extras:
-                continue
+        if replies[0].model != "policy" and request in expected:
+            repeated = [it for it in replies[:-1] if not is_explained(it, job)]
+            unexplained += repeated[len(expected[request]) - 1 :]
+    for reply in unexplained:
+        is_fork = reply.caller == FORKED and reply.began_s >= job.record.first_fork_s
+        is_extra = is_fork or reply.caller.startswith("test")
+        if is_extra and job.record.outdated_extras:
+            continue
+        if reply.model != "policy":
+            kind = "repeated work: judge"
+        elif reply.flaw:
+            kind = f"a bad sample is discarded: {reply.flaw}"
+        else:
             kind = f"repeated work: {'extras' if is_extra else 'model'}"
-            yield kind, f"{lost[-1].prompt} was answered at {lost[-1].ended_s}"
+        yield kind, f"{reply.prompt} was answered at {reply.ended_s}"
 
 
-def _speed(job: Execution, plain: Execution) -> Failures:
+def _speed(job: Execution, plain: Execution, lost: list[Completion]) -> Failures:
     setup = job.machine.case.setup
     allowed_s = plain.took_s * (1 + OVERHEAD_SHARE) + SLACK_S + setup.queued_calls * MODEL_S
     if setup.entry == "stream" or setup.evaluates:
         # An update waits for the generations in flight, and holds back the next ones.
         allowed_s += len(job.record.updates_s) * (MODEL_S + PUSH_S)
+    command_s = setup.flaw_s + OVERRUN_S if setup.flaw == "tool_timeout" else setup.longest_tool_s
     allowed_s += job.record.outdated_extras * plain.took_s
+    for reply in job.machine.provider.samples():
+        if reply.flaw == "tool_timeout":  # The session's next call waits for the command to end.
+            allowed_s += OVERRUN_S
+        elif reply.flaw:
+            allowed_s += 2 * PROBE_S
+    for reply in lost:
+        if may_start_over(reply, job):
+            allowed_s += MODEL_S + setup.longest_tool_s + RESTART_S
+        allowed_s += setup.flaw_s if reply.flaw else 0
     for fault in job.faults:
         # Retries back off, so they may notice the end of a fault only after as long again.
         allowed_s += 2 * max(0, min(fault.ended_s, job.took_s) - fault.began_s) + RECOVERY_S
         if fault.kind in faults.KILLS:
             commands = setup.turns + 1 if setup.tool == "replay" else 1
-            allowed_s += RESTART_S + AT_RISK_S + MODEL_S + commands * setup.longest_tool_s
+            allowed_s += RESTART_S + AT_RISK_S + MODEL_S + commands * command_s
             allowed_s += setup.checkpoint_every * (TRAIN_S + PUSH_S)
     if job.took_s > allowed_s:
         yield "slow job", f"{job.took_s:.0f} s, not {plain.took_s:.0f} s to {allowed_s:.0f} s"
@@ -171,8 +219,13 @@ def _speed(job: Execution, plain: Execution) -> Failures:
             yield "slow update", f"It waited from {requested_s:.0f} s to {began_s:.0f} s."
 
 
+def _by_name(samples: list[Sample]) -> dict[str, Sample]:
+    return {sample.name: sample for sample in samples}
+
+
 def _by_request(execution: Execution) -> dict[str, list[Completion]]:
     replies = defaultdict(list)
     for reply in execution.machine.provider.completions.values():
-        replies[reply.request].append(reply)
+        # In an outage of the first judge, the second one gets its requests.
+        replies[reply.request.replace('"backup"', '"judge"')].append(reply)
     return replies

@@ -6,13 +6,15 @@ import asyncio
 import contextlib
 import io
 import json
+import math
 from functools import partial
 
 from attrs import define, field, frozen
 
 import quiesce
 from quiesce import cli
-from tests.simulation.jobs.cases import GROUP_SIZE, GROUPS_PER_STEP
+from quiesce.participants.controller.marks import marks_of
+from tests.simulation.jobs.cases import FORKED, FORKED_TASK, GROUP_SIZE
 from tests.simulation.jobs.machine import USER_CODE, Machine
 from tests.simulation.jobs.user_code import MODEL_URL, TOOL_URL
 from tests.simulation.model import MODEL_S
@@ -21,7 +23,6 @@ from tests.simulation.story import now_s
 TRAIN_S = 2.0
 PUSH_S = 0.5
 CHECKPOINT_S = 0.5
-FORKED_TASK = "task0"
 FORK_ACTIONS = (None, "1000")
 
 
@@ -35,6 +36,7 @@ class Sample:
         trajectories: Only a `Job` gives these.
         token_counts: Only `quiesce run` gives these, of the prompts and of the replies.
         step: The step that trains on it, if any.
+        has_server_error: Whether its row has the mark `server_error`.
     """
 
     name: str
@@ -44,6 +46,13 @@ class Sample:
     trajectories: list | None = None
     token_counts: tuple[int, int] | None = None
     step: int | None = None
+    has_server_error: bool = False
+    received_s: float = math.inf
+
+    @property
+    def caller(self) -> str:
+        """The name by which the servers know it. A fork has that of its parent."""
+        return FORKED if self.name.startswith("fork") else self.name
 
 
 @define
@@ -55,6 +64,7 @@ class Record:
         trained: The samples that the present weights contain, or the lines of the results file.
         checkpoints: What `trained` was at the checkpoint of each step.
         extras: The samples of the evaluation and of the forks, once each has finished.
+        fork_parent: The result of the rollout that was forked.
         weights_of_extras: The versions that each unfinished one may have used.
         outdated_extras: How often one had to begin again, because a restart had other weights (O5).
         updates_s: When each weight update was requested, and when its block began. If a crash
@@ -65,6 +75,8 @@ class Record:
     trained: list[Sample] = field(factory=list)
     checkpoints: dict[int, list[Sample]] = field(factory=lambda: {0: []})
     extras: dict[str, list[Sample]] = field(factory=dict)
+    fork_parent: dict | None = None
+    first_fork_s: float = math.inf
     weights_of_extras: dict[str, set[int]] = field(factory=dict)
     outdated_extras: int = 0
     updates_s: list[tuple[float, float]] = field(factory=list)
@@ -78,6 +90,8 @@ class Record:
                 it.result and it.reward,
                 it.trajectories,
                 step=step,
+                has_server_error=marks_of(getattr(it, "row", {})).get("server_error", False),
+                received_s=now_s(),
             )
             for n, it in enumerate(group)
         ]
@@ -109,7 +123,7 @@ def new_job(machine: Machine) -> quiesce.Job:
         group_size=GROUP_SIZE,
         tasks=setup.tasks(machine.case.seed) if setup.entry == "stream" else None,
         workers=setup.workers,
-        on_error="retry" if setup.bad_task == "none" else "return",
+        on_error=setup.on_error,
     )
 
 
@@ -117,10 +131,11 @@ async def train(job, machine: Machine, record: Record) -> None:
     """Train with a `Job`, or with the `PlainJob` that stands in for it."""
     setup = machine.case.setup
     tasks = setup.tasks(machine.case.seed)
+    per_step = setup.groups_per_step
 
     async def played():
         for step in range(job.step + 1, setup.steps + 1):
-            yield await job.play(step, tasks[(step - 1) * GROUPS_PER_STEP :][:GROUPS_PER_STEP])
+            yield await job.play(step, tasks[(step - 1) * per_step :][:per_step])
 
     async def push_weights():
         requested_s = now_s()
@@ -138,10 +153,14 @@ async def train(job, machine: Machine, record: Record) -> None:
 
     async def evaluate():
         record.weights_of_extras["test"] = {job.step}
-        (group,) = await job.evaluate([setup.task("test", machine.case.seed)], samples=GROUP_SIZE)
+        task = setup.task("test", machine.case.seed)
+        try:
+            (group,) = await job.evaluate([task], samples=GROUP_SIZE)
+        except quiesce.RolloutsFailed as failure:
+            (group,) = failure.groups
         record.extras["test"] = record.receive(group, "test")
 
-    streamed = partial(job.stream, GROUPS_PER_STEP, max_staleness=setup.max_staleness)
+    streamed = partial(job.stream, per_step, max_staleness=setup.max_staleness)
     async with job, asyncio.TaskGroup() as background:
         machine.story.tell(f"the trainer starts from step {job.step}")
         record.trained = list(record.checkpoints[job.step])
@@ -158,6 +177,8 @@ async def train(job, machine: Machine, record: Record) -> None:
                 if setup.forks and name == FORKED_TASK and "fork" not in record.extras:
                     turn = min(1, len(group[0].result["reply_ids"]))
                     record.weights_of_extras["fork"] = {job.step - 1}
+                    record.fork_parent = group[0].result
+                    record.first_fork_s = min(record.first_fork_s, now_s())
                     forks = await job.fork(group[0], turn, actions=FORK_ACTIONS)
                     record.extras["fork"] = record.receive(forks, "fork")
             await asyncio.sleep(TRAIN_S)
@@ -179,6 +200,7 @@ def quiesce_run(machine: Machine, record: Record, timeout_s: float) -> None:
         "--tool judge=http://judge --tool-mode judge=stateless" * (setup.judge == "declared"),
         "--trained-model policy" * (setup.judge == "on_policy_server"),
         f"--timeout {timeout_s:.1f}s" * setup.has_timeout,
+        "--keep-going" * setup.starts_weak,
     ]
     out = machine.folder / "out"
     output = io.StringIO()
@@ -191,5 +213,10 @@ def quiesce_run(machine: Machine, record: Record, timeout_s: float) -> None:
         name = f"{task['name']}.{line['sample']}"
         counts = line["prompt_tokens"], line["generated_tokens"]
         result = json.loads(line["result"]) if line["status"] == "ok" else None
-        record.received.append(Sample(name, task, result, line["reward"], token_counts=counts))
+        is_marked = line.get("server_error", False)
+        record.received.append(
+            Sample(
+                name, task, result, line["reward"], token_counts=counts, has_server_error=is_marked
+            )
+        )
     record.trained = record.received

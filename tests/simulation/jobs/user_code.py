@@ -11,6 +11,7 @@ import contextlib
 import json
 import random
 import uuid
+from functools import partial
 
 import httpx
 from starlette.applications import Starlette
@@ -23,8 +24,19 @@ MODEL_URL = "http://model/v1"
 TOOL_URL = "http://shell"
 MODEL_LIMIT_S = 5
 TOOL_LIMIT_S = 45
+CLIENT_LIMIT_S = 600
+OVERRUN_S = 2  # A bad sample makes a call outlast its client's timeout by this much.
+# A reply is a number, and its thousands say what it does to the tool or the judge.
+THOUSANDS = {
+    "tool_500": 500,
+    "tool_502": 502,
+    "tool_504": 504,
+    "tool_timeout": 600,
+    "judge_500": 700,
+    "judge_timeout": 800,
+}
 
-client = httpx.AsyncClient(timeout=600, verify=False, trust_env=False)
+client = httpx.AsyncClient(timeout=CLIENT_LIMIT_S, verify=False, trust_env=False)
 slots = asyncio.Semaphore(2)
 
 
@@ -37,11 +49,12 @@ async def agent(task):
         random.seed(task["name"])
         messages.append({"role": "user", "content": f"Your number is {random.randrange(1000)}."})
     session = uuid.uuid4().hex
+    headers = {"authorization": "Bearer first-token"}
     seen = []
     reply_ids = []
     for commands in task["commands"][task["generation"]]:
         try:
-            reply_id, text = await ask_policy(messages, habits)
+            reply_id, text = await ask_policy(task, messages, headers)
         except (TimeoutError, httpx.HTTPError) as error:
             if "catches" not in habits:
                 raise
@@ -55,11 +68,7 @@ async def agent(task):
         messages.append({"role": "user", "content": " ".join(outputs)})
     for criterion in ("correct", "concise") if task["judge_url"] else ():
         question = [*messages, {"role": "user", "content": f"Is that {criterion}?"}]
-        try:
-            _, verdict = await chat(task["judge_url"], {"model": "judge", "messages": question})
-        except httpx.HTTPError as error:
-            verdict = describe(error)
-        seen.append(f"judge: {verdict}")
+        seen.append(f"judge: {await ask_judges(task, question, headers)}")
     return {"reward": sum("".join(seen).encode()) % 64 / 64, "seen": seen, "reply_ids": reply_ids}
 
 
@@ -69,17 +78,39 @@ def describe(error):
     return "timeout" if isinstance(error, TimeoutError | httpx.TimeoutException) else "no answer"
 
 
-async def ask_policy(messages, habits):
+def timeout_of(task, server):
+    return task["timeouts_s"].get(server, CLIENT_LIMIT_S)
+
+
+async def ask_policy(task, messages, headers):
+    habits = task["habits"]
+    timeout_s = MODEL_LIMIT_S if "limits_client" in habits else timeout_of(task, "model")
     body = {"model": "policy", "messages": messages, "stream": "streams" in habits}
     async with (
         slots if "shares_slots" in habits else contextlib.nullcontext(),
         asyncio.timeout(MODEL_LIMIT_S if "limits_model" in habits else None),
     ):
-        return await chat(MODEL_URL, body, MODEL_LIMIT_S if "limits_client" in habits else 600)
+        return await chat(MODEL_URL, body, headers, timeout_s)
 
 
-async def chat(url, body, timeout_s=600):
-    response = await client.post(f"{url}/chat/completions", json=body, timeout=timeout_s)
+async def ask_judges(task, question, headers):
+    """Return the first verdict, or else the last error."""
+    for model in ("judge", "backup") if "falls_back" in task["habits"] else ("judge",):
+        body = {"model": model, "messages": question}
+        try:
+            _, verdict = await chat(task[f"{model}_url"], body, headers, timeout_of(task, "judge"))
+            break
+        except httpx.HTTPError as error:
+            verdict = describe(error)
+    return verdict
+
+
+async def chat(url, body, headers, timeout_s):
+    post = partial(client.post, f"{url}/chat/completions", json=body, timeout=timeout_s)
+    response = await post(headers=headers)
+    if response.status_code == 401:
+        headers["authorization"] = "Bearer renewed-token"
+        response = await post(headers=headers)
     response.raise_for_status()
     if not body.get("stream"):
         return response.json()["id"], response.json()["choices"][0]["message"]["content"]
@@ -95,7 +126,11 @@ async def use_tool(task, session, request):
             if task["tool"] == "step":
                 return await step(execute)([], request)
             query = {} if task["tool"] == "stateless" else {"session": session}
-            response = await client.post(f"{TOOL_URL}/execute", params=query, json=request)
+            timeout_s = timeout_of(task, "tool")
+            body = {**request, "timeout_s": timeout_s}
+            response = await client.post(
+                f"{TOOL_URL}/execute", params=query, json=body, timeout=timeout_s
+            )
             return response.raise_for_status().json()
     except (TimeoutError, httpx.HTTPError) as error:
         return describe(error)
@@ -116,10 +151,19 @@ async def execute(history, request):
     return output
 
 
+def flaw_of(value):
+    return next((flaw for flaw, code in THOUSANDS.items() if code == value // 1000), "")
+
+
 def app_with(session_of):
     async def serve(request):
         body = await request.json()
         history = sessions.setdefault(session_of(request), []) if request.query_params else []
+        flaw = flaw_of(body["value"]) if body["terminal"] == 0 else ""
+        if flaw == "tool_timeout":
+            body["takes_s"] = body["timeout_s"] + OVERRUN_S
+        elif flaw.startswith("tool"):
+            body["status"] = THOUSANDS[flaw]
         return JSONResponse(await execute(history, body), body["status"])
 
     return Starlette(routes=[Route("/execute", serve, methods=["POST"])])
