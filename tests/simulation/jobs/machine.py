@@ -26,7 +26,7 @@ from tests.harness.network import Host, url_of
 from tests.harness.processes import OWN, Process, ProcessLoop
 from tests.simulation.cases import Case
 from tests.simulation.cluster import TOKEN, Wire
-from tests.simulation.jobs.outages import Outage, caller_of
+from tests.simulation.jobs.outages import Outage, SecondProbes, caller_of
 from tests.simulation.jobs.provider import Provider
 from tests.simulation.story import Story
 from tests.simulation.trainer import until_death
@@ -70,6 +70,7 @@ class Machine:
         self.trainer = Process(TRAINER, "dead")
         self.servers: list[str] = []
         self._imports = []
+        self._second_probes = SecondProbes()
         for name in ("model", "judge", "backup"):
             wire.hosts[name] = Host(self.outside, self.provider.app)
         wire.hosts["shell"] = Host(self.outside, self.import_user_code().app)
@@ -117,6 +118,12 @@ class Machine:
         return httpx.Response(response.status_code, headers=response.headers, stream=unread)
 
     async def _deliver(self, request: httpx.Request) -> httpx.Response:
+        request = self._second_probes.without_caller(request)
+        response = await self._respond(request)
+        self._second_probes.observe(request, response)
+        return response
+
+    async def _respond(self, request: httpx.Request) -> httpx.Response:
         for outage in reversed(self.outages):
             if outage.refuses(request):
                 await asyncio.sleep(self.loop.latency_s())

@@ -91,9 +91,9 @@ def _errors(sample: Sample, job: Execution) -> Failures:
         return
     seen = " ".join(sample.result["seen"])
     if "status 5" in seen:
-        if not sample.has_server_error:
+        if not sample.server_error:
             yield "wrong mark: no server_error", f"{sample.name} saw {seen}"
-    elif sample.has_server_error and "timeout" not in seen:
+    elif sample.server_error and "timeout" not in seen:
         is_flawed = any(it.flaw for it in job.machine.provider.replies_in(sample.result))
         if not (is_flawed or job.machine.outages or setup.first_judge == "overload"):
             yield "wrong mark: a needless server_error", f"{sample.name} saw {seen}"

@@ -34,6 +34,7 @@ ERRORS = {
 }
 # Probes fail for this much longer than calls, or the last refused call would leave no evidence.
 PROBE_LAG_S = 1.0
+SECOND_PROBE_S = 0.01
 
 
 def error_of(kind: str) -> tuple[int, dict]:
@@ -45,6 +46,35 @@ def caller_of(body: bytes) -> str | None:
     """Return the rollout that a request belongs to, such as "task3.1", or None for a probe."""
     found = re.search(rb'"((?:task\d+|test)\.\d)"', body)
     return found and found[1].decode()
+
+
+class SecondProbes:
+    """Recognizes the probe that follows a refused one, and repeats a request that has succeeded."""
+
+    def __init__(self) -> None:
+        self._answered: list[list[dict]] = []
+        self._refused_s = -math.inf
+
+    def without_caller(self, request: httpx.Request) -> httpx.Request:
+        """Remove the rollout's name from such a probe. Return any other request unchanged."""
+        if now_s() > self._refused_s + SECOND_PROBE_S or _messages(request) not in self._answered:
+            return request
+        content = request.content.replace(caller_of(request.content).encode(), b"probe")
+        return httpx.Request(request.method, request.url, headers=request.headers, content=content)
+
+    def observe(self, request: httpx.Request, response: httpx.Response) -> None:
+        if not (messages := _messages(request)):
+            return
+        is_probe = caller_of(request.content) is None
+        if is_probe and response.is_error:
+            self._refused_s = now_s()
+        elif not is_probe and response.is_success:
+            self._answered.append(messages)
+
+
+def _messages(request: httpx.Request) -> list[dict]:
+    is_chat = request.url.host in SERVERS and request.url.path.endswith("/completions")
+    return json.loads(request.content)["messages"] if is_chat else []
 
 
 @define

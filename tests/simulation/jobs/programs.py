@@ -13,7 +13,6 @@ from attrs import define, field, frozen
 
 import quiesce
 from quiesce import cli
-from quiesce.participants.controller.marks import marks_of
 from tests.simulation.jobs.cases import FORKED, FORKED_TASK, GROUP_SIZE
 from tests.simulation.jobs.machine import USER_CODE, Machine
 from tests.simulation.jobs.user_code import MODEL_URL, TOOL_URL
@@ -36,7 +35,7 @@ class Sample:
         trajectories: Only a `Job` gives these.
         token_counts: Only `quiesce run` gives these, of the prompts and of the replies.
         step: The step that trains on it, if any.
-        has_server_error: Whether its row has the mark `server_error`.
+        server_error: Whether its row has that mark.
     """
 
     name: str
@@ -46,7 +45,7 @@ class Sample:
     trajectories: list | None = None
     token_counts: tuple[int, int] | None = None
     step: int | None = None
-    has_server_error: bool = False
+    server_error: bool = False
     received_s: float = math.inf
 
     @property
@@ -90,7 +89,7 @@ class Record:
                 it.result and it.reward,
                 it.trajectories,
                 step=step,
-                has_server_error=marks_of(getattr(it, "row", {})).get("server_error", False),
+                server_error=it.server_error,
                 received_s=now_s(),
             )
             for n, it in enumerate(group)
@@ -213,10 +212,14 @@ def quiesce_run(machine: Machine, record: Record, timeout_s: float) -> None:
         name = f"{task['name']}.{line['sample']}"
         counts = line["prompt_tokens"], line["generated_tokens"]
         result = json.loads(line["result"]) if line["status"] == "ok" else None
-        is_marked = line.get("server_error", False)
         record.received.append(
             Sample(
-                name, task, result, line["reward"], token_counts=counts, has_server_error=is_marked
+                name,
+                task,
+                result,
+                line["reward"],
+                token_counts=counts,
+                server_error=line["server_error"],
             )
         )
     record.trained = record.received
