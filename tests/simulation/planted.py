@@ -19,6 +19,7 @@ from quiesce.participants.gym.client.health import HealthChecker
 from quiesce.participants.gym.client.retire_queue import RetireQueue
 from quiesce.participants.gym.servers.policy.updates import Updates
 from quiesce.participants.gym.servers.resource.sessions import CodecAdapter
+from quiesce.participants.gym.servers.runs.probes import ServiceHealth
 
 # Each edit has a function, a text in its source, and the text that replaces it.
 BUGS = {
@@ -54,6 +55,10 @@ JOB_BUGS = {
     "stale tokens": [(Stream.groups, "= count, max_staleness", "= count, max_staleness + 1")],
     "samples are missing": [(Stream.groups, "if not batch:", "if step > 1:")],
     "repeated work: model": [(runtime.config_of, "**DEFAULTS, ", "")],
+    "a bad sample is discarded": [
+        (ServiceHealth.status, "await probe()", "await probe() if self.failed_status else 500")
+    ],
+    "wrong result: model status 500": [(ServiceHealth.status, "await probe()", "200")],
     "slow job": [
         (Job._source, "Steps(*parts, concurrency=self._concurrency", "Steps(*parts, concurrency=1")
     ],

@@ -35,6 +35,10 @@ JOB_CASES = {
     "stale tokens": Case(JobSetup("stream", steps=2, max_staleness=0)),
     "samples are missing": Case(JobSetup("stream", steps=2)),
     "repeated work: model": Case(JobSetup("run", turns=3), CRASH),
+    "a bad sample is discarded": Case(JobSetup(habits=("catches",), flaw="model_500", turns=1)),
+    "wrong result: model status 500": Case(
+        JobSetup(habits=("catches",)), (Event(4, "model_broken", for_s=5),)
+    ),
     "slow job": Case(JobSetup()),
 }
 
