@@ -119,8 +119,12 @@ class Machine:
 
     async def _deliver(self, request: httpx.Request) -> httpx.Response:
         request = self._second_probes.without_caller(request)
-        response = await self._respond(request)
-        self._second_probes.observe(request, response)
+        try:
+            response = await self._respond(request)
+        except httpx.ConnectError:
+            self._second_probes.observe(request, is_success=False)
+            raise
+        self._second_probes.observe(request, is_success=response.is_success)
         return response
 
     async def _respond(self, request: httpx.Request) -> httpx.Response:

@@ -62,13 +62,13 @@ class SecondProbes:
         content = request.content.replace(caller_of(request.content).encode(), b"probe")
         return httpx.Request(request.method, request.url, headers=request.headers, content=content)
 
-    def observe(self, request: httpx.Request, response: httpx.Response) -> None:
+    def observe(self, request: httpx.Request, *, is_success: bool) -> None:
         if not (messages := _messages(request)):
             return
         is_probe = caller_of(request.content) is None
-        if is_probe and response.is_error:
+        if is_probe and not is_success:
             self._refused_s = now_s()
-        elif not is_probe and response.is_success:
+        elif not is_probe and is_success:
             self._answered.append(messages)
 
 
