@@ -37,7 +37,7 @@ def short_request(body: bytes, *, keeps_settings: bool = False) -> bytes | None:
             fields["max_completion_tokens"] = 16  # A policy may ramble on any prompt.
     text = json.dumps(fields | {prompt: _PROMPTS[prompt]})
     if '"json_object"' in text:  # OpenAI's JSON mode needs that word in the prompt.
-        text = text.replace(_GREETING, f"{_GREETING} Use JSON.")
+        text = text.replace(_GREETING, f"{_GREETING} Use json.")
     return text.encode()
 
 
