@@ -24,7 +24,7 @@ from quiesce.participants.gym.servers.runs import call_errors, retries
 from quiesce.participants.gym.servers.runs.rollout_states import GATE, MODEL, RETRY, ServerRun
 from quiesce.participants.gym.servers.runs.service_router import ServiceRouter
 from quiesce.participants.replay import other_hosts
-from quiesce.participants.replay.work_time import POLL_S, OpenCall, Work
+from quiesce.participants.replay.work_time import OpenCall, Work
 from quiesce.participants.rollouts.journal import Entry, Failure
 from quiesce.participants.rollouts.json_values import json_of, mapping
 from quiesce.participants.rollouts.model_apis import replies
@@ -35,6 +35,7 @@ from quiesce.participants.rollouts.saved_calls import is_user_step
 
 MIN_PROBE_TIMEOUT_S = 5.0
 MAX_PROBE_TIMEOUT_S = 600.0
+PROBE_STEP_S = 0.5
 PROBE_PATH = "/x-quiesce/probe"
 READ_TIMEOUT = Failure(httpx.ReadTimeout.__name__, "")
 TIMEOUT_S = "quiesce_timeout_s"  # the extension of a request that holds its client's read timeout
@@ -173,18 +174,26 @@ class CallSender:
         """Return the status of a probe, with this body for a model and none for a tool.
 
         A model gets as long as the agent's client would wait. A pause may freeze or stop it, so
-        neither the time nor a failure counts then.
+        neither the time nor a failure counts then. Nor does a stall of this process or of the
+        policy server, which says nothing about the model.
         """
         clock_s = self._run.clock.holds.open.read_s
         limit_s = request.extensions.get(TIMEOUT_S) or MAX_PROBE_TIMEOUT_S
         limit_s = min(max(limit_s if body else 0.0, MIN_PROBE_TIMEOUT_S), MAX_PROBE_TIMEOUT_S)
         while True:
             await self._gate.until(lambda: not self._gate.closed)
-            end_s = clock_s() + limit_s
+            left_s = limit_s
             probing = asyncio.create_task(self._send_probe(service, request, body))
             try:
-                while not probing.done() and (left_s := end_s - clock_s()) > 0:
-                    await asyncio.wait([probing], timeout=max(left_s, POLL_S))
+                while not probing.done() and left_s > 0:
+                    began_s = clock_s()
+                    await asyncio.wait([probing], timeout=PROBE_STEP_S)
+                    left_s -= min(clock_s() - began_s, PROBE_STEP_S)
+                    if service == self._router.policy and not probing.done():
+                        url = self._router.url_for(
+                            service, self._run.rollout_id, work.ROUTE.encode()
+                        )
+                        await self._send_unrecorded(service, httpx.Request("GET", url))
                 status = probing.result() if probing.done() else 504
             finally:
                 probing.cancel()
