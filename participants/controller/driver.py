@@ -336,6 +336,7 @@ class RolloutDriver:
         if self._rl.in_flight(run.request) is None:
             return WITHDRAWN
         if run.name == self.evidence.canary and run.request.after_repair:
+            run.is_excused = True
             return RETRY
         return self.policy.decide(run.error.kind, may_retry=run.is_excused or run.retries_left > 0)
 

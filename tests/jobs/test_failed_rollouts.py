@@ -3,8 +3,10 @@
 import asyncio
 
 import pytest
+from attrs import evolve
 
 from quiesce import Job, Refused, RolloutsFailed, SetupError
+from quiesce.fsm.tables.rollout import POLICIES
 from quiesce.jobs.side_rollouts import _SidePump
 from tests.jobs import agents
 from tests.jobs.model import until
@@ -39,6 +41,13 @@ async def test_the_default_marks_resampled_rollouts_and_loses_no_other(model, tm
         _ = failed.reward
 
 
+@pytest.fixture
+def stops_like_a_run(monkeypatch):
+    """Have a job stop for failures that follow a turn, as `quiesce run` does."""
+    monkeypatch.setitem(POLICIES, "return", evolve(POLICIES["return"], trusts_samples=False))
+
+
+@pytest.mark.usefixtures("stops_like_a_run")
 async def test_rollouts_keep_their_turns_and_sessions_over_a_repair(model, tmp_path):
     url = f"{model.url}/v1"
     repaired = tmp_path / "repaired"
@@ -62,6 +71,7 @@ async def test_rollouts_keep_their_turns_and_sessions_over_a_repair(model, tmp_p
     assert not model.repeated
 
 
+@pytest.mark.usefixtures("stops_like_a_run")
 @pytest.mark.parametrize("has_journals", [True, False])
 async def test_invalid_rewards_are_computed_again_after_a_repair(model, tmp_path, has_journals):
     url = f"{model.url}/v1"
@@ -80,8 +90,9 @@ async def test_invalid_rewards_are_computed_again_after_a_repair(model, tmp_path
         repaired.touch()
         groups = await job.play(1, tasks)
     assert [it.result for [it] in groups] == [expected(task, 0) for task in tasks]
-    attempts = {it.attempts for [it] in groups}
-    assert attempts == set(model.calls.values()) == {1 if has_journals else 3}
+    attempts = sorted(it.attempts for [it] in groups)
+    # The second start samples one again, in case the model was the cause.
+    assert attempts == sorted(model.calls.values()) == ([1] * 7 + [2] if has_journals else [3] * 8)
 
 
 @pytest.mark.parametrize("has_checkpoint", [True, False])

@@ -369,7 +369,7 @@ async def test_a_judge_that_hangs_still_times_out(root):
     job.limits, job.judge = {"http_s": 5}, lambda _: asyncio.Event().wait()
     await job.start_trainer().restore()
     history = await job.trainer.does(job.runner().run({"generation": 0}))
-    assert history.end == "tool_server"
+    assert history.end == "agent_error"  # Its server still answers a probe.
 
 
 @simulated
