@@ -279,7 +279,7 @@ class _Training:
 
     async def _check_progress(self, name: str, group: Group, written: Sequence[bool]) -> None:
         """Raise `SetupError` if group after group has no usable rollout."""
-        # A timeout or a failure after a turn shows that the agent runs. A weak policy may cause many.
+        # A weak policy may cause many timeouts, and many failures after a turn.
         has_failed = not any(
             rollout.end == "timeout" or (is_written and (rollout.error is None or rollout.turns))
             for rollout, is_written in zip(group, written, strict=True)

@@ -288,6 +288,7 @@ _COLUMNS = (
     "end",
     "error",
     "attempts",
+    "resampled",
     "turns",
     "prompt_tokens",
     "generated_tokens",

@@ -198,6 +198,7 @@ def test_a_run_that_a_broken_model_has_stopped_continues_with_a_good_one(
     monkeypatch.setattr(model_module, "reply_to", lambda _: '{"reward": 1}')
     code, rewards = run(tmp_path, model, "needs_json")
     assert (code, Counter(rewards)) == (3, {1: 1, None: 7})
+    assert json.loads((tmp_path / "out/summary.json").read_text())["resampled"] == 1
 
 
 @pytest.mark.parametrize("refused", ["every prompt", "one prompt", "a field of the judge"])
