@@ -26,7 +26,9 @@ def test_only_the_judges_after_the_last_reply_are_not_run_again():
     journal = journal_of("policy", "tool", "policy", JUDGE, STEP, JUDGE)
     history = History(rollout_id="r", journal=journal)
     for reruns_tools, kept in [(False, [1, 2, 3, 4]), (True, [1, 3, 4])]:
-        past, has_tools = until_last_reply(history, {}, TrainedModels(), reruns_tools=reruns_tools)
+        past, has_tools = until_last_reply(
+            history, {}, TrainedModels(), reruns_tools=reruns_tools, is_outdated=lambda _: False
+        )
         entries = decode_journal(past["journal"]).entries
         assert [entry.number for entry in entries if not entry.unused] == kept
         assert has_tools != reruns_tools

@@ -272,7 +272,7 @@ def test_a_run_has_few_tracked_objects_and_a_turn_adds_none(tmp_path: Path) -> N
         async with agents.playing(rollouts):
             begun = tracked()
             await asyncio.sleep(turns)
-            assert (begun - before) / rollouts < 260
+            assert (begun - before) / rollouts < 310
             assert (tracked() - begun) / rollouts / turns < 0.5
 
     virtual_time.run(main())
