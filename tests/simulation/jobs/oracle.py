@@ -9,6 +9,7 @@ from itertools import zip_longest
 
 from attrs import evolve
 
+from quiesce.participants.gym.servers.runs import retries
 from tests.simulation.jobs import faults
 from tests.simulation.jobs.cases import FORKED
 from tests.simulation.jobs.execution import RESTART_S, Execution
@@ -200,6 +201,10 @@ def _speed(job: Execution, plain: Execution, lost: list[Completion]) -> Failures
             allowed_s += OVERRUN_S
         elif reply.flaw:
             allowed_s += 2 * PROBE_S
+    if setup.first_judge == "overload":  # Each worker first has to learn of the fallback (W88).
+        allowed_s += setup.workers * (retries.FIRST_SCOUT_S + 3 * retries.MAX_PAUSE_S)
+        flaws = sum(bool(reply.flaw) for reply in job.machine.provider.samples())
+        allowed_s += (len(job.faults) + flaws) * retries.NEXT_SCOUT_S
     for reply in lost:
         if may_start_over(reply, job):
             allowed_s += MODEL_S + setup.longest_tool_s + RESTART_S
