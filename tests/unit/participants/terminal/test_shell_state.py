@@ -174,7 +174,7 @@ async def test_a_shell_that_cannot_get_its_process_id_is_not_restored(session, m
     await shell(session, "A=old")
     await session.save()
     await session.stop()
-    monkeypatch.setattr(shell_state, "_LOAD", f"(:); {shell_state._LOAD}")
+    monkeypatch.setattr(shell_state, "_LOAD", f"{shell_state._USE_UP_PIDS}; {shell_state._LOAD}")
     with pytest.raises(CommandsLost, match="process id"):
         await shell(session, "echo $A")
 
