@@ -437,6 +437,7 @@ class OutgoingCalls(CallSender):
                 self._router.retries.record_fallback(self._name_of(other.server))
 
     def _has_received_key(self, request: httpx.Request) -> bool:
+        """Return whether the request's key is in a recorded result of a step or a tool."""
         values = (
             value for name, value in request.headers.raw if is_credential(name.decode("latin-1"))
         )

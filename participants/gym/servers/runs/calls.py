@@ -158,6 +158,7 @@ class CallSender:
         return "The model server" if server == self._router.policy else f"The server {server}"
 
     def _risks_turns(self) -> bool:
+        """Return whether the run has turns, and state that may keep it from going back exactly."""
         record = self._run.journal.record()
         has_state = any(entry.revision or is_user_step(entry) for entry in record.entries)
         return bool(self._run.journal.committed()) and (has_state or bool(record.unrecorded))

@@ -44,6 +44,7 @@ MAX_WAIT_S = 1800.0  # for a service that is busy or down
 BRIEF_WAIT_S = 3.0  # for one that is probably set up wrongly
 UNKNOWN_WAIT_S = 30.0  # for a tool, or for a model that has answered nothing but 500
 SUSPECT_AFTER_S = 40.0  # With the strikes, this outlasts a limit per minute.
+# A scout is a run that gets a judge's error while others wait, to show whether it has a fallback.
 FIRST_SCOUT_S = 15.0
 NEXT_SCOUT_S = 120.0
 FIRST_PAUSE_S = 0.25
