@@ -12,22 +12,29 @@ import importlib.util
 import sys
 
 from quiesce.participants.replay.patches import asyncio_streams, httpx_clients, httpx_responses
+from quiesce.participants.replay.patches.late_imports import PatchingFinder
 
 
 def install() -> None:
-    """Patch httpx, websockets, and aiohttp if it has been imported. Safe and cheap to repeat.
-
-    aiohttp is slow to import, so it is not imported here. Call this again to catch a late import.
-    """
+    """Patch httpx, websockets and aiohttp. Safe and cheap to repeat."""
     httpx_clients.install()
     httpx_clients.install_responses()
     httpx_responses.install()
     asyncio_streams.install()
     _install_websockets()
-    if "aiohttp" in sys.modules:
-        from quiesce.participants.replay.patches import aiohttp_sessions
+    _AIOHTTP_FINDER.install()
+    if hasattr(sys.modules.get("aiohttp"), "ClientSession"):  # A thread may still be importing it.
+        _install_aiohttp()
 
-        aiohttp_sessions.install()
+
+def _install_aiohttp(_: object = None) -> None:
+    from quiesce.participants.replay.patches import aiohttp_sessions
+
+    aiohttp_sessions.install()
+
+
+# aiohttp is slow to import, so it is patched only once the agent imports it.
+_AIOHTTP_FINDER = PatchingFinder({"aiohttp": _install_aiohttp})
 
 
 @functools.cache
