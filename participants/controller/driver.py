@@ -181,7 +181,8 @@ class RolloutDriver:
         if entry.reason == wire.NEEDS_REPAIR and entry.result_digest == outcome.result_digest:
             return await self._resubmit(run, wire.NEEDS_REPAIR)
         may_be_setup = outcome.refusal or outcome.error_kind == ends.SETUP_ERROR
-        if may_be_setup and (is_old or run.request.expect != "fresh"):
+        is_new = run.request.expect == "fresh" or outcome.refused_in == run.request.attempt_index
+        if may_be_setup and (is_old or not is_new):
             # Its journal may hold an error from before the repair.
             run.reason = ends.SETUP_ERROR
             run.is_excused = True

@@ -625,6 +625,10 @@ class Journal:
         """Record that the loop stopped waiting for this call."""
         self._put(evolve(self.entry(entry.number), abandoned=True))
 
+    def amend(self, entry: Entry, outcome: Reply | Failure) -> None:
+        """Replace a call's outcome by one that has the same body, if any, and another verdict."""
+        self._put(evolve(self.entry(entry.number), outcome=outcome))
+
     def discard_turn(self, entry: Entry) -> None:
         """Keep a recorded model reply out of the sample, because the loop never receives it."""
         self._put(evolve(self.entry(entry.number), no_turn=True, row=None))
@@ -833,6 +837,14 @@ def truncated(record: Record, issued: int, delivered: int) -> Record:
         record, entries=tuple(entries), events=record.events[:delivered], reads=reads, forks=forks,
         resumptions=resumptions, handovers=handovers,
     )  # fmt: skip
+
+
+def until_issued(record: Record, number: int) -> Record:
+    """Return the journal as it was before the first event that followed call `number`."""
+    for delivered, event in enumerate(record.events):
+        if event.issued >= number:
+            return truncated(record, event.issued, delivered)
+    return record
 
 
 def rewound(record: Record, number: int) -> Record:

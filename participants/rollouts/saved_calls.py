@@ -77,6 +77,9 @@ class SavedCalls:
         on_difference: Called with a description of the first difference.
         is_rescored: Whether the policy refuses new turns. A new call to it is then a judge's, which
             ends no series.
+
+    Attributes:
+        has_stood_in: Whether a saved reply has answered another request than its own (W93).
     """
 
     def __init__(
@@ -94,11 +97,21 @@ class SavedCalls:
             for series, calls in self._left.items()
             if _overlap(calls) or (is_rescored and calls[0].call is not None)
         }
+        self.has_stood_in = False
         self._has_skipped_step = False
         self._turns_before_new_call: int | None = None
 
     def _series_of(self, server: str, route: str) -> tuple[str, str]:
         return server, "" if server in self._sessions else route.partition("?")[0]
+
+    def stand_in(self, server: str, route: str, digest: str) -> str:
+        """Return the digest with which a call takes the next saved reply, even if it differs."""
+        left = self._left.get(self._series_of(server, route), [])
+        answered = [entry.digest for entry in left if entry.outcome and not entry.abandoned]
+        if not answered or digest in answered:
+            return digest
+        self.has_stood_in = True
+        return answered[0]
 
     def take(self, server: str, method: str, route: str, digest: str, inputs: str) -> int | None:
         """Return the number of the saved call that this one repeats, or None if it is new.

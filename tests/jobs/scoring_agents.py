@@ -1,6 +1,8 @@
 """Agents that turn their servers' errors into rewards, and a tool with its own session ids."""
 
+import asyncio
 import json
+import os
 import uuid
 from pathlib import Path
 
@@ -105,3 +107,67 @@ async def scores_refusals(task):
     except httpx.HTTPStatusError:
         return 0
     return 1
+
+
+async def _execute(request):
+    """Answer with something that never recurs, or end the process."""
+    if (await request.json())["code"] == "x":
+        os._exit(3)
+    return JSONResponse(f"{os.getpid()} {uuid.uuid4()}")
+
+
+interpreter = Starlette(routes=[Route("/run", _execute, methods=["POST"])])
+
+
+async def runs_its_replies(task):
+    """Run two replies in a session, and comment on the end. Each prompt has the last output."""
+    output = ""
+    reward = 1
+    for turn in range(2):
+        code = await ask(task["model"], f"{task['name']} {turn} {output}")
+        sending = client.post(f"{task['tool']}/run", json={"code": code})
+        try:
+            output = (await asyncio.wait_for(sending, task.get("limit_s"))).raise_for_status().text
+        except (httpx.HTTPError, TimeoutError):
+            reward = 0
+    await ask(task["model"], f"{task['name']} scored {reward} {output}")
+    return reward
+
+
+async def _ask_with_aiohttp(url, prompt):
+    import aiohttp  # late, as in a grader that is seldom needed
+
+    body = {"model": "m", "messages": [{"role": "user", "content": prompt}]}
+    async with aiohttp.ClientSession(timeout=aiohttp.ClientTimeout(total=2)) as session:
+        reply = await session.post(f"{url}/v1/chat/completions", json=body)
+        return await reply.json()
+
+
+async def has_its_own_limit(task):
+    await ask(task["model"], f"{task['name']} first")
+    url = task[task["asks"]]
+    try:
+        if task["way"] == "aiohttp":
+            await _ask_with_aiohttp(url, task["name"])
+        elif task["way"] == "wait_for":
+            async with httpx.AsyncClient(timeout=None) as own:
+                body = {"model": "m", "messages": [{"role": "user", "content": task["name"]}]}
+                await asyncio.wait_for(own.post(f"{url}/v1/chat/completions", json=body), 2)
+        else:
+            await ask(url, task["name"])
+    except TimeoutError:
+        return 0
+    return 1
+
+
+SCORES = {}
+
+
+async def caches_its_scores(task):
+    answer = await ask(task["model"], task["name"])
+    if answer not in SCORES:
+        try:
+            SCORES[answer] = int(bool(await ask(task["judge"], answer)))
+        except httpx.HTTPError:
+            SCORES[answer] = 0
+    return SCORES[answer]

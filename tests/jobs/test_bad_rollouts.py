@@ -84,7 +84,7 @@ async def test_an_agent_that_catches_its_time_limit_keeps_its_reward(model, tmp_
 
 
 async def test_a_time_limit_ends_a_blocking_call_inside_async_def(model, tmp_path):
-    model.holds = lambda prompt, turn: True
+    model.holds = lambda prompt, turn: prompt != "Say OK."  # A frozen model would be an outage.
     agent = partial(bad_agents.call_blocking, model=model.url)
     async with job_of(model, tmp_path, agent, timeout_s=0.5) as job:
         [[rollout]] = await job.play(1, [{}])

@@ -1,7 +1,9 @@
-"""An agent's result stands, unless its sample cannot have caused the failure (W82, W88, O3)."""
+"""An agent's result stands, unless its sample cannot have caused the failure (W82, W88, W93)."""
 
 import asyncio
+import itertools
 import json
+import uuid
 from collections import Counter
 
 import pytest
@@ -110,6 +112,101 @@ async def test_only_the_call_that_keeps_killing_a_tool_is_scored_for_that(tmp_pa
         )
     assert [it.reward for it in rollouts] == [0, 1, 1, 1, 1, 1]
     assert not resampled(model)
+
+
+def sample_once(monkeypatch, prefix):
+    """Have the policy write "x" for the first prompt with that prefix, and never again."""
+    texts = iter("x")
+    monkeypatch.setattr(
+        model_module, "reply_to", lambda it: next(texts, "o") if it[0].startswith(prefix) else "o"
+    )
+
+
+def samples_in(rollout):
+    rows = rollout.trajectories
+    return b"".join(bytes(itertools.compress(row.completion_ids, row.mask)) for row in rows)
+
+
+@pytest.mark.parametrize("cause", ["kills", "blocks", "is innocent"])
+async def test_a_sample_that_brings_down_a_session_with_varying_output_counts(
+    tmp_path, model, monkeypatch, cause
+):
+    sample_once(monkeypatch, "t0 1")
+    state = Counter()
+
+    async def answer(request):
+        is_fatal = request.method == "POST" and (await request.json())["code"] == "x"
+        if is_fatal and not (cause == "is innocent" and state["crashes"]):
+            state.update(crashes=1, down=1)
+            while cause == "blocks" and not await request.is_disconnected():  # noqa: ASYNC110
+                await asyncio.sleep(0.05)
+        elif state["down"]:
+            state["down"] -= request.method != "POST"  # It is back after a probe.
+        else:
+            return JSONResponse(uuid.uuid4().hex)
+        return Response(status_code=502)
+
+    with served(http_app(answer)) as url:
+        tasks = tasks_for(model, 1, tool=url, limit_s=2 if cause == "blocks" else None)
+        [rollout] = await play(tmp_path, model, "runs_its_replies", tasks, tools={"code": url})
+    if cause == "is innocent":  # Its replies fit only the outputs of the session that is lost.
+        assert (rollout.reward, samples_in(rollout), state["crashes"]) == (1, b"ooo", 1)
+    else:
+        assert (rollout.reward, samples_in(rollout)) == (0, b"oxo")
+        assert (rollout.server_error, model.calls.total(), state["crashes"]) == (True, 3, 3)
+
+
+@pytest.mark.parametrize("mode", ["replay", "restart_only"])
+async def test_a_sample_that_kills_an_app_with_varying_output_counts(
+    tmp_path, model, monkeypatch, mode
+):
+    sample_once(monkeypatch, "t0 1")
+    tools = {"code": Tool(f"{AGENTS}:interpreter", url="http://code.test", mode=mode)}
+    tasks = tasks_for(model, 1, tool="http://code.test")
+    [it] = await play(tmp_path, model, "runs_its_replies", tasks, tools=tools, on_error="return")
+    assert (it.end, samples_in(it), model.calls.total()) == ("crash", b"ox", 2)
+
+
+@pytest.mark.parametrize("is_frozen", [True, False])
+@pytest.mark.parametrize("call", ["wait_for model", "wait_for judge", "aiohttp judge"])
+async def test_an_agents_own_time_limit_is_scored_unless_the_server_is_frozen(
+    tmp_path, model, judge, call, is_frozen
+):
+    way, asks = call.split()
+    server = {"model": model, "judge": judge}[asks]
+
+    def holds(prompt, _):
+        prompts = [body["messages"][0]["content"] for _, _, body in server.requests]
+        if is_frozen:  # until a probe has failed
+            return "t0" in prompts and prompts.count(PROBE) < 2
+        return prompt == "t0"
+
+    server.holds = holds
+    tasks = tasks_for(model, 1, judge=judge.url, way=way, asks=asks)
+    [rollout] = await play(tmp_path, model, "has_its_own_limit", tasks)
+    assert (rollout.reward, rollout.server_error, resampled(model)) == (is_frozen, False, set())
+
+
+async def test_a_rollout_does_not_run_out_of_time_on_a_frozen_model(tmp_path, model):
+    def holds(*_):
+        prompts = [body["messages"][0]["content"] for _, _, body in model.requests]
+        return "t0" in prompts and prompts.count(PROBE) < 2
+
+    model.holds = holds
+    tasks = tasks_for(model, 1, way="timeout_s", asks="model")
+    [rollout] = await play(tmp_path, model, "has_its_own_limit", tasks, timeout_s=5)
+    assert (rollout.reward, rollout.turns, resampled(model)) == (1, 2, set())
+
+
+async def test_an_outage_that_the_agent_has_cached_is_not_scored(
+    tmp_path, model, judge, monkeypatch
+):
+    sample_once(monkeypatch, "t0")
+    refusals = iter([True])
+    refuse(judge, 503, "Busy.", lambda *_: next(refusals, False))
+    tasks = tasks_for(model, 1, judge=judge.url)
+    [rollout] = await play(tmp_path, model, "caches_its_scores", tasks)
+    assert (rollout.reward, rollout.attempts) == (1, 2)
 
 
 @pytest.mark.parametrize("state", ["app", "url", "step"])

@@ -33,6 +33,7 @@ OUTAGES: Mapping[Cause, str] = {
 }
 HEADER = "x-quiesce-outage"  # in a tool's reply; its value is a `Cause`
 CULPRIT = "x-quiesce-culprit"  # in place of a tool's reply; its value is TIMEOUT or CRASH (L23)
+SUSPECT = "x-quiesce-suspect"  # in a refusal: only this rollout executed when the tool died (L23)
 
 # The delay after each attempt of a call. They add up to about a minute, which is how long a server
 # takes to restart.

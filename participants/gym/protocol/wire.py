@@ -133,6 +133,7 @@ _OPTIONAL = frozenset(
         "frames",
         "images",
         "refusal",
+        "refused_in",
     }
 )
 WENT_BACK = "went_back"
@@ -528,6 +529,7 @@ class RunReply:
             worker, so that `journal` is incomplete.
         refusal: The error of its first model call. It is sent only if the run has no turn, and
             the model had answered no agent yet (O3).
+        refused_in: The number of the run that got that error. It is sent only with `refusal`.
     """
 
     rollout_id: str
@@ -546,6 +548,7 @@ class RunReply:
     frames: str = field(default="", repr=False)
     images: dict[str, Any] = field(factory=dict, repr=False)
     refusal: str = ""
+    refused_in: int | None = None
 
     @property
     def end(self) -> End:

@@ -9,6 +9,7 @@ from itertools import zip_longest
 
 from attrs import evolve
 
+from quiesce.participants.gym.servers.agent import withholding
 from quiesce.participants.gym.servers.runs import retries
 from tests.simulation.jobs import faults
 from tests.simulation.jobs.cases import FORKED
@@ -156,14 +157,22 @@ def _requests(job: Execution, plain: Execution, lost: list[Completion]) -> Failu
     lost_values = {(it.caller, it.text) for it in lost}
     ours, theirs = (Counter(map(json.dumps, it.machine.commands())) for it in (job, plain))
     was_killed = any(it.kind in faults.KILLS for it in job.faults)
+    rebuilt = _with_new_sessions(job)
     for request in sorted((ours - theirs) + (theirs - ours)):
         command = json.loads(request)
         if (command["caller"], str(command["value"])) in lost_values:
             continue
         if not (ours[request] and theirs[request]):
             yield "other requests: tool", request
-        elif ours[request] > theirs[request] and not was_killed:
+        elif ours[request] > theirs[request] and not (was_killed or command["caller"] in rebuilt):
             yield "repeated work: tool", request
+
+
+def _with_new_sessions(job: Execution) -> set[str]:
+    """Return the rollouts that have to build their sessions again, as the tool has refused them."""
+    outages = (it for it in job.machine.outages if it.server == "tool")
+    callers = {caller for it in outages for caller, _ in it.refused if caller}
+    return callers if job.machine.case.setup.tool == "server" else set()
 
 
 def _losses(job: Execution, plain: Execution, lost: list[Completion]) -> Failures:
@@ -209,6 +218,9 @@ def _speed(job: Execution, plain: Execution, lost: list[Completion]) -> Failures
         if may_start_over(reply, job):
             allowed_s += MODEL_S + setup.longest_tool_s + RESTART_S
         allowed_s += setup.flaw_s if reply.flaw else 0
+    # An agent whose session has met an outage ends, waits, and then repeats its commands (W88).
+    going_back_s = withholding.FIRST_PAUSE_S + setup.turns * (MODEL_S + 2 * command_s)
+    allowed_s += going_back_s if _with_new_sessions(job) else 0
     for fault in job.faults:
         # Retries back off, so they may notice the end of a fault only after as long again.
         allowed_s += 2 * max(0, min(fault.ended_s, job.took_s) - fault.began_s) + RECOVERY_S

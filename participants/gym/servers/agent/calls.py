@@ -17,6 +17,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
 from contextvars import Context
 from functools import cache, partial
 from typing import Any
+from urllib.parse import unquote
 
 import httpx
 
@@ -24,7 +25,7 @@ from quiesce.fsm.ports.logs import logger
 from quiesce.fsm.ports.outcome import Refused
 from quiesce.fsm.running.timing import now_s
 from quiesce.participants.gym.client.connections import complete_request
-from quiesce.participants.gym.protocol import branching, recovery, wire
+from quiesce.participants.gym.protocol import branching, ends, recovery, wire
 from quiesce.participants.gym.protocol.ends import RETRY_PAUSES_S
 from quiesce.participants.gym.servers.agent.rebuilding import (
     CannotAlign,
@@ -33,7 +34,12 @@ from quiesce.participants.gym.servers.agent.rebuilding import (
     revision_of,
 )
 from quiesce.participants.gym.servers.agent.runs import ALIGNING, LoopRun
-from quiesce.participants.gym.servers.agent.withholding import can_withhold, withhold
+from quiesce.participants.gym.servers.agent.withholding import (
+    can_withhold,
+    end_reproduction,
+    reproduce_crash,
+    withhold,
+)
 from quiesce.participants.gym.servers.hold.gate import GateView
 from quiesce.participants.gym.servers.hold.model_users import ModelUsers, tool_work
 from quiesce.participants.gym.servers.http.asgi import encoded
@@ -287,6 +293,7 @@ class OutgoingCalls(CallSender):
         if journal.entry(entry.number).committed and not self._run.over:
             journal.discard_turn(entry)
         journal.abandon(entry)
+        self._judge_cancellation(entry)
         self._clock.close_call(entry.number, is_delivered=False)
         task = self._tasks.get(entry.number)
         if task is not None and entry.number not in self._sent:
@@ -294,8 +301,29 @@ class OutgoingCalls(CallSender):
             if is_open and self.is_unresolved(entry):
                 self.settle(entry, Failure(WITHDRAWN, ""))
 
+    def _judge_cancellation(self, entry: Entry) -> None:
+        """Begin to find out whether the loop has waited in vain because of an outage (W94)."""
+        run = self._run
+        judged = self._judged.pop(entry.number, None)
+        if judged is None or run.over or (work := Context().run(judged.cancel)) is None:
+            return
+
+        def record(judging: asyncio.Task[str]) -> None:
+            if not judging.cancelled() and (verdict := judging.result()) and not run.over:
+                outcome = run.journal.entry(entry.number).outcome or call_errors.CANCELLED
+                run.journal.abandon(entry)
+                run.journal.amend(entry, call_errors.with_verdict(outcome, verdict))
+                self._gate.touch(included=False)
+
+        self.note_messages(entry, judged.call.body)
+        task = run.scheduler.loop.create_task(work, context=Context())
+        task.add_done_callback(record, context=Context())
+        run.judging += (task,)
+
     def close(self) -> None:
         """Cancel all calls in flight, because the run is over."""
+        for number in list(self._judged):
+            self._judge_cancellation(self._run.journal.entry(number))
         for task in self._tasks.values():
             task.cancel()
         if not self._run.aligned:
@@ -402,7 +430,12 @@ class OutgoingCalls(CallSender):
         outgoing = _outgoing_request(url, request, body)
         live = self._resource_call if entry.call is None else self._model_call
         try:
+            if entry.call is not None and self._run.is_reproduction:
+                self._move(entry, GATE)
+                raise await end_reproduction(self._run, self._router)
             if self._run.messages and self._has_had_its_chance(entry):
+                self._move(entry, GATE)
+                await self._run.until_judged()
                 record = self._run.journal.record()
                 await self._withhold(entry, outages.model_obstacle(record, self._run.messages))
             outcome = await live(entry, outgoing)
@@ -434,7 +467,7 @@ class OutgoingCalls(CallSender):
         ):
             is_fallback = (other.server, other.digest) != (entry.server, entry.digest)
             if is_fallback and call_errors.verdict_on(other.outcome) == call_errors.OUTAGE:
-                self._router.retries.record_fallback(self._name_of(other.server))
+                self._router.retries.with_fallback.add(self._name_of(other.server))
 
     def _has_received_key(self, request: httpx.Request) -> bool:
         """Return whether the request's key is in a recorded result of a step or a tool."""
@@ -694,6 +727,7 @@ class OutgoingCalls(CallSender):
             await self._wait_at_gate(entry, lambda: not self._gate.closed)
         for pause_s in RETRY_PAUSES_S:
             outcome, never_sent = await self._send_when_admitted(entry, request, extra_headers)
+            await self._reproduce_if_suspected(entry, outcome)
             if isinstance(outcome, Reply) or outcome.kind == UNSENDABLE:
                 return outcome
             maybe_applied, kind = maybe_applied or not never_sent, outcome.kind
@@ -711,6 +745,15 @@ class OutgoingCalls(CallSender):
             )
             raise self._run.cancel(wire.UNCERTAIN, detail)
         return outcome
+
+    async def _reproduce_if_suspected(self, entry: Entry, outcome: Outcome) -> None:
+        """Suspend the run if a tool says that this call may have killed its process (L23)."""
+        message = dict(outcome.headers).get(ends.SUSPECT) if isinstance(outcome, Reply) else None
+        can_run_again = not (self._run.journal.forks or entry.server in self._router.irreversible)
+        if message and can_run_again and (judged := self._judged.get(entry.number)):
+            judged.note_crash()
+            error = ends.RunError(ends.CRASH, unquote(message))
+            raise await reproduce_crash(self._run, self._router, judged.tries, error)
 
     async def _send_when_admitted(
         self, entry: Entry, request: httpx.Request, extra_headers: Mapping[str, str]

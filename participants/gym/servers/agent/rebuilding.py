@@ -22,7 +22,6 @@ from quiesce.participants.gym.servers.runs.calls import (
 )
 from quiesce.participants.rollouts.journal import Entry, Failure
 from quiesce.participants.rollouts.reply import Reply, parse_unsigned
-from quiesce.participants.rollouts.unrecorded import NEW_SESSIONS
 
 # Sends a call with extra headers, which override its own, and retries until its outcome is known.
 Send = Callable[[Entry, httpx.Request, Mapping[str, str]], Awaitable[Outcome]]
@@ -77,9 +76,10 @@ class SessionRebuilder:
         limit = self._journal.revisions.get(entry.server, 0)
         calls = self._journal.record().entries
         has_branched = any(call.unused and call.server == entry.server for call in calls)
-        branch = {branching.BRANCH: "yes"} if has_branched or self._has_no_snapshot else {}
-        if not limit and NEW_SESSIONS in self._journal.unrecorded:
-            branch = {branching.BRANCH: branching.ANEW}
+        is_branch = has_branched or self._has_no_snapshot
+        branch = (
+            {branching.BRANCH: request.headers.get(branching.BRANCH, "yes")} if is_branch else {}
+        )
         while code_of(outcome) == wire.REVISION_MISMATCH and limit >= 0:
             outcome = await self._send(entry, request, {recovery.REWIND: str(limit), **branch})
             revision = revision_of(outcome)

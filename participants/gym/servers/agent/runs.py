@@ -50,10 +50,12 @@ class LoopRun(ServerRun):
         messages: The `messages_key` of each call to any model, from the first that failed (W88).
         has_recorded_key: Whether a key that was refused has come from a step or a session.
         unreached: By such a key, why a call failed before it could be recorded.
+        judging: The tasks that find out whether its cancelled calls have met an outage (W94).
     """
 
     scheduler_class = Scheduler
     is_isolated = False
+    judging: tuple[asyncio.Task[str], ...] = ()
 
     def __init__(
         self,
@@ -118,6 +120,16 @@ class LoopRun(ServerRun):
             if self.scheduler.jobs.waits_for_loop:  # An abandoned thread may hold a shared lock.
                 self.scheduler.fail_open_calls(httpx.TransportError(self.why_over))
             self.scheduler.release()
+
+    @property
+    def is_reproduction(self) -> bool:
+        """Whether it only repeats a sample's actions, and so can have no result (W93)."""
+        return self.saved_calls is not None and self.saved_calls.has_stood_in
+
+    async def until_judged(self) -> None:
+        """Wait until the journal has the verdicts on all calls that the loop has cancelled."""
+        if self.judging:
+            await asyncio.wait(self.judging)
 
     @property
     def stateless_tools(self) -> frozenset[str]:
@@ -186,6 +198,8 @@ class LoopRun(ServerRun):
         if not self.scheduler.over:
             self.scheduler.jobs.withdraw_queued()
         self.scheduler.end(CANCEL)
+        for task in self.judging:
+            task.cancel()
         super()._stop()
 
     def move(self, number: int, place: str) -> None:

@@ -34,7 +34,12 @@ from quiesce.participants.gym.servers.agent.runs import LoopRun
 from quiesce.participants.gym.servers.agent.transport import JournalTransport
 from quiesce.participants.gym.servers.agent.trials import Trials
 from quiesce.participants.gym.servers.agent.watchdog import Watchdog
-from quiesce.participants.gym.servers.agent.withholding import can_withhold, withhold
+from quiesce.participants.gym.servers.agent.withholding import (
+    can_withhold,
+    end_reproduction,
+    must_repeat,
+    withhold,
+)
 from quiesce.participants.gym.servers.hold.model_users import ModelUsers
 from quiesce.participants.gym.servers.hold.part import Read
 from quiesce.participants.gym.servers.hold.routes import Route
@@ -48,6 +53,7 @@ from quiesce.participants.gym.servers.runs.rollout_states import (
     RESOURCE,
     STATELESS,
     STEP,
+    Ending,
     RetainedResult,
     RolloutState,
     SavedRun,
@@ -255,8 +261,6 @@ class AgentServer(RunServer[LoopRun]):
             log.info("%s runs again, because %s", run.rollout_id, detail)
             if not rerun_reason(run.journal.unrecorded):
                 run.journal.note_unrecorded(Unrecorded(EVENT, "did not repeat its saved calls"))
-                if run.rollout_id in self._router.retries.setbacks:  # It may have cached the error.
-                    run.journal.note_resumption(wire.SERVER_ERROR)
             self._take_over(request, run, plan.running_again(run.journal))
 
     def _take_over(self, request: wire.RunRequest, run: LoopRun, plan: ResumePlan) -> LoopRun:
@@ -285,11 +289,7 @@ class AgentServer(RunServer[LoopRun]):
         )
 
     async def _play(self, run: LoopRun) -> tuple[Any, RunError | None]:
-        """Run the agent loop, and return its result and its error, if any.
-
-        If a server or sandbox failure spoiled the run, that failure is returned as the error, even
-        if the loop returned normally (W50).
-        """
+        """Run the agent loop, and return its result and its error, if any."""
         callers.begin(run.scheduler, self._is_model)
         run.unreached = callers.LIVE[run.scheduler].unreached
         try:
@@ -301,22 +301,31 @@ class AgentServer(RunServer[LoopRun]):
         if uncaptured is not None and not self._allows_uncaptured:
             result = None
             error = RunError(AGENT_ERROR, uncaptured)
+        run.lacked_files |= open_files.are_used_up()
+        return result, error
+
+    async def _review(self, run: LoopRun, ending: Ending, /) -> Ending:
+        """Withhold a result that a server's failure has shaped, or report an outage (W50)."""
+        result, error = ending
+        await run.until_judged()
+        if run.is_reproduction:
+            await end_reproduction(run, self._router)
         obstacle = self._obstacle_of(run, error)
-        if (
-            obstacle is not None
-            and self.mode == "export"
-            and can_withhold(run, self._router, obstacle)
-        ):
-            run.withhold = partial(withhold, run, self._router, obstacle)
+        if obstacle and self.mode == "export" and can_withhold(run, self._router, obstacle):
+            await withhold(run, self._router, obstacle, ending)
         elif run.saved_calls is not None and not run.over:
             try:
                 run.saved_calls.finish(has_failed=error is not None)
             except ReplayMismatch as mismatch:
                 run.diverge(str(mismatch))
         run.note_repeated_effects()
-        if run.lacked_files or open_files.are_used_up():  # The loop may have caught the error.
+        if run.lacked_files:  # The loop may have caught the error.
             error = outages.OUT_OF_FILES
-        return result, outages.rollout_error(run.journal.record(), error, obstacle)
+        record = run.journal.record()
+        failed = self._router.retries.setback_of(run.rollout_id).failed
+        if obstacle is None and failed and run.journal.replayed_turns >= failed[1]:
+            obstacle = outages.skipped_call(record, failed[0])
+        return result, outages.rollout_error(record, error, obstacle)
 
     def _obstacle_of(self, run: LoopRun, error: RunError | None) -> outages.Obstacle | None:
         """Return a failure that no sample has caused, and that the agent has not overcome."""
@@ -331,7 +340,8 @@ class AgentServer(RunServer[LoopRun]):
             return outages.Obstacle(None, RunError.of_outage(TOOL_SERVER, detail))
         excuse = partial(retries.is_part_of_task, run.rollout_id) if retries.repeats else None
         of_model = outages.model_obstacle(record, run.messages, error)
-        return of_model or outages.tool_obstacle(record, run.messages, excuse)
+        is_due = partial(must_repeat, run, self._router)
+        return of_model or outages.tool_obstacle(record, run.messages, excuse, is_due)
 
     async def _call_loop(self, run: LoopRun) -> tuple[Any, RunError | None]:
         """Run the user's agent loop, and return (result, None) or (None, error).
@@ -386,6 +396,11 @@ class AgentServer(RunServer[LoopRun]):
     def _state_for(
         self, request: wire.RunRequest, state: RolloutState | None, logged: SavedRun | None
     ) -> SavedRun | RetainedResult | None:
+        setback = self._router.retries.setback_of(request.rollout_id)
+        if request.expect != "recovery":  # They were about another sample.
+            setback.failed = setback.suspect = setback.result = None
+        elif setback.result is not None and setback.is_convicted:
+            return RetainedResult(setback.result, request.incarnation)
         found = super()._state_for(request, state, logged)
         if self._trials is None or isinstance(found, RetainedResult):
             return found

@@ -12,11 +12,24 @@ from attrs import evolve
 
 from quiesce.fsm.ports.outcome import Refused
 from quiesce.participants.gym.protocol import ends, wire
+from quiesce.participants.gym.protocol.ends import RunError
 from quiesce.participants.gym.servers.agent.runs import LoopRun
-from quiesce.participants.gym.servers.runs import call_errors, retries
+from quiesce.participants.gym.servers.runs import call_errors, outages, retries
 from quiesce.participants.gym.servers.runs.outages import Obstacle
+from quiesce.participants.gym.servers.runs.rollout_states import (
+    Ending,
+    build_run_reply,
+    journal_to_send,
+)
 from quiesce.participants.gym.servers.runs.service_router import ServiceRouter
-from quiesce.participants.rollouts.journal import STEP, Entry, Record, as_unused, rewound
+from quiesce.participants.rollouts.journal import (
+    STEP,
+    Entry,
+    Record,
+    as_unused,
+    rewound,
+    until_issued,
+)
 from quiesce.participants.rollouts.reply import Reply
 from quiesce.participants.rollouts.saved_calls import is_user_step
 from quiesce.participants.rollouts.unrecorded import EVENT, NEW_SESSIONS, Unrecorded, rerun_reason
@@ -37,6 +50,9 @@ def can_withhold(run: LoopRun, router: ServiceRouter, obstacle: Obstacle) -> boo
         return False
     if run.journal.forks and _has_effects(run, router, entry):
         return False  # New sessions would not have its parent's state.
+    later = run.journal.record().entries[entry.number :] if entry else ()
+    if any(call.server in router.irreversible and call.outcome for call in later):
+        return False
     if entry is None or entry.number in run.messages:
         return True
     is_busy = isinstance(entry.outcome, Reply) and call_errors.asks_to_wait(entry.outcome)
@@ -46,36 +62,110 @@ def can_withhold(run: LoopRun, router: ServiceRouter, obstacle: Obstacle) -> boo
     return has_turns and router.retries.waits_for_tools and entry.server not in router.irreversible
 
 
-async def withhold(run: LoopRun, router: ServiceRouter, obstacle: Obstacle) -> Refused:
-    """Suspend the run as of before its failed call, to continue now or after a repair."""
+def must_repeat(run: LoopRun, router: ServiceRouter, failed: Entry) -> bool:
+    """Return whether a rollout goes back to a tool's outage even if the tool has recovered."""
+    status = failed.outcome.status if isinstance(failed.outcome, Reply) else 0
+    obstacle = Obstacle(failed, RunError(ends.TOOL_SERVER, ""))
+    is_passed_on = (failed.server, status) in router.retries.passed_on
+    return not is_passed_on and can_withhold(run, router, obstacle)
+
+
+async def withhold(
+    run: LoopRun, router: ServiceRouter, obstacle: Obstacle, ending: Ending | None = None
+) -> Refused:
+    """Suspend the run as of before its failed call, to continue now or after a repair.
+
+    `ending` is the result and the error of its agent, if that has ended.
+    """
     entry, error = obstacle
     suspend = partial(run.suspend, rewind=partial(_before, run, router, entry))
     message = run.journal.keys.mask_error(error.message)
-    setback = router.retries.setbacks.pop(run.rollout_id, retries.Setback())
+    setback = router.retries.setbacks.setdefault(run.rollout_id, retries.Setback())
+    if setback.is_convicted:
+        return await suspend(wire.WITHHELD, message)
     if error.kind == ends.SETUP_ERROR:
+        router.retries.forget(run.rollout_id)
         # An error that an earlier run has recorded may be from before the repair.
         is_new = entry is None or entry.attempt_index == run.run.attempt_index
         return await suspend(wire.NEEDS_REPAIR if is_new else wire.WITHHELD, message)
     if setback.waited_s >= retries.MAX_WAIT_S:
+        router.retries.forget(run.rollout_id)
         return await suspend(wire.NEEDS_REPAIR, retries.describe_long_wait(message))
 
+    turns = sum(turn.number < entry.number for turn in run.journal.committed()) if entry else 0
+    setback.failed = entry and (evolve(entry, attempt_index=run.run.attempt_index), turns)
+    _choose_suspect(run, router, ending if error.kind == ends.TOOL_SERVER else None)
     if entry is not None and entry.number in run.messages and _can_wait(router, entry):
-        wait_s = max(FIRST_PATIENCE_S, 2 * setback.patience_s)
-        setback = evolve(setback, patience_s=wait_s)
+        wait_s = setback.patience_s = max(FIRST_PATIENCE_S, 2 * setback.patience_s)
     else:  # Such a call cannot wait long by itself.
         wait_s = min(FIRST_PAUSE_S + 5 * setback.waited_s, MAX_PAUSE_S)
-        before = (turn for turn in run.journal.committed() if entry and turn.number < entry.number)
-        setback = evolve(setback, turns=setback.turns or len(list(before)))
-        if router.retries.may_warn(wire.WITHHELD):
+        setback.turns = setback.turns or turns
+        if router.retries.is_due(wire.WITHHELD):
             retries.log.warning(
                 "%s waits, and keeps its turns, because %s.", run.rollout_id, message
             )
         await asyncio.wait([run.reply], timeout=wait_s)
-    if not run.over:
-        router.retries.setbacks[run.rollout_id] = evolve(
-            setback, waited_s=setback.waited_s + wait_s
-        )
+    setback.waited_s += wait_s
     return await suspend(wire.WITHHELD, message)
+
+
+# -- a call that may have caused the outage (W93) --------------------------------------------------
+
+
+def _choose_suspect(run: LoopRun, router: ServiceRouter, ending: Ending | None) -> None:
+    """Retain the run's result if one of its calls may have brought a server down."""
+    setback = router.retries.setbacks[run.rollout_id]
+    calls = router.retries.suspects.get(run.rollout_id, {}).values()
+    if setback.suspect is None or setback.suspect.verdict not in (None, call_errors.OUTAGE):
+        causes = (tries for tries in calls if tries.may_have_caused_outage)
+        setback.suspect = next(causes, None) if ending else None
+        setback.result = _as_own_fault(run, ending) if ending and setback.suspect else None
+    for tries in calls:
+        tries.verdict = None
+
+
+def _as_own_fault(run: LoopRun, ending: Ending) -> wire.RunReply:
+    """Return the reply of a run, as it is if its sample has caused its outages."""
+
+    def blamed(entry: Entry) -> Entry:
+        if entry.outcome is None or call_errors.verdict_on(entry.outcome) != call_errors.OUTAGE:
+            return entry
+        outcome = call_errors.with_verdict(entry.outcome, call_errors.SERVER_ERROR)
+        return evolve(entry, outcome=outcome)
+
+    record = run.record()
+    record = evolve(record, entries=tuple(map(blamed, record.entries)))
+    reply = outages.with_errors_met(build_run_reply(run, *ending), record)
+    return evolve(reply, journal=journal_to_send(record, is_wanted=run.with_journal))
+
+
+async def reproduce_crash(
+    run: LoopRun, router: ServiceRouter, suspect: retries.Tries, error: RunError
+) -> Refused:
+    """Have the agent run again with new sessions, to see whether it kills its tool again."""
+    setback = router.retries.setbacks.setdefault(run.rollout_id, retries.Setback())
+    suspect.verdict = None
+    setback.suspect = suspect
+    setback.result = _as_own_fault(run, (None, error))
+    return await run.suspend(wire.WITHHELD, error.message, partial(_before, run, router, None))
+
+
+async def end_reproduction(run: LoopRun, router: ServiceRouter) -> Refused:
+    """Suspend a run that has repeated its sample's actions. Clear the suspect if nothing failed."""
+    await run.until_judged()
+    record = run.journal.record()
+    obstacle = outages.tool_obstacle(record, run.messages, None, partial(must_repeat, run, router))
+    obstacle = obstacle or outages.model_obstacle(record, run.messages)
+    if obstacle is not None and can_withhold(run, router, obstacle):
+        return await withhold(run, router, obstacle)
+    setback = router.retries.setback_of(run.rollout_id)
+    if not setback.is_convicted:
+        setback.suspect = setback.result = None
+    detail = "It has only repeated its actions, to see whether they bring a server down."
+    return await run.suspend(wire.WITHHELD, detail, partial(_before, run, router, None))
+
+
+# -- the journal to go back to ---------------------------------------------------------------------
 
 
 def _before(run: LoopRun, router: ServiceRouter, failed: Entry | None, record: Record) -> Record:
@@ -83,6 +173,8 @@ def _before(run: LoopRun, router: ServiceRouter, failed: Entry | None, record: R
     has_effects = _has_effects(run, router, failed)
     has_effects |= run.has_recorded_key  # A replay would give the agent the refused key again.
     if failed and not (has_effects or rerun_reason(record.unrecorded)):
+        if failed.abandoned:  # Its time limit has to begin again.
+            record = until_issued(record, failed.number)
         return rewound(record, failed.number)
 
     def is_made_again(entry: Entry) -> bool:

@@ -255,7 +255,7 @@ class ResourceServer(Part[ResourceSession]):
         if recovery.REBUILD in headers:
             self._start_rebuild(caller, call)
             return Response(status_code=202)
-        self._cancel_superseded_call(caller)
+        self._cancel_superseded_call(caller, headers)
         if recovery.MAY_DEFER in headers:
             await self._defer_unless_ready(caller, call)
         respond = partial(self._respond, caller, call)
@@ -267,8 +267,8 @@ class ResourceServer(Part[ResourceSession]):
         task.add_done_callback(self._on_call_ended)
         return await asyncio.shield(task)
 
-    def _cancel_superseded_call(self, caller: CallingRun) -> None:
-        """Cancel a call from before the caller's rollout started over, because it may hang.
+    def _cancel_superseded_call(self, caller: CallingRun, headers: Mapping[str, str]) -> None:
+        """Cancel a call from before the caller's rollout began a new session, as it may hang.
 
         Its session is about to be reset. Shared state is not, and might be left half changed.
         """
@@ -277,7 +277,8 @@ class ResourceServer(Part[ResourceSession]):
         if call is None or session is None:
             return
         history = session.run, session.lineage
-        if caller.is_stale(*history) or not caller.has_newer_history(*history):
+        is_anew = headers.get(branching.BRANCH) == branching.ANEW and caller.run > session.run
+        if caller.is_stale(*history) or not (is_anew or caller.has_newer_history(*history)):
             return
         if self.isolation == "shared":
             self._shared_calls.note_orphan(caller.rollout_id)

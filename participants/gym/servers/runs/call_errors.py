@@ -23,6 +23,7 @@ Outcome = Reply | Failure
 Kind = Literal["policy", "judge", "query", "tool"]
 
 SHOWN_CHARS = 300
+CANCELLED = Failure("Cancelled", "The agent has stopped waiting.")  # No agent receives it (W94).
 
 # This header says whose fault an error is. It is journaled with the reply (W83).
 VERDICT = "x-quiesce-verdict"
@@ -56,12 +57,12 @@ class OutgoingCall:
         name: What messages call its server.
         kind: A "policy" call may be a turn, and a "judge" call is never trained on. A "query" goes
             to the model server but generates nothing.
-        position: Identifies it among its rollout's calls to this server, even in a later run.
+        position: Identifies it among its rollout's calls, even in a later run.
         can_go_back: Whether its run can return to it after the agent has seen its error (W88).
         risks_turns: Returns whether its run might have to run again for that.
         send: Sends it once.
         probe: Returns the status of a request outside the rollout. A model gets the given body,
-            at the same URL with the same key.
+            at the same URL with the same key, and the given time or else that of its client.
         waiting: Encloses the time between two tries.
         until_open: Waits for the end of any pause.
         clock_s: Returns a time that leaves out pauses.
@@ -80,7 +81,7 @@ class OutgoingCall:
     can_go_back: bool
     risks_turns: Callable[[], bool]
     send: Callable[[], Awaitable[Outcome]]
-    probe: Callable[[bytes], Awaitable[int]]
+    probe: Callable[[bytes, float | None], Awaitable[int]]
     waiting: Callable[[], AbstractContextManager[None]]
     until_open: Callable[[], Awaitable[None]]
     clock_s: Callable[[], float]
@@ -138,10 +139,14 @@ class CallError:
         return f"{call.name} answered {self.status}: {words}"
 
     def with_verdict(self, call: OutgoingCall, verdict: str) -> Outcome:
-        if isinstance(self.outcome, Failure):
-            return evolve(self.outcome, verdict=verdict)
-        added = (VERDICT, verdict), (WORDS, quote(self.words(call)))
-        return evolve(self.outcome, headers=(*self.outcome.headers, *added))
+        return with_verdict(self.outcome, verdict, (WORDS, quote(self.words(call))))
+
+
+def with_verdict(outcome: Outcome, verdict: str, *headers: tuple[str, str]) -> Outcome:
+    if isinstance(outcome, Failure):
+        return evolve(outcome, verdict=verdict)
+    others = (pair for pair in outcome.headers if pair[0] != VERDICT)
+    return evolve(outcome, headers=(*others, (VERDICT, verdict), *headers))
 
 
 def verdict_on(outcome: Outcome | None) -> str:

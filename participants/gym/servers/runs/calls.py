@@ -32,6 +32,7 @@ from quiesce.participants.rollouts.model_apis.prompts import short_request
 from quiesce.participants.rollouts.model_apis.sse import is_stream
 from quiesce.participants.rollouts.reply import Reply, reply_headers
 from quiesce.participants.rollouts.saved_calls import is_user_step
+from quiesce.participants.rollouts.unrecorded import NEW_SESSIONS
 
 MIN_PROBE_TIMEOUT_S = 5.0
 MAX_PROBE_TIMEOUT_S = 600.0
@@ -56,7 +57,10 @@ class CallSender:
     can_go_back = False  # whether the run can return to a call whose error its agent has seen
 
     def __init__(self, run: ServerRun, gate: GateView, router: ServiceRouter) -> None:
-        self._run, self._gate, self._router = run, gate, router
+        self._run = run
+        self._gate = gate
+        self._router = router
+        self._judged: dict[int, retries.JudgedCall] = {}  # those in flight, by number
 
     async def call_model(self, entry: Entry, request: httpx.Request) -> tuple[Outcome, str | None]:
         """Send a model call, and return its outcome and the key under which its tokens are stored.
@@ -114,6 +118,7 @@ class CallSender:
             # The requests of a new session may have new ids.
             position=(
                 run.lineage,
+                server,
                 entry and entry.digest if is_repeatable else run.journal.revisions.get(server, 0),
             ),
             is_repeatable=is_repeatable,
@@ -129,10 +134,17 @@ class CallSender:
                 other_hosts.without_keys(request, text)
             ),
         )
+        judged = retries.JudgedCall(router.retries, call)
+        sender = request.extensions.get(other_hosts.SENDER)
+        number = entry.number if entry else 0
+        if call.can_go_back and router.retries.repeats and (sender is None or sender.is_lasting()):
+            self._judged[number] = judged
         try:
-            return await router.retries.outcome_of(call)
+            return await judged.outcome()
         except retries.NeedsRepair as problem:
             raise await self._run.suspend(wire.NEEDS_REPAIR, str(problem)) from None
+        finally:
+            self._judged.pop(number, None)
 
     @contextlib.contextmanager
     def _waiting(self, entry: Entry | None) -> Iterator[None]:
@@ -150,9 +162,9 @@ class CallSender:
 
     async def model_responds(self, request: httpx.Request, timeout_s: float) -> bool:
         """Return whether the model of this request answers a probe within a client's timeout."""
-        request.extensions[TIMEOUT_S] = timeout_s
         body = short_request(request.content)
-        return body is not None and await self._probe(self._router.policy, request, body) < 500
+        policy = self._router.policy
+        return body is not None and await self._probe(policy, request, body, timeout_s) < 500
 
     def _name_of(self, server: str) -> str:
         return "The model server" if server == self._router.policy else f"The server {server}"
@@ -171,7 +183,9 @@ class CallSender:
             if isinstance(turn, Reply)
         )
 
-    async def _probe(self, service: str, request: httpx.Request, body: bytes) -> int:
+    async def _probe(
+        self, service: str, request: httpx.Request, body: bytes, limit_s: float | None
+    ) -> int:
         """Return the status of a probe, with this body for a model and none for a tool.
 
         A model gets as long as the agent's client would wait. A pause may freeze or stop it, so
@@ -179,7 +193,7 @@ class CallSender:
         policy server, which says nothing about the model.
         """
         clock_s = self._run.clock.holds.open.read_s
-        limit_s = request.extensions.get(TIMEOUT_S) or MAX_PROBE_TIMEOUT_S
+        limit_s = limit_s or request.extensions.get(TIMEOUT_S) or MAX_PROBE_TIMEOUT_S
         limit_s = min(max(limit_s if body else 0.0, MIN_PROBE_TIMEOUT_S), MAX_PROBE_TIMEOUT_S)
         while True:
             await self._gate.until(lambda: not self._gate.closed)
@@ -420,6 +434,8 @@ class CallSender:
             headers[recovery.EXPECT_CHAIN] = self._chain(entry.server)
             if journal.forks:
                 headers[branching.FORK] = "yes"
+            if not journal.revisions.get(entry.server) and NEW_SESSIONS in journal.unrecorded:
+                headers[branching.BRANCH] = branching.ANEW
         if run.recovering:
             headers[recovery.RECOVERING] = "yes"
         if run.during_pause:

@@ -246,7 +246,8 @@ def with_errors_met(reply: wire.RunReply, record: Record) -> wire.RunReply:
         if is_5xx or verdict in (call_errors.SERVER_ERROR, call_errors.OUTAGE):
             met_at.append(turns)
         elif verdict == call_errors.UNPROVEN and not reply.turns:
-            reply = evolve(reply, refusal=f"{_describe_call(entry)} got {describe_reply(outcome)}")
+            refusal = f"{_describe_call(entry)} got {describe_reply(outcome)}"
+            reply = evolve(reply, refusal=refusal, refused_in=entry.attempt_index)
     if not met_at:
         return reply
     return evolve(reply, resumptions=reply.resumptions | {wire.SERVER_ERROR: tuple(met_at)})
@@ -257,29 +258,30 @@ def _generates(entry: Entry) -> bool:
 
 
 def tool_obstacle(
-    record: Record, messages: Mapping[int, int], is_part_of_task: ToolExcuse | None = None
+    record: Record,
+    messages: Mapping[int, int],
+    is_part_of_task: ToolExcuse | None = None,
+    must_repeat: Callable[[Entry], bool] = lambda _: True,
 ) -> Obstacle | None:
-    """Return the first call that has met a tool's outage, unless the agent has got past that.
+    """Return the first call that has met a tool's outage, unless the agent has overcome that.
 
-    It has if the tool later answers on that route or after another turn, or if any tool answers the
-    same request. A call that only closes the session must not hide the outage.
-    `is_part_of_task` may excuse a tool's "try later", given its server, path and status.
+    It has if any tool later answers the same request.
+
+    Args:
+        is_part_of_task: May excuse a tool's "try later", given its server, path and status.
+        must_repeat: If this is false for a failed call, then it is enough that the tool later
+            answers on that route or after another turn. Merely closing a session is not.
     """
     failing: list[tuple[Entry, Outcome]] = []
     last_turn = 0
 
     def is_overcome(failed: Entry, later: Entry) -> bool:
+        is_equal = later.is_kind(later.server, failed.method, failed.route, failed.digest)
         if failed.server != later.server:
-            return failed.method == "POST" and (failed.route, failed.digest) == (
-                later.route,
-                later.digest,
-            )
-        is_unjudged = not verdict_on(failed.outcome)
-        return (
-            is_unjudged
-            or last_turn > failed.number
-            or (failed.method, path_of(failed)) == (later.method, path_of(later))
-        )
+            return is_equal and failed.method == "POST"
+        is_on_route = (failed.method, path_of(failed)) == (later.method, path_of(later))
+        has_moved_on = (is_on_route or last_turn > failed.number) and not must_repeat(failed)
+        return is_equal or has_moved_on or not verdict_on(failed.outcome)
 
     for entry, outcome in _completed_calls(record):
         last_turn = entry.number if entry.committed else last_turn
@@ -308,6 +310,20 @@ def tool_obstacle(
     return None
 
 
+def skipped_call(record: Record, failed: Entry) -> Obstacle | None:
+    """Return an outage if a run went back to a failed call, and then made none like it (W88).
+
+    Its agent has remembered the error, as in a cache of scores, so that still shapes the result.
+    """
+    for entry in record.entries:
+        is_new = entry.outcome is None or entry.attempt_index > failed.attempt_index
+        is_alike = entry.server == failed.server or path_of(entry) == path_of(failed)
+        if is_new and is_alike and not entry.unused:
+            return None
+    detail = f"{_describe_call(failed)} failed, and the agent did not call it again afterwards"
+    return Obstacle(failed, RunError.of_outage(ends.TOOL_SERVER, detail))
+
+
 def reported_outage(record: Record) -> RunError | None:
     """Return the first outage that a call in the journal reports explicitly, if any."""
     return next(filter(None, starmap(_reported, _completed_calls(record))), None)
@@ -316,11 +332,12 @@ def reported_outage(record: Record) -> RunError | None:
 def _completed_calls(record: Record) -> Iterator[tuple[Entry, Outcome]]:
     """Yield each call with its outcome, except those abandoned without a server failure."""
     for entry in record.entries:
-        if entry.outcome is not None and (not entry.abandoned or _was_delayed(entry.outcome)):
+        has_failed = _was_delayed(entry.outcome) or (verdict_on(entry.outcome) and not entry.unused)
+        if entry.outcome is not None and (not entry.abandoned or has_failed):
             yield entry, entry.outcome
 
 
-def _was_delayed(outcome: Outcome) -> bool:
+def _was_delayed(outcome: Outcome | None) -> bool:
     """Return whether the agent gave up on the call while quiesce retried a failing server."""
     return isinstance(outcome, Failure) and outcome.kind == DELAYED
 

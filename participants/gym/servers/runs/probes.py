@@ -22,6 +22,7 @@ class ServiceHealth:
     Attributes:
         good_body: The last request of an agent that succeeded.
         worked_at_s: When the latest successful request was sent.
+        answered_at_s: When the last success arrived, and `latency_s` is how long it took.
         failed_at_s: When the latest failed probe was sent, and `failed_status` is what it got.
         is_failing: Whether no later request has succeeded.
         recoveries: How many calls have succeeded after waiting.
@@ -30,6 +31,8 @@ class ServiceHealth:
 
     good_body: bytes | None = field(default=None, repr=False)
     worked_at_s: float = -math.inf
+    answered_at_s: float = -math.inf
+    latency_s: float = 0.0
     failed_at_s: float = -math.inf
     failed_status: int = 0
     is_failing: bool = False
@@ -41,6 +44,8 @@ class ServiceHealth:
 
     def record_success(self, sent_s: float) -> None:
         self.worked_at_s = max(self.worked_at_s, sent_s)
+        self.answered_at_s = now_s()
+        self.latency_s = self.answered_at_s - sent_s
         self.is_failing &= sent_s < self.failed_at_s
 
     async def status(self, probe: Callable[[], Awaitable[int]]) -> int:

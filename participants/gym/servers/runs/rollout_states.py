@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import hashlib
 import json
-from collections.abc import Awaitable, Callable
+from collections.abc import Callable
 from functools import partial
 from typing import Any
 
@@ -27,6 +27,7 @@ from quiesce.storage.format.jsontext import canonical
 GATE, MODEL, RESOURCE, RETRY, STEP = "gate", "model", "resource", "retry", "step"
 STATELESS = "stateless"  # counts as parked too, because a restore can make the call again (H21)
 RESULT = 0  # a call number for the loop's result, which waits at the gate like a call (H6)
+Ending = tuple[Any, RunError | None]  # a run's result and its error
 
 
 class ServerRun:
@@ -65,7 +66,6 @@ class ServerRun:
         self.suspended_state: SavedRun | None = (
             None  # the state to recover from, once it is suspended
         )
-        self.withhold: Callable[[], Awaitable[Refused]] | None = None  # replaces its result (W88)
         self.work: asyncio.Task[Any] | None = None  # the task that runs the rollout
         self.reply: asyncio.Future[wire.RunReply] = asyncio.get_running_loop().create_future()
         self.reply.add_done_callback(lambda reply: reply.cancelled() or reply.exception())

@@ -38,6 +38,7 @@ from quiesce.participants.gym.servers.runs.resume import expected_state, plan_fo
 from quiesce.participants.gym.servers.runs.rollout_states import (
     GATE,
     RESULT,
+    Ending,
     RetainedResult,
     RolloutState,
     SavedRun,
@@ -163,6 +164,10 @@ class RunServer(Part[SavedRun | RetainedResult], Generic[R]):
     @abstractmethod
     async def _play(self, run: R) -> tuple[Any, RunError | None]:
         """Run the rollout, and return its result and its error. This must never raise."""
+
+    async def _review(self, _: R, ending: Ending, /) -> Ending:
+        """Return the ending to report for a run whose code has ended, or else suspend the run."""
+        return ending
 
     # -- /run ----------------------------------------------------------------------------------
 
@@ -376,8 +381,9 @@ class RunServer(Part[SavedRun | RetainedResult], Generic[R]):
         run.move(RESULT, GATE)
         gate = self.gate.seen_by(run.during_pause)
         gate.wake_drain()
-        if not run.over and run.withhold is not None:
-            await run.withhold()
+        if run.over:
+            return
+        ending = await self._review(run, run.work.result())
         if not run.over:
             await gate.until_open()  # no result is recorded during a hold (H6)
         if run.over:
@@ -388,9 +394,7 @@ class RunServer(Part[SavedRun | RetainedResult], Generic[R]):
             )
             run.diverge(detail)
             return
-        reply = outages.with_errors_met(
-            build_run_reply(run, *run.work.result()), run.journal.record()
-        )
+        reply = outages.with_errors_met(build_run_reply(run, *ending), run.journal.record())
         self._rollouts.put(run.rollout_id, RetainedResult(reply, run.run.incarnation))
         run.finish(reply)
         self.gate.touch()
@@ -510,6 +514,7 @@ class RunServer(Part[SavedRun | RetainedResult], Generic[R]):
         self._closed.clear()
         self._recovery_cache.clear()
         self._router.reset_routes()
+        self._router.retries.setbacks.clear()
         if self._write_ahead is not None:
             self._write_ahead.remove_older_than(incarnation)
         self._rollouts.replace_all(

@@ -21,6 +21,7 @@ from quiesce.participants.gym.servers.agent import withholding
 from quiesce.participants.gym.servers.agent.external import EpisodeRequest, ExternalEpisode
 from quiesce.participants.gym.servers.http.listening import serving
 from quiesce.participants.gym.servers.runs import retries
+from quiesce.participants.gym.servers.runs.calls import CallSender
 from quiesce.participants.testing import virtual_time
 from tests.gym_world import GymHarness, Upstream, code, fence
 
@@ -38,6 +39,7 @@ class Provider(Upstream):
         super().__init__()
         self.error_for = error_for
         self.prompts = []
+        self.before = None  # may delay a prompt, or return a response in the model's place
 
     @property
     def answered(self):
@@ -45,7 +47,10 @@ class Provider(Upstream):
 
     async def answer(self, request):
         self.prompts.append((await request.json())["messages"][-1]["content"])
-        if (error := self.error_for(self.prompts[-1])) is None:
+        prompt = self.prompts[-1]
+        if self.before and (response := await self.before(prompt)):
+            return response
+        if (error := self.error_for(prompt)) is None:
             return await super().answer(request)
         status, message = error
         body = {"error": {"message": message}}
@@ -307,6 +312,91 @@ def test_a_stateless_tool_is_waited_for_until_that_was_in_vain(tmp_path):
         tmp_path, "tools", lambda prompt: (errors[prompt] or [None]).pop(), paths=["/search"] * 3
     )
     assert reply.result == [200, 429, 429]
+
+
+def play_loop(root, loop, answer, mode):
+    """Play a loop whose model, judge and tool all call `answer` with the prompt first."""
+
+    async def main():
+        world = World(root, "unsaved" if mode == "unsaved" else "tools", lambda _: None)
+        world.agent._loop = loop
+        provider = world.upstream
+        provider.before = answer
+        return await world.run(), provider.prompts
+
+    return virtual_time.run(main())
+
+
+async def send(http, url, prompt):
+    return await http.post(url, json={"model": "m", "messages": [{"content": prompt}]})
+
+
+@pytest.mark.parametrize("url", [f"http://policy{CHAT}", f"http://tools{CHAT}"])
+@pytest.mark.parametrize("cause", ["a freeze", "the sample", "a slow server"])
+def test_a_cancelled_call_is_scored_unless_its_server_is_frozen(tmp_path, url, cause):
+    async def loop(_, http):
+        await send(http, f"http://policy{CHAT}", "a")
+        try:
+            return (await asyncio.wait_for(send(http, url, "b"), 10)).status_code
+        except TimeoutError:
+            return 0
+
+    thaws_s = []
+
+    async def answer(prompt):
+        thaws_s.extend([now_s() + 100] * (prompt == "b"))
+        if cause == "a freeze" and thaws_s:
+            await asyncio.sleep(thaws_s[0] - now_s())
+        elif prompt == "b" or (cause == "a slow server" and prompt == PROBE):
+            await asyncio.sleep(15)
+
+    reply, prompts = play_loop(tmp_path, loop, answer, "stateless")
+    assert (reply.result, reply.error) == (200 if cause == "a freeze" else 0, None)
+    assert (prompts.count("a"), prompts.count("b")) == (1, 1 if cause == "the sample" else 2)
+
+
+def test_a_rollout_goes_back_to_a_tools_outage_although_it_has_moved_on(tmp_path):
+    async def loop(_, http):
+        statuses = []
+        for prompt in "ab":
+            await send(http, f"http://policy{CHAT}", f"turn {prompt}")
+            statuses.append((await send(http, "http://tools/search", prompt)).status_code)
+        return statuses
+
+    errors = {"a": Response(status_code=503)}
+
+    async def answer(prompt):
+        return errors.pop(prompt, None)
+
+    reply, prompts = play_loop(tmp_path, loop, answer, "unsaved")
+    assert (reply.result, prompts.count("turn a"), prompts.count("turn b")) == ([200, 200], 1, 1)
+
+
+@pytest.mark.parametrize("crashes", [1, 2, 3])
+def test_a_sample_is_tried_again_although_its_session_answers_differently(
+    tmp_path, monkeypatch, crashes
+):
+    async def loop(_, http):
+        output = (await send(http, "http://tools/search", "time")).text
+        await send(http, f"http://policy{CHAT}", f"turn {output}")
+        return (await send(http, "http://tools/search", "run")).status_code
+
+    crashes_s = []
+
+    async def probe(*_):
+        return 502 if crashes_s and now_s() < crashes_s[-1] + 3 else 200
+
+    monkeypatch.setattr(CallSender, "_send_probe", probe)  # The tool's own process would answer.
+
+    async def answer(prompt):
+        if prompt == "run" and len(crashes_s) < crashes:
+            crashes_s.append(now_s())
+            return Response(status_code=502)
+        return Response(str(now_s())) if prompt == "time" else None
+
+    reply, prompts = play_loop(tmp_path, loop, answer, "unsaved")
+    turns = sum(prompt.startswith("turn") for prompt in prompts)
+    assert (reply.result, reply.turns, turns) == ((502, 1, 1) if crashes == 3 else (200, 1, 2))
 
 
 def test_a_call_to_a_session_is_not_repeated(tmp_path, caplog):
