@@ -54,6 +54,7 @@ ERRORS: tuple[tuple[Blame, str, str], ...] = (
     (REQUEST, "vLLM", r"HarmonyError|unexpected tokens remaining in message header"),
     # The account is empty.
     (SETUP, "OpenAI", r"insufficient_quota|exceeded your current quota|billing_(hard|not_active)"),
+    (SETUP, "OpenAI", r"credit_balance_exhausted"),
     (SETUP, "Anthropic", r"billing_error|credit balance is too low|spend_limit"),
     (SETUP, "OpenRouter, DeepSeek", r"insufficient (credits|balance)|key limit exceeded"),
     (SETUP, "LiteLLM", r"budget.?exceeded|ExceededBudget|budget has been exceeded"),
@@ -77,7 +78,7 @@ ERRORS: tuple[tuple[Blame, str, str], ...] = (
 # The documented ways to say "try later", each with its source. An internal error or a timeout is
 # not among them, because a sample can cause those.
 OVERLOADS: Mapping[str, str] = {
-    "OpenAI's error codes": r"rate.?limit.(exceeded|reached)|is (currently )?overloaded|slow_down",
+    "OpenAI's error codes": r"rate.?limit.(exceeded|reached)|is.(currently )?overloaded|slow_down",
     "Anthropic's API errors": r'rate_limit_error|overloaded_error|"Overloaded"',
     "Gemini's troubleshooting guide": r'RESOURCE_EXHAUSTED|"(?-i:UNAVAILABLE)"',
     "Bedrock's InvokeModel errors": r"(Throttling|ModelNotReady|ServiceUnavailable)Exception",

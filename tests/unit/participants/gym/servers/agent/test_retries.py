@@ -148,6 +148,8 @@ def play(*arguments, **options):
     [
         (400, "You have reached your specified API usage limits.", "setup"),
         (429, '{"type": "insufficient_quota"}', "setup"),
+        (429, '{"code": "credit_balance_exhausted"}', "setup"),
+        (200, '{"code": "server_is_overloaded"}', "try_later"),
         (429, 'You exceeded your current quota", "status": "RESOURCE_EXHAUSTED"', "try_later"),
         (429, 'Request too large for m", "code": "rate_limit_exceeded"', "request"),
         (404, "The model `m` does not exist.", "setup"),
