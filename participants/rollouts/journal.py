@@ -625,8 +625,8 @@ class Journal:
         """Record that the loop stopped waiting for this call."""
         self._put(evolve(self.entry(entry.number), abandoned=True))
 
-    def amend(self, entry: Entry, outcome: Reply | Failure) -> None:
-        """Replace a call's outcome by one that has the same body, if any, and another verdict."""
+    def amend(self, entry: Entry, outcome: Failure | None) -> None:
+        """Record or withdraw the verdict on a call that the loop has abandoned."""
         self._put(evolve(self.entry(entry.number), outcome=outcome))
 
     def discard_turn(self, entry: Entry) -> None:

@@ -31,7 +31,7 @@ ROWS = (
     Safeguard(f"{SERVERS}/runs/outages.py", " and not must_repeat(failed)", "",
               "W88: a tool's outage is not scored because the tool has come back",
               f"{OF_RETRIES}::test_a_rollout_goes_back_to_a_tools_outage_although_it_has_moved_on"),
-    Safeguard(f"{SERVERS}/agent/server.py", "setback.result is not None and setback.is_convicted", "False",
+    Safeguard(f"{SERVERS}/agent/server.py", "setback.suspicion is not None and setback.suspicion.is_confirmed", "False",
               "W93: a sample that brings down its session's server is scored",
               f"{OF_RETRIES}::test_a_sample_is_tried_again_although_its_session_answers_differently"),
     Safeguard(f"{SERVERS}/agent/calls.py", "run.judging += (task,)", "pass",

@@ -55,6 +55,7 @@ SAMPLING = "x-quiesce-sampling"  # `RunRequest.sampling` of the calling run, as 
 STATELESS = "x-quiesce-stateless"  # from the trainer: the stateless services, comma-separated
 # A route of policy servers. It cancels the model call that the request's headers identify.
 ABANDON = "/x-quiesce/abandon"
+TRIAL = "/x-quiesce/trial"  # at a policy server: lets one suspect call of a job be sent at a time
 IMAGES = "/x-quiesce/images"  # at a policy server: the images that a rollout's rows omit
 
 # Counts that let a server write its part after the release (H23).

@@ -20,6 +20,7 @@ from typing import Any
 from urllib.parse import unquote
 
 import httpx
+from attrs import evolve
 
 from quiesce.fsm.ports.logs import logger
 from quiesce.fsm.ports.outcome import Refused
@@ -98,7 +99,12 @@ MAX_SETUP_ERRORS = 30  # An agent that has got as many for one request may go on
 
 WITHDRAWN = "Withdrawn"  # the failure of a tool call that the loop abandoned before it was sent
 # After one of these failures, a tool may still apply the call.
-_OPEN_FAILURES = (httpx.ReadTimeout.__name__, httpx.WriteTimeout.__name__, DELAYED)
+_OPEN_FAILURES = (
+    httpx.ReadTimeout.__name__,
+    httpx.WriteTimeout.__name__,
+    DELAYED,
+    call_errors.CANCELLED.kind,
+)
 
 OutcomeOrError = Outcome | httpx.TransportError
 
@@ -193,6 +199,12 @@ class OutgoingCalls(CallSender):
             self._live = asyncio.Event()
             aligning = run.scheduler.loop.create_task(self._align(), context=Context())
             self._tasks[ALIGNING] = aligning
+
+    @property
+    def awaits_suspect(self) -> bool:
+        """Whether the run has yet to repeat a call that may have caused an outage (W93)."""
+        suspicion = self._router.retries.setback_of(self._run.rollout_id).suspicion
+        return suspicion is not None and suspicion.is_open
 
     def store_request(
         self, entry: Entry, url: httpx.URL, request: httpx.Request, body: bytes
@@ -308,16 +320,21 @@ class OutgoingCalls(CallSender):
         if judged is None or run.over or (work := Context().run(judged.cancel)) is None:
             return
 
-        def record(judging: asyncio.Task[str]) -> None:
-            if not judging.cancelled() and (verdict := judging.result()) and not run.over:
-                outcome = run.journal.entry(entry.number).outcome or call_errors.CANCELLED
-                run.journal.abandon(entry)
-                run.journal.amend(entry, call_errors.with_verdict(outcome, verdict))
-                self._gate.touch(included=False)
+        def record(verdict: str) -> None:
+            current = run.journal.entry(entry.number)
+            outcome = evolve(call_errors.CANCELLED, verdict=verdict)
+            run.journal.amend(entry, outcome if verdict or current.revision is not None else None)
+            self._gate.touch(included=False)
 
+        def on_judged(judging: asyncio.Task[str]) -> None:
+            if not (judging.cancelled() or run.over):
+                record(judging.result())
+
+        run.journal.abandon(entry)
+        record(call_errors.OUTAGE)  # for a snapshot that is taken before the probe ends
         self.note_messages(entry, judged.call.body)
         task = run.scheduler.loop.create_task(work, context=Context())
-        task.add_done_callback(record, context=Context())
+        task.add_done_callback(on_judged, context=Context())
         run.judging += (task,)
 
     def close(self) -> None:
@@ -430,7 +447,8 @@ class OutgoingCalls(CallSender):
         outgoing = _outgoing_request(url, request, body)
         live = self._resource_call if entry.call is None else self._model_call
         try:
-            if entry.call is not None and self._run.is_reproduction:
+            has_lasting_effect = entry.call is not None or entry.server in self._router.irreversible
+            if self._run.is_reproduction and (has_lasting_effect or not self.awaits_suspect):
                 self._move(entry, GATE)
                 raise await end_reproduction(self._run, self._router)
             if self._run.messages and self._has_had_its_chance(entry):

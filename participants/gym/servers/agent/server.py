@@ -323,8 +323,8 @@ class AgentServer(RunServer[LoopRun]):
             error = outages.OUT_OF_FILES
         record = run.journal.record()
         failed = self._router.retries.setback_of(run.rollout_id).failed
-        if obstacle is None and failed and run.journal.replayed_turns >= failed[1]:
-            obstacle = outages.skipped_call(record, failed[0])
+        if obstacle is None and failed and run.journal.replayed_turns >= failed.turns:
+            obstacle = outages.skipped_call(record, run.messages, failed)
         return result, outages.rollout_error(record, error, obstacle)
 
     def _obstacle_of(self, run: LoopRun, error: RunError | None) -> outages.Obstacle | None:
@@ -398,9 +398,9 @@ class AgentServer(RunServer[LoopRun]):
     ) -> SavedRun | RetainedResult | None:
         setback = self._router.retries.setback_of(request.rollout_id)
         if request.expect != "recovery":  # They were about another sample.
-            setback.failed = setback.suspect = setback.result = None
-        elif setback.result is not None and setback.is_convicted:
-            return RetainedResult(setback.result, request.incarnation)
+            setback.failed = setback.suspicion = None
+        elif setback.suspicion is not None and setback.suspicion.is_confirmed:
+            return RetainedResult(setback.suspicion.result, request.incarnation)
         found = super()._state_for(request, state, logged)
         if self._trials is None or isinstance(found, RetainedResult):
             return found

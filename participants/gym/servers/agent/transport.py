@@ -285,7 +285,8 @@ class JournalTransport(httpx.AsyncBaseTransport):
         entry = self._issue(server, route, request, body)
         self.calls.store_request(entry, url, request, body)
         begin = functools.partial(self.calls.begin, entry, url, request, body)
-        if self._run.messages or entry.abandoned:
+        has_setback = self._run.rollout_id in self._router.retries.setbacks
+        if self._run.messages or entry.abandoned or has_setback:
             self.calls.note_messages(entry, body)
         outcome = await self._outcome_of(entry, begin)
         is_answered = outcome.good and not verdict_on(outcome)
@@ -331,8 +332,7 @@ class JournalTransport(httpx.AsyncBaseTransport):
         if may_have_moved and other_hosts.SENDER in request.extensions:
             server = other_hosts.saved_server(journal, server, request.method, path, digest)
         saved_calls = self._run.saved_calls
-        rollout_id = self._run.rollout_id
-        if model and saved_calls and self._router.retries.setback_of(rollout_id).awaits_suspect:
+        if model and saved_calls and self.calls.awaits_suspect:
             digest = saved_calls.stand_in(server, path, digest)
         kind = server, request.method, path, digest
         is_tool = not model and other_hosts.SENDER not in request.extensions

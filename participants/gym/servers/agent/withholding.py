@@ -81,7 +81,7 @@ async def withhold(
     suspend = partial(run.suspend, rewind=partial(_before, run, router, entry))
     message = run.journal.keys.mask_error(error.message)
     setback = router.retries.setbacks.setdefault(run.rollout_id, retries.Setback())
-    if setback.is_convicted:
+    if setback.suspicion is not None and setback.suspicion.is_confirmed:
         return await suspend(wire.WITHHELD, message)
     if error.kind == ends.SETUP_ERROR:
         router.retries.forget(run.rollout_id)
@@ -93,8 +93,16 @@ async def withhold(
         return await suspend(wire.NEEDS_REPAIR, retries.describe_long_wait(message))
 
     turns = sum(turn.number < entry.number for turn in run.journal.committed()) if entry else 0
-    setback.failed = entry and (evolve(entry, attempt_index=run.run.attempt_index), turns)
-    _choose_suspect(run, router, ending if error.kind == ends.TOOL_SERVER else None)
+    if entry is not None:
+        failed = evolve(entry, attempt_index=run.run.attempt_index)
+        setback.failed = call_errors.FailedCall(failed, turns, run.messages.get(entry.number))
+    earlier = setback.suspicion
+    if earlier is None or earlier.tries.verdict not in (None, call_errors.OUTAGE):
+        causes = (tries for tries in setback.suspects.values() if tries.may_have_caused_outage)
+        suspect = next(causes, None) if error.kind == ends.TOOL_SERVER else None
+        setback.suspicion = _suspicion(run, suspect, ending) if suspect and ending else None
+    for tries in setback.suspects.values():
+        tries.verdict = None
     if entry is not None and entry.number in run.messages and _can_wait(router, entry):
         wait_s = setback.patience_s = max(FIRST_PATIENCE_S, 2 * setback.patience_s)
     else:  # Such a call cannot wait long by itself.
@@ -112,31 +120,33 @@ async def withhold(
 # -- a call that may have caused the outage (W93) --------------------------------------------------
 
 
-def _choose_suspect(run: LoopRun, router: ServiceRouter, ending: Ending | None) -> None:
-    """Retain the run's result if one of its calls may have brought a server down."""
-    setback = router.retries.setbacks[run.rollout_id]
-    calls = router.retries.suspects.get(run.rollout_id, {}).values()
-    if setback.suspect is None or setback.suspect.verdict not in (None, call_errors.OUTAGE):
-        causes = (tries for tries in calls if tries.may_have_caused_outage)
-        setback.suspect = next(causes, None) if ending else None
-        setback.result = _as_own_fault(run, ending) if ending and setback.suspect else None
-    for tries in calls:
-        tries.verdict = None
-
-
-def _as_own_fault(run: LoopRun, ending: Ending) -> wire.RunReply:
-    """Return the reply of a run, as it is if its sample has caused its outages."""
-
-    def blamed(entry: Entry) -> Entry:
-        if entry.outcome is None or call_errors.verdict_on(entry.outcome) != call_errors.OUTAGE:
-            return entry
-        outcome = call_errors.with_verdict(entry.outcome, call_errors.SERVER_ERROR)
-        return evolve(entry, outcome=outcome)
-
+def _suspicion(run: LoopRun, suspect: retries.Tries, ending: Ending) -> retries.Suspicion | None:
+    """Return the run's result as the suspect's fault, unless another outage has shaped it."""
     record = run.record()
-    record = evolve(record, entries=tuple(map(blamed, record.entries)))
+    server = run.journal.entry(suspect.number).server
+    outage = call_errors.OUTAGE
+    failed = {
+        entry.number: entry.outcome
+        for entry in record.entries
+        if entry.outcome and call_errors.verdict_on(entry.outcome) == outage
+        if entry.server == server and not entry.unused
+    }
+    has_moved_on = not outages.tool_obstacle(record, run.messages, must_repeat=lambda _: False)
+    entries = list(record.entries)
+    for number, outcome in failed.items():
+        own = call_errors.with_verdict(outcome, call_errors.SERVER_ERROR)
+        entries[number - 1] = evolve(entries[number - 1], outcome=own)
+    record = evolve(record, entries=tuple(entries))
+    if outages.model_obstacle(record, run.messages) or outages.tool_obstacle(record, run.messages):
+        return None
     reply = outages.with_errors_met(build_run_reply(run, *ending), record)
-    return evolve(reply, journal=journal_to_send(record, is_wanted=run.with_journal))
+    result = evolve(
+        reply,
+        journal=journal_to_send(record, is_wanted=run.with_journal),
+        resumptions={"recovered": (reply.turns,)} | reply.resumptions,
+    )
+    status = suspect.status if len(failed) == 1 else None
+    return retries.Suspicion(suspect, result, status, has_moved_on)
 
 
 async def reproduce_crash(
@@ -145,8 +155,7 @@ async def reproduce_crash(
     """Have the agent run again with new sessions, to see whether it kills its tool again."""
     setback = router.retries.setbacks.setdefault(run.rollout_id, retries.Setback())
     suspect.verdict = None
-    setback.suspect = suspect
-    setback.result = _as_own_fault(run, (None, error))
+    setback.suspicion = _suspicion(run, suspect, (None, error))
     return await run.suspend(wire.WITHHELD, error.message, partial(_before, run, router, None))
 
 
@@ -154,13 +163,17 @@ async def end_reproduction(run: LoopRun, router: ServiceRouter) -> Refused:
     """Suspend a run that has repeated its sample's actions. Clear the suspect if nothing failed."""
     await run.until_judged()
     record = run.journal.record()
-    obstacle = outages.tool_obstacle(record, run.messages, None, partial(must_repeat, run, router))
+    excuse = partial(router.retries.is_part_of_task, run.rollout_id)
+    obstacle = outages.tool_obstacle(record, run.messages, excuse)
     obstacle = obstacle or outages.model_obstacle(record, run.messages)
     if obstacle is not None and can_withhold(run, router, obstacle):
         return await withhold(run, router, obstacle)
     setback = router.retries.setback_of(run.rollout_id)
-    if not setback.is_convicted:
-        setback.suspect = setback.result = None
+    if (suspicion := setback.suspicion) is not None:
+        # Only this call still fails, and the rollout can wait no longer for it.
+        if suspicion.has_moved_on and suspicion.tries.verdict == call_errors.OUTAGE:
+            suspicion.tries.is_culprit = True
+        setback.suspicion = suspicion if suspicion.is_confirmed else None
     detail = "It has only repeated its actions, to see whether they bring a server down."
     return await run.suspend(wire.WITHHELD, detail, partial(_before, run, router, None))
 

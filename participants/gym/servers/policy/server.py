@@ -76,6 +76,7 @@ from quiesce.participants.gym.servers.policy.tokens.generation import (
     TokenMode,
     TokenReply,
 )
+from quiesce.participants.gym.servers.policy.trial_lease import TrialLease
 from quiesce.participants.gym.servers.policy.updates import Freezer, Updates
 from quiesce.participants.gym.servers.policy.upstream import Upstream
 from quiesce.participants.rollouts.json_values import mapping
@@ -198,6 +199,7 @@ class PolicyServer(Part[CallLedger]):
             [] if model_servers else [*replicas.values()],
             self._model_time.set_frozen,
         )
+        self._trial_lease = TrialLease()
         self._updates = Updates(
             self.gate, servers, policy_version, versioned_fields or {}, reset_cache=reset_cache
         )
@@ -262,6 +264,8 @@ class PolicyServer(Part[CallLedger]):
             work = self._abandon(request)
         elif scope["path"] == work_reports.ROUTE:
             work = self._report_work(request)
+        elif scope["path"] == wire.TRIAL:
+            work = self._trial_lease.serve(request)
         elif scope["path"] == wire.IMAGES:
             work = self._omitted_images(request)
         elif numbered and wire.ROLLOUT in request.headers:

@@ -7,14 +7,14 @@ from collections.abc import Awaitable, Callable, Mapping
 from contextlib import AbstractContextManager
 from datetime import UTC, datetime
 from email.utils import parsedate_to_datetime
-from typing import Literal
+from typing import Literal, NamedTuple
 from urllib.parse import quote
 
 import httpx
 from attrs import evolve, field, frozen
 
 from quiesce.participants.gym.protocol import blame, ends, wire
-from quiesce.participants.rollouts.journal import Failure
+from quiesce.participants.rollouts.journal import Entry, Failure
 from quiesce.participants.rollouts.json_values import json_of, mapping
 from quiesce.participants.rollouts.reply import UNPARSABLE, Reply
 from quiesce.participants.rollouts.sampling import NEUTRAL
@@ -58,11 +58,14 @@ class OutgoingCall:
         kind: A "policy" call may be a turn, and a "judge" call is never trained on. A "query" goes
             to the model server but generates nothing.
         position: Identifies it among its rollout's calls, even in a later run.
+        number: Its number in the journal, or 0.
+        session_used_s: When its session last answered this run with a success, if it is unsaved.
         can_go_back: Whether its run can return to it after the agent has seen its error (W88).
         risks_turns: Returns whether its run might have to run again for that.
         send: Sends it once.
         probe: Returns the status of a request outside the rollout. A model gets the given body,
             at the same URL with the same key, and the given time or else that of its client.
+        take_lease: Returns whether no other worker has a call on trial, until `return_lease`.
         waiting: Encloses the time between two tries.
         until_open: Waits for the end of any pause.
         clock_s: Returns a time that leaves out pauses.
@@ -77,11 +80,15 @@ class OutgoingCall:
     path: str
     body: bytes = field(repr=False)
     position: object
+    number: int
+    session_used_s: float
     is_repeatable: bool
     can_go_back: bool
     risks_turns: Callable[[], bool]
     send: Callable[[], Awaitable[Outcome]]
     probe: Callable[[bytes, float | None], Awaitable[int]]
+    take_lease: Callable[[], Awaitable[bool]]
+    return_lease: Callable[[], None]
     waiting: Callable[[], AbstractContextManager[None]]
     until_open: Callable[[], Awaitable[None]]
     clock_s: Callable[[], float]
@@ -96,6 +103,20 @@ class OutgoingCall:
     def without_quotes(self, error: str) -> str:
         """Remove from an error what it quotes of this request, except for the model's name."""
         return blame.without_quotes(error, _MODEL_NAME.sub(b"", self.body).decode(errors="replace"))
+
+
+class FailedCall(NamedTuple):
+    """A call that a rollout has gone back to.
+
+    Attributes:
+        entry: Its `attempt_index` is that of the run that was withheld.
+        turns: How many turns precede it.
+        messages: Its `messages_key`, if it goes to a model.
+    """
+
+    entry: Entry
+    turns: int
+    messages: int | None
 
 
 @frozen

@@ -6,6 +6,7 @@ import asyncio
 import contextlib
 import itertools
 import json
+import math
 import re
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping
 from functools import partial
@@ -13,6 +14,7 @@ from typing import Any
 
 import httpx
 
+from quiesce.fsm.running.timing import now_s
 from quiesce.participants.gym.client.client import NEVER_SENT
 from quiesce.participants.gym.client.connections import read_content
 from quiesce.participants.gym.protocol import branching, recovery, weights, wire, work
@@ -61,6 +63,7 @@ class CallSender:
         self._gate = gate
         self._router = router
         self._judged: dict[int, retries.JudgedCall] = {}  # those in flight, by number
+        self._session_used_s: dict[str, float] = {}  # by server
 
     async def call_model(self, entry: Entry, request: httpx.Request) -> tuple[Outcome, str | None]:
         """Send a model call, and return its outcome and the key under which its tokens are stored.
@@ -121,11 +124,15 @@ class CallSender:
                 server,
                 entry and entry.digest if is_repeatable else run.journal.revisions.get(server, 0),
             ),
+            number=entry.number if entry else 0,
+            session_used_s=self._session_used_s.get(server, math.inf),
             is_repeatable=is_repeatable,
             can_go_back=self.can_go_back and entry is not None,
             risks_turns=self._risks_turns,
             send=send,
             probe=partial(self._probe, server, request),
+            take_lease=partial(router.take_trial_lease, run.rollout_id),
+            return_lease=partial(router.return_trial_lease, run.rollout_id),
             was_sampled=self._was_sampled,
             waiting=partial(self._waiting, entry),
             until_open=partial(self._gate.until, lambda: not self._gate.closed),
@@ -136,15 +143,17 @@ class CallSender:
         )
         judged = retries.JudgedCall(router.retries, call)
         sender = request.extensions.get(other_hosts.SENDER)
-        number = entry.number if entry else 0
         if call.can_go_back and router.retries.repeats and (sender is None or sender.is_lasting()):
-            self._judged[number] = judged
+            self._judged[call.number] = judged
         try:
-            return await judged.outcome()
+            outcome = await judged.outcome()
         except retries.NeedsRepair as problem:
             raise await self._run.suspend(wire.NEEDS_REPAIR, str(problem)) from None
         finally:
-            self._judged.pop(number, None)
+            self._judged.pop(call.number, None)
+        if outcome.good and server in router.unsaved and router.retries.repeats:
+            self._session_used_s[server] = now_s()
+        return outcome
 
     @contextlib.contextmanager
     def _waiting(self, entry: Entry | None) -> Iterator[None]:

@@ -28,6 +28,7 @@ from quiesce.participants.replay.other_hosts import is_model_path
 from quiesce.participants.rollouts.journal import REPLY, STEP, Entry, Failure, Record
 from quiesce.participants.rollouts.model_apis import UNKNOWN, api_of
 from quiesce.participants.rollouts.reply import UNPARSABLE, Reply
+from quiesce.participants.rollouts.unrecorded import NEW_SESSIONS
 
 MAX_FRAMES = 12
 _POLICY_FAILURES = frozenset({wire.TOKENS_MISSING, wire.GENERATION_FAILED, wire.UNREACHABLE})
@@ -158,6 +159,8 @@ def model_obstacle(
         later = [
             other for other in answered if other.number > issued.get(entry.number, entry.number)
         ]
+        if entry.abandoned:  # It may have lost a race.
+            later = [other for other in answered if issued.get(other.number, 0) >= entry.number]
         retried = (other for other in later if key_of(other) == key_of(entry))
         if any(other.server == entry.server or _has_succeeded(other) for other in retried):
             return True
@@ -310,18 +313,22 @@ def tool_obstacle(
     return None
 
 
-def skipped_call(record: Record, failed: Entry) -> Obstacle | None:
-    """Return an outage if a run went back to a failed call, and then made none like it (W88).
+def skipped_call(
+    record: Record, messages: Mapping[int, int], failed: call_errors.FailedCall
+) -> Obstacle | None:
+    """Return an outage if a run went back to a failed call, and then did not make it (W88).
 
     Its agent has remembered the error, as in a cache of scores, so that still shapes the result.
     """
-    for entry in record.entries:
-        is_new = entry.outcome is None or entry.attempt_index > failed.attempt_index
-        is_alike = entry.server == failed.server or path_of(entry) == path_of(failed)
-        if is_new and is_alike and not entry.unused:
-            return None
-    detail = f"{_describe_call(failed)} failed, and the agent did not call it again afterwards"
-    return Obstacle(failed, RunError.of_outage(ends.TOOL_SERVER, detail))
+    call = failed.entry
+    later = (e for e in record.entries if e.outcome is None or e.attempt_index > call.attempt_index)
+    # With new sessions, the same call may have other ids or outputs in it.
+    may_differ = failed.messages is None or NEW_SESSIONS in record.unrecorded
+    has_called = any(entry.server == call.server and not entry.unused for entry in later)
+    if failed.messages in messages.values() or (may_differ and has_called):
+        return None
+    detail = f"{_describe_call(call)} failed, and the agent did not call it again afterwards"
+    return Obstacle(call, RunError.of_outage(ends.TOOL_SERVER, detail))
 
 
 def reported_outage(record: Record) -> RunError | None:

@@ -63,19 +63,24 @@ class ServiceHealth:
                     self.failed_status = status
             return 200 if self.worked_at_s > since_s else self.failed_status
 
-    async def wait_for_turn(self, call: object, *, is_suspect: bool) -> None:
-        """Wait for the end of any trial. A suspect then begins its own, until `end_trial`."""
+    async def wait_for_turn(
+        self, call: object, take_lease: Callable[[], Awaitable[bool]] | None
+    ) -> bool:
+        """Wait for the end of any trial, and return whether the call has begun its own.
+
+        A suspect passes `take_lease`. Its trial lasts until it resets `on_trial`.
+        """
         give_up_s = now_s() + MAX_TRIAL_WAIT_S
         while now_s() < give_up_s:
-            if is_suspect and self.on_trial is None:
+            if self.on_trial is None:
+                if take_lease is None:
+                    return False
                 self.on_trial = call
-            if self.on_trial is None or (self.on_trial is call and self._begun == self._ended):
-                return
+            is_next = self.on_trial is call and self._begun == self._ended
+            if is_next and take_lease is not None and await take_lease():
+                return True
             await asyncio.sleep(TRIAL_POLL_S)
-
-    def end_trial(self, call: object) -> None:
-        if self.on_trial is call:
-            self.on_trial = None
+        return False
 
     @contextmanager
     def sending(self) -> Iterator[Callable[[], bool]]:

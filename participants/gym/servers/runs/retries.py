@@ -15,7 +15,7 @@ from collections.abc import Callable, Coroutine, Iterator
 from contextlib import contextmanager
 from typing import Any
 
-from attrs import define
+from attrs import define, field, frozen
 
 from quiesce.fsm.ports.logs import logger
 from quiesce.fsm.running.timing import now_s
@@ -30,6 +30,7 @@ from quiesce.participants.gym.servers.runs.call_errors import (
     UNEXPLAINED,
     UNPROVEN,
     CallError,
+    FailedCall,
     Outcome,
     OutgoingCall,
     call_error_of,
@@ -37,7 +38,6 @@ from quiesce.participants.gym.servers.runs.call_errors import (
     suggests_no_route,
 )
 from quiesce.participants.gym.servers.runs.probes import ServiceHealth
-from quiesce.participants.rollouts.journal import Entry
 from quiesce.participants.rollouts.model_apis.prompts import HAS_EFFECTS, short_request
 from quiesce.participants.rollouts.reply import Reply
 from quiesce.participants.rollouts.trained_models import OTHER_MODEL
@@ -55,6 +55,7 @@ FIRST_PAUSE_S = 0.25
 MAX_PAUSE_S = 8.0
 STRIKES = 3  # how often a request must fail while others succeed, or bring its server down
 MAX_SERVICES = 1024
+LOST_SESSION = (400, 404, 410, 500)  # how servers answer for a session that they do not know
 _IF_OPTIONAL = " If the agent can do without it, make the call in a `quiesce.gym.step`."
 SEND_ONCE = "x-quiesce-send-once"  # in a request of no rollout, whose caller does the repeating
 
@@ -75,7 +76,10 @@ class Tries:
         was_down: Whether the server then failed a probe.
         met_outage: Whether the server had just failed a probe when the last try was sent.
         is_alone: Returns whether no other call has been in flight beside the last try.
+        is_culprit: Whether it has been shown to cause its server's failures.
+        number: Its number in the journal of this run.
         verdict: The one with which it has ended in this run, or None until then.
+        status: The status with which it has ended.
     """
 
     error: CallError | None = None
@@ -87,13 +91,42 @@ class Tries:
     was_down: bool = False
     met_outage: bool = False
     is_alone: Callable[[], bool] = bool
+    is_culprit: bool = False
+    number: int = 0
     verdict: str | None = None
+    status: int = 0
 
     @property
     def may_have_caused_outage(self) -> bool:
-        """Whether its last try has reached a server that seemed to work, and then went down."""
+        """Whether its last try has met an outage at a server that had seemed to work."""
         was_sent = self.error is None or not self.error.was_never_sent
         return self.verdict == OUTAGE and was_sent and not self.met_outage
+
+
+@frozen
+class Suspicion:
+    """A withheld result, which stands if one of its calls turns out to be at fault (W93).
+
+    Attributes:
+        status: What that call got then, if it was the only one that met an outage.
+        has_moved_on: Whether its tool answered the run again afterwards.
+    """
+
+    tries: Tries
+    result: wire.RunReply
+    status: int | None
+    has_moved_on: bool
+
+    @property
+    def is_open(self) -> bool:
+        """Whether the current run has yet to show what the call does."""
+        return self.tries.verdict is None
+
+    @property
+    def is_confirmed(self) -> bool:
+        """Whether the call has brought its server down, or has failed alike on a healthy one."""
+        fails_alike = self.tries.verdict in ("", SERVER_ERROR) and self.tries.status == self.status
+        return self.tries.is_culprit or fails_alike
 
 
 @define
@@ -103,26 +136,16 @@ class Setback:
     Attributes:
         patience_s: How long its calls to judges now wait before the agent sees their errors.
         turns: How many turns preceded its first failed tool call.
-        failed: The call that it has last gone back to, and how many turns preceded that.
-        suspect: A call that may have brought its server down, and has yet to be cleared.
-        result: The result that stands if that call is found to be at fault (W93).
+        failed: The call that it has last gone back to.
+        suspects: By position, the calls that may have caused an outage, for its next run.
     """
 
     waited_s: float = 0.0
     patience_s: float = 0.0
     turns: int = 0
-    failed: tuple[Entry, int] | None = None
-    suspect: Tries | None = None
-    result: wire.RunReply | None = None
-
-    @property
-    def is_convicted(self) -> bool:
-        return self.suspect is not None and self.suspect.verdict == SERVER_ERROR
-
-    @property
-    def awaits_suspect(self) -> bool:
-        """Whether the current run has yet to show what the suspect does."""
-        return self.suspect is not None and self.suspect.verdict is None
+    failed: FailedCall | None = None
+    suspects: dict[object, Tries] = field(factory=dict)
+    suspicion: Suspicion | None = None
 
 
 class Retries:
@@ -135,7 +158,6 @@ class Retries:
 
     Attributes:
         setbacks: By rollout.
-        suspects: By rollout, the calls during which a server went down, for its next run.
         waiting: The number of calls between two tries, under their names in a report.
         answering: The servers that have answered a call, if only with "try later".
         usual_statuses: The servers and statuses of tools for which waiting did not help.
@@ -150,7 +172,6 @@ class Retries:
         self.waits_for_start = waits_for_start
         self.waits_for_tools = waits_for_tools
         self.setbacks: dict[str, Setback] = {}
-        self.suspects: dict[str, dict[object, Tries]] = {}
         self.waiting = Counter[str]()
         self.answering = set[str]()
         self.usual_statuses = set[tuple[str, int]]()
@@ -165,7 +186,6 @@ class Retries:
 
     def forget(self, rollout_id: str) -> None:
         self.setbacks.pop(rollout_id, None)
-        self.suspects.pop(rollout_id, None)
 
     def record_tool_success(self, server: str, path: str) -> None:
         self.health_of(server, path).worked_at_s = now_s()
@@ -175,7 +195,7 @@ class Retries:
 
         That is so if the rollout keeps ending this way, although the route works in between.
         """
-        ends_s = self._tool_ends(rollout_id, server, path, status)
+        ends_s = self._tool_ends(rollout_id, server, status)  # A path may name a session.
         if not ends_s or self.health_of(server, path).worked_at_s > ends_s[-1]:
             ends_s.append(now_s())
         if len(ends_s) < STRIKES:
@@ -190,6 +210,9 @@ class Retries:
         )
         ends_s.clear()
         self.passed_on.add((server, status))
+        suspicion = self.setback_of(rollout_id).suspicion
+        if suspicion is not None and suspicion.tries.status == status and not suspicion.is_open:
+            suspicion.tries.is_culprit = True
         return True
 
     def is_due(self, topic: object, every_s: float = 60.0) -> bool:
@@ -208,10 +231,11 @@ class JudgedCall:
         self.call = call
         route = () if call.kind == "tool" else (call.path, call.model)
         self._service = retries.health_of(call.server, *route)
-        suspects = retries.suspects.get(call.rollout_id) or {}
-        is_known = call.rollout_id in retries.setbacks and call.position in suspects
-        self.tries = suspects.pop(call.position) if is_known else Tries()
+        suspects = retries.setback_of(call.rollout_id).suspects
+        self.tries = suspects.pop(call.position, Tries())
         self.tries.verdict = None
+        self.tries.number = call.number
+        self._has_lease = False
         self._sending_since_s: float | None = None  # on the call's clock
 
     async def outcome(self) -> Outcome:
@@ -219,7 +243,7 @@ class JudgedCall:
         try:
             return await self._repeat()
         finally:
-            self._service.end_trial(self.tries)
+            self._end_trial()
 
     async def _repeat(self) -> Outcome:
         call = self.call
@@ -234,7 +258,7 @@ class JudgedCall:
             failed_at_s = min(failed_at_s, call.clock_s())
             with call.waiting(), self._counting(error):
                 verdict = await self._verdict(error) if is_up else OUTAGE
-                self._service.end_trial(self.tries)
+                self._end_trial()
                 if verdict == OUTAGE and self._seems_misconfigured(error):
                     verdict = SETUP
                 pause_s = next(pauses_s)
@@ -245,7 +269,7 @@ class JudgedCall:
                 is_stale = not is_up and (error.outcome is CANCELLED or not call.is_repeatable)
                 must_send = is_stale and waited_s < MAX_WAIT_S
                 if verdict != OUTAGE or not (must_send or self._waits(error, waited_s, pause_s)):
-                    self._conclude(verdict)
+                    self._conclude(verdict, error.status)
                     return self._for_agent(error, verdict)
                 advice = _IF_OPTIONAL if call.kind == "judge" else ""
                 self._warn(error, f"Calls wait, and are sent again.{advice}")
@@ -261,7 +285,7 @@ class JudgedCall:
         if self._sending_since_s is None or tries.verdict is not None:
             return None
         if now_s() - max(tries.sent_s, self._service.answered_at_s) < SILENCE_S:
-            self._conclude(SERVER_ERROR)
+            self._conclude(SERVER_ERROR, 504)
             return None
         tries.verdict = OUTAGE  # until the probe has shown otherwise
         had_s = self.call.clock_s() - self._sending_since_s
@@ -271,19 +295,24 @@ class JudgedCall:
     async def _judge_cancellation(self, limit_s: float) -> str:
         error = self.tries.error = CallError(CANCELLED, 504, "", blame.UNKNOWN)
         verdict = await self._verdict_on_failure(error, limit_s)
-        self._conclude(verdict)
+        self._conclude(verdict, 504)
         return verdict if self.tries.was_down else ""
 
     def note_crash(self) -> None:
         """Make the call a suspect, because a tool's process has died while it executed (L23)."""
-        self.tries.crashes += 1
-        self._conclude(OUTAGE)
+        self._conclude(OUTAGE, 502)
 
-    def _conclude(self, verdict: str) -> None:
+    def _conclude(self, verdict: str, status: int) -> None:
         self.tries.verdict = verdict
-        if verdict == OUTAGE and self.tries.crashes:
-            suspects = self._retries.suspects.setdefault(self.call.rollout_id, {})
-            suspects[self.call.position] = self.tries
+        self.tries.status = status
+        if verdict == OUTAGE and (self.tries.crashes or self.call.kind == "tool"):
+            setback = self._retries.setbacks.setdefault(self.call.rollout_id, Setback())
+            setback.suspects[self.call.position] = self.tries
+
+    def _end_trial(self) -> None:
+        if self._service.on_trial is self.tries:
+            self._service.on_trial = None
+            self.call.return_lease()
 
     async def _take_turn(self) -> bool:
         """Wait until the call may be sent. Return False if its server is still down."""
@@ -293,7 +322,8 @@ class JudgedCall:
             return True
         is_suspect = tries.was_down and tries.crashes >= STRIKES - 1
         with self.call.waiting():
-            await service.wait_for_turn(tries, is_suspect=is_suspect)
+            take_lease = self.call.take_lease if is_suspect else None
+            self._has_lease = await service.wait_for_turn(tries, take_lease)
             is_known_up = not (is_suspect or service.is_failing)
             is_up = not tries.was_down or is_known_up or (await self._probe() or 200) < 500
             await self.call.until_open()
@@ -313,10 +343,10 @@ class JudgedCall:
         if tries.verdict is not None:  # A session has answered after the agent stopped waiting.
             return outcome
         earlier = tries.error
-        error = tries.error = call_error_of(call, outcome)
+        error = tries.error = self._lost_session(outcome) or call_error_of(call, outcome)
         if error is None:
-            is_culprit = isinstance(outcome, Reply) and ends.CULPRIT in dict(outcome.headers)
-            self._conclude(SERVER_ERROR if is_culprit else "")
+            tries.is_culprit = isinstance(outcome, Reply) and ends.CULPRIT in dict(outcome.headers)
+            self._conclude("", outcome.status if isinstance(outcome, Reply) else 0)
             if isinstance(outcome, Reply) and outcome.status < 300:
                 self._retries.answering.add(call.server)
                 service.good_body = call.body
@@ -328,6 +358,15 @@ class JudgedCall:
         if earlier is None or earlier.status != error.status:
             tries.since_s = call.clock_s()
         return None
+
+    def _lost_session(self, outcome: Outcome) -> CallError | None:
+        """Return an outage for a session's error if its server was down since its last success."""
+        was_down = self._service.failed_at_s > self.call.session_used_s
+        if not (was_down and isinstance(outcome, Reply) and outcome.status in LOST_SESSION):
+            return None
+        self.tries.met_outage = False  # The call may get this error in any session.
+        words = "The server has been down, and may have lost the session."
+        return CallError(outcome, outcome.status, words, blame.TRY_LATER)
 
     @contextmanager
     def _counting(self, error: CallError) -> Iterator[None]:
@@ -370,7 +409,7 @@ class JudgedCall:
     async def _verdict_on_failure(self, error: CallError, limit_s: float | None = None) -> str:
         """Judge a server's error, a timeout or a lost connection."""
         tries = self.tries
-        was_alone = tries.is_alone()
+        was_alone = tries.is_alone() and self._has_lease
         known = self._status_beside()
         status = known if known >= 500 else await self._probe(limit_s=limit_s)
         if status is None:
@@ -384,8 +423,8 @@ class JudgedCall:
             if not self.call.is_repeatable:  # Only a new sample could take its place.
                 return SERVER_ERROR
         tries.crashes += 1
-        is_culprit = tries.crashes >= STRIKES and (was_alone or not tries.was_down)
-        return SERVER_ERROR if is_culprit else OUTAGE
+        tries.is_culprit = tries.crashes >= STRIKES and (was_alone or not tries.was_down)
+        return SERVER_ERROR if tries.is_culprit else OUTAGE
 
     async def _verdict_on_turning_away(self, error: CallError) -> str:
         """Judge a model's claim that it is busy or needs a repair."""

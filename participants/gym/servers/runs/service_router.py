@@ -149,6 +149,24 @@ class ServiceRouter:
         loop = asyncio.get_running_loop()
         loop.call_soon(loop.call_later, NOTIFY_DELAY_S, start, context=Context())
 
+    async def take_trial_lease(self, rollout_id: str) -> bool:
+        """Return False if a call of another rollout, on any worker, is on trial (W82)."""
+        server, request = self._lease_request("PUT", rollout_id)
+        with contextlib.suppress(httpx.TransportError, TimeoutError):
+            async with asyncio.timeout(NOTIFY_TIMEOUT_S):
+                response = await self.transports[server].handle_async_request(request)
+                await response.aread()
+            return response.status_code != httpx.codes.CONFLICT
+        return True
+
+    def return_trial_lease(self, rollout_id: str) -> None:
+        self.notify(*self._lease_request("DELETE", rollout_id))
+
+    def _lease_request(self, method: str, rollout_id: str) -> tuple[str, httpx.Request]:
+        server = min(self.services[self.policy])
+        url = self._url(server, wire.TRIAL.encode())
+        return server, httpx.Request(method, url, headers={wire.ROLLOUT: rollout_id})
+
     async def aclose(self) -> None:
         """Cancel the notifications, and close the connections."""
         self._is_closed = True

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import itertools
 import json
 import socket
@@ -316,7 +317,7 @@ def test_a_stateless_tool_is_waited_for_until_that_was_in_vain(tmp_path):
     assert reply.result == [200, 429, 429]
 
 
-def play_loop(root, loop, answer, mode):
+def play_loop(root, loop, answer, mode, beside=None):
     """Play a loop whose model, judge and tool all call `answer` with the prompt first."""
 
     async def main():
@@ -324,6 +325,8 @@ def play_loop(root, loop, answer, mode):
         world.agent._loop = loop
         provider = world.upstream
         provider.before = answer
+        if beside is not None:
+            await beside(world)
         return await world.run(), provider.prompts
 
     return virtual_time.run(main())
@@ -399,6 +402,73 @@ def test_a_sample_is_tried_again_although_its_session_answers_differently(
     reply, prompts = play_loop(tmp_path, loop, answer, "unsaved")
     turns = sum(prompt.startswith("turn") for prompt in prompts)
     assert (reply.result, reply.turns, turns) == ((502, 1, 1) if crashes == 3 else (200, 1, 2))
+
+
+def test_a_sample_that_a_working_tool_keeps_turning_away_is_not_drawn_again(tmp_path):
+    async def loop(_, http):
+        output = (await send(http, "http://tools/search", "time")).text
+        await send(http, f"http://policy{CHAT}", f"turn {output}")
+        return [(await send(http, "http://tools/search", it)).status_code for it in ("site", "end")]
+
+    async def answer(prompt):
+        status = 429 if prompt == "site" else 200
+        return None if prompt.startswith("turn") else Response(str(now_s()), status)
+
+    reply, prompts = play_loop(tmp_path, loop, answer, "unsaved")
+    assert (reply.result, sum(prompt.startswith("turn") for prompt in prompts)) == ([429, 200], 1)
+
+
+def test_a_session_that_is_gone_after_its_server_was_down_is_not_scored(tmp_path):
+    async def loop(_, http):
+        await send(http, "http://tools/search", "open")
+        await send(http, f"http://policy{CHAT}", "turn")
+        return (await send(http, "http://tools/search", "run")).status_code
+
+    errors = {"run": Response(status_code=404)}
+    health = []
+
+    async def fail():
+        return 502
+
+    async def answer(prompt):
+        if prompt == "turn":  # Meanwhile another rollout's probe fails.
+            await asyncio.sleep(1)
+            await health[0].status(fail)
+            await asyncio.sleep(10)
+        return errors.pop(prompt, None)
+
+    async def note_health(world):
+        health.append(world.agent._router.retries.health_of("tools"))
+
+    reply, prompts = play_loop(tmp_path, loop, answer, "unsaved", note_health)
+    assert (reply.result, prompts.count("turn")) == (200, 1)
+
+
+def test_a_snapshot_during_a_probe_does_not_let_a_frozen_judge_be_scored(tmp_path):
+    async def loop(_, http):
+        with contextlib.suppress(TimeoutError):
+            await asyncio.wait_for(send(http, f"http://tools{CHAT}", "a"), 10)
+
+    async def main():
+        world = World(tmp_path, "tools", lambda _: None)
+        world.agent._loop = loop
+        world.upstream.before = lambda _: asyncio.sleep(100)
+        running = world.start()
+        await asyncio.sleep(15)
+        [run] = world.agent._runs()
+        [entry] = run.record().entries
+        await running
+        return entry.outcome.verdict
+
+    assert virtual_time.run(main()) == "outage"
+
+
+async def test_only_one_rollout_at_a_time_has_a_call_on_trial(tmp_path):
+    router = World(tmp_path, "tools", lambda _: None).agent._router
+    assert [await router.take_trial_lease(name) for name in "aba"] == [True, False, True]
+    router.return_trial_lease("a")
+    while not await router.take_trial_lease("b"):  # noqa: ASYNC110
+        await asyncio.sleep(0.05)
 
 
 def test_a_call_to_a_session_is_not_repeated(tmp_path, caplog):
