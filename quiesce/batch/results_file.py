@@ -6,6 +6,7 @@ import codecs
 import contextlib
 import json
 import re
+import zlib
 from collections.abc import Callable, Collection, Container, Iterator, Sequence
 from itertools import chain
 from pathlib import Path
@@ -32,8 +33,10 @@ _DECODER = msgspec.json.Decoder(RolloutResult)
 # A line as a run writes it. Texts escape their quotes, so none can imitate its start or its end.
 _WRITTEN_LINE = re.compile(
     rb'(\{"id":(?:(?!\{"id":).)*?,"result":"(?:[^"\\]|\\.)*+"'
-    rb'(?:,"\w+":[\w"]+)*\})'  # the columns that were added to an earlier release's line
+    rb'(?:,"\w+":[\w"]+)* ?\})'  # the checksum, and columns added to an earlier release's line
 )
+# No JSON library writes this space, so a line that a user's script has rewritten is not checked.
+_CHECKSUM = re.compile(rb',"crc32":([0-9]{1,10}) \}\s*\Z')
 
 
 class IndexSet(Collection[int]):
@@ -109,7 +112,7 @@ class ResultsFile:
             flaws: list[int] = []
             has_retries = False
             for data, results in read_tasks(self._file, summary.samples, IndexSet(), flaws.append):
-                self._lacks_columns |= b'"marks":' not in data
+                self._lacks_columns |= b'"crc32":' not in data
                 if is_retried(results):
                     has_retries = True
                 else:
@@ -306,7 +309,7 @@ def read_tasks(
 def _intact_results(
     file: LineFile, on_flaw: Callable[[int], None]
 ) -> Iterator[tuple[int, bytes, RolloutResult]]:
-    """Yield each line that is still JSON, with its number and its result."""
+    """Yield each line that is intact, with its number and its result."""
     number = 0
     has_any = False
     for number, raw in enumerate(file.lines(), 1):
@@ -333,10 +336,16 @@ def _intact_results(
 def _pieces(line: bytes) -> list[bytes]:
     """Return the parts of a line that may be results. Damage may have replaced a newline."""
     if _is_one_value(line):
-        return [line]
+        return [] if _fails_checksum(line) else [line]
     # After a power cut, zeros stand for what never reached the disk.
     parts = re.split(rb"\0+", line.removeprefix(codecs.BOM_UTF8))
-    return [piece for part in parts for piece in _WRITTEN_LINE.split(part) if _is_one_value(piece)]
+    pieces = (piece for part in parts for piece in _WRITTEN_LINE.split(part))
+    return [piece for piece in pieces if _is_one_value(piece) and not _fails_checksum(piece)]
+
+
+def _fails_checksum(line: bytes) -> bool:
+    found = _CHECKSUM.search(line, max(0, line.rfind(b",")))
+    return found is not None and int(found[1]) != zlib.crc32(line[: found.start()].lstrip())
 
 
 def _is_one_value(data: bytes) -> bool:
@@ -396,7 +405,8 @@ def has_damage(results: Sequence[RolloutResult]) -> bool:
 def warn_of_damage(file: LineFile, flaws: Sequence[int], backup: Path) -> None:
     log.warning(
         "%s is damaged or incomplete at line %s. Its intact results stay, and a run without "
-        "--rescore plays the lost ones again. The file as it was is now %s.",
+        "--rescore plays the lost ones again. The file as it was is now %s. To keep a line that "
+        "you have edited, remove its key 'crc32' there, and rename that file back.",
         file.path,
         join_names(map(str, sorted(set(flaws)))),
         backup.name,
@@ -405,13 +415,19 @@ def warn_of_damage(file: LineFile, flaws: Sequence[int], backup: Path) -> None:
 
 def encoded(results: Sequence[RolloutResult]) -> bytes:
     """Return these results as lines of the file."""
-    return msgspec.json.Encoder().encode_lines(results)
+    return b"".join(map(_line_with_checksum, results))
+
+
+def _line_with_checksum(result: object) -> bytes:
+    members = msgspec.json.encode(result)[:-1]
+    return b'%b,"crc32":%d }\n' % (members, zlib.crc32(members))
 
 
 def _with_newer_columns(line: bytes) -> bytes:
     result = msgspec.json.decode(line)
+    result.pop("crc32", None)
     missing = {name: value for name, value in NEWER_COLUMNS.items() if name not in result}
-    return msgspec.json.encode(result | missing) + b"\n"
+    return _line_with_checksum(result | missing)
 
 
 def _has_reward(results: Sequence[RolloutResult]) -> bool:

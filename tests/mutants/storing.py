@@ -138,6 +138,10 @@ ROWS = (
               "F13.4: only the samples that lack a line are played again",
               "tests/unit/quiesce/batch/test_damaged_results.py::"
               "test_only_the_lines_that_a_hole_has_hit_are_played_again"),
+    Safeguard("quiesce/batch/results_file.py", "[] if _fails_checksum(line) else [line]", "[line]",
+              "F13.4: a result that fails its checksum is played again",
+              "tests/unit/quiesce/batch/test_damaged_results.py::"
+              "test_a_changed_digit_is_reported_and_played_again"),
     Safeguard("storage/disk/appender.py", "os.fsync(fd)", "pass",
               "F13.1: a line is stored only once it is synced",
               "tests/unit/storage/disk/test_line_file.py::"

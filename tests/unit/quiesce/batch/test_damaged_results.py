@@ -1,6 +1,7 @@
 """Damage to `results.jsonl` costs the lines that it has hit, and no others (F13.4)."""
 
 import contextlib
+import json
 import tempfile
 from itertools import product
 from pathlib import Path
@@ -10,7 +11,7 @@ from hypothesis import example, given
 from hypothesis import strategies as st
 
 from quiesce import JobError
-from quiesce.batch.results_file import ResultsFile, count_lost_lines, encoded
+from quiesce.batch.results_file import ResultsFile, count_lost_lines, encoded, read_tasks
 from quiesce.batch.rollout_result import RolloutResult
 from quiesce.batch.summary import BatchSummary
 from quiesce.storage.disk.line_file import LineFile
@@ -62,6 +63,38 @@ def test_an_editor_costs_no_result(tmp_path, content):
 @pytest.mark.parametrize("bit", range(8))
 def test_a_flipped_newline_costs_no_result(tmp_path, bit):
     test_an_editor_costs_no_result(tmp_path, INTACT.replace(b"\n", bytes([10 ^ 1 << bit])))
+
+
+def test_no_flipped_bit_changes_a_result_or_costs_another_line(tmp_path):
+    path = tmp_path / "results.jsonl"
+    start = INTACT.index(LINES[1, 1])
+    others = [result(*at) for at in LINES if at != (1, 1)]
+    for at, bit in product(range(start, start + len(LINES[1, 1])), range(8)):
+        path.write_bytes(INTACT[:at] + bytes([INTACT[at] ^ 1 << bit]) + INTACT[at + 1 :])
+        flaws = []
+        tasks = read_tasks(LineFile(path), 3, on_flaw=flaws.append)
+        found = [one for _, results in tasks for one in results]
+        hit = found.pop(4)
+        assert found == others
+        assert hit == result(1, 1) or (hit.end == "damaged" and flaws)
+
+
+def test_a_changed_digit_is_reported_and_played_again(tmp_path, caplog):
+    line = LINES[1, 1].replace(b'"turns":0', b'"turns":1')
+    (tmp_path / "results.jsonl").write_bytes(INTACT.replace(LINES[1, 1], line))
+    assert count_lost_lines(LineFile(tmp_path / "results.jsonl")) == 1
+    assert finish_run(tmp_path) == {(1, 1)}
+    assert "results.damaged-1.jsonl" in caplog.text
+
+
+@pytest.mark.parametrize("separators", [(",", ":"), (", ", ": ")])
+def test_results_that_a_script_has_changed_stay(tmp_path, separators):
+    rows = [json.loads(line) | {"reward": 0.5} for line in LINES.values()]
+    text = "".join(json.dumps(row, separators=separators) + "\n" for row in rows)
+    (tmp_path / "results.jsonl").write_text(text)
+    with contextlib.closing(ResultsFile(tmp_path, BatchSummary(3))) as results:
+        assert len(results.finished) == 3
+    assert [path.read_text() for path in tmp_path.iterdir()] == [text]
 
 
 @pytest.mark.parametrize("start", range(-24, 1))
