@@ -194,8 +194,7 @@ def decode_line(line: bytes, source: str, depth: Depth) -> StoredHistory:
     `depth` says whether to read its recorded calls and token rows too. Raises ValueError if the
     line is invalid.
     """
-    if depth == "rows":  # Forks and rescoring make new samples from these.
-        _check(line)
+    _check(line)
     parsed = _decoded(line, _KINDS[depth])
     journal = _journal(parsed) if isinstance(parsed, _WithJournal) else NO_JOURNAL
     history = History(

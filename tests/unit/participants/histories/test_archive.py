@@ -170,11 +170,12 @@ async def test_a_waiting_archive_does_not_wait_for_ever(tmp_path, monkeypatch):
         await RolloutArchive(tmp_path / "volume" / "rollouts", waits=True).keep(ended(), 1)
 
 
-def test_a_damaged_line_gives_no_tokens():
+@pytest.mark.parametrize("depth", ["figures", "journal", "rows"])
+def test_a_damaged_line_gives_no_rollout(depth):
     line = encode_line(ended("p0"), 1)
-    assert decode_line(line, "", "rows").history.rollout_id == "p0"
+    assert decode_line(line, "", depth).history.rollout_id == "p0"
     with pytest.raises(ValueError, match="damaged"):
-        decode_line(line.replace(b"p0", b"p1"), "", "rows")
+        decode_line(line.replace(b"p0", b"p1"), "", depth)
 
 
 async def test_a_cancelled_call_does_not_disturb_the_next(tmp_path: Path) -> None:
