@@ -23,14 +23,7 @@ _METADATA = frozenset({"dataset_info.json", "dataset_infos.json"})
 _SERIAL = re.compile(r"(?<![a-z])[0-9a-f]{8}[0-9a-f-]{8,}|[0-9]+")
 _NUMBERED = re.compile(r"([0-9]+)-of-([0-9]+)")
 _BEFORE_SHARD = re.compile(r"(?i)(part|partition|shard|chunk|batch|rank|worker|[0-9]-of)[-_. ]?$")
-_BEFORE_VERSION = re.compile(
-    r"""(?ix) ( (?<!de)(?<!en)(?<!cs)v | \(
-    | (?<![a-z]) (v|ver|version|rev|revision|release|draft|copy|backup|old|new|final)
-      [-_.\ ]?
-    ) $"""
-)
-_RELEASE = re.compile(r"(?<![0-9])[0-9](\.[0-9]{1,2})+(?![0-9])")
-_YEAR_OR_WORKER = re.compile(r"(19|20)[0-9]{2}|0+|[0-9a-f-]{16,}")
+_BEFORE_VERSION = re.compile(r"(?i)(?<![a-z])(v|ver|version|rev|revision|release)[-_. ]?$")
 _PARTITION = re.compile(r"([^=/]+)=([^=/]*)")
 # The names that Spark, pyarrow, Dask, DuckDB, Polars and Hive give to the files of a partition.
 _PARTITION_FILE = re.compile(r"part[-.][0-9]|data_[0-9]|[0-9a-f]{32}|[0-9_]+(\.|$)")
@@ -199,7 +192,7 @@ def _evidence_of_versions(
     files: Sequence[Path], read: Callable[[Path], Iterator[Task]]
 ) -> str | None:
     names = [path.name for path in files]
-    unexplained = set[str]()  # the numbers in the names that may count either
+    is_unclear = False  # whether a number in the names may count either versions or shards
     for serials in zip(*map(_SERIAL.finditer, names), strict=False):
         texts = {serial[0] for serial in serials}
         start = serials[0].start()
@@ -207,19 +200,15 @@ def _evidence_of_versions(
         is_hash = any(re.search("[a-f]", text) for text in texts)
         is_marked = _BEFORE_SHARD.search(before) or _NUMBERED.match(names[0], start)
         if is_hash and len(texts) > 1 and not _NUMBERED.search(names[0]):
-            unexplained |= texts  # pyarrow leaves the old files when a folder is written again.
+            is_unclear = True  # pyarrow leaves the old files when a folder is written again.
         if len(texts) == 1 or is_hash or is_marked or re.match("part-[0-9]{5}", before):
             continue
-        if _BEFORE_VERSION.search(before) or any(
-            start in range(*found.span()) for found in _RELEASE.finditer(names[0])
-        ):
+        if _BEFORE_VERSION.search(before):
             return f"they are named {listing(names)}"
-        unexplained |= texts
-    if not unexplained:
+        is_unclear = True
+    if not is_unclear:
         return None
-    # Each year's exam, and each worker of a program, may number its tasks from the start.
-    compares_ids = not any(map(_YEAR_OR_WORKER.fullmatch, unexplained))
-    compare = partial(describe_overlap, read=read, share=1 / len(files), compares_ids=compares_ids)
+    compare = partial(describe_overlap, read=read, share=1 / len(files))
     for _, group in groupby(files, lambda path: path.parent):
         if len(siblings := list(group)) > 1 and (overlap := compare(siblings)):
             return overlap

@@ -23,11 +23,7 @@ _encode = msgspec.json.Encoder(order="sorted").encode
 
 
 def describe_overlap(
-    files: Sequence[Path],
-    read: Callable[[Path], Iterator[Task]],
-    *,
-    share: float,
-    compares_ids: bool,
+    files: Sequence[Path], read: Callable[[Path], Iterator[Task]], *, share: float
 ) -> str | None:
     """Say which two files repeat each other's tasks, or return None if none do.
 
@@ -40,7 +36,7 @@ def describe_overlap(
         sizes[path] = len(tasks)
         # With a file for each task, nothing shows whether a prompt is just a common instruction.
         compares_prompts = len(tasks) > 1 or len(files) == 2
-        for what, values in _identities(tasks, ids=compares_ids, prompts=compares_prompts):
+        for what, values in _identities(tasks, prompts=compares_prompts):
             hashes = {hash(_encode(value)) for value in values if value not in (None, "")}
             if len(hashes) < MIN_DISTINCT * len(tasks):
                 continue
@@ -63,13 +59,11 @@ def _sample(tasks: Iterator[Task], share: float) -> list[dict[str, Any]]:
     return sample
 
 
-def _identities(
-    tasks: list[dict[str, Any]], *, ids: bool, prompts: bool
-) -> Iterator[tuple[str, list[Any]]]:
+def _identities(tasks: list[dict[str, Any]], *, prompts: bool) -> Iterator[tuple[str, list[Any]]]:
     """Yield each way to recognize a task in another file, with its value for each task."""
     yield "tasks", tasks
     columns = {name: [task.get(name) for task in tasks] for name in (tasks[0] if tasks else ())}
-    names = [name for name in columns if ids and name.lower() in ID_FIELDS]
+    # Ids show nothing, because each shard may number its tasks from the start.
     texts = [name for name in columns if name.lower() not in (*ID_FIELDS, "index")]
     if prompt_names := sorted(name for name in texts if name.lower() in PROMPT_FIELDS):
         if prompts:
@@ -80,6 +74,5 @@ def _identities(
             if len(distinct := {value for value in columns[name] if isinstance(value, str)}) > 1:
                 lengths[name] = sum(map(len, distinct))
         if lengths:  # The longest text that varies stands in for the prompt.
-            names.append(max(lengths, key=lengths.__getitem__))
-    for name in names:
-        yield f"values of {name!r}", columns[name]
+            longest = max(lengths, key=lengths.__getitem__)
+            yield f"values of {longest!r}", columns[longest]

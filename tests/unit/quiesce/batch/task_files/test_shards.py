@@ -114,10 +114,8 @@ def test_a_harbor_folder_is_not_taken_for_shards(tmp_path):
     "stems",
     [
         "t_v1,t_v2",
-        "tV01,tV02",
+        "t.V01,t.V02",
         "t-rev-1,t-rev-2",
-        "t-1.0,t-1.1",
-        "t (1),t (2)",
         "v1-part-0,v2-part-0",
     ],
 )
@@ -132,6 +130,10 @@ def test_files_that_may_be_versions_need_the_glob_that_the_error_names(tmp_path,
     "stems",
     [
         "dev1,dev2",
+        "conv1,conv2",
+        "arxiv2023,arxiv2024",
+        "section_1.1,section_1.2",
+        "final_0,final_1",
         "t_v2_0,t_v2_1",
         "t.003,t.007",
         "3,7",
@@ -161,7 +163,9 @@ def write_tasks(folder, stems, *files):
 @pytest.mark.parametrize(
     ("stems", "old", "new"),
     [
-        ("t_1,t_2", exam("a"), exam("reworded")),
+        ("tV01,tV02", exam("a"), exam("a", answer="no")),
+        ("t-1.0,t-1.1", exam("a"), exam("a", answer="no")),
+        ("t (1),t (2)", exam("a"), exam("a")),
         ("t_1,t_2", exam("a"), exam("a", first_id=50, answer="no")[::-1]),
         ("t_2023,t_2024", exam("a", column="Frage"), exam("a", column="Frage", answer="no")),
         ("t_10,t_100", exam("a"), exam("a", 100)),
@@ -181,7 +185,7 @@ def test_numbered_files_that_repeat_tasks_are_versions(tmp_path, stems, old, new
         ("t_1,t_2", [exam("a"), exam("b", first_id=11) + exam("a", 1)]),
         ("t_1,t_2", [[{"level": n % 3} for n in range(9)]] * 2),
         ("t_2023,t_2024", [exam("a"), exam("b")]),
-        ("t_0,t_1", [exam("a"), exam("b")]),
+        ("t_1,t_2", [exam("a"), exam("b")]),
         ("part-1,part-2", [exam("a")] * 2),
         ("t_1,t_2,t_3", [[{"prompt": "Win.", "seed": n}] for n in range(3)]),
     ],
