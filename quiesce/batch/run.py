@@ -29,7 +29,7 @@ from quiesce.batch.task_files.overview import TaskOverview
 from quiesce.batch.task_log import TaskLog
 from quiesce.fsm.ports.daemons import to_daemon
 from quiesce.fsm.ports.logs import counted, logger
-from quiesce.fsm.ports.outcome import Restored
+from quiesce.fsm.ports.outcome import DAMAGED, Restored, SnapshotRejected
 from quiesce.jobs.archiving import Archive, ArchiveRetention
 from quiesce.jobs.cluster.settings import RayCluster
 from quiesce.jobs.errors import JobError
@@ -221,8 +221,7 @@ class BatchRun:
         self._settings.write(self.folder)
         await self._runtime.launcher.start()
         self._show(scan.describe())
-        # A result or a rollout that is lost is played again, so an older snapshot does no harm.
-        restored = await self._runtime.restore(engine, if_none="start", if_bad="older")
+        restored = await self._restore(engine)
         self._announce_long_read()
         results = await to_daemon(
             lambda: ResultsFile(
@@ -249,6 +248,19 @@ class BatchRun:
             await to_daemon(results.move_a_reward_to_the_start)
         if tasks.error is not None:
             raise tasks.error
+
+    async def _restore(self, engine: Engine) -> Restored:
+        # A result or a rollout that is lost is played again, so an older snapshot does no harm.
+        try:
+            return await self._runtime.restore(engine, if_none="start", if_bad="older")
+        except SnapshotRejected as error:
+            if error.way_out != DAMAGED:
+                raise
+            way_out = (
+                "replace it with an intact copy, or move all snapshot_* folders out of "
+                f"{self.folder}. The results then stay, and the unfinished rollouts start over"
+            )
+            raise SnapshotRejected(error.snapshot, error.what, error.why, way_out) from error
 
     async def _collect(
         self,

@@ -147,6 +147,26 @@ def test_results_that_are_newer_than_the_snapshot_are_not_written_again(folder, 
     assert [turn for _, turn in model.calls] == [2] * 4
 
 
+def test_the_advice_for_damage_to_all_snapshots_keeps_the_results(folder, model):
+    folder.write(tasks := tasks_of("", 4))
+    model.holds = lambda prompt, turn: prompt >= "st2" and turn == 2
+    with folder.start("--concurrency", 2) as process:
+        wait_until(lambda: len(model.held) == 2 and len(folder.results()) == 2)
+        process.terminate()
+        finish(process)
+    model.release()
+    for path in folder.out.glob("snapshot_*/controller/records-*.log"):
+        path.write_bytes(b"?" + path.read_bytes()[1:])
+    code, _, err = folder.run()
+    assert (code, "move all snapshot_* folders" in err) == (1, True), err
+    for snapshot in list(folder.out.glob("snapshot_*")):
+        snapshot.rename(folder.path / snapshot.name)
+    code, _, err = folder.run()
+    assert code == 0, err
+    folder.assert_complete(tasks)
+    assert {prompt for prompt, _ in model.repeated} == {"st2/0", "st3/0"}
+
+
 def test_appended_tasks_are_run_and_other_changes_are_reported(folder, model):
     folder.write(tasks_of("", 2))
     folder.run()
