@@ -8,4 +8,5 @@ PROVENANCE |= {"attempts", "regenerated", "marks"}
 
 
 def without_provenance(row):
-    return {column: value for column, value in row.items() if column not in PROVENANCE}
+    ignored = {*PROVENANCE, "crc32"}  # The checksum of a result covers those columns too.
+    return {column: value for column, value in row.items() if column not in ignored}
