@@ -297,6 +297,10 @@ class Scheduler(RunState):
             with contextlib.suppress(RuntimeError):  # The loop has closed.
                 Context().run(self.loop.call_soon_threadsafe, self._on_active)
 
+    def diverge(self, detail: str) -> None:
+        """End a run that cannot continue from its journal, so that another may take over."""
+        self._on_mismatch(detail)
+
     # -- the run's clock -----------------------------------------------------------------------
 
     def time(self) -> float:

@@ -14,12 +14,13 @@ import hashlib
 import inspect
 import json
 import threading
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from contextvars import Context, copy_context
 from typing import Any, ParamSpec, TypeVar, overload
 
-from quiesce.participants import open_files
-from quiesce.participants.replay import call_inputs, step_warnings
+from attrs import define
+
+from quiesce.participants.replay import call_inputs, step_values, step_warnings
 from quiesce.participants.replay.blocking import call_blocking
 from quiesce.participants.replay.callers import unrecorded_step
 from quiesce.participants.replay.context import (
@@ -30,8 +31,8 @@ from quiesce.participants.replay.context import (
 )
 from quiesce.participants.replay.seeding import SeededGenerators
 from quiesce.participants.replay.step_process import outcome_in_process
+from quiesce.participants.replay.step_values import Ending
 from quiesce.participants.rollouts.journal import Failure
-from quiesce.participants.rollouts.json_values import dumps
 from quiesce.participants.rollouts.reply import Reply
 from quiesce.participants.rollouts.unrecorded import STEP_FILES, STEP_FILES_ADVICE
 
@@ -42,37 +43,49 @@ T = TypeVar("T")
 class StepFailed(Exception):
     """The function of a `step` raised, returned a result that is not JSON, or lost its process.
 
-    The journal stores only the error's text, so the first run and a replay both raise this.
+    The journal stores only the error's text, so the first run and a replay both raise this. A step
+    with `exact` raises it only if its process gives no result.
     """
 
 
 @overload
 def step(
-    work: Callable[P, T], *, process: bool = False, timeout_s: float | None = None
+    work: Callable[P, T],
+    *,
+    exact: bool = False,
+    process: bool = False,
+    timeout_s: float | None = None,
 ) -> Callable[P, T]: ...
 
 
 @overload
 def step(
-    *, process: bool = False, timeout_s: float | None = None
+    *, exact: bool = False, process: bool = False, timeout_s: float | None = None
 ) -> Callable[[Callable[P, T]], Callable[P, T]]: ...
 
 
 def step(
-    work: Callable[P, T] | None = None, *, process: bool = False, timeout_s: float | None = None
+    work: Callable[P, T] | None = None,
+    *,
+    exact: bool = False,
+    process: bool = False,
+    timeout_s: float | None = None,
 ) -> Any:
     """Record a function's result, so that a replay returns it without calling the function again.
 
     Use it as `@step` or as `step(work)(arguments)`, for I/O and other work in an agent loop that a
     replay cannot repeat. Outside a rollout, the function is simply called.
 
-    The result is stored as JSON and returned as JSON reads it, so a tuple or an array becomes a
-    list. If the function raises, or its result is not JSON, the call raises `StepFailed`.
+    Without `exact`, the result is stored as JSON and returned as JSON reads it, so a tuple or an
+    array becomes a list. If the function raises, or its result is not JSON, the call raises
+    `StepFailed`.
 
     Args:
         work: The function, which sees the real clock, and real randomness unless the rollout has
             set a seed. A coroutine function stays one. Any other function blocks the event loop or
             thread that calls it.
+        exact: Return the function's own value, and raise its own exception. A replay gets a copy
+            from a pickle. If no equal copy can be made, a restored rollout runs its steps again.
         process: Call the function in a forked process, also outside a rollout. It has a main thread
             and real randomness there, and a crash raises `StepFailed`.
         timeout_s: Kill that process after this many seconds, and raise `StepFailed`.
@@ -88,7 +101,7 @@ def step(
     if timeout_s is not None and not timeout_s > 0:
         raise ValueError(f"A step's timeout_s must be positive or None, but is {timeout_s!r}.")
     if work is None:
-        return functools.partial(step, process=process, timeout_s=timeout_s)
+        return functools.partial(step, exact=exact, process=process, timeout_s=timeout_s)
     name = f"{work.__module__}.{getattr(work, '__qualname__', type(work).__name__)}"
 
     @functools.wraps(work)
@@ -96,44 +109,135 @@ def step(
         """Return the step's recorded result, or await `work` and record its result."""
         run = _current_scheduler()
         bound: Any = functools.partial(work, *args, **kwargs)
-        outcome = functools.partial(_await_outcome, bound)
+        call = _StepCall(name, run, is_exact=exact)
+        outcome = functools.partial(call.await_here, bound)
         if process:
-            outcome = functools.partial(_await_process, lambda: asyncio.run(bound()), timeout_s)
+            outcome = functools.partial(call.await_process, lambda: asyncio.run(bound()), timeout_s)
         if run is None:
             with unrecorded_step():
-                return _result(name, await outcome()) if process else await bound()
+                return call.ending(await outcome()).result() if process else await bound()
         inputs = _inputs(run, bound)
         digest = _digest(args, kwargs)
         with step_warnings.watching(name, bound):
-            return _result(name, await run.transport.step(name, digest, outcome, inputs))
+            return (await call.record(digest, outcome, inputs)).result()
 
     @functools.wraps(work)
     def blocking(*args: P.args, **kwargs: P.kwargs) -> Any:
         """Return the step's recorded result, or call `work` and record its result."""
         run = _current_scheduler()
         bound: Any = functools.partial(work, *args, **kwargs)
+        call = _StepCall(name, run, is_exact=exact)
         if run is None:
             with unrecorded_step():
-                if process:
-                    return _result(name, _call_process(bound, timeout_s, threading.Event()))
-                return bound()
+                if not process:
+                    return bound()
+                return call.ending(call.call_process(bound, timeout_s, threading.Event())).result()
         digest = _digest(args, kwargs)
         inputs = _inputs(run, bound)
         if process:
-            in_process = run.transport.step(
-                name, digest, lambda: _await_process(bound, timeout_s), inputs
-            )
-            return _result(name, call_blocking(in_process, run))
+            in_process = call.record(digest, lambda: call.await_process(bound, timeout_s), inputs)
+            return call_blocking(in_process, run).result()
         with step_warnings.watching(name, bound):
             if run.loop.is_this_thread():
-                outcome = run.transport.step_now(name, digest, lambda: _call_outcome(bound), inputs)
-                return _result(name, outcome)
-            in_thread = run.transport.step(
-                name, digest, lambda: asyncio.to_thread(_call_outcome, bound), inputs
+                outcome = run.transport.step_now(
+                    name, digest, lambda: call.call_here(bound), inputs
+                )
+                return call.ending(outcome).result()
+            in_thread = call.record(
+                digest, lambda: asyncio.to_thread(call.call_here, bound), inputs
             )
-            return _result(name, call_blocking(in_thread, run))
+            return call_blocking(in_thread, run).result()
 
     return asynchronous if inspect.iscoroutinefunction(work) else blocking
+
+
+@define
+class _StepCall:
+    """One call of a step.
+
+    Attributes:
+        run: The scheduler of the run that records it, or None.
+        own: With `is_exact`, how the function has ended, if it was called.
+    """
+
+    name: str
+    run: Any
+    is_exact: bool
+    own: Ending | None = None
+
+    async def record(
+        self, digest: str, work: Callable[[], Awaitable[Reply | Failure]], inputs: str
+    ) -> Ending:
+        """Return the ending that the journal has, or else do the work and record its outcome."""
+        return self.ending(await self.run.transport.step(self.name, digest, work, inputs))
+
+    def ending(self, outcome: Reply | Failure) -> Ending:
+        """Return what the caller gets for an outcome. One that cannot be restored ends the run."""
+        if self.own is not None:
+            return self.own
+        step_warnings.check_outcome(self.name, outcome)
+        if isinstance(outcome, Failure):
+            return Ending(error=StepFailed(f"{outcome.kind}: {outcome.message}"))
+        # Unpickling may read the clock, which the saved run did not do here.
+        ending = Context().run(step_values.ending_of, outcome)
+        if ending is None:
+            self.run.diverge(f"the outcome of the step {self.name} cannot be restored")
+            raise asyncio.CancelledError
+        return ending
+
+    async def await_here(self, bound: Callable[[], Any]) -> Reply | Failure:
+        try:
+            ending = Ending(await bound())
+        except Exception as error:  # noqa: BLE001  # every error is passed on to the loop
+            ending = Ending(error=error)
+        finally:
+            _release_generators()
+        return self._keep(ending, self._encode(ending))
+
+    def call_here(self, bound: Callable[[], Any]) -> Reply | Failure:
+        ending = _call(bound)
+        return self._keep(ending, self._encode(ending))
+
+    async def await_process(
+        self, bound: Callable[[], Any], timeout_s: float | None
+    ) -> Reply | Failure:
+        cancelled = threading.Event()
+        try:
+            return await asyncio.to_thread(self.call_process, bound, timeout_s, cancelled)
+        finally:
+            cancelled.set()
+
+    def call_process(
+        self, bound: Callable[[], Any], timeout_s: float | None, cancelled: threading.Event
+    ) -> Reply | Failure:
+        try:
+            outcome = outcome_in_process(lambda: self._encode(_call(bound)), timeout_s, cancelled)
+        except OSError as error:
+            return step_values.failure_of(error)
+        if not self.is_exact or isinstance(outcome, Failure):
+            return outcome
+        if (ending := step_values.ending_of(outcome)) is None:
+            return Failure("PicklingError", "The step's outcome cannot be copied from its process.")
+        return self._keep(ending, outcome)
+
+    def _encode(self, ending: Ending) -> Reply | Failure:
+        return (step_values.exact_outcome if self.is_exact else step_values.json_outcome)(ending)
+
+    def _keep(self, ending: Ending, outcome: Reply | Failure) -> Reply | Failure:
+        """Retain an exact step's ending for its caller, and return the outcome to record."""
+        if not self.is_exact:
+            return outcome
+        self.own = ending
+        if step_values.may_have_key(ending, outcome):
+            outcome = step_values.UNSAVED
+        if outcome is step_values.UNSAVED and self.run is not None:
+            self.run.note_unrecorded(
+                STEP_FILES,
+                f"calls the step {self.name}, whose outcome cannot be saved",
+                "Its steps run again too. To avoid that, return and raise only values that have "
+                "no keys, and that pickle copies without loss.",
+            )
+        return outcome
 
 
 def _current_scheduler() -> Any:
@@ -170,60 +274,13 @@ def _release_generators() -> None:
         seeded.end_step(name)
 
 
-async def _await_outcome(bound: Callable[[], Any]) -> Reply | Failure:
-    """Await a step's function, and return a `Reply` with its JSON result, or a `Failure`."""
+def _call(bound: Callable[[], Any]) -> Ending:
     try:
-        return _reply(await bound())
+        return Ending(bound())
     except Exception as error:  # noqa: BLE001  # every error is passed on to the loop
-        return _failure(error)
+        return Ending(error=error)
     finally:
         _release_generators()
-
-
-def _call_outcome(bound: Callable[[], Any]) -> Reply | Failure:
-    """Call a step's function, and return a `Reply` with its JSON result, or a `Failure`."""
-    try:
-        return _reply(bound())
-    except Exception as error:  # noqa: BLE001  # every error is passed on to the loop
-        return _failure(error)
-    finally:
-        _release_generators()
-
-
-async def _await_process(bound: Callable[[], Any], timeout_s: float | None) -> Reply | Failure:
-    cancelled = threading.Event()
-    try:
-        return await asyncio.to_thread(_call_process, bound, timeout_s, cancelled)
-    finally:
-        cancelled.set()
-
-
-def _call_process(
-    bound: Callable[[], Any], timeout_s: float | None, cancelled: threading.Event
-) -> Reply | Failure:
-    try:
-        return outcome_in_process(lambda: _call_outcome(bound), timeout_s, cancelled)
-    except OSError as error:
-        return _failure(error)
-
-
-def _reply(result: Any) -> Reply:
-    """Wrap a step's result as a 200 reply with a JSON body, the form that the journal stores."""
-    return Reply(200, (), dumps(result, "result").encode())
-
-
-def _failure(error: Exception) -> Failure:
-    """Convert an exception to the class name and message that the journal stores."""
-    kind = open_files.FAILED_STEP if open_files.is_shortage(error) else type(error).__name__
-    return Failure(kind, str(error))
-
-
-def _result(name: str, outcome: Reply | Failure) -> Any:
-    """Return a step's decoded JSON result, or raise `StepFailed` for a failure."""
-    step_warnings.check_outcome(name, outcome)
-    if isinstance(outcome, Failure):
-        raise StepFailed(f"{outcome.kind}: {outcome.message}")
-    return json.loads(outcome.body)
 
 
 def _inputs(run: Any, bound: functools.partial[Any]) -> str:

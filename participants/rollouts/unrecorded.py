@@ -11,7 +11,8 @@ CONNECTION: Final = "connection"
 PROCESS: Final = "process"
 NEW_PATH: Final = "new_path"  # It creates a file or folder outside its own temporary ones.
 WRITE: Final = "write"  # It changes or removes one that exists.
-STEP_FILES: Final = "step_files"  # A step or tool works on its temporary files, which are lost.
+# A step or tool works on its temporary files, which are lost, or a step's outcome is not saved.
+STEP_FILES: Final = "step_files"
 STEP_FILES_ADVICE = (
     "Its steps run again too, because temporary files are not saved. To avoid that, create and "
     "use the files within one step."
