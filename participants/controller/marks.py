@@ -36,6 +36,7 @@ MARKS: Mapping[str, Callable[[Row], object]] = {
     "server_error": _has_any("server_error_at"),
     "ran_again": _has_any("ran_again_at"),
     "repeated_effects": _has_any("repeated_effects_at"),
+    "uncertain_turns": _has_any("uncertain_turns_at"),
 }
 
 

@@ -145,6 +145,16 @@ class Rollout:
         """Whether its agent got a server's error or a client's timeout. Its result still counts."""
         return bool(self.packed_row.get("server_error_at"))
 
+    @property
+    def uncertain_turns(self) -> bool:
+        """Whether it may lack a model call, or have a reply that its agent did not use."""
+        return bool(self.packed_row.get("uncertain_turns_at"))
+
+    @property
+    def doubtful(self) -> bool:
+        """Whether its tokens or its reward may be wrong. Leave such a rollout out of a batch."""
+        return self.uncertain_turns or self.repeated_effects
+
 
 Group = list[Rollout]
 

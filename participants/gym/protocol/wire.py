@@ -142,6 +142,7 @@ RAN_AGAIN = "ran_again"
 REPEATED_EFFECTS = "repeated_effects"
 REGENERATED = "regenerated"
 SERVER_ERROR = "server_error"
+UNCERTAIN_TURNS = "uncertain_turns"
 # The ways in which a run continues a history after something has interrupted it.
 RESUMPTIONS = (
     "restored",
@@ -153,6 +154,7 @@ RESUMPTIONS = (
     REPEATED_EFFECTS,
     REGENERATED,
     SERVER_ERROR,
+    UNCERTAIN_TURNS,
 )
 
 # Why a rollout starts over (`Restart.reason`), worded for users who know neither the source nor the

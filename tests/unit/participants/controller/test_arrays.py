@@ -8,8 +8,9 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from quiesce.controller import packed_batch, padded_batch, trajectories
+from quiesce.jobs.results import Rollout
 from quiesce.participants.controller.arrays import with_arrays
-from quiesce.participants.controller.marks import MARKS
+from quiesce.participants.controller.marks import MARKS, marks_of
 from quiesce.participants.controller.training_rows import assemble
 from quiesce.participants.data_plane import packed
 from quiesce.participants.data_plane.tokens import PrefixTree
@@ -131,3 +132,13 @@ async def test_a_step_gives_the_same_rows_as_arrays():
     plain, arrays = await steps.play(1, tasks(1)), await steps.play(1, tasks(1), arrays=True)
     assert all(isinstance(one["restored_at"], np.ndarray) for one in arrays)
     assert plain == [{k: np.asarray(v).tolist() for k, v in one.items()} for one in arrays]
+
+
+@pytest.mark.parametrize(
+    ("column", "is_doubtful"),
+    [("uncertain_turns_at", True), ("repeated_effects_at", True), ("restored_at", False)],
+)
+def test_a_rollout_is_doubtful_if_its_tokens_or_its_reward_may_be_wrong(column, is_doubtful):
+    row = {"rollout": "p0_g0", "result": "1", column: [2]}
+    assert Rollout.of(row, {}).doubtful == is_doubtful
+    assert marks_of(row)[column.removesuffix("_at")]
