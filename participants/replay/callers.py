@@ -2,6 +2,9 @@
 
 A plain thread gets nothing of the run that starts it, because it may outlive that run and serve
 others. It acts for the run only during a call, and only while nothing shows that it is shared.
+
+A run fails if it is known to lack a call, or if a subtask that may serve others has given it turns.
+A call of unknown origin fails the runs that have none of their own, and marks the others.
 """
 
 from __future__ import annotations
@@ -11,16 +14,17 @@ import contextlib
 import mmap
 import os
 import re
-import sys
 import threading
 import weakref
-from collections.abc import Callable, Collection, Iterable, Iterator
-from contextvars import Context, ContextVar
-from typing import Any
+from collections.abc import Callable, Iterable, Iterator
+from contextvars import Context, ContextVar, copy_context
+from time import sleep  # the real one: patches leave this package alone
+from typing import Any, NamedTuple
 
 import httpx
 from attrs import define, field
 
+from quiesce.participants.replay import subtasks
 from quiesce.participants.replay.context import (
     CURRENT,
     GUARD,
@@ -30,11 +34,15 @@ from quiesce.participants.replay.context import (
     TOOL_WORK,
     calling_run,
 )
-from quiesce.participants.replay.thread_jobs import ThreadJob, is_in_main_loop, waits_for_work
+from quiesce.participants.replay.subtasks import Subtask
+from quiesce.participants.replay.thread_jobs import ThreadJob
 
-SHARED_THREAD = "from a thread that several rollouts may share"
+SHARED_THREAD = "from a thread or task that several rollouts may share"
 CHILD_PROCESS = "from another process"
 RAW_CONNECTION = "over a connection that quiesce cannot record"
+# A subtask that has delivered its result gets this many rounds of the event loop to end.
+GRACE_ROUNDS = 500
+GRACE_PAUSE_S = 0.002  # in each of them, for another thread
 _GENERATING_ROUTE = re.compile(r"/(completions|responses|messages|generate)/?$")
 
 
@@ -47,6 +55,8 @@ class Caller:
         is_model: Returns whether a URL belongs to the run's model server.
         scope: The run's `Scope`, from when it first starts a helper until it ends.
         missed: How it made a model call that is not among its turns, if it did.
+        suspected: How a model call was made that may have been for it, if one was.
+        is_uncertain: Whether its turns are in doubt for a reason that never fails it.
         unreached: The models to which it could not connect and why, by `messages_key`.
         child_mark: The value of `_CHILD_MARK` when it first used a forked process.
     """
@@ -56,6 +66,8 @@ class Caller:
     process: int = field(factory=os.getpid)
     scope: Any = None
     missed: str | None = None
+    suspected: str | None = None
+    is_uncertain: bool = False
     child_mark: bytes | None = None
     # Unlike empty sets, empty dicts give the garbage collector no work (H20).
     helpers: dict[Helper, None] = field(factory=dict)
@@ -69,6 +81,7 @@ class QueueUsers:
 
     Attributes:
         takers: Those that treat it as a pool. A worker that never puts anything back is no taker.
+        workers: The subtasks that have taken an item.
         sender: The helper that last put something into it.
         sources: That helper's inboxes if it is shared, because it may pass on their work.
     """
@@ -76,6 +89,7 @@ class QueueUsers:
     givers: set[Caller] = field(factory=set)
     takers: set[Caller] = field(factory=set)
     had_other_givers: bool = False  # runs that have ended
+    workers: weakref.WeakSet[Subtask] = field(factory=weakref.WeakSet)
     sender: Helper | None = None
     sources: tuple[QueueUsers, ...] = ()
 
@@ -91,20 +105,20 @@ class Helper:
         caller: The run that started it, `STEP`, or None if neither did.
         inboxes: The queues from which it has taken an item, directly or through a shared helper.
         outboxes: The queues into which it has put an item.
-        calls: How many of its recorded calls are in flight.
         is_private: Whether it is known to end with its work, because it is joined or a pool's item.
     """
 
     caller: Caller | None
     job: ThreadJob | None = None
-    thread: int = 0
     inboxes: weakref.WeakSet[QueueUsers] = field(factory=weakref.WeakSet)
     outboxes: weakref.WeakSet[QueueUsers] = field(factory=weakref.WeakSet)
-    calls: int = 0
     is_private: bool = False
     is_known_shared: bool = False
     has_called_model: bool = False
-    turns: int = 0
+
+    @property
+    def subtask(self) -> Subtask | None:
+        return None if self.job is None else self.job.subtask
 
     @property
     def is_shared(self) -> bool:
@@ -125,14 +139,42 @@ def begin(run: Any, is_model: Callable[[httpx.URL], bool]) -> None:
     LIVE[run] = Caller(weakref.ref(run), is_model)
 
 
-def end(run: Any) -> str | None:
-    """Stop following a run, and return its error if it made a model call that is not a turn."""
+class Verdict(NamedTuple):
+    """Whether a run's turns are its own.
+
+    Attributes:
+        error: Why its rollout fails if tokens are needed, or None.
+        is_uncertain: Whether it may lack a turn, or have one that it did not use.
+    """
+
+    error: str | None
+    is_uncertain: bool
+
+
+async def let_subtasks_end(run: Any) -> None:
+    """Give the subtasks that have turns, and no call in flight, a moment to end."""
+    for _ in range(GRACE_ROUNDS):
+        idle = [each for each in _possible_services(run) if not each.open_calls]
+        if not idle or run.jobs.waits_for_loop:
+            return
+        tasks = (each.task and each.task() for each in idle)
+        if not all(task and task.get_loop() is run.loop for task in tasks):
+            sleep(GRACE_PAUSE_S)  # noqa: ASYNC251  # Other runs proceed between the rounds.
+        await asyncio.sleep(0)  # A timer would be an event, which a replay might not repeat.
+
+
+def end(run: Any, *, has_failed: bool) -> Verdict:
+    """Stop following a run, and judge its turns."""
     caller = LIVE[run]
+    _judge_subtasks(run, has_failed=has_failed)
+    _look_for_services_of_peers(run)
+    run.subtasks.allow_retries()
     for helper in caller.helpers.copy():
-        if not (helper.is_private or helper.inboxes) and _is_worker(helper, run):
-            # It gets its work in a way that does not show from whom.
-            helper.is_known_shared = True
-            blame(LIVE.copy().values() if helper.turns else (), SHARED_THREAD)
+        subtask = helper.subtask
+        if subtask is not None and not (helper.is_private or helper.inboxes):
+            # It gets its work, if any, in a way that does not show from whom.
+            is_abandoned = subtask.is_abandoned or (subtask.open_calls and not subtask.turns)
+            helper.is_known_shared |= not is_abandoned
     del LIVE[run]
     caller.scope = None
     while caller.queues:
@@ -142,29 +184,100 @@ def end(run: Any) -> str | None:
         users.takers.discard(caller)
     if caller.child_mark not in (None, _CHILD_MARK[:]):
         blame([caller], CHILD_PROCESS)
-    if caller.missed is None:
-        return None
-    return (
-        f"UncapturedModelCall: The model was called {caller.missed}, so this rollout's tokens may "
-        "be incomplete. Call it with a Python HTTP client, from the agent's own task or thread or "
-        "from a ThreadPoolExecutor. If the call is not to be trained on, like a health check, "
+    own = run.subtasks
+    how = caller.missed or (None if own.has_called_model else caller.suspected)
+    has_doubt = caller.is_uncertain or own.has_served_peer or own.has_unread_reply
+    is_uncertain = bool(has_doubt or caller.missed or caller.suspected)
+    if how is None:
+        return Verdict(None, is_uncertain)
+    error = (
+        f"UncapturedModelCall: The model was called {how}, so this rollout's tokens may "
+        "be incomplete or another's. Call it with a Python HTTP client, from the agent's own task "
+        "or thread or from a ThreadPoolExecutor, and end the tasks and threads that call it before "
+        "the agent returns. If the call is not to be trained on, like a health check, "
         "make it inside a `quiesce.gym.step`, or set `allow_uncaptured` in `agent_options`."
     )
+    return Verdict(error, is_uncertain)
 
 
-def _is_worker(helper: Helper, run: Any) -> bool:
-    frame = sys._current_frames().get(helper.thread)
-    if not helper.calls:
-        return waits_for_work(frame)
-    # A run that was cut off leaves its own threads behind, and one call may be in a retry loop.
-    was_cut_off = run.over or run.jobs.are_executing
-    return not was_cut_off and helper.turns > 1 and is_in_main_loop(frame)
+def _possible_services(run: Any) -> list[Subtask]:
+    """Return a run's running subtasks that have turns, and may take work from other runs."""
+    caller = LIVE[run]
+
+    def has_only_own_work(subtask: Subtask) -> bool:
+        inboxes = [box for each in subtask.lineage() if each.is_running for box in each.inboxes]
+        return bool(inboxes) and not any(box.has_work_of_others(caller) for box in inboxes)
+
+    running = (each for each in run.subtasks.with_turns if each.is_running)
+    return [each for each in running if not (each.is_abandoned or has_only_own_work(each))]
+
+
+def _judge_subtasks(run: Any, *, has_failed: bool) -> None:
+    """Blame a run that ends, and its peers, for the turns of subtasks that may have served both."""
+    caller = LIVE[run]
+
+    def has_work_of_others(subtask: Subtask) -> bool:
+        return any(inbox.has_work_of_others(caller) for inbox in subtask.inboxes)
+
+    for subtask in _possible_services(run):
+        caller.is_uncertain = True
+        peers = {peer: other for peer, other in LIVE.copy().items() if peer is not run}
+        # One that is at work, or was waited for in vain, may just be a call that lost a race.
+        is_idle = not subtask.open_calls and not (subtask.kind == "job" and subtask.expired_at)
+        is_needed = any(_may_depend_on(peer, subtask) for peer in peers)
+        if has_work_of_others(subtask) or ((is_idle or is_needed) and not has_failed):
+            blame([caller], SHARED_THREAD)
+            suspect(peers.values(), SHARED_THREAD)
+        elif is_idle or is_needed:
+            for other in peers.values():
+                other.is_uncertain |= subtask.is_background
+    tasks = (each for each in run.subtasks.with_turns if each.kind == "task")
+    for subtask in filter(has_work_of_others, tasks):
+        caller.is_uncertain = True
+        for inbox in subtask.inboxes:
+            suspect(inbox.givers - inbox.takers, SHARED_THREAD)
+
+
+def _look_for_services_of_peers(run: Any) -> None:
+    """Suspect a run that ends of having been served by a subtask of one that continues."""
+    caller = LIVE[run]
+    own = run.subtasks
+    # A thread's queue is judged at each of its calls.
+    workers = (
+        worker
+        for users in caller.queues.copy()
+        if caller not in users.takers
+        for worker in users.workers.copy()
+        if worker.kind != "thread" and worker.root is not own.root
+    )
+    is_served = own.was_served_by_peer or any(
+        worker.last_turn_began_at > own.root.id for worker in workers
+    )
+    if not (is_served or own.has_called_model):
+        peers = (peer for peer in LIVE.copy() if peer.subtasks.with_turns and peer is not run)
+        services = (each for peer in peers for each in _possible_services(peer))
+        is_served = any(each.is_background and _may_depend_on(run, each) for each in services)
+    if is_served:
+        suspect([caller], SHARED_THREAD)
+
+
+def _may_depend_on(run: Any, subtask: Subtask) -> bool:
+    """Return whether a run has made no model call, while another's subtask has had a turn."""
+    return not run.subtasks.has_called_model and run.subtasks.root.id < subtask.last_turn_began_at
 
 
 def blame(callers: Iterable[Caller | None], how: str) -> None:
+    """Fail these runs."""
     for caller in callers:
         if caller is not None and caller is not STEP:
             caller.missed = caller.missed or how
+
+
+def suspect(callers: Iterable[Caller | None], how: str) -> None:
+    """Mark these runs, and fail those that end without a model call of their own."""
+    for caller in callers:
+        if caller is not None and caller is not STEP:
+            caller.suspected = caller.suspected or how
 
 
 def current_helper() -> Helper | None:
@@ -223,14 +336,11 @@ def acting_for(run: Any, url: httpx.URL) -> Iterator[None]:
         return
     if is_generation(helper.caller, url):
         helper.has_called_model = True
-        helper.turns += 1
     before = CURRENT.set(run)
     outer_scope = SCOPE.set(helper.caller.scope)
-    helper.calls += 1
     try:
         yield
     finally:
-        helper.calls -= 1
         SCOPE.reset(outer_scope)
         CURRENT.reset(before)
 
@@ -258,46 +368,90 @@ def is_generation(caller: Caller, url: httpx.URL) -> bool:
     return _GENERATING_ROUTE.search(url.path) is not None and caller.is_model(url)
 
 
-def note_direct_post(url: httpx.URL) -> None:
-    """Blame the runs for which this code may work, if this unrecorded request samples tokens."""
+def note_direct_post(url: httpx.URL) -> bool:
+    """Blame the runs that may be behind this unrecorded request, and return if it samples."""
     caller = current_caller()
     helper = current_helper()
     if caller is STEP and (_IN_STEP.get() or helper is None or helper.caller is not STEP):
-        return
+        return False
     live = LIVE.copy()
     sample = caller if caller not in (None, STEP) else next(reversed(live.values()), None)
     if sample is None or not is_generation(sample, url):
-        return
+        return False
     if sample.process != os.getpid():
         if caller is not STEP:
             _CHILD_MARK[:] = Context().run(os.urandom, len(_CHILD_MARK))
-    elif helper is not None and helper.is_shared:
+        return True
+    if helper is not None:
         helper.has_called_model = True
-        givers = [giver for inbox in helper.inboxes for giver in inbox.givers.copy()]
-        had_givers = any(inbox.had_other_givers for inbox in helper.inboxes)
-        suspects = _suspects(live)
-        how = _from_this_thread()
-        blame(givers if givers or had_givers or caller is STEP else suspects, how)
-        if suspects or had_givers or any(giver is not STEP for giver in givers):
-            blame([caller], how)  # What it took may have been a permit for its starter's own call.
-    elif helper is not None:
-        helper.has_called_model = True
+    if helper is not None and helper.is_shared:
+        _note_call_of_shared_thread(helper, live)
+    elif caller in live.values():
         blame([caller], RAW_CONNECTION)
-    elif CURRENT.get() is not None:
-        blame([caller], RAW_CONNECTION)
-    else:
+    elif helper is None and CURRENT.get() is None:
         HELPER.set(Helper(None, has_called_model=True))
-        blame(_suspects(live), _from_this_thread())
+        _suspect_all(live, _from_here())
+    elif caller is not STEP:
+        _note_call_after_end(live)
+    return True
 
 
-def _from_this_thread() -> str:
+def _note_call_of_shared_thread(helper: Helper, live: dict[Any, Caller]) -> None:
+    how = _from_here()
+    givers = [giver for inbox in helper.inboxes for giver in inbox.givers.copy()]
+    had_givers = any(inbox.had_other_givers for inbox in helper.inboxes)
+    if givers or had_givers or helper.caller is STEP:
+        suspect(givers, how)
+    else:
+        _suspect_all(live, how)
+    if had_givers or any(giver is not STEP for giver in givers) or not _has_steps(live):
+        # What it took may have been a permit for its starter's own call.
+        has_turns = helper.subtask is not None and helper.subtask.turns
+        (blame if has_turns else suspect)([helper.caller], how)
+
+
+def _note_call_after_end(live: dict[Any, Caller]) -> None:
+    """Note a model call from a subtask whose run has ended."""
+    subtask = subtasks.current()
+    if subtask is not None and subtask.may_retry:
+        subtask.may_retry = False
+    elif subtask is None or not subtask.is_abandoned:
+        _suspect_all(live, _from_here())
+
+
+def _from_here() -> str:
+    if hasattr(asyncio._get_running_loop(), "is_this_thread"):
+        return "from a task that may work for any rollout"
     return f"from the thread {threading.current_thread().name!r}, which may work for any rollout"
 
 
-def _suspects(live: dict[Any, Caller]) -> Collection[Caller]:
-    """Return the runs that may be behind a call of unknown origin, unless a step may be."""
-    transports = (run.transport for run in live)
-    return () if any(each and each.has_steps_in_flight for each in transports) else live.values()
+def _has_steps(live: dict[Any, Caller]) -> bool:
+    return any(each and each.has_steps_in_flight for each in (run.transport for run in live))
+
+
+def _suspect_all(live: dict[Any, Caller], how: str) -> None:
+    """Note a call of unknown origin. It fails no run if a step may be behind it."""
+    for caller in live.values():
+        caller.is_uncertain = True
+    if not _has_steps(live):
+        suspect(live.values(), how)
+
+
+def is_leaving_run(coroutine: Any, context: Context | None) -> bool:
+    """Return whether an agent starts this coroutine in a context that names no run or step."""
+    if subtasks.current() is None or (GUARD.get() if context is None else context.get(GUARD)):
+        return False
+    frame = getattr(coroutine, "cr_frame", None)
+    module = "quiesce" if frame is None else str(frame.f_globals.get("__name__"))
+    return module.partition(".")[0] != "quiesce"
+
+
+def of_unknown_run(context: Context | None) -> Context:
+    """Return a task's context, in which its model calls count as those of an unknown rollout."""
+    context = copy_context() if context is None else context
+    with contextlib.suppress(RuntimeError):  # The caller has entered it.
+        context.run(HELPER.set, Helper(None))
+    return context
 
 
 def may_be_agent() -> bool:
@@ -324,7 +478,8 @@ def note_result(helper: Helper | None, receiver: Caller | None) -> None:
     if receiver not in (None, helper.caller):
         was_shared = helper.is_shared  # In that case this call has not become its starter's turn.
         helper.is_known_shared = True
-        blame([receiver, None if was_shared else helper.caller], SHARED_THREAD)
+        suspect([receiver], SHARED_THREAD)
+        blame([None if was_shared else helper.caller], SHARED_THREAD)
 
 
 def note_use_of_process() -> None:

@@ -10,18 +10,21 @@ from __future__ import annotations
 import asyncio
 import functools
 import operator
+import weakref
 from collections import deque
-from collections.abc import AsyncIterator, Iterable, Sequence
+from collections.abc import AsyncIterator, Generator, Iterable, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from contextvars import Context
-from typing import Any
+from contextvars import Context, copy_context
+from typing import TYPE_CHECKING, Any, cast
 
 from quiesce.fsm.ports.logs import logger
+from quiesce.participants.replay import callers, subtasks
 from quiesce.participants.replay.alarms import in_callers_scope
 from quiesce.participants.replay.clock_and_random import wall_us
-from quiesce.participants.replay.context import CURRENT, TOOL_WORK
+from quiesce.participants.replay.context import CURRENT, SUBTASK, TOOL_WORK
 from quiesce.participants.replay.run_clock import RunClock, Timer
 from quiesce.participants.replay.scheduler import PendingEvent, Scheduler
+from quiesce.participants.replay.subtasks import Subtask
 from quiesce.participants.replay.work_time import HoldTimes
 from quiesce.participants.rollouts.journal import Beginning
 from quiesce.participants.rollouts.unrecorded import CONNECTION, PROCESS, UnrecordedKind
@@ -40,11 +43,51 @@ class RunFuture(asyncio.Future[Any]):
         return self.number
 
 
-class RunTask(asyncio.Task[Any]):
+class _OfSubtask(asyncio.Future[Any] if TYPE_CHECKING else object):  # type: ignore[misc]
+    """Tells a subtask who waits for its future, who stops waiting, and who takes its result."""
+
+    subtask: Subtask
+
+    def __await__(self) -> Generator[Any, None, Any]:
+        self.subtask.note_wait()
+        try:
+            return (yield from super().__await__())
+        finally:
+            if self.done() and not self.cancelled():
+                self.subtask.note_result_taken()
+
+    def add_done_callback(self, callback: Any, /, **options: Any) -> None:
+        # `gather`, `wait` and task groups wait in this way. Other callbacks only clean up.
+        module = getattr(getattr(callback, "func", callback), "__module__", None) or ""
+        if module.startswith(("asyncio.", "anyio.")):
+            self.subtask.note_wait()
+        super().add_done_callback(callback, **options)
+
+    def remove_done_callback(self, callback: Any, /) -> int:
+        if not self.done() and (run := CURRENT.get()) is not None:
+            # After any other event, the caller may only be collecting several results in turn.
+            if run.subtasks.is_woken_by_timer:
+                self.subtask.note_wait_in_vain()
+            else:
+                self.subtask.checked_at = subtasks.now()
+        return int(super().remove_done_callback(callback))
+
+    def result(self) -> Any:
+        if self.done() and not self.cancelled():
+            self.subtask.note_result_taken()
+        return super().result()
+
+
+class JobFuture(_OfSubtask, RunFuture):
+    """The future of a run's thread job."""
+
+
+class RunTask(_OfSubtask, asyncio.Task[Any]):
     """A task that hashes by number like `RunFuture`. The number also identifies its wake-ups."""
 
-    def __init__(self, number: int, coro: Any, **options: Any) -> None:
+    def __init__(self, number: int, parent: Subtask, coro: Any, **options: Any) -> None:
         self.number = number
+        self.subtask = Subtask("task", parent, weakref.ref(self))
         super().__init__(coro, **options)
 
     def __hash__(self) -> int:
@@ -133,21 +176,32 @@ class RunAwareMixin(asyncio.BaseEventLoop):
         scheduler = CURRENT.get()
         if scheduler is None:
             return super().create_future()
-        return self.new_future(scheduler.next_number())
-
-    def new_future(self, number: int) -> asyncio.Future[Any]:
-        """Create a run's future. It hashes by `number`, so sets keep their order in a replay."""
         future = RunFuture(loop=self)
+        future.number = scheduler.next_number()
+        return future
+
+    def new_job_future(self, number: int, subtask: Subtask) -> asyncio.Future[Any]:
+        """Create a job's future. It hashes by `number`, so sets keep their order in a replay."""
+        future = JobFuture(loop=self)
         future.number = number
+        future.subtask = subtask
         return future
 
     def create_task(self, coro: Any, **options: Any) -> asyncio.Task[Any]:
         """Create a task, numbered within a run so that it hashes the same in a replay."""
         context = options.get("context")
         scheduler = CURRENT.get() if context is None else context.get(CURRENT)
-        if scheduler is None or self.get_task_factory() is not None:
+        if scheduler is None:
+            if callers.is_leaving_run(coro, context):
+                options["context"] = callers.of_unknown_run(context)
             return super().create_task(coro, **options)
-        task = RunTask(scheduler.next_number(), coro, loop=self, **options)
+        parent = scheduler.subtasks.executing()
+        if self.get_task_factory() is not None:
+            custom: Any = super().create_task(coro, **options)
+            # Nothing shows who waits for such a task.
+            custom.subtask = Subtask("task", parent, weakref.ref(custom), awaited_at=subtasks.now())
+            return cast("asyncio.Task[Any]", custom)
+        task = RunTask(scheduler.next_number(), parent, coro, loop=self, **options)
         if not scheduler.replayed.is_set():
             running = (other for other in scheduler.replay_tasks if not other.done())
             scheduler.replay_tasks = (*running, task)
@@ -186,6 +240,9 @@ class RunAwareMixin(asyncio.BaseEventLoop):
         if scheduler is None:
             return super().call_soon_threadsafe(callback, *args, context=context)
         if self.is_this_thread():
+            if context is None:
+                context = copy_context()
+                context.run(SUBTASK.set, scheduler.subtasks.executing())
             return self.call_soon(callback, *args, context=context)
         send = super().call_soon_threadsafe
         handle: asyncio.Handle = scheduler.jobs.call_soon_threadsafe(callback, args, send)

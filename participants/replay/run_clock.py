@@ -11,6 +11,7 @@ from contextvars import Context
 from types import FrameType
 from typing import Any, Protocol
 
+from quiesce.participants.replay import subtasks
 from quiesce.participants.replay.thread_jobs import ThreadJobs, run_now
 from quiesce.participants.replay.work_time import (
     EPSILON_S,
@@ -75,6 +76,7 @@ class Timer(asyncio.TimerHandle):
     ) -> None:
         super().__init__(when_s, callback, args, scheduler.loop, context)
         self._scheduler = scheduler
+        self._setter = subtasks.current()
         self.delay_s = when_s - scheduler.time()
         self.number = scheduler.clock.add(self)
         if scheduler.clock.on_timer is not None:
@@ -109,6 +111,10 @@ class Timer(asyncio.TimerHandle):
     def fire(self) -> None:
         """Run the callback now."""
         self._scheduler.clock.timers.pop(self.number, None)
+        if self._setter is not None and self.is_time_limit:
+            self._setter.timed_out_at = subtasks.now()
+        elif self._setter is not None:
+            self._setter.slept_at = subtasks.now()
         run_now(self)
 
 

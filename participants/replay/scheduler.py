@@ -37,6 +37,7 @@ from quiesce.participants.replay.collector import GC_SCHEDULER
 from quiesce.participants.replay.context import CURRENT, JOB
 from quiesce.participants.replay.run_clock import RunClock
 from quiesce.participants.replay.seeding import SeededGenerators
+from quiesce.participants.replay.subtasks import Subtasks
 from quiesce.participants.replay.temporary_files import TemporaryFiles
 from quiesce.participants.replay.thread_jobs import ThreadJobs, run_now
 from quiesce.participants.replay.unordered import LAST_CALL, UnorderedReplay, is_due
@@ -258,6 +259,7 @@ class Scheduler(RunState):
         self._numbers = itertools.count(1)
         self._clocks_and_random: dict[str, ClockAndRandom] = {}
         self._main = self.new_clock_and_random(MAIN)
+        self.subtasks = Subtasks()
         self.jobs = ThreadJobs(self)
         self.pid = os.getpid()
         # In a history with a single stream, `tempfile` has drawn from that stream.
@@ -272,6 +274,7 @@ class Scheduler(RunState):
         CURRENT.set(self)
         self._root = asyncio.current_task()
         if self._root is not None:
+            self._root.subtask = self.subtasks.root  # type: ignore[attr-defined]
             GC_SCHEDULER.add(self._root)
         self.schedule_idle_check()
 
@@ -624,6 +627,7 @@ class Scheduler(RunState):
             self._main.set(event.at_us, event.wall_us)
         for sources in list(self._clocks_and_random.values()) if self.journal.forks else ():
             sources.seed(self.journal.seed + self._seed_salt)
+        self.subtasks.is_woken_by_timer = pending_event.key[0] == TIMER
         self.fire(STIR)
         self._on_active()
         before = CURRENT.set(self)  # callbacks scheduled by the delivery belong to the run
@@ -703,6 +707,7 @@ class Scheduler(RunState):
         """Return a future for the outcome of call `number`. A replay passes its saved outcome."""
         reply: asyncio.Future[Any] = self.loop.create_future()
         self._replies[number] = reply
+        self.subtasks.begin_call(number, is_for_model=self.journal.entry(number).call is not None)
         if not self.replayed.is_set() and CURRENT.get() is self:
             LAST_CALL.set(number)
         if saved_outcome is not None:
@@ -712,6 +717,7 @@ class Scheduler(RunState):
     def stop_waiting(self, number: int) -> None:
         """Note that the loop has abandoned a call. An unordered replay must not cause that."""
         self._replies.pop(number, None)
+        self.subtasks.end_call(number)
         if self._unordered is not None and not (self.over or self.journal.entry(number).abandoned):
             self._on_mismatch(f"the loop abandons call {number}, which the saved run did not")
 
@@ -726,6 +732,8 @@ class Scheduler(RunState):
             self._replies.pop(number, None)
             if reply.done():
                 return
+            entry = self.journal.entry(number)
+            self.subtasks.end_call(number, is_turn=entry.committed, is_untrained=entry.no_turn)
             if isinstance(outcome, BaseException):
                 reply.set_exception(outcome)
             else:
@@ -758,8 +766,10 @@ class Scheduler(RunState):
         """Queue a callback that was scheduled from outside the run as a wake-up event."""
         task = getattr(callback, "__self__", None)
         number = 0 if task is self._root else getattr(task, "number", None)
-        if CURRENT.get() is not None:
+        if (peer := CURRENT.get()) is not None:
             number = PEER
+            if _carries_value(handle):
+                peer.subtasks.note_value_for(self.subtasks)
         elif number is None:
             number = PEER
             self.mark_unreplayable(
@@ -794,6 +804,11 @@ def _warn_of(action: Unrecorded, advice: str, loop: Any) -> None:
     if action.kind in (PROCESS, NEW_PATH):
         sentences.append("If it names nothing after them, the option `replay_effects` keeps them.")
     log.warning("An agent loop %s. %s", action.what, " ".join([*sentences, advice]).rstrip())
+
+
+def _carries_value(handle: Any) -> bool:
+    """Return whether a callback is for a future with a value, unlike that of a lock or an event."""
+    return not isinstance(getattr(next(iter(handle._args), None), "_result", None), bool | None)
 
 
 def _is_cancelled(callback: Any) -> bool:

@@ -15,7 +15,6 @@ import hashlib
 import pickle
 import sys
 import threading
-import traceback
 from collections import Counter, defaultdict
 from collections.abc import Callable, Mapping
 from concurrent.futures import Future
@@ -28,7 +27,8 @@ from attrs import define, field
 from quiesce.fsm.ports.outcome import Refused
 from quiesce.participants.replay.blocking import hold_back
 from quiesce.participants.replay.clock_and_random import ClockAndRandom
-from quiesce.participants.replay.context import BLOCKED, JOB, STARTING_JOB, THIS_THREAD
+from quiesce.participants.replay.context import BLOCKED, JOB, STARTING_JOB, SUBTASK, THIS_THREAD
+from quiesce.participants.replay.subtasks import Subtask, Subtasks
 from quiesce.participants.rollouts.journal import JOB_EVENT, Journal
 from quiesce.participants.rollouts.reply import Reply
 from quiesce.participants.rollouts.saved_calls import FUTURE
@@ -68,6 +68,7 @@ class ThreadJob:
     name: str
     number: int
     clock_and_random: ClockAndRandom
+    subtask: Subtask
     done: bool = False
     calls: int = 0
     children: list[ThreadJob] = field(factory=list)
@@ -91,6 +92,7 @@ class JobScheduler(Protocol):
     loop: Any
     journal: Journal
     transport: Any
+    subtasks: Subtasks
 
     @property
     def over(self) -> bool:
@@ -202,9 +204,13 @@ class ThreadJobs:
         in_run_context = functools.partial(copy_context().run, run_as_job, job, work)
         return self._result_of(job, Context().run(submit, in_run_context))
 
-    def follow(self, future: asyncio.Future[Any]) -> Any:
-        """Return the run's own future for one that belongs to no run, such as a process pool's."""
+    def follow(self, future: asyncio.Future[Any], subtask: Subtask | None) -> Any:
+        """Return the run's own future for one that belongs to no run, such as a process pool's.
+
+        `subtask` is the work behind it, if that is the run's own.
+        """
         job = self._new(FUTURE)
+        job.subtask = subtask or job.subtask
         job.future = future
         return self._result_of(job, future)
 
@@ -222,11 +228,17 @@ class ThreadJobs:
 
     def _result_of(self, job: ThreadJob, inner: Any) -> Any:
         """Return a future that receives the outcome of `inner` as an event of the run."""
-        outer = self._loop.new_future(job.number)
+        outer = self._loop.new_job_future(job.number, job.subtask)
         inner.add_done_callback(
             lambda _: self._enqueue_result(job, inner, outer), context=Context()
         )
-        outer.add_done_callback(lambda _: outer.cancelled() and inner.cancel())
+
+        def pass_on_cancellation(_: object) -> None:
+            if outer.cancelled():
+                job.subtask.cut_off()
+                inner.cancel()
+
+        outer.add_done_callback(pass_on_cancellation)
         return outer
 
     def adopt(self, work: Callable[..., Any]) -> Callable[..., Any]:
@@ -243,6 +255,7 @@ class ThreadJobs:
             finally:
                 self.finish(job)
 
+        adopted.quiesce_subtask = job.subtask  # type: ignore[attr-defined]
         return adopted
 
     def finish(self, job: ThreadJob) -> None:
@@ -256,6 +269,7 @@ class ThreadJobs:
         is_ours = parent is not None and self._jobs.get(parent.number) is parent
         job = self._new(f"thread {_function_name(work)}", parent if is_ours else None)
         job.is_background = True
+        job.subtask.kind = "thread"
         self._open.pop(job.number, None)
         return job
 
@@ -265,7 +279,8 @@ class ThreadJobs:
         self._names[where] += 1
         name = f"{where} {self._names[where]}"
         number = _job_number(name)
-        job = ThreadJob(name, number, self._run.new_clock_and_random(name))
+        subtask = Subtask("job", self._run.subtasks.executing())
+        job = ThreadJob(name, number, self._run.new_clock_and_random(name), subtask)
         self._jobs[number] = self._open[number] = job
         if parent is not None:
             parent.children.append(job)
@@ -304,6 +319,7 @@ class ThreadJobs:
         """
         job, context = self.current(), copy_context()
         context.run(JOB.set, job)
+        context.run(SUBTASK.set, self._run.subtasks.executing())
         handle = asyncio.Handle(callback, args, self._loop, context)
         send(self._enqueue_callback, job, handle, context=Context())
         return handle
@@ -316,28 +332,6 @@ class ThreadJobs:
             )
         number = 0 if job is None else job.number
         self._run.enqueue(JOB_EVENT, number, lambda: run_now(handle), handle.cancelled)
-
-
-def waits_for_work(frame: FrameType | None) -> bool:
-    """Return whether a thread whose innermost frame this is waits inside a `while` loop."""
-    if frame is None or not is_locked(frame):
-        return False
-    stack = traceback.walk_stack(frame)
-    return any(_repeats_line(each) for each, _ in stack if each.f_globals is not vars(threading))
-
-
-def is_in_main_loop(frame: FrameType | None) -> bool:
-    """Return whether the function with which a thread began is inside a `while` loop."""
-    stack = [each for each, _ in traceback.walk_stack(frame)] if frame else []
-    wrappers = ("threading", f"{__package__}.patches.plain_threads")
-    own = [each for each in stack if each.f_globals.get("__name__") not in wrappers]
-    return bool(own) and _repeats_line(own[-1])
-
-
-def _repeats_line(frame: FrameType) -> bool:
-    # A loop's condition is compiled twice, and only its second copy lies inside the loop.
-    starts = [start for start, line in dis.findlinestarts(frame.f_code) if line == frame.f_lineno]
-    return any(_is_in_while_loop(frame.f_code, start) for start in starts)
 
 
 def waiting_frame(frame: FrameType) -> FrameType:
@@ -442,6 +436,8 @@ def run_as_job(job: ThreadJob, work: Callable[..., Any], /, *args: Any, **kwargs
         return work(*args, **kwargs)
     finally:
         job.is_executing = was_executing
+        if not was_executing:
+            job.subtask.note_end()
         STARTING_JOB.reset(token)
         THIS_THREAD.job = before
 

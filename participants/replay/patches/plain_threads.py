@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 import ctypes
 import functools
@@ -21,10 +22,11 @@ from typing import Any
 
 import httpx
 
-from quiesce.participants.replay import callers, executing
+from quiesce.participants.replay import callers, executing, subtasks
 from quiesce.participants.replay.callers import HELPER, STEP, Caller, Helper, QueueUsers
-from quiesce.participants.replay.context import CURRENT, SCOPE, THIS_THREAD
+from quiesce.participants.replay.context import CURRENT, SCOPE, SUBTASK, THIS_THREAD
 from quiesce.participants.replay.patches.replacing import replace
+from quiesce.participants.replay.subtasks import Subtask
 from quiesce.participants.replay.thread_jobs import ThreadJob
 
 # The threads of these modules serve every run. Their items of work are followed instead.
@@ -36,11 +38,13 @@ _URL = re.compile(r"https?://[^\s'\"\\]+")
 @functools.cache
 def install() -> None:
     """Patch the ways in which work and results pass between threads or to processes."""
-    replace((threading.Thread, "start", _start))
+    replace((threading.Thread, "start", _start), (threading.Thread, "is_alive", _is_alive))
     # These two also reach a worker that is already waiting in `get`.
     for kind in (queue.Queue, queue.PriorityQueue):
         replace((kind, "_put", _put), (kind, "_get", _get))
     _patch_simple_queue()
+    replace((asyncio.Queue, "put_nowait", _put_async), (asyncio.Queue, "get_nowait", _get_async))
+    replace((Future, "result", _result), (Future, "done", _done))
     replace((Future, "__init__", _note_creator), (Future, "set_result", _note_result))
     replace((threading.Event, "__init__", _note_creator), (threading.Event, "set", _note_result))
     replace((Pool, "apply_async", _apply_async), (Pool, "_guarded_task_generation", _pool_tasks))
@@ -74,14 +78,17 @@ def _new_helper(
 
 def _run_as(helper: Helper, work: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
     helpers = {} if helper.caller is None else helper.caller.helpers
-    helper.thread = threading.get_ident()
     helpers[helper] = None
     before = HELPER.set(helper)
     job_before = THIS_THREAD.job
     THIS_THREAD.job = helper.job
+    subtask_before = SUBTASK.set(helper.subtask)
     try:
         return work(*args, **kwargs)
     finally:
+        if helper.subtask is not None:
+            helper.subtask.note_end()
+        SUBTASK.reset(subtask_before)
         THIS_THREAD.job = job_before
         HELPER.reset(before)
         helpers.pop(helper, None)
@@ -97,7 +104,17 @@ def as_helper(work: Any, origin: Any = None) -> Any:
         return work
     helper = _new_helper(work, *origin)
     helper.is_private = True
-    return functools.partial(_run_as, helper, work)
+    if helper.subtask is not None:
+        helper.subtask.kind = "job"
+    item: Any = functools.partial(_run_as, helper, work)
+    item.quiesce_subtask = helper.subtask
+    return item
+
+
+def subtask_of(work: Any) -> Subtask | None:
+    """Return the subtask behind a thread, an item of a pool's work, or that item's future."""
+    subtask = getattr(work, "quiesce_subtask", None)
+    return subtask if isinstance(subtask, Subtask) else None
 
 
 def _start(real: Any) -> Any:
@@ -109,6 +126,7 @@ def _start(real: Any) -> Any:
             real(self)
             return
         helper = self._quiesce_helper = _new_helper(work, *origin)
+        self.quiesce_subtask = helper.subtask
         if isinstance(context := getattr(work, "__self__", None), Context):
             with contextlib.suppress(RuntimeError):  # Another thread has entered the context.
                 context.run(HELPER.set, helper)
@@ -131,6 +149,51 @@ def note_join(thread: threading.Thread) -> None:
     helper = getattr(thread, "_quiesce_helper", None)
     if helper is not None and helper.caller is callers.current_caller():
         helper.is_private = True
+        if helper.subtask is not None:
+            helper.subtask.note_wait()
+            helper.subtask.is_cut_off = True  # That matters only if it outlasts this wait.
+
+
+def _is_alive(real: Any) -> Any:
+    def is_alive(self: threading.Thread) -> bool:
+        alive: bool = real(self)
+        if (subtask := subtask_of(self)) is not None and subtasks.current() is not None:
+            if alive:
+                subtask.note_wait_in_vain()
+            else:
+                subtask.note_result_taken()
+        return alive
+
+    return is_alive
+
+
+def _done(real: Any) -> Any:
+    def done(self: Future[Any]) -> bool:
+        is_done: bool = real(self)
+        if (subtask := subtask_of(self)) is not None:
+            if is_done:
+                subtask.note_result_taken()
+            else:
+                subtask.checked_at = subtasks.now()
+        return is_done
+
+    return done
+
+
+def _result(real: Any) -> Any:
+    def result(self: Future[Any], timeout: float | None = None) -> Any:
+        if (subtask := subtask_of(self)) is not None:
+            subtask.note_wait()
+        try:
+            return real(self, timeout)
+        finally:
+            if self.done():
+                subtasks.note_receiving(self)
+            elif subtask is not None:
+                subtask.cut_off()
+            del self  # The traceback of its exception would otherwise lead back to it.
+
+    return result
 
 
 # -- work and results that pass between threads ----------------------------------------------------
@@ -158,6 +221,7 @@ def _note_put(channel: Any) -> None:
     helper = callers.current_helper()
     if caller is None and helper is None:
         return
+    subtasks.note_sending(channel)
     users = _USERS.setdefault(channel, QueueUsers())
     if helper is None:
         _add_user(users, users.givers, caller)
@@ -174,7 +238,11 @@ def _note_put(channel: Any) -> None:
 
 def _get(get: Any) -> Any:  # `thread_jobs` recognizes a waiting thread by this argument's name.
     def take(self: Any, *args: Any, **options: Any) -> Any:
-        item = get(self, *args, **options)
+        try:
+            item = get(self, *args, **options)
+        except queue.Empty:
+            subtasks.note_timeout()
+            raise
         if not sys._getframe(1).f_globals.get("__name__", "").startswith(_POOL_MODULES):
             _note_get(self)
         return item
@@ -187,6 +255,7 @@ def _note_get(channel: Any) -> None:
     if caller is None and channel not in _USERS:
         return
     users = _USERS.setdefault(channel, QueueUsers())
+    _note_inbox(channel, users)
     if caller is None and HELPER.get() is None and callers.may_be_agent():
         HELPER.set(Helper(None))
     if (helper := callers.current_helper()) is None:
@@ -196,6 +265,40 @@ def _note_get(channel: Any) -> None:
     helper.inboxes.add(users)
     if helper.outboxes.isdisjoint(users.sources):  # Otherwise this answers its own request.
         helper.inboxes.update(users.sources)
+
+
+def _note_inbox(channel: Any, users: QueueUsers) -> None:
+    subtasks.note_receiving(channel)
+    if (taker := subtasks.current()) is None or taker.parent is None:
+        return
+    # `wait_for` takes the item in a task of its own, and `to_thread` in a job.
+    for each in (taker,) if taker.kind == "thread" else (taker, taker.parent):
+        if each.parent is not None and users not in each.inboxes:
+            each.inboxes += (users,)
+            users.workers.add(each)
+
+
+def _put_async(real: Any) -> Any:
+    def put_nowait(self: asyncio.Queue[Any], item: Any) -> None:
+        real(self, item)
+        if (caller := callers.LIVE.get(CURRENT.get())) is not None:
+            subtasks.note_sending(self)
+            users = _USERS.setdefault(self, QueueUsers())
+            _add_user(users, users.givers, caller)
+
+    return put_nowait
+
+
+def _get_async(real: Any) -> Any:
+    def get_nowait(self: asyncio.Queue[Any]) -> Any:
+        item = real(self)
+        if (caller := callers.LIVE.get(CURRENT.get())) is not None:
+            users = _USERS.setdefault(self, QueueUsers())
+            _add_user(users, users.takers, caller)
+            _note_inbox(self, users)
+        return item
+
+    return get_nowait
 
 
 def _patch_simple_queue() -> None:
@@ -217,6 +320,7 @@ def _note_creator(real: Any) -> Any:
 def _note_result(real: Any) -> Any:
     def complete(self: Any, *args: Any, **kwargs: Any) -> None:
         callers.note_result(callers.current_helper(), getattr(self, "_quiesce_creator", None))
+        subtasks.note_sending(self)
         real(self, *args, **kwargs)
 
     return complete

@@ -283,8 +283,7 @@ def _begins_call(connection: socket.socket, head: bytes) -> bool:
     if call is not None and call.is_for_other_host and not _is_called_by_http_client():
         call = None  # That connection stays unreadable, so a client that polls it would hang.
     if call is None or not (is_postponed or _can_record(connection)):
-        for address in addresses:
-            _note_request(head, address, is_tls=is_tls)
+        any(_note_request(head, address, is_tls=is_tls) for address in addresses)
         return False
     _EXCHANGES[connection] = _Exchange(call)
     _UNUSED.discard(connection)
@@ -300,10 +299,12 @@ def _is_called_by_http_client() -> bool:
     return any(frame.f_globals.get("__name__") in _HTTP_CLIENTS for frame, _ in frames)
 
 
-def _note_request(head: bytes, address: str | None, *, is_tls: bool) -> None:
+def _note_request(head: bytes, address: str | None, *, is_tls: bool) -> bool:
+    """Note a request that goes out directly, and return whether it is for the job's model."""
     is_suspect = head.startswith(b"POST ") and callers.may_be_agent()
     if is_suspect and (url := http_bytes.url_of(head, address, is_tls=is_tls)) is not None:
-        callers.note_direct_post(url)
+        return callers.note_direct_post(url)
+    return False
 
 
 def _note_use(connection: socket.socket, address: Any) -> None:

@@ -27,7 +27,7 @@ from quiesce.participants.replay.context import (
     calling_run,
     current_run,
 )
-from quiesce.participants.replay.patches.plain_threads import as_helper
+from quiesce.participants.replay.patches.plain_threads import as_helper, subtask_of
 from quiesce.participants.replay.patches.replacing import replace
 
 
@@ -44,7 +44,7 @@ def _wrap_future(real: Any) -> Any:
         run = current_run()
         if run is None or not (isinstance(future, Future) and run.loop.is_this_thread()):
             return real(future, loop=loop)
-        return run.jobs.follow(Context().run(real, future, loop=loop))
+        return run.jobs.follow(Context().run(real, future, loop=loop), subtask_of(future))
 
     return wrap_future
 
@@ -59,7 +59,9 @@ def _submit(real: Any) -> Any:
             for variable in (STEP_GENERATORS, STEP_OF, TOOL_WORK):
                 if (value := variable.get()) is not None:
                     fn = partial(_with_value, variable, value, fn)
-        work = real(self, in_callers_scope(_as_job_of_run(fn)), *args, **kwargs)
+        job = _as_job_of_run(fn)
+        work = real(self, in_callers_scope(job), *args, **kwargs)
+        work.quiesce_subtask = subtask_of(job)
         if (run := STEP_OF.get()) is not None:
             run.jobs.add_work_of_step(work)
         if (in_pools := IN_POOLS.get()) is not None:
@@ -106,4 +108,5 @@ def _as_job_of_run(work: Any) -> Any:
             CURRENT.reset(before)
             GUARD.reset(unguarded)
 
+    in_run_context.quiesce_subtask = subtask_of(job)  # type: ignore[attr-defined]
     return in_run_context

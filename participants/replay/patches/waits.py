@@ -1,6 +1,7 @@
 """Patches the waits of threads, so that alarms end them (H27) and the server outlasts them (H28).
 
 Futures, events, queues and semaphores all wait on a lock that `threading.Condition` allocates.
+That lock also shows when a time limit expires, after which a model's reply is late (W77).
 """
 
 from __future__ import annotations
@@ -15,8 +16,10 @@ from collections.abc import Callable
 from time import monotonic  # the real one: patches leave this package alone
 from typing import Any
 
+from quiesce.participants.replay import subtasks
 from quiesce.participants.replay.alarms import TICK_S, has_thread_alarm
 from quiesce.participants.replay.blocking import scope_on_loop, serve_threads
+from quiesce.participants.replay.context import THIS_THREAD
 from quiesce.participants.replay.patches.plain_threads import note_join
 from quiesce.participants.replay.patches.replacing import replace
 
@@ -41,35 +44,46 @@ def install_for_alarms() -> None:
 
 
 def _allocate_lock() -> Any:
-    is_sliced = has_thread_alarm() or scope_on_loop()
-    if is_sliced and sys._getframe(1).f_code is threading.Condition.wait.__code__:
+    is_sliced = bool(has_thread_alarm() or scope_on_loop())
+    is_watched = is_sliced or THIS_THREAD.job is not None
+    if is_watched and sys._getframe(1).f_code is threading.Condition.wait.__code__:
         # A thread starts without the event loop, and a pool holds a global lock meanwhile.
         caller = sys._getframe(2).f_back
         if caller is None or caller.f_code.co_qualname != "Thread.start":
-            return _SlicedLock()
+            return _WaitersLock(is_sliced=is_sliced)
     return threading.Lock()
 
 
-class _SlicedLock:
-    def __init__(self) -> None:
+class _WaitersLock:
+    def __init__(self, *, is_sliced: bool) -> None:
+        self._is_sliced = is_sliced
         self._lock = threading.Lock()
         self.release = self._lock.release
 
     def acquire(self, blocking: bool = True, timeout: float = math.inf) -> bool:
-        return _wait(self._lock.acquire, timeout if blocking else 0.0)
+        limit_s = timeout if blocking else 0.0
+        if self._is_sliced:
+            is_acquired = _wait(self._lock.acquire, limit_s)
+        else:
+            is_acquired = self._lock.acquire(timeout=-1 if limit_s == math.inf else limit_s)
+        if not is_acquired:
+            subtasks.note_timeout()
+        return is_acquired
 
 
 def _join(real: Any) -> Any:
     def join(self: threading.Thread, timeout: float | None = None) -> None:
-        def attempt(timeout: float) -> bool:
+        def attempt(timeout: float | None) -> bool:
             real(self, timeout)
-            return not self.is_alive()
+            return not self.is_alive()  # This also notes how the wait has ended.
 
         note_join(self)
         if has_thread_alarm() or scope_on_loop():
-            _wait(attempt, math.inf if timeout is None else timeout)
+            has_ended = _wait(attempt, math.inf if timeout is None else timeout)
         else:
-            real(self, timeout)
+            has_ended = attempt(timeout)
+        if not has_ended:
+            subtasks.note_timeout()
 
     return join
 

@@ -193,6 +193,11 @@ class LoopRun(ServerRun):
             if kind in (*_AFTER_A_CRASH, "forked") and not is_marked:
                 journal.note_resumption("repeated_effects", turns)
 
+    def note_uncertain_turns(self) -> None:
+        """Mark a sample that may lack a turn, or have one that its agent did not use (W77)."""
+        if all(kind != wire.UNCERTAIN_TURNS for kind, _ in self.journal.resumptions):
+            self.journal.note_resumption(wire.UNCERTAIN_TURNS)
+
     def _stop(self) -> None:
         """End the scheduler and cancel the loop's task."""
         if not self.scheduler.over:

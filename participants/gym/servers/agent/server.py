@@ -292,15 +292,19 @@ class AgentServer(RunServer[LoopRun]):
         """Run the agent loop, and return its result and its error, if any."""
         callers.begin(run.scheduler, self._is_model)
         run.unreached = callers.LIVE[run.scheduler].unreached
+        has_failed = True
         try:
             result, error = await self._call_loop(run)
+            has_failed = error is not None
         finally:
-            uncaptured = callers.end(run.scheduler)
+            verdict = callers.end(run.scheduler, has_failed=has_failed)
         if self._trials is not None:
             self._trials.check_replies(run)
-        if uncaptured is not None and not self._allows_uncaptured:
+        if verdict.error is not None and not self._allows_uncaptured:
             result = None
-            error = RunError(AGENT_ERROR, uncaptured)
+            error = RunError(AGENT_ERROR, verdict.error)
+        if verdict.is_uncertain and not run.over:
+            run.note_uncertain_turns()
         run.lacked_files |= open_files.are_used_up()
         return result, error
 
@@ -361,7 +365,9 @@ class AgentServer(RunServer[LoopRun]):
         try:
             async with httpx.AsyncClient(transport=transport, timeout=None) as http, scope:
                 with watchdog.watching(run, scope) if watchdog else contextlib.nullcontext():
-                    return await self._loop(untagged(run.task), http), None
+                    result = await self._loop(untagged(run.task), http)
+                    await callers.let_subtasks_end(run.scheduler)
+                    return result, None
         except (asyncio.CancelledError, ThreadCancelled):
             return None, RunError(AGENT_ERROR, "CancelledError")
         except RunFailed as failure:

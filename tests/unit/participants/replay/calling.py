@@ -39,6 +39,8 @@ class Handler(BaseHTTPRequestHandler):
             self.server.ended.wait()
             return
         self.send_response(400 if body == b"bad" else 200)
+        if wire.CALL in self.headers and body != b"bad" and self.path.endswith(CHAT):
+            self.send_header(wire.ROW, f"{self.headers[wire.ROLLOUT]}/{self.headers[wire.CALL]}")
         if body.startswith(b"data:"):
             self.send_header("content-type", "text/event-stream")
         self.send_header("content-length", str(len(body)))

@@ -7,7 +7,6 @@ import operator
 import queue
 import socket
 import subprocess
-import sys
 import threading
 import time
 from concurrent.futures import CancelledError, Future, ThreadPoolExecutor
@@ -20,7 +19,6 @@ import pytest
 
 from quiesce.gym import step
 from quiesce.jobs.agents import loop_of
-from quiesce.participants.replay.thread_jobs import waits_for_work
 from quiesce.participants.testing.loop_check.check import check_loop
 from quiesce.participants.testing.loop_check.report import EXACT
 from tests.unit.participants.replay.calling import CHAT, ask, echo_server, play, post
@@ -34,6 +32,14 @@ def server():
 
 def is_uncaptured(reply):
     return reply.result is None and reply.error.startswith("UncapturedModelCall")
+
+
+def is_marked(reply):
+    return reply.error is None and "uncertain_turns" in reply.resumptions
+
+
+def is_clean(reply):
+    return reply.error is None and not reply.resumptions
 
 
 def in_thread(work, new=lambda target: threading.Thread(target=target)):
@@ -111,7 +117,7 @@ async def test_shared_pools_make_turns_of_the_submitter(tmp_path, server):
 
     with ThreadPool(1) as pool, ThreadPoolExecutor(1) as executor:
         replies = await play(agent, server.url, tmp_path, "abc")
-    assert [reply.error for reply in replies] == [None] * 3
+    assert all(map(is_clean, replies))
     assert sorted(server.calls) == [(name, name) for name in "aabbcc"]
 
 
@@ -202,8 +208,6 @@ async def test_a_worker_with_a_hidden_queue_fails_its_starter_too(
 async def test_a_worker_that_outlives_its_starter_counts_as_shared(tmp_path, server, worker):
     def start(_):
         worker.start()
-        while not waits_for_work(sys._current_frames()[worker.ident]):
-            time.sleep(0.001)
         return "done"
 
     def use(_):
