@@ -170,9 +170,13 @@ def _requests(job: Execution, plain: Execution, lost: list[Completion]) -> Failu
 
 def _with_new_sessions(job: Execution) -> set[str]:
     """Return the rollouts that have to build their sessions again, as the tool has refused them."""
+    setup = job.machine.case.setup
     outages = (it for it in job.machine.outages if it.server == "tool")
-    callers = {caller for it in outages for caller, _ in it.refused if caller}
-    return callers if job.machine.case.setup.tool == "server" else set()
+    callers = {caller for it in outages for caller, _ in it.refused}
+    if None in callers:  # A refused probe also excuses a command that has failed by itself.
+        samples = job.machine.provider.samples()
+        callers |= {it.caller for it in samples if it.flaw or "limits_tool" in setup.habits}
+    return callers - {None} if setup.tool == "server" else set()
 
 
 def _losses(job: Execution, plain: Execution, lost: list[Completion]) -> Failures:
