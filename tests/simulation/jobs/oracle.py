@@ -158,6 +158,8 @@ def _requests(job: Execution, plain: Execution, lost: list[Completion]) -> Failu
     ours, theirs = (Counter(map(json.dumps, it.machine.commands())) for it in (job, plain))
     was_killed = any(it.kind in faults.KILLS for it in job.faults)
     rebuilt = _with_new_sessions(job)
+    if job.machine.case.setup.tool == "function":  # A rollout that goes back replays its own code.
+        rebuilt = {caller for it in job.machine.outages for caller, _ in it.refused}
     for request in sorted((ours - theirs) + (theirs - ours)):
         command = json.loads(request)
         if (command["caller"], str(command["value"])) in lost_values:

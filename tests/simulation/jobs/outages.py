@@ -9,6 +9,7 @@ from __future__ import annotations
 import json
 import math
 import re
+from collections import defaultdict
 
 import httpx
 from attrs import define, field
@@ -53,11 +54,13 @@ class SecondProbes:
 
     def __init__(self) -> None:
         self._answered: list[list[dict]] = []
-        self._refused_s = -math.inf
+        self._refused_s = defaultdict(lambda: -math.inf)  # by host and model
 
     def without_caller(self, request: httpx.Request) -> httpx.Request:
         """Remove the rollout's name from such a probe. Return any other request unchanged."""
-        if now_s() > self._refused_s + SECOND_PROBE_S or _messages(request) not in self._answered:
+        if _messages(request) not in self._answered:
+            return request
+        if now_s() > self._refused_s[_model_of(request)] + SECOND_PROBE_S:
             return request
         content = request.content.replace(caller_of(request.content).encode(), b"probe")
         return httpx.Request(request.method, request.url, headers=request.headers, content=content)
@@ -67,9 +70,13 @@ class SecondProbes:
             return
         is_probe = caller_of(request.content) is None
         if is_probe and not is_success:
-            self._refused_s = now_s()
+            self._refused_s[_model_of(request)] = now_s()
         elif not is_probe and is_success:
             self._answered.append(messages)
+
+
+def _model_of(request: httpx.Request) -> tuple[str, str]:
+    return request.url.host, json.loads(request.content).get("model")
 
 
 def _messages(request: httpx.Request) -> list[dict]:
