@@ -157,28 +157,29 @@ def _requests(job: Execution, plain: Execution, lost: list[Completion]) -> Failu
     lost_values = {(it.caller, it.text) for it in lost}
     ours, theirs = (Counter(map(json.dumps, it.machine.commands())) for it in (job, plain))
     was_killed = any(it.kind in faults.KILLS for it in job.faults)
-    rebuilt = _with_new_sessions(job)
-    if job.machine.case.setup.tool == "function":  # A rollout that goes back replays its own code.
-        rebuilt = {caller for it in job.machine.outages for caller, _ in it.refused}
+    excused = _may_repeat_commands(job)
     for request in sorted((ours - theirs) + (theirs - ours)):
         command = json.loads(request)
         if (command["caller"], str(command["value"])) in lost_values:
             continue
         if not (ours[request] and theirs[request]):
             yield "other requests: tool", request
-        elif ours[request] > theirs[request] and not (was_killed or command["caller"] in rebuilt):
+        elif ours[request] > theirs[request] and not (was_killed or command["caller"] in excused):
             yield "repeated work: tool", request
 
 
-def _with_new_sessions(job: Execution) -> set[str]:
-    """Return the rollouts that have to build their sessions again, as the tool has refused them."""
+def _may_repeat_commands(job: Execution) -> set[str]:
+    """Return the rollouts that an outage makes repeat commands, as in a new session."""
     setup = job.machine.case.setup
-    outages = (it for it in job.machine.outages if it.server == "tool")
-    callers = {caller for it in outages for caller, _ in it.refused}
-    if None in callers:  # A refused probe also excuses a command that has failed by itself.
+    outages = job.machine.outages
+    if setup.tool == "function":  # A rollout that goes back replays its own code.
+        return {caller for it in outages for caller, _ in it.refused if caller}
+    refused = {caller for it in outages if it.server == "tool" for caller, _ in it.refused}
+    callers = refused - {None} if setup.tool == "server" else set()
+    if None in refused:  # A refused probe also excuses a command that has failed by itself.
         samples = job.machine.provider.samples()
         callers |= {it.caller for it in samples if it.flaw or "limits_tool" in setup.habits}
-    return callers - {None} if setup.tool == "server" else set()
+    return callers
 
 
 def _losses(job: Execution, plain: Execution, lost: list[Completion]) -> Failures:
@@ -226,7 +227,7 @@ def _speed(job: Execution, plain: Execution, lost: list[Completion]) -> Failures
         allowed_s += setup.flaw_s if reply.flaw else 0
     # An agent whose session has met an outage ends, waits, and then repeats its commands (W88).
     going_back_s = withholding.FIRST_PAUSE_S + setup.turns * (MODEL_S + 2 * command_s)
-    allowed_s += going_back_s if _with_new_sessions(job) else 0
+    allowed_s += going_back_s if setup.tool == "server" and _may_repeat_commands(job) else 0
     for fault in job.faults:
         # Retries back off, so they may notice the end of a fault only after as long again.
         allowed_s += 2 * max(0, min(fault.ended_s, job.took_s) - fault.began_s) + RECOVERY_S

@@ -63,6 +63,13 @@ class ServiceHealth:
                     self.failed_status = status
             return 200 if self.worked_at_s > since_s else self.failed_status
 
+    async def has_answered_agent(self) -> bool:
+        """Return whether an agent's request has succeeded, or one that is in flight does."""
+        give_up_s = now_s() + MAX_TRIAL_WAIT_S
+        while self.good_body is None and self._begun > self._ended and now_s() < give_up_s:  # noqa: ASYNC110
+            await asyncio.sleep(TRIAL_POLL_S)
+        return self.good_body is not None
+
     async def wait_for_turn(
         self, call: object, take_lease: Callable[[], Awaitable[bool]] | None
     ) -> bool:

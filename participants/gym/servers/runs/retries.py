@@ -457,7 +457,7 @@ class JudgedCall:
                 return OUTAGE if call.clock_s() - self.tries.since_s < BRIEF_WAIT_S else SETUP
             if self._status_beside() == error.status:  # An outage has just ended.
                 return OUTAGE
-        if self._service.good_body is not None or error.status >= 500:
+        if error.status >= 500 or await self._service.has_answered_agent():
             return REFUSED
         if call.kind == "policy" and OTHER_MODEL not in error.headers:
             return UNPROVEN  # The trainer sees whether every first call is refused (O3).
