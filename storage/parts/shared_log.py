@@ -212,6 +212,10 @@ class LogReader:
             segment.is_suspect = False
             segment.synced_bytes = 0
             self._rewind()
+            # A line that was written twice may be known by the copy that has disappeared.
+            left = {(it, place.offset) for it, _, place in _intact_lines(data, segment, 0)}
+            moved = {it for it, _ in known - left}
+            known = {pair for pair in known if pair[0] not in moved}
         for line_id, content, place in _intact_lines(data, segment, start):
             if (line_id, place.offset) not in known:
                 on_line(line_id, content, place)

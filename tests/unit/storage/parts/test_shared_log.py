@@ -133,6 +133,7 @@ batches = st.lists(st.sampled_from([b"a", b"b", b"c", b"d" * 150]), min_size=1, 
 
 @given(st.lists(st.tuples(st.integers(0, 1), batches, st.none() | st.integers(0, 100))))
 @example([(0, [b"a", b"b"], 0), (0, [b"c", b"b"], None)])
+@example([(0, [b"a", b"a"], 0), (0, [b"a"], None)])
 def test_lines_that_disappear_after_they_were_read_hide_no_later_line(steps):
     """As on NFS, an fsync fails, and the file keeps only some bytes of that write."""
     with tempfile.TemporaryDirectory() as folder:
