@@ -139,7 +139,7 @@ def begin(run: Any, is_model: Callable[[httpx.URL], bool]) -> None:
     LIVE[run] = Caller(weakref.ref(run), is_model)
 
 
-class Verdict(NamedTuple):
+class Attribution(NamedTuple):
     """Whether a run's turns are its own.
 
     Attributes:
@@ -163,7 +163,7 @@ async def let_subtasks_end(run: Any) -> None:
         await asyncio.sleep(0)  # A timer would be an event, which a replay might not repeat.
 
 
-def end(run: Any, *, has_failed: bool) -> Verdict:
+def end(run: Any, *, has_failed: bool) -> Attribution:
     """Stop following a run, and judge its turns."""
     caller = LIVE[run]
     _judge_subtasks(run, has_failed=has_failed)
@@ -189,7 +189,7 @@ def end(run: Any, *, has_failed: bool) -> Verdict:
     has_doubt = caller.is_uncertain or own.has_served_peer or own.has_unread_reply
     is_uncertain = bool(has_doubt or caller.missed or caller.suspected)
     if how is None:
-        return Verdict(None, is_uncertain)
+        return Attribution(None, is_uncertain)
     error = (
         f"UncapturedModelCall: The model was called {how}, so this rollout's tokens may "
         "be incomplete or another's. Call it with a Python HTTP client, from the agent's own task "
@@ -197,7 +197,7 @@ def end(run: Any, *, has_failed: bool) -> Verdict:
         "the agent returns. If the call is not to be trained on, like a health check, "
         "make it inside a `quiesce.gym.step`, or set `allow_uncaptured` in `agent_options`."
     )
-    return Verdict(error, is_uncertain)
+    return Attribution(error, is_uncertain)
 
 
 def _possible_services(run: Any) -> list[Subtask]:
