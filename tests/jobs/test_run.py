@@ -7,6 +7,7 @@ import socket
 import statistics
 import time
 from types import SimpleNamespace
+from unittest.mock import ANY
 
 import pyarrow.json
 import pytest
@@ -241,7 +242,7 @@ def test_a_failed_task_is_recorded_once_and_the_others_continue(folder, model):
     assert folder.run("-n", 2, "--retry-failed")[0] == 3
     assert folder.results() == [
         *before[:3],
-        before[3] | {"attempts": 2, "resampled": 1, "replies": 6},
+        before[3] | {"attempts": 2, "resampled": 1, "replies": 6, "crc32": ANY},
     ]
     assert {prompt for prompt, _ in model.repeated} == {"bad/1"}
 
