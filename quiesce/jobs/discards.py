@@ -42,7 +42,7 @@ class _DroppedGroup:
 
     Attributes:
         rollouts: A list of `LoggedRollout`, as JSON text.
-        follows: The unclaimed group that had finished just before it, if any.
+        follows: The untrained group that had finished just before it, if any.
         step: The step whose figures it belongs to, once that is known.
     """
 
@@ -113,7 +113,9 @@ class Discards:
         self, name: str, reason: str, rollouts: Sequence[LoggedRollout], queue: TrainingQueue
     ) -> None:
         """Record a group that is about to be dropped. It counts once the ledger has dropped it."""
-        ahead = queue.buffered
+        # A restore returns the claimed groups to the queue, ahead of this one.
+        claimed = (group for step in sorted(queue.claims, key=int) for group in queue.claims[step])
+        ahead = (*claimed, *queue.buffered)
         if name in ahead:
             ahead = ahead[: ahead.index(name)]
         text = msgspec.json.encode(rollouts).decode()
