@@ -97,11 +97,12 @@ def _was_aborted(reply: Completion, job: Execution) -> bool:
 
 
 def _failed_in_outage(reply: Completion, job: Execution) -> bool:
-    """Return whether a bad sample failed its call just when that server would fail a probe."""
+    """Return whether a bad sample failed a call during which that server would fail a probe."""
     servers = {reply.model, "policy" if job.machine.case.setup.judge == "on_policy_server" else ""}
     return reply.failed_s is not None and any(
-        it.server in servers and it.began_s - NOTICE_S <= reply.failed_s <= it.ended_s + PROBE_LAG_S
+        it.began_s - NOTICE_S <= reply.failed_s and reply.began_s <= it.ended_s + PROBE_LAG_S
         for it in job.machine.outages
+        if it.server in servers
     )
 
 
