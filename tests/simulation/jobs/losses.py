@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 
+from quiesce.participants.gym.servers.runs import retries
 from tests.simulation.jobs import faults
 from tests.simulation.jobs.cases import MODEL_FLAWS
 from tests.simulation.jobs.execution import Execution
@@ -99,8 +100,9 @@ def _was_aborted(reply: Completion, job: Execution) -> bool:
 def _failed_in_outage(reply: Completion, job: Execution) -> bool:
     """Return whether a bad sample failed a call during which that server would fail a probe."""
     servers = {reply.model, "policy" if job.machine.case.setup.judge == "on_policy_server" else ""}
+    lag_s = PROBE_LAG_S + retries.BRIEF_WAIT_S  # A probe that has just failed counts too (W82).
     return reply.failed_s is not None and any(
-        it.began_s - NOTICE_S <= reply.failed_s and reply.began_s <= it.ended_s + PROBE_LAG_S
+        it.began_s - NOTICE_S <= reply.failed_s and reply.began_s <= it.ended_s + lag_s
         for it in job.machine.outages
         if it.server in servers
     )
