@@ -4,7 +4,7 @@ from quiesce.participants.gym.protocol import wire
 
 # These columns record what happened to a rollout, so a crash is expected to change them.
 PROVENANCE = {"incarnation", "rolled_back", *(f"{kind}_at" for kind in wire.RESUMPTIONS)}
-PROVENANCE |= {"attempts", "regenerated", "marks"}
+PROVENANCE |= {"attempts", "regenerated", "marks", "clock_lag_s"}
 
 
 def without_provenance(row):

@@ -37,6 +37,7 @@ MARKS: Mapping[str, Callable[[Row], object]] = {
     "ran_again": _has_any("ran_again_at"),
     "repeated_effects": _has_any("repeated_effects_at"),
     "uncertain_turns": _has_any("uncertain_turns_at"),
+    "uncertain_times": _has_any("uncertain_times_at"),
 }
 
 

@@ -16,7 +16,7 @@ from time import monotonic  # the real one: patches leave this package alone
 from typing import Any, TypeVar
 
 from quiesce.fsm.ports.logs import logger
-from quiesce.participants.replay import executing
+from quiesce.participants.replay import executing, thread_time
 from quiesce.participants.replay.context import (
     BLOCKED,
     CURRENT,
@@ -45,6 +45,8 @@ def call_blocking(call: Coroutine[Any, Any, T], run: Any) -> T:
             if not run.loop.is_closed():
                 future.cancel()  # An alarm may have ended the wait.
             raise
+        finally:
+            thread_time.end_call()
     if run.over:
         call.close()
         raise asyncio.CancelledError

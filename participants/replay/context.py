@@ -66,6 +66,7 @@ class _ThreadState(threading.local):
     """Holds the job that the current thread is running."""
 
     job: Any = None
+    has_run_job = False
 
 
 THIS_THREAD = _ThreadState()

@@ -10,14 +10,15 @@ from __future__ import annotations
 import asyncio
 import functools
 import operator
+import sys
 import weakref
 from collections import deque
 from collections.abc import AsyncIterator, Generator, Iterable, Sequence
-from concurrent.futures import ThreadPoolExecutor
+from concurrent.futures import ProcessPoolExecutor, ThreadPoolExecutor
 from contextvars import Context, copy_context
+from time import monotonic_ns  # the real one: patches leave this package alone
 from typing import TYPE_CHECKING, Any, cast
 
-from quiesce.fsm.ports.logs import logger
 from quiesce.participants.replay import callers, subtasks
 from quiesce.participants.replay.alarms import in_callers_scope
 from quiesce.participants.replay.clock_and_random import wall_us
@@ -25,11 +26,11 @@ from quiesce.participants.replay.context import CURRENT, SUBTASK, TOOL_WORK
 from quiesce.participants.replay.run_clock import RunClock, Timer
 from quiesce.participants.replay.scheduler import PendingEvent, Scheduler
 from quiesce.participants.replay.subtasks import Subtask
+from quiesce.participants.replay.thread_clock import Source
 from quiesce.participants.replay.work_time import HoldTimes
-from quiesce.participants.rollouts.journal import Beginning
+from quiesce.participants.rollouts.journal import WAKE_UP, Beginning
 from quiesce.participants.rollouts.unrecorded import CONNECTION, PROCESS, UnrecordedKind
 
-log = logger("quiesce.gym.agent")
 MAX_THREADS = 4096  # shared by all runs of a process, and started on demand
 YIELD_EVERY_BYTES = 1 << 14  # chunk size of a streamed reply; an SDK parses one in about 20 ms
 
@@ -105,9 +106,27 @@ def _unreplayable_io(name: str, what: str, kind: UnrecordedKind = CONNECTION) ->
         if scheduler is not None:
             advice = "Have each rollout set up the state that it uses there, or use a `Tool`."
             scheduler.mark_unreplayable(what.format(args[1:3]), advice, kind)
-        return await getattr(super(RunAwareMixin, self), name)(*args, **kwargs)
+        result = await getattr(super(RunAwareMixin, self), name)(*args, **kwargs)
+        if scheduler is not None and kind == PROCESS:
+            _count_as_work(result[0], scheduler)
+        return result
 
     return method
+
+
+def _count_as_work(process: Any, run: Scheduler) -> None:
+    """Deliver the exit of a process as an event, after the time that it has really taken (H40)."""
+    starter = run.subtasks.executing()
+    offset_ns = run.clock.main.peek_ns() - run.clock.source()
+
+    def on_exit(code: int) -> None:
+        del process._process_exited
+        run.clock.count_work(run.clock.source() + offset_ns)
+        run.clock.expire_limits(starter)
+        run.enqueue(WAKE_UP, 0, lambda: process._process_exited(code), lambda: False)
+
+    if process.get_returncode() is None:
+        process._process_exited = on_exit
 
 
 class RunAwareMixin(asyncio.BaseEventLoop):
@@ -135,6 +154,12 @@ class RunAwareMixin(asyncio.BaseEventLoop):
     def real_time(self) -> float:
         """Return the real monotonic time, even when called from a run with its own clock."""
         return Context().run(super().time)
+
+    def real_source(self) -> Source:
+        """Return a function for `real_time` in nanoseconds, which a test's loop may simulate."""
+        if super().time.__func__ is asyncio.BaseEventLoop.time:  # type: ignore[attr-defined]
+            return monotonic_ns
+        return lambda: round(self.real_time() * 1e6) * 1000
 
     def real_call_soon(self, callback: Any, *args: Any) -> asyncio.Handle:
         """Schedule a callback that belongs to no run, and so is not recorded or held back."""
@@ -169,7 +194,7 @@ class RunAwareMixin(asyncio.BaseEventLoop):
     def time(self) -> float:
         """Return the calling run's own time, or the real time outside a run."""
         scheduler = CURRENT.get()
-        return super().time() if scheduler is None else scheduler.time()
+        return super().time() if scheduler is None else scheduler.read_loop_time(sys._getframe(1))
 
     def create_future(self) -> asyncio.Future[Any]:
         """Create a future, numbered within a run so that it hashes the same in a replay."""
@@ -214,10 +239,16 @@ class RunAwareMixin(asyncio.BaseEventLoop):
         scheduler = CURRENT.get()
         if scheduler is None:
             return super().call_at(when, callback, *args, context=context)
-        timer = Timer(scheduler, when, callback, args, context=context)
-        if scheduler.replayed.is_set() and timer.may_follow_other_clock:
-            _warn_of_shared_times()
-        return timer
+        return Timer(scheduler, scheduler.delay_until(when), callback, args, context=context)
+
+    def call_later(  # type: ignore[override]
+        self, delay: float, callback: Any, *args: Any, context: Context | None = None
+    ) -> asyncio.TimerHandle:
+        """Set a timer. Within a run, that needs no reading of the clock."""
+        scheduler = CURRENT.get()
+        if scheduler is None:
+            return super().call_later(delay, callback, *args, context=context)
+        return Timer(scheduler, delay, callback, args, context=context)
 
     def call_soon(  # type: ignore[override]
         self, callback: Any, *args: Any, context: Context | None = None
@@ -256,7 +287,10 @@ class RunAwareMixin(asyncio.BaseEventLoop):
         if executor is None and TOOL_WORK.get() is not None:
             executor = _run_thread_pool()  # Steps would be charged for a wait in the default pool.
         if scheduler is None or not isinstance(executor, ThreadPoolExecutor | None):
-            return super().run_in_executor(executor, func, *args)
+            future = super().run_in_executor(executor, func, *args)
+            if isinstance(future, JobFuture) and isinstance(executor, ProcessPoolExecutor):
+                scheduler.jobs.note_process_work(future.number)
+            return future
         submit: Any = functools.partial(super().run_in_executor, executor or _run_thread_pool())
         scoped = functools.partial(submit, in_callers_scope(operator.call))
         return scheduler.jobs.start(scoped, functools.partial(func, *args))
@@ -268,15 +302,6 @@ class RunAwareMixin(asyncio.BaseEventLoop):
     sock_connect = _unreplayable_io("sock_connect", "connects a socket of its own to {}")
     subprocess_exec = _unreplayable_io("subprocess_exec", "starts a process", PROCESS)
     subprocess_shell = _unreplayable_io("subprocess_shell", "starts a process", PROCESS)
-
-
-@functools.cache
-def _warn_of_shared_times() -> None:
-    log.warning(
-        "A rollout sleeps for about as long as quiesce has paused it. If the sleep follows from a "
-        "time that another rollout has read, as in a shared rate limiter, it is too long, and may "
-        "exceed the rollout's time limit. Move that code into a `quiesce.gym.step`."
-    )
 
 
 @functools.cache

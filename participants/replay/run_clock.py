@@ -4,14 +4,14 @@ from __future__ import annotations
 
 import asyncio
 import heapq
-import itertools
 import math
 from collections.abc import Callable, Mapping
 from contextvars import Context
 from types import FrameType
-from typing import Any, Protocol
+from typing import Any, NamedTuple, Protocol
 
 from quiesce.participants.replay import subtasks
+from quiesce.participants.replay.thread_clock import Source, ThreadClock
 from quiesce.participants.replay.thread_jobs import ThreadJobs, run_now
 from quiesce.participants.replay.work_time import (
     EPSILON_S,
@@ -32,8 +32,6 @@ MAX_AHEAD_S = 1.0
 MAX_LEAD_S = 1.0
 # A busy process may always have a delayed call, so one wait is spared at most this much of them.
 MAX_SPARED_S = 600.0
-# An ordinary backoff would often be as long as a shorter lag of the run's clock.
-MIN_LAG_S = 10.0
 # The callbacks of asyncio and anyio. The last is that of `as_completed` in Python 3.13.
 _TIME_LIMITS = "_on_timeout", "_release_waiter", "_timeout", "_handle_timeout"
 
@@ -51,7 +49,7 @@ class TimerScheduler(Protocol):
         """Whether the run has no busy thread, and no I/O of its own."""
 
     def time(self) -> float:
-        """Return the run's own monotonic time, in seconds."""
+        """Return the run's time as its timers count it, in seconds."""
 
     def enqueue(
         self, kind: str, number: int, deliver: Callable[[], None], is_obsolete: Callable[[], bool]
@@ -62,22 +60,28 @@ class TimerScheduler(Protocol):
 class Timer(asyncio.TimerHandle):
     """The handle that `call_at` returns to an agent loop's code.
 
-    The callback runs only when the scheduler delivers the timer's event.
+    The callback runs only when the scheduler delivers the timer's event. `when()` is on the
+    `RunClock`, and not on the clock that the loop reads.
+
+    Attributes:
+        earliest_s: When it would be due if the loop's code took no time, which a replay changes.
     """
 
     def __init__(
         self,
         scheduler: TimerScheduler,
-        when_s: float,
+        delay_s: float,
         callback: Callable[..., Any],
         args: tuple[Any, ...],
         *,
         context: Context | None,
     ) -> None:
-        super().__init__(when_s, callback, args, scheduler.loop, context)
+        super().__init__(scheduler.time() + delay_s, callback, args, scheduler.loop, context)
         self._scheduler = scheduler
         self._setter = subtasks.current()
-        self.delay_s = when_s - scheduler.time()
+        self.delay_s = delay_s
+        self.earliest_s = scheduler.clock.event_us / 1e6 + delay_s
+        self.real_deadline_s: float = scheduler.loop.real_time() + delay_s
         self.number = scheduler.clock.add(self)
         if scheduler.clock.on_timer is not None:
             scheduler.clock.on_timer(self)
@@ -95,14 +99,11 @@ class Timer(asyncio.TimerHandle):
     def may_limit_wait_for_peer(self) -> bool:
         return self.is_time_limit and self._scheduler.may_wait_for_peer
 
-    @property
-    def may_follow_other_clock(self) -> bool:
-        """Whether this is a computed sleep, and about as long as the run's clock lags real time."""
-        is_round = abs(self.delay_s - round(self.delay_s, 2)) < EPSILON_S
-        if is_round or self.is_time_limit:
-            return False
-        lag_s: float = self._scheduler.loop.real_time() - self._scheduler.time()
-        return lag_s >= MIN_LAG_S and lag_s / 2 <= self.delay_s <= 2 * lag_s
+    def limits(self, work: subtasks.Subtask | None) -> bool:
+        """Return whether this is a time limit of the task that has started the work."""
+        while work is not None and work is not self._setter:
+            work = work.parent
+        return work is not None and self.is_time_limit
 
     def enqueue(self) -> None:
         """Queue the timer's callback with the scheduler, now that its time has elapsed."""
@@ -118,18 +119,46 @@ class Timer(asyncio.TimerHandle):
         run_now(self)
 
 
+def due_time_s(limit: asyncio.Timeout) -> float | None:
+    """Return when a run's time limit is due on its `RunClock`, or None if it has no timer."""
+    timer = limit._timeout_handler  # type: ignore[attr-defined]
+    return timer.when() if isinstance(timer, asyncio.TimerHandle) else None
+
+
+class _Release(NamedTuple):
+    """The end of a run's last wait for a call or a peer, and its newest timer at that moment."""
+
+    at_ns: int
+    real_s: float
+    timer: int
+
+
 class RunClock(WorkClock):
     """A run's monotonic and wall clocks, which are stopped during a replay.
 
     After a hold, several timers and replies may be overdue. They are released in the order of their
     times, and each only after the loop has reacted to the one before.
+
+    No reading of a thread's clock advances this one, so code that runs beside a held call uses up
+    none of that call's time limits. The threads' clocks get ahead of it instead (H40).
+
+    Attributes:
+        main: The clock of the run's code on the event loop, which the scheduler provides.
+        event_us: The time of the last event.
+        ahead_us: How far `main` is ahead.
     """
+
+    main: ThreadClock
 
     def __init__(self, loop: Any, begin: Beginning, holds: HoldTimes) -> None:
         super().__init__(holds, begin.at_us / 1e6)
         self.timers: dict[int, Timer] = {}
         self.on_timer: Callable[[Timer], None] | None = None  # called in the task that sets one
-        self._numbers = itertools.count(1)
+        self.event_us = begin.at_us
+        self.ahead_us = 0
+        self._reached_ns = 0  # the latest time that a thread has passed on
+        self._release: _Release | None = None
+        self._newest_timer = 0
         self._loop = loop
         self._wall_offset_us = begin.wall_us - begin.at_us
         self._deadlines: list[tuple[float, int]] = []  # a heap, with the numbers of their timers
@@ -151,16 +180,14 @@ class RunClock(WorkClock):
         """Return the monotonic time and the wall-clock time, in microseconds."""
         return self._with_wall_time(self.elapsed_us())
 
-    def stamp(self, timer: Timer | None, after_us: int) -> tuple[int, int]:
-        """Return the monotonic and wall-clock times for an event that is being delivered now.
-
-        The monotonic time is at least `after_us`. The first argument is the timer, if the event is
-        a timer's.
-        """
+    def stamp(self, timer: Timer | None) -> tuple[int, int, int]:
+        """Return the times of an `Event` that is being delivered now, given its timer, if any."""
         self._peers_delayed_s = self.holds.delayed_s
         self._spared_s = 0.0
         self.has_slept = timer is not None
-        return self._with_wall_time(max(self.elapsed_us(), after_us))
+        at_us = max(self.elapsed_us(), self.event_us)
+        self._get_ahead(max(self._reached_ns, self.main.last_ns), at_us)
+        return *self._with_wall_time(at_us), self.ahead_us
 
     def _with_wall_time(self, at_us: int) -> tuple[int, int]:
         """Return this monotonic time together with the matching wall-clock time."""
@@ -170,6 +197,8 @@ class RunClock(WorkClock):
         """Set the stopped clock to the time at which a saved event was delivered."""
         self.reset(event.at_us / 1e6)
         self._wall_offset_us = event.wall_us - event.at_us
+        self.ahead_us = event.ahead_us
+        self._reached_ns = 0
 
     def go_live(self, at_s: float) -> None:
         """Start the clock after a replay, which has brought the loop to this time."""
@@ -194,7 +223,8 @@ class RunClock(WorkClock):
         """Register a timer and return its number, which is the same in a replay."""
         if len(self._deadlines) > 2 * len(self.timers):
             self._deadlines = sorted(item for item in self._deadlines if item[1] in self.timers)
-        number = next(self._numbers)
+        self._newest_timer += 1
+        number = self._newest_timer
         self.timers[number] = timer
         heapq.heappush(self._deadlines, (self.read_s() + timer.delay_s, number))
         self._set_alarm(timer.delay_s)
@@ -311,6 +341,67 @@ class RunClock(WorkClock):
             self._watch.set(max(self._seen_s, self._watch.read_s() - spared_s))
         self._peers_delayed_s += delay_s
 
+    # -- the clocks that the run's code reads (H40) --------------------------------------------
+
+    @property
+    def source(self) -> Source:
+        """The time that passes for code that runs."""
+        source: Source = self._loop.real_source()
+        return source
+
+    def shown_ns(self) -> int:
+        """Return the time at which a thread continues after a wait. Any thread may call this."""
+        return max((round(self.peek_s() * 1e6) + self.ahead_us) * 1000, self._reached_ns)
+
+    def show(self, event: Event, *, ends_held_wait: bool = False) -> None:
+        """Set the event loop's clock to the time of an event that is being delivered."""
+        self.event_us = event.at_us
+        self.main.begin_span(event.at_us + event.ahead_us, event.wall_us + event.ahead_us)
+        if ends_held_wait:
+            self._release = _Release(self.main.last_ns, self.holds.real_s(), self._newest_timer)
+
+    def follow_main(self) -> None:
+        """Let the next wait begin at the event loop's last reading."""
+        if self._watch.is_running:
+            self._get_ahead(self.main.last_ns, round(self.peek_s() * 1e6))
+
+    def _get_ahead(self, shown_ns: int, at_us: int) -> None:
+        self.ahead_us = max(self.ahead_us, -(-shown_ns // 1000) - at_us)
+
+    def reach(self, at_ns: int) -> None:
+        """Note that a thread calls on the run at this time of its own clock."""
+        self._reached_ns = max(self._reached_ns, at_ns)
+
+    def count_work(self, ended_ns: int) -> None:
+        """Note when some work has ended, except for its part beside an earlier held wait."""
+        if (release := self._release) is not None:
+            since_s = self.holds.real_s() - release.real_s
+            ended_ns = min(ended_ns, release.at_ns + round(since_s * 1e9))
+        self.reach(ended_ns)
+
+    def expire_limits(self, work: subtasks.Subtask) -> None:
+        """Fire a time limit that surrounds no call, and that work has exceeded during a hold."""
+        if self.calls or self._release is None or self._is_over or not self._watch.is_running:
+            return
+        ended_s = (self._reached_ns / 1e3 - self.ahead_us) / 1e6
+        for due_s, number in sorted(self._deadlines):
+            timer = self.timers.get(number)
+            if timer is None or number <= self._release.timer or not timer.limits(work):
+                continue
+            if due_s <= ended_s and timer.real_deadline_s <= self.holds.real_s():
+                self._deadlines = sorted(item for item in self._deadlines if item[1] != number)
+                self.reset(max(self.peek_s(), due_s))
+                timer.enqueue()
+                return
+
+    def start(self) -> None:
+        super().start()
+        self.main.resume_at(self.shown_ns())
+
+    def take_back(self, stall_s: float) -> None:
+        super().take_back(stall_s)
+        self.main.resume_at(self.shown_ns())
+
     # -- runs that poll for another run, or wait for it in a thread ----------------------------
 
     def watch(self, scheduler: TimerScheduler) -> None:
@@ -331,6 +422,10 @@ class RunClock(WorkClock):
         # Sleeps are postponed along with limits, so a run that only sleeps gets the same result.
         self._watch.set(max(self._seen_s - MAX_AHEAD_S, self._watch.read_s() - stall_s))
         self._peers_delayed_s += stall_s
+
+    def resume_locked_threads(self, frames: Mapping[int, FrameType]) -> None:
+        if self._watched is not None:
+            self._watched.jobs.resume_locked(frames)
 
     def on_peers_delayed(self, frames: Mapping[int, FrameType]) -> None:
         if self._watched is None or self.calls or not self._watched.jobs.working_jobs():

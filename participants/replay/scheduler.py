@@ -15,6 +15,8 @@ import weakref
 from collections.abc import Callable, Iterator
 from contextvars import Context
 from random import Random
+from threading import get_ident
+from types import FrameType
 from typing import Any, Protocol
 
 from attrs import define
@@ -39,6 +41,13 @@ from quiesce.participants.replay.run_clock import RunClock
 from quiesce.participants.replay.seeding import SeededGenerators
 from quiesce.participants.replay.subtasks import Subtasks
 from quiesce.participants.replay.temporary_files import TemporaryFiles
+from quiesce.participants.replay.thread_clock import (
+    MAX_READINGS,
+    ClockKind,
+    ReadingCount,
+    RealClock,
+    ThreadClock,
+)
 from quiesce.participants.replay.thread_jobs import ThreadJobs, run_now
 from quiesce.participants.replay.unordered import LAST_CALL, UnorderedReplay, is_due
 from quiesce.participants.replay.work_time import HoldTimes
@@ -213,6 +222,7 @@ class Scheduler(RunState):
         on_idle: Called whenever the run has become idle, after any pending event is delivered.
         on_mismatch: Called with a description when the replay diverges from the saved run.
         sources: Give the run its own replayable clocks and randomness.
+        clock: With "real", the run's code reads the true time.
         holds: The holds that the run's clock leaves out.
         salt: For a rerun, a new seed for the random values that must not recur (H26).
     """
@@ -230,13 +240,13 @@ class Scheduler(RunState):
         on_idle: Callable[[], None],
         on_mismatch: Callable[[str], object],
         sources: bool = True,
+        clock: ClockKind = "active",
         holds: HoldTimes | None = None,
         salt: str = "",
     ) -> None:
         super().__init__(loop, on_active=on_active, on_rest=self._handle_idle)
         self.journal, self._gate = journal, gate
         self._on_idle, self._on_mismatch = on_idle, on_mismatch
-        self._own_clock_and_random = sources
         self._id_salt = salt
         # A server outlives a crash, and any random value may have named something there.
         has_connected = any(action.kind == CONNECTION for action in journal.unrecorded)
@@ -258,7 +268,11 @@ class Scheduler(RunState):
         self.clock: RunClock = loop.run_clock(journal.beginning, holds or HoldTimes(loop))
         self._numbers = itertools.count(1)
         self._clocks_and_random: dict[str, ClockAndRandom] = {}
+        self.has_real_clock = clock == "real"
+        self.readings = ReadingCount()
+        self.has_reread_clock = False  # whether the user's code has read it during the replay
         self._main = self.new_clock_and_random(MAIN)
+        self.clock.main = self._main.clock
         self.subtasks = Subtasks()
         self.jobs = ThreadJobs(self)
         self.pid = os.getpid()
@@ -271,6 +285,7 @@ class Scheduler(RunState):
 
     def adopt_this_task(self) -> None:
         """Make the current task, and everything that it starts, belong to this run."""
+        self.clock.main.resume_at(self.clock.shown_ns())
         CURRENT.set(self)
         self._root = asyncio.current_task()
         if self._root is not None:
@@ -307,23 +322,40 @@ class Scheduler(RunState):
     # -- the run's clock -----------------------------------------------------------------------
 
     def time(self) -> float:
-        """Return the event loop's time as the run sees it."""
-        # A shared rate limiter may go on setting its timers in a run that is over.
-        return (self.clock.elapsed_us() if self.over else self._main.at_us) / 1e6
+        """Return the time of the loop's code as its timers count it, which a replay repeats."""
+        if self.over:  # A shared rate limiter may go on setting its timers in such a run.
+            return self.clock.elapsed_us() / 1e6
+        main = self.clock.main
+        return (self.clock.event_us + main.last_ns // 1000 - main.span_us) / 1e6
+
+    def read_loop_time(self, reader: FrameType) -> float:
+        """Return `loop.time()` to the code in this frame."""
+        if self.over and not self.has_real_clock:
+            return self.clock.shown_ns() / 1e9
+        return self.jobs.current_clock().read_loop_ns(reader) / 1e9
+
+    def delay_until(self, when_s: float) -> float:
+        """Return the time that is left until `loop.time()` has this value."""
+        if self.over and not self.has_real_clock:
+            return when_s - self.clock.shown_ns() / 1e9
+        return when_s - self.clock.main.known_ns() / 1e9
 
     def current_clock_and_random(self) -> ClockAndRandom | None:
         """Return the calling thread's clock and randomness, or None if it gets the real ones."""
-        if not self._own_clock_and_random or self.over:
+        # Tight loops come here, and `is_this_thread` would cost them a system call.
+        if self.seeded is None or self.state in _OVER:
             return None
-        if self.loop.is_this_thread():
-            return self._main
+        if self.loop._thread_id == get_ident():
+            return None if self.seeded.is_in_child_process else self._main
         job = self.jobs.current()
         return None if job is None else job.clock_and_random
 
     def new_clock_and_random(self, name: str) -> ClockAndRandom:
         """Create and register the clock and randomness of the main thread or of a named job."""
         reads = Reads() if self._unordered else self.journal.reads.get(name, Reads())
-        sources = ClockAndRandom(self.journal.beginning, name, self.clock.now, reads, self.seeded)
+        kind = RealClock if self.has_real_clock else ThreadClock
+        clock = kind(self.journal.beginning, self.clock.source, reads, self.readings)
+        sources = ClockAndRandom(self.journal.beginning, name, clock, self.seeded)
         sources.seed(self.journal.seed + self._seed_salt)
         if self._id_salt:
             sources.new_ids = Random(f"{self._id_salt}:{name}")
@@ -332,12 +364,19 @@ class Scheduler(RunState):
 
     def save_reads(self) -> None:
         """Write the clock reads to the journal. Call this before the journal is copied."""
+        if self.readings.is_over_limit:
+            advice = "Move the code that reads it so often into a `quiesce.gym.step`."
+            self.note_unrecorded(EVENT, f"reads the clock over {MAX_READINGS:,} times", advice)
         if self.seeded is not None and self.journal.handovers:
             self.seeded.save_states(self._is_working)
         if self._unordered is not None:
             return  # Until that replay ends, the journal's events are on the saved run's clock.
         for name, sources in list(self._clocks_and_random.items()):
-            self.journal.reads[name] = sources.reads()
+            self.journal.reads[name] = sources.clock.record()
+
+    def _leave_saved_readings(self) -> None:
+        for sources in list(self._clocks_and_random.values()):
+            sources.clock.end_replay(self.clock.main.span_us)
 
     def _is_working(self, name: str) -> bool:
         is_step = name not in self._clocks_and_random
@@ -362,6 +401,7 @@ class Scheduler(RunState):
         is_delivered = not any(
             event.key[0] in (TIMER, REPLY) and not event.is_obsolete() for event in self._pending
         )
+        self.clock.follow_main()
         self._deliver_next()
         if is_delivered:
             self.clock.mark_delivered()
@@ -391,9 +431,7 @@ class Scheduler(RunState):
             if (kind, number) == (WAKE_UP, PEER):
                 self.clock.skip_delays_of_peers()
             timer = self.clock.timers.get(number) if kind == TIMER else None
-            event = Event(
-                kind, number, self.journal.reached, *self.clock.stamp(timer, self._main.at_us)
-            )
+            event = Event(kind, number, self.journal.reached, *self.clock.stamp(timer))
             self.journal.record_event(event)
             self._deliver(pending_event, event)
 
@@ -454,7 +492,7 @@ class Scheduler(RunState):
                 break
             self.journal.replay_event()
             self.clock.set_to(event)
-            self._main.set(event.at_us, event.wall_us)
+            self.clock.show(event)
         return event is not before
 
     def _deliver_unsaved_job(self) -> bool:
@@ -540,8 +578,7 @@ class Scheduler(RunState):
             self._on_mismatch(mismatch)
 
     def _begin_unordered(self) -> UnorderedReplay:
-        for sources in list(self._clocks_and_random.values()):
-            sources.forget_saved_reads()
+        self._leave_saved_readings()
         self._unordered = UnorderedReplay(self.journal, self.clock, self._replies.keys())
         return self._unordered
 
@@ -624,7 +661,8 @@ class Scheduler(RunState):
     def _deliver(self, pending_event: PendingEvent, event: Event | None) -> None:
         """Deliver a pending event to the run, setting its clock to the time in `event`."""
         if event is not None:
-            self._main.set(event.at_us, event.wall_us)
+            is_held = event.kind == REPLY or event.key == (WAKE_UP, PEER)
+            self.clock.show(event, ends_held_wait=is_held)
         for sources in list(self._clocks_and_random.values()) if self.journal.forks else ():
             sources.seed(self.journal.seed + self._seed_salt)
         self.subtasks.is_woken_by_timer = pending_event.key[0] == TIMER
@@ -647,6 +685,8 @@ class Scheduler(RunState):
                 )
                 return
         self.fire(CATCH_UP)
+        self._leave_saved_readings()
+        self.has_reread_clock = bool(self.readings.by_user and self.journal.delivered)
         self.clock.go_live(self.time())
         self.replay_tasks = ()
         self.replayed.set()
@@ -707,6 +747,7 @@ class Scheduler(RunState):
         """Return a future for the outcome of call `number`. A replay passes its saved outcome."""
         reply: asyncio.Future[Any] = self.loop.create_future()
         self._replies[number] = reply
+        self.readings.note_call()
         self.subtasks.begin_call(number, is_for_model=self.journal.entry(number).call is not None)
         if not self.replayed.is_set() and CURRENT.get() is self:
             LAST_CALL.set(number)

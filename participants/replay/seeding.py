@@ -33,6 +33,9 @@ MAX_LOCK_POLLS = 50
 # numbers even if it drew more or fewer before the seed, as a cache or a first import can cause.
 USES_PER_SEED = 1 << 32
 _NO_THREAD = ""
+# One item for each fork that has led to this process. `getpid` would cost every draw a system call.
+_FORKS: list[None] = []
+os.register_at_fork(after_in_child=lambda: _FORKS.append(None))
 
 
 class SeededGenerators:
@@ -40,7 +43,7 @@ class SeededGenerators:
 
     def __init__(self, journal: Journal) -> None:
         self._journal = journal
-        self._pid = os.getpid()
+        self._forks = len(_FORKS)
         self._generators: dict[str, SharedGenerator] = {}
 
     @property
@@ -51,7 +54,7 @@ class SeededGenerators:
     @property
     def is_in_child_process(self) -> bool:
         """Whether the caller is in a process that the run has forked."""
-        return os.getpid() != self._pid
+        return len(_FORKS) != self._forks
 
     def of(self, library: Library) -> SharedGenerator:
         """Return the library's generator. A fork has a new one from its fork point on (B5)."""
@@ -99,6 +102,17 @@ class SharedGenerator:
         with self._lock:
             vars(other).update(copy.deepcopy(vars(self), memo))
         return other
+
+    def use_if_unseeded(self, thread: str) -> bool:
+        """Count a use and return True, unless a thread has seeded the generator or is using it."""
+        if self._owner is not None or not self._lock.acquire(False):
+            return False
+        try:
+            is_unseeded = self._owner is None
+            self._uses[thread] += is_unseeded
+        finally:
+            self._lock.release()
+        return is_unseeded
 
     def use(self, thread: str, call: Callable[[Any], T], *, seeds: bool) -> T:
         """Pass the generator to `call`, or None if neither this use nor an earlier one `seeds`."""

@@ -29,6 +29,8 @@ from quiesce.participants.replay.blocking import hold_back
 from quiesce.participants.replay.clock_and_random import ClockAndRandom
 from quiesce.participants.replay.context import BLOCKED, JOB, STARTING_JOB, SUBTASK, THIS_THREAD
 from quiesce.participants.replay.subtasks import Subtask, Subtasks
+from quiesce.participants.replay.thread_clock import ThreadClock
+from quiesce.participants.replay.thread_time import ThreadTime
 from quiesce.participants.rollouts.journal import JOB_EVENT, Journal
 from quiesce.participants.rollouts.reply import Reply
 from quiesce.participants.rollouts.saved_calls import FUTURE
@@ -63,12 +65,14 @@ class ThreadJob:
         is_background: Whether it is a plain thread, which may never end. Only its calls count.
         is_executing: Whether a thread is in the function. `done` only says that nothing awaits it.
         is_withdrawn: Whether its run was cancelled while it waited for a thread.
+        is_in_process: Whether a process pool is behind its future.
     """
 
     name: str
     number: int
     clock_and_random: ClockAndRandom
     subtask: Subtask
+    time: ThreadTime
     done: bool = False
     calls: int = 0
     children: list[ThreadJob] = field(factory=list)
@@ -77,6 +81,7 @@ class ThreadJob:
     is_background: bool = False
     is_executing: bool = False
     is_withdrawn: bool = False
+    is_in_process: bool = False
 
     @property
     def working(self) -> bool:
@@ -92,6 +97,7 @@ class JobScheduler(Protocol):
     loop: Any
     journal: Journal
     transport: Any
+    clock: Any
     subtasks: Subtasks
 
     @property
@@ -195,6 +201,22 @@ class ThreadJobs:
         job = THIS_THREAD.job
         return job if isinstance(job, ThreadJob) and self._jobs.get(job.number) is job else None
 
+    def current_clock(self) -> ThreadClock:
+        """Return the clock of the current thread's job, or else that of the event loop."""
+        job = self.current()
+        return self._run.clock.main if job is None else job.time.clock
+
+    def resume_locked(self, frames: Mapping[int, FrameType]) -> None:
+        """Set the clocks of the threads that wait for a built-in lock, whose end no patch sees."""
+        for job in list(self._open.values()):
+            frame = frames.get(job.thread)
+            if frame and job.is_executing and not job.time.is_waiting and is_locked(frame):
+                job.time.resume()
+
+    def note_process_work(self, number: int) -> None:
+        """Note that a followed future is a process pool's, whose work no hold delays."""
+        self._jobs[number].is_in_process = True
+
     def start(self, submit: Callable[[Any], Any], work: Callable[[], Any]) -> Any:
         """Run `work` in a worker thread for `run_in_executor`, and return its result's future.
 
@@ -261,7 +283,11 @@ class ThreadJobs:
     def finish(self, job: ThreadJob) -> None:
         """Mark a job as done from its own thread, and notify the run's scheduler."""
         job.done = True
+        job.time.count_work()
         with contextlib.suppress(RuntimeError):  # the loop is closed
+            Context().run(
+                self._loop.call_soon_threadsafe, self._run.clock.expire_limits, job.subtask
+            )
             Context().run(self._loop.call_soon_threadsafe, self._run.mark_active)
 
     def new_background(self, work: Any, parent: ThreadJob | None) -> ThreadJob:
@@ -280,7 +306,10 @@ class ThreadJobs:
         name = f"{where} {self._names[where]}"
         number = _job_number(name)
         subtask = Subtask("job", self._run.subtasks.executing())
-        job = ThreadJob(name, number, self._run.new_clock_and_random(name), subtask)
+        sources = self._run.new_clock_and_random(name)
+        starter = parent.time.clock if parent else self._run.clock.main
+        time = ThreadTime(sources.clock, self._run.clock, starter)
+        job = ThreadJob(name, number, sources, subtask, time)
         self._jobs[number] = self._open[number] = job
         if parent is not None:
             parent.children.append(job)
@@ -308,6 +337,9 @@ class ThreadJobs:
         if job.done:
             self._run.mark_active()
         else:
+            if job.is_in_process:
+                job.time.count_work()
+            self._run.clock.expire_limits(job.subtask)
             self._run.enqueue(JOB_EVENT, job.number, deliver, outer.done)
 
     def call_soon_threadsafe(
@@ -318,6 +350,8 @@ class ThreadJobs:
         `send` is the event loop's real `call_soon_threadsafe`.
         """
         job, context = self.current(), copy_context()
+        if job is not None:
+            self._run.clock.reach(job.time.clock.peek_ns())
         context.run(JOB.set, job)
         context.run(SUBTASK.set, self._run.subtasks.executing())
         handle = asyncio.Handle(callback, args, self._loop, context)
@@ -428,6 +462,8 @@ def run_as_job(job: ThreadJob, work: Callable[..., Any], /, *args: Any, **kwargs
     token = STARTING_JOB.set(job)
     was_executing = job.is_executing
     job.is_executing = True
+    if not was_executing:
+        job.time.begin()
     try:
         if job.is_withdrawn:
             raise ThreadCancelled
@@ -438,6 +474,7 @@ def run_as_job(job: ThreadJob, work: Callable[..., Any], /, *args: Any, **kwargs
         job.is_executing = was_executing
         if not was_executing:
             job.subtask.note_end()
+            job.time.count_work()
         STARTING_JOB.reset(token)
         THIS_THREAD.job = before
 

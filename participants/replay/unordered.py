@@ -25,7 +25,7 @@ from quiesce.participants.rollouts.journal import (
 )
 
 Key = tuple[str, int]  # as `Event.key`
-SLACK_US = 10_000  # Each read advances a run's clock, so a timer may be due just after its event.
+SLACK_US = 10_000  # Rounding and stepped clocks can make a timer due just after its event.
 NUDGE_US = 200  # how far a timer that fires early advances a clock that is held back
 MAX_NUDGES = 500
 # During a replay, the number of the current task's last call.
@@ -243,11 +243,12 @@ class UnorderedReplay:
     def _event_at(self, kind: str, number: int, at_us: int) -> Event:
         now_us, wall_us = self._clock.now()
         at_us = max(now_us, at_us)
-        return Event(kind, number, self._last_call, at_us, wall_us + at_us - now_us)
+        wall_us += at_us - now_us
+        return Event(kind, number, self._last_call, at_us, wall_us, self._clock.ahead_us)
 
 
 def is_due(timer: Timer, at_us: int) -> bool:
-    return timer.when() * 1e6 <= at_us + SLACK_US
+    return timer.earliest_s * 1e6 <= at_us + SLACK_US
 
 
 def _is_timeout_block(timer: Timer) -> bool:

@@ -73,6 +73,9 @@ class Waiter(Protocol):
     def on_peers_delayed(self, frames: Mapping[int, FrameType]) -> None:
         """React to a growth of `HoldTimes.delayed_s`."""
 
+    def resume_locked_threads(self, frames: Mapping[int, FrameType]) -> None:
+        """Take a delay off the clocks of the threads that have spent it at a built-in lock."""
+
 
 class HoldTimes:
     """A server's time outside its holds. All runs share it, so that a hold visits none of them.
@@ -100,6 +103,7 @@ class HoldTimes:
         self._watching: asyncio.Task[None] | None = None
         self._delayed_until_s = 0.0
         self._held_since_s = 0.0
+        self._closed_s = 0.0
         self.follow(closed=False, holds_replies=False)
 
     def follow(self, *, closed: bool, holds_replies: bool) -> None:
@@ -108,6 +112,12 @@ class HoldTimes:
             self._held_since_s = self.real_s()
         if not (closed or self.open.is_running):
             self.released_s = self.real_s()
+            if self.waiters and self.released_s - self._closed_s >= POLL_S:
+                frames = sys._current_frames()
+                for waiter in list(self.waiters):
+                    waiter.resume_locked_threads(frames)
+        elif closed and self.open.is_running:
+            self._closed_s = self.real_s()
         self.open.run_if(not closed)
         self.delivering.run_if(not holds_replies)
         if not closed:
@@ -128,6 +138,7 @@ class HoldTimes:
             frames = sys._current_frames()
             for waiter in list(self.waiters):
                 waiter.on_peers_delayed(frames)
+                waiter.resume_locked_threads(frames)
 
     def watch_for_stalls(self) -> None:
         """Stop the clocks of waiting runs whenever quiesce delays all model calls."""

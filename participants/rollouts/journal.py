@@ -28,6 +28,7 @@ from quiesce.participants.rollouts.deltas import (
     common_prefix_length,
     with_excerpts,
 )
+from quiesce.participants.rollouts.readings import readings_before
 from quiesce.participants.rollouts.reply import Reply, call_id, call_number
 from quiesce.participants.rollouts.trained_models import OTHER_MODEL
 from quiesce.participants.rollouts.unrecorded import Unrecorded
@@ -174,6 +175,8 @@ class Event(Struct, frozen=True, gc=False, array_like=True, forbid_unknown_field
         issued: How many calls the loop had made before the event.
         at_us: The run's monotonic time at delivery.
         wall_us: The run's wall-clock time at delivery.
+        ahead_us: How far the clocks that the loop reads were ahead of those two, which its timers
+            follow, because its code had kept running during holds (H40).
     """
 
     kind: str
@@ -181,6 +184,7 @@ class Event(Struct, frozen=True, gc=False, array_like=True, forbid_unknown_field
     issued: int
     at_us: int
     wall_us: int
+    ahead_us: int = 0
 
     @property
     def key(self) -> tuple[str, int]:
@@ -193,12 +197,14 @@ class Reads:
     """The clock reads of one thread of a run, which is its event loop or one of its jobs.
 
     Attributes:
-        looks: How many times it read the clock.
-        ticks: The reads at which the clock jumped ahead, each as (read number, at_us, wall_us).
+        looks: How many times it read the stepped clock of a release up to 0.3.0.
+        ticks: The reads at which that clock jumped ahead, each as (read number, at_us, wall_us).
+        readings: Its later readings, as `ReadingsWriter` encodes them.
     """
 
     looks: int = 0
     ticks: tuple[tuple[int, int, int], ...] = ()
+    readings: str = ""
 
 
 AllReads = Mapping[str, Reads]  # by thread: "main", or the name of a job
@@ -211,17 +217,23 @@ def reads_since(before: AllReads, now: AllReads) -> AllReads | None:
     """
     changed = {name: reads for name, reads in now.items() if reads != before.get(name)}
     for name, reads in changed.items():
-        ticks = before.get(name, Reads()).ticks
-        if reads.ticks[: len(ticks)] != ticks:
+        old = before.get(name, Reads())
+        has_old_ticks = reads.ticks[: len(old.ticks)] == old.ticks
+        if not (has_old_ticks and reads.readings.startswith(old.readings)):
             return None
-        changed[name] = Reads(reads.looks, reads.ticks[len(ticks) :])
+        changed[name] = Reads(
+            reads.looks, reads.ticks[len(old.ticks) :], reads.readings[len(old.readings) :]
+        )
     return changed
 
 
 def reads_then(before: AllReads, more: AllReads) -> AllReads:
     """Return the recorded clock reads of `before` followed by those of `more`, by thread job."""
-    ticks = {name: before.get(name, Reads()).ticks + reads.ticks for name, reads in more.items()}
-    return {**before, **{name: Reads(more[name].looks, ticks[name]) for name in more}}
+    joined = dict(before)
+    for name, new in more.items():
+        old = before.get(name, Reads())
+        joined[name] = Reads(new.looks, old.ticks + new.ticks, old.readings + new.readings)
+    return joined
 
 
 @frozen
@@ -695,8 +707,10 @@ class Journal:
     @property
     def seed(self) -> str:
         """The random seed now in effect: that of the last fork point passed, or the first (B5)."""
-        passed = [fork.seed for fork in self.forks if fork.event <= self.delivered]
-        return passed[-1] if passed else self.beginning.seed
+        for fork in self.forks[::-1]:
+            if fork.event <= self.delivered:
+                return fork.seed
+        return self.beginning.seed
 
     def replay_event(self) -> None:
         """Advance past the next saved event."""
@@ -816,9 +830,13 @@ def truncated(record: Record, issued: int, delivered: int) -> Record:
     """
     reads = record.reads
     if delivered < len(record.events):
-        at_us = record.events[delivered].at_us
+        cut = record.events[delivered]
         reads = {
-            name: Reads(seen.looks, tuple(tick for tick in seen.ticks if tick[1] <= at_us))
+            name: Reads(
+                seen.looks,
+                tuple(tick for tick in seen.ticks if tick[1] <= cut.at_us),
+                readings_before(seen.readings, cut.at_us + cut.ahead_us),
+            )
             for name, seen in reads.items()
         }
     entries = (evolve(e, abandoned=e.unused) if e.abandoned else e for e in record.entries[:issued])

@@ -11,6 +11,7 @@ from typing import Annotated, Any
 
 import msgspec
 from msgspec import Meta, Struct
+from msgspec.structs import astuple
 
 from quiesce.participants.rollouts.credentials import recorded_route
 from quiesce.participants.rollouts.deltas import Excerpt, PatchedReply, Piece, body_bytes
@@ -48,14 +49,16 @@ def encode_journal(record: Record, *, binary: bool = False) -> dict[str, Any]:
             JSON, and the bytes themselves in MessagePack.
     """
     begun, entries = record.beginning, record.earlier + record.entries
+    readings = {name: reads.readings for name, reads in record.reads.items() if reads.readings}
     return {
         "version": VERSION,
         "kind": record.kind,
         "beginning": [begun.seed, begun.at_us, begun.wall_us],
         "entries": [_entry_record(entry, entries, binary) for entry in record.entries],
-        "events": [(e.kind, e.number, e.issued, e.at_us, e.wall_us) for e in record.events],
+        "events": [astuple(e) if e.ahead_us else astuple(e)[:-1] for e in record.events],
         "reads": {name: (reads.looks, reads.ticks) for name, reads in record.reads.items()},
         "addresses": [tuple(address) for address in record.addresses],
+        **({"readings": readings} if readings else {}),
         **({"task": record.task} if record.task else {}),
         **({"forks": [tuple(fork) for fork in record.forks]} if record.forks else {}),
         **({"resumptions": list(map(tuple, record.resumptions))} if record.resumptions else {}),
@@ -151,7 +154,10 @@ def decode_journal(
             Beginning(seed, at_us, wall_us),
             tuple([entry.build(number, outcomes) for number, entry in entries.items()]),
             saved.events,
-            {name: Reads(*reads) for name, reads in saved.reads.items()},
+            {
+                name: Reads(*reads, saved.readings.get(name, ""))
+                for name, reads in saved.reads.items()
+            },
             kept,
             saved.addresses,
             saved.task,
@@ -305,3 +311,4 @@ class _Journal(Struct, gc=False):
     kind: Kind | None = None
     handovers: tuple[Handover, ...] = ()
     unrecorded: tuple[Unrecorded, ...] = ()
+    readings: dict[str, str] = msgspec.field(default_factory=dict)

@@ -19,8 +19,9 @@ from msgspec import Struct
 
 from quiesce.participants.gym.protocol import work
 from quiesce.participants.gym.protocol.ends import SANDBOX, Outage, RunFailed
-from quiesce.participants.replay import executing
-from quiesce.participants.replay.context import submit_to_loop
+from quiesce.participants.replay import executing, thread_time
+from quiesce.participants.replay.context import current_run, submit_to_loop
+from quiesce.participants.replay.run_clock import due_time_s
 from quiesce.participants.sandbox.port import ExecRequest, ExecResult
 from quiesce.participants.terminal import commands
 from quiesce.participants.terminal.session import TerminalCall
@@ -91,7 +92,8 @@ class TerminalConnection:
     def __init__(self, http: httpx.AsyncClient, task: dict[str, Any]) -> None:
         self._http, self._task, self._lock = http, task, asyncio.Lock()
         self._position, self._after = 0, ""
-        self._now_s = asyncio.get_running_loop().time
+        # Unlike `loop.time()`, the clock of a run's timers always leaves out pauses.
+        self._now_s = (current_run() or asyncio.get_running_loop()).time
         self._idle_since_s = self._now_s()
         self._limit: asyncio.Timeout | None = None
         self._left_s: float | None = None
@@ -121,14 +123,15 @@ class TerminalConnection:
     def _limit_stopped(self) -> Iterator[None]:
         """Stop the time limit's timer during the block, which deducts its time from `_left_s`."""
         limit, self._left_s = self._limit, None
-        if limit and not limit.expired() and (end_s := limit.when()) is not None:
-            self._left_s = end_s - self._now_s()
+        if limit and not limit.expired() and limit.when() is not None:
+            end_s = due_time_s(limit)
+            self._left_s = 0.0 if end_s is None else end_s - self._now_s()
             limit.reschedule(None)
         try:
             yield
         finally:
             if self._limit and self._left_s is not None:
-                self._limit.reschedule(self._now_s() + self._left_s)
+                self._limit.reschedule(asyncio.get_running_loop().time() + self._left_s)
 
     async def send(self, call: TerminalCall, *, binary: bool = False) -> CommandResult:
         """Run a call. If the caller is cancelled, it still runs to its end. Raises Outage."""
@@ -279,8 +282,11 @@ class BlockingTerminal:
             with contextlib.suppress(RuntimeError):
                 if asyncio.get_running_loop() is self._loop:
                     return calling  # a lambda has passed this object on to an async function
-            with executing.code_of(None):
-                return submit_to_loop(calling, self._loop).result()
+            try:
+                with executing.code_of(None):
+                    return submit_to_loop(calling, self._loop).result()
+            finally:
+                thread_time.end_call()
 
         return call
 

@@ -16,6 +16,7 @@ from quiesce.participants.gym.servers.http.asgi import App
 from quiesce.participants.gym.servers.resource.server import ResourceServer
 from quiesce.participants.replay.clock_and_random import ClockAndRandom
 from quiesce.participants.replay.context import SESSION
+from quiesce.participants.replay.thread_clock import ReadingCount, ThreadClock
 from quiesce.participants.rollouts.journal import Beginning, Reads
 
 AT_US, WALL_US = 1_000_000, 1_700_000_000_000_000
@@ -27,9 +28,8 @@ class DeterministicRequest:
 
     def __init__(self, number: int) -> None:
         beginning = Beginning(f"{number:066x}", AT_US, WALL_US + number * STEP_US)
-        self._clock_and_random = ClockAndRandom(
-            beginning, "check", lambda: (AT_US, WALL_US), Reads()
-        )
+        clock = ThreadClock(beginning, lambda: 0, Reads(), ReadingCount())
+        self._clock_and_random = ClockAndRandom(beginning, "check", clock)
 
     def current_clock_and_random(self) -> ClockAndRandom:
         """Return the clock and randomness that the patched `time` and `random` should use."""

@@ -294,6 +294,7 @@ _COLUMNS = (
     "generated_tokens",
     "replies",
     "truncated_replies",
+    "clock_lag_s",
     "result",
     "sampling",
     "agent_digest",

@@ -25,6 +25,7 @@ NEWER_COLUMNS = {
     "resampled": 0,
     "replies": 0,
     "truncated_replies": 0,
+    "clock_lag_s": 0,
     "marks": "",
     **dict.fromkeys(MARKS, False),
     **dict.fromkeys(PROVENANCE, ""),
@@ -54,6 +55,7 @@ class RolloutResult(msgspec.Struct, kw_only=True):
     generated_tokens: int = 0
     replies: int = 0
     truncated_replies: int = 0
+    clock_lag_s: int = 0
     marks: str = ""  # separated by spaces
     ran_again: bool = False
     repeated_effects: bool = False

@@ -20,6 +20,7 @@ from quiesce.jobs.servers import ServerSpec, model_urls, server_specs
 from quiesce.jobs.tools import Tool
 from quiesce.jobs.variables import BASE_URL, DEFAULT_KEY, ModelAccess, users_value
 from quiesce.participants.gym.protocol.placement import service_of
+from quiesce.participants.replay.thread_clock import ClockKind
 from quiesce.participants.rollouts.sampling import checked_sampling
 from quiesce.participants.rollouts.trained_models import TrainedModels
 from quiesce.participants.terminal.client import SERVICE as TERMINAL
@@ -69,6 +70,7 @@ class BatchSettings:
     api_key_env: str | None = None
     keep_openai_key: bool = False
     replay_effects: bool = False
+    clock: ClockKind = "active"
     no_call_retries: bool = False
     moved: tuple[str, ...] = ()
 
@@ -86,7 +88,7 @@ class BatchSettings:
         tokens = "wanted" if self.token_ids and not rescores else "given"
         specs = server_specs(
             agent=self._agent(), model=self.models, tools=self._tools(), workers=workers,
-            api_key=self.api_key(), timeout_s=self.timeout_s,
+            api_key=self.api_key(), timeout_s=self.timeout_s, clock=self.clock,
             trained_models=self.trained().names, sampling=checked_sampling(self.sampling),
             agent_options=agent_options,
             policy_options={

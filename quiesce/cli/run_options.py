@@ -236,6 +236,11 @@ def _add_tools(parser: argparse.ArgumentParser) -> None:
         action="store_true",
         help="after a crash, repeat the ids and times of an agent that runs commands or adds files",
     )
+    add(
+        "--clock",
+        choices=("active", "real"),
+        help="'real' shows the agent the true time; by default its clocks leave out downtime",
+    )
 
 
 def _add_sandbox(parser: argparse.ArgumentParser) -> None:

@@ -56,6 +56,7 @@ from quiesce.participants.controller.steps import Task
 from quiesce.participants.data_plane.participant import DataPlanePart
 from quiesce.participants.data_plane.plane import DataPlane
 from quiesce.participants.histories.archive import FOLDER
+from quiesce.participants.replay.thread_clock import ClockKind
 from quiesce.participants.rollouts.json_values import finite, to_builtins
 from quiesce.participants.rollouts.model_apis.api import Action
 from quiesce.participants.rollouts.sampling import Sampling, checked_sampling
@@ -115,6 +116,8 @@ class Job:
         api_key: The key to send to the model server with calls that have none of their own.
         timeout_s: The time limit of each rollout. Pauses and waits for a server do not count.
             A step returns a rollout that exceeds it as failed, whatever `on_error` is.
+        clock: With "active", the clocks that the agent reads leave out pauses and downtime. With
+            "real", they show the true time, as signatures, leases and shared rate limiters need.
         on_error: With "return", a rollout that fails is returned with its tokens, and without a
             reward. With "retry", a step samples it again, which biases training, and `evaluate`
             and `fork` raise.
@@ -163,6 +166,7 @@ class Job:
         data_plane: DataPlane | DataPlanePart | None = None,
         api_key: str | None = None,
         timeout_s: float | None = None,
+        clock: ClockKind = "active",
         on_error: OnError = "retry",
         failed_reward: float = 0.0,
         max_start_overs: int = 4,
@@ -195,7 +199,7 @@ class Job:
             agent=agent, model=model, tools={} if tools is None else tools, api_key=api_key,
             workers=_at_least(1, "workers", workers), trained_models=self._trained.names,
             agent_options=agent_options, policy_options=policy_options, timeout_s=timeout_s,
-            sampling=self._sampling,
+            sampling=self._sampling, clock=clock,
         )  # fmt: skip
         self._check_replicas = partial(check_replicas, model, api_key)
         cluster = cluster_of(cluster)

@@ -28,6 +28,7 @@ _END_COLUMNS = {
     "error": "",
     "attempts": 1,
     "resampled": 0,
+    "clock_lag_s": 0,
 }  # Older rows lack them.
 
 
@@ -151,9 +152,19 @@ class Rollout:
         return bool(self.packed_row.get("uncertain_turns_at"))
 
     @property
+    def uncertain_times(self) -> bool:
+        """Whether its agent read a real clock during a replay, in which calls take no time."""
+        return bool(self.packed_row.get("uncertain_times_at"))
+
+    @property
+    def clock_lag_s(self) -> int:
+        """How far its date was behind the true one at its end, after pauses and downtime."""
+        return int(self.packed_row.get("clock_lag_s", 0))
+
+    @property
     def doubtful(self) -> bool:
         """Whether its tokens or its reward may be wrong. Leave such a rollout out of a batch."""
-        return self.uncertain_turns or self.repeated_effects
+        return self.uncertain_turns or self.uncertain_times or self.repeated_effects
 
 
 Group = list[Rollout]
@@ -202,11 +213,12 @@ def assemble(calls: Sequence[Row], reply: RunReply) -> dict[str, Any]:
     """
     if reply.error is not None:
         reply = evolve(reply, result=None)
+    lag = {"clock_lag_s": reply.clock_lag_s}
     if has_reward(reply.result):
-        return training_rows.assemble(calls, reply)
+        return training_rows.assemble(calls, reply) | lag
     row = training_rows.assemble(calls, evolve(reply, result={"reward": 0.0}))
     del row["reward"]
-    return row | {"result": json.dumps(untagged(reply.result), sort_keys=True)}
+    return row | lag | {"result": json.dumps(untagged(reply.result), sort_keys=True)}
 
 
 def has_reward(result: object) -> bool:

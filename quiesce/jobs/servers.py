@@ -43,8 +43,10 @@ from quiesce.participants.gym.servers.policy.server import PolicyServer
 from quiesce.participants.gym.servers.policy.sink import HttpSink
 from quiesce.participants.gym.servers.policy.tokens import generation
 from quiesce.participants.gym.servers.program.server import ProgramServer
+from quiesce.participants.gym.servers.resource.request_log import RequestLog
 from quiesce.participants.gym.servers.resource.server import ResourceServer
 from quiesce.participants.gym.servers.runs import call_errors, retries
+from quiesce.participants.replay.thread_clock import ClockKind
 from quiesce.participants.rollouts.credentials import add_known_keys
 from quiesce.participants.rollouts.reply import reply_headers
 from quiesce.participants.terminal.client import SERVICE as TERMINAL
@@ -259,6 +261,14 @@ def server_at(url: httpx.URL) -> str:
     return "/".join(url.host.rsplit(_REPLICA, 1))
 
 
+def _with_clock(agent: Agent, options: Mapping[str, Any], clock: ClockKind) -> Mapping[str, Any]:
+    """Add the job's clock to the options of its agent server. Programs always have the real one."""
+    check_choice("clock", clock, ClockKind)
+    if "clock" in options:
+        raise ValueError("Pass clock to the job itself, and not in agent_options.")
+    return options if isinstance(agent, CommandAgent) else {**options, "clock": clock}
+
+
 def server_specs(
     *,
     agent: Agent,
@@ -273,6 +283,7 @@ def server_specs(
     policy_options: Mapping[str, Any] = {},
     waits_for_start: bool = True,
     max_masked: int = 0,
+    clock: ClockKind = "active",
 ) -> list[ServerSpec]:
     """Return the servers of a job. Raises ValueError.
 
@@ -297,6 +308,7 @@ def server_specs(
     check_keys("policy_options", policy_options, PolicyServer)
     agent_server = ProgramServer if isinstance(agent, CommandAgent) else AgentServer
     check_keys("agent_options", agent_options, agent_server, "call_retries")
+    agent_options = _with_clock(agent, agent_options, clock)
     if trained_models:
         policy_options = {**policy_options, "trained_models": trained_models}
         if isinstance(agent, CommandAgent):
@@ -328,7 +340,7 @@ def server_specs(
     for name, tool in named.items():
         _check_codec(name, tool, serializer)
         builder = dumps(
-            _Resource(tool, models, name in unsaved, timeout_s),
+            _Resource(tool, models, name in unsaved, timeout_s, clock),
             f"the tool {name}",
             imports_state=True,
         )
@@ -439,10 +451,12 @@ class _Resource:
     models: Sequence[str]
     agents_rerun: bool
     timeout_s: float | None
+    clock: ClockKind
 
     def __call__(self, name: str, context: ServerContext) -> ControlPlane:
         """Build the ASGI app of the named resource server, which hosts the tool."""
         tool = self.tool
+        RequestLog.has_real_clock = self.clock == "real"
         server = ResourceServer(
             name,
             app_of(tool),

@@ -24,7 +24,14 @@ from quiesce.jobs.cluster import appender
 
 MODEL = sys.argv[1]
 UNPICKLABLE = threading.Lock()  # This forces workers to import this script.
-HISTORY_COLUMNS = ("incarnation", "restored_at", "recovered_at", "regenerated_at", "attempts")
+HISTORY_COLUMNS = (
+    "incarnation",
+    "restored_at",
+    "recovered_at",
+    "regenerated_at",
+    "attempts",
+    "clock_lag_s",
+)
 
 
 async def agent(task):

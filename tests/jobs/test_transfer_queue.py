@@ -21,7 +21,14 @@ pytest.importorskip("torch")
 from quiesce import transfer_queue  # noqa: E402
 
 TASKS = tasks_of(1, turns=4)
-HISTORY_COLUMNS = ("incarnation", "restored_at", "recovered_at", "regenerated_at", "attempts")
+HISTORY_COLUMNS = (
+    "incarnation",
+    "restored_at",
+    "recovered_at",
+    "regenerated_at",
+    "attempts",
+    "clock_lag_s",
+)
 TRAINER = """
 import sys
 from quiesce import BlockingJob, transfer_queue

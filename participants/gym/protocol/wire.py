@@ -130,6 +130,7 @@ _OPTIONAL = frozenset(
         "resumptions",
         "other_models",
         "has_effects",
+        "clock_lag_s",
         "error_kind",
         "frames",
         "images",
@@ -143,6 +144,7 @@ REPEATED_EFFECTS = "repeated_effects"
 REGENERATED = "regenerated"
 SERVER_ERROR = "server_error"
 UNCERTAIN_TURNS = "uncertain_turns"
+UNCERTAIN_TIMES = "uncertain_times"
 # The ways in which a run continues a history after something has interrupted it.
 RESUMPTIONS = (
     "restored",
@@ -155,6 +157,7 @@ RESUMPTIONS = (
     REGENERATED,
     SERVER_ERROR,
     UNCERTAIN_TURNS,
+    UNCERTAIN_TIMES,
 )
 
 # Why a rollout starts over (`Restart.reason`), worded for users who know neither the source nor the
@@ -526,6 +529,7 @@ class RunReply:
             is sent only if there are any.
         has_effects: Whether the agent did something that no restore undoes, such as starting a
             process. It is sent only if it is true.
+        clock_lag_s: By how many whole seconds its date lagged at its end. It is not sent if 0.
         error_kind: What kind of failure `error` describes. It is sent only with an error.
         frames: Where the agent's exception was raised. It is sent only if there was one.
         images: By id, the images that the rows omit. It is sent only if the run has ended its
@@ -547,6 +551,7 @@ class RunReply:
     resumptions: dict[str, tuple[int, ...]] = field(factory=dict)
     other_models: tuple[str, ...] = ()
     has_effects: bool = False
+    clock_lag_s: int = 0
     error_kind: ErrorKind | None = None
     frames: str = field(default="", repr=False)
     images: dict[str, Any] = field(factory=dict, repr=False)

@@ -37,15 +37,7 @@ from quiesce.participants.rollouts.journal import SINGLE_STREAM_SEED_CHARS
 US = 1_000_000
 # Microseconds from 1582, the epoch of UUID timestamps, to 1970.
 UUID_EPOCH_US = 12_219_292_800 * US
-# Each function of `time` reads either the run's wall clock or its monotonic clock.
-_CLOCKS: dict[str, Callable[[ClockAndRandom], Any]] = {
-    "time": lambda own: own.read_wall_us() / US,
-    "time_ns": lambda own: own.read_wall_us() * 1000,
-    "monotonic": lambda own: own.read_monotonic_us() / US,
-    "monotonic_ns": lambda own: own.read_monotonic_us() * 1000,
-    "perf_counter": lambda own: own.read_monotonic_us() / US,
-    "perf_counter_ns": lambda own: own.read_monotonic_us() * 1000,
-}
+NS = 1_000_000_000
 # These set or expose a generator's state, so later draws have to follow from that state alone.
 _SEEDING = frozenset(
     {
@@ -76,7 +68,7 @@ def current_sources() -> ClockAndRandom | None:
     They exist in an agent loop's run, and while a tool server handles a request that it records.
     """
     owner = CURRENT.get() or SESSION.get()
-    if owner is None or threading.get_ident() in _collecting:
+    if owner is None or (_collecting and threading.get_ident() in _collecting):
         return None
     sources: ClockAndRandom | None = owner.current_clock_and_random()
     return sources
@@ -137,8 +129,9 @@ _NUMPY_FINDER = PatchingFinder({"numpy": None, "numpy.random": _patch_numpy})
 
 def _stdlib_patches() -> Iterator[tuple[Any, str, Wrap]]:
     """Yield (owner, name, wrapper factory) for each standard library function to patch."""
-    for name, read_clock in _CLOCKS.items():
-        yield time, name, _patch_with(read_clock)
+    for name in ("time", "monotonic", "perf_counter"):
+        yield time, name, partial(_clock, is_wall=name == "time", is_ns=False)
+        yield time, f"{name}_ns", partial(_clock, is_wall=name == "time", is_ns=True)
     for name in ("gmtime", "localtime", "ctime"):
         yield time, name, _default_to_now
     yield time, "strftime", _strftime
@@ -171,6 +164,23 @@ def _patch_with(inside: Callable[..., Any]) -> Wrap:
 
 
 # -- clocks ----------------------------------------------------------------------------------------
+
+
+def _clock(real: Any, *, is_wall: bool, is_ns: bool) -> Any:
+    def read() -> Any:
+        sources = current_sources()
+        if sources is None:
+            return real()
+        reader = sys._getframe(1)
+        at_ns = sources.clock.read_wall_ns(reader) if is_wall else sources.clock.read_ns(reader)
+        return at_ns if is_ns else at_ns / NS
+
+    return read
+
+
+def _wall_us(sources: ClockAndRandom) -> int:
+    """Read the wall clock for the caller of a function that `_patch_with` has replaced."""
+    return sources.clock.read_wall_ns(sys._getframe(3)) // 1000
 
 
 def _default_to_now(real: Any) -> Any:
@@ -206,18 +216,18 @@ def _unbound(method: Any) -> Any:
 
 def _now(sources: ClockAndRandom, cls: Any, tz: Any = None) -> Any:
     """Implement `datetime.now` on the run's clock."""
-    return cls.fromtimestamp(sources.read_wall_us() / US, tz)
+    return cls.fromtimestamp(_wall_us(sources) / US, tz)
 
 
 def _utcnow(sources: ClockAndRandom, cls: Any) -> Any:
     """Implement `datetime.utcnow` on the run's clock."""
-    now = datetime.datetime.fromtimestamp(sources.read_wall_us() / US, datetime.UTC)
+    now = datetime.datetime.fromtimestamp(_wall_us(sources) / US, datetime.UTC)
     return cls.combine(now.date(), now.time())
 
 
 def _today(sources: ClockAndRandom, cls: Any) -> Any:
     """Implement `date.today` on the run's clock."""
-    return cls.fromtimestamp(sources.read_wall_us() / US)
+    return cls.fromtimestamp(_wall_us(sources) / US)
 
 
 def _as_completed(real: Any) -> Any:
@@ -238,9 +248,9 @@ def _as_completed(real: Any) -> Any:
 def _entropy_sources() -> ClockAndRandom | None:
     """Return `current_sources`, but None in forked processes, which would all draw the same."""
     sources = current_sources()
-    if sources is None or sources.seeded.is_single_stream:
+    if sources is None or not sources.seeded.is_in_child_process:
         return sources
-    return None if sources.seeded.is_in_child_process else sources
+    return sources if sources.seeded.is_single_stream else None
 
 
 def _random_patches(
@@ -257,10 +267,15 @@ def _random_patches(
 def _global_function(library: Library, name: str, real: Any) -> Any:
     """Return the replacement for a function such as `random.choice` or `numpy.random.seed`."""
     special = _NUMPY_FUNCTIONS.get(name) if library == "numpy" else None
+    is_draw = not special and name not in _SEEDING
 
     def function(*args: Any, **kwargs: Any) -> Any:
         sources = _entropy_sources()
+        if is_draw and sources and (generator := sources.unseeded(library)) is not None:
+            return getattr(generator, name)(*args, **kwargs)
+        return use_shared(sources, args, kwargs)
 
+    def use_shared(sources: ClockAndRandom | None, args: Any, kwargs: Any) -> Any:
         def call(generator: Any) -> Any:
             if generator is None:
                 if sources is None:
@@ -333,7 +348,7 @@ def _uuid1(
         clock_seq = sources.random.getrandbits(14)
     if node is None:  # random, because the replay may run on another machine
         node = sources.random.getrandbits(48) | (1 << 40)
-    stamp = (sources.read_wall_us() + UUID_EPOCH_US) * 10
+    stamp = (_wall_us(sources) + UUID_EPOCH_US) * 10
     fields = (
         stamp & 0xFFFFFFFF, (stamp >> 32) & 0xFFFF, (stamp >> 48) & 0x0FFF,
         (clock_seq >> 8) & 0x3F, clock_seq & 0xFF, node,

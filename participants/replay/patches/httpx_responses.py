@@ -46,7 +46,8 @@ def _complete(response: Any) -> None:
         return
     response._quiesce_is_unread = True
     if getattr(response.stream, "elapsed", None) is None:  # httpx2 sets it there.
-        now_s = run.time() if run.current_clock_and_random() else time.perf_counter()
+        sources = run.current_clock_and_random()
+        now_s = sources.clock.known_ns() / 1e9 if sources else time.perf_counter()
         elapsed_s = now_s - getattr(response.stream, "_start", now_s)
         response.elapsed = datetime.timedelta(seconds=max(elapsed_s, 1e-6))
 

@@ -23,6 +23,7 @@ from quiesce.participants.replay.context import (
     SESSION_IN_POOLS,
     STEP_GENERATORS,
     STEP_OF,
+    THIS_THREAD,
     TOOL_WORK,
     calling_run,
     current_run,
@@ -43,10 +44,18 @@ def _wrap_future(real: Any) -> Any:
     def wrap_future(future: Any, *, loop: Any = None) -> Any:
         run = current_run()
         if run is None or not (isinstance(future, Future) and run.loop.is_this_thread()):
-            return real(future, loop=loop)
+            return _in_threads_own_loop(future, real(future, loop=loop))
         return run.jobs.follow(Context().run(real, future, loop=loop), subtask_of(future))
 
     return wrap_future
+
+
+def _in_threads_own_loop(future: Any, wrapped: asyncio.Future[Any]) -> asyncio.Future[Any]:
+    """Set a job's clock when the call or the other job that it awaits has ended (H40)."""
+    if (job := THIS_THREAD.job) is not None:
+        resume = job.time.resume if subtask_of(future) else job.time.end_call
+        wrapped.add_done_callback(lambda _: resume())
+    return wrapped
 
 
 def _submit(real: Any) -> Any:

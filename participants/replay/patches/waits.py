@@ -16,7 +16,7 @@ from collections.abc import Callable
 from time import monotonic  # the real one: patches leave this package alone
 from typing import Any
 
-from quiesce.participants.replay import subtasks
+from quiesce.participants.replay import subtasks, thread_time
 from quiesce.participants.replay.alarms import TICK_S, has_thread_alarm
 from quiesce.participants.replay.blocking import scope_on_loop, serve_threads
 from quiesce.participants.replay.context import THIS_THREAD
@@ -58,14 +58,22 @@ class _WaitersLock:
     def __init__(self, *, is_sliced: bool) -> None:
         self._is_sliced = is_sliced
         self._lock = threading.Lock()
-        self.release = self._lock.release
+        self._is_released_by_rollout = False
+
+    def release(self) -> None:
+        self._is_released_by_rollout = thread_time.note_wake_up()
+        self._lock.release()
 
     def acquire(self, blocking: bool = True, timeout: float = math.inf) -> bool:
         limit_s = timeout if blocking else 0.0
+        if (job := THIS_THREAD.job) is not None:
+            job.time.begin_wait()
         if self._is_sliced:
             is_acquired = _wait(self._lock.acquire, limit_s)
         else:
             is_acquired = self._lock.acquire(timeout=-1 if limit_s == math.inf else limit_s)
+        if job is not None:
+            job.time.end_wait(by_rollout=self._is_released_by_rollout)
         if not is_acquired:
             subtasks.note_timeout()
         return is_acquired
@@ -78,10 +86,14 @@ def _join(real: Any) -> Any:
             return not self.is_alive()  # This also notes how the wait has ended.
 
         note_join(self)
+        if (job := THIS_THREAD.job) is not None:
+            job.time.begin_wait()
         if has_thread_alarm() or scope_on_loop():
             has_ended = _wait(attempt, math.inf if timeout is None else timeout)
         else:
             has_ended = attempt(timeout)
+        if job is not None:
+            job.time.end_wait(by_rollout=has_ended)
         if not has_ended:
             subtasks.note_timeout()
 

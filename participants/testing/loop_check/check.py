@@ -34,6 +34,7 @@ from quiesce.participants.histories.history import History
 from quiesce.participants.replay.event_loop import RunAwareMixin
 from quiesce.participants.replay.run_clock import RunClock, Timer
 from quiesce.participants.replay.scheduler import PendingEvent, Scheduler
+from quiesce.participants.replay.thread_clock import Source
 from quiesce.participants.replay.thread_jobs import ThreadJob
 from quiesce.participants.replay.work_time import EPSILON_S, HoldTimes
 from quiesce.participants.rollouts.journal import JOB_EVENT, STEP, Beginning, Entry, Failure, Record
@@ -252,16 +253,22 @@ class DeterministicClock(RunClock):
         """Return the time of the run's beginning, so that only events advance its clocks."""
         return BEGINNING.at_us
 
-    def stamp(self, timer: Timer | None, after_us: int) -> tuple[int, int]:
-        """Return the next event's monotonic and wall times, in microseconds.
+    @property
+    def source(self) -> Source:
+        return lambda: 0
 
-        The event is one fixed step after `after_us`, or at the deadline of `timer` if that is
-        later.
-        """
-        at_us = after_us + STEP_US
+    def shown_ns(self) -> int:
+        return 0
+
+    def follow_main(self) -> None:
+        """Do nothing, because `stamp` continues from the loop's last reading."""
+
+    def stamp(self, timer: Timer | None) -> tuple[int, int, int]:
+        """Return times one fixed step after that reading, or the timer's deadline if later."""
+        at_us = self.main.last_ns // 1000 + STEP_US
         if timer is not None:
             at_us = max(at_us, int(timer.when() * 1e6))
-        return at_us, BEGINNING.wall_us + at_us
+        return at_us, BEGINNING.wall_us + at_us, 0
 
 
 class DeterministicMixin(RunAwareMixin):

@@ -154,11 +154,7 @@ class ReplayRun(LoopRun):
         clock = self.scheduler.clock
         timer = min(clock.timers.values(), key=lambda timer: timer.when())
         clock.stop()
-        at_us, wall_us = clock.now()
-        ahead_us = max(0, int(timer.when() * 1e6) - at_us)
-        clock.set_to(
-            Event(TIMER, timer.number, self.journal.issued, at_us + ahead_us, wall_us + ahead_us)
-        )
+        clock.reset(max(clock.read_s(), timer.when()))
         self.scheduler.enqueue(TIMER, timer.number, timer.fire, timer.cancelled)
 
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable
 from contextvars import Context
-from functools import partial
+from functools import cache, partial
 
 import httpx
 
@@ -24,8 +24,10 @@ from quiesce.participants.gym.servers.runs.rollout_states import (
 )
 from quiesce.participants.gym.servers.runs.write_ahead import WriteAhead
 from quiesce.participants.replay.blocking import is_held
+from quiesce.participants.replay.clock_and_random import wall_us
 from quiesce.participants.replay.event_loop import make_run_aware
 from quiesce.participants.replay.scheduler import Scheduler
+from quiesce.participants.replay.thread_clock import ClockKind
 from quiesce.participants.replay.work_time import HoldTimes
 from quiesce.participants.rollouts.credentials import recorded_route
 from quiesce.participants.rollouts.journal import Entry, Journal, Record, ReplayMismatch
@@ -35,6 +37,7 @@ from quiesce.participants.rollouts.unrecorded import CONNECTION, side_effect
 
 log = logger("quiesce.gym.agent")
 
+LONG_LAG_S = 60
 ALIGNING = -1  # a pseudo call number, in flight until a branch's sessions match its journal
 _AFTER_A_CRASH = ("restored", "recovered")
 PARKED_AT = (GATE, STATELESS)
@@ -65,6 +68,7 @@ class LoopRun(ServerRun):
         mark_dirty: Callable[[str], None],
         *,
         sources: bool = True,
+        clock: ClockKind = "active",
         write_ahead: WriteAhead | None = None,
         holds: HoldTimes | None = None,
         unsaved_tools: frozenset[str] = frozenset(),
@@ -102,6 +106,7 @@ class LoopRun(ServerRun):
             on_idle=self._on_idle,
             on_mismatch=self.diverge,
             sources=sources,
+            clock=clock,
             holds=holds,
             salt=salt,
         )
@@ -198,6 +203,18 @@ class LoopRun(ServerRun):
         if all(kind != wire.UNCERTAIN_TURNS for kind, _ in self.journal.resumptions):
             self.journal.note_resumption(wire.UNCERTAIN_TURNS)
 
+    def note_clock(self) -> None:
+        """Note how far the loop's date lags, or that it has timed a replay with a real clock."""
+        scheduler = self.scheduler
+        if scheduler.has_real_clock:
+            if scheduler.has_reread_clock or (self.saved_calls and scheduler.readings.by_user):
+                self.journal.note_resumption(wire.UNCERTAIN_TIMES)
+        elif (sources := scheduler.current_clock_and_random()) is not None:
+            date_ns = sources.clock.peek_ns() + sources.clock.epoch_ns
+            self.clock_lag_s = max(0, (wall_us() - date_ns // 1000) // 1_000_000)
+            if self.clock_lag_s >= LONG_LAG_S and self.plan.cause not in ("forked", "rescored"):
+                _warn_of_lag()
+
     def _stop(self) -> None:
         """End the scheduler and cancel the loop's task."""
         if not self.scheduler.over:
@@ -263,6 +280,15 @@ class LoopRun(ServerRun):
         ):
             self.write_ahead.enqueue(self)
         self._gate.wake_drain()
+
+
+@cache
+def _warn_of_lag() -> None:
+    log.warning(
+        "A rollout's date is more than a minute behind, because its clocks leave out pauses and "
+        "downtime. If the agent signs requests, holds leases or shares a rate limiter, pass "
+        'Job(clock="real") or --clock real.'
+    )
 
 
 def _log_difference(rollout_id: str, detail: str) -> None:

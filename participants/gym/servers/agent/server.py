@@ -75,6 +75,7 @@ from quiesce.participants.replay.patches import (
     thread_pools,
 )
 from quiesce.participants.replay.scope import Scope
+from quiesce.participants.replay.thread_clock import ClockKind
 from quiesce.participants.replay.thread_jobs import ThreadCancelled
 from quiesce.participants.rollouts.journal import ReplayMismatch
 from quiesce.participants.rollouts.resume import ResumePlan
@@ -110,6 +111,7 @@ class AgentServer(RunServer[LoopRun]):
         isolation: Pass "shared" if rollouts influence each other, as for `ResourceServer`.
         sources: Give loops a clock and random numbers that a replay repeats. If False, they get the
             real ones.
+        clock: With "real", loops read the true time, as for `Job`.
         inner: A transport for all servers, or one for each name, in place of the network.
         app: The ASGI app of an agent that is itself a server. It gets requests without quiesce's
             headers, and the loop's requests to the server `name`, which are part of the run.
@@ -137,6 +139,7 @@ class AgentServer(RunServer[LoopRun]):
         mode: Mode = "export",
         isolation: wire.Isolation = "per_session",
         sources: bool = True,
+        clock: ClockKind = "active",
         inner: httpx.AsyncBaseTransport | Mapping[str, httpx.AsyncBaseTransport] | None = None,
         app: App | None = None,
         write_ahead: bool = False,
@@ -147,6 +150,7 @@ class AgentServer(RunServer[LoopRun]):
     ) -> None:
         check_choice("mode", mode, Mode)
         check_choice("isolation", isolation, wire.Isolation)
+        check_choice("clock", clock, ClockKind)
         itself = None if app is None else (name, app)
         router = ServiceRouter(servers, inner, policy, itself)
         super().__init__(name, router, root, token, run_token)
@@ -156,6 +160,7 @@ class AgentServer(RunServer[LoopRun]):
         self.app.routes[weights.STOP_CLOCKS] = Route(wire.Control, self._stop_clocks)
         self.app.routes[f"{wire.CHECKPOINT}/drain"] = Route(wire.Drain, self._drain)
         self.isolation, self._loop, self._sources, self._app = isolation, loop, sources, app
+        self._clock = clock
         self._records_requests = record_requests
         self._holds_images = False  # Only a job's readers are sure to fill in its rows.
         self._keeps_replies = keep_replies
@@ -237,6 +242,7 @@ class AgentServer(RunServer[LoopRun]):
             self.gate.seen_by(request.during_pause),
             self._rollouts.mark_dirty,
             sources=self._sources,
+            clock=self._clock,
             write_ahead=self._write_ahead,
             holds=self._holds_of(request),
             unsaved_tools=self._router.unsaved,
@@ -305,6 +311,8 @@ class AgentServer(RunServer[LoopRun]):
             error = RunError(AGENT_ERROR, verdict.error)
         if verdict.is_uncertain and not run.over:
             run.note_uncertain_turns()
+        if not run.over:
+            run.note_clock()
         run.lacked_files |= open_files.are_used_up()
         return result, error
 

@@ -457,4 +457,5 @@ class JournalTransport(httpx.AsyncBaseTransport):
         finally:
             if job is not None:
                 job.calls -= 1
+                job.time.note_reply()
         return self._revealed(entry, outcome)

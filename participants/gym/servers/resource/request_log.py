@@ -8,20 +8,23 @@ replay. Each response is compared with the original (specs/adr/0018).
 
 from __future__ import annotations
 
+import functools
 import hashlib
 import time
 from collections.abc import Callable, Mapping, MutableMapping
 from time import monotonic_ns  # the real one: patches leave this package alone
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, ClassVar
 from urllib.parse import quote
 
 from attrs import evolve, field, frozen
 
+from quiesce.fsm.ports.logs import logger
 from quiesce.fsm.ports.outcome import Refused
 from quiesce.participants.gym.protocol import recovery, wire
 from quiesce.participants.replay.clock_and_random import ClockAndRandom
 from quiesce.participants.replay.context import SESSION
 from quiesce.participants.replay.patches import clocks
+from quiesce.participants.replay.thread_clock import ReadingCount, ThreadClock
 from quiesce.participants.rollouts.credentials import (
     is_credential,
     with_credentials,
@@ -106,7 +109,7 @@ class LoggedRequests(IncrementalHistory[LoggedRequest]):
         A long log is stored in pieces. `kept` gives the lengths of the log's lists before the piece
         `log`.
         """
-        reads = {"": log.reads} if log.reads.looks else {}  # otherwise the reads are unchanged
+        reads = {} if log.reads == _NO_READS else {"": log.reads}
         return cls(log.beginning, log.asked, reads=reads, kept=kept)
 
     def saved(self) -> SavedLog:
@@ -127,6 +130,9 @@ class RequestLog:
         seed: Another log's seed, so that this one draws the same random numbers.
     """
 
+    # A job's tool has a process to itself. With real clocks, its sessions count the downtime.
+    has_real_clock: ClassVar[bool] = False
+
     def __init__(self, saved: SavedLog | None = None, *, seed: str = "") -> None:
         self._saved = saved if saved is not None and saved.asked else None
         begun = None if self._saved is None else self._saved.beginning
@@ -140,9 +146,6 @@ class RequestLog:
         # sets it so that the clock continues from where it stopped.
         self._ahead_us: int | None = 0
         self._is_handling = False
-        # When the current request arrived, by the session's clock and by the real one.
-        self._arrival: LoggedRequest | Beginning = self._beginning
-        self._began_us: int | None = None
 
     @property
     def name(self) -> str:
@@ -168,7 +171,7 @@ class RequestLog:
         """Return an immutable copy of the log, including requests not yet replayed."""
         if self._saved is not None:
             return LoggedRequests.of(self._saved)
-        reads = {} if self._sources is None else {"": self._sources.reads()}
+        reads = {} if self._sources is None else {"": self._sources.clock.record()}
         return LoggedRequests(self._beginning, tuple(self._requests), reads=reads)
 
     def current_clock_and_random(self) -> ClockAndRandom | None:
@@ -181,14 +184,20 @@ class RequestLog:
         """Call the app and log the request. Return the reply and whether it succeeded."""
         if self._sources is None:
             self._sources = self._new_sources(Reads())
-        stood_at_us, wall_now_us = self._sources.times_us
+        clock = self._sources.clock
+        stood_at_us = clock.last_ns // 1000 + 1
+        epoch_us = clock.epoch_ns // 1000
         now_us = _now_us()
         if self._ahead_us is None:
-            self._ahead_us = stood_at_us - now_us
+            downtime_us = _wall_us() - epoch_us - stood_at_us if self.has_real_clock else 0
+            self._ahead_us = stood_at_us + downtime_us - now_us
         at_us = max(now_us + self._ahead_us, stood_at_us)
-        request = _log_entry(scope, body, at_us, wall_now_us + at_us - stood_at_us)
+        request = _log_entry(scope, body, at_us, at_us + epoch_us)
         reply, succeeded = await self._handle(app, scope, request)
         self._requests.append(evolve(request, answer=_digest(reply)))
+        clock.count.note_call()
+        if clock.count.is_over_limit:
+            _warn_of_readings()
         return reply, succeeded
 
     async def replay(self, app: App, scope: Mapping[str, Any]) -> None:
@@ -220,27 +229,21 @@ class RequestLog:
                     self._sources = None  # The next try must get the same random numbers.
                 raise divergence
             self._requests.append(request)
+        self._sources.clock.end_replay(self._sources.clock.span_us)
         self._ahead_us, self._saved = None, None
 
     def _new_sources(self, reads: Reads) -> ClockAndRandom:
         """Create the session's clock and random source, which first repeat `reads`."""
         clocks.install(self.seed)
-        return ClockAndRandom(self._beginning, "session", self._now, reads)
-
-    def _now(self) -> tuple[int, int]:
-        """Return the monotonic and wall-clock times that the app sees, in microseconds.
-
-        Both run on from the request's logged arrival time. In a test, they stay at that time.
-        """
-        since_us = 0 if self._began_us is None else monotonic_ns() // 1000 - self._began_us
-        return self._arrival.at_us + since_us, self._arrival.wall_us + since_us
+        # A check that gives each request a session of its own also stops the time.
+        source = monotonic_ns if SESSION.get() is None else lambda: 0
+        clock = ThreadClock(self._beginning, source, reads, ReadingCount())
+        return ClockAndRandom(self._beginning, "session", clock)
 
     async def _handle(self, app: App, scope: Any, request: LoggedRequest) -> tuple[Reply, bool]:
         """Call the app on the session's clock. Return the reply and whether it succeeded."""
         assert self._sources is not None
-        self._sources.set(request.at_us, request.wall_us)
-        self._arrival = request
-        self._began_us = monotonic_ns() // 1000 if SESSION.get() is None else None
+        self._sources.clock.begin_span(request.at_us, request.wall_us)
         token, self._is_handling = SESSION.set(self), True
         from quiesce.participants.gym.servers.http.asgi import (
             call_buffered,  # imported here, because `verify` runs without a server
@@ -257,15 +260,29 @@ class RequestLog:
         return reply, succeeded
 
 
+@functools.cache
+def _warn_of_readings() -> None:
+    logger("quiesce.gym.resource").warning(
+        "A tool reads the clock too often for that to be recorded. If its responses depend on the "
+        "time, its rollouts lose turns after a crash. Give it a codec."
+    )
+
+
 def mark_clock_and_random() -> Callable[[], None]:
-    """Return a function that sets the current session's clock and randomness back to this point."""
+    """Return a function that sets the current session's clock and randomness back to this point.
+
+    The readings that were recorded since then are repeated.
+    """
     log: RequestLog | None = SESSION.get()
     if not isinstance(log, RequestLog) or log._sources is None:
         return lambda: None
     marked = log._sources.copy()
 
     def go_back() -> None:
+        left = log._sources or marked
         log._sources = marked.copy()
+        if len(left.clock.record().readings) > len(marked.clock.record().readings):
+            log._sources.clock.repeat(left.clock.record())
 
     return go_back
 

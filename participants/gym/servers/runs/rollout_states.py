@@ -38,6 +38,7 @@ class ServerRun:
     """
 
     clock: WorkClock
+    clock_lag_s = 0
     is_isolated = True  # whether its code cannot disturb the next run of its rollout
 
     def __init__(
@@ -250,6 +251,7 @@ def build_run_reply(run: ServerRun, result: Any, failure: RunError | None) -> wi
         journal=journal_to_send(run.record(), is_wanted=run.with_journal),
         resumptions=wire.resumptions_by_kind(run.journal.resumptions),
         has_effects=side_effect(run.journal.unrecorded) is not None,
+        clock_lag_s=run.clock_lag_s,
     )
 
 

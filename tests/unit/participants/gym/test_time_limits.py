@@ -27,7 +27,7 @@ from quiesce.participants.gym.protocol import weights
 from quiesce.participants.gym.servers.agent.calls import MAX_QUEUED_S, _warn_of_queueing
 from quiesce.participants.gym.servers.hold.model_users import ModelUsers, tool_work
 from quiesce.participants.gym.servers.runs.retries import Retries
-from quiesce.participants.replay import event_loop, run_clock
+from quiesce.participants.replay import run_clock
 from quiesce.participants.replay.context import CURRENT
 from quiesce.participants.rollouts.websocket_calls import PIPELINED
 from quiesce.participants.terminal.client import Terminal, TerminalConnection
@@ -569,22 +569,8 @@ async def test_a_limit_expires_although_other_rollouts_are_always_delayed(tmp_pa
     await asyncio.wait(others)
 
 
-OWN_CLOCKS = pytest.mark.xfail(reason="A restored rollout's clock is behind a new one's.")
-
-
-@pytest.mark.parametrize("in_step", [True, pytest.param(False, marks=OWN_CLOCKS)])
-async def test_restored_and_new_rollouts_share_a_rate_limiter(tmp_path, in_step):
-    assert await errors_with_shared_limiter(tmp_path, in_step) == (None, None)
-
-
-@pytest.mark.parametrize(("in_step", "warnings"), [(True, 0), (False, 1)])
-async def test_a_limiter_that_mixes_clocks_gets_a_warning(tmp_path, caplog, in_step, warnings):
-    event_loop._warn_of_shared_times.cache_clear()
-    await errors_with_shared_limiter(tmp_path, in_step)
-    assert caplog.text.count("quiesce.gym.step") == warnings
-
-
-async def errors_with_shared_limiter(tmp_path, in_step):
+@pytest.mark.parametrize(("in_step", "clock"), [(True, "active"), (False, "real")])
+async def test_restored_and_new_rollouts_share_a_rate_limiter(tmp_path, in_step, clock):
     def new_job() -> Any:
         limiter = SimpleNamespace(next_s=0.0)
 
@@ -599,7 +585,9 @@ async def errors_with_shared_limiter(tmp_path, in_step):
                     await (step(take_permit) if in_step else take_permit)()
                     await http.post(MODEL, json={"messages": []})
 
-        return job_with(tmp_path, loop)
+        job = job_with(tmp_path, loop)
+        job.agent._clock = clock
+        return job
 
     first = new_job()
     run = first.start(task={})
@@ -613,4 +601,4 @@ async def errors_with_shared_limiter(tmp_path, in_step):
     restored = second.start(task={}, incarnation=2, attempt_index=1, expect="continuation")
     await asyncio.sleep(1)
     new = await second.run("p1_g0", task={}, incarnation=2)
-    return reply_of(await restored).error, new.error
+    assert (reply_of(await restored).error, new.error) == (None, None)

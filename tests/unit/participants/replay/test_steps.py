@@ -13,10 +13,8 @@ import uuid
 
 import pytest
 
-from quiesce.participants.replay.clock_and_random import TICK_US, ClockAndRandom
 from quiesce.participants.replay.patches import clocks
 from quiesce.participants.replay.steps import StepFailed, step
-from quiesce.participants.rollouts.journal import Beginning, Reads
 from quiesce.participants.rollouts.records import OLDER_FORM
 from tests.gym_world import GymHarness, fence, until
 
@@ -135,18 +133,6 @@ async def test_gc_callbacks_are_outside_the_run(tmp_path, place):
     finally:
         gc.callbacks.remove(watch)
     assert set(asked) == {None}
-
-
-def test_the_clock_advances_with_reads_and_ticks_and_replays_the_same_values():
-    elapsed, begun = [0], Beginning("00", 0, 1_000)
-    first = ClockAndRandom(begun, "main", lambda: (elapsed[0], 1_000 + elapsed[0]), Reads())
-    seen = [first.read_monotonic_us(), first.read_monotonic_us()]
-    elapsed[0] = 5 * TICK_US
-    seen += [first.read_monotonic_us(), first.read_monotonic_us(), first.read_monotonic_us()]
-    assert seen == [1, 2, 50_000, 50_001, 50_002]
-    again = ClockAndRandom(begun, "main", lambda: (0, 0), first.reads())
-    assert [again.read_monotonic_us() for _ in seen] == seen
-    assert again.reads() == first.reads()
 
 
 async def test_a_journal_in_an_older_format_is_rejected_with_a_clear_error(tmp_path):

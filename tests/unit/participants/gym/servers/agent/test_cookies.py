@@ -1,16 +1,12 @@
 """A session cookie persists, although the loop knows its server only by name (W55)."""
 
-import math
-import time
-from unittest.mock import patch
-
 import aiohttp
 import httpx
 import pytest
 from starlette.requests import Request
 from starlette.responses import JSONResponse
 
-from quiesce.participants.replay import clock_and_random
+from quiesce.participants.replay.context import current_run
 from quiesce.participants.testing.in_process import InProcess
 from tests.gym_world import GymHarness
 
@@ -45,16 +41,17 @@ async def test_a_cookie_for_the_servers_own_address_is_sent_back(tmp_path, loop,
     assert (await world.run()).result == [1, 2, 3]
 
 
-async def test_a_response_without_cookies_moves_the_clock_as_the_cookie_jar_would(tmp_path):
+async def test_a_response_without_cookies_reads_the_clock_as_the_cookie_jar_would(tmp_path):
     """Journals from earlier releases depend on the cookie jar reading the clock."""
 
     async def loop(task, http):
-        response, moved_ns = await http.post("http://tools/add", json={"n": 1}), []
+        response = await http.post("http://tools/add", json={"n": 1})
+        readings = current_run().readings
+        counts = []
         for extract in (httpx.Cookies.extract_cookies, httpx.Cookies.extract_cookies.__wrapped__):
-            before_ns = time.time_ns()
+            before = readings.made
             extract(http.cookies, response)
-            moved_ns.append(time.time_ns() - before_ns)
-        return moved_ns
+            counts.append(readings.made - before)
+        return counts
 
-    with patch.object(clock_and_random, "TICK_US", math.inf):
-        assert (await GymHarness(tmp_path, loop).run()).result == [2000, 2000]
+    assert (await GymHarness(tmp_path, loop).run()).result == [1, 1]

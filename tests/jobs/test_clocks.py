@@ -1,0 +1,109 @@
+"""Code that runs measures real time in a pause, and code that the pause holds does not (H40)."""
+
+import asyncio
+import time
+
+import pytest
+
+from quiesce import Job
+from tests.jobs import timed_agents
+from tests.jobs.model import until
+from tests.jobs.test_run import Folder
+from tests.jobs.timed_agents import AWAITED, BLOCKING, CALLERS, LIMIT_S
+
+PAUSE_S = 2 * LIMIT_S
+
+
+@pytest.fixture(autouse=True)
+def _model_url(model, monkeypatch):
+    monkeypatch.setenv("OPENAI_BASE_URL", f"{model.url}/v1")
+
+
+async def until_begun(folder, count):
+    await until(lambda: len(list(folder.glob("began*"))) == count)
+
+
+@pytest.mark.parametrize("outlasts_pause", [False, True])
+async def test_a_program_is_timed_through_a_pause(model, tmp_path, outlasts_pause):
+    tasks = [{"way": way, "folder": str(tmp_path)} for way in (*AWAITED, *BLOCKING)]
+    async with Job(tmp_path / "job", agent=timed_agents.grader, model=model.url) as job:
+        playing = asyncio.create_task(job.play(1, tasks))
+        await until_begun(tmp_path, len(tasks))
+        async with job.engine.paused("weights"):
+            await asyncio.sleep(2 * PAUSE_S)
+            if not outlasts_pause:
+                (tmp_path / "end").touch()
+                await asyncio.sleep(LIMIT_S)
+        (tmp_path / "end").touch()
+        groups = await playing
+    assert [one.task["way"] for [one] in groups if one.reward < 2 * PAUSE_S] == []
+
+
+async def test_a_slow_program_misses_its_limit_in_a_pause(model, tmp_path):
+    tasks = [{"way": way, "folder": str(tmp_path), "limit_s": PAUSE_S} for way in AWAITED]
+    async with Job(tmp_path / "job", agent=timed_agents.grader, model=model.url) as job:
+        playing = asyncio.create_task(job.play(1, tasks))
+        await until_begun(tmp_path, len(tasks))
+        async with job.engine.paused("weights"):
+            await asyncio.sleep(PAUSE_S + LIMIT_S)
+            (tmp_path / "end").touch()
+            await asyncio.sleep(LIMIT_S)
+        groups = await playing
+    assert {one.task["way"]: one.reward for [one] in groups} == dict.fromkeys(AWAITED, -1)
+
+
+@pytest.mark.parametrize("clock", ["active", "real"])
+async def test_a_pause_uses_up_no_limit_around_a_call(model, tmp_path, clock):
+    tasks = [{"way": way, "folder": str(tmp_path)} for way in CALLERS]
+    model.holds = lambda prompt, turn: prompt == "held"
+    options = {"model": model.url, "group_size": 2, "clock": clock}
+    async with Job(tmp_path / "job", agent=timed_agents.caller, **options) as job:
+        playing = asyncio.create_task(job.play(1, tasks))
+        await until_begun(tmp_path, 2 * len(tasks))
+        async with job.engine.paused("weights", generations="abort"):
+            await asyncio.sleep(PAUSE_S)
+        model.release()
+        rollouts = [one for group in await playing for one in group]
+    stopped = ["timers"] if clock == "real" else ["timers", "loop", "thread"]
+    charged = [
+        (one.task["way"], name)
+        for one in rollouts
+        for name in stopped
+        if one.result[name] < LIMIT_S
+    ]
+    assert charged == []
+    assert {one.result["is_true"] for one in rollouts} == {clock == "real"}
+    assert {one.clock_lag_s >= LIMIT_S for one in rollouts} == {clock == "active"}
+
+
+async def test_real_clocks_count_the_downtime_and_keep_the_turns(model, tmp_path):
+    tasks = [{"reads": False}, {"reads": True}]
+    options = {"model": model.url, "tools": {"tool": timed_agents.date_tool}, "clock": "real"}
+    model.holds = lambda prompt, turn: prompt.startswith("held")
+    async with Job(tmp_path, agent=timed_agents.dates, **options) as job:
+        playing = asyncio.create_task(job.play(1, tasks))
+        await until(lambda: len(model.held) == len(tasks))
+        playing.cancel()
+    await until(lambda: not model.held)
+    model.release()
+    await asyncio.sleep(PAUSE_S)
+    restarted_s = time.time()
+    async with Job(tmp_path, agent=timed_agents.dates, **options) as job:
+        groups = await job.play(1, tasks)
+    assert min(date for [one] in groups for date in one.result["seen"]) > restarted_s
+    assert [(one.ran_again, one.doubtful) for [one] in groups] == [(False, False), (False, True)]
+    assert not model.repeated
+
+
+@pytest.mark.parametrize("flags", [(), ("--clock", "real")])
+def test_a_run_takes_the_clock_as_a_flag(model, tmp_path, flags):
+    folder = Folder(tmp_path, model)
+    folder.write([{"n": 1}])
+    folder.run(*flags, agent=("--agent", "tests.jobs.timed_agents:is_true_time"))
+    assert [result["reward"] for result in folder.results()] == [bool(flags)]
+
+
+@pytest.mark.parametrize("options", [{"clock": "wall"}, {"agent_options": {"clock": "real"}}])
+def test_a_wrong_clock_is_refused(tmp_path, options):
+    with pytest.raises(ValueError, match="clock"):
+        Job(tmp_path, agent=timed_agents.grader, model="http://127.0.0.1:9/v1", **options)

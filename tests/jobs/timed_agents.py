@@ -1,0 +1,149 @@
+"""Agents that time their own work, or their model calls, while the test pauses their job."""
+
+import asyncio
+import contextlib
+import subprocess
+import threading
+import time
+from concurrent.futures import ProcessPoolExecutor, ThreadPoolExecutor
+from multiprocessing import get_context
+from pathlib import Path
+
+import anyio.to_thread
+
+from quiesce.participants.replay.context import current_run
+from tests.jobs.agents import blocking_client, client
+from tests.jobs.drilled_agents import _request
+
+LIMIT_S = 1.0
+LOCKS = {"lock": threading.Lock(), "semaphore": threading.Semaphore()}
+
+
+def true_s(clock=time.CLOCK_MONOTONIC):
+    return time.clock_gettime(clock)  # quiesce leaves this function alone.
+
+
+def timed(function, *arguments):
+    began_s = time.perf_counter()
+    function(*arguments)
+    return time.perf_counter() - began_s
+
+
+def in_pool(function, *arguments, pool=ThreadPoolExecutor):
+    with pool() as executor:
+        executor.submit(function, *arguments).result()
+
+
+def in_thread(function, *arguments):
+    thread = threading.Thread(target=function, args=arguments)
+    thread.start()
+    thread.join()
+
+
+def process_pool():
+    return ProcessPoolExecutor(1, get_context("spawn"))
+
+
+async def in_subprocess(command):
+    process = await asyncio.create_subprocess_exec(*command, stdout=subprocess.PIPE)
+    await process.communicate()
+
+
+async def in_process_pool(command):
+    pool = ProcessPoolExecutor(1, get_context("fork"))
+    try:
+        await asyncio.get_running_loop().run_in_executor(pool, subprocess.call, command)
+    finally:
+        pool.shutdown(wait=False)
+
+
+AWAITED = {
+    "to_thread": lambda command: asyncio.to_thread(subprocess.call, command),
+    "anyio": lambda command: anyio.to_thread.run_sync(subprocess.call, command),
+    "subprocess": in_subprocess,
+    "process_pool": in_process_pool,
+}
+BLOCKING = {
+    "direct": subprocess.call,
+    "pool": lambda command: in_pool(subprocess.call, command),
+    "thread": lambda command: in_thread(subprocess.call, command),
+    "waits_for_process_pool": lambda command: in_pool(subprocess.call, command, pool=process_pool),
+}
+
+
+async def grader(task):
+    """Time a program that runs until the test lets it end."""
+    await client.send(_request("go"))
+    script = f"cd {task['folder']}; touch began$$; until [ -e end ]; do sleep 0.1; done"
+    command = ["sh", "-c", script]
+    if task["way"] in BLOCKING:
+        return await asyncio.to_thread(timed, BLOCKING[task["way"]], command)
+    began_s = asyncio.get_running_loop().time()
+    try:
+        async with asyncio.timeout(task.get("limit_s")):
+            await AWAITED[task["way"]](command)
+    except TimeoutError:
+        return -1
+    return asyncio.get_running_loop().time() - began_s
+
+
+def converse(task):
+    Path(task["folder"], f"began{task['way']}{task['generation']}").write_text("")
+    with LOCKS.get(task["way"], contextlib.nullcontext()):
+        for text in ("held", "free"):
+            blocking_client.send(_request(text))
+
+
+def beat(stop):
+    while not stop:
+        time.time()
+        time.sleep(0.01)
+
+
+CALLERS = {
+    "direct": converse,
+    "lock": converse,
+    "semaphore": converse,
+    "heartbeat": converse,
+    "pool": lambda task: in_pool(converse, task),
+    "thread": lambda task: in_thread(converse, task),
+    "own_loop": lambda task: asyncio.run(asyncio.to_thread(converse, task)),
+}
+
+
+async def caller(task):
+    """Return how much of the true time each of the rollout's clocks has left out."""
+    timers_s = current_run().time
+    began = true_s(), time.time(), timers_s()
+    stop = [] if task["way"] == "heartbeat" else [True]
+    heartbeat = asyncio.create_task(asyncio.to_thread(beat, stop))
+    in_thread_s = await asyncio.to_thread(timed, CALLERS[task["way"]], task)
+    stop.append(True)
+    await heartbeat
+    took_s = true_s() - began[0]
+    return {
+        "thread": took_s - in_thread_s,
+        "loop": took_s - (time.time() - began[1]),
+        "timers": took_s - (timers_s() - began[2]),
+        "is_true": true_s(time.CLOCK_REALTIME) - 1e-6 <= time.time(),
+    }
+
+
+async def date_tool(scope, receive, send):
+    if scope["type"] == "http":
+        await send({"type": "http.response.start", "status": 200, "headers": []})
+        await send({"type": "http.response.body", "body": b"%r" % time.time()})
+
+
+async def dates(task, http):
+    """Return its own last date, if the task asks for that, and its tool's."""
+    for text in ("free", "held"):
+        await client.send(_request(f"{text} {task}"))
+        seen = [(await http.post("http://tool/")).json()]
+        seen += [time.time()] if task["reads"] else []
+    return {"seen": seen}
+
+
+def is_true_time(task):
+    blocking_client.send(_request("go"))
+    return float(current_run().has_real_clock)
