@@ -1,0 +1,169 @@
+"""Lists every function of another package that a job's workers and tools replace, and why.
+
+A test compares this table with what it finds in real processes. Before you add to it, prefer to
+lose restorability, or to mark a row. httpx2 gets the patches of httpx.
+
+Besides these, a worker adds an audit hook, two callbacks of the garbage collector, import hooks for
+NumPy and aiohttp, and `RunAwareMixin` to its event loop. asyncio and logging keep the real `time`.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import NamedTuple
+
+
+class PatchGroup(NamedTuple):
+    """The functions that are replaced for one reason.
+
+    Attributes:
+        names: For each module or class, its functions, separated by spaces. `*` stands for all
+            that use the module's global generator, which differ between its releases.
+        condition: When they are replaced, unless that is always so once their package is in use.
+    """
+
+    reason: str
+    names: Mapping[str, str]
+    condition: str = ""
+
+
+PATCHES = (
+    PatchGroup(
+        "Clocks leave out pauses, and a replay repeats their readings (H40).",
+        {
+            "time": "time time_ns monotonic monotonic_ns perf_counter perf_counter_ns "
+            "gmtime localtime ctime strftime",
+            "datetime.datetime": "now utcnow",
+            "datetime.date": "today",
+        },
+    ),
+    PatchGroup(
+        "A replay repeats random numbers and ids, and no rollout disturbs another's seed.",
+        {
+            "random": "* _urandom",
+            "random.Random": "seed",
+            "numpy.random": "*",
+            "os": "urandom",
+            "uuid": "uuid1",
+        },
+    ),
+    PatchGroup(
+        "A replay repeats the names of temporary files (H30).",
+        {"tempfile": "_Random _get_candidate_names _sanitize_params mktemp"},
+    ),
+    PatchGroup(
+        "Tasks start in the given order, and not in that of their addresses.",
+        {"asyncio": "as_completed", "asyncio.tasks": "as_completed"},
+    ),
+    PatchGroup(
+        "The calls of an agent's own clients are recorded.",
+        {
+            "httpx.Client": "_transport_for_url",
+            "httpx.AsyncClient": "_transport_for_url",
+            "aiohttp.BaseConnector": "connect",
+            "asyncio": "open_connection",
+            "websockets.asyncio.client.connect": "__init__ __await__",
+            "socket": "getaddrinfo",
+            "socket.socket": "connect send sendall sendmsg sendfile recv recv_into getpeername "
+            "shutdown close",
+            "ssl.SSLSocket": "connect send sendall recv recv_into do_handshake getpeercert",
+            "ssl.SSLContext": "wrap_socket",
+            "ssl.SSLObject": "write",
+        },
+    ),
+    PatchGroup(
+        "A recorded response has the `elapsed` and the raw stream of one from a socket.",
+        {"httpx.Cookies": "extract_cookies", "httpx.Response": "iter_raw aiter_raw"},
+    ),
+    PatchGroup(
+        "A call is cheap, and its request is freed without the garbage collector (H20).",
+        {"httpx._client.BoundAsyncStream": "__init__ aclose", "httpx._urls": "urlparse"},
+    ),
+    PatchGroup(
+        "The model calls of tools and steps wait for a weight update (U6).",
+        {
+            "httpx.Client": "send",
+            "httpx.AsyncClient": "send",
+            "aiohttp.ClientSession": "_request",
+            "http.client.HTTPConnection": "putrequest getresponse",
+        },
+    ),
+    PatchGroup(
+        "Work in a thread or a pool belongs to the rollout that has started it (W77).",
+        {
+            "threading.Thread": "start",
+            "concurrent.futures.ThreadPoolExecutor": "submit",
+            "anyio.to_thread": "run_sync",
+            "asyncio": "wrap_future",
+            "asyncio.futures": "wrap_future",
+            "multiprocessing.pool.Pool": "apply_async _guarded_task_generation",
+            "subprocess.Popen": "__init__",
+        },
+    ),
+    PatchGroup(
+        "Work and results that pass between rollouts, or that nobody takes, are noticed (W77).",
+        {
+            "queue.Queue": "_put _get",
+            "queue.PriorityQueue": "_put _get",
+            "queue.SimpleQueue": "put put_nowait get get_nowait",
+            "asyncio.Queue": "put_nowait get_nowait",
+            "concurrent.futures.Future": "__init__ set_result result done",
+            "threading.Event": "__init__ set",
+            "threading.Thread": "is_alive",
+        },
+    ),
+    PatchGroup(
+        "A thread's wait shows how it has ended, and does not hang the event loop (H28, H40).",
+        {"threading": "_allocate_lock", "threading.Thread": "join"},
+    ),
+    PatchGroup(
+        "Each rollout has its own signal handlers and alarm (H27).",
+        {
+            "signal": "signal getsignal alarm setitimer getitimer raise_signal",
+            "os": "kill",
+            "math_verify.utils": "timeout",
+        },
+    ),
+    PatchGroup(
+        "Once a thread has set an alarm, that interrupts its waits (H27).",
+        {
+            "time": "sleep",
+            "selectors.PollSelector": "select",
+            "subprocess.Popen": "wait communicate",
+        },
+    ),
+    PatchGroup(
+        "Effects that a restore repeats are noticed where Python has no audit event (H32).",
+        {
+            "os": "open mkfifo mknod",
+            "multiprocessing.process.BaseProcess": "start",
+            "multiprocessing.pool.Pool": "_check_running",
+            "concurrent.futures.ProcessPoolExecutor": "submit map",
+            "sqlite3.Connection": "execute executemany executescript",
+            "sqlite3.Cursor": "execute executemany executescript",
+            "dbm.gnu": "open",
+            "dbm.ndbm": "open",
+        },
+    ),
+    PatchGroup(
+        "The supervisor learns whose code has hung or killed a process (L19).",
+        {"asyncio.Handle": "_run", "os": "killpg"},
+    ),
+    PatchGroup(
+        "The state of an MCP server's open question outlives the key of its process.",
+        {"mcp.server.request_state.RequestStateBoundary": "__call__"},
+        condition="The tool uses that SDK.",
+    ),
+    PatchGroup(
+        "The model's key goes only to the model, and calls use the proxy that their client chose.",
+        {
+            "httpx.Client": "_send_single_request",
+            "httpx.AsyncClient": "_send_single_request",
+            "aiohttp.ClientRequest": "update_proxy",
+            "requests.Session": "send",
+            "urllib.request.AbstractHTTPHandler": "do_open",
+            "os": "system environ",
+        },
+        condition="`quiesce run` provides the key, or the environment names a proxy.",
+    ),
+)
