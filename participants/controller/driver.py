@@ -180,9 +180,10 @@ class RolloutDriver:
             return LOST
         if entry.reason == wire.NEEDS_REPAIR and entry.result_digest == outcome.result_digest:
             return await self._resubmit(run, wire.NEEDS_REPAIR)
-        may_be_setup = outcome.refusal or outcome.error_kind == ends.SETUP_ERROR
+        why = await self._blames_setup_for(run, outcome.refusal) if outcome.refusal else None
+        is_setup = why or outcome.error_kind == ends.SETUP_ERROR
         is_new = run.request.expect == "fresh" or outcome.refused_in == run.request.attempt_index
-        if may_be_setup and (is_old or not is_new):
+        if is_setup and (is_old or not is_new):
             # Its journal may hold an error from before the repair.
             run.reason = ends.SETUP_ERROR
             run.is_excused = True
@@ -190,7 +191,7 @@ class RolloutDriver:
             return LOST
         if outcome.turns:
             self.evidence.add_turn()
-        elif outcome.refusal and (why := await self._blames_setup_for(run, outcome.refusal)):
+        elif why:
             run.reply = outcome
             run.error = RunError(ends.SETUP_ERROR, why)
             return BROKEN
@@ -351,7 +352,12 @@ class RolloutDriver:
         elif run.error.kind in ends.OUTAGES:
             await self._backoff.wait(self._outages[run.name].in_a_row - 1)
         start_over = partial(self._rl.start_over, counted=not run.is_excused)
-        await self._persist(partial(start_over, run.request, run.reason))
+        if run.reason == ends.SETUP_ERROR:  # A refusal that outlived its stop could be scored.
+            self.stopping.add(run.name)
+        try:
+            await self._persist(partial(start_over, run.request, run.reason))
+        finally:
+            self.stopping.discard(run.name)
         self._rl.recoveries.forget(run.name)
         return OK
 

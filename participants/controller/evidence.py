@@ -138,6 +138,10 @@ class FailureEvidence:
         else:
             count = len(self._streak[first.signature])
             self._streak.clear()
+            # Another failure is no evidence about a refusal, which waits for the next start.
+            for suspect in list(self.held):
+                if suspect.signature == FIRST_CALL_REFUSED != first.signature:
+                    del self.held[suspect]
             self._release(
                 f"{count} tasks in a row have failed alike, so the agent or its set-up is probably "
                 f"broken. For example, {first.description}"

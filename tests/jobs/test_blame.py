@@ -13,7 +13,7 @@ from starlette.responses import JSONResponse, Response
 from quiesce import Job, SetupError, Tool
 from tests.jobs import model as model_module
 from tests.jobs import scoring_agents
-from tests.jobs.model import Model, served
+from tests.jobs.model import Model, served, wait_until
 from tests.jobs.support import finish, python
 
 AGENTS = scoring_agents.__name__
@@ -314,6 +314,60 @@ async def test_refusals_are_scored_unless_every_first_call_gets_one(
         model.refuse = judge.refuse = lambda _: None
     rollouts = await play(tmp_path, model, "scores_refusals", tasks, on_error="return")
     assert [it.reward for it in rollouts] == [refused != "one prompt", 1, 1, 1]
+
+
+async def test_no_refusal_that_has_stopped_a_job_is_scored_beside_later_tasks(
+    tmp_path, model, judge
+):
+    refuse(model, 400, "Not with that context size.", lambda *_: True)
+    tasks = tasks_for(model, 16, judge=judge.url)
+    with pytest.raises(SetupError):
+        await play(tmp_path, model, "scores_refusals", tasks, concurrency=2)
+    assert "t15" not in str(model.requests)
+    model.refuse = lambda _: None
+    rollouts = await play(tmp_path, model, "scores_refusals", tasks, concurrency=2)
+    assert [it.reward for it in rollouts] == [1] * 16
+
+
+@pytest.mark.parametrize("cause", ["an empty account", "a bug"])
+async def test_a_refused_first_call_stands_after_a_stop_for_another_cause(
+    tmp_path, model, judge, cause
+):
+    refuse(model, 400, "The model produced invalid content.", lambda prompt, _: prompt == "t0")
+    if cause == "a bug":  # The agent cannot read this reply.
+        judge.refuse = lambda _: JSONResponse({})
+    else:
+        refuse(judge, 402, "Pay first.", lambda *_: True)
+    tasks = tasks_for(model, 9, judge=judge.url)
+    with pytest.raises(SetupError):
+        await play(tmp_path, model, "scores_refusals", tasks, concurrency=1)
+    model.refuse = judge.refuse = lambda _: None
+    rollouts = await play(tmp_path, model, "scores_refusals", tasks, concurrency=1)
+    assert [it.reward for it in rollouts] == [0] + [1] * 8
+
+
+@pytest.mark.parametrize("is_repaired", [True, False])
+async def test_refusals_of_every_task_are_not_scored_after_an_interruption(
+    tmp_path, model, judge, is_repaired
+):
+    refuse(model, 400, "Not with that context size.", lambda prompt, _: prompt != "t3")
+    model.holds = lambda prompt, _: prompt == "t3"
+    tasks = tasks_for(model, 4, judge=judge.url)
+    agent = f"{AGENTS}:scores_refusals"
+    async with Job(tmp_path / "out", agent=agent, model=model.url, concurrency=1) as job:
+        playing = asyncio.create_task(job.play(1, tasks))
+        await asyncio.to_thread(wait_until, lambda: "'t3'" in str(model.requests))
+        playing.cancel()
+        await asyncio.wait([playing])
+    model.holds = lambda *_: False
+    if is_repaired:
+        tasks.pop()
+    else:
+        refuse(model, 400, "Not with that context size.", lambda *_: True)
+        with pytest.raises(SetupError):
+            await play(tmp_path, model, "scores_refusals", tasks)
+    model.refuse = lambda _: None
+    assert {it.reward for it in await play(tmp_path, model, "scores_refusals", tasks)} == {1}
 
 
 def test_rescoring_waits_for_a_busy_judge(tmp_path, model, judge):

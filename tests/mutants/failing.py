@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from tests.mutants.safeguard import Safeguard
 
+OF_BLAME = "tests/jobs/test_blame.py"
 OF_JOBS = "tests/jobs/test_failed_rollouts.py"
 
 # fmt: off
@@ -17,6 +18,12 @@ ROWS = (
     Safeguard("participants/controller/evidence.py", "math.log(FALSE_ALARM_RATE, rate)", "0",
               "O3: a weak policy is not taken for a broken set-up",
               "tests/unit/participants/controller/test_evidence.py::test_only_an_unlikely_streak_stops_a_job"),
+    Safeguard("participants/controller/driver.py", "is_setup = why or", "is_setup = outcome.refusal or",
+              "O3: a restart does not sample a refused first call again",
+              f"{OF_BLAME}::test_a_refused_first_call_stands_after_a_stop_for_another_cause"),
+    Safeguard("participants/controller/evidence.py", "del self.held[suspect]", "pass",
+              "O3: a stop for a bug does not sample a refused first call again",
+              f"{OF_BLAME}::test_a_refused_first_call_stands_after_a_stop_for_another_cause"),
     Safeguard("participants/gym/servers/runs/resume.py", "if request.after_repair and", "if False and",
               "O4: a rollout continues after the repair",
               f"{OF_JOBS}::test_rollouts_keep_their_turns_and_sessions_over_a_repair"),

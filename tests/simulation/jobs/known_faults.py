@@ -5,7 +5,7 @@ from __future__ import annotations
 from attrs import frozen
 from msgspec import structs
 
-from tests.simulation.cases import Case, Event, case_of
+from tests.simulation.cases import Case, Event
 from tests.simulation.jobs.cases import JobSetup
 from tests.simulation.story import Story
 
@@ -65,11 +65,5 @@ KNOWN_FAULTS = [
             habits=("catches", "limits_model"),
             flaw="model_timeout",
         ),
-    ),
-    KnownFault(
-        "a restart samples again a first call that was refused before any call had succeeded",
-        ["flaw=model_400", "crash preempt kill_server"],
-        ["a bad sample is discarded: model_400"],
-        case_of(486707120),
     ),
 ]
