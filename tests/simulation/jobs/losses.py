@@ -98,11 +98,15 @@ def _was_aborted(reply: Completion, job: Execution) -> bool:
 
 
 def _failed_in_outage(reply: Completion, job: Execution) -> bool:
-    """Return whether a bad sample failed a call during which that server would fail a probe."""
+    """Return whether a bad sample failed its call just when that server would fail a probe."""
+    if reply.failed_s is None:
+        return False
     servers = {reply.model, "policy" if job.machine.case.setup.judge == "on_policy_server" else ""}
-    lag_s = PROBE_LAG_S + retries.BRIEF_WAIT_S  # A probe that has just failed counts too (W82).
-    return reply.failed_s is not None and any(
-        it.began_s - NOTICE_S <= reply.failed_s and reply.began_s <= it.ended_s + lag_s
+    since_s = reply.failed_s - NOTICE_S
+    if reply.flaw.endswith("timeout"):  # An outage at any time of the call may have lost it (W82).
+        since_s = reply.began_s - retries.BRIEF_WAIT_S
+    return any(
+        it.began_s - NOTICE_S <= reply.failed_s and since_s <= it.ended_s + PROBE_LAG_S
         for it in job.machine.outages
         if it.server in servers
     )

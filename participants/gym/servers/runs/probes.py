@@ -24,6 +24,7 @@ class ServiceHealth:
         worked_at_s: When the latest successful request was sent.
         answered_at_s: When the last success arrived, and `latency_s` is how long it took.
         failed_at_s: When the latest failed probe was sent, and `failed_status` is what it got.
+        failed_until_s: When that probe ended.
         is_failing: Whether no later request has succeeded.
         recoveries: How many calls have succeeded after waiting.
         on_trial: The call that is sent alone, because it may be what brings the server down.
@@ -35,6 +36,7 @@ class ServiceHealth:
     latency_s: float = 0.0
     failed_at_s: float = -math.inf
     failed_status: int = 0
+    failed_until_s: float = -math.inf
     is_failing: bool = False
     recoveries: int = 0
     on_trial: object = None
@@ -61,6 +63,7 @@ class ServiceHealth:
                     self.is_failing = True
                     self.failed_at_s = sent_s
                     self.failed_status = status
+                    self.failed_until_s = now_s()
             return 200 if self.worked_at_s > since_s else self.failed_status
 
     async def has_answered_agent(self) -> bool:

@@ -51,6 +51,7 @@ SUSPECT_AFTER_S = 40.0  # With the strikes, this outlasts a limit per minute.
 FIRST_SCOUT_S = 15.0
 NEXT_SCOUT_S = 120.0
 SILENCE_S = 0.5  # A server that has answered a call this recently is not frozen.
+IN_TRANSIT_S = 1.0  # An error may take this long from its server to the worker.
 FIRST_PAUSE_S = 0.25
 MAX_PAUSE_S = 8.0
 STRIKES = 3  # how often a request must fail while others succeed, or bring its server down
@@ -69,7 +70,7 @@ class Tries:
     """The evidence against one request. That of a suspect passes to its rollout's next run.
 
     Attributes:
-        error: What its last try got. That was sent at `sent_s`.
+        error: What its last try got. That was sent at `sent_s`, and answered at `ended_s`.
         since_s: When errors of this meaning began, on the call's clock.
         strikes: How often in a row it was turned away while others succeeded.
         crashes: How often it has lost its connection or its server, which had seemed to work.
@@ -84,6 +85,7 @@ class Tries:
 
     error: CallError | None = None
     sent_s: float = 0.0
+    ended_s: float = 0.0
     since_s: float = 0.0
     recoveries: int = 0
     strikes: int = 0
@@ -339,6 +341,7 @@ class JudgedCall:
         self._sending_since_s = call.clock_s()
         with service.sending() as tries.is_alone:
             outcome = await call.send()
+        tries.ended_s = now_s()
         self._sending_since_s = None
         if tries.verdict is not None:  # A session has answered after the agent stopped waiting.
             return outcome
@@ -410,7 +413,7 @@ class JudgedCall:
         """Judge a server's error, a timeout or a lost connection."""
         tries = self.tries
         was_alone = tries.is_alone() and self._has_lease
-        known = self._status_beside()
+        known = self._status_beside(error)
         status = known if known >= 500 else await self._probe(limit_s=limit_s)
         if status is None:
             return OUTAGE if error.is_unreachable else SERVER_ERROR
@@ -455,7 +458,7 @@ class JudgedCall:
         if error.meaning == blame.UNKNOWN:
             if await self._probe() == error.status:
                 return OUTAGE if call.clock_s() - self.tries.since_s < BRIEF_WAIT_S else SETUP
-            if self._status_beside() == error.status:  # An outage has just ended.
+            if self._status_beside(error) == error.status:  # An outage has just ended.
                 return OUTAGE
         if error.status >= 500 or await self._service.has_answered_agent():
             return REFUSED
@@ -485,10 +488,15 @@ class JudgedCall:
             return error.status == 500 and waited_s >= UNKNOWN_WAIT_S
         return waited_s >= BRIEF_WAIT_S
 
-    def _status_beside(self) -> int:
-        """Return the status of a probe that failed during the last try or just before, or 0."""
-        is_beside = self.tries.met_outage or self._service.failed_at_s > self.tries.sent_s
-        return self._service.failed_status if is_beside else 0
+    def _status_beside(self, error: CallError) -> int:
+        """Return the status of a failed probe that explains the last try's error, or 0."""
+        tries = self.tries
+        service = self._service
+        # A lost request is noticed late, but a server's own error shows its state at that moment.
+        is_lost = error.is_unreachable or error.status in (408, 502, 504)
+        is_recent = tries.ended_s - max(tries.sent_s, service.failed_until_s) < IN_TRANSIT_S
+        is_beside = tries.met_outage or service.failed_at_s > tries.sent_s
+        return service.failed_status if is_beside and (is_lost or is_recent) else 0
 
     async def _probe(
         self, *, is_full_size: bool = False, limit_s: float | None = None

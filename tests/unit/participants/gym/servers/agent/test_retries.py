@@ -23,6 +23,7 @@ from quiesce.participants.gym.servers.agent.external import EpisodeRequest, Exte
 from quiesce.participants.gym.servers.http.listening import serving
 from quiesce.participants.gym.servers.runs import retries
 from quiesce.participants.gym.servers.runs.calls import CallSender
+from quiesce.participants.gym.servers.runs.probes import ServiceHealth
 from quiesce.participants.testing import virtual_time
 from tests.gym_world import GymHarness, Upstream, code, fence
 
@@ -531,6 +532,35 @@ def test_a_turn_that_fails_at_the_end_of_an_outage_is_repeated(tmp_path):
     assert (
         play(tmp_path, "policy", lambda _: errors.get(next(statuses, 200)))[0].result == [200] * 3
     )
+
+
+@pytest.mark.parametrize("probe_fails_in", ["a", "b"])
+@pytest.mark.parametrize(
+    ("status", "takes_s", "result"),
+    [(500, 2, 500), (400, 2, 400), (500, 0.1, 200), (400, 0.1, 200), (504, 2, 200)],
+)
+def test_an_old_probe_excuses_only_a_request_that_may_have_been_lost(
+    tmp_path, probe_fails_in, status, takes_s, result
+):
+    async def fail():
+        return status
+
+    async def main():
+        errors = {"b": (status, "Oops.")}
+        world = World(tmp_path, "policy", lambda prompt: errors.pop(prompt, None), prompts="ab")
+        health = ServiceHealth()
+        world.agent._router.retries.health_of = lambda *_: health
+
+        async def answer(prompt):
+            if errors and prompt == probe_fails_in:  # It is another rollout's probe.
+                await asyncio.sleep(0.1)
+                await health.status(fail)
+            await asyncio.sleep(takes_s * (prompt == "b"))
+
+        world.upstream.before = answer
+        return await world.run()
+
+    assert virtual_time.run(main()).result == [200, result]
 
 
 def test_a_model_may_be_missing_for_a_moment(tmp_path):
