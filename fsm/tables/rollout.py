@@ -42,7 +42,7 @@ ROLLOUT = StateTable("rollout", "queued", EVENTS, (
                                           broken="stopping"),
     line("scoring",    RUN, "score",      ok="scored",   failed="comparing", lost="deciding"),
     line("masking",    RUN, "mask",       ok="masked",   failed="comparing"),
-    line("comparing",  RUN, "compare",    ok="deciding", broken="stopping"),
+    line("comparing",  RUN, "compare",    ok="deciding", broken="stopping",  moved="queued"),
     line("deciding",   RUN, "decide",     retry="restarting", report="reporting",
                                           give_up="dropping", withdrawn="dropped"),
     line("restarting", RUN, "start_over", ok="queued"),

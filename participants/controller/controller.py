@@ -202,6 +202,8 @@ class RlController:
         self._anchors = AnchorCheck()
         self.adrift = set[str]()  # rollouts that may currently be on no agent server
         self.backoffs = CallCanceller()  # the retry delays of those rollouts, by agent server
+        self._holds = CallCanceller()  # the waits of failures for evidence (O3)
+        self._losses_seen = 0
         self.incarnation = 0
         self._replaced: int | None = None  # the incarnation before the restore in progress
         self.gate, self.bell = DispatchGate(), ChangeNotifier()
@@ -327,6 +329,9 @@ class RlController:
         with contextlib.suppress(TimeoutError, Refused):
             async with asyncio.timeout(limit_s):
                 health = await call_gym(gym.outlook())
+                if health.loss_count != self._losses_seen:
+                    self._losses_seen = health.loss_count
+                    self._holds.interrupt_all()  # They have no request that would show the loss.
                 if health.loss_count == self._losses_settled and not self._any_without_server():
                     return True
                 if health.silent or (health := await call_gym(gym.recover())).silent:

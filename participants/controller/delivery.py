@@ -93,6 +93,16 @@ class RunDelivery:
         finally:
             self.server_errors.forget_caller(server, request.rollout_id)
 
+    async def recover(self, request: wire.RunRequest) -> None:
+        """Resubmit a run that has ended, once the servers have read what a lost one had saved."""
+        waits = 0
+        while entry := self._rl.in_flight(request):
+            if await self.recovery.recall(entry, wire.SERVER_LOST, excused=False) != AWAY:
+                break
+            await self._back_off(entry.server, request, waits)
+            waits += 1
+        await self.recovery.resubmit(request, wire.SERVER_LOST)
+
     async def _send_with_retries(
         self, server: str, request: wire.RunRequest
     ) -> wire.RunReply | str | None:

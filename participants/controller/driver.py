@@ -43,6 +43,7 @@ _log = logger("quiesce.pump")
 NO_TASK = "no_task"  # A group was dropped because the loader did not return its prompt.
 BAD_TASK = "bad_task"  # A group was dropped because its prompt cannot be sent.
 NOT_REPLAYED = "its failed run cannot be continued after the repair"
+OLD_ERROR = "its error may be from before a repair"
 # A rollout that has this many outages in a row while others succeed has a fault in its task.
 MAX_OWN_OUTAGES = 6
 _REFUSALS = {wire.TOO_LARGE: "the task is too large", NOT_FORKABLE: "the fork cannot be made"}
@@ -180,12 +181,14 @@ class RolloutDriver:
             return LOST
         if entry.reason == wire.NEEDS_REPAIR and entry.result_digest == outcome.result_digest:
             return await self._resubmit(run, wire.NEEDS_REPAIR)
-        why = await self._blames_setup_for(run, outcome.refusal) if outcome.refusal else None
+        try:
+            why = await self._blames_setup_for(run, outcome.refusal) if outcome.refusal else None
+        except TimeoutError:
+            return await self._recover_held(run)
         is_setup = why or outcome.error_kind == ends.SETUP_ERROR
         is_new = run.request.expect == "fresh" or outcome.refused_in == run.request.attempt_index
         if is_setup and (is_old or not is_new):
-            # Its journal may hold an error from before the repair.
-            run.reason = ends.SETUP_ERROR
+            run.reason = OLD_ERROR
             run.is_excused = True
             run.error = RunError(ends.SETUP_ERROR, outcome.refusal or str(outcome.error))
             return LOST
@@ -215,7 +218,18 @@ class RolloutDriver:
             description=f"the first model call of {self._describe(run)} was refused. {refusal}",
             is_repeat=run.entry.reason == ends.SETUP_ERROR,
         )
-        return await self.evidence.blames_setup(suspect)
+        return await self._hold(run, suspect)
+
+    async def _hold(self, run: _Run, suspect: Suspect) -> str | None:
+        """Return why the set-up is to blame, if it is. Raises TimeoutError if a server is lost."""
+        async with self._rl._holds.calling(run.entry.server):
+            return await self.evidence.blames_setup(suspect)
+
+    async def _recover_held(self, run: _Run) -> str:
+        """Have a server load a held failure again, since snapshots get it only from there (O3)."""
+        self._rl.adrift.add(run.name)
+        await self.delivery.recover(run.request)
+        return MOVED
 
     def _refused(self, run: _Run, refusal: Refused) -> str:
         if refusal.code == wire.NEEDS_REPAIR:
@@ -314,7 +328,11 @@ class RolloutDriver:
             is_repeat=run.entry.reason in (wire.NEEDS_REPAIR, NOT_REPLAYED),
             is_replay=run.request.after_repair and run.reply.replayed == run.reply.turns > 0,
         )
-        if why := await evidence.blames_setup(suspect):
+        try:
+            why = await self._hold(run, suspect)
+        except TimeoutError:
+            return await self._recover_held(run)
+        if why:
             run.error = RunError(error.kind, why)
             return BROKEN
         return OK
@@ -352,7 +370,7 @@ class RolloutDriver:
         elif run.error.kind in ends.OUTAGES:
             await self._backoff.wait(self._outages[run.name].in_a_row - 1)
         start_over = partial(self._rl.start_over, counted=not run.is_excused)
-        if run.reason == ends.SETUP_ERROR:  # A refusal that outlived its stop could be scored.
+        if run.reason == OLD_ERROR:  # A refusal that outlived its stop could be scored.
             self.stopping.add(run.name)
         try:
             await self._persist(partial(start_over, run.request, run.reason))

@@ -25,6 +25,14 @@ def test_a_bad_sample_reaches_the_trainer(simulator, flaw):
     assert story.counts["bad samples kept"]
 
 
+def test_a_held_failure_survives_the_loss_of_its_worker_and_then_a_crash(simulator):
+    setup = JobSetup(entry="run", flaw="malformed", has_slow_tools=True, steps=3, turns=3)
+    events = Event(9, "kill_server", for_s=1, pick=26), Event(16, "crash")
+    story = simulator(play, Case(setup, events), is_strict=True)
+    assert story.failures == {}
+    assert story.counts["bad samples kept"]
+
+
 def test_an_agent_that_raises_is_sampled_again_by_default(simulator):
     story = simulator(play, Case(JobSetup(flaw="malformed")), is_strict=True)
     assert (story.failures, story.counts["bad samples kept"]) == ({}, 0)

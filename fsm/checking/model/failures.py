@@ -50,6 +50,11 @@ class Life(NamedTuple):
     recoveries: int = 0
 
 
+def _recoveries(life: Life) -> Iterator[tuple[str, Life]]:
+    if life.recoveries < LIMIT:
+        yield MOVED, life._replace(ended_as=MOVED, recoveries=life.recoveries + 1)
+
+
 class FailureModel:
     """Checks that a rollout has one end, that only a result is scored, and that retries end."""
 
@@ -92,8 +97,7 @@ class FailureModel:
                     yield event, life._replace(ended_as=event)
                 for kind in sorted(OWN_FAILURES):
                     yield FAILED, life._replace(ended_as=kind)
-                if life.recoveries < LIMIT:
-                    yield MOVED, life._replace(ended_as=MOVED, recoveries=life.recoveries + 1)
+                yield from _recoveries(life)
             case "score":
                 yield FAILED, life._replace(ended_as="bad_result")
                 yield LOST, life._replace(ended_as=LOST)
@@ -102,6 +106,7 @@ class FailureModel:
             case "compare":
                 yield OK, life
                 yield BROKEN, life._replace(ended_as=BROKEN)
+                yield from _recoveries(life)
             case "decide":
                 may_retry = is_excused or life.start_overs < LIMIT
                 yield self._policy.decide(life.ended_as, may_retry=may_retry), life
