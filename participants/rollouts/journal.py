@@ -12,7 +12,7 @@ import gc
 import itertools
 import os
 import time
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from functools import partial
 from typing import Any, Generic, Literal, NamedTuple, Self, TypeVar
 from urllib.parse import unquote
@@ -99,6 +99,8 @@ class Entry:
         unused: The rollout ran again without repeating the call, which therefore does not count.
         inputs: A digest of a tool call's headers or a step's variables, which a rerun compares too.
         holds_images: `request` is verbatim, so the call's row need not contain its images (T4).
+        last_overlap: If it overlapped other calls to its session, the highest number among them and
+            itself, or else 0. Their revisions are in the order in which they ended (W97).
     """
 
     number: int
@@ -119,6 +121,7 @@ class Entry:
     unused: bool = False
     inputs: str = ""
     holds_images: bool = False
+    last_overlap: int = 0
 
     @property
     def committed(self) -> bool:
@@ -658,6 +661,11 @@ class Journal:
         times_ms = tuple(round(at_s * 1e3 - self.beginning.at_us / 1e3) for at_s in times_s)
         self._put(evolve(self.entry(entry.number), times_ms=times_ms))
 
+    def note_overlap(self, numbers: Collection[int]) -> None:
+        """Record that these calls to one session are open together."""
+        for entry in map(self.entry, numbers):
+            self._put(evolve(entry, last_overlap=max(entry.last_overlap, *numbers)))
+
     def note_address(self, address: Address) -> None:
         """Record a service's address, so that a replay recognises the calls to it."""
         self.addresses += (address,)
@@ -696,7 +704,7 @@ class Journal:
         self.version = next(_VERSIONS)
         # The loop may abandon a call after a later one has advanced the session.
         if entry.revision is not None and entry.revision != before.revision:
-            self.revisions[entry.server] = entry.revision
+            _note_revision(self.revisions, entry)
 
     # -- events --------------------------------------------------------------------------------
 
@@ -803,7 +811,26 @@ class Journal:
 
 
 def _last_revisions(entries: Iterable[Entry]) -> dict[str, int]:
-    return {entry.server: entry.revision for entry in entries if entry.revision is not None}
+    revisions: dict[str, int] = {}
+    for entry in entries:
+        _note_revision(revisions, entry)
+    return revisions
+
+
+def _note_revision(revisions: dict[str, int], entry: Entry) -> None:
+    if entry.revision is not None:
+        at_least = revisions.get(entry.server, 0) if entry.last_overlap else 0
+        revisions[entry.server] = max(entry.revision, at_least)
+
+
+def sessions_in_overlap(record: Record) -> set[str]:
+    """Return the tools amid whose overlapping calls the journal ends. No saved state matches it."""
+    return {
+        entry.server
+        for entry in record.entries
+        if entry.last_overlap and not entry.unused
+        if entry.revision is None or entry.last_overlap > len(record.entries)
+    }
 
 
 def _replies_of(entries: Iterable[Entry]) -> Iterator[tuple[int, Reply]]:

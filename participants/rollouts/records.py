@@ -85,6 +85,8 @@ def _entry_record(entry: Entry, entries: Sequence[Entry], binary: bool) -> dict[
         record["inputs"] = entry.inputs
     if entry.holds_images:
         record["holds_images"] = True
+    if entry.last_overlap:
+        record["last_overlap"] = entry.last_overlap
     if entry.row is not None:
         record["row"] = entry.row
     if entry.revision is not None:
@@ -264,6 +266,7 @@ class _Entry(Struct, gc=False):
     unused: bool = False
     inputs: str = ""
     holds_images: bool = False
+    last_overlap: int = 0
 
     def build(self, number: int, outcomes: _Outcomes) -> Entry:
         """Build the `Entry` of call `number`.
@@ -294,6 +297,7 @@ class _Entry(Struct, gc=False):
             self.unused,
             self.inputs,
             self.holds_images,
+            self.last_overlap,
         )
 
 

@@ -38,7 +38,7 @@ def for_rerun(
     """Return a journal with the same calls, but without the events and clock reads of their run.
 
     Its clocks begin so that they show the real time once the run has caught up. The calls to
-    `unsaved_tools` are made again.
+    `unsaved_tools` are made again, and so are those to a session in which calls have overlapped.
     """
     begun = record.beginning
     issued = [event.issued for event in record.events]
@@ -48,11 +48,13 @@ def for_rerun(
         for event, at_ms in zip(record.events, times_ms[1:], strict=True)
         if event.kind == REPLY
     }
+    overlapped = {e.server for e in record.entries if e.last_overlap and not e.unused}
     entries = []
     for entry in record.entries:
         began_ms = entry.times_ms[:1] or (times_ms[bisect_left(issued, entry.number)],)
         span_ms = began_ms + (entry.times_ms[1:] or ended_ms.get(entry.number, ()))
         is_live = entry.server in unsaved_tools or (is_user_step(entry) and not keeps_steps)
+        is_live |= entry.server in overlapped
         entries.append(evolve(as_unused(entry) if is_live else entry, times_ms=span_ms))
     took_us = 1000 * max((at_ms for entry in entries for at_ms in entry.times_ms), default=0)
     return evolve(

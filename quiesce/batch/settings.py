@@ -51,6 +51,7 @@ class BatchSettings:
     tools: dict[str, str] = field(factory=dict)
     tool_modes: dict[str, str] = field(factory=dict)
     forkable: tuple[str, ...] = ()
+    parallel_calls: tuple[str, ...] = ()
     command: str | None = None
     image: str | None = None
     sandbox: SandboxKind | None = None
@@ -220,6 +221,7 @@ class BatchSettings:
             tools={redacted_url(name): redacted_url(app) for name, app in self.tools.items()},
             tool_modes={redacted_url(name): mode for name, mode in self.tool_modes.items()},
             forkable=tuple(map(redacted_url, self.forkable)),
+            parallel_calls=tuple(map(redacted_url, self.parallel_calls)),
             env=dict.fromkeys(self.env, "***"),
         )
 
@@ -268,7 +270,7 @@ class BatchSettings:
     def _tools(self) -> dict[str, Tool]:
         """Build a `Tool` for each --tool option. Raises ValueError for an unknown tool name."""
         forkable = {*self.forkable} - ({SANDBOX} if self.has_sandbox else set())
-        if unknown := {*self.tool_modes, *forkable} - self.tools.keys():
+        if unknown := {*self.tool_modes, *forkable, *self.parallel_calls} - self.tools.keys():
             raise ValueError(
                 f"There is no tool {min(unknown)}, but another option names it. Add it with --tool."
             )
@@ -276,7 +278,12 @@ class BatchSettings:
         for name, target in self.tools.items():
             mode: Any = self.tool_modes.get(name)
             tool = Tool(url=target) if "://" in target else Tool(target)
-            tools[name] = evolve(tool, mode=mode, forkable=name in self.forkable)
+            tools[name] = evolve(
+                tool,
+                mode=mode,
+                forkable=name in self.forkable,
+                parallel_calls=name in self.parallel_calls,
+            )
         return tools
 
 

@@ -232,6 +232,12 @@ def _add_tools(parser: argparse.ArgumentParser) -> None:
         "'sandbox' retains the states of the agent's sandbox",
     )
     add(
+        "--parallel-calls",
+        action="append",
+        metavar="NAME",
+        help="let one rollout's calls to this tool overlap",
+    )
+    add(
         "--replay-effects",
         action="store_true",
         help="after a crash, repeat the ids and times of an agent that runs commands or adds files",

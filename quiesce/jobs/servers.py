@@ -373,6 +373,7 @@ def server_specs(
             not max_masked,
             frozenset(irreversible),
             hosted,
+            {name: tool.codec is not None for name, tool in named.items() if tool.parallel_calls},
         ),
         "the agent",
     )
@@ -472,8 +473,8 @@ class _Resource:
         server._part.agents_rerun = self.agents_rerun
         app = server.app
         users = ModelUsers(app, map(httpx.URL, self.models))
-        # A tool that rollouts share may wait for one of them, so its time in a hold is not work.
-        users.serve_tool(app, reports_work=tool.isolation != "shared")
+        # If a call may wait for another that is held, its time in a hold is not work.
+        users.serve_tool(app, reports_work=tool.isolation != "shared" and not tool.parallel_calls)
         if context.supervision is not None and tool.app is not None:
             app._app = WatchedTool(app._app, *context.supervision, self.timeout_s)
         return app
@@ -514,6 +515,7 @@ class _Agent:
     waits_for_tools: bool
     irreversible_tools: frozenset[str]
     hosted_tools: Sequence[str]
+    parallel_tools: Mapping[str, bool]
 
     def __call__(self, name: str, context: ServerContext) -> ControlPlane:
         """Build the ASGI app of the named agent server, or program server for a command."""
@@ -548,6 +550,7 @@ class _Agent:
                     agent_server._router.max_blocked_s = dict.fromkeys(self.hosted_tools, limit_s)
         agent_server.trust_addresses()
         agent_server._router.unsaved = self.unsaved_tools
+        agent_server._router.parallel = self.parallel_tools
         if context.locate is not None:
             agent_server._router.locate = context.locate
         if has_retries:

@@ -24,8 +24,12 @@ LAST_CALL = "x-quiesce-last-call"  # on a refusal: the effects of later journal 
 # On a resource call. "yes": refuse it with `checkpoint_parked` if it cannot begin now. "wait": do
 # not apply it, and refuse it in that way once it could begin.
 MAY_DEFER = "x-quiesce-may-defer"
+# On a resource call that may overlap others: the request ids of all calls that its run has open to
+# the session, oldest first and including its own (W97).
+OPEN_CALLS = "x-quiesce-open-calls"
+NO_REVISION = "999999999"  # No session is ever at it.
 # A server that does not know the first header refuses the request, because of the others (W23).
-REBUILD_HEADERS = {REBUILD: "yes", REQUEST: "rebuild", EXPECT_REVISION: "999999999"}
+REBUILD_HEADERS = {REBUILD: "yes", REQUEST: "rebuild", EXPECT_REVISION: NO_REVISION}
 
 
 @frozen(kw_only=True)

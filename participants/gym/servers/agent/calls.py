@@ -13,7 +13,7 @@ import asyncio
 import contextlib
 import random
 from collections import defaultdict
-from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Mapping
 from contextvars import Context
 from functools import cache, partial
 from typing import Any
@@ -29,6 +29,7 @@ from quiesce.participants.gym.client.connections import complete_request
 from quiesce.participants.gym.protocol import branching, ends, recovery, wire
 from quiesce.participants.gym.protocol.ends import RETRY_PAUSES_S
 from quiesce.participants.gym.servers.agent.rebuilding import (
+    CallsOverlapped,
     CannotAlign,
     SessionDiverged,
     SessionRebuilder,
@@ -57,6 +58,7 @@ from quiesce.participants.gym.servers.runs.calls import (
     detail_of,
     path_of,
     replace_headers,
+    request_id,
 )
 from quiesce.participants.gym.servers.runs.rollout_states import (
     GATE,
@@ -71,11 +73,20 @@ from quiesce.participants.replay.event_loop import yielding_chunks
 from quiesce.participants.replay.fast_forward import FastForward
 from quiesce.participants.replay.work_time import EPSILON_S, POLL_S, OpenCall, Work
 from quiesce.participants.rollouts.credentials import is_credential
-from quiesce.participants.rollouts.journal import REPLY, Entry, Failure, rewound
+from quiesce.participants.rollouts.journal import (
+    REPLY,
+    Entry,
+    Failure,
+    Record,
+    as_unused,
+    rewound,
+    sessions_in_overlap,
+)
 from quiesce.participants.rollouts.model_apis import sse
 from quiesce.participants.rollouts.model_apis.prompts import messages_key
 from quiesce.participants.rollouts.model_apis.sse import is_stream, subscribes
 from quiesce.participants.rollouts.reply import UNCOMPRESSED, Reply, parse_unsigned
+from quiesce.participants.rollouts.unrecorded import EVENT
 from quiesce.participants.rollouts.websocket_calls import PIPELINED
 
 log = logger("quiesce.gym.agent")
@@ -91,11 +102,14 @@ NO_SUBSCRIPTION = Reply(
 # A call to a session that takes this long may hang. Calls that wait behind it are charged from then
 # on, so that the loop's time limits can still end the rollout.
 MAX_QUEUED_S = 600.0
-LONG_QUEUED_S = 10.0
+MAX_JOIN_PAUSE_S = 0.25  # between two tries of a call that may overlap others
 LONG_BODY_BYTES = 1 << 15  # Hashing a shorter body costs less than a header.
 ADMISSION_PAUSE_S = 2.0  # on average, between two tries to enter a full environment
 MIN_KEY_CHARS = 6  # A shorter one is a placeholder, such as EMPTY.
 MAX_SETUP_ERRORS = 30  # An agent that has got as many for one request may go on trying for ever.
+
+# The extension of a request that was cut off beside others, which may have seen its effects.
+_IS_REPEAT = "quiesce_repeats_overlapping_call"
 
 WITHDRAWN = "Withdrawn"  # the failure of a tool call that the loop abandoned before it was sent
 # After one of these failures, a tool may still apply the call.
@@ -192,6 +206,9 @@ class OutgoingCalls(CallSender):
         self._stateless: set[int] = set()  # calls in flight to stateless servers
         self._locks = defaultdict[str, asyncio.Lock](asyncio.Lock)  # by resource server
         self._locked_at_s: dict[str, float] = {}
+        # The numbers of the open calls to each tool whose calls may overlap, oldest first.
+        self._parallel: dict[str, list[int]] = {server: [] for server in router.parallel}
+        self._unrestorable = tuple(sessions_in_overlap(run.journal.record()))
         self._rebuilder = SessionRebuilder(run, self._send_with_retries) if run.recovering else None
         self._restored = dict(run.journal.revisions)  # the sessions that may need a rebuild
         self._live = run.scheduler.may_send  # calls are sent once this is set
@@ -546,11 +563,17 @@ class OutgoingCalls(CallSender):
             return await self._stateless_call(entry, request)
         if self._rebuilder is not None:
             await self._run.scheduler.replayed.wait()  # A rebuild needs all earlier requests.
+        if entry.server in self._unrestorable:
+            raise await self._run_again_in_new_session(entry)
+        may_overlap = entry.server in self._parallel and not request.extensions.get(PIPELINED)
         try:
-            async with self._server_lock(entry, request):
+            async with (
+                contextlib.nullcontext() if may_overlap else self._server_lock(entry, request)
+            ):
                 await self._wait_at_gate(entry, lambda: not self._gate.holds_replies)
                 self._sent.add(entry.number)
-                outcome = await self._session_call(entry, request)
+                with self._noting_overlap(entry):
+                    outcome = await self._session_call(entry, request)
         except TimeoutError:
             outcome = Failure(
                 "PoolTimeout", f"An earlier call to {entry.server} is still in flight."
@@ -559,6 +582,36 @@ class OutgoingCalls(CallSender):
         # The session's next call may end before this one on the run's clock, so it must not wait.
         await self._until_due(entry)
         return outcome
+
+    @contextlib.contextmanager
+    def _noting_overlap(self, entry: Entry) -> Iterator[None]:
+        """Count a call as open, and journal whether others to its session are (W97)."""
+        numbers = self._parallel.get(entry.server, [])
+        numbers.append(entry.number)
+        if len(numbers) > 1:
+            self._run.journal.note_overlap(numbers)
+            if not self._router.parallel[entry.server]:
+                self._note_unrecorded_overlap(entry.server)
+        try:
+            yield
+        finally:
+            numbers.remove(entry.number)
+
+    def _note_unrecorded_overlap(self, server: str) -> None:
+        self._run.scheduler.note_unrecorded(EVENT, f"makes parallel calls to the tool {server}")
+
+    async def _run_again_in_new_session(self, entry: Entry) -> Refused:
+        """Suspend the run, so that its agent makes all its calls to this tool again (W97)."""
+
+        def without_session(record: Record) -> Record:
+            entries = (as_unused(e) if e.server == entry.server else e for e in record.entries)
+            return evolve(record, entries=tuple(entries))
+
+        self._move(entry, GATE)
+        await self._gate.until_open()
+        self._note_unrecorded_overlap(entry.server)
+        detail = f"Its parallel calls to {entry.server} need a new session."
+        return await self._run.suspend(wire.REVISION_MISMATCH, detail, without_session)
 
     async def _session_call(self, entry: Entry, request: httpx.Request) -> Outcome:
         """Send a call to a session, record it, and return the outcome for the loop.
@@ -669,8 +722,11 @@ class OutgoingCalls(CallSender):
         """Record what a call is waiting for, so that a save knows whether to wait for it.
 
         `place` is a constant such as MODEL (a model's reply) or GATE (the end of a pause). Calls to
-        stateless servers are always recorded as STATELESS, which saves do not wait for.
+        stateless servers are always recorded as STATELESS, which saves do not wait for. So is one
+        that may overlap others, because it may be waiting for a call that the save holds back.
         """
+        if place == RESOURCE and entry.number in self._parallel.get(entry.server, ()):
+            place = STATELESS
         super()._move(entry, STATELESS if entry.number in self._stateless else place)
 
     async def _send_to_session(self, entry: Entry, request: httpx.Request) -> Outcome:
@@ -678,7 +734,9 @@ class OutgoingCalls(CallSender):
         if self._rebuilder is None:
             return await self._send_with_retries(entry, request, {})
         try:
-            return await self._rebuilder.outcome_of(entry, request)
+            outcome = await self._rebuilder.outcome_of(entry, request)
+        except CallsOverlapped:
+            raise await self._run_again_in_new_session(entry) from None
         except SessionDiverged as diverged:  # go back, so that the loop gets the new response (L5)
             code, number = wire.REVISION_MISMATCH, diverged.entry.number
             if self._run.journal.is_inherited(number):  # it would no longer be the same fork (B5)
@@ -686,6 +744,9 @@ class OutgoingCalls(CallSender):
             raise await self._run.suspend(
                 code, str(diverged), partial(rewound, number=number)
             ) from None
+        if entry.server in self._parallel and code_of(outcome) == wire.RESTART_ONLY:
+            raise await self._run_again_in_new_session(entry)
+        return outcome
 
     @contextlib.asynccontextmanager
     async def _server_lock(self, entry: Entry, request: httpx.Request) -> AsyncIterator[None]:
@@ -701,9 +762,10 @@ class OutgoingCalls(CallSender):
         """
         lock = self._locks[entry.server]
         end_s = self._locked_at_s.get(entry.server, now_s()) + MAX_QUEUED_S
-        queued_at_s = now_s()
         if is_pipelined := request.extensions.get(PIPELINED):
             self._clock.call(entry.number).begin_try()
+        elif lock.locked():
+            _warn_of_queueing(entry.server)
         try:
             async with asyncio.timeout_at(end_s if len(self._tasks) > 1 else None):
                 await lock.acquire()
@@ -716,8 +778,6 @@ class OutgoingCalls(CallSender):
                 await lock.acquire()
         if is_pipelined:
             self._clock.call(entry.number).begin_at(self._clock.peek_s())
-        elif now_s() - queued_at_s > LONG_QUEUED_S:
-            _warn_of_queueing(entry.server)
         self._locked_at_s[entry.server] = now_s()
         try:
             yield
@@ -746,9 +806,13 @@ class OutgoingCalls(CallSender):
         for pause_s in RETRY_PAUSES_S:
             outcome, never_sent = await self._send_when_admitted(entry, request, extra_headers)
             await self._reproduce_if_suspected(entry, outcome)
+            if request.extensions.get(_IS_REPEAT) and code_of(outcome) == wire.REVISION_MISMATCH:
+                raise await self._run_again_in_new_session(entry)
             if isinstance(outcome, Reply) or outcome.kind == UNSENDABLE:
                 return outcome
             maybe_applied, kind = maybe_applied or not never_sent, outcome.kind
+            if maybe_applied and not extra_headers:
+                request.extensions[_IS_REPEAT] = self._run.journal.entry(entry.number).last_overlap
             if kind in _OPEN_FAILURES and not extra_headers:  # The transport has its own timeout.
                 self.settle(entry, outcome)
                 self._deliver(entry, outcome)
@@ -807,12 +871,29 @@ class OutgoingCalls(CallSender):
         if extra_headers or entry.number in self._stateless:
             outcome, _, never_sent = await send(extra_headers, is_charged=not extra_headers)
             return outcome, never_sent
+        pause_s = MAX_JOIN_PAUSE_S / 256
         while True:
             for mode in ("yes", "wait"):
-                headers = {recovery.MAY_DEFER: mode}
+                headers = {recovery.MAY_DEFER: mode, **self._overlap_headers(entry, request)}
                 outcome, _, never_sent = await send(headers, is_charged=mode == "yes")
                 if code_of(outcome) != wire.PARKED or revision_of(outcome) is not None:
                     return outcome, never_sent
+            if entry.server in self._parallel:
+                await asyncio.sleep(pause_s)
+                pause_s = min(2 * pause_s, MAX_JOIN_PAUSE_S)
+
+    def _overlap_headers(self, entry: Entry, request: httpx.Request) -> dict[str, str]:
+        if entry.server not in self._parallel:
+            return {}
+        journal = self._run.journal
+        calls = map(journal.entry, self._parallel[entry.server])
+        ids = (request_id(self._run.lineage, call) for call in calls)
+        headers = {recovery.OPEN_CALLS: " ".join(ids)}
+        if request.extensions.get(_IS_REPEAT):  # Only the session that has those calls may answer.
+            headers[wire.EXPECT_REVISION] = recovery.NO_REVISION
+        if self._run.saved_calls is not None and not journal.revisions.get(entry.server):
+            headers[branching.BRANCH] = branching.ANEW
+        return headers
 
     async def _deliver_timeout(
         self, entry: Entry, sending: asyncio.Task[Outcome], failure: Outcome
@@ -836,11 +917,10 @@ def _is_for_model(request: httpx.Request) -> bool:
 @cache
 def _warn_of_queueing(server: str) -> None:
     log.warning(
-        "A call to %s waited over %g s for an earlier one of its rollout. A session's calls run "
-        "one at a time, so that a restore is exact. If the tool keeps no state, give it "
-        'mode="stateless" to let them overlap.',
+        "A call to %s waits for an earlier one of its rollout. A session's calls run one at a "
+        "time, so that a restore is exact. To let them overlap, pass Tool(parallel_calls=True) or "
+        '--parallel-calls NAME. If the tool keeps no state, give it mode="stateless" instead.',
         server,
-        LONG_QUEUED_S,
     )
 
 

@@ -20,7 +20,7 @@ from quiesce.participants.gym.servers.runs.calls import (
     detail_of,
     request_id,
 )
-from quiesce.participants.rollouts.journal import Entry, Failure
+from quiesce.participants.rollouts.journal import Entry, Failure, sessions_in_overlap
 from quiesce.participants.rollouts.reply import Reply, parse_unsigned
 
 # Sends a call with extra headers, which override its own, and retries until its outcome is known.
@@ -42,6 +42,15 @@ class CannotAlign(Exception):
     """A tool session cannot be brought to the state at which a forked or truncated journal ends."""
 
 
+class CallsOverlapped(CannotAlign):
+    """A session's state comes from overlapping calls, whose interleaving is not recorded (W97)."""
+
+    def __init__(self, server: str) -> None:
+        super().__init__(
+            f"its calls to {server} have overlapped, and there is no saved state from after them"
+        )
+
+
 class SessionRebuilder:
     """Rebuilds the tool sessions of a recovered or forked run, by resending its calls.
 
@@ -59,6 +68,7 @@ class SessionRebuilder:
 
         Raises:
             SessionDiverged: An earlier call got a different response when it was resent.
+            CallsOverlapped: An earlier call cannot be resent.
         """
         outcome = await self._send(entry, request, {})
         if code_of(outcome) != wire.REVISION_MISMATCH:
@@ -100,6 +110,8 @@ class SessionRebuilder:
             CannotAlign: The session cannot be rebuilt.
             Refused: This attempt failed, but another run may succeed.
         """
+        if server in sessions_in_overlap(self._journal.record()):
+            raise CallsOverlapped(server)
         carrier = Entry(ALIGNING, server, "POST", "/", "")
         entries = [entry for entry, _, _ in self._mutations(server)]
         chains = dict(enumerate((chain_of(entry.outcome) for entry in entries), start=1))
@@ -131,7 +143,10 @@ class SessionRebuilder:
         `waiting` is the call that needs the rebuilt session. Return False if the session's state
         does not come from this journal's calls.
         """
-        for entry, revision, chain in self._mutations(waiting.server):
+        mutations = list(self._mutations(waiting.server))
+        if any(entry.last_overlap for entry, _, _ in mutations[since:]):
+            raise CallsOverlapped(waiting.server)
+        for entry, revision, chain in mutations:
             if revision >= since:
                 original_headers = {
                     wire.REQUEST: request_id(self._lineage, entry),
@@ -153,7 +168,8 @@ class SessionRebuilder:
         before the call).
         """
         revision, chain = 0, ""
-        for entry in map(self._journal.entry, range(1, self._journal.issued + 1)):
+        entries = map(self._journal.entry, range(1, self._journal.issued + 1))
+        for entry in sorted(entries, key=lambda entry: entry.revision or 0):
             if entry.server == server and (entry.revision or 0) > revision:
                 yield entry, revision, chain
                 revision, chain = revision + 1, chain_of(entry.outcome)

@@ -83,6 +83,15 @@ class ToolRequest:
     headers: dict[str, str]
     body: bytes
 
+    @property
+    def id(self) -> str:
+        return self.headers.get(wire.REQUEST, "")
+
+    @property
+    def open_calls(self) -> list[str]:
+        """The ids of its run's open calls, oldest first, if they may overlap (W97)."""
+        return self.headers.get(recovery.OPEN_CALLS, "").split()
+
 
 def headers_in(scope: Mapping[str, Any]) -> dict[str, str]:
     """Return the first value of each header."""
@@ -111,7 +120,7 @@ class RequestIdentity:
         headers, scope, body = request.headers, request.scope, request.body
         where = f"{scope['method']} {scope['path']}?".encode() + scope["query_string"]
         return cls(
-            headers.get(wire.REQUEST, ""),
+            request.id,
             body_digest(where + b"\n" + body),
             number_in(headers, wire.EXPECT_REVISION),
             headers.get(recovery.EXPECT_CHAIN, ""),

@@ -145,7 +145,7 @@ class RequestLog:
         # The offset of the session's clock from this process's. If it is None, the next request
         # sets it so that the clock continues from where it stopped.
         self._ahead_us: int | None = 0
-        self._is_handling = False
+        self._open_requests = 0
 
     @property
     def name(self) -> str:
@@ -176,7 +176,7 @@ class RequestLog:
 
     def current_clock_and_random(self) -> ClockAndRandom | None:
         """Return the sources for the patched clock and random functions, while a request runs."""
-        return self._sources if self._is_handling else None
+        return self._sources if self._open_requests else None
 
     async def call_and_log(
         self, app: App, scope: MutableMapping[str, Any], body: bytes
@@ -243,8 +243,10 @@ class RequestLog:
     async def _handle(self, app: App, scope: Any, request: LoggedRequest) -> tuple[Reply, bool]:
         """Call the app on the session's clock. Return the reply and whether it succeeded."""
         assert self._sources is not None
-        self._sources.clock.begin_span(request.at_us, request.wall_us)
-        token, self._is_handling = SESSION.set(self), True
+        if not self._open_requests:  # Another request may be measuring a duration.
+            self._sources.clock.begin_span(request.at_us, request.wall_us)
+        token = SESSION.set(self)
+        self._open_requests += 1
         from quiesce.participants.gym.servers.http.asgi import (
             call_buffered,  # imported here, because `verify` runs without a server
         )
@@ -253,7 +255,7 @@ class RequestLog:
             body = request.body.encode(errors="surrogateescape")
             reply, succeeded = await call_buffered(app, scope, body)
         finally:
-            self._is_handling = False
+            self._open_requests -= 1
             SESSION.reset(token)
         if not succeeded and (code := dict(reply.headers).get(NOT_ADMITTED)):
             raise NotAdmitted(code, reply.body.decode(errors="replace"))

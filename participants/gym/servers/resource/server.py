@@ -1,7 +1,7 @@
 """The resource server, which wraps the ASGI app of a tool or environment and saves its sessions.
 
-Each rollout's calls run one at a time. A repeated call gets the recorded response, and a call that
-expects a different session state is refused.
+Each rollout's calls run one at a time, unless they ask to overlap. A repeated call gets the
+recorded response, and a call that expects a different session state is refused.
 """
 
 from __future__ import annotations
@@ -54,6 +54,7 @@ from quiesce.participants.gym.servers.resource.calls import (
     scope_with_unique_rollout,
 )
 from quiesce.participants.gym.servers.resource.mcp import is_handshake
+from quiesce.participants.gym.servers.resource.overlap import CallGroup
 from quiesce.participants.gym.servers.resource.protocol_state import ProtocolState
 from quiesce.participants.gym.servers.resource.rebuilds import Rebuilds
 from quiesce.participants.gym.servers.resource.request_log import (
@@ -83,7 +84,7 @@ T = TypeVar("T")
 LOOKUP_TIMEOUT_S = 5.0
 DEFER_TIMEOUT_S = 30.0
 ORPHAN_TIMEOUT_S = 60.0  # for a call whose rollout is over, which may still be cleaning up
-_MAY_DEFER = recovery.MAY_DEFER.encode()
+_NOT_FOR_APP = recovery.MAY_DEFER.encode(), recovery.OPEN_CALLS.encode()
 
 
 class ResourceServer(Part[ResourceSession]):
@@ -199,7 +200,7 @@ class ResourceServer(Part[ResourceSession]):
         request, headers = Request(scope, receive), headers_in(scope)
         marked = wire.ROLLOUT in headers
         if recovery.MAY_DEFER in headers:  # An app may pass its headers on to another tool.
-            scope["headers"] = [pair for pair in scope["headers"] if pair[0] != _MAY_DEFER]
+            scope["headers"] = [pair for pair in scope["headers"] if pair[0] not in _NOT_FOR_APP]
         is_tool_probe = wire.PROBE in headers and request.method != "POST"
         if is_tool_probe and not getattr(self.inner, "takes_probes", False):
             await Response(status_code=204)(scope, receive, send)  # The app's process responds.
@@ -255,9 +256,11 @@ class ResourceServer(Part[ResourceSession]):
         if recovery.REBUILD in headers:
             self._start_rebuild(caller, call)
             return Response(status_code=202)
-        self._cancel_superseded_call(caller, headers)
+        self._cancel_superseded_call(caller, call)
         if recovery.MAY_DEFER in headers:
             await self._defer_unless_ready(caller, call)
+        if call.open_calls:
+            return await self._serve_beside_others(caller, call)
         respond = partial(self._respond, caller, call)
         # Use a separate task, so that a disconnecting caller cannot interrupt a mutation.
         task = asyncio.create_task(
@@ -267,7 +270,59 @@ class ResourceServer(Part[ResourceSession]):
         task.add_done_callback(self._on_call_ended)
         return await asyncio.shield(task)
 
-    def _cancel_superseded_call(self, caller: CallingRun, headers: Mapping[str, str]) -> None:
+    async def _serve_beside_others(self, caller: CallingRun, request: ToolRequest) -> Response:
+        """Serve a call that may overlap the other open calls of its run (W97).
+
+        Only the oldest knows which state to expect, so the others are deferred until it has reached
+        the app. None waits for the session's lock, whose holder may be waiting for it.
+        """
+        if self.isolation == "shared":
+            raise Refused(wire.BAD_REQUEST, "Calls cannot overlap if sessions share their state.")
+        if not self._admits_calls(self.gate.seen_by(caller.during_pause)):
+            raise _deferred()
+        session = self._sessions.entries.get(caller.rollout_id)
+        joins = False
+        if session is not None and (group := session.group) is not None:
+            group.check_not_hung()
+            joins = _joins(session, caller, request)
+            reply = group.replies[request.id] if group.has_any(caller.run, [request.id]) else None
+            if reply is None and joins and group.is_open:
+                reply = self._start_in_group(caller.rollout_id, session, group, request)
+            if reply is not None:
+                return to_response(await asyncio.shield(reply))
+        if not (joins or request.id == request.open_calls[0]):
+            raise _deferred()
+        started = asyncio.Future[asyncio.Task[Reply]]()
+
+        async def hold_session() -> Response:
+            if self._calls.lock_for(caller.rollout_id).locked():
+                raise _deferred()
+            respond = partial(self._respond, caller, request, started.set_result)
+            return await self._serve_when_free(caller, respond, may_defer=True)
+
+        holding = asyncio.create_task(hold_session())
+        self._tasks.add(holding)
+        holding.add_done_callback(self._on_call_ended)
+        either: list[asyncio.Future[Any]] = [holding, started]
+        await asyncio.wait(either, return_when=asyncio.FIRST_COMPLETED)
+        if started.done():  # Its response does not wait for the calls that join it.
+            return to_response(await asyncio.shield(started.result()))
+        return holding.result()
+
+    def _start_in_group(
+        self, rollout_id: str, session: ResourceSession, group: CallGroup, request: ToolRequest
+    ) -> asyncio.Task[Reply]:
+        async def apply() -> Reply:
+            identity = RequestIdentity.of(request).on(session)
+            try:
+                return await self._apply(rollout_id, session, identity, request, group)
+            finally:
+                if request.id not in session.answers:  # It has changed nothing.
+                    group.replies[request.id] = None
+
+        return group.start(request.id, apply)
+
+    def _cancel_superseded_call(self, caller: CallingRun, request: ToolRequest) -> None:
         """Cancel a call from before the caller's rollout began a new session, as it may hang.
 
         Its session is about to be reset. Shared state is not, and might be left half changed.
@@ -277,7 +332,12 @@ class ResourceServer(Part[ResourceSession]):
         if call is None or session is None:
             return
         history = session.run, session.lineage
-        is_anew = headers.get(branching.BRANCH) == branching.ANEW and caller.run > session.run
+        is_anew = request.headers.get(branching.BRANCH) == branching.ANEW
+        is_anew &= caller.run > session.run
+        if (group := session.group) is not None and group.is_running:
+            # Its calls may be waiting for one that the lost run would have made.
+            is_known = not request.open_calls or group.has_any(caller.run, request.open_calls)
+            is_anew |= caller.run > group.run or not is_known
         if caller.is_stale(*history) or not (is_anew or caller.has_newer_history(*history)):
             return
         if self.isolation == "shared":
@@ -397,16 +457,26 @@ class ResourceServer(Part[ResourceSession]):
             self._sessions.put(caller.rollout_id, session)
         return session
 
-    async def _respond(self, caller: CallingRun, request: ToolRequest) -> Response:
-        """Answer a call by rewinding the session, from the cache, or by calling the app."""
-        rollout_id, identity, body = caller.rollout_id, RequestIdentity.of(request), request.body
+    async def _respond(
+        self,
+        caller: CallingRun,
+        request: ToolRequest,
+        on_started: Callable[[asyncio.Task[Reply]], None] | None = None,
+    ) -> Response:
+        """Answer a call by rewinding the session, from the cache, or by calling the app.
+
+        With `on_started`, other calls may join this one, and it returns once all have ended.
+        """
+        rollout_id = caller.rollout_id
+        identity = RequestIdentity.of(request)
         session = self._session_for(caller)
         if caller.has_newer_history(session.run, session.lineage):
             self._states.drop(rollout_id)
             self._reply_cache.drop(rollout_id)
             session.reset(caller.run, caller.lineage)
         session.run = caller.run
-        if caller.recovering:
+        group = session.group if _joins(session, caller, request) else None
+        if caller.recovering and group is None:
             if (limit := number_in(request.headers, recovery.REWIND)) is not None:
                 is_branch = branching.BRANCH in request.headers
                 is_anew = request.headers.get(branching.BRANCH) == branching.ANEW
@@ -423,26 +493,50 @@ class ResourceServer(Part[ResourceSession]):
                 return to_response(at_revision(answer.reply, answer.revision))
             session.check_state(identity.revision, identity.chain)
             session.answers.pop(identity.request_id, None)  # the lost run may have used this id
+        if session.group is not None and session.group.is_cancelled:
+            raise Refused(wire.REVISION_MISMATCH, f"{rollout_id}: its last calls were cancelled.")
         scope = self._scope(rollout_id, session, request)
         with self._part.pinning(rollout_id, session):
             await self._replay_requests(rollout_id, session, scope)
-            if request.scope["path"] not in self._reads:
-                try:
-                    reply = await self._mutate(rollout_id, session, identity, scope, body)
-                except NotAdmitted:
-                    # With the same random numbers, the app might fail in the same way forever. Only
-                    # a new call may defer, and one that rebuilds a session needs those numbers.
-                    if not session.revision and recovery.MAY_DEFER in request.headers:
-                        session.log = RequestLog()
-                        session.note_rewind()
-                    raise
-                return to_response(reply)
-            # A restarted server must not respond from an empty session.
-            session.check_state(identity.revision, identity.chain)
-            reply, _ = await call_buffered(self._app(rollout_id), scope, body)
+            if on_started is None or request.id in session.answers:
+                return to_response(await self._apply(rollout_id, session, identity, request))
+            if group is None:
+                session.check_state(identity.revision, identity.chain)
+                group = session.group = CallGroup(caller.run)
+            reply = self._start_in_group(rollout_id, session, group, request)
+            on_started(reply)
+            # Without a codec, the next session has another name, so a cancelled call may linger.
+            await group.until_idle(awaits_cancelled=self._codec is not None)
+            return to_response(reply.result())
+
+    async def _apply(
+        self,
+        rollout_id: str,
+        session: ResourceSession,
+        identity: RequestIdentity,
+        request: ToolRequest,
+        group: CallGroup | None = None,
+    ) -> Reply:
+        """Pass a call to the app, if the session is in the state that it expects."""
+        if request.scope["path"] not in self._reads:
+            try:
+                return await self._mutate(rollout_id, session, identity, request, group)
+            except NotAdmitted:
+                # With the same random numbers, the app might fail in the same way forever. Only
+                # a new call may defer, and one that rebuilds a session needs those numbers.
+                is_alone = group is None or not group.has_overlapped
+                if not session.revision and is_alone and recovery.MAY_DEFER in request.headers:
+                    session.log = RequestLog()
+                    session.note_rewind()
+                raise
+        # A restarted server must not respond from an empty session.
+        session.check_state(identity.revision, identity.chain)
+        scope = self._scope(rollout_id, session, request)
+        reply, _ = await call_buffered(self._app(rollout_id), scope, request.body)
         reply = at_revision(with_chain(reply, session.chain), session.revision)
-        self._reply_cache.put(rollout_id, identity.request_id, str(identity.on(session)), reply)
-        return to_response(reply)
+        if group is None or not (group.has_overlapped or group.is_cancelled):
+            self._reply_cache.put(rollout_id, identity.request_id, str(identity.on(session)), reply)
+        return reply
 
     def _saved_response(
         self, rollout_id: str, session: ResourceSession, identity: RequestIdentity
@@ -550,8 +644,8 @@ class ResourceServer(Part[ResourceSession]):
         rollout_id: str,
         session: ResourceSession,
         identity: RequestIdentity,
-        scope: Any,
-        body: bytes,
+        request: ToolRequest,
+        group: CallGroup | None,
     ) -> Reply:
         """Apply a call that changes the session, once. A repeat gets the recorded reply."""
         request_id, expected, digest = identity.request_id, identity.revision, identity.digest
@@ -567,9 +661,13 @@ class ResourceServer(Part[ResourceSession]):
                 )
             return at_revision(previous.reply, previous.revision)
         session.check_state(expected, identity.chain)
+        scope = self._scope(rollout_id, session, request)
+        body = request.body
         recorded = self.mode == "replay" or is_handshake(body)
         handle = session.log.call_and_log if recorded else call_buffered
         reply, succeeded = await handle(self._app(rollout_id), scope, body)
+        if group is not None:
+            group.check_not_cancelled()
         # An app's own error is a response like any other, and the rollout continues from it.
         if not succeeded and ends.HEADER in dict(reply.headers):
             session.uncertain = True
@@ -582,10 +680,14 @@ class ResourceServer(Part[ResourceSession]):
             session.forget_responses(expected)
         session.revision += 1
         self._part.global_changes += self.isolation == "shared"
+        # A later run might take the response to an overlapping call for that of a serial one.
+        is_reusable = group is None or not group.has_overlapped
+        digest = digest if is_reusable else ""
         session.record(request_id, RecordedResponse(digest, session.revision, reply))
         self.gate.touch(included=self._shared)
         reply = at_revision(reply, session.revision)
-        self._reply_cache.put(rollout_id, request_id, str(identity), reply)
+        if is_reusable:
+            self._reply_cache.put(rollout_id, request_id, str(identity), reply)
         return reply
 
     # -- control messages, holds and saves -------------------------------------------------------
@@ -748,6 +850,7 @@ class ResourceServer(Part[ResourceSession]):
             if self._is_saved(name)
             and self._overdue.get(name) is not call
             and name not in self._rebuilds.tasks
+            and self._sessions.entries[name].group is None  # It may wait for a call that is held.
         )
 
     def _waits_for_calls(self) -> bool:
@@ -856,6 +959,12 @@ class ResourceServer(Part[ResourceSession]):
     def live_runs(self) -> int:
         """Return the number of rollouts that have a session here."""
         return len(self._sessions.entries)
+
+
+def _joins(session: ResourceSession, caller: CallingRun, request: ToolRequest) -> bool:
+    """Return whether another open call of the request's run has reached this session."""
+    group = session.group
+    return group is not None and group.has_any(caller.run, {*request.open_calls} - {request.id})
 
 
 def _is_model_error(path: str, body: bytes, reply: Reply) -> bool:

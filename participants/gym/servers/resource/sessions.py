@@ -37,6 +37,7 @@ from quiesce.participants.gym.servers.hold.part import (
     Read,
     trusted_json_line,
 )
+from quiesce.participants.gym.servers.resource.overlap import CallGroup
 from quiesce.participants.gym.servers.resource.request_log import (
     EMPTY_LOG,
     LoggedRequests,
@@ -119,6 +120,8 @@ class ResourceSession:
         chain: A digest of its mutations and their responses, or "" before the first.
         rewind: Identifies its last rewind, or is 0.
         lines: Its records in the snapshot that it was read from.
+        group: Its latest calls, if they may overlap.
+        stays_pinned: Whether calls have overlapped, so that its log no longer rebuilds it (W97).
     """
 
     run: wire.RunId
@@ -134,6 +137,8 @@ class ResourceSession:
     chain: str = ""
     rewind: int = 0
     lines: SavedIncrements[LoggedRequests] | None = None
+    group: CallGroup | None = None
+    stays_pinned: bool = False
     number: int = field(factory=itertools.count().__next__)
 
     @property
@@ -186,6 +191,9 @@ class ResourceSession:
         self.run, self.lineage, self.revision = run, lineage, 0
         self.answers.clear()
         self.exported = None
+        self.group = None
+        self.pinned = None
+        self.stays_pinned = False
         self.uncertain, self.log, self.chain = False, RequestLog(), ""
 
     def note_rewind(self) -> None:
@@ -262,12 +270,15 @@ class SessionsPart(ExportCache):
     @contextlib.contextmanager
     def pinning(self, name: str, session: ResourceSession) -> Iterator[None]:
         """Keep what the block does to a session out of snapshots, until the block ends (H24)."""
-        if not self._shared and self.start_over_reason(session) is None:
+        if not (self._shared or session.stays_pinned) and self.start_over_reason(session) is None:
             session.pinned = self._boundary_before_call(name, session)
         try:
             yield
         finally:
-            session.pinned = None
+            if self._mode == "replay" and session.group and session.group.has_overlapped:
+                session.stays_pinned = True
+            if not session.stays_pinned:
+                session.pinned = None
 
     def pin_restored(self, session: ResourceSession) -> None:
         """Let snapshots hold a restored session as it was read, until the app can import it."""

@@ -347,7 +347,7 @@ class CallSender:
         router = self._router
         ours, stale = (
             {**self._identity_headers(entry), **extra_headers},
-            (recovery.REWIND.encode(), recovery.MAY_DEFER.encode()),
+            (recovery.REWIND.encode(), recovery.MAY_DEFER.encode(), recovery.OPEN_CALLS.encode()),
         )
         request.headers = httpx.Headers(replace_headers(request.headers.raw, ours, without=stale))
         server = router.server_for(entry.server, self._run.rollout_id)
@@ -457,7 +457,8 @@ class CallSender:
         if server not in journal.revisions:
             return ""
         entries = map(journal.entry, range(journal.issued + journal.unreplayed, 0, -1))
-        last = next((e for e in entries if e.server == server and e.revision is not None), None)
+        revision = journal.revisions[server]
+        last = next((e for e in entries if e.server == server and e.revision == revision), None)
         return chain_of(last.outcome if last else None)
 
     # -- bookkeeping ---------------------------------------------------------------------------

@@ -38,6 +38,7 @@ class ServiceRouter:
         reached: The services that have been reached at least once.
         unsaved: The tools whose sessions a restored loop builds anew, by running again (H26).
         irreversible: The tools whose state cannot go back, and cannot be built anew (W88).
+        parallel: For each tool whose calls may overlap, whether a codec exports it (W97).
         retries: Judges failed calls, and repeats them in a job (W82).
         locate: Returns where a policy server runs. At another place, it counts as another (L10).
 
@@ -69,6 +70,7 @@ class ServiceRouter:
         self.max_blocked_s: Mapping[str, float] = {}
         self.unsaved = frozenset[str]()
         self.irreversible = frozenset[str]()
+        self.parallel: Mapping[str, bool] = {}
         self.retries = Retries(repeats=False)
         self.locate: Callable[[str], object] = lambda _: None
         self.failing = set[str]()  # servers that have not responded since a call or probe failed

@@ -309,12 +309,11 @@ async def test_a_call_is_not_charged_for_an_earlier_one_unless_that_hangs(
     assert reply_of(await run).result == in_time
 
 
-@pytest.mark.parametrize(("first_s", "warns"), [(8, False), (30, True)])
-async def test_a_long_wait_for_an_earlier_call_gets_a_warning(tmp_path, caplog, first_s, warns):
+async def test_the_first_call_that_queues_names_the_option(tmp_path, caplog):
     _warn_of_queueing.cache_clear()
-    task = {"kind": "own", "limit_s": 9, "each_s": [first_s, 8]}
+    task = {"kind": "own", "limit_s": 9, "each_s": [1, 1]}
     await job_with(tmp_path, two_calls).start(task=task)
-    assert ("one at a time" in caplog.text) == warns
+    assert caplog.text.count("parallel_calls=True") == 1
 
 
 @LIMITS
