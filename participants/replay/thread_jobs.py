@@ -9,17 +9,18 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import dis
 import functools
 import hashlib
 import pickle
 import sys
 import threading
-from collections import Counter, defaultdict
+from collections import Counter
 from collections.abc import Callable, Mapping
 from concurrent.futures import Future
 from contextvars import Context, copy_context
-from types import CodeType, FrameType
+from pathlib import Path
+from time import clock_gettime_ns, monotonic  # the real ones: patches leave this package alone
+from types import FrameType
 from typing import Any, Protocol
 
 from attrs import define, field
@@ -36,19 +37,48 @@ from quiesce.participants.rollouts.reply import Reply
 from quiesce.participants.rollouts.saved_calls import FUTURE
 
 JOB_PREFIX, CHILD_SEPARATOR = "job ", " > "  # a job's name is like "job parent 1 > child 2"
-_NO_FALL_THROUGH = (
-    "JUMP_FORWARD",
-    "JUMP_BACKWARD",
-    "JUMP_BACKWARD_NO_INTERRUPT",
-    "RETURN_VALUE",
-    "RETURN_CONST",
-    "RAISE_VARARGS",
-    "RERAISE",
-)
+# A thread that waits for the GIL uses some CPU time in every switch interval.
+QUIET_SWITCH_INTERVALS = 4
+_IO_MODULES = ("selectors", "socket", "ssl", "subprocess", f"{__package__}.patches.sockets")
 
 
 class ThreadCancelled(BaseException):
     """Unwinds a thread whose run is over. An SDK would retry its call after an `Exception`."""
+
+
+@define(eq=False)
+class LockProbe:
+    """Finds out whether the thread that has created it waits for another thread."""
+
+    _native_id: int = field(factory=threading.get_native_id)
+    _cpu_ns: int = -1
+    _quiet_since_s: float = 0.0
+    _is_in_futex: bool = False
+
+    def is_waiting(self, frame: FrameType) -> bool:
+        """Return False for work, sleeps and I/O, and whenever it is unknown.
+
+        A built-in lock has no frame. Linux shows that wait, but not before the second query.
+        """
+        if waiting_frame(frame).f_globals is vars(threading):
+            return True
+        # This is Linux's id for its CPU clock. `pthread_getcpuclockid` may crash on a dead thread.
+        clock = ~self._native_id << 3 | 6
+        try:
+            cpu_ns = clock_gettime_ns(clock)
+            quiet_s = monotonic() - self._quiet_since_s
+            if cpu_ns != self._cpu_ns:
+                self._cpu_ns = cpu_ns
+                self._quiet_since_s = monotonic()
+                self._is_in_futex = False
+            elif (
+                not self._is_in_futex and quiet_s > QUIET_SWITCH_INTERVALS * sys.getswitchinterval()
+            ):
+                channel = Path(f"/proc/self/task/{self._native_id}/wchan").read_bytes()
+                self._is_in_futex = b"futex" in channel and clock_gettime_ns(clock) == cpu_ns
+        except OSError:
+            return False
+        return self._is_in_futex
 
 
 @define(eq=False)
@@ -82,6 +112,7 @@ class ThreadJob:
     is_executing: bool = False
     is_withdrawn: bool = False
     is_in_process: bool = False
+    probe: LockProbe | None = None
 
     @property
     def working(self) -> bool:
@@ -174,7 +205,12 @@ class ThreadJobs:
         if working and all(job.future for job in list(self._open.values())):
             # None of the run's own threads can be behind these futures.
             return [job.future is None or job.future.done() for job in working]
-        return [job.thread not in frames or is_locked(frames[job.thread]) for job in working]
+        return [
+            job.probe is None
+            or job.thread not in frames
+            or job.probe.is_waiting(frames[job.thread])
+            for job in working
+        ]
 
     def new(self) -> list[ThreadJob]:
         """Return the jobs that the saved run did not have."""
@@ -382,72 +418,8 @@ def _is_patched_wait(frame: FrameType) -> bool:
 
 
 def is_locked(frame: FrameType) -> bool:
-    """Return whether a thread whose innermost frame this is seems to wait for another thread."""
-    frame = waiting_frame(frame)
-    return frame.f_globals is vars(threading) or _waits_at(frame.f_code, frame.f_lasti)
-
-
-@functools.lru_cache(maxsize=1024)
-def _waits_at(code: CodeType, offset: int) -> bool:
-    """Return whether this instruction takes a lock or a queue's item, or sleeps in a `while` loop.
-
-    Those functions are built in, so they have no frame of their own.
-    """
-    earlier = [each for each in dis.get_instructions(code) if each.offset <= offset][::-1]
-    if not earlier or "CALL" not in earlier[0].opname:
-        return bool(earlier) and earlier[0].opname == "BEFORE_WITH"
-    # A call begins in the source where the name of its function does. In Python 3.13, so does the
-    # constant that holds its keywords.
-    start = _start_of(earlier[0])
-    loads = (each for each in earlier if "LOAD" in each.opname and each.opname != "LOAD_CONST")
-    names = (each.argval for each in loads if _start_of(each) == start)
-    function = next(names, None)
-    if function != "sleep":
-        return function in ("acquire", "get")
-    return _is_in_while_loop(code, earlier[0].offset)
-
-
-def _is_in_while_loop(code: CodeType, offset: int) -> bool:
-    """Return whether this instruction could run again if no `for` loop repeated.
-
-    A backward jump does not show that. From Python 3.12, exception handlers end with one too.
-    """
-    successors = _control_flow(code)
-    reached = set[int]()
-    pending = [offset]
-    while pending:
-        new = successors[pending.pop()] - reached
-        reached |= new
-        pending += new
-    return offset in reached
-
-
-def _control_flow(code: CodeType) -> Mapping[int, set[int]]:
-    """Return the offsets that can follow each instruction, if `for` loops end after one round."""
-    bytecode = dis.Bytecode(code)
-    successors = defaultdict[int, set[int]](set)
-    loop_exits: dict[int, int] = {}
-    start = 0  # A jump leads to the first of an instruction's EXTENDED_ARG prefixes.
-    previous = None
-    for each in bytecode:
-        if previous and previous.opname not in _NO_FALL_THROUGH:
-            successors[previous.offset].add(each.offset)
-        if previous and previous.opname != "EXTENDED_ARG":
-            start = each.offset
-        if each.opname == "FOR_ITER":
-            loop_exits[start] = each.argval
-        if each.opcode in dis.hasjrel:
-            successors[each.offset].add(loop_exits.get(each.argval, each.argval))
-        previous = each
-    for handler in bytecode.exception_entries:  # type: ignore[attr-defined]
-        for offset in range(handler.start, handler.end, 2):
-            successors[offset].add(handler.target)
-    return successors
-
-
-def _start_of(instruction: dis.Instruction) -> object:
-    positions = instruction.positions
-    return positions and (positions.lineno, positions.col_offset)
+    """Return whether a thread that is known to be idle in this frame may wait for another."""
+    return waiting_frame(frame).f_globals.get("__name__") not in _IO_MODULES
 
 
 def _job_number(name: str) -> int:
@@ -458,6 +430,7 @@ def _job_number(name: str) -> int:
 def run_as_job(job: ThreadJob, work: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
     """Call `work` with `job` set as this thread's current job."""
     before, THIS_THREAD.job = THIS_THREAD.job, job
+    job.probe = LockProbe()
     job.thread = threading.get_ident()
     token = STARTING_JOB.set(job)
     was_executing = job.is_executing

@@ -236,10 +236,10 @@ def _note_put(channel: Any) -> None:
             _add_user(users, users.givers, caller)
 
 
-def _get(get: Any) -> Any:  # `thread_jobs` recognizes a waiting thread by this argument's name.
+def _get(real: Any) -> Any:
     def take(self: Any, *args: Any, **options: Any) -> Any:
         try:
-            item = get(self, *args, **options)
+            item = real(self, *args, **options)
         except queue.Empty:
             subtasks.note_timeout()
             raise

@@ -1,50 +1,59 @@
-"""A thread's wait for another is recognised by its bytecode, which each Python changes (H6)."""
+"""A thread's wait for another is recognised at run time, however its code is written (H6)."""
 
 import contextlib
+import os
+import queue
+import select
+import subprocess
 import sys
-import textwrap
+import threading
+import time
+from functools import partial
 
 import pytest
 
-from quiesce.participants.replay.thread_jobs import is_locked
-
-TRY = "try: int('1')\nexcept ValueError: pass\n"
-WAITS = {
-    "with": "with it: pass",
-    "acquire": "it.acquire()",
-    "acquire with a keyword": "it.acquire(timeout=5)",
-    "get with a keyword": "it.get(timeout=5)",
-    "while": "while it: it.sleep(1)",
-    "for inside while": "while it:\n for _ in 'ab': it.sleep(1)",
-    "retry": "while True:\n try: return int('x')\n except ValueError: it.sleep(1)",
-}
-WORK = {
-    "sleep": "it.sleep(1)",
-    "for": "for _ in 'ab': it.sleep(1)",
-    "long for": "for _ in 'ab':\n it.sleep(1)\n" + " int('1')\n" * 100,
-    "after with": "with memoryview(b''): pass\nit.sleep(1)",
-    "after try": f"{TRY}it.sleep(1)",
-    "after try inside for": f"for _ in 'ab':\n{textwrap.indent(TRY, ' ')} it.sleep(1)",
-    "after while": f"while not it:\n{textwrap.indent(TRY, ' ')}it.sleep(1)",
-    "in a handler": "try: int('x')\nexcept ValueError: it.sleep(1)\nint('1')",
-}
+from quiesce.participants.replay.thread_jobs import LockProbe
 
 
-class Probe:
-    """Stands for a built-in that blocks. It judges its caller's frame, and then ends the caller."""
+@contextlib.contextmanager
+def probing(block, release):
+    """Block a thread, and yield a function that returns whether it waits for another."""
+    probes = queue.SimpleQueue()
+    thread = threading.Thread(target=lambda: (probes.put(LockProbe()), block()))
+    thread.start()
+    probe = probes.get()
+    try:
+        yield lambda: time.sleep(0.03) or probe.is_waiting(sys._current_frames()[thread.ident])
+    finally:
+        release()
+        thread.join()
 
-    def judge(self, *_, **__):
-        self.is_locked = is_locked(sys._getframe(1))
-        raise InterruptedError
 
-    acquire = get = sleep = __enter__ = __exit__ = judge
+@pytest.mark.parametrize("kind", [threading.Lock, threading.RLock, threading.Semaphore])
+def test_a_wait_for_a_lock_is_seen_under_any_name(kind):
+    lock = kind()
+    lock.acquire()
+    with probing(lock.acquire, lock.release) as is_waiting:
+        while not is_waiting():
+            pass
 
 
-@pytest.mark.parametrize("shape", WAITS | WORK)
-def test_a_wait_for_another_thread_is_told_from_work(shape):
-    probe = Probe()
-    names = {}
-    exec("def run(it):\n" + textwrap.indent((WAITS | WORK)[shape], " "), names)
-    with contextlib.suppress(InterruptedError):
-        names["run"](probe)
-    assert probe.is_locked == (shape in WAITS)
+@pytest.mark.parametrize("way", ["sleep", "compute", "select", "read", "process"])
+def test_work_sleeps_and_io_are_no_wait_for_a_thread(way):
+    reader, writer = os.pipe()
+    released = []
+
+    def repeat(work):
+        while not released:
+            work()
+
+    block = {
+        "sleep": partial(repeat, partial(time.sleep, 0.2)),
+        "compute": partial(repeat, int),
+        "select": partial(select.select, [reader], [], []),
+        "read": partial(os.read, reader, 1),
+        "process": partial(subprocess.call, ["cat"], stdin=reader),
+    }[way]
+    with probing(block, lambda: released.append(os.close(writer))) as is_waiting:
+        assert not any(is_waiting() for _ in range(5))
+    os.close(reader)
