@@ -20,7 +20,7 @@ import sys
 import traceback
 import weakref
 from collections.abc import Iterator
-from contextvars import Context
+from contextvars import Context, ContextVar
 from typing import Any
 
 import httpx
@@ -31,6 +31,7 @@ from quiesce.participants.replay.context import CURRENT
 from quiesce.participants.replay.patches import http_bytes
 from quiesce.participants.replay.patches.http_bytes import RequestReader
 from quiesce.participants.replay.patches.httpx_clients import transport_of
+from quiesce.participants.replay.patches.late_imports import PatchingFinder
 from quiesce.participants.replay.patches.replacing import host_and_port, replace
 from quiesce.participants.rollouts.model_apis.prompts import messages_key
 from quiesce.participants.rollouts.unrecorded import CONNECTION
@@ -38,7 +39,7 @@ from quiesce.participants.rollouts.unrecorded import CONNECTION
 # not AF_UNIX, which the event loop uses to wake itself
 _NETWORKS = (socket.AF_INET, socket.AF_INET6)
 _HTTP_CLIENTS = ("http.client", "urllib3.connection")
-_REQUEST_METHODS = (("http.client", "request"), ("urllib3.connectionpool", "urlopen"))
+_REQUEST = ContextVar[tuple[Any, Any]]("quiesce_url_and_body", default=("", None))
 _ADVICE = (
     "Only HTTP calls to models and the job's tools are recorded, and WebSockets that the asyncio "
     "client of `websockets` opens to those. Make anything else a `quiesce.gym.step`."
@@ -76,7 +77,15 @@ def install() -> None:
         (ssl.SSLSocket, "do_handshake", _when_connected),
         (ssl.SSLSocket, "getpeercert", _when_connected),
         (ssl.SSLObject, "write", _write),
+        (http.client.HTTPConnection, "request", _request),
     )
+    PatchingFinder({"urllib3": _patch_urllib3}).install()
+    _patch_urllib3(sys.modules.get("urllib3"))
+
+
+def _patch_urllib3(module: Any) -> None:
+    if hasattr(module, "HTTPConnectionPool"):
+        replace((module.HTTPConnectionPool, "urlopen", _request))
 
 
 # -- connecting ------------------------------------------------------------------------------------
@@ -133,14 +142,23 @@ def _noting_unreached_model(host: Any) -> Iterator[None]:
 
 def _unsent_model_request() -> bytes | None:
     """Return the body of the model call for which http.client or urllib3 is connecting, if any."""
-    for frame, _ in traceback.walk_stack(sys._getframe()):
-        if (frame.f_globals.get("__name__"), frame.f_code.co_name) in _REQUEST_METHODS:
-            path = str(frame.f_locals.get("url")).partition("?")[0]
-            body = frame.f_locals.get("body")
-            body = body.encode(errors="replace") if isinstance(body, str) else body
-            if isinstance(body, bytes) and other_hosts.is_model_call(path, body):
-                return body
-    return None
+    url, body = _REQUEST.get()
+    body = body.encode(errors="replace") if isinstance(body, str) else body
+    path = str(url).partition("?")[0]
+    return body if isinstance(body, bytes) and other_hosts.is_model_call(path, body) else None
+
+
+def _request(real: Any) -> Any:
+    """Wrap a client's method that takes a request, and connects before it writes any of it."""
+
+    def request(self: Any, method: Any, url: Any, body: Any = None, *args: Any, **more: Any) -> Any:
+        before = _REQUEST.set((url, body))
+        try:
+            return real(self, method, url, body, *args, **more)
+        finally:
+            _REQUEST.reset(before)
+
+    return request
 
 
 def _can_record(connection: socket.socket) -> bool:
