@@ -223,7 +223,8 @@ def _judge_subtasks(run: Any, *, has_failed: bool) -> None:
         caller.is_uncertain = True
         peers = {peer: other for peer, other in LIVE.copy().items() if peer is not run}
         # One that is at work, or was waited for in vain, may just be a call that lost a race.
-        is_idle = not subtask.open_calls and not (subtask.kind == "job" and subtask.expired_at)
+        was_left = subtask.is_late or subtask.is_passed_over
+        is_idle = not subtask.open_calls and not (subtask.kind == "job" and was_left)
         is_needed = any(_may_depend_on(peer, subtask) for peer in peers)
         if has_work_of_others(subtask) or ((is_idle or is_needed) and not has_failed):
             blame([caller], SHARED_THREAD)

@@ -2,6 +2,9 @@
 
 Everything here is an observation of the run, and times are positions in one sequence of such
 observations. A replay makes them again, so none is saved.
+
+A turn is in doubt if it came after a time limit of whatever had started or awaited its subtask, or
+if that subtask was left alone and its result was never taken.
 """
 
 from __future__ import annotations
@@ -20,26 +23,6 @@ now = itertools.count(1).__next__
 
 
 @define(eq=False)
-class LateReply:
-    """A turn whose reply came after a wait for one of the subtasks behind it had expired.
-
-    Attributes:
-        behind: The ids of those subtasks. The reply is read once it has passed out of them.
-        starter: The subtask that started them.
-    """
-
-    expired_at: int
-    behind: frozenset[int]
-    starter: Subtask
-    is_read: bool = False
-
-    def note_passed_to(self, reader: int) -> None:
-        # An agent that has gone on without the reply may wait for it only to clean up.
-        has_gone_on = self.starter.went_on_after > min(self.behind)
-        self.is_read |= reader not in self.behind and not has_gone_on
-
-
-@define(eq=False)
 class Subtask:
     """The agent's own task, or a task, a pool's job or a plain thread that descends from it.
 
@@ -50,15 +33,14 @@ class Subtask:
         last_turn_began_at: When the call of their latest turn was made.
         timed_out_at: When a time limit of its own last expired.
         slept_at: When it last woke from a sleep, which may have been a wait for a descendant.
-        went_on_at: When it last called the model, or started a subtask that has done so.
-        went_on_after: The last of its timeouts that was followed by that.
         checked_at: When it was last found to be unfinished.
-        given_up_at: When a wait for it last ended without its result.
-        awaited_at: When a wait for it last began, and `awaiter` is the id of the waiting subtask.
-        is_cut_off: Whether something has waited for its end in vain, so it is no service.
+        awaited_at: When a wait for it last began.
+        waiter: The last subtask other than its parent that has waited for it.
+        needs_taker: Whether a wait for it may expire unseen, as that for a thread may.
+        is_unread: Whether it got a turn while nothing waited for it, and none has taken its result.
+        is_cut_off: Whether a wait for nothing but its end was given up, so it is no service.
         may_retry: Whether its next model call may repeat one that its run's end has cut off.
         inboxes: The users of the queues from which it has taken an item.
-        unsent: Its late replies since it last passed on a value.
     """
 
     kind: Literal["agent", "task", "job", "thread"]
@@ -72,17 +54,14 @@ class Subtask:
     last_turn_began_at: int = 0
     timed_out_at: int = 0
     slept_at: int = 0
-    went_on_at: int = 0
-    went_on_after: int = 0
     checked_at: int = 0
-    given_up_at: int = 0
     awaited_at: int = 0
-    awaiter: int = 0
+    waiter: Subtask | None = None
+    needs_taker: bool = False
+    is_unread: bool = False
     is_cut_off: bool = False
     may_retry: bool = False
     inboxes: tuple[Any, ...] = ()
-    late: tuple[LateReply, ...] = ()
-    unsent: tuple[LateReply, ...] = ()
 
     def lineage(self) -> Iterator[Subtask]:
         """Yield this subtask and its ancestors, ending with the agent's own task."""
@@ -119,15 +98,16 @@ class Subtask:
         return False
 
     @property
-    def expired_at(self) -> int:
-        """When a wait that may have been for this subtask last expired, or 0."""
-        if (parent := self.parent) is None:
-            return 0
-        of_parent = max(parent.timed_out_at, 0 if self.awaited_at else parent.slept_at)
-        checked_at = self.checked_at if parent.went_on_at > self.checked_at else 0
-        expired_at = max(self.given_up_at, checked_at, of_parent if of_parent > self.id else 0)
-        is_awaited_again = self.awaited_at > expired_at and parent.went_on_after < self.id
-        return 0 if is_awaited_again else expired_at
+    def is_late(self) -> bool:
+        """Whether a timed wait that may have been for this subtask has expired."""
+        waiters = filter(None, (self.parent, self.waiter))
+        return self.is_cut_off or any(each.timed_out_at > self.id for each in waiters)
+
+    @property
+    def is_passed_over(self) -> bool:
+        """Whether its parent was seen to go on without waiting for it."""
+        has_slept = self.parent is not None and self.parent.slept_at > self.id
+        return self.checked_at > self.awaited_at or (has_slept and not self.awaited_at)
 
     def note_end(self) -> None:
         self.has_ended = True
@@ -139,32 +119,17 @@ class Subtask:
         """Note that the caller begins to wait for this subtask's end."""
         if (waiter := current() or SUBTASK.get()) is not None:
             self.awaited_at = now()
-            self.awaiter = waiter.id
+            self.is_unread = False
+            if waiter is not self.parent:
+                self.waiter = waiter
 
     def note_wait_in_vain(self) -> None:
-        self.given_up_at = now()
-
-    def cut_off(self) -> None:
-        """Note that a wait for nothing but its end was given up."""
-        self.is_cut_off = True
-        self.note_wait_in_vain()
+        self.checked_at = now()
 
     def note_result_taken(self) -> None:
-        """Note that the caller, or else the waiter whose callback this is, has seen it end."""
-        reader = current() if self.late else None
-        for reply in self.late:
-            if reader is None and self.awaited_at > reply.expired_at:
-                reply.note_passed_to(self.awaiter)
-            elif reader is not None and reader.root is self.root:
-                reply.note_passed_to(reader.id)
-
-    def take_unsent(self) -> list[LateReply]:
-        """Return the late replies that a value may carry which this subtask passes on now."""
-        replies: list[LateReply] = []
-        for each in self.lineage():
-            replies += each.unsent
-            each.unsent = ()
-        return replies
+        # A callback may take the result only to log an error.
+        if self.is_unread and (current() is not None or not self.is_passed_over):
+            self.is_unread = False
 
 
 def current() -> Subtask | None:
@@ -193,19 +158,22 @@ def note_timeout() -> None:
 
 
 def note_sending(channel: Any) -> None:
-    """Have a queue or a future carry the late replies of the subtask that fills it."""
-    if (sender := current()) is not None and (replies := sender.take_unsent()):
-        _CARRIED.setdefault(channel, []).extend(replies)
+    """Have a queue or a future carry the unread turns of the subtask that fills it."""
+    if (sender := current()) is not None:
+        for each in sender.lineage():
+            if each.is_unread:
+                _CARRIED.setdefault(channel, {})[each] = each.turns
 
 
 def note_receiving(channel: Any) -> None:
-    """Count the late replies that a queue or a future carries as read."""
+    """Count the turns that a queue or a future carries as read, once they leave their subtask."""
     if _CARRIED and channel in _CARRIED and (reader := current()) is not None:
-        for reply in _CARRIED.pop(channel, ()):
-            reply.note_passed_to(reader.id)
+        for sender, turns in _CARRIED.pop(channel, {}).copy().items():
+            if turns == sender.turns and sender not in reader.lineage():
+                sender.is_unread = False
 
 
-_CARRIED = weakref.WeakKeyDictionary[Any, list[LateReply]]()
+_CARRIED = weakref.WeakKeyDictionary[Any, dict[Subtask, int]]()
 
 
 class Subtasks:
@@ -227,7 +195,7 @@ class Subtasks:
         self.was_served_by_peer = False
         self._model_calls = 0
         self._open: dict[int, tuple[Subtask, int]] = {}  # by call number, with when it was made
-        self._late: tuple[LateReply, ...] = ()
+        self._has_late_turn = False
 
     @property
     def has_called_model(self) -> bool:
@@ -235,7 +203,7 @@ class Subtasks:
 
     @property
     def has_unread_reply(self) -> bool:
-        return not all(reply.is_read for reply in self._late)
+        return self._has_late_turn or any(each.is_unread for each in self.with_turns)
 
     def executing(self) -> Subtask:
         """Return the subtask of this run on whose behalf the caller executes."""
@@ -244,17 +212,11 @@ class Subtasks:
 
     def begin_call(self, number: int, *, is_for_model: bool) -> None:
         subtask = self.executing()
-        went_on_at = now()
-        self._open[number] = subtask, went_on_at
+        self._open[number] = subtask, now()
         self._model_calls += is_for_model
         for each in subtask.lineage():
             each.has_called = True
             each.open_calls += 1
-            if is_for_model:
-                each.went_on_at = max(each.went_on_at, went_on_at)
-                if went_on_at > each.timed_out_at:
-                    each.went_on_after = each.timed_out_at
-                went_on_at = each.id
 
     def end_call(self, number: int, *, is_turn: bool = False, is_untrained: bool = False) -> None:
         """Note that the run has received a call's outcome, or has abandoned the call."""
@@ -262,8 +224,7 @@ class Subtasks:
             return
         subtask, began_at = self._open.pop(number)
         self._model_calls -= is_untrained
-        lineage = [*subtask.lineage()]
-        for depth, each in enumerate(lineage, 1):
+        for each in subtask.lineage():
             each.open_calls -= 1
             if not is_turn:
                 continue
@@ -271,20 +232,17 @@ class Subtasks:
             each.last_turn_began_at = max(each.last_turn_began_at, began_at)
             if each is not self.root:
                 self.with_turns[each] = None
-            if expired_at := each.expired_at:
-                self._note_late_reply(expired_at, lineage[:depth], lineage[depth])
-
-    def _note_late_reply(self, expired_at: int, behind: list[Subtask], starter: Subtask) -> None:
-        reply = LateReply(expired_at, frozenset(each.id for each in behind), starter)
-        self._late += (reply,)
-        for each in behind:
-            each.late += (reply,)
-            each.unsent += (reply,)
+                self._has_late_turn |= each.is_late
+                each.is_unread = each.is_passed_over or (each.needs_taker and not each.awaited_at)
 
     def note_value_for(self, peer: Subtasks) -> None:
         """Note that this run completes a future of another run with a value."""
         giver = self.executing()
-        is_service = any(each.is_background and each.turns for each in giver.lineage())
+        is_service = any(
+            each.is_background or (each.waiter is not None and each.waiter.root is peer.root)
+            for each in giver.lineage()
+            if each.turns
+        )
         # The members of a group may exchange scores, but then each has called the model itself.
         if is_service or (giver.turns and not peer.has_called_model):
             self.has_served_peer = True

@@ -293,7 +293,7 @@ class ThreadJobs:
 
         def pass_on_cancellation(_: object) -> None:
             if outer.cancelled():
-                job.subtask.cut_off()
+                job.subtask.is_cut_off = True
                 inner.cancel()
 
         outer.add_done_callback(pass_on_cancellation)

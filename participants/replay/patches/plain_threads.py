@@ -44,7 +44,7 @@ def install() -> None:
         replace((kind, "_put", _put), (kind, "_get", _get))
     _patch_simple_queue()
     replace((asyncio.Queue, "put_nowait", _put_async), (asyncio.Queue, "get_nowait", _get_async))
-    replace((Future, "result", _result), (Future, "done", _done))
+    replace((Future, "result", _result))
     replace((Future, "__init__", _note_creator), (Future, "set_result", _note_result))
     replace((threading.Event, "__init__", _note_creator), (threading.Event, "set", _note_result))
     replace((Pool, "apply_async", _apply_async), (Pool, "_guarded_task_generation", _pool_tasks))
@@ -127,6 +127,8 @@ def _start(real: Any) -> Any:
             return
         helper = self._quiesce_helper = _new_helper(work, *origin)
         self.quiesce_subtask = helper.subtask
+        if helper.subtask is not None:
+            helper.subtask.needs_taker = True
         if isinstance(context := getattr(work, "__self__", None), Context):
             with contextlib.suppress(RuntimeError):  # Another thread has entered the context.
                 context.run(HELPER.set, helper)
@@ -151,7 +153,6 @@ def note_join(thread: threading.Thread) -> None:
         helper.is_private = True
         if helper.subtask is not None:
             helper.subtask.note_wait()
-            helper.subtask.is_cut_off = True  # That matters only if it outlasts this wait.
 
 
 def _is_alive(real: Any) -> Any:
@@ -167,30 +168,18 @@ def _is_alive(real: Any) -> Any:
     return is_alive
 
 
-def _done(real: Any) -> Any:
-    def done(self: Future[Any]) -> bool:
-        is_done: bool = real(self)
-        if (subtask := subtask_of(self)) is not None:
-            if is_done:
-                subtask.note_result_taken()
-            else:
-                subtask.checked_at = subtasks.now()
-        return is_done
-
-    return done
-
-
 def _result(real: Any) -> Any:
     def result(self: Future[Any], timeout: float | None = None) -> Any:
         if (subtask := subtask_of(self)) is not None:
             subtask.note_wait()
+            subtask.note_result_taken()
         try:
             return real(self, timeout)
         finally:
             if self.done():
                 subtasks.note_receiving(self)
             elif subtask is not None:
-                subtask.cut_off()
+                subtask.is_cut_off = True
             del self  # The traceback of its exception would otherwise lead back to it.
 
     return result
@@ -320,7 +309,10 @@ def _note_creator(real: Any) -> Any:
 def _note_result(real: Any) -> Any:
     def complete(self: Any, *args: Any, **kwargs: Any) -> None:
         callers.note_result(callers.current_helper(), getattr(self, "_quiesce_creator", None))
-        subtasks.note_sending(self)
+        if isinstance(self, Future):
+            subtasks.note_sending(self)
+        elif (sender := subtasks.current()) is not None and self._cond._waiters:
+            sender.note_result_taken()
         real(self, *args, **kwargs)
 
     return complete

@@ -69,8 +69,10 @@ def _submit(real: Any) -> Any:
                 if (value := variable.get()) is not None:
                     fn = partial(_with_value, variable, value, fn)
         job = _as_job_of_run(fn)
+        if (subtask := subtask_of(job)) is not None:
+            subtask.needs_taker = True
         work = real(self, in_callers_scope(job), *args, **kwargs)
-        work.quiesce_subtask = subtask_of(job)
+        work.quiesce_subtask = subtask
         if (run := STEP_OF.get()) is not None:
             run.jobs.add_work_of_step(work)
         if (in_pools := IN_POOLS.get()) is not None:

@@ -20,7 +20,7 @@ from quiesce.participants.replay import subtasks, thread_time
 from quiesce.participants.replay.alarms import TICK_S, has_thread_alarm
 from quiesce.participants.replay.blocking import scope_on_loop, serve_threads
 from quiesce.participants.replay.context import THIS_THREAD
-from quiesce.participants.replay.patches.plain_threads import note_join
+from quiesce.participants.replay.patches.plain_threads import note_join, subtask_of
 from quiesce.participants.replay.patches.replacing import replace
 
 POLLING_TIMEOUT_S = 2e6  # about the longest that `poll` accepts
@@ -74,7 +74,7 @@ class _WaitersLock:
             is_acquired = self._lock.acquire(timeout=-1 if limit_s == math.inf else limit_s)
         if job is not None:
             job.time.end_wait(by_rollout=self._is_released_by_rollout)
-        if not is_acquired:
+        if not is_acquired and limit_s > 0:  # A pool checks for an idle thread without waiting.
             subtasks.note_timeout()
         return is_acquired
 
@@ -96,6 +96,8 @@ def _join(real: Any) -> Any:
             job.time.end_wait(by_rollout=has_ended)
         if not has_ended:
             subtasks.note_timeout()
+            if (subtask := subtask_of(self)) is not None:
+                subtask.is_cut_off = True
 
     return join
 

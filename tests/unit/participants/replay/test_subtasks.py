@@ -202,6 +202,18 @@ async def test_a_rollout_that_calls_the_model_for_its_group_is_marked(tmp_path, 
     assert is_uncaptured(other)
 
 
+async def test_rollouts_that_await_one_task_are_marked(tmp_path, server):
+    slow = Slow(server)
+
+    async def work(name):
+        await chat(server, name)
+        if slow.tasks:
+            slow.may_call.set()
+        await (slow.tasks[0] if slow.tasks else slow.task())
+
+    assert all(map(is_marked, await play(in_order(work, "b"), server.url, tmp_path, "ab")))
+
+
 @pytest.mark.parametrize("needs_tokens", [True, False])
 async def test_a_health_check_fails_only_a_rollout_without_a_turn(tmp_path, server, needs_tokens):
     both_live = threading.Event()
@@ -304,6 +316,7 @@ class Slow:
     async def call_async(self):
         await until(self.may_call.is_set)
         self.replies.append(await chat(self.server, "slow"))
+        return self.replies[-1]
 
     def task(self):
         self.tasks.append(asyncio.create_task(self.call_async()))
@@ -357,6 +370,19 @@ async def by_race(slow):
     await asyncio.wait([slow.task(), limit], return_when=asyncio.FIRST_COMPLETED)
 
 
+async def by_sibling(slow):
+    async def wait(task):
+        await asyncio.wait([asyncio.gather(task)], timeout=SHORT_S)
+
+    await asyncio.create_task(wait(slow.task()))
+
+
+def by_lock(slow):
+    (lock := threading.Lock()).acquire()
+    slow.thread(lock.release)
+    lock.acquire(timeout=SHORT_S)
+
+
 def blocking(wait):
     return lambda slow: asyncio.to_thread(wait, slow)
 
@@ -372,6 +398,10 @@ EXPIRING = {
     "as_completed": lambda slow: next(iter(asyncio.as_completed([slow.task()], timeout=SHORT_S))),
     "race": by_race,
     "sleep": by_sleep,
+    "sibling": by_sibling,
+    "Lock": blocking(by_lock),
+    "time.sleep": blocking(lambda slow: (slow.thread(threading.Event().set), pause(SHORT_S))),
+    "time.sleep for a pool": blocking(lambda slow: (slow.pool.submit(slow.call), pause(SHORT_S))),
     "waiting job": by_waiting_job,
     "Future.result": blocking(lambda slow: slow.pool.submit(slow.call).result(SHORT_S)),
     "Future.done": blocking(by_checking),
@@ -408,20 +438,25 @@ async def test_a_reply_after_an_expired_wait_marks_only_its_rollout(tmp_path, se
 
 async def drains_task(slow):
     await asyncio.wait([task := slow.task()], timeout=SHORT_S)
-    await chat(slow.server, "instead")
     slow.may_call.set()
     await asyncio.gather(task)
 
 
 def drains_thread(slow):
     (thread := slow.thread()).join(SHORT_S)
-    post(slow.server.url, "instead")
     slow.may_call.set()
     thread.join()
 
 
-@pytest.mark.parametrize("wait", [drains_task, blocking(drains_thread)])
-async def test_a_reply_that_the_agent_went_on_without_stays_late(tmp_path, server, wait):
+async def leaves_loser(slow):
+    tasks = slow.task(), asyncio.create_task(chat(slow.server, "quick"))
+    await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
+    slow.may_call.set()
+    await until(tasks[0].done)
+
+
+@pytest.mark.parametrize("wait", [drains_task, blocking(drains_thread), leaves_loser])
+async def test_a_reply_stays_late_if_the_agent_lets_its_subtask_end(tmp_path, server, wait):
     async def agent(_):
         await wait(Slow(server))
 
@@ -436,13 +471,15 @@ async def waits_in_rounds(slow):
 
 
 async def awaits_later(slow):
-    await asyncio.wait([task := slow.task()], timeout=SHORT_S)
+    task = slow.task()
+    await asyncio.sleep(SHORT_S)
     slow.may_call.set()
     await task
 
 
 async def gathers_later(slow):
-    await asyncio.wait([task := slow.task()], timeout=SHORT_S)
+    task = slow.task()
+    await asyncio.sleep(SHORT_S)
     slow.may_call.set()
     await asyncio.gather(task)
 
@@ -461,7 +498,8 @@ async def times_out_elsewhere(slow):
 
 def polls_future(slow):
     future = slow.pool.submit(slow.call)
-    while not concurrent.futures.wait([future], SHORT_S).done:
+    while not future.done():
+        pause(SHORT_S)
         slow.may_call.set()
     future.result()
 
@@ -469,15 +507,15 @@ def polls_future(slow):
 def polls_thread(slow):
     thread = slow.thread()
     while thread.is_alive():
-        thread.join(SHORT_S)
+        pause(SHORT_S)
         slow.may_call.set()
 
 
 def polls_queue(slow):
     slow.thread(partial((results := queue.Queue()).put, 1))
-    with contextlib.suppress(queue.Empty):
-        results.get(timeout=SHORT_S)
-    slow.may_call.set()
+    while results.empty():
+        pause(SHORT_S)
+        slow.may_call.set()
     results.get()
 
 
