@@ -115,7 +115,7 @@ def _unreplayable_io(name: str, what: str, kind: UnrecordedKind = CONNECTION) ->
 
 
 def _count_as_work(process: Any, run: Scheduler) -> None:
-    """Deliver the exit of a process as an event, after the time that it has really taken (H40)."""
+    """Deliver the exit of a process as an event, after the time that it has really taken (H39)."""
     starter = run.subtasks.executing()
     offset_ns = run.clock.main.peek_ns() - run.clock.source()
 

@@ -140,7 +140,7 @@ class RunClock(WorkClock):
     times, and each only after the loop has reacted to the one before.
 
     No reading of a thread's clock advances this one, so code that runs beside a held call uses up
-    none of that call's time limits. The threads' clocks get ahead of it instead (H40).
+    none of that call's time limits. The threads' clocks get ahead of it instead (H39).
 
     Attributes:
         main: The clock of the run's code on the event loop, which the scheduler provides.
@@ -157,7 +157,7 @@ class RunClock(WorkClock):
         self.event_us = begin.at_us
         self.ahead_us = 0
         self._reached_ns = 0  # the latest time that a thread has passed on
-        self._release: _Release | None = None
+        self.last_release: _Release | None = None
         self._newest_timer = 0
         self._loop = loop
         self._wall_offset_us = begin.wall_us - begin.at_us
@@ -341,7 +341,7 @@ class RunClock(WorkClock):
             self._watch.set(max(self._seen_s, self._watch.read_s() - spared_s))
         self._peers_delayed_s += delay_s
 
-    # -- the clocks that the run's code reads (H40) --------------------------------------------
+    # -- the clocks that the run's code reads (H39) --------------------------------------------
 
     @property
     def source(self) -> Source:
@@ -358,7 +358,7 @@ class RunClock(WorkClock):
         self.event_us = event.at_us
         self.main.begin_span(event.at_us + event.ahead_us, event.wall_us + event.ahead_us)
         if ends_held_wait:
-            self._release = _Release(self.main.last_ns, self.holds.real_s(), self._newest_timer)
+            self.last_release = _Release(self.main.last_ns, self.holds.real_s(), self._newest_timer)
 
     def follow_main(self) -> None:
         """Let the next wait begin at the event loop's last reading."""
@@ -374,19 +374,19 @@ class RunClock(WorkClock):
 
     def count_work(self, ended_ns: int) -> None:
         """Note when some work has ended, except for its part beside an earlier held wait."""
-        if (release := self._release) is not None:
+        if (release := self.last_release) is not None:
             since_s = self.holds.real_s() - release.real_s
             ended_ns = min(ended_ns, release.at_ns + round(since_s * 1e9))
         self.reach(ended_ns)
 
     def expire_limits(self, work: subtasks.Subtask) -> None:
         """Fire a time limit that surrounds no call, and that work has exceeded during a hold."""
-        if self.calls or self._release is None or self._is_over or not self._watch.is_running:
+        if self.calls or self.last_release is None or self._is_over or not self._watch.is_running:
             return
         ended_s = (self._reached_ns / 1e3 - self.ahead_us) / 1e6
         for due_s, number in sorted(self._deadlines):
             timer = self.timers.get(number)
-            if timer is None or number <= self._release.timer or not timer.limits(work):
+            if timer is None or number <= self.last_release.timer or not timer.limits(work):
                 continue
             if due_s <= ended_s and timer.real_deadline_s <= self.holds.real_s():
                 self._deadlines = sorted(item for item in self._deadlines if item[1] != number)

@@ -18,7 +18,7 @@ from typing import Any
 from quiesce.participants.replay.blocking import ADVICE, scope_on_loop, serve_threads
 from quiesce.participants.replay.callers import LIVE
 from quiesce.participants.replay.context import BLOCKED, CURRENT
-from quiesce.participants.replay.thread_jobs import is_locked, waiting_frame
+from quiesce.participants.replay.thread_probe import is_locked, waiting_frame
 
 CHECK_S = 0.2
 SERVE_S = 1.0  # The agent's wait then gets its next chance to end.

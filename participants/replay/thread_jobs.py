@@ -18,8 +18,6 @@ from collections import Counter
 from collections.abc import Callable, Mapping
 from concurrent.futures import Future
 from contextvars import Context, copy_context
-from pathlib import Path
-from time import clock_gettime_ns, monotonic  # the real ones: patches leave this package alone
 from types import FrameType
 from typing import Any, Protocol
 
@@ -31,54 +29,17 @@ from quiesce.participants.replay.clock_and_random import ClockAndRandom
 from quiesce.participants.replay.context import BLOCKED, JOB, STARTING_JOB, SUBTASK, THIS_THREAD
 from quiesce.participants.replay.subtasks import Subtask, Subtasks
 from quiesce.participants.replay.thread_clock import ThreadClock
+from quiesce.participants.replay.thread_probe import ThreadProbe
 from quiesce.participants.replay.thread_time import ThreadTime
 from quiesce.participants.rollouts.journal import JOB_EVENT, Journal
 from quiesce.participants.rollouts.reply import Reply
 from quiesce.participants.rollouts.saved_calls import FUTURE
 
 JOB_PREFIX, CHILD_SEPARATOR = "job ", " > "  # a job's name is like "job parent 1 > child 2"
-# A thread that waits for the GIL uses some CPU time in every switch interval.
-QUIET_SWITCH_INTERVALS = 4
-_IO_MODULES = ("selectors", "socket", "ssl", "subprocess", f"{__package__}.patches.sockets")
 
 
 class ThreadCancelled(BaseException):
     """Unwinds a thread whose run is over. An SDK would retry its call after an `Exception`."""
-
-
-@define(eq=False)
-class LockProbe:
-    """Finds out whether the thread that has created it waits for another thread."""
-
-    _native_id: int = field(factory=threading.get_native_id)
-    _cpu_ns: int = -1
-    _quiet_since_s: float = 0.0
-    _is_in_futex: bool = False
-
-    def is_waiting(self, frame: FrameType) -> bool:
-        """Return False for work, sleeps and I/O, and whenever it is unknown.
-
-        A built-in lock has no frame. Linux shows that wait, but not before the second query.
-        """
-        if waiting_frame(frame).f_globals is vars(threading):
-            return True
-        # This is Linux's id for its CPU clock. `pthread_getcpuclockid` may crash on a dead thread.
-        clock = ~self._native_id << 3 | 6
-        try:
-            cpu_ns = clock_gettime_ns(clock)
-            quiet_s = monotonic() - self._quiet_since_s
-            if cpu_ns != self._cpu_ns:
-                self._cpu_ns = cpu_ns
-                self._quiet_since_s = monotonic()
-                self._is_in_futex = False
-            elif (
-                not self._is_in_futex and quiet_s > QUIET_SWITCH_INTERVALS * sys.getswitchinterval()
-            ):
-                channel = Path(f"/proc/self/task/{self._native_id}/wchan").read_bytes()
-                self._is_in_futex = b"futex" in channel and clock_gettime_ns(clock) == cpu_ns
-        except OSError:
-            return False
-        return self._is_in_futex
 
 
 @define(eq=False)
@@ -112,7 +73,7 @@ class ThreadJob:
     is_executing: bool = False
     is_withdrawn: bool = False
     is_in_process: bool = False
-    probe: LockProbe | None = None
+    probe: ThreadProbe | None = None
 
     @property
     def working(self) -> bool:
@@ -200,7 +161,7 @@ class ThreadJobs:
             job.is_withdrawn = not job.thread
 
     def locked(self, frames: Mapping[int, FrameType]) -> list[bool]:
-        """Return for each working job whether it waits for a lock, or for a thread of its pool."""
+        """Return for each working job whether it polls, or waits for a lock or a pool's thread."""
         working = self.working_jobs()
         if working and all(job.future for job in list(self._open.values())):
             # None of the run's own threads can be behind these futures.
@@ -208,7 +169,7 @@ class ThreadJobs:
         return [
             job.probe is None
             or job.thread not in frames
-            or job.probe.is_waiting(frames[job.thread])
+            or job.probe.state(frames[job.thread]) in ("locked", "polling")
             for job in working
         ]
 
@@ -246,7 +207,8 @@ class ThreadJobs:
         """Set the clocks of the threads that wait for a built-in lock, whose end no patch sees."""
         for job in list(self._open.values()):
             frame = frames.get(job.thread)
-            if frame and job.is_executing and not job.time.is_waiting and is_locked(frame):
+            is_unseen = job.is_executing and not job.time.is_waiting
+            if is_unseen and frame and job.probe and job.probe.state(frame) == "locked":
                 job.time.resume()
 
     def note_process_work(self, number: int) -> None:
@@ -404,24 +366,6 @@ class ThreadJobs:
         self._run.enqueue(JOB_EVENT, number, lambda: run_now(handle), handle.cancelled)
 
 
-def waiting_frame(frame: FrameType) -> FrameType:
-    """Return the frame that would be innermost if no wait or sleep were patched."""
-    while frame.f_back and _is_patched_wait(frame):
-        frame = frame.f_back
-    return frame
-
-
-def _is_patched_wait(frame: FrameType) -> bool:
-    module = str(frame.f_globals.get("__name__"))
-    is_our_sleep = frame.f_code.co_name == "sleep" and module.startswith("quiesce.")
-    return is_our_sleep or module == f"{__package__}.patches.waits"
-
-
-def is_locked(frame: FrameType) -> bool:
-    """Return whether a thread that is known to be idle in this frame may wait for another."""
-    return waiting_frame(frame).f_globals.get("__name__") not in _IO_MODULES
-
-
 def _job_number(name: str) -> int:
     """Return a job's number, which is a stable hash of its name."""
     return int.from_bytes(hashlib.sha256(name.encode()).digest()[:6])
@@ -430,7 +374,7 @@ def _job_number(name: str) -> int:
 def run_as_job(job: ThreadJob, work: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
     """Call `work` with `job` set as this thread's current job."""
     before, THIS_THREAD.job = THIS_THREAD.job, job
-    job.probe = LockProbe()
+    job.probe = ThreadProbe()
     job.thread = threading.get_ident()
     token = STARTING_JOB.set(job)
     was_executing = job.is_executing

@@ -1,4 +1,4 @@
-"""Decides which of a worker thread's waits count on its clock (H40).
+"""Decides which of a worker thread's waits count on its clock (H39).
 
 A wait that a call or a rollout's code ends may have been prolonged by quiesce, so the thread then
 continues at its run's time. Any other wait, as for a process or a timeout, takes real time.
@@ -17,6 +17,9 @@ class SharedTime(Protocol):
 
     main: ThreadClock
 
+    @property
+    def last_release(self) -> object: ...
+
     def shown_ns(self) -> int: ...
 
     def count_work(self, ended_ns: int) -> None: ...
@@ -34,6 +37,7 @@ class ThreadTime:
         self.is_waiting = False
         self._run = run
         self._wait_began_ns = starter.peek_ns()
+        self._release = run.last_release
         self._reply_span_us: int | None = None
         clock.resume_in(starter.span_us, starter.epoch_ns)
         clock.resume_at(self._wait_began_ns)
@@ -50,6 +54,7 @@ class ThreadTime:
     def begin_wait(self) -> None:
         self.is_waiting = True
         self._wait_began_ns = self.clock.peek_ns()
+        self._release = self._run.last_release
 
     def end_wait(self, *, by_rollout: bool) -> None:
         self.is_waiting = False
@@ -58,7 +63,10 @@ class ThreadTime:
             self.end_call()
 
     def resume(self) -> None:
-        self.clock.resume_at(max(self._wait_began_ns, self._run.shown_ns()))
+        at_ns = max(self._wait_began_ns, self._run.shown_ns())
+        # Only a saved reply makes a wait longer than it really was.
+        if at_ns < self.clock.peek_ns() or self._release is not self._run.last_release:
+            self.clock.resume_at(at_ns)
 
     def note_reply(self) -> None:
         """Note that the event which is being delivered ends a call of this thread."""

@@ -104,6 +104,8 @@ class HoldTimes:
         self._delayed_until_s = 0.0
         self._held_since_s = 0.0
         self._closed_s = 0.0
+        self._loop = loop
+        self._probing: asyncio.TimerHandle | None = None
         self.follow(closed=False, holds_replies=False)
 
     def follow(self, *, closed: bool, holds_replies: bool) -> None:
@@ -112,18 +114,39 @@ class HoldTimes:
             self._held_since_s = self.real_s()
         if not (closed or self.open.is_running):
             self.released_s = self.real_s()
-            if self.waiters and self.released_s - self._closed_s >= POLL_S:
-                frames = sys._current_frames()
-                for waiter in list(self.waiters):
-                    waiter.resume_locked_threads(frames)
+            self._stop_probing()
         elif closed and self.open.is_running:
             self._closed_s = self.real_s()
+            self._probe_soon()
         self.open.run_if(not closed)
         self.delivering.run_if(not holds_replies)
         if not closed:
             for wake in self.waiting:
                 wake()
             self.waiting.clear()
+
+    def _probe_soon(self) -> None:
+        """Keep looking for threads at built-in locks during a hold, as one look cannot tell."""
+
+        def probe() -> None:
+            self._resume_locked_threads()
+            self._probe_soon()
+
+        delay_s = max(POLL_S, (self.real_s() - self._closed_s) / 8)
+        if self.waiters:
+            self._probing = Context().run(self._loop.call_later, delay_s, probe)
+
+    def _stop_probing(self) -> None:
+        if self._probing is not None:
+            self._probing.cancel()
+            self._probing = None
+            if self.released_s - self._closed_s >= POLL_S:
+                self._resume_locked_threads()
+
+    def _resume_locked_threads(self) -> None:
+        frames = sys._current_frames()
+        for waiter in list(self.waiters):
+            waiter.resume_locked_threads(frames)
 
     def note_delay(self, call: OpenCall) -> None:
         """Add a call's new delay to `delayed_s`, which never grows faster than time passes."""

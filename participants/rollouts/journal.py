@@ -179,7 +179,7 @@ class Event(Struct, frozen=True, gc=False, array_like=True, forbid_unknown_field
         at_us: The run's monotonic time at delivery.
         wall_us: The run's wall-clock time at delivery.
         ahead_us: How far the clocks that the loop reads were ahead of those two, which its timers
-            follow, because its code had kept running during holds (H40).
+            follow, because its code had kept running during holds (H39).
     """
 
     kind: str

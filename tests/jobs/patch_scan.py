@@ -1,7 +1,7 @@
 """An agent and a tool that find quiesce's code in other packages, without asking quiesce."""
 
 import asyncio
-import importlib
+import importlib.util
 import json
 import signal
 import sys
@@ -9,7 +9,7 @@ import types
 
 from quiesce.gym import step
 
-LATE_MODULES = ("aiohttp", "numpy.random")
+LATE_MODULES = ("aiohttp", "numpy.random", "urllib3")
 
 
 def is_ours(value):
@@ -50,7 +50,7 @@ async def tool(scope, receive, send):
 
 
 async def agent(task, http):
-    for name in LATE_MODULES:
+    for name in filter(importlib.util.find_spec, LATE_MODULES):
         importlib.import_module(name)
     await asyncio.to_thread(set_an_alarm)
     await step(asyncio.sleep)(0)

@@ -143,10 +143,10 @@ ROWS = (
               "tests/unit/participants/replay/test_temporary_files.py"
               "::test_a_folder_that_may_be_needed_stays"),
     Safeguard("participants/replay/thread_clock.py", "else _place_of(reader)", 'else "a.b.c"',
-              "H40: a reading is repeated only at its own place",
+              "H39: a reading is repeated only at its own place",
               "tests/unit/participants/replay/test_thread_clock.py::test_a_replay_that_fills_a_cache_measures_only_that_anew"),
     Safeguard("participants/replay/scheduler.py", "if self.readings.is_over_limit:", "if False:",
-              "H40: a run whose readings are not recorded runs again",
+              "H39: a run whose readings are not recorded runs again",
               "tests/unit/participants/replay/test_thread_clock.py::test_a_rollout_with_too_many_readings_runs_again_on_its_replies"),
     Safeguard(AGENT, "await gate.until_open()  # no result", "pass  # no result",
               "H6: a closed agent records no finish",

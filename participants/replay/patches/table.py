@@ -4,7 +4,8 @@ A test compares this table with what it finds in real processes. Before you add 
 lose restorability, or to mark a row. httpx2 gets the patches of httpx.
 
 Besides these, a worker adds an audit hook, two callbacks of the garbage collector, import hooks for
-NumPy and aiohttp, and `RunAwareMixin` to its event loop. asyncio and logging keep the real `time`.
+NumPy, aiohttp and urllib3, and `RunAwareMixin` to its event loop. asyncio and logging keep the real
+`time`.
 """
 
 from __future__ import annotations
@@ -29,7 +30,7 @@ class PatchGroup(NamedTuple):
 
 PATCHES = (
     PatchGroup(
-        "Clocks leave out pauses, and a replay repeats their readings (H40).",
+        "Clocks leave out pauses, and a replay repeats their readings (H39).",
         {
             "time": "time time_ns monotonic monotonic_ns perf_counter perf_counter_ns "
             "gmtime localtime ctime strftime",
@@ -72,6 +73,10 @@ PATCHES = (
         },
     ),
     PatchGroup(
+        "A call to a judge that fails to connect is known as such, although it was never written.",
+        {"http.client.HTTPConnection": "request", "urllib3.HTTPConnectionPool": "urlopen"},
+    ),
+    PatchGroup(
         "A recorded response has the `elapsed` and the raw stream of one from a socket.",
         {"httpx.Cookies": "extract_cookies", "httpx.Response": "iter_raw aiter_raw"},
     ),
@@ -107,13 +112,13 @@ PATCHES = (
             "queue.PriorityQueue": "_put _get",
             "queue.SimpleQueue": "put put_nowait get get_nowait",
             "asyncio.Queue": "put_nowait get_nowait",
-            "concurrent.futures.Future": "__init__ set_result result done",
+            "concurrent.futures.Future": "__init__ set_result result",
             "threading.Event": "__init__ set",
             "threading.Thread": "is_alive",
         },
     ),
     PatchGroup(
-        "A thread's wait shows how it has ended, and does not hang the event loop (H28, H40).",
+        "A thread's wait shows how it has ended, and does not hang the event loop (H28, H39).",
         {"threading": "_allocate_lock", "threading.Thread": "join"},
     ),
     PatchGroup(

@@ -1,4 +1,4 @@
-"""A thread's clock gives real readings, and a replay repeats each at its own place (H40)."""
+"""A thread's clock gives real readings, and a replay repeats each at its own place (H39)."""
 
 import asyncio
 import itertools

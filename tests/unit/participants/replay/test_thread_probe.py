@@ -12,18 +12,18 @@ from functools import partial
 
 import pytest
 
-from quiesce.participants.replay.thread_jobs import LockProbe
+from quiesce.participants.replay.thread_probe import ThreadProbe
 
 
 @contextlib.contextmanager
 def probing(block, release):
-    """Block a thread, and yield a function that returns whether it waits for another."""
+    """Block a thread, and yield a function that returns its state."""
     probes = queue.SimpleQueue()
-    thread = threading.Thread(target=lambda: (probes.put(LockProbe()), block()))
+    thread = threading.Thread(target=lambda: (probes.put(ThreadProbe()), block()))
     thread.start()
     probe = probes.get()
     try:
-        yield lambda: time.sleep(0.03) or probe.is_waiting(sys._current_frames()[thread.ident])
+        yield lambda: time.sleep(0.03) or probe.state(sys._current_frames()[thread.ident])
     finally:
         release()
         thread.join()
@@ -33,8 +33,20 @@ def probing(block, release):
 def test_a_wait_for_a_lock_is_seen_under_any_name(kind):
     lock = kind()
     lock.acquire()
-    with probing(lock.acquire, lock.release) as is_waiting:
-        while not is_waiting():
+    with probing(lock.acquire, lock.release) as state:
+        while state() != "locked":
+            pass
+
+
+def test_a_thread_that_keeps_sleeping_polls():
+    released = []
+
+    def poll(pause=time.sleep):
+        for _ in iter(released.__len__, 1):
+            pause(0.05)
+
+    with probing(poll, lambda: released.append(True)) as state:
+        while state() != "polling":
             pass
 
 
@@ -54,6 +66,6 @@ def test_work_sleeps_and_io_are_no_wait_for_a_thread(way):
         "read": partial(os.read, reader, 1),
         "process": partial(subprocess.call, ["cat"], stdin=reader),
     }[way]
-    with probing(block, lambda: released.append(os.close(writer))) as is_waiting:
-        assert not any(is_waiting() for _ in range(5))
+    with probing(block, lambda: released.append(os.close(writer))) as state:
+        assert "locked" not in [state() for _ in range(5)]
     os.close(reader)
