@@ -285,6 +285,9 @@ class RlController:
     async def _wait_for_server(self, entry: LedgerEntry) -> str:
         return await self._gate_of(entry.rollout_id).wait_for_server(*await self.candidates(entry))
 
+    def _run_rollout(self, server: str, request: RunRequest) -> Awaitable[RunReply]:
+        return self.gym.run_rollout(server, request)
+
     def _gate_of(self, rollout_id: str) -> DispatchGate:  # noqa: ARG002
         """Return the gate at which the runs of this rollout wait."""
         return self.gate

@@ -22,9 +22,10 @@ from quiesce.participants.gym.protocol.branching import NOT_FORKABLE
 _log = logger("quiesce.pump")
 # A run that is refused with one of these codes can never finish.
 LOST = wire.LOST | SURELY_LOST | {wire.NO_CONTINUATION, wire.REPLAY_MISMATCH, ROWS_MISSING}
-LOST |= {wire.RESTART_ONLY}
+LOST |= {wire.RESTART_ONLY, wire.STUCK, wire.STILL_STUCK}
 # Sending the same run again would not help with these.
 FINAL = frozenset({wire.TOO_LARGE, NOT_FORKABLE, wire.NEEDS_REPAIR, wire.WITHHELD})
+FINAL |= {wire.NEEDS_PAUSED}
 UNRELEASED = "silent"  # The server has not confirmed the end of a save, so nothing is sent to it.
 MAX_RETRY_DELAY_S = 30.0
 
@@ -146,7 +147,7 @@ class RunDelivery:
             return UNRELEASED
         rl.adrift.discard(request.rollout_id)
         try:
-            reply = await call_gym(rl.gym.run_rollout(server, request))
+            reply = await call_gym(rl._run_rollout(server, request))
         except Refused as refusal:
             if refusal.code in FINAL:
                 raise

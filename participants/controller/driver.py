@@ -177,6 +177,8 @@ class RolloutDriver:
             if run.request.after_repair and outcome in (wire.RESTART_ONLY, wire.REPLAY_MISMATCH):
                 run.reason = NOT_REPLAYED
                 run.is_excused = True
+            if outcome == wire.STILL_STUCK:
+                run.retries_left = 0
             run.error = RunError(ends.LOST, wire.describe_reason(run.reason))
             return LOST
         if entry.reason == wire.NEEDS_REPAIR and entry.result_digest == outcome.result_digest:

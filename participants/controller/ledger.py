@@ -434,6 +434,15 @@ class RolloutLedger:
         _require(entry.state == "sealed", f"{rollout_id} is {entry.state}, and not sealed.")
         self._put(evolve(entry.restarted(reason, counted=False), rows=entry.rows))
 
+    def _restart_member(
+        self, permit: MutationPermit, rollout_id: str, reason: str, rows: tuple[str, ...]
+    ) -> None:
+        """Start a rollout over along with its group, however far it is, without counting that."""
+        permit.check("start_over")
+        entry = self._entries[rollout_id]
+        _require(entry.unfinished or entry.state == "sealed", f"{rollout_id} is {entry.state}.")
+        self._put(evolve(entry.restarted(reason, counted=False), rows=rows))
+
     def recover(self, permit: MutationPermit, rollout_id: str, server: str) -> None:
         """Schedule the next run on `server` with the same history, after a server was lost."""
         permit.check("recover")

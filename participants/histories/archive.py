@@ -1,6 +1,6 @@
 """Archives finished rollouts in JSONL files, so that a training run's trajectories survive it.
 
-No restore reads the files, but reports, forks and rescoring do. So a line is durable before its
+No restore needs the files, but reports, forks and rescoring do. So a line is durable before its
 rollout counts as finished (F13.3).
 """
 

@@ -34,6 +34,9 @@ class FastForward:
         self._jobs = scheduler.jobs
         self._began_s = scheduler.journal.beginning.at_us / 1e6
         self._own_timers: dict[int, frozenset[object]] = {}  # of each call's task
+        # If the run began as a replay, nothing shows which task has set its time limits.
+        limits = (timer for timer in self._clock.timers.values() if timer.is_time_limit)
+        self._earlier_limits = frozenset(map(_identity, limits))
         self.skipped_s = 0.0
         self._clock.on_timer = self._note_timer
 
@@ -65,7 +68,8 @@ class FastForward:
 
     def _may_jump(self) -> bool:
         around_calls = (self._own_timers.get(number, ()) for number in self._clock.calls)
-        return not (self._timers().difference(*around_calls) or self._jobs.working_jobs())
+        timers = self._timers() - self._earlier_limits
+        return not (timers.difference(*around_calls) or self._jobs.working_jobs())
 
 
 def _identity(timer: Timer) -> object:

@@ -61,6 +61,7 @@ from quiesce.participants.rollouts.journal import (
     Failure,
     Journal,
     Reads,
+    Record,
 )
 from quiesce.participants.rollouts.reply import Reply
 from quiesce.participants.rollouts.unrecorded import (
@@ -78,9 +79,8 @@ from quiesce.participants.rollouts.unrecorded import (
 log = logger("quiesce.gym.agent")
 MAX_BUSY_ROUNDS = 10_000  # event loop iterations without going idle that count as busy-waiting
 _OVER = RUN.terminal
-# How long a replay waits without progress: if no other run could help it, and at the most.
-STALL_S = 60.0
-MAX_STALL_S = 3600.0
+STALL_S = 60.0  # for how long a replay keeps to the saved order for a thread that is busy
+WAKE_UP_S = 10.0  # the same for a wake-up from outside all runs
 STALL_CHECK_S = 0.25
 PEER = -1  # the number of a wake-up that another run has caused
 _UNFINISHED: weakref.WeakSet[Scheduler] = weakref.WeakSet()
@@ -229,6 +229,10 @@ class Scheduler(RunState):
 
     superseded = False  # set when a successor run takes over this run's history
     replays_effects = False  # whether its processes and new paths count as plain writes
+    has_absent_peers = False  # whether it may wait for runs that this process has yet to replay
+    has_met_peers = False  # whether it has woken another run, or been woken by one
+    calls_made = 0
+    wake_ups = 0
 
     def __init__(
         self,
@@ -534,20 +538,13 @@ class Scheduler(RunState):
         """Wait for a thread or a wake-up, unless it may itself be waiting for a withheld event."""
         stalled_s = self._stalled_s()
         is_locked = (
-            event.kind == JOB_EVENT
-            and stalled_s >= STALL_CHECK_S
-            and self._pending
-            and not self.jobs.are_busy
+            stalled_s >= STALL_CHECK_S and event.kind == JOB_EVENT and not self.jobs.are_busy
         )
+        is_late = stalled_s >= (STALL_S if event.kind == JOB_EVENT else WAKE_UP_S)
         is_woken = any(pending.key == (WAKE_UP, PEER) for pending in self._pending)
-        if is_locked or is_woken or (self._pending and stalled_s >= STALL_S):
+        if is_woken or (self._pending and (is_locked or is_late)):
             self._replay_unordered(self._begin_unordered())
-        elif event.kind == WAKE_UP and stalled_s >= STALL_S:
-            self._leave_order(
-                f"task {event.number} was woken at this point of the saved run, but was not woken "
-                f"within {STALL_S:g} s in the replay"
-            )
-        elif self._pending or event.kind == WAKE_UP:
+        elif self._pending:
             self._check_again(max(STALL_CHECK_S, stalled_s / 4))
 
     def _stalled_s(self) -> float:
@@ -568,11 +565,20 @@ class Scheduler(RunState):
     def _peers(self) -> Iterator[Scheduler]:
         return (run for run in _UNFINISHED if run is not self and run.loop is self.loop)
 
+    @property
+    def shares_memory(self) -> bool:
+        """Whether a wake-up has passed between it and another run, before or after the restore."""
+        return self.has_met_peers or was_woken_by_peer(self.journal.record())
+
+    @property
+    def may_share_memory(self) -> bool:
+        return any(self._peers()) or self.shares_memory
+
     def _leave_order(self, mismatch: str) -> None:
         """Replay the rest in any order if the loop may be waiting for another run, or else fail."""
         events = self.journal.record().events
         polls = any(e.kind == TIMER for e in events[: self.journal.delivered][-1:])
-        if polls or any(self._peers()) or any(e.key == (WAKE_UP, PEER) for e in events):
+        if polls or self.has_absent_peers or self.may_share_memory:
             self._replay_unordered(self._begin_unordered())
         else:
             self._on_mismatch(mismatch)
@@ -628,7 +634,7 @@ class Scheduler(RunState):
         if event is None:
             if replay.awaits_open_call and not is_busy:
                 self.may_send.set()  # That call may occupy what the missing ones are waiting for.
-            if self._is_hopeless(replay, stalled_s) or replay.is_out_of_time:
+            if replay.is_out_of_time or (replay.awaits_abandoned_call and stalled_s >= STALL_S):
                 self._on_mismatch(self._missing_calls())
                 return
             if (sleep := replay.next_sleep(now_s)) is not None:
@@ -641,22 +647,15 @@ class Scheduler(RunState):
         else:
             self._check_again(delay_s)
 
-    def _is_hopeless(self, replay: UnorderedReplay, stalled_s: float) -> bool:
-        """Return whether a replay has stalled, and nothing that still runs can change that."""
-        if stalled_s < STALL_S:
-            return False
-        runs = itertools.chain([self], self._peers())
-        may_be_helped = any(
-            run.replayed.is_set()
-            or run._is_calling()
-            or run.jobs.are_busy
-            or run._stalled_s() < STALL_S
-            for run in runs
-        )
-        return stalled_s >= MAX_STALL_S or replay.awaits_abandoned_call or not may_be_helped
+    @property
+    def awaits_abandoned_call(self) -> bool:
+        return any(self.journal.entry(number).abandoned for number in self._replies)
 
-    def _is_calling(self) -> bool:
-        return self.transport is not None and bool(self.transport.has_calls_in_flight)
+    def abandon_replay(self) -> None:
+        """Go live at this point of a replay, whose journal has become that of a rerun (H40)."""
+        self._unordered = None
+        self._finish_replay()
+        self.mark_active()
 
     def _deliver(self, pending_event: PendingEvent, event: Event | None) -> None:
         """Deliver a pending event to the run, setting its clock to the time in `event`."""
@@ -748,6 +747,7 @@ class Scheduler(RunState):
         reply: asyncio.Future[Any] = self.loop.create_future()
         self._replies[number] = reply
         self.readings.note_call()
+        self.calls_made += 1
         self.subtasks.begin_call(number, is_for_model=self.journal.entry(number).call is not None)
         if not self.replayed.is_set() and CURRENT.get() is self:
             LAST_CALL.set(number)
@@ -805,10 +805,12 @@ class Scheduler(RunState):
 
     def wake_up(self, callback: Any, handle: asyncio.Handle) -> None:
         """Queue a callback that was scheduled from outside the run as a wake-up event."""
+        self.wake_ups += 1
         task = getattr(callback, "__self__", None)
         number = 0 if task is self._root else getattr(task, "number", None)
         if (peer := CURRENT.get()) is not None:
             number = PEER
+            self.has_met_peers = peer.has_met_peers = True
             if _carries_value(handle):
                 peer.subtasks.note_value_for(self.subtasks)
         elif number is None:
@@ -824,6 +826,10 @@ class Scheduler(RunState):
                 run_now(handle)
 
         self.enqueue(WAKE_UP, number, deliver, handle.cancelled)
+
+
+def was_woken_by_peer(record: Record) -> bool:
+    return any(event.key == (WAKE_UP, PEER) for event in record.events)
 
 
 def _warn_of(action: Unrecorded, advice: str, loop: Any) -> None:

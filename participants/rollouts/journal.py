@@ -452,9 +452,18 @@ class Journal:
 
     def begin_rerun(self) -> list[Entry]:
         """Allow new calls at once, and return the saved ones, which may recur in any order."""
+        left = self.unclaimed()
+        repeated = [*range(1, self.issued + 1), *sorted(self._early)]
+        self._order = {number: position for position, number in enumerate(repeated)}
+        self._furthest = max(repeated, default=0)
+        self._early.clear()
         self.unreplayed = 0
-        self._order = {}
-        return [entry for entry in self._entries if not entry.unused]
+        return [entry for entry in left if not entry.unused]
+
+    def forget_order(self, timed: Iterable[Entry]) -> None:
+        """Drop the events in the middle of a replay. `timed` has the entries with their times."""
+        self._entries = list(timed)
+        self.replace_events([], lambda _: 0)
 
     def unclaimed(self) -> list[Entry]:
         """Return the saved calls that this run has yet to repeat."""

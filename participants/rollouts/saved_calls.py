@@ -32,6 +32,13 @@ def is_user_step(entry: Entry) -> bool:
     return entry.server == STEP and entry.route not in (FUTURE, UNTRAINED_CALL) and not entry.unused
 
 
+def has_replayed_step(journal: Journal) -> bool:
+    """Return whether a replay has taken a step's outcome from its journal."""
+    left = {entry.number for entry in journal.unclaimed()}
+    steps = filter(is_user_step, journal.record().entries)
+    return any(step.outcome and step.number not in left for step in steps)
+
+
 def for_rerun(
     record: Record, now: Beginning, unsaved_tools: Container[str], *, keeps_steps: bool
 ) -> Record:
@@ -79,15 +86,24 @@ class SavedCalls:
         on_difference: Called with a description of the first difference.
         is_rescored: Whether the policy refuses new turns. A new call to it is then a judge's, which
             ends no series.
+        was_replay: Whether the run began as a replay (H40). A new call may then be work for
+            other runs, and ends no series either. No session can go back.
 
     Attributes:
         has_stood_in: Whether a saved reply has answered another request than its own (W93).
     """
 
     def __init__(
-        self, journal: Journal, on_difference: Callable[[str], None], *, is_rescored: bool
+        self,
+        journal: Journal,
+        on_difference: Callable[[str], None],
+        *,
+        is_rescored: bool,
+        was_replay: bool = False,
     ) -> None:
         self._journal = journal
+        self._was_replay = was_replay
+        self._has_skipped_step = was_replay and has_replayed_step(journal)
         self._on_difference: Callable[[str], None] | None = on_difference
         self._sessions = set(journal.revisions)
         self._left = defaultdict[tuple[str, str], list[Entry]](list)  # by series
@@ -97,11 +113,19 @@ class SavedCalls:
         self._concurrent = {
             series
             for series, calls in self._left.items()
-            if _overlap(calls) or (is_rescored and calls[0].call is not None)
+            if _overlap(calls)
+            or (is_rescored and calls[0].call is not None)
+            or (was_replay and not is_user_step(calls[0]))
         }
         self.has_stood_in = False
-        self._has_skipped_step = False
         self._turns_before_new_call: int | None = None
+
+    @property
+    def has_model_calls(self) -> bool:
+        """Whether the run has yet to repeat a saved call for a turn, and has made no other."""
+        left = itertools.chain(*self._left.values())
+        is_missing = any(entry.call and not (entry.abandoned or entry.no_turn) for entry in left)
+        return is_missing and self._turns_before_new_call is None
 
     def _series_of(self, server: str, route: str) -> tuple[str, str]:
         return server, "" if server in self._sessions else route.partition("?")[0]
@@ -152,7 +176,9 @@ class SavedCalls:
         missed = [e for calls in self._left.values() for e in calls if e.committed]
         if missed:
             detail = f"the loop ended without repeating the saved call {missed[0].number}"
-            if has_failed:  # It may have stumbled over what the saved run left behind.
+            has_moved_on = self._was_replay and self._turns_before_new_call is not None
+            # It may have stumbled over what the saved run left behind.
+            if has_failed and not has_moved_on:
                 raise ReplayMismatch(detail)
             self._drop(detail, [series for series in self._left if series[0] not in self._sessions])
         for entry in itertools.chain(*self._left.values()):
@@ -165,6 +191,8 @@ class SavedCalls:
         lost = [entry for name in series for entry in self._left[name]]
         # The difference may come from the lack of something that a skipped step had set up.
         if self._has_skipped_step or any(journal.is_inherited(e.number) for e in lost):
+            raise ReplayMismatch(detail)
+        if self._was_replay and any(name[0] in self._sessions for name in series):
             raise ReplayMismatch(detail)
         steps = [name for name, calls in self._left.items() if calls and is_user_step(calls[0])]
         for name in {*series, *steps}:

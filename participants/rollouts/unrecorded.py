@@ -28,6 +28,7 @@ class Unrecorded(NamedTuple):
 
 # No saved step or session of such a rollout counts any longer, so it may begin new ones (W88).
 NEW_SESSIONS = Unrecorded(EVENT, "has used its tools or steps during an outage")
+DIVERGED = Unrecorded(EVENT, "did not repeat its saved calls")
 
 
 def rerun_reason(actions: Iterable[Unrecorded]) -> str | None:

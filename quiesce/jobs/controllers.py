@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 import json
 from collections import Counter, defaultdict
@@ -13,11 +14,14 @@ from typing import Any
 from attrs import evolve, field, frozen
 
 from quiesce.fsm.ports import strict
+from quiesce.fsm.ports.daemons import to_daemon
 from quiesce.fsm.ports.logs import logger
+from quiesce.fsm.ports.outcome import Refused
 from quiesce.fsm.ports.store import Fence
 from quiesce.fsm.tables.rollout import GIVE_UP, OWN_FAILURES, POLICIES, ErrorPolicy
 from quiesce.jobs.discards import Discards
 from quiesce.jobs.errors import SetupError
+from quiesce.jobs.finished_journals import FinishedJournals
 from quiesce.jobs.model_check import ModelCheck
 from quiesce.jobs.pacing import Pacer
 from quiesce.jobs.results import Group, Rollout, as_played, assemble, groups_of
@@ -26,6 +30,7 @@ from quiesce.jobs.step_log import DISCARDED_REASONS, DroppedGroups, LoggedRollou
 from quiesce.jobs.step_metrics import Durations
 from quiesce.participants.controller.bookkeeping import LazyRecords
 from quiesce.participants.controller.controller import RlController
+from quiesce.participants.controller.costs import capture_keys, count_tokens
 from quiesce.participants.controller.dispatch import DispatchGate
 from quiesce.participants.controller.ledger import BAD_RESULT, MASKED, LedgerEntry
 from quiesce.participants.controller.loader import OtherDataSet
@@ -34,11 +39,13 @@ from quiesce.participants.controller.restoring import GAVE_UP, OTHER_PROMPTS, RO
 from quiesce.participants.controller.results import end_columns
 from quiesce.participants.controller.state import Found, Loaded, Records, RlCut
 from quiesce.participants.controller.steps import StepRollouts, Task
+from quiesce.participants.controller.training_rows import keys_by_rollout
 from quiesce.participants.data_plane.log_plane import LogDataPlane
 from quiesce.participants.data_plane.packed import PackedRow, get_packed
 from quiesce.participants.data_plane.plane import CAPTURE, TRAIN, Row
 from quiesce.participants.data_plane.row_index import RowsDamaged
 from quiesce.participants.gym.client.actor import GymCoordinator
+from quiesce.participants.gym.protocol import ends, wire
 from quiesce.participants.gym.protocol.merge import join_names
 from quiesce.participants.gym.protocol.wire import RunReply, RunRequest, describe_reason, error_in
 from quiesce.participants.histories.archive import RolloutArchive
@@ -49,6 +56,7 @@ from quiesce.participants.rollouts.trained_models import TrainedModels, model_of
 log = logger("quiesce.job")
 
 REDRAWN = "redrawn"  # the drop reason of a group whose task is played again
+MAX_PEERS = 256  # finished rollouts of other groups that a worker in a deadlock gets
 _BIAS = (
     " The failed sample counts in job.metrics(), but training never penalizes it. Pass "
     'on_error="return" to the Job to receive such rollouts.'
@@ -88,6 +96,7 @@ class SideTask:
     point: ForkPoint | None = None
     during_pause: str = ""
     sampling: Parameters = field(factory=dict)
+    siblings: tuple[str, ...] = ()  # all rollouts of its task in that call
 
 
 class JobPump(RolloutPump):
@@ -101,6 +110,7 @@ class JobController(RlController):
         checkpoint_step: The step of the trainer's checkpoint, if the trainer has said so. It is
             ahead of the snapshot after a crash between the two.
         sampling: The job's sampling parameters. Snapshots record them, to notice a change.
+        finished_journals: Where the journals of finished rollouts are found, if anywhere.
     """
 
     checkpoint_step: int | None = None
@@ -121,11 +131,13 @@ class JobController(RlController):
         if keep_rollouts is not None:
             self._archive = RolloutArchive(keep_rollouts, waits=True)
         self.archive = self._archive
+        self.finished_journals = FinishedJournals(self.archive.folder) if self.archive else None
         self.durations: Durations | None = None
         self.side_batches: dict[str, SideBatch] = {}
         self.side_tasks: dict[str, SideTask] = {}  # by rollout id
         self._policy = policy
         self._start_overs = Counter[str]()
+        self._starting_over = asyncio.Lock()  # The members of a group get stuck together.
         self._describe_prompt = "task {}".format
         self._pacers = defaultdict[tuple[str, DispatchGate], Pacer](Pacer)
         self._open_gate = DispatchGate()
@@ -159,9 +171,85 @@ class JobController(RlController):
 
     def _request(self, entry: LedgerEntry) -> RunRequest:
         request = super()._request(entry)
+        members = self._members(entry)
+        if any(member.attempt_index for member in members):
+            finished = (it.rollout_id for it in members if _has_finished_beside(it, entry))
+            was_stuck = entry.reason == wire.STUCK
+            sharing = wire.Sharing(members[0].group, tuple(finished), was_stuck)
+            request = evolve(request, sharing=sharing)
         if (side := self.side_tasks.get(entry.rollout_id)) is None:
             return request
         return evolve(request, during_pause=side.during_pause, sampling=dict(side.sampling))
+
+    def _members(self, entry: LedgerEntry) -> Sequence[LedgerEntry]:
+        """Return the rollouts that the trainer receives as one group with this one."""
+        if (side := self.side_tasks.get(entry.rollout_id)) is None:
+            return self.ledger.group(entry.group)
+        return list(filter(None, map(self.ledger.get, side.siblings)))
+
+    async def _run_rollout(self, server: str, request: RunRequest) -> RunReply:
+        """Send a run, and the finished rollouts that its server requests for it (H41)."""
+        while True:
+            try:
+                return await self.gym.run_rollout(server, request)
+            except Refused as refusal:
+                entry = self.in_flight(request)
+                is_asked = refusal.code in (wire.NEEDS_PARTNERS, wire.NEEDS_PEERS)
+                if not (is_asked and entry and request.sharing):
+                    raise
+                partners = await self._partners(entry, of_all=refusal.code == wire.NEEDS_PEERS)
+                sharing = evolve(request.sharing, partners=partners)
+                request = evolve(request, sharing=sharing, past=None)
+
+    async def _partners(self, entry: LedgerEntry, *, of_all: bool) -> tuple[wire.Partner, ...]:
+        """Return the rollouts of its group, or of all groups, that have finished on its server."""
+        members = {member.rollout_id: member for member in self._members(entry)}
+        others = (*self.ledger._unclaimed, *self.side_tasks) if of_all else ()
+        finished = [
+            other
+            for other in map(self.ledger.get, dict.fromkeys((*members, *reversed(others))))
+            if other and _has_finished_beside(other, entry)
+        ][: len(members) + MAX_PEERS]
+        tasks = {other.rollout_id: self._request(other).task for other in finished}
+        for other in list(finished):
+            with contextlib.suppress(KeyError, OSError):
+                [row] = await self._text_columns(TRAIN, [other.row_key], "end")
+                if row.get("end") in (ends.TIMEOUT, ends.CRASH):  # Its code must not run again.
+                    finished.remove(other)
+        journals = {}
+        if finished and self.finished_journals is not None:
+            journals = await to_daemon(self.finished_journals.read, finished, self.ledger._entries)
+        return tuple(
+            wire.Partner(
+                other.rollout_id,
+                other.attempt_index,
+                is_member=other.rollout_id in members,
+                task=tasks[other.rollout_id],
+                journal=journals.get(other.rollout_id),
+            )
+            for other in finished
+        )
+
+    async def _start_group_over(self, request: RunRequest, *, counted: bool) -> None:
+        """Start over the members on a stuck run's server, even those that have finished (H42)."""
+        async with self._starting_over, self.mutation("start_over") as permit:
+            if (entry := self.in_flight(request)) is None:
+                return
+            await super().start_over(request, wire.STUCK, counted=counted)
+            keys = await capture_keys(self.plane)
+            others = [
+                other
+                for other in self._members(entry)
+                if other.server == entry.server and other.rollout_id != entry.rollout_id
+                if not (other.starts_fresh or other.is_closed)
+            ]
+            rows = keys_by_rollout(keys, [other.rollout_id for other in others])
+            for name in rows:
+                self.ledger._restart_member(permit, name, wire.STUCK, rows[name])
+            await self.plane.clear(TRAIN, [other.row_key for other in others if other.row_key])
+            for other in others:
+                lost = self._without_shared_rows(rows[other.rollout_id], [other]) - {*other.rows}
+                self.costs.started_over(wire.STUCK, len(lost), await count_tokens(self.plane, lost))
 
     def _extra_columns(self, entry: LedgerEntry, reply: RunReply) -> Mapping[str, Any]:
         columns = {**super()._extra_columns(entry, reply), **end_columns(reply, entry)}
@@ -238,7 +326,10 @@ class JobController(RlController):
     async def start_over(self, request: RunRequest, reason: str, *, counted: bool = True) -> None:
         """Start a rollout over, and warn of the 1st, 10th, 100th and so on for each reason."""
         before = self.in_flight(request)
-        await super().start_over(request, reason, counted=counted)
+        if reason == wire.STUCK:
+            await self._start_group_over(request, counted=counted)
+        else:
+            await super().start_over(request, reason, counted=counted)
         after = self.ledger.get(request.rollout_id)
         if before is None or after is None or after.lineage == before.lineage:
             return
@@ -351,6 +442,10 @@ class JobController(RlController):
     def _task(self, prompt: int, generation: object) -> dict[str, Any]:
         """Return the task of a prompt, with the rollout's position in its group added."""
         return with_generation(self.loader.task(prompt), generation)
+
+
+def _has_finished_beside(other: LedgerEntry, entry: LedgerEntry) -> bool:
+    return other.state == "sealed" and other.server == entry.server
 
 
 def _kind_of(loader_state: Mapping[str, Any]) -> str:

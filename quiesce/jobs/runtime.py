@@ -169,6 +169,8 @@ class Runtime:
         engine._saves_off_warning = _saves_off_warning(self._config)
         self._stack.push_async_callback(engine.close)
         await engine.open()
+        if isinstance(self._store, FolderStore) and self._store._root.key:
+            rl.finished_journals = None  # A journal can run code, and the archive is not signed.
         rl.sent_mark.open(self.root, modes_for(getattr(self._store, "access", "private")).file)
         self._stack.callback(rl.sent_mark.close)
         return engine

@@ -10,7 +10,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import hashlib
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import (
     AsyncIterator,
     Awaitable,
@@ -48,6 +48,7 @@ from quiesce.participants.data_plane.row_index import RowsDamaged
 from quiesce.participants.gym.protocol.branching import NOT_FORKABLE
 from quiesce.participants.gym.protocol.placement import home
 from quiesce.participants.gym.protocol.weights import pause_id
+from quiesce.participants.gym.protocol.wire import NEEDS_PAUSED, STUCK
 from quiesce.participants.histories.forking import ForkPoint, actions_for
 from quiesce.participants.histories.history import History, turns_of
 from quiesce.participants.histories.runner import new_rollout_id
@@ -299,7 +300,11 @@ class SideRollouts:
             log.info("Continuing the saved rollouts of an evaluation or a fork.")
         batch = evolve(batch, rollouts=tuple(ids or (new_id() for _ in members)))
         rl.side_batches[name] = batch
-        rl.side_tasks.update(zip(batch.rollouts, members, strict=True))
+        siblings = defaultdict[str, tuple[str, ...]](tuple)
+        for rollout_id, member in zip(batch.rollouts, members, strict=True):
+            siblings[member.description] += (rollout_id,)
+        for rollout_id, member in zip(batch.rollouts, members, strict=True):
+            rl.side_tasks[rollout_id] = evolve(member, siblings=siblings[member.description])
         slots = self._slots_in_pause if pause else self._slots
         pump = _SidePump(rl, batch.rollouts, self._concurrency, slots)
         self._playing[name] = asyncio.create_task(self._run(pump, batch.rollouts, shared))
@@ -330,7 +335,13 @@ class SideRollouts:
                     copies |= point.copies(rollout_id, shared)
             if copies:
                 await put_packed(rl.plane, CAPTURE, copies, {})
-        await pump.run(ids)
+        try:
+            await pump.run(ids)
+        except ExceptionGroup as errors:
+            first = errors.exceptions[0]
+            if isinstance(first, Refused) and first.code == NEEDS_PAUSED:
+                raise JobError(f"The evaluation is refused. {first.detail}") from None
+            raise
 
     def _is_open(self, rollout_id: str) -> bool:
         return (entry := self._rl.ledger.get(rollout_id)) is not None and not entry.is_closed
@@ -401,6 +412,7 @@ class _SidePump(JobPump):
         self._remaining = dict.fromkeys(
             name for name in ids if (entry := rl.ledger.get(name)) is None or entry.unfinished
         )
+        self._tasks = rl.side_tasks
         self._slots = slots
         self._slot_owners: set[str] = set()
         if self._is_paused:  # A health check would make the run wait for the end of the pause.
@@ -428,6 +440,9 @@ class _SidePump(JobPump):
     def _free_slot(self, rollout_id: str) -> None:
         if not self.rl._is_unfinished(rollout_id):
             del self._remaining[rollout_id]
+        elif (entry := self.rl.ledger.get(rollout_id)) and entry.reason == STUCK:
+            siblings = self._tasks[rollout_id].siblings
+            self._remaining.update(dict.fromkeys(filter(self.rl._is_unfinished, siblings)))
         self._release_shared_slot(rollout_id)
         super()._free_slot(rollout_id)
 

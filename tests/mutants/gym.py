@@ -348,5 +348,14 @@ ROWS = (
     Safeguard(UNORDERED, "if not timers:", "if True:",
               "H25: a timer that the saved run lacked fires",
               f"{OF_UNORDERED}::test_rollouts_that_share_slots_continue_after_each_crash[per_call-polling]"),
+    Safeguard("participants/gym/servers/agent/runs.py", "if not self.may_leave_replay or", "if True or",
+              "H40: a replay that differs keeps serving other runs",
+              "tests/jobs/test_shared_memory.py::test_a_shared_batcher_survives_batches_that_differ"),
+    Safeguard("participants/gym/servers/agent/server.py", "self._waits.review(run, error)", "pass",
+              "H42: a wait that a crash has caused is not scored",
+              "tests/jobs/test_shared_memory.py::test_a_time_limit_that_expires_for_lack_of_a_member_is_not_scored"),
+    Safeguard("participants/gym/servers/agent/memory_waits.py", "self._on_stuck()", "pass",
+              "H42: a group starts over in new memory",
+              "tests/jobs/test_shared_memory.py::test_a_group_that_cannot_be_replayed_starts_over_in_new_memory[effects]"),
 )
 # fmt: on

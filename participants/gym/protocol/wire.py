@@ -106,6 +106,14 @@ NOT_RECORDED = "not_recorded"  # a rollout that is scored again needs a new repl
 WORKER_RESTARTED = "worker_restarted"  # likewise, and the recovery counts towards no limit (L22)
 NEEDS_REPAIR = "needs_repair"  # the run is suspended until a person has repaired the set-up
 WITHHELD = "withheld"  # the run is suspended, and its next run repeats a failed call (W88)
+# The run continues. Its request is to be sent again, with its group's finished members or with
+# those of other groups (H41).
+NEEDS_PARTNERS = "needs_partners"
+NEEDS_PEERS = "needs_peers"
+STUCK = "stuck"  # its whole group has to start over (H42)
+STILL_STUCK = "still_stuck"  # that has not helped, so the rollout is given up
+NEEDS_PAUSED = "needs_paused"  # an evaluation waits for a rollout that its pause holds (H43)
+WAITED_IN_VAIN = frozenset({STUCK, STILL_STUCK, NEEDS_PAUSED})
 NO_CAPACITY = "no_capacity"  # an environment cannot begin another session yet
 GIVEN_UP = "given_up"  # raised by the coordinator when it has declared an agent server lost
 UNAUTHORIZED, BAD_REQUEST, BAD_STATE = "unauthorized", "bad_request", "invalid_checkpoint_state"
@@ -126,6 +134,7 @@ _OPTIONAL = frozenset(
         "during_pause",
         "after_repair",
         "sampling",
+        "sharing",
         "journal",
         "resumptions",
         "other_models",
@@ -177,6 +186,8 @@ START_OVER = {
     GIVEN_UP: "its agent server was declared lost",
     WORKER_RESTARTED: "its worker was restarted",
     SERVER_AWAY: "a server that it calls did not answer for a minute",
+    STUCK: "its group waited in memory for something that a crash had taken away",
+    STILL_STUCK: "it waits in memory for a rollout of another group that cannot be replayed",
     BAD_STATE: "a server could not save its state; see that server's log",
     NO_CONTINUATION: "its agent server restarted after the restore and lost it",
 }
@@ -463,11 +474,38 @@ def _task(value: Mapping[str, Any]) -> dict[str, Any]:
     return task
 
 
+@frozen
+class Partner:
+    """A finished rollout. Its journal is None if the trainer does not have it."""
+
+    rollout_id: str
+    attempt_index: int
+    is_member: bool
+    task: dict[str, Any] = field(converter=_task, repr=False)
+    journal: dict[str, Any] | None = field(repr=False)
+
+
+@frozen
+class Sharing:
+    """With whom a run may have shared the memory of an earlier process (H41).
+
+    Attributes:
+        finished: The members of its group that have finished on this server.
+        was_stuck: Whether its group has started over with the reason `stuck`.
+        partners: The answer to `needs_partners` or `needs_peers`.
+    """
+
+    group: str
+    finished: tuple[str, ...] = ()
+    was_stuck: bool = False
+    partners: tuple[Partner, ...] | None = None
+
+
 @frozen(kw_only=True)
 class RunRequest:
     """The body of POST /run, which asks an agent server to run a rollout.
 
-    The last six fields are sent only if they are set.
+    The last seven fields are sent only if they are set.
 
     Attributes:
         rollout_id: The rollout's id.
@@ -486,6 +524,7 @@ class RunRequest:
         after_repair: For `recovery`, whether a run that has failed is replayed, instead of
             answering with its error again (O4).
         sampling: Parameters for this run's model calls, which replace the policy server's (W90).
+        sharing: A job sets it once a member of the run's group has been interrupted (H41).
     """
 
     rollout_id: str
@@ -501,6 +540,7 @@ class RunRequest:
     during_pause: str = ""
     after_repair: bool = False
     sampling: dict[str, float] = field(factory=dict)
+    sharing: Sharing | None = None
 
     @property
     def run(self) -> RunId:
@@ -630,8 +670,12 @@ def to_json_data(message: RunRequest | RunReply) -> dict[str, Any]:
     any depth that JSON can have.
     """
     fields = asdict(message, recurse=False).items()
-    plain = {key: list(value) if key == "rows" else value for key, value in fields}
+    plain: dict[str, Any] = {key: list(value) if key == "rows" else value for key, value in fields}
     if isinstance(message, RunReply):
         plain["other_models"] = list(message.other_models)
         plain["resumptions"] = {kind: list(turns) for kind, turns in message.resumptions.items()}
+    elif (sharing := message.sharing) is not None:
+        plain["sharing"] = asdict(sharing, recurse=False) | {"finished": list(sharing.finished)}
+        if sharing.partners is not None:
+            plain["sharing"]["partners"] = [asdict(it, recurse=False) for it in sharing.partners]
     return {key: value for key, value in plain.items() if value or key not in _OPTIONAL}

@@ -26,14 +26,20 @@ from quiesce.participants.gym.servers.runs.write_ahead import WriteAhead
 from quiesce.participants.replay.blocking import is_held
 from quiesce.participants.replay.clock_and_random import wall_us
 from quiesce.participants.replay.event_loop import make_run_aware
+from quiesce.participants.replay.fast_forward import FastForward
 from quiesce.participants.replay.scheduler import Scheduler
 from quiesce.participants.replay.thread_clock import ClockKind
 from quiesce.participants.replay.work_time import HoldTimes
 from quiesce.participants.rollouts.credentials import recorded_route
 from quiesce.participants.rollouts.journal import Entry, Journal, Record, ReplayMismatch
 from quiesce.participants.rollouts.resume import ResumePlan
-from quiesce.participants.rollouts.saved_calls import SavedCalls, for_rerun
-from quiesce.participants.rollouts.unrecorded import CONNECTION, side_effect
+from quiesce.participants.rollouts.saved_calls import (
+    SavedCalls,
+    for_rerun,
+    has_replayed_step,
+    is_user_step,
+)
+from quiesce.participants.rollouts.unrecorded import CONNECTION, DIVERGED, side_effect
 
 log = logger("quiesce.gym.agent")
 
@@ -54,10 +60,13 @@ class LoopRun(ServerRun):
         has_recorded_key: Whether a key that was refused has come from a step or a session.
         unreached: By such a key, why a call failed before it could be recorded.
         judging: The tasks that find out whether its cancelled calls have met an outage (W94).
+        may_leave_replay: Whether a replay that differs may continue as a rerun (H40).
+        group: The name of its group, if that may have shared the memory of an earlier process.
     """
 
     scheduler_class = Scheduler
     is_isolated = False
+    may_leave_replay = False
     judging: tuple[asyncio.Task[str], ...] = ()
 
     def __init__(
@@ -111,6 +120,9 @@ class LoopRun(ServerRun):
             salt=salt,
         )
         self.clock = self.scheduler.clock
+        self.group = request.sharing.group if request.sharing else ""
+        self.sharing = request.sharing
+        self.scheduler.has_absent_peers = bool(self.group)
         if plan.lacks_step_files:  # With other names, a call that names the files differs.
             self.scheduler.temporary_files.close(has_result=False)
         self._mark_dirty()
@@ -175,14 +187,82 @@ class LoopRun(ServerRun):
         self, server: str, method: str, route: str, digest: str, inputs: str
     ) -> int | None:
         """Return a call's number, or None if it is the next one. Raises ReplayMismatch."""
-        if self.saved_calls is None or self.over:
-            return self.scheduler.number_for(server, method, route, digest)
+        if self.over or (self.saved_calls is None and self.scheduler.replayed.is_set()):
+            return None
+        if self.saved_calls is None:
+            number = self.scheduler.number_for(server, method, route, digest)
+            kind = server, method, recorded_route(route), digest
+            if self._suits_replay(number, kind) or not self.leave_replay():
+                return number
+        assert self.saved_calls is not None
         return self.saved_calls.take(server, method, recorded_route(route), digest, inputs)
+
+    def _suits_replay(self, number: int | None, kind: tuple[str, ...]) -> bool:
+        """Return whether the replay can still come to its end after this call."""
+        journal = self.journal
+        if number is None:
+            event = journal.next_event()
+            is_next = not journal.unreplayed or journal.entry(journal.issued + 1).is_kind(*kind)
+            return is_next and (event is None or event.issued > journal.issued)
+        # With a new call, one task may only be ahead of another that still has turns to repeat.
+        is_new = number > journal.issued + journal.unreplayed
+        left = journal.unclaimed() if is_new else []
+        return not left or any(entry.call or entry.revision is not None for entry in left)
+
+    def leave_replay(self) -> bool:
+        """Let a replay continue as a rerun from where it is, and return whether it can (H40).
+
+        A new run would do twice what this one has done to shared memory, and would end the tasks
+        with which this one serves others.
+        """
+        scheduler = self.scheduler
+        journal = self.journal
+        if not self.may_leave_replay or self.over or not scheduler.may_share_memory:
+            return False
+        # A skipped step or a repeated effect explains a difference too, and needs a new run.
+        has_other_cause = has_replayed_step(journal) or bool(journal.unrecorded)
+        if scheduler.awaits_abandoned_call or (has_other_cause and not scheduler.shares_memory):
+            return False
+        keeps_steps = scheduler.shares_memory
+        timed = for_rerun(journal.record(), journal.beginning, (), keeps_steps=True)
+        journal.forget_order(timed.entries)
+        for step in () if keeps_steps else filter(is_user_step, journal.unclaimed()):
+            journal.discard(step)
+        journal.note_unrecorded(DIVERGED)
+        journal.note_resumption("ran_again")
+        self.saved_calls = SavedCalls(
+            journal,
+            partial(_log_difference, self.rollout_id),
+            is_rescored=False,
+            was_replay=True,
+        )
+        scheduler.transport.calls.fast_forward = FastForward(scheduler)
+        scheduler.abandon_replay()
+        return True
+
+    @property
+    def is_behind(self) -> bool:
+        """Whether the saved run had come further."""
+        if self.saved_calls is None:
+            return not self.scheduler.replayed.is_set()
+        return self.saved_calls.has_model_calls
+
+    @property
+    def is_calling(self) -> bool:
+        """Whether it has a call or a step that will end without the help of another run."""
+        scheduler = self.scheduler
+        if scheduler.replayed.is_set():
+            return bool(self.in_flight or scheduler.clock.calls)
+        return any(number > 0 for number in self.in_flight)
+
+    @property
+    def is_paused(self) -> bool:
+        return self._gate.closed and not self.over
 
     def note_unsaved_tool(self, server: str) -> None:
         """Note a call to a tool whose session is not saved. Raises ReplayMismatch in a replay."""
         what = f"calls the tool {server}, whose state is not saved"
-        if self.saved_calls is None and self.plan.cause in (*_AFTER_A_CRASH, "rescored"):
+        if self.plan.way == "replay" and self.plan.cause in (*_AFTER_A_CRASH, "rescored"):
             # The lost run may have got further than its journal, and used the same ids there.
             raise ReplayMismatch(f"it {what}")
         self.scheduler.mark_unreplayable(what, kind=CONNECTION)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import math
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextvars import copy_context
 from copy import deepcopy
 from functools import partial
@@ -30,6 +30,8 @@ from quiesce.participants.gym.protocol.ends import (
 )
 from quiesce.participants.gym.servers.agent import control_messages, external
 from quiesce.participants.gym.servers.agent.activity import ActivityRecord, Findings
+from quiesce.participants.gym.servers.agent.memory_waits import MemoryWaits
+from quiesce.participants.gym.servers.agent.partners import PartnerRun, PartnerTransport
 from quiesce.participants.gym.servers.agent.runs import LoopRun
 from quiesce.participants.gym.servers.agent.transport import JournalTransport
 from quiesce.participants.gym.servers.agent.trials import Trials
@@ -57,6 +59,8 @@ from quiesce.participants.gym.servers.runs.rollout_states import (
     RetainedResult,
     RolloutState,
     SavedRun,
+    ServerRun,
+    build_run_reply,
 )
 from quiesce.participants.gym.servers.runs.saved import AgentPart, read_part
 from quiesce.participants.gym.servers.runs.server import NO_RUN_TOKEN, Mode, RunServer
@@ -74,17 +78,20 @@ from quiesce.participants.replay.patches import (
     temporary_names,
     thread_pools,
 )
+from quiesce.participants.replay.scheduler import ignore, was_woken_by_peer
 from quiesce.participants.replay.scope import Scope
 from quiesce.participants.replay.thread_clock import ClockKind
 from quiesce.participants.replay.thread_jobs import ThreadCancelled
-from quiesce.participants.rollouts.journal import ReplayMismatch
+from quiesce.participants.rollouts.journal import Record, ReplayMismatch
+from quiesce.participants.rollouts.records import decode_journal
 from quiesce.participants.rollouts.resume import ResumePlan
 from quiesce.participants.rollouts.tagged_values import untagged
-from quiesce.participants.rollouts.unrecorded import EVENT, Unrecorded, rerun_reason
+from quiesce.participants.rollouts.unrecorded import DIVERGED, rerun_reason, side_effect
 
 log = logger("quiesce.gym.agent")
 raised_log = logger("quiesce.gym.agent.raised")  # `quiesce run` shows tracebacks in its place.
 
+RESTART_AFTER_S = 1.0  # The trainer has to learn first which groups start over.
 
 Loop = Callable[[dict[str, Any], httpx.AsyncClient], Awaitable[Any]]
 
@@ -173,6 +180,8 @@ class AgentServer(RunServer[LoopRun]):
         self._is_model = router.is_model  # one object for all runs (H20)
         self._watchdog: Watchdog | None = None
         self._trials: Trials | None = None
+        self._waits = MemoryWaits(self._restart_soon)
+        self._restarting: asyncio.Task[None] | None = None
         thread_pools.install()
         sockets.install()
         plain_threads.install()
@@ -231,11 +240,7 @@ class AgentServer(RunServer[LoopRun]):
         if plan.is_fork and self.mode == "restart_only":
             why = f'{self.name} cannot replay its loops (mode="restart_only")'
             raise Refused(branching.NOT_FORKABLE, f"{request.rollout_id}: {why}")
-        http_clients.install()  # repeated for each run, because a library may be imported late
-        signals.install()
-        if self._sources:
-            clocks.install(plan.journal.beginning.seed if plan.journal else "")
-        plan = evolve(plan, journal=plan.journal and external.migrated(plan.journal)).with_way()
+        plan = self._prepared(plan)
         run = LoopRun(
             request,
             plan,
@@ -249,15 +254,26 @@ class AgentServer(RunServer[LoopRun]):
         )
         run.scheduler.replays_effects = self._replays_effects
         if plan.journal is not None:
+            is_plain = run.aligned and plan.cause != "rescored" and not plan.journal.forks
+            run.may_leave_replay = self._keeps_replies and is_plain and not plan.go_backs_left
             # The successor must not inherit this run's context, or its loop's changes to the task.
             again = evolve(request, task=deepcopy(request.task))
             context = copy_context()
             run.replace = lambda diverged, why: context.run(self._replace, again, diverged, why)
         return run
 
+    def _prepared(self, plan: ResumePlan) -> ResumePlan:
+        """Install the patches that a run needs, and choose its way to resume."""
+        http_clients.install()  # repeated for each run, because a library may be imported late
+        signals.install()
+        if self._sources:
+            clocks.install(plan.journal.beginning.seed if plan.journal else "")
+        return evolve(plan, journal=plan.journal and external.migrated(plan.journal)).with_way()
+
     def _replace(self, request: wire.RunRequest, run: LoopRun, detail: str) -> None:
         """Let another run take over from one that has diverged, if that can save any turns."""
         plan = run.plan
+        self._waits.is_damaged |= run.scheduler.has_met_peers
         may_go_back = plan.go_backs_left and not plan.has_new_judge(run.journal)
         if may_go_back and not run.scheduler.may_send.is_set():
             self._go_back(request, run, detail)
@@ -266,7 +282,7 @@ class AgentServer(RunServer[LoopRun]):
         elif plan.way == "rerun" or self._keeps_replies:
             log.info("%s runs again, because %s", run.rollout_id, detail)
             if not rerun_reason(run.journal.unrecorded):
-                run.journal.note_unrecorded(Unrecorded(EVENT, "did not repeat its saved calls"))
+                run.journal.note_unrecorded(DIVERGED)
             self._take_over(request, run, plan.running_again(run.journal))
 
     def _take_over(self, request: wire.RunRequest, run: LoopRun, plan: ResumePlan) -> LoopRun:
@@ -319,6 +335,11 @@ class AgentServer(RunServer[LoopRun]):
     async def _review(self, run: LoopRun, ending: Ending, /) -> Ending:
         """Withhold a result that a server's failure has shaped, or report an outage (W50)."""
         result, error = ending
+        self._waits.review(run, error)
+        if run.over:
+            return ending
+        if run.journal.unreplayed and error is None:
+            run.leave_replay()
         await run.until_judged()
         if run.is_reproduction:
             await end_reproduction(run, self._router)
@@ -389,7 +410,95 @@ class AgentServer(RunServer[LoopRun]):
 
     def _new_transport(self, run: LoopRun, router: ServiceRouter) -> JournalTransport:
         """Create the httpx transport that records and replays this run's calls."""
-        return JournalTransport(run, self.gate.seen_by(run.during_pause), router)
+        gate = self.gate.seen_by(run.during_pause)
+        if isinstance(run, PartnerRun):
+            return PartnerTransport(run, gate, router)
+        return JournalTransport(run, gate, router)
+
+    # -- rollouts that wait for each other (H41, H42) --------------------------------------------
+
+    async def _admit(self, request: wire.RunRequest) -> None:
+        if self._restarting is not None:
+            await asyncio.wait([self._restarting])
+        if request.sharing is None or (partners := request.sharing.partners) is None:
+            return
+        self._check_not_stale(request)
+        state = self._rollouts.entries.get(request.rollout_id)
+        if state is None:
+            raise Refused(self._code_for_unknown_run(request), "This server has restarted.")
+        if isinstance(state, LoopRun) and not state.over:
+            self._replay_partners(request, state.group, partners)
+
+    async def _reply_of(self, run: ServerRun) -> wire.RunReply:
+        reply = run.reply  # A successor would take this over.
+        if isinstance(run, LoopRun) and (run.group or run.during_pause):
+            await self._waits.until_answered(run)
+        return await self._when_released(run, reply)
+
+    def _replay_partners(
+        self, request: wire.RunRequest, name: str, partners: Sequence[wire.Partner]
+    ) -> None:
+        """Replay those of these finished rollouts that have no effects, once in each process."""
+        group = self._waits.group(name)
+        group.finished = tuple(partner.rollout_id for partner in partners if partner.is_member)
+        journals = [member.journal.record() for member in self._waits.members(name)]
+        for partner in partners:
+            if self._waits.has_executed(partner.rollout_id):
+                continue
+            journal = _journal_of(partner)
+            if partner.is_member:
+                group.has_met |= journal is not None and was_woken_by_peer(journal)
+            if journal is None or side_effect(journal.unrecorded) or self.mode == "restart_only":
+                continue
+            if self._trials is not None and self._trials.distrusts(partner.rollout_id):
+                continue
+            run = PartnerRun(
+                evolve(
+                    request,
+                    rollout_id=partner.rollout_id,
+                    attempt_index=partner.attempt_index + 1,
+                    task=partner.task,
+                    with_journal=False,
+                    sharing=wire.Sharing(name),
+                ),
+                self._prepared(ResumePlan(cause="restored", journal=journal)),
+                self.gate.seen_by(request.during_pause),
+                ignore,
+                sources=self._sources,
+                clock=self._clock,
+                holds=self._holds_of(request),
+            )
+            journals.append(journal)
+            run.group_journals = journals
+            run.may_leave_replay = True
+            self._waits.add(run)
+            self._detach(self._replay_partner(run))
+
+    async def _replay_partner(self, run: PartnerRun) -> None:
+        run.work = asyncio.create_task(self._play(run))
+        await asyncio.wait([run.work])
+        if run.over:
+            self._waits.is_damaged |= run.scheduler.has_met_peers
+        else:
+            _, error = run.work.result()
+            if error is None or not run.is_behind:
+                self._waits.note_replayed(run)
+            run.finish(build_run_reply(run, None, error))
+        self._waits.remove(run)
+        self._router.forget(run.rollout_id)
+        await run.unwind()
+
+    def _restart_soon(self) -> None:
+        """Have the supervisor replace this process, in which a group would find its old values."""
+
+        async def restart(watchdog: Watchdog) -> None:
+            await asyncio.sleep(RESTART_AFTER_S)
+            await self.gate.until_open()
+            watchdog.restart()
+
+        if self._watchdog is not None and self._restarting is None:
+            log.warning("%s restarts, so that a stuck group starts over in new memory.", self.name)
+            self._restarting = asyncio.create_task(restart(self._watchdog))
 
     # -- under a supervisor ----------------------------------------------------------------------
 
@@ -421,9 +530,13 @@ class AgentServer(RunServer[LoopRun]):
         return self._trials.result_of(request, found) or found
 
     async def _execute(self, run: LoopRun) -> None:
-        if self._trials is not None:
-            await self._trials.wait_for_turn(run)
-        await super()._execute(run)
+        self._waits.add(run)
+        try:
+            if self._trials is not None:
+                await self._trials.wait_for_turn(run)
+            await super()._execute(run)
+        finally:
+            self._waits.remove(run)
 
     # -- holds and saves -------------------------------------------------------------------------
 
@@ -471,3 +584,9 @@ class AgentServer(RunServer[LoopRun]):
     def check(self, read: Read) -> tuple[dict[str, SavedRun | RetainedResult], wire.Report]:
         """Read and validate this server's snapshot files, and return rollouts and a report."""
         return read_part(read)
+
+
+def _journal_of(partner: wire.Partner) -> Record | None:
+    with contextlib.suppress(ValueError):
+        return decode_journal(partner.journal or {})
+    return None

@@ -181,10 +181,6 @@ class JournalTransport(httpx.AsyncBaseTransport):
         self._known_bodies = 0  # `_bodies` has seen the requests up to this call
         self.calls = OutgoingCalls(run, gate, router)
 
-    @property
-    def has_calls_in_flight(self) -> bool:
-        return any(number > 0 for number in self._run.in_flight)
-
     def knows(self, url: httpx.URL) -> bool:
         """Return whether the URL belongs to a configured service, or to any model."""
         return self._addresses.find(url) is not None or other_hosts.is_model_route(url)

@@ -54,6 +54,11 @@ class Trials:
         counted = self._findings.counted
         return counted is not None and _history_in(request) not in counted
 
+    def distrusts(self, rollout_id: str) -> bool:
+        """Return whether this rollout's code may have ended an earlier process."""
+        histories = (*self._culprits, *(each.history for each in self._findings.suspects))
+        return any(history.rollout_id == rollout_id for history in histories)
+
     async def fetch_images(self, request: wire.RunRequest, router: ServiceRouter) -> None:
         """Get a culprit's images from its policy server, since its journal's end is lost (T4)."""
         if _history_in(request) not in self._culprits or router.policy not in router.services:

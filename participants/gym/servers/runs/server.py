@@ -224,6 +224,7 @@ class RunServer(Part[SavedRun | RetainedResult], Generic[R]):
                 "the run in which the rollout last started from its prompt. "
                 f"Got {request.lineage} and {request.attempt_index}.",
             )
+        await self._admit(request)
         recovers = request.expect == "recovery"
         written = await self._prepare_recovery(request) if recovers else None
         gate = self.gate.seen_by(request.during_pause)
@@ -247,14 +248,22 @@ class RunServer(Part[SavedRun | RetainedResult], Generic[R]):
                 return await self._reply_of(self._start(request, state, found))
             await gate.until_open()  # no run starts during a hold (H6)
 
+    async def _admit(self, _: wire.RunRequest, /) -> None:
+        """Act on a request before it starts or joins a run. The base class does nothing."""
+
     async def _prepare_recovery(self, request: wire.RunRequest) -> SavedRun | None:
         """Read what a lost server has left of the run, and return its write-ahead journal."""
         return await self._write_ahead.read(request) if self._write_ahead else None
 
     async def _reply_of(self, run: ServerRun) -> wire.RunReply:
+        return await self._when_released(run, run.reply)
+
+    async def _when_released(
+        self, run: ServerRun, reply: asyncio.Future[wire.RunReply]
+    ) -> wire.RunReply:
         """Return the run's reply, or raise its refusal once another server may take over (H31)."""
         try:
-            return await asyncio.shield(run.reply)
+            return await asyncio.shield(reply)
         except Refused as refusal:
             ending = self._executing.get(run.rollout_id)
             if ending is not None and refusal.code != wire.STALE_ATTEMPT and not run.is_isolated:

@@ -310,7 +310,7 @@ LOCKS = {"lock": threading.Lock, "acquire": Acquired, "polling": PolledByThreads
 @pytest.mark.parametrize("threads", [1, 2])
 @pytest.mark.parametrize("way", ["semaphore", "pool", *LOCKS])
 async def test_threads_that_share_slots_continue_after_a_crash(tmp_path, monkeypatch, way, threads):
-    monkeypatch.setattr(scheduler, "STALL_S", scheduler.MAX_STALL_S)
+    monkeypatch.setattr(scheduler, "STALL_S", 3600)
     if threads == 2:  # An earlier alarm or replay check leaves these patches in the process.
         monkeypatch.setattr(time, "sleep", containment._shortened_sleep(waits._sleep(time.sleep)))
 

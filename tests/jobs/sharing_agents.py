@@ -1,0 +1,201 @@
+"""Agents whose rollouts wait for each other in their worker's memory."""
+
+import asyncio
+import contextlib
+import os
+import queue
+import threading
+import time
+from collections import defaultdict
+from pathlib import Path
+
+import httpx
+
+from quiesce.gym import step
+from quiesce.participants.gym.servers.agent import memory_waits
+
+SIZE = 3
+
+
+class Meeting:
+    """Its list shows a member that arrives twice, or has stayed from an earlier start."""
+
+    def __init__(self):
+        self.answers = []
+        self.event = asyncio.Event()
+        self.barrier = asyncio.Barrier(SIZE)
+        self.condition = asyncio.Condition()
+        self.queue = asyncio.Queue()
+        self.thread_event = threading.Event()
+        self.thread_barrier = threading.Barrier(SIZE)
+        self.thread_queue = queue.Queue()
+
+    def is_full(self):
+        return len(self.answers) >= SIZE
+
+    async def by_event(self):
+        if self.is_full():
+            self.event.set()
+        await self.event.wait()
+
+    async def by_patience(self):
+        with contextlib.suppress(TimeoutError):
+            await asyncio.wait_for(self.by_event(), 5)
+
+    async def by_barrier(self):
+        await self.barrier.wait()
+
+    async def by_condition(self):
+        async with self.condition:
+            self.condition.notify_all()
+            await self.condition.wait_for(self.is_full)
+
+    async def by_queue(self):
+        for _ in range(SIZE * self.is_full()):
+            self.queue.put_nowait("go")
+        await self.queue.get()
+
+    async def by_polling(self):
+        while not self.is_full():  # noqa: ASYNC110
+            await asyncio.sleep(0.05)
+
+    async def by_leader(self):
+        if self.is_full():
+            await chat("judge", model="judge")
+        await self.by_event()
+
+    def by_thread_event(self):
+        if self.is_full():
+            self.thread_event.set()
+        self.thread_event.wait()
+
+    def by_thread_barrier(self):
+        self.thread_barrier.wait()
+
+    def by_thread_queue(self):
+        for _ in range(SIZE * self.is_full()):
+            self.thread_queue.put("go")
+        self.thread_queue.get()
+
+    def by_thread_polling(self):
+        while not self.is_full():
+            time.sleep(0.05)
+
+
+MEETINGS = defaultdict(Meeting)
+PLACE = asyncio.Semaphore()
+THREAD_PLACE = threading.Semaphore()
+REQUESTS = asyncio.Queue()
+BATCHERS = []
+
+
+def request(text, model="policy"):
+    body = {"model": model, "messages": [{"role": "user", "content": text}]}
+    return {"url": f"{os.environ['MODEL_URL']}/v1/chat/completions", "json": body, "timeout": None}
+
+
+def number_in(reply):
+    return int(reply.json()["choices"][0]["message"]["content"])
+
+
+async def chat(text, model="policy"):
+    async with httpx.AsyncClient(verify=False) as client:
+        return number_in(await client.post(**request(text, model)))
+
+
+def chat_blocking(text):
+    return number_in(httpx.post(**request(text), verify=False))
+
+
+def append(path, line):
+    with Path(path).open("a") as file:
+        print(line, file=file)
+
+
+def set_limits(task):
+    memory_waits.DEADLOCK_S = task.get("deadlock_s", 600)
+
+
+async def meet(task):
+    """Answer, wait for the group's answers, make two more calls, and return the answers' sum."""
+    set_limits(task)
+    way = task["way"]
+    name = f"{way} {task['generation']}"
+    meeting = MEETINGS[way]
+    if "effects" in task:
+        append(task["effects"], name)
+    if way.startswith("thread"):
+        return await asyncio.to_thread(meet_blocking, meeting, way, name)
+    if "steps" in task:
+        step(append)(task["steps"], name)
+    meeting.answers.append(await chat(f"answer {name}"))
+    await getattr(meeting, f"by_{way}")()
+    await chat(f"rank {name}")
+    await chat(f"last {name}")
+    return sum(meeting.answers)
+
+
+def meet_blocking(meeting, way, name):
+    meeting.answers.append(chat_blocking(f"answer {name}"))
+    getattr(meeting, f"by_{way}")()
+    chat_blocking(f"rank {name}")
+    chat_blocking(f"last {name}")
+    return sum(meeting.answers)
+
+
+async def hand_over(task):
+    """The last member waits, only after its last call, for those that have long finished."""
+    set_limits(task)
+    meeting = MEETINGS[task["way"]]
+    if "effects" in task:
+        append(task["effects"], task["generation"])
+    meeting.answers.append(await chat(f"answer {task['way']} {task['generation']}"))
+    if task["generation"] == SIZE - 1:
+        await getattr(meeting, f"by_{task['way']}")()
+        return sum(meeting.answers)
+    if meeting.is_full():
+        meeting.event.set()
+    return 0
+
+
+async def hang(task):
+    await chat(f"rank hang {task['generation']}")
+    if task["generation"] == SIZE - 1:
+        await asyncio.Event().wait()
+    return 1
+
+
+async def serve_batches():
+    while True:
+        batch = [await REQUESTS.get()]
+        await asyncio.sleep(0.05)
+        batch += [REQUESTS.get_nowait() for _ in range(REQUESTS.qsize())]
+        await chat(f"judge {[answer for answer, _ in batch]}", model="judge")
+        for answer, future in batch:
+            future.set_result(answer)
+
+
+async def use_batcher(task):
+    set_limits({"deadlock_s": 5})
+    if not BATCHERS:
+        BATCHERS.append(asyncio.create_task(serve_batches()))
+    total = 0
+    for turn in ("answer", "rank", "last"):
+        await asyncio.sleep(0.2 * task["generation"])
+        future = asyncio.get_running_loop().create_future()
+        REQUESTS.put_nowait((await chat(f"{turn} {task['generation']}"), future))
+        total += await future
+    await MEETINGS["end"].by_barrier()
+    return total
+
+
+async def take_place(task):
+    def blocking():
+        with THREAD_PLACE:
+            return chat_blocking(task["name"]) + chat_blocking("more")
+
+    set_limits(task)
+    if task["in_thread"]:
+        return await asyncio.to_thread(blocking)
+    async with PLACE:
+        return await chat(task["name"]) + await chat("more")

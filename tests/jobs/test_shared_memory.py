@@ -1,0 +1,191 @@
+"""Rollouts that wait for each other finish after a crash, or get no score (H40 to H43)."""
+
+import asyncio
+import json
+import os
+import signal
+
+import pytest
+
+from quiesce import FolderStore, Job, JobError
+from tests.jobs import sharing_agents
+from tests.jobs.model import reply_to, until, wait_until
+from tests.jobs.sharing_agents import SIZE
+from tests.jobs.support import descendants, finish, python, saved_turns
+
+ASYNC_WAYS = ["event", "barrier", "condition", "queue", "polling", "leader"]
+WAYS = [*ASYNC_WAYS, "thread_event", "thread_barrier", "thread_queue", "thread_polling"]
+
+
+@pytest.fixture
+def new_job(model, tmp_path, monkeypatch):
+    monkeypatch.setenv("MODEL_URL", model.url)
+    usual = {
+        "agent": sharing_agents.meet,
+        "model": model.url,
+        "group_size": SIZE,
+        "on_error": "return",
+        "trained_models": "policy",
+        "policy_options": {"reset_cache": False},
+    }
+    return lambda root=tmp_path / "job", **options: Job(root, **usual | options)
+
+
+def total(way):
+    return sum(int(reply_to([f"answer {way} {member}"])) for member in range(SIZE))
+
+
+def rewards(groups):
+    return [[rollout.error or rollout.reward for rollout in group] for group in groups]
+
+
+def hold(model, turn, member=SIZE - 1):
+    """Withhold a member's reply in each group. Earlier holds stay until their callers are gone."""
+    wait_until(lambda: not model.held)
+    model.holds = lambda prompt, _: prompt.startswith(turn) and prompt.endswith(str(member))
+
+
+def release(model):
+    wait_until(lambda: not model.held)
+    model.release()
+
+
+async def save_with(job, model, unfinished):
+    await until(lambda: len(model.held) == unfinished)
+    while len(job._running.source.rl.ledger.unfinished()) > unfinished:  # noqa: ASYNC110
+        await asyncio.sleep(0.01)
+    await job.save()
+
+
+async def interrupt(job, model, play, unfinished=1):
+    """End a job once all rollouts but those that the model holds have finished."""
+    async with job:
+        playing = asyncio.create_task(play(job))
+        await save_with(job, model, unfinished)
+        playing.cancel()
+    release(model)
+
+
+@pytest.mark.parametrize(("member", "timeout_s"), [(0, None), (SIZE - 1, 600)])
+async def test_finished_members_are_replayed_after_each_restore(
+    new_job, model, tmp_path, member, timeout_s
+):
+    tasks = [{"way": way, "steps": str(tmp_path / "steps")} for way in WAYS]
+    for turn in ("rank", "last"):
+        hold(model, turn, member)
+        job = new_job(timeout_s=timeout_s)
+        await interrupt(job, model, lambda job: job.play(1, tasks), len(tasks))
+    async with new_job(timeout_s=timeout_s) as job:
+        groups = await job.play(1, tasks)
+    assert rewards(groups) == [[total(way)] * SIZE for way in WAYS]
+    assert {rollout.turns for group in groups for rollout in group} == {3}
+    assert not model.repeated
+    assert len((tmp_path / "steps").read_text().splitlines()) == SIZE * len(ASYNC_WAYS)
+
+
+async def test_finished_members_are_replayed_after_a_workers_crash(new_job, model):
+    hold(model, "rank")
+    async with new_job() as job:
+        playing = asyncio.create_task(job.play(1, [{"way": way} for way in WAYS]))
+        await save_with(job, model, len(WAYS))
+        [worker] = [pid for pid, name in descendants(os.getpid()).items() if name == "agent/0"]
+        os.kill(worker, signal.SIGKILL)
+        model.release()
+        assert rewards(await playing) == [[total(way)] * SIZE for way in WAYS]
+    assert not [prompt for prompt, _ in model.repeated if prompt.startswith("answer")]
+
+
+async def test_finished_rollouts_of_other_groups_are_replayed_in_a_deadlock(new_job, model):
+    tasks = [{"way": "barrier", "generation": member} for member in range(SIZE)]
+    hold(model, "rank")
+    await interrupt(new_job(group_size=1), model, lambda job: job.play(1, tasks))
+    async with new_job(group_size=1) as job:
+        assert rewards(await job.play(1, tasks)) == [[total("barrier")]] * SIZE
+    assert not model.repeated
+
+
+def test_a_killed_run_replays_finished_samples(model, tmp_path):
+    ways = ["event", "thread_barrier"]
+    (tmp_path / "tasks.jsonl").write_text("".join(f'{{"way": "{way}"}}\n' for way in ways))
+    command = ["-m", "quiesce", "run", "tasks.jsonl", "--model", model.url, "-n", SIZE]
+    command += ["--agent", "tests.jobs.sharing_agents:meet", "--out", "out"]
+    hold(model, "rank")
+    with python(*command, cwd=tmp_path, env={"MODEL_URL": model.url}):
+        wait_until(lambda: model.held and saved_turns(tmp_path / "out") == [1, 1])
+    release(model)
+    with python(*command, cwd=tmp_path, env={"MODEL_URL": model.url}) as process:
+        assert finish(process)[0] == 0
+    rows = map(json.loads, (tmp_path / "out/results.jsonl").read_text().splitlines())
+    assert sorted(row["reward"] for row in rows) == sorted([*map(total, ways)] * SIZE)
+    assert not model.repeated
+
+
+async def test_a_shared_batcher_survives_batches_that_differ(new_job, model):
+    hold(model, "last", "")
+    agent = sharing_agents.use_batcher
+    await interrupt(new_job(agent=agent), model, lambda job: job.play(1, [{}]), SIZE)
+    async with new_job(agent=agent) as job:
+        groups = await job.play(1, [{}])
+    turns = "answer", "rank", "last"
+    expected = [sum(int(reply_to([f"{turn} {n}"])) for turn in turns) for n in range(SIZE)]
+    assert rewards(groups) == [expected]
+    assert all(prompt.startswith("judge") for prompt, _ in model.repeated)
+
+
+@pytest.mark.parametrize("obstacle", ["effects", "no_archive", "signed"])
+async def test_a_group_that_cannot_be_replayed_starts_over_in_new_memory(
+    new_job, model, tmp_path, obstacle
+):
+    ways = ["event", "polling", "thread_barrier"]
+    fields = {"effects": str(tmp_path / "effects")} if obstacle == "effects" else {}
+    tasks = [{"way": way, "deadlock_s": 2, **fields} for way in ways]
+
+    def job_with_obstacle():
+        store = FolderStore(tmp_path / "job", key=b"k" * 32 if obstacle == "signed" else None)
+        return new_job(store, keep_rollouts=obstacle != "no_archive")
+
+    def play(job):
+        return job.evaluate(tasks, samples=SIZE) if obstacle == "no_archive" else job.play(1, tasks)
+
+    hold(model, "rank")
+    await interrupt(job_with_obstacle(), model, play, len(ways))
+    async with job_with_obstacle() as job:
+        groups = await play(job)
+    assert rewards(groups) == [[total(way)] * SIZE for way in ways]
+    assert all(it.attempts > 1 and it.turns == 3 for group in groups for it in group)
+
+
+@pytest.mark.parametrize(("way", "timeout_s"), [("event", 5), ("patience", None)])
+async def test_a_time_limit_that_expires_for_lack_of_a_member_is_not_scored(
+    new_job, model, tmp_path, way, timeout_s
+):
+    tasks = [{"way": way, "effects": str(tmp_path / "effects")}]
+    agent = sharing_agents.hand_over
+    hold(model, "answer")
+    await interrupt(new_job(agent=agent), model, lambda job: job.play(1, tasks))
+    async with new_job(agent=agent, timeout_s=timeout_s) as job:
+        assert rewards(await job.play(1, tasks)) == [[0, 0, total(way)]]
+    assert (tmp_path / "effects").read_text().count("0") == 2
+
+
+async def test_an_agent_that_hangs_by_itself_still_times_out(new_job, model):
+    hold(model, "rank")
+    await interrupt(new_job(agent=sharing_agents.hang), model, lambda job: job.play(1, [{}]))
+    async with new_job(agent=sharing_agents.hang, timeout_s=4) as job:
+        [group] = await job.play(1, [{}])
+    assert [rollout.end for rollout in group] == ["result", "result", "timeout"]
+    assert not model.repeated
+
+
+@pytest.mark.parametrize("in_thread", [False, True])
+async def test_an_evaluation_that_needs_a_paused_rollout_is_refused(new_job, model, in_thread):
+    task = {"name": "train", "in_thread": in_thread, "deadlock_s": 1}
+    hold(model, "train", "")
+    async with new_job(agent=sharing_agents.take_place, group_size=1) as job:
+        playing = asyncio.create_task(job.play(1, [task]))
+        await until(lambda: model.held)
+        asyncio.get_running_loop().call_later(1, model.release)
+        async with job.engine.paused("evaluation"):
+            with pytest.raises(JobError, match="paused"):
+                await job.evaluate([task])
+        assert rewards(await playing) == rewards(await job.evaluate([task]))
