@@ -204,7 +204,7 @@ ROWS = (
     Safeguard(CALLS, "if maybe_applied:", "if False:",
               "H5: a tool call whose outcome stays unknown starts the rollout over",
               f"{OF_AGENT}::test_a_tool_call_whose_outcome_stays_unknown_starts_the_rollout_over"),
-    Safeguard(CALLS, "async with self._server_lock(entry, request):", "if True:",
+    Safeguard(CALLS, "if may_overlap else", "if True else",
               "H5: calls to one server go one at a time, each after the revision before it",
               f"{OF_CALLS}::test_concurrent_tool_calls_are_applied_one_at_a_time"),
     Safeguard(CALLS, 'limits.get("pool")', "None",
