@@ -8,7 +8,9 @@ import math
 from collections.abc import Callable, Mapping
 from contextvars import Context
 from types import FrameType
-from typing import Any, NamedTuple, Protocol
+from typing import Any, Protocol
+
+from msgspec import Struct
 
 from quiesce.participants.replay import subtasks
 from quiesce.participants.replay.thread_clock import Source, ThreadClock
@@ -125,7 +127,7 @@ def due_time_s(limit: asyncio.Timeout) -> float | None:
     return timer.when() if isinstance(timer, asyncio.TimerHandle) else None
 
 
-class _Release(NamedTuple):
+class _Release(Struct, frozen=True, gc=False):
     """The end of a run's last wait for a call or a peer, and its newest timer at that moment."""
 
     at_ns: int

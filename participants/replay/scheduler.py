@@ -54,13 +54,13 @@ from quiesce.participants.replay.work_time import HoldTimes
 from quiesce.participants.rollouts.credentials import recorded_route
 from quiesce.participants.rollouts.journal import (
     JOB_EVENT,
+    NO_READS,
     REPLY,
     TIMER,
     WAKE_UP,
     Event,
     Failure,
     Journal,
-    Reads,
     Record,
 )
 from quiesce.participants.rollouts.reply import Reply
@@ -356,7 +356,7 @@ class Scheduler(RunState):
 
     def new_clock_and_random(self, name: str) -> ClockAndRandom:
         """Create and register the clock and randomness of the main thread or of a named job."""
-        reads = Reads() if self._unordered else self.journal.reads.get(name, Reads())
+        reads = NO_READS if self._unordered else self.journal.reads.get(name, NO_READS)
         kind = RealClock if self.has_real_clock else ThreadClock
         clock = kind(self.journal.beginning, self.clock.source, reads, self.readings)
         sources = ClockAndRandom(self.journal.beginning, name, clock, self.seeded)

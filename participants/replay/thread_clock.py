@@ -16,6 +16,7 @@ from types import FrameType
 from typing import Literal
 
 from attrs import define, evolve
+from msgspec import Struct
 
 from quiesce.participants.rollouts.journal import Beginning, Reads
 from quiesce.participants.rollouts.readings import (
@@ -34,8 +35,7 @@ _OWN_PACKAGE = __name__.partition(".")[0]
 _PLACES: dict[object, str] = {}
 
 
-@define
-class ReadingCount:
+class ReadingCount(Struct, gc=False):
     """What the threads of one run or session have read.
 
     Attributes:

@@ -210,6 +210,7 @@ class Reads:
     readings: str = ""
 
 
+NO_READS = Reads()
 AllReads = Mapping[str, Reads]  # by thread: "main", or the name of a job
 
 
@@ -220,7 +221,7 @@ def reads_since(before: AllReads, now: AllReads) -> AllReads | None:
     """
     changed = {name: reads for name, reads in now.items() if reads != before.get(name)}
     for name, reads in changed.items():
-        old = before.get(name, Reads())
+        old = before.get(name, NO_READS)
         has_old_ticks = reads.ticks[: len(old.ticks)] == old.ticks
         if not (has_old_ticks and reads.readings.startswith(old.readings)):
             return None
@@ -234,7 +235,7 @@ def reads_then(before: AllReads, more: AllReads) -> AllReads:
     """Return the recorded clock reads of `before` followed by those of `more`, by thread job."""
     joined = dict(before)
     for name, new in more.items():
-        old = before.get(name, Reads())
+        old = before.get(name, NO_READS)
         joined[name] = Reads(new.looks, old.ticks + new.ticks, old.readings + new.readings)
     return joined
 

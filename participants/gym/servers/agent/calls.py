@@ -208,7 +208,9 @@ class OutgoingCalls(CallSender):
         self._locked_at_s: dict[str, float] = {}
         # The numbers of the open calls to each tool whose calls may overlap, oldest first.
         self._parallel: dict[str, list[int]] = {server: [] for server in router.parallel}
-        self._unrestorable = tuple(sessions_in_overlap(run.journal.record()))
+        self._unrestorable = (
+            tuple(sessions_in_overlap(run.journal.record())) if run.plan.journal else ()
+        )
         self._rebuilder = SessionRebuilder(run, self._send_with_retries) if run.recovering else None
         self._restored = dict(run.journal.revisions)  # the sessions that may need a rebuild
         self._live = run.scheduler.may_send  # calls are sent once this is set

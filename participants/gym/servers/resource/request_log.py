@@ -30,7 +30,7 @@ from quiesce.participants.rollouts.credentials import (
     with_credentials,
     without_credentials,
 )
-from quiesce.participants.rollouts.journal import Beginning, IncrementalHistory, Reads
+from quiesce.participants.rollouts.journal import NO_READS, Beginning, IncrementalHistory, Reads
 from quiesce.participants.rollouts.model_apis import sse
 from quiesce.participants.rollouts.reply import Reply
 
@@ -94,7 +94,6 @@ class SavedLog:
     reads: Reads = field(factory=Reads)
 
 
-_NO_READS = Reads()
 EMPTY_LOG = SavedLog(Beginning("", 0, 0))
 
 
@@ -109,7 +108,7 @@ class LoggedRequests(IncrementalHistory[LoggedRequest]):
         A long log is stored in pieces. `kept` gives the lengths of the log's lists before the piece
         `log`.
         """
-        reads = {} if log.reads == _NO_READS else {"": log.reads}
+        reads = {} if log.reads == NO_READS else {"": log.reads}
         return cls(log.beginning, log.asked, reads=reads, kept=kept)
 
     def saved(self) -> SavedLog:
@@ -118,7 +117,7 @@ class LoggedRequests(IncrementalHistory[LoggedRequest]):
 
     def record(self) -> dict[str, Any]:
         """Return the session's starting values, requests and clock reads as a snapshot's fields."""
-        reads = self.reads.get("", _NO_READS)
+        reads = self.reads.get("", NO_READS)
         return {"beginning": self.beginning, "asked": self.entries, "reads": reads}
 
 

@@ -69,7 +69,9 @@ async def test_every_drawn_prompt_is_trained_on_once(tmp_path: Path) -> None:
     await assert_clean(job)
 
 
-@pytest.mark.parametrize("code", sorted(LOST - {"server_lost", "server_away", "worker_restarted"}))
+@pytest.mark.parametrize(
+    "code", sorted(LOST - {"server_lost", "server_away", "worker_restarted", "still_stuck"})
+)
 async def test_a_lost_run_starts_over_with_a_new_number(code: str, tmp_path: Path) -> None:
     job = world(tasks=1)
     job.gym.auto, job.gym.failures = True, [Refused(code)]

@@ -159,10 +159,10 @@ def test_an_effect_applied_twice_is_detected():
             super().activate(incarnation)
             self.restored = True
 
-        async def _mutate(self, rollout_id, session, asking, scope, body):
+        async def _mutate(self, rollout_id, session, asking, request, group):
             if self.restored:
-                await call_buffered(self.inner, scope, body)
-            return await super()._mutate(rollout_id, session, asking, scope, body)
+                await call_buffered(self.inner, request.scope, request.body)
+            return await super()._mutate(rollout_id, session, asking, request, group)
 
     def repeating(root, token):
         counter = Counter()

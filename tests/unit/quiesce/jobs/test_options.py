@@ -13,7 +13,7 @@ from quiesce.jobs.runtime import _saves_off_warning, config_of
 
 SET_BY_THE_JOB = {
     *("name", "root", "token", "run_token", "inner", "servers", "policy", "app", "loop"),
-    *("upstream", "sink", "trained_models", "sampling", "command", "sandbox", "reward"),
+    *("upstream", "sink", "trained_models", "sampling", "command", "sandbox", "reward", "clock"),
 }
 
 
