@@ -42,6 +42,11 @@ class Meeting:
         with contextlib.suppress(TimeoutError):
             await asyncio.wait_for(self.by_event(), 5)
 
+    async def by_deadline(self):
+        end_s = time.monotonic() + 5
+        while not self.is_full() and time.monotonic() < end_s:  # noqa: ASYNC110
+            await asyncio.sleep(0.05)
+
     async def by_barrier(self):
         await self.barrier.wait()
 
@@ -114,6 +119,7 @@ def append(path, line):
 
 def set_limits(task):
     memory_waits.DEADLOCK_S = task.get("deadlock_s", 600)
+    memory_waits.STUCK_S = task.get("stuck_s", 600)
 
 
 async def meet(task):

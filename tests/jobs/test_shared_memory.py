@@ -40,8 +40,7 @@ def rewards(groups):
 
 
 def hold(model, turn, member=SIZE - 1):
-    """Withhold a member's reply in each group. Earlier holds stay until their callers are gone."""
-    wait_until(lambda: not model.held)
+    """Withhold a member's reply in each group."""
     model.holds = lambda prompt, _: prompt.startswith(turn) and prompt.endswith(str(member))
 
 
@@ -95,6 +94,15 @@ async def test_finished_members_are_replayed_after_a_workers_crash(new_job, mode
     assert not [prompt for prompt, _ in model.repeated if prompt.startswith("answer")]
 
 
+async def test_a_call_for_the_group_may_fall_to_a_finished_member(new_job, model):
+    tasks = [{"way": "leader", "deadlock_s": 5}]
+    hold(model, "last")
+    await interrupt(new_job(), model, lambda job: job.evaluate(tasks, samples=SIZE))
+    async with new_job() as job:
+        assert rewards(await job.evaluate(tasks, samples=SIZE)) == [[total("leader")] * SIZE]
+    assert not model.repeated
+
+
 async def test_finished_rollouts_of_other_groups_are_replayed_in_a_deadlock(new_job, model):
     tasks = [{"way": "barrier", "generation": member} for member in range(SIZE)]
     hold(model, "rank")
@@ -102,6 +110,14 @@ async def test_finished_rollouts_of_other_groups_are_replayed_in_a_deadlock(new_
     async with new_job(group_size=1) as job:
         assert rewards(await job.play(1, tasks)) == [[total("barrier")]] * SIZE
     assert not model.repeated
+
+
+async def test_a_rollout_whose_peers_cannot_come_back_is_lost(new_job, model):
+    tasks = [{"way": "barrier", "generation": member, "deadlock_s": 1} for member in range(SIZE)]
+    hold(model, "rank")
+    await interrupt(new_job(group_size=1), model, lambda job: job.play(1, tasks))
+    async with new_job(group_size=1, keep_rollouts=False) as job:
+        assert [it.end for [it] in await job.play(1, tasks)] == ["result", "result", "lost"]
 
 
 def test_a_killed_run_replays_finished_samples(model, tmp_path):
@@ -138,7 +154,8 @@ async def test_a_group_that_cannot_be_replayed_starts_over_in_new_memory(
 ):
     ways = ["event", "polling", "thread_barrier"]
     fields = {"effects": str(tmp_path / "effects")} if obstacle == "effects" else {}
-    tasks = [{"way": way, "deadlock_s": 2, **fields} for way in ways]
+    limit = "stuck_s" if obstacle == "signed" else "deadlock_s"
+    tasks = [{"way": way, limit: 2, **fields} for way in ways]
 
     def job_with_obstacle():
         store = FolderStore(tmp_path / "job", key=b"k" * 32 if obstacle == "signed" else None)
@@ -155,7 +172,9 @@ async def test_a_group_that_cannot_be_replayed_starts_over_in_new_memory(
     assert all(it.attempts > 1 and it.turns == 3 for group in groups for it in group)
 
 
-@pytest.mark.parametrize(("way", "timeout_s"), [("event", 5), ("patience", None)])
+@pytest.mark.parametrize(
+    ("way", "timeout_s"), [("event", 5), ("patience", None), ("deadline", None)]
+)
 async def test_a_time_limit_that_expires_for_lack_of_a_member_is_not_scored(
     new_job, model, tmp_path, way, timeout_s
 ):
@@ -179,9 +198,10 @@ async def test_an_agent_that_hangs_by_itself_still_times_out(new_job, model):
 
 @pytest.mark.parametrize("in_thread", [False, True])
 async def test_an_evaluation_that_needs_a_paused_rollout_is_refused(new_job, model, in_thread):
-    task = {"name": "train", "in_thread": in_thread, "deadlock_s": 1}
+    task = {"name": "train", "in_thread": in_thread, "deadlock_s": 1 if in_thread else 600}
     hold(model, "train", "")
-    async with new_job(agent=sharing_agents.take_place, group_size=1) as job:
+    timeout_s = None if in_thread else 6
+    async with new_job(agent=sharing_agents.take_place, group_size=1, timeout_s=timeout_s) as job:
         playing = asyncio.create_task(job.play(1, [task]))
         await until(lambda: model.held)
         asyncio.get_running_loop().call_later(1, model.release)

@@ -357,5 +357,11 @@ ROWS = (
     Safeguard("participants/gym/servers/agent/memory_waits.py", "self._on_stuck()", "pass",
               "H42: a group starts over in new memory",
               "tests/jobs/test_shared_memory.py::test_a_group_that_cannot_be_replayed_starts_over_in_new_memory[effects]"),
+    Safeguard("participants/gym/servers/agent/partners.py", "run.scheduler.enqueue_outcome(entry.number, saved.outcome)", "break",
+              "H41: a finished member gets the outcome of its group's equal call",
+              "tests/jobs/test_shared_memory.py::test_a_call_for_the_group_may_fall_to_a_finished_member"),
+    Safeguard("participants/gym/servers/agent/memory_waits.py", "return bool(run.during_pause) and", "return False and",
+              "H43: an evaluation that waits for a paused rollout is not scored",
+              "tests/jobs/test_shared_memory.py::test_an_evaluation_that_needs_a_paused_rollout_is_refused[False]"),
 )
 # fmt: on

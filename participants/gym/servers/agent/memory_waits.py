@@ -31,6 +31,7 @@ CHECK_S = 0.25
 MANY_RUNS = 64
 MAX_CHECKING_SHARE = 0.02  # of the event loop's time, for that many
 MIN_WAIT_S = 0.5  # A shorter wait is taken to be a poll.
+MIN_POLLING_S = 1.5
 ASK_WIDER_S = 3.0
 DEADLOCK_S = 20.0  # for a wait while no run of the process works
 STUCK_S = 600.0  # for a replay's wait beside runs that work, and may hold what it needs
@@ -111,6 +112,7 @@ class MemoryWaits:
     def add(self, run: LoopRun) -> None:
         """Note that this process executes a run."""
         self._runs[run] = None
+        self._deadlock_s = 0.0
         self._executed[run.rollout_id] = not isinstance(run, PartnerRun)
         if run.sharing is not None:
             self._groups.setdefault(run.group, WaitingGroup(run.sharing.finished))
@@ -246,10 +248,16 @@ class MemoryWaits:
 
     def _note_expiry(self, run: LoopRun, wait: _Wait) -> None:
         """Keep an agent from scoring what it does after it has waited in vain."""
-        if wait.unbroken_s < MIN_WAIT_S or not wait.has_expired or isinstance(run, PartnerRun):
+        if run.over or isinstance(run, PartnerRun):
             return
-        if self._lacks_paused_run(run) or self._lacks_member(run):
+        has_expired = wait.unbroken_s >= MIN_WAIT_S and wait.has_expired
+        # Nothing can have answered the polls of a run that leaves a deadlock by itself.
+        has_gone_on = wait.calls != run.scheduler.calls_made or (run.work and run.work.done())
+        has_given_up = has_gone_on and min(self._deadlock_s, wait.waited_s) >= MIN_POLLING_S
+        if has_expired and self._lacks_paused_run(run):
             self._end_wait(run)
+        elif (has_expired or has_given_up) and self._lacks_member(run):
+            self._start_over(run.group)
 
     def _ask(self, run: LoopRun, code: str) -> bool:
         asking = self._requests.pop(run.rollout_id, None)
