@@ -622,6 +622,9 @@ class Scheduler(RunState):
         """Deliver any event that can come next, wait for one, or end the replay."""
         now_s = self.loop.real_time()
         stalled_s = self._stalled_s()
+        if self.time() > self.clock.read_s():
+            # Otherwise a poll would not see the clock advance, and would look like a rate limiter.
+            self.clock.reset(self.time())
         is_busy = stalled_s < STALL_S and self.jobs.are_busy
         arrived = [pending.key for pending in self._pending if not pending.is_obsolete()]
         event = replay.next_event(arrived, has_busy_threads=is_busy)

@@ -135,6 +135,9 @@ async def meet(task):
     if "steps" in task:
         step(append)(task["steps"], name)
     meeting.answers.append(await chat(f"answer {name}"))
+    if way == "polling":  # Its own reads take its clock beyond the time of its last event.
+        for _ in range(1000):
+            time.monotonic()
     await getattr(meeting, f"by_{way}")()
     await chat(f"rank {name}")
     await chat(f"last {name}")
