@@ -65,12 +65,8 @@ class _OfSubtask(asyncio.Future[Any] if TYPE_CHECKING else object):  # type: ign
         super().add_done_callback(callback, **options)
 
     def remove_done_callback(self, callback: Any, /) -> int:
-        if not self.done() and (run := CURRENT.get()) is not None:
-            # After any other event, the caller may only be collecting several results in turn.
-            if run.subtasks.is_woken_by_timer:
-                self.subtask.note_wait_in_vain()
-            else:
-                self.subtask.checked_at = subtasks.now()
+        if not self.done() and CURRENT.get() is not None:
+            self.subtask.note_wait_in_vain()
         return int(super().remove_done_callback(callback))
 
     def result(self) -> Any:

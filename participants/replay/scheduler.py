@@ -667,7 +667,6 @@ class Scheduler(RunState):
             self.clock.show(event, ends_held_wait=is_held)
         for sources in list(self._clocks_and_random.values()) if self.journal.forks else ():
             sources.seed(self.journal.seed + self._seed_salt)
-        self.subtasks.is_woken_by_timer = pending_event.key[0] == TIMER
         self.fire(STIR)
         self._on_active()
         before = CURRENT.set(self)  # callbacks scheduled by the delivery belong to the run

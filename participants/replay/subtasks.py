@@ -182,7 +182,6 @@ class Subtasks:
     Attributes:
         with_turns: Those that have received a turn, except the agent's own task.
         has_called_model: Whether the run has made a model call that was, or could become, a turn.
-        is_woken_by_timer: Whether the run's latest event was a timer.
         has_served_peer: Whether it has passed another run a value that may be a model's reply.
         was_served_by_peer: Whether it has received such a value.
     """
@@ -190,7 +189,6 @@ class Subtasks:
     def __init__(self) -> None:
         self.root = Subtask("agent")
         self.with_turns: dict[Subtask, None] = {}
-        self.is_woken_by_timer = False
         self.has_served_peer = False
         self.was_served_by_peer = False
         self._model_calls = 0
