@@ -18,7 +18,7 @@ from typing import Any
 from quiesce.participants.replay.blocking import ADVICE, scope_on_loop, serve_threads
 from quiesce.participants.replay.callers import LIVE
 from quiesce.participants.replay.context import BLOCKED, CURRENT
-from quiesce.participants.replay.thread_probe import is_locked, waiting_frame
+from quiesce.participants.replay.thread_probe import is_locked, is_sleep, waiting_frame
 
 CHECK_S = 0.2
 SERVE_S = 1.0  # The agent's wait then gets its next chance to end.
@@ -54,7 +54,8 @@ class _Watcher:
         self._loop = loop
         self._thread = threading.get_ident()
         self._has_answered = True
-        self._place: object = None  # the instruction that the last signal interrupted
+        self._place: object = None  # the run and the instruction that the last signal interrupted
+        self._sleep: FrameType | None = None  # the call of `time.sleep`, if it was in one
         self._cpu_s = 0.0
         self._idle_checks = 0
 
@@ -69,18 +70,22 @@ class _Watcher:
     def _answer(self) -> None:
         self._has_answered = True
         self._place = None
+        self._sleep = None
 
     def on_signal(self, _: int, frame: FrameType | None) -> None:
         scope = scope_on_loop()
         if scope is None or frame is None:
             return
-        self._count_idle_checks(waiting_frame(frame))
+        self._count_idle_checks(scope, waiting_frame(frame))
+        # One sleep ends by itself, but a series of them may poll for a thread.
+        may_wait = is_locked(frame) and frame is not self._sleep
+        self._sleep = frame if is_sleep(frame) else None
         if not self._idle_checks:
             return
         if self._loop not in BLOCKED:
-            if is_locked(frame) or (CURRENT.get() is not None and scope.run.jobs.waits_for_loop):
+            if may_wait or (CURRENT.get() is not None and scope.run.jobs.waits_for_loop):
                 serve_threads(scope, lambda: not _threads_need_loop(), monotonic() + SERVE_S)
-        elif self._idle_checks >= DEADLOCK_CHECKS and is_locked(frame):
+        elif self._idle_checks >= DEADLOCK_CHECKS and may_wait:
             # The lock's holder is further down this stack, so it cannot continue first.
             error = (
                 "An async step or an evaluation seems to wait for a lock that an agent holds "
@@ -89,8 +94,8 @@ class _Watcher:
             scope.fail(error)
             raise RuntimeError(error)
 
-    def _count_idle_checks(self, frame: FrameType) -> None:
-        place = frame.f_code, frame.f_lasti
+    def _count_idle_checks(self, scope: object, frame: FrameType) -> None:
+        place = id(scope), frame.f_code, frame.f_lasti
         cpu_s = thread_time()
         is_idle = place == self._place and cpu_s - self._cpu_s < CHECK_S * MAX_IDLE_CPU_SHARE
         self._idle_checks = self._idle_checks + 1 if is_idle else 0

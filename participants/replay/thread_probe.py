@@ -68,10 +68,14 @@ def waiting_frame(frame: FrameType) -> FrameType:
     return frame
 
 
-def _is_patched_wait(frame: FrameType) -> bool:
+def is_sleep(frame: FrameType) -> bool:
+    """Return whether this is the frame of the patched `time.sleep`."""
     module = str(frame.f_globals.get("__name__"))
-    is_our_sleep = frame.f_code.co_name == "sleep" and module.startswith("quiesce.")
-    return is_our_sleep or module == f"{__package__}.patches.waits"
+    return frame.f_code.co_name == "sleep" and module.startswith("quiesce.")
+
+
+def _is_patched_wait(frame: FrameType) -> bool:
+    return is_sleep(frame) or frame.f_globals.get("__name__") == f"{__package__}.patches.waits"
 
 
 def is_locked(frame: FrameType) -> bool:

@@ -130,9 +130,12 @@ PATCHES = (
         },
     ),
     PatchGroup(
+        "Polling is told from a single sleep, and an alarm interrupts both (H27, H28, W77).",
+        {"time": "sleep"},
+    ),
+    PatchGroup(
         "Once a thread has set an alarm, that interrupts its waits (H27).",
         {
-            "time": "sleep",
             "selectors.PollSelector": "select",
             "subprocess.Popen": "wait communicate",
         },

@@ -27,15 +27,15 @@ POLLING_TIMEOUT_S = 2e6  # about the longest that `poll` accepts
 
 
 def install() -> None:
-    """Patch `threading.Condition` and `Thread.join`. Safe to repeat."""
+    """Patch `threading.Condition`, `Thread.join` and `time.sleep`. Safe to repeat."""
     vars(threading)["_allocate_lock"] = _allocate_lock
     replace((threading.Thread, "join", _join))
+    replace((time, "sleep", _sleep), mark="waits_in_slices")
 
 
 def install_for_alarms() -> None:
     """Patch the waits that matter only once a thread sets an alarm. Safe to repeat."""
     replace(
-        (time, "sleep", _sleep),
         (selectors.PollSelector, "select", _select),
         (subprocess.Popen, "wait", _wait_for_process),
         (subprocess.Popen, "communicate", _communicate),
