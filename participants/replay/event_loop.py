@@ -33,6 +33,8 @@ from quiesce.participants.rollouts.unrecorded import CONNECTION, PROCESS, Unreco
 
 MAX_THREADS = 4096  # shared by all runs of a process, and started on demand
 YIELD_EVERY_BYTES = 1 << 14  # chunk size of a streamed reply; an SDK parses one in about 20 ms
+END_OF_SLEEP = vars(asyncio.futures)["_set_result_unless_cancelled"]
+_ASYNC_PACKAGES = ("asyncio.", "anyio.")
 
 
 class RunFuture(asyncio.Future[Any]):
@@ -60,7 +62,7 @@ class _OfSubtask(asyncio.Future[Any] if TYPE_CHECKING else object):  # type: ign
     def add_done_callback(self, callback: Any, /, **options: Any) -> None:
         # `gather`, `wait` and task groups wait in this way. Other callbacks only clean up.
         module = getattr(getattr(callback, "func", callback), "__module__", None) or ""
-        if module.startswith(("asyncio.", "anyio.")):
+        if module.startswith(_ASYNC_PACKAGES):
             self.subtask.note_wait()
         super().add_done_callback(callback, **options)
 
@@ -68,6 +70,14 @@ class _OfSubtask(asyncio.Future[Any] if TYPE_CHECKING else object):  # type: ign
         if not self.done() and CURRENT.get() is not None:
             self.subtask.note_wait_in_vain()
         return int(super().remove_done_callback(callback))
+
+    def done(self) -> bool:
+        if super().done():
+            return True
+        module = str(sys._getframe(1).f_globals.get("__name__"))
+        if not module.startswith((*_ASYNC_PACKAGES, "quiesce.")):
+            subtasks.note_poll(is_sleep=False)
+        return False
 
     def result(self) -> Any:
         if self.done() and not self.cancelled():
@@ -244,6 +254,8 @@ class RunAwareMixin(asyncio.BaseEventLoop):
         scheduler = CURRENT.get()
         if scheduler is None:
             return super().call_later(delay, callback, *args, context=context)
+        if callback is END_OF_SLEEP:
+            subtasks.note_poll(is_sleep=True)
         return Timer(scheduler, delay, callback, args, context=context)
 
     def call_soon(  # type: ignore[override]

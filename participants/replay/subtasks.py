@@ -4,7 +4,8 @@ Everything here is an observation of the run, and times are positions in one seq
 observations. A replay makes them again, so none is saved.
 
 A turn is in doubt if it came after a time limit of whatever had started or awaited its subtask, or
-if that subtask was left alone and its result was never taken.
+if that subtask was left alone and its result was never taken. The end of polling counts as such a
+limit, because nothing shows whether it had succeeded.
 """
 
 from __future__ import annotations
@@ -20,6 +21,7 @@ from attrs import define, field
 from quiesce.participants.replay.context import STARTING_JOB, SUBTASK, THIS_THREAD
 
 now = itertools.count(1).__next__
+MIN_POLLS = 2  # A single sleep is a delay, as between the starts of tasks.
 
 
 @define(eq=False)
@@ -33,6 +35,8 @@ class Subtask:
         last_turn_began_at: When the call of their latest turn was made.
         timed_out_at: When a time limit of its own last expired.
         slept_at: When it last woke from a sleep, which may have been a wait for a descendant.
+        polls: Its sleeps, and checks in vain after one, since it last did anything else.
+        stopped_polling_at: When it last went on to something else after polling.
         checked_at: When it was last found to be unfinished.
         awaited_at: When a wait for it last began.
         waiter: The last subtask other than its parent that has waited for it.
@@ -54,6 +58,8 @@ class Subtask:
     last_turn_began_at: int = 0
     timed_out_at: int = 0
     slept_at: int = 0
+    polls: int = 0
+    stopped_polling_at: int = 0
     checked_at: int = 0
     awaited_at: int = 0
     waiter: Subtask | None = None
@@ -62,6 +68,10 @@ class Subtask:
     is_cut_off: bool = False
     may_retry: bool = False
     inboxes: tuple[Any, ...] = ()
+
+    def __attrs_post_init__(self) -> None:
+        if self.parent is not None:
+            self.parent.stop_polling(self.id)
 
     def lineage(self) -> Iterator[Subtask]:
         """Yield this subtask and its ancestors, ending with the agent's own task."""
@@ -101,13 +111,20 @@ class Subtask:
     def is_late(self) -> bool:
         """Whether a timed wait that may have been for this subtask has expired."""
         waiters = filter(None, (self.parent, self.waiter))
-        return self.is_cut_off or any(each.timed_out_at > self.id for each in waiters)
+        limits = (max(each.timed_out_at, each.stopped_polling_at) for each in waiters)
+        return self.is_cut_off or any(at > self.id for at in limits)
 
     @property
     def is_passed_over(self) -> bool:
         """Whether its parent was seen to go on without waiting for it."""
         has_slept = self.parent is not None and self.parent.slept_at > self.id
         return self.checked_at > self.awaited_at or (has_slept and not self.awaited_at)
+
+    def stop_polling(self, at: int) -> None:
+        """Note that this subtask makes a call, starts another, or begins a blocking wait."""
+        if self.polls >= MIN_POLLS:
+            self.stopped_polling_at = at
+        self.polls = 0
 
     def note_end(self) -> None:
         self.has_ended = True
@@ -120,6 +137,8 @@ class Subtask:
         if (waiter := current() or SUBTASK.get()) is not None:
             self.awaited_at = now()
             self.is_unread = False
+            if self.is_running:
+                waiter.stop_polling(self.awaited_at)
             if waiter is not self.parent:
                 self.waiter = waiter
 
@@ -155,6 +174,18 @@ def note_timeout() -> None:
     """Note that a time limit of the executing code has expired."""
     if (subtask := current()) is not None:
         subtask.timed_out_at = now()
+
+
+def note_poll(*, is_sleep: bool) -> None:
+    """Note that the executing code sleeps, or finds a subtask unfinished."""
+    if (subtask := current()) is not None and (is_sleep or subtask.polls):
+        subtask.polls += 1
+
+
+def note_blocking() -> None:
+    """Note that the executing code begins to wait for another thread."""
+    if (subtask := current()) is not None:
+        subtask.stop_polling(now())
 
 
 def note_sending(channel: Any) -> None:
@@ -210,6 +241,7 @@ class Subtasks:
 
     def begin_call(self, number: int, *, is_for_model: bool) -> None:
         subtask = self.executing()
+        subtask.stop_polling(now())
         self._open[number] = subtask, now()
         self._model_calls += is_for_model
         for each in subtask.lineage():

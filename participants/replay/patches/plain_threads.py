@@ -161,6 +161,7 @@ def _is_alive(real: Any) -> Any:
         if (subtask := subtask_of(self)) is not None and subtasks.current() is not None:
             if alive:
                 subtask.note_wait_in_vain()
+                subtasks.note_poll(is_sleep=False)
             else:
                 subtask.note_result_taken()
         return alive

@@ -66,6 +66,7 @@ class _WaitersLock:
 
     def acquire(self, blocking: bool = True, timeout: float = math.inf) -> bool:
         limit_s = timeout if blocking else 0.0
+        subtasks.note_blocking()
         if (job := THIS_THREAD.job) is not None:
             job.time.begin_wait()
         if self._is_sliced:
@@ -86,6 +87,8 @@ def _join(real: Any) -> Any:
             return not self.is_alive()  # This also notes how the wait has ended.
 
         note_join(self)
+        if subtask_of(self) is None:  # It may be a pool's.
+            subtasks.note_blocking()
         if (job := THIS_THREAD.job) is not None:
             job.time.begin_wait()
         if has_thread_alarm() or scope_on_loop():
@@ -104,6 +107,8 @@ def _join(real: Any) -> Any:
 
 def _sleep(real: Any) -> Any:
     def sleep(seconds: float, /) -> None:
+        if sys._getframe(1).f_globals is not vars(subprocess):  # That polls only for its process.
+            subtasks.note_poll(is_sleep=True)
         if has_thread_alarm() and seconds > TICK_S:
             _wait(lambda timeout: real(timeout), seconds)  # noqa: PLW0108
         else:

@@ -6,6 +6,7 @@ import contextlib
 import contextvars
 import itertools
 import queue
+import subprocess
 import threading
 import time
 from collections import deque
@@ -539,9 +540,90 @@ def in_time(slow):
     ],
 )
 async def test_a_reply_that_the_agent_takes_in_the_end_is_not_marked(tmp_path, server, wait):
+    reply = await reply_after(wait, server, tmp_path)
+    assert is_clean(reply)
+    assert reply.turns
+
+
+# -- polling ---------------------------------------------------------------------------------------
+
+
+async def gives_up_on_flag(slow):
+    task = slow.task()
+    for _ in range(2):
+        await asyncio.sleep(SHORT_S)
+    slow.may_call.set()
+    await task
+
+
+async def gives_up_on_task(slow):
+    task = slow.task()
+    await asyncio.sleep(SHORT_S)
+    if not task.done():
+        await chat(slow.server, "instead")
+    slow.may_call.set()
+    await until(task.done)
+    await task
+
+
+def gives_up_on_thread(slow):
+    thread = slow.thread()
+    pause(SHORT_S)
+    if thread.is_alive():
+        post(slow.server.url, "instead")
+    slow.may_call.set()
+    thread.join()
+
+
+def gives_up_on_future(slow):
+    future = slow.pool.submit(slow.call)
+    for _ in range(2):
+        pause(SHORT_S)
+    post(slow.server.url, "instead")
+    slow.may_call.set()
+    future.result()
+
+
+async def polls_task(slow):
+    task = slow.task()
+    for _ in range(2):
+        await asyncio.sleep(SHORT_S)
+    slow.may_call.set()
+    await until(task.done)
+    await task
+    await asyncio.gather(chat(slow.server, "next"))
+
+
+async def staggers_tasks(slow):
+    for _ in range(3):
+        slow.task()
+        await asyncio.sleep(SHORT_S)
+    slow.may_call.set()
+    await asyncio.gather(*slow.tasks)
+
+
+def runs_process_meanwhile(slow):
+    future = slow.pool.submit(slow.call)
+    subprocess.run(["sleep", "0.05"], timeout=600, check=True)
+    slow.may_call.set()
+    future.result()
+
+
+async def reply_after(wait, server, root):
     async def agent(_):
         await (wait if asyncio.iscoroutinefunction(wait) else blocking(wait))(Slow(server))
 
-    (reply,) = await play(agent, server.url, tmp_path)
-    assert is_clean(reply)
-    assert reply.turns
+    (reply,) = await play(agent, server.url, root)
+    return reply
+
+
+@pytest.mark.parametrize(
+    "wait", [gives_up_on_flag, gives_up_on_task, gives_up_on_thread, gives_up_on_future]
+)
+async def test_a_reply_after_polling_has_stopped_is_late(tmp_path, server, wait):
+    assert is_marked(await reply_after(wait, server, tmp_path))
+
+
+@pytest.mark.parametrize("wait", [polls_task, staggers_tasks, runs_process_meanwhile])
+async def test_other_sleeps_make_no_reply_late(tmp_path, server, wait):
+    assert is_clean(await reply_after(wait, server, tmp_path))
