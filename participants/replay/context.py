@@ -36,7 +36,8 @@ JOB: ContextVar[Any] = ContextVar("quiesce_current_job", default=None)
 # The thread job that started this code. Unlike THIS_THREAD, it follows a coroutine that the job
 # hands to another thread's event loop.
 STARTING_JOB: ContextVar[Any] = ContextVar("quiesce_starting_job", default=None)
-# The Subtask that has handed this code to an event loop, or whose thread runs that loop.
+# The Subtask that has handed this code to an event loop, or whose thread runs that loop. In a task
+# of a thread's own loop, it is that task.
 SUBTASK: ContextVar[Any] = ContextVar("quiesce_subtask", default=None)
 # The Scope of the agent's code. Unlike CURRENT, it also applies in steps.
 SCOPE: ContextVar[Any] = ContextVar("quiesce_scope", default=None)

@@ -158,10 +158,17 @@ def current() -> Subtask | None:
     subtask: Subtask | None = getattr(task, "subtask", None)
     if subtask is not None or hasattr(loop, "is_this_thread"):
         return subtask
-    if task is None:
-        return _of(THIS_THREAD.job)
-    # Another thread's event loop may run the tasks of any rollout.
-    if (parent := SUBTASK.get() or _of(STARTING_JOB.get())) is not None:
+    return _of(THIS_THREAD.job) if task is None else of_threads_task(task)
+
+
+def of_threads_task(task: Any) -> Subtask | None:
+    """Return the subtask for a task of another thread's event loop, from within its context."""
+    subtask: Subtask | None = getattr(task, "subtask", None)
+    if subtask is not None:
+        return subtask
+    # That loop may run the tasks of any rollout. The context also names older ancestors.
+    starters = filter(None, (SUBTASK.get(), _of(STARTING_JOB.get())))
+    if (parent := max(starters, key=lambda each: each.id, default=None)) is not None:
         subtask = task.subtask = Subtask("task", parent, weakref.ref(task))
     return subtask
 

@@ -26,6 +26,7 @@ from quiesce.participants.replay import callers, executing, subtasks
 from quiesce.participants.replay.callers import HELPER, STEP, Caller, Helper, QueueUsers
 from quiesce.participants.replay.context import CURRENT, SCOPE, SUBTASK, THIS_THREAD
 from quiesce.participants.replay.patches.replacing import replace
+from quiesce.participants.replay.patches.thread_loops import follow_callbacks
 from quiesce.participants.replay.subtasks import Subtask
 from quiesce.participants.replay.thread_jobs import ThreadJob
 
@@ -39,6 +40,7 @@ _URL = re.compile(r"https?://[^\s'\"\\]+")
 def install() -> None:
     """Patch the ways in which work and results pass between threads or to processes."""
     replace((threading.Thread, "start", _start), (threading.Thread, "is_alive", _is_alive))
+    replace((asyncio.Handle, "_run", follow_callbacks))
     # These two also reach a worker that is already waiting in `get`.
     for kind in (queue.Queue, queue.PriorityQueue):
         replace((kind, "_put", _put), (kind, "_get", _get))

@@ -154,8 +154,12 @@ PATCHES = (
         },
     ),
     PatchGroup(
-        "The supervisor learns whose code has hung or killed a process (L19).",
-        {"asyncio.Handle": "_run", "os": "killpg"},
+        "The supervisor learns whose code has killed a process (L19).",
+        {"os": "killpg"},
+    ),
+    PatchGroup(
+        "Callbacks show whose code runs (L19), and the time limits of a thread's own loop (W77).",
+        {"asyncio.Handle": "_run"},
     ),
     PatchGroup(
         "The state of an MCP server's open question outlives the key of its process.",

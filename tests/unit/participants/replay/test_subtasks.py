@@ -627,3 +627,51 @@ async def test_a_reply_after_polling_has_stopped_is_late(tmp_path, server, wait)
 @pytest.mark.parametrize("wait", [polls_task, staggers_tasks, runs_process_meanwhile])
 async def test_other_sleeps_make_no_reply_late(tmp_path, server, wait):
     assert is_clean(await reply_after(wait, server, tmp_path))
+
+
+# -- a thread's own event loop ---------------------------------------------------------------------
+
+
+OWN_LOOPS = {
+    "job": lambda main: lambda slow: asyncio.run(main(slow)),
+    "thread": lambda main: lambda slow: in_thread(lambda: asyncio.run(main(slow))),
+}
+
+
+def then_drains(wait):
+    async def main(slow):
+        with contextlib.suppress(TimeoutError):
+            await wait(slow)
+        slow.may_call.set()
+        await asyncio.gather(*slow.tasks)
+
+    return main
+
+
+LATE_IN_OWN_LOOP = {
+    **{way: then_drains(EXPIRING[way]) for way in ("wait", "shield", "as_completed", "sibling")},
+    "gathered shield": then_drains(lambda slow: asyncio.gather(EXPIRING["shield"](slow))),
+    "polling": gives_up_on_flag,
+}
+
+
+@pytest.mark.parametrize("where", OWN_LOOPS)
+@pytest.mark.parametrize("way", LATE_IN_OWN_LOOP)
+async def test_a_late_reply_in_a_threads_own_loop_is_marked(tmp_path, server, where, way):
+    assert is_marked(await reply_after(OWN_LOOPS[where](LATE_IN_OWN_LOOP[way]), server, tmp_path))
+
+
+async def retries(slow):
+    with contextlib.suppress(TimeoutError):
+        await asyncio.wait_for(slow.call_async(), SHORT_S)
+    slow.may_call.set()
+    await slow.call_async()
+    await asyncio.wait_for(asyncio.shield(slow.task()), 600)
+
+
+@pytest.mark.parametrize("where", OWN_LOOPS)
+@pytest.mark.parametrize(
+    "main", [retries, waits_in_rounds, times_out_elsewhere, polls_task, staggers_tasks]
+)
+async def test_a_timely_reply_in_a_threads_own_loop_is_not_marked(tmp_path, server, where, main):
+    assert is_clean(await reply_after(OWN_LOOPS[where](main), server, tmp_path))
