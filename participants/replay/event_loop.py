@@ -17,6 +17,7 @@ from collections.abc import AsyncIterator, Generator, Iterable, Sequence
 from concurrent.futures import ProcessPoolExecutor, ThreadPoolExecutor
 from contextvars import Context, copy_context
 from time import monotonic_ns  # the real one: patches leave this package alone
+from types import FrameType
 from typing import TYPE_CHECKING, Any, cast
 
 from quiesce.participants.replay import callers, subtasks
@@ -41,9 +42,30 @@ class RunFuture(asyncio.Future[Any]):
     """A future that hashes by number, not address, so that sets keep their order in a replay."""
 
     number = 0
+    quiesce_receiver: subtasks.Receiver | None = None
 
     def __hash__(self) -> int:
         return self.number
+
+    def set_result(self, result: Any, /) -> None:
+        super().set_result(result)
+        # Locks and semaphores pass no value either, but what they pass on is only a permit.
+        if not isinstance(result, bool | None) or (result and _sets_event(sys._getframe(1))):
+            subtasks.note_answer([self], result)
+
+
+def _sets_event(frame: FrameType) -> bool:
+    """Return whether this frame sets an `asyncio.Event`. anyio builds its limiters from those."""
+    if frame.f_code is not asyncio.Event.set.__code__:
+        return False
+    return not str((frame.f_back or frame).f_globals.get("__name__")).startswith("anyio.")
+
+
+def _note_plain_future(future: Any, waiter: Scheduler) -> None:
+    """Note the result of an `asyncio.Future()`, which may be as old as the run that awaits it."""
+    if not isinstance(future._result, bool | None):
+        future.quiesce_receiver = subtasks.Receiver(waiter.subtasks, waiter.subtasks.root.id)
+        subtasks.note_answer([future], future._result)
 
 
 class _OfSubtask(asyncio.Future[Any] if TYPE_CHECKING else object):  # type: ignore[misc]
@@ -209,6 +231,7 @@ class RunAwareMixin(asyncio.BaseEventLoop):
             return super().create_future()
         future = RunFuture(loop=self)
         future.number = scheduler.next_number()
+        future.quiesce_receiver = subtasks.new_receiver()
         return future
 
     def new_job_future(self, number: int, subtask: Subtask) -> asyncio.Future[Any]:
@@ -268,6 +291,8 @@ class RunAwareMixin(asyncio.BaseEventLoop):
         if scheduler is None or scheduler.admit_callback(callback):
             return super().call_soon(callback, *args, context=context)
         handle = asyncio.Handle(callback, args, self, context)
+        if args and type(args[0]) is asyncio.Future:
+            _note_plain_future(args[0], scheduler)
         scheduler.wake_up(callback, handle)
         return handle
 

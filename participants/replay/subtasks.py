@@ -13,12 +13,13 @@ from __future__ import annotations
 import asyncio
 import itertools
 import weakref
-from collections.abc import Iterator
-from typing import Any, Literal
+from collections.abc import Iterable, Iterator, Mapping
+from numbers import Number
+from typing import Any, Literal, NamedTuple
 
 from attrs import define, field
 
-from quiesce.participants.replay.context import STARTING_JOB, SUBTASK, THIS_THREAD
+from quiesce.participants.replay.context import CURRENT, STARTING_JOB, SUBTASK, THIS_THREAD
 
 now = itertools.count(1).__next__
 MIN_POLLS = 2  # A single sleep is a delay, as between the starts of tasks.
@@ -212,6 +213,41 @@ def note_receiving(channel: Any) -> None:
 
 
 _CARRIED = weakref.WeakKeyDictionary[Any, dict[Subtask, int]]()
+
+
+class Receiver(NamedTuple):
+    """A run that has created a future or an event, or has begun to wait, and when."""
+
+    run: Subtasks
+    since: int
+
+
+def new_receiver() -> Receiver | None:
+    run = CURRENT.get()
+    return None if run is None else Receiver(run.subtasks, now())
+
+
+def note_answer(waits: Iterable[Any], value: Any = None) -> None:
+    """Note that the caller ends these waits, during which it may have called the model for them."""
+    if (run := CURRENT.get()) is None:
+        return
+    own = run.subtasks
+    for wait in tuple(waits):
+        peer, since = getattr(wait, "quiesce_receiver", None) or (own, 0)
+        if peer is own or own.executing().last_turn_began_at < since:
+            continue
+        if not (peer.has_called_model and _is_scores(value)):
+            own.has_served_peer = True
+            peer.was_served_by_peer = True
+
+
+def _is_scores(value: Any, depth: int = 4) -> bool:
+    """Return whether a value holds only numbers, apart from the keys of mappings."""
+    if depth and isinstance(value, Mapping | list | tuple):
+        items = value.values() if isinstance(value, Mapping) else value
+        return all(_is_scores(item, depth - 1) for item in tuple(items))
+    is_array = getattr(getattr(value, "dtype", None), "kind", None) == "f"
+    return value is None or isinstance(value, Number) or is_array
 
 
 class Subtasks:

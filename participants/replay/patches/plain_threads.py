@@ -203,9 +203,18 @@ def _add_user(users: QueueUsers, role: set[Caller], caller: Caller | None) -> No
 def _put(real: Any) -> Any:
     def put(self: Any, *args: Any, **options: Any) -> Any:
         _note_put(self)
+        if isinstance(self, queue.Queue):
+            _note_item(self, vars(self.not_empty)["_waiters"], args)
         return real(self, *args, **options)
 
     return put
+
+
+def _note_item(channel: Any, waits: Any, item: Any) -> None:
+    """Note an answer to those that wait at a queue, unless the caller returns a pool's item."""
+    users = _USERS.get(channel) if waits else None
+    if waits and (users is None or callers.current_caller() not in users.takers):
+        subtasks.note_answer(waits, item)
 
 
 def _note_put(channel: Any) -> None:
@@ -272,6 +281,7 @@ def _note_inbox(channel: Any, users: QueueUsers) -> None:
 
 def _put_async(real: Any) -> Any:
     def put_nowait(self: asyncio.Queue[Any], item: Any) -> None:
+        _note_item(self, vars(self)["_getters"], item)
         real(self, item)
         if (caller := callers.LIVE.get(CURRENT.get())) is not None:
             subtasks.note_sending(self)
@@ -305,6 +315,7 @@ def _note_creator(real: Any) -> Any:
     def init(self: Any) -> None:
         real(self)
         self._quiesce_creator = callers.current_caller()
+        self.quiesce_receiver = subtasks.new_receiver()
 
     return init
 
@@ -312,9 +323,11 @@ def _note_creator(real: Any) -> Any:
 def _note_result(real: Any) -> Any:
     def complete(self: Any, *args: Any, **kwargs: Any) -> None:
         callers.note_result(callers.current_helper(), getattr(self, "_quiesce_creator", None))
+        condition: Any = self._condition if isinstance(self, Future) else self._cond
+        subtasks.note_answer([self, *condition._waiters], (*args, *kwargs.values()))
         if isinstance(self, Future):
             subtasks.note_sending(self)
-        elif (sender := subtasks.current()) is not None and self._cond._waiters:
+        elif (sender := subtasks.current()) is not None and condition._waiters:
             sender.note_result_taken()
         real(self, *args, **kwargs)
 

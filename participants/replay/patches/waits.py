@@ -56,6 +56,7 @@ def _allocate_lock() -> Any:
 
 class _WaitersLock:
     def __init__(self, *, is_sliced: bool) -> None:
+        self.quiesce_receiver = subtasks.new_receiver()
         self._is_sliced = is_sliced
         self._lock = threading.Lock()
         self._is_released_by_rollout = False

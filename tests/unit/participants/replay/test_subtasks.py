@@ -15,6 +15,7 @@ from multiprocessing import TimeoutError as PoolTimeout
 from multiprocessing.pool import ThreadPool
 from time import sleep as pause
 
+import anyio
 import httpx
 import pytest
 
@@ -185,22 +186,6 @@ async def test_a_batcher_that_ends_before_its_starter_marks_all_it_has_served(
             await future
 
     assert all(map(is_marked, await play(in_order(work, last), server.url, tmp_path, "ab")))
-
-
-async def test_a_rollout_that_calls_the_model_for_its_group_is_marked(tmp_path, server):
-    waiting = []
-
-    async def work(name):
-        if name == "b":
-            waiting.append(asyncio.get_running_loop().create_future())
-            await waiting[0]
-        else:
-            await until(lambda: waiting)
-            waiting[0].set_result(await chat(server, "b"))
-
-    leader, other = await play(in_order(work, "b"), server.url, tmp_path, "ab")
-    assert is_marked(leader)
-    assert is_uncaptured(other)
 
 
 async def test_rollouts_that_await_one_task_are_marked(tmp_path, server):
@@ -675,3 +660,109 @@ async def retries(slow):
 )
 async def test_a_timely_reply_in_a_threads_own_loop_is_not_marked(tmp_path, server, where, main):
     assert is_clean(await reply_after(OWN_LOOPS[where](main), server, tmp_path))
+
+
+# -- a rollout that leads a batch ------------------------------------------------------------------
+
+
+# How to create a channel, wait at it, see that something waits, and answer.
+CHANNELS = {
+    "future": (
+        lambda: asyncio.get_running_loop().create_future(),
+        lambda it: it,
+        lambda it: True,
+        lambda it, value: it.set_result(value),
+    ),
+    "Future()": (asyncio.Future, lambda it: it, lambda it: True, asyncio.Future.set_result),
+    "event": (asyncio.Event, lambda it: it.wait(), lambda it: True, lambda it, _: it.set()),
+    "queue": (
+        asyncio.Queue,
+        lambda it: it.get(),
+        lambda it: True,
+        lambda it, value: it.put_nowait(value),
+    ),
+    "thread's future": (
+        concurrent.futures.Future,
+        lambda it: asyncio.to_thread(it.result),
+        lambda it: True,
+        lambda it, value: it.set_result(value),
+    ),
+    "thread's event": (
+        threading.Event,
+        lambda it: asyncio.to_thread(it.wait),
+        lambda it: True,
+        lambda it, _: it.set(),
+    ),
+    "thread's queue": (
+        queue.Queue,
+        lambda it: asyncio.to_thread(it.get),
+        lambda it: it.not_empty._waiters,
+        lambda it, value: it.put(value),
+    ),
+}
+
+
+async def lead(server, root, channel, *, has_own_turn, scores=None):
+    """Play `a`, which calls the model while `b` waits, answers it, and ends first."""
+    create, wait, has_waiter, answer = CHANNELS[channel]
+    waiting = []
+
+    async def work(name):
+        if name == "b":
+            if has_own_turn:
+                await chat(server, "own")
+            waiting.append(create())
+            await wait(waiting[0])
+            return
+        await until(lambda: waiting and has_waiter(waiting[0]))
+        if channel.startswith("thread"):
+            await asyncio.to_thread(lambda: send(post(server.url, "b")))
+        else:
+            send(await chat(server, "b"))
+
+    def send(reply):
+        answer(waiting[0], scores or reply)
+
+    return await play(in_order(work, "b"), server.url, root, "ab")
+
+
+@pytest.mark.parametrize("channel", CHANNELS)
+async def test_a_leader_fails_a_peer_without_a_turn(tmp_path, server, channel):
+    leader, other = await lead(server, tmp_path, channel, has_own_turn=False)
+    assert is_marked(leader)
+    assert is_uncaptured(other)
+
+
+@pytest.mark.parametrize("channel", [name for name in CHANNELS if "event" not in name])
+async def test_a_leader_marks_a_peer_with_turns_of_its_own(tmp_path, server, channel):
+    assert all(map(is_marked, await lead(server, tmp_path, channel, has_own_turn=True)))
+
+
+@pytest.mark.parametrize("channel", CHANNELS)
+async def test_the_last_of_a_group_may_hand_out_scores(tmp_path, server, channel):
+    replies = await lead(server, tmp_path, channel, has_own_turn=True, scores={"a": [1, 0.5]})
+    assert all(map(is_clean, replies))
+
+
+@pytest.mark.parametrize(
+    "kind", [asyncio.Semaphore, anyio.Semaphore, anyio.CapacityLimiter, "pool"]
+)
+async def test_a_permit_is_no_answer(tmp_path, server, kind):
+    urls = asyncio.Queue()
+    urls.put_nowait(server.url)
+    limiter = None if kind == "pool" else kind(1)
+    arrived = []
+
+    @contextlib.asynccontextmanager
+    async def from_pool():
+        yield (url := await urls.get())
+        urls.put_nowait(url)
+
+    async def work(name):
+        arrived.append(name)
+        async with limiter or from_pool():
+            await until(lambda: len(arrived) == 2)
+            await chat(server, name)
+            await chat(server, name)
+
+    assert all(map(is_clean, await play(in_order(work, "b"), server.url, tmp_path, "ab")))
