@@ -41,8 +41,8 @@ _ASYNC_PACKAGES = ("asyncio.", "anyio.")
 class RunFuture(asyncio.Future[Any]):
     """A future that hashes by number, not address, so that sets keep their order in a replay."""
 
+    __slots__ = ("quiesce_receiver",)  # The collector would track a dict that held it.
     number = 0
-    quiesce_receiver: subtasks.Receiver | None = None
 
     def __hash__(self) -> int:
         return self.number
@@ -64,7 +64,8 @@ def _sets_event(frame: FrameType) -> bool:
 def _note_plain_future(future: Any, waiter: Scheduler) -> None:
     """Note the result of an `asyncio.Future()`, which may be as old as the run that awaits it."""
     if not isinstance(future._result, bool | None):
-        future.quiesce_receiver = subtasks.Receiver(waiter.subtasks, waiter.subtasks.root.id)
+        future.quiesce_receiver = waiter.subtasks
+        future.quiesce_since = waiter.subtasks.root.id
         subtasks.note_answer([future], future._result)
 
 
@@ -231,7 +232,7 @@ class RunAwareMixin(asyncio.BaseEventLoop):
             return super().create_future()
         future = RunFuture(loop=self)
         future.number = scheduler.next_number()
-        future.quiesce_receiver = subtasks.new_receiver()
+        subtasks.note_receiver(future)
         return future
 
     def new_job_future(self, number: int, subtask: Subtask) -> asyncio.Future[Any]:

@@ -15,7 +15,7 @@ import itertools
 import weakref
 from collections.abc import Iterable, Iterator, Mapping
 from numbers import Number
-from typing import Any, Literal, NamedTuple
+from typing import Any, Literal
 
 from attrs import define, field
 
@@ -215,16 +215,11 @@ def note_receiving(channel: Any) -> None:
 _CARRIED = weakref.WeakKeyDictionary[Any, dict[Subtask, int]]()
 
 
-class Receiver(NamedTuple):
-    """A run that has created a future or an event, or has begun to wait, and when."""
-
-    run: Subtasks
-    since: int
-
-
-def new_receiver() -> Receiver | None:
-    run = CURRENT.get()
-    return None if run is None else Receiver(run.subtasks, now())
+def note_receiver(wait: Any) -> None:
+    """Note on a new future, event or waiter's lock which run has created it, and when."""
+    if (run := CURRENT.get()) is not None:
+        wait.quiesce_since = now()
+        wait.quiesce_receiver = run.subtasks
 
 
 def note_answer(waits: Iterable[Any], value: Any = None) -> None:
@@ -233,8 +228,8 @@ def note_answer(waits: Iterable[Any], value: Any = None) -> None:
         return
     own = run.subtasks
     for wait in tuple(waits):
-        peer, since = getattr(wait, "quiesce_receiver", None) or (own, 0)
-        if peer is own or own.executing().last_turn_began_at < since:
+        peer = getattr(wait, "quiesce_receiver", own)
+        if peer is own or own.executing().last_turn_began_at < wait.quiesce_since:
             continue
         if not (peer.has_called_model and _is_scores(value)):
             own.has_served_peer = True

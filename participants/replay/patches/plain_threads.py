@@ -315,7 +315,7 @@ def _note_creator(real: Any) -> Any:
     def init(self: Any) -> None:
         real(self)
         self._quiesce_creator = callers.current_caller()
-        self.quiesce_receiver = subtasks.new_receiver()
+        subtasks.note_receiver(self)
 
     return init
 

@@ -22,6 +22,7 @@ from quiesce.participants.replay.blocking import scope_on_loop, serve_threads
 from quiesce.participants.replay.context import THIS_THREAD
 from quiesce.participants.replay.patches.plain_threads import note_join, subtask_of
 from quiesce.participants.replay.patches.replacing import replace
+from quiesce.participants.replay.thread_probe import waiting_frame
 
 POLLING_TIMEOUT_S = 2e6  # about the longest that `poll` accepts
 
@@ -56,7 +57,7 @@ def _allocate_lock() -> Any:
 
 class _WaitersLock:
     def __init__(self, *, is_sliced: bool) -> None:
-        self.quiesce_receiver = subtasks.new_receiver()
+        subtasks.note_receiver(self)
         self._is_sliced = is_sliced
         self._lock = threading.Lock()
         self._is_released_by_rollout = False
@@ -108,7 +109,8 @@ def _join(real: Any) -> Any:
 
 def _sleep(real: Any) -> Any:
     def sleep(seconds: float, /) -> None:
-        if sys._getframe(1).f_globals is not vars(subprocess):  # That polls only for its process.
+        caller = waiting_frame(sys._getframe())
+        if caller.f_globals is not vars(subprocess):  # That polls only for its process.
             subtasks.note_poll(is_sleep=True)
         if has_thread_alarm() and seconds > TICK_S:
             _wait(lambda timeout: real(timeout), seconds)  # noqa: PLW0108
