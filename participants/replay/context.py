@@ -67,7 +67,7 @@ class _ThreadState(threading.local):
     """Holds the job that the current thread is running."""
 
     job: Any = None
-    has_run_job = False
+    last_work: Any = None  # the `WorkEnd` of its last job
 
 
 THIS_THREAD = _ThreadState()

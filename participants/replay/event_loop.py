@@ -147,12 +147,16 @@ def _count_as_work(process: Any, run: Scheduler) -> None:
     """Deliver the exit of a process as an event, after the time that it has really taken (H39)."""
     starter = run.subtasks.executing()
     offset_ns = run.clock.main.peek_ns() - run.clock.source()
+    lead_ns = run.clock.main.peek_ns() - round(run.clock.peek_s() * 1e9)
+
+    def may_wait(task: Subtask) -> bool:
+        return task in starter.lineage() or task.parent is starter
 
     def on_exit(code: int) -> None:
         del process._process_exited
-        run.clock.count_work(run.clock.source() + offset_ns)
-        run.clock.expire_limits(starter)
-        run.enqueue(WAKE_UP, 0, lambda: process._process_exited(code), lambda: False)
+        ended_ns = run.clock.counted_ns(run.clock.source() + offset_ns)
+        run.clock.expire_limits(may_wait, ended_ns, lead_ns)
+        run.enqueue(WAKE_UP, 0, lambda: process._process_exited(code), lambda: False, ended_ns)
 
     if process.get_returncode() is None:
         process._process_exited = on_exit

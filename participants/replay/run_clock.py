@@ -15,6 +15,7 @@ from msgspec import Struct
 from quiesce.participants.replay import subtasks
 from quiesce.participants.replay.thread_clock import Source, ThreadClock
 from quiesce.participants.replay.thread_jobs import ThreadJobs, run_now
+from quiesce.participants.replay.thread_time import ThreadTime
 from quiesce.participants.replay.work_time import (
     EPSILON_S,
     POLL_S,
@@ -23,7 +24,8 @@ from quiesce.participants.replay.work_time import (
     Stopwatch,
     WorkClock,
 )
-from quiesce.participants.rollouts.journal import TIMER, Beginning, Event
+from quiesce.participants.rollouts.journal import TIMER, Beginning, Event, Journal
+from quiesce.participants.rollouts.unrecorded import PROCESS
 
 # A timer this short is taken to be a poll. It may fire this far ahead of a server's last report,
 # so that it does not cost a request each time.
@@ -35,7 +37,7 @@ MAX_LEAD_S = 1.0
 # A busy process may always have a delayed call, so one wait is spared at most this much of them.
 MAX_SPARED_S = 600.0
 # The callbacks of asyncio and anyio. The last is that of `as_completed` in Python 3.13.
-_TIME_LIMITS = "_on_timeout", "_release_waiter", "_timeout", "_handle_timeout"
+TIME_LIMITS = "_on_timeout", "_release_waiter", "_timeout", "_handle_timeout"
 
 
 class TimerScheduler(Protocol):
@@ -44,6 +46,7 @@ class TimerScheduler(Protocol):
     loop: Any
     clock: RunClock
     jobs: ThreadJobs
+    journal: Journal
     unrepeatable: str | None
 
     @property
@@ -54,7 +57,12 @@ class TimerScheduler(Protocol):
         """Return the run's time as its timers count it, in seconds."""
 
     def enqueue(
-        self, kind: str, number: int, deliver: Callable[[], None], is_obsolete: Callable[[], bool]
+        self,
+        kind: str,
+        number: int,
+        deliver: Callable[[], None],
+        is_obsolete: Callable[[], bool],
+        sent_ns: int = 0,
     ) -> None:
         """Queue an event. `deliver` delivers it, unless `is_obsolete` returns True by then."""
 
@@ -80,7 +88,7 @@ class Timer(asyncio.TimerHandle):
     ) -> None:
         super().__init__(scheduler.time() + delay_s, callback, args, scheduler.loop, context)
         self._scheduler = scheduler
-        self._setter = subtasks.current()
+        self.setter = subtasks.current()
         self.delay_s = delay_s
         self.earliest_s = scheduler.clock.event_us / 1e6 + delay_s
         self.real_deadline_s: float = scheduler.loop.real_time() + delay_s
@@ -95,29 +103,23 @@ class Timer(asyncio.TimerHandle):
     @property
     def is_time_limit(self) -> bool:
         callback = self._callback  # type: ignore[attr-defined]
-        return getattr(callback, "__name__", "") in _TIME_LIMITS
+        return getattr(callback, "__name__", "") in TIME_LIMITS
 
     @property
     def may_limit_wait_for_peer(self) -> bool:
         return self.is_time_limit and self._scheduler.may_wait_for_peer
 
-    def limits(self, work: subtasks.Subtask | None) -> bool:
-        """Return whether this is a time limit of the task that has started the work."""
-        while work is not None and work is not self._setter:
-            work = work.parent
-        return work is not None and self.is_time_limit
-
-    def enqueue(self) -> None:
+    def enqueue(self, shown_ns: int = 0) -> None:
         """Queue the timer's callback with the scheduler, now that its time has elapsed."""
-        self._scheduler.enqueue(TIMER, self.number, self.fire, self.cancelled)
+        self._scheduler.enqueue(TIMER, self.number, self.fire, self.cancelled, shown_ns)
 
     def fire(self) -> None:
         """Run the callback now."""
         self._scheduler.clock.timers.pop(self.number, None)
-        if self._setter is not None and self.is_time_limit:
-            self._setter.timed_out_at = subtasks.now()
-        elif self._setter is not None:
-            self._setter.slept_at = subtasks.now()
+        if self.setter is not None and self.is_time_limit:
+            self.setter.timed_out_at = subtasks.now()
+        elif self.setter is not None:
+            self.setter.slept_at = subtasks.now()
         run_now(self)
 
 
@@ -148,9 +150,11 @@ class RunClock(WorkClock):
         main: The clock of the run's code on the event loop, which the scheduler provides.
         event_us: The time of the last event.
         ahead_us: How far `main` is ahead.
+        has_overslept: Whether a hold has prolonged a sleep while the run's own work went on.
     """
 
     main: ThreadClock
+    has_overslept = False
 
     def __init__(self, loop: Any, begin: Beginning, holds: HoldTimes) -> None:
         super().__init__(holds, begin.at_us / 1e6)
@@ -158,7 +162,6 @@ class RunClock(WorkClock):
         self.on_timer: Callable[[Timer], None] | None = None  # called in the task that sets one
         self.event_us = begin.at_us
         self.ahead_us = 0
-        self._reached_ns = 0  # the latest time that a thread has passed on
         self.last_release: _Release | None = None
         self._newest_timer = 0
         self._loop = loop
@@ -182,13 +185,13 @@ class RunClock(WorkClock):
         """Return the monotonic time and the wall-clock time, in microseconds."""
         return self._with_wall_time(self.elapsed_us())
 
-    def stamp(self, timer: Timer | None) -> tuple[int, int, int]:
+    def stamp(self, timer: Timer | None, sent_ns: int) -> tuple[int, int, int]:
         """Return the times of an `Event` that is being delivered now, given its timer, if any."""
         self._peers_delayed_s = self.holds.delayed_s
         self._spared_s = 0.0
         self.has_slept = timer is not None
         at_us = max(self.elapsed_us(), self.event_us)
-        self._get_ahead(max(self._reached_ns, self.main.last_ns), at_us)
+        self._get_ahead(max(sent_ns, self.main.last_ns), at_us)
         return *self._with_wall_time(at_us), self.ahead_us
 
     def _with_wall_time(self, at_us: int) -> tuple[int, int]:
@@ -200,7 +203,6 @@ class RunClock(WorkClock):
         self.reset(event.at_us / 1e6)
         self._wall_offset_us = event.wall_us - event.at_us
         self.ahead_us = event.ahead_us
-        self._reached_ns = 0
 
     def go_live(self, at_s: float) -> None:
         """Start the clock after a replay, which has brought the loop to this time."""
@@ -353,7 +355,7 @@ class RunClock(WorkClock):
 
     def shown_ns(self) -> int:
         """Return the time at which a thread continues after a wait. Any thread may call this."""
-        return max((round(self.peek_s() * 1e6) + self.ahead_us) * 1000, self._reached_ns)
+        return (round(self.peek_s() * 1e6) + self.ahead_us) * 1000
 
     def show(self, event: Event, *, ends_held_wait: bool = False) -> None:
         """Set the event loop's clock to the time of an event that is being delivered."""
@@ -370,31 +372,33 @@ class RunClock(WorkClock):
     def _get_ahead(self, shown_ns: int, at_us: int) -> None:
         self.ahead_us = max(self.ahead_us, -(-shown_ns // 1000) - at_us)
 
-    def reach(self, at_ns: int) -> None:
-        """Note that a thread calls on the run at this time of its own clock."""
-        self._reached_ns = max(self._reached_ns, at_ns)
+    def counted_ns(self, ended_ns: int) -> int:
+        """Return when some work has ended, without its part beside an earlier held wait."""
+        if (release := self.last_release) is None:
+            return ended_ns
+        return min(ended_ns, release.at_ns + round((self.holds.real_s() - release.real_s) * 1e9))
 
-    def count_work(self, ended_ns: int) -> None:
-        """Note when some work has ended, except for its part beside an earlier held wait."""
-        if (release := self.last_release) is not None:
-            since_s = self.holds.real_s() - release.real_s
-            ended_ns = min(ended_ns, release.at_ns + round(since_s * 1e9))
-        self.reach(ended_ns)
+    def expire_limits(
+        self, may_wait: Callable[[subtasks.Subtask], bool], ended_ns: int, lead_ns: int
+    ) -> None:
+        """Fire the time limits that surround no call, and that work has exceeded during a hold.
 
-    def expire_limits(self, work: subtasks.Subtask) -> None:
-        """Fire a time limit that surrounds no call, and that work has exceeded during a hold."""
-        if self.calls or self.last_release is None or self._is_over or not self._watch.is_running:
+        Args:
+            may_wait: Returns whether a task may be waiting for that work.
+            ended_ns: When it ended, on a clock that was `lead_ns` ahead of this one at its start.
+        """
+        release = self.last_release
+        if self.calls or release is None or self._is_over or not self._watch.is_running:
             return
-        ended_s = (self._reached_ns / 1e3 - self.ahead_us) / 1e6
         for due_s, number in sorted(self._deadlines):
             timer = self.timers.get(number)
-            if timer is None or number <= self.last_release.timer or not timer.limits(work):
+            if timer is None or number <= release.timer or not timer.is_time_limit:
                 continue
-            if due_s <= ended_s and timer.real_deadline_s <= self.holds.real_s():
+            due_ns = due_s * 1e9 + lead_ns
+            is_over = due_ns <= ended_ns and timer.real_deadline_s <= self.holds.real_s()
+            if is_over and timer.setter is not None and may_wait(timer.setter):
                 self._deadlines = sorted(item for item in self._deadlines if item[1] != number)
-                self.reset(max(self.peek_s(), due_s))
-                timer.enqueue()
-                return
+                timer.enqueue(math.ceil(due_ns))
 
     def start(self) -> None:
         super().start()
@@ -425,9 +429,18 @@ class RunClock(WorkClock):
         self._watch.set(max(self._seen_s - MAX_AHEAD_S, self._watch.read_s() - stall_s))
         self._peers_delayed_s += stall_s
 
-    def resume_locked_threads(self, frames: Mapping[int, FrameType]) -> None:
-        if self._watched is not None:
-            self._watched.jobs.resume_locked(frames)
+    def locked_threads(self, frames: Mapping[int, FrameType]) -> list[ThreadTime]:
+        jobs = () if self._watched is None else self._watched.jobs.at_builtin_locks(frames)
+        return [job.time for job in jobs]
+
+    def on_long_hold(self) -> None:
+        run = self._watched
+        if run is None or self.calls or not (self.has_slept and self._watch.is_running):
+            return
+        # It may poll for that work until a deadline, which the work has passed unseen.
+        has_process = any(action.kind == PROCESS for action in run.journal.unrecorded)
+        if has_process or run.jobs.working_jobs():
+            self.has_overslept |= not all(timer.is_time_limit for timer in self.timers.values())
 
     def on_peers_delayed(self, frames: Mapping[int, FrameType]) -> None:
         if self._watched is None or self.calls or not self._watched.jobs.working_jobs():

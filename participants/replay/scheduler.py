@@ -78,6 +78,7 @@ from quiesce.participants.rollouts.unrecorded import (
 
 log = logger("quiesce.gym.agent")
 MAX_BUSY_ROUNDS = 10_000  # event loop iterations without going idle that count as busy-waiting
+REACTION_ROUNDS = 16  # A run that may never be idle gets this many to react to each event.
 _OVER = RUN.terminal
 STALL_S = 60.0  # for how long a replay keeps to the saved order for a thread that is busy
 WAKE_UP_S = 10.0  # the same for a wake-up from outside all runs
@@ -165,7 +166,8 @@ class RunState:
         """Check whether the run is idle, after the callbacks queued earlier have run."""
         if self.over:
             return
-        if self._scheduled != self._scheduled_at_check and self.unrepeatable is None:
+        is_patient = self.unrepeatable is None or self._busy_rounds < REACTION_ROUNDS
+        if self._scheduled != self._scheduled_at_check and is_patient:
             self._busy_rounds += 1
             if self._busy_rounds >= MAX_BUSY_ROUNDS:
                 self.mark_unreplayable("busy-waits, so it is never idle")
@@ -196,11 +198,13 @@ class PendingEvent:
         key: The event's kind and number, as in `Event.key`.
         deliver: Delivers the event.
         is_obsolete: Returns True if nothing waits for the event any more.
+        sent_ns: For an event of a thread or process, the time on its clock (H39).
     """
 
     key: tuple[str, int]
     deliver: Callable[[], None]
     is_obsolete: Callable[[], bool]
+    sent_ns: int = 0
 
 
 class RunGate(Protocol):
@@ -435,7 +439,8 @@ class Scheduler(RunState):
             if (kind, number) == (WAKE_UP, PEER):
                 self.clock.skip_delays_of_peers()
             timer = self.clock.timers.get(number) if kind == TIMER else None
-            event = Event(kind, number, self.journal.reached, *self.clock.stamp(timer))
+            times = self.clock.stamp(timer, pending_event.sent_ns)
+            event = Event(kind, number, self.journal.reached, *times)
             self.journal.record_event(event)
             self._deliver(pending_event, event)
 
@@ -481,7 +486,7 @@ class Scheduler(RunState):
     def _fits(self, event: Event) -> bool:
         """Return False if the event's number now belongs to a timer that is not due yet."""
         timer = self.clock.timers.get(event.number) if event.kind == TIMER else None
-        return timer is None or is_due(timer, event.at_us)
+        return timer is None or is_due(timer, event.at_us + event.ahead_us)
 
     def skip_missing_jobs(self) -> bool:
         """Skip the next saved events if they are from thread work that the replay did not start.
@@ -733,13 +738,18 @@ class Scheduler(RunState):
         self.jobs = ThreadJobs(weakref.proxy(self))  # for tasks that the loop left behind
 
     def enqueue(
-        self, kind: str, number: int, deliver: Callable[[], None], is_obsolete: Callable[[], bool]
+        self,
+        kind: str,
+        number: int,
+        deliver: Callable[[], None],
+        is_obsolete: Callable[[], bool],
+        sent_ns: int = 0,
     ) -> None:
         """Queue an event for `deliver` to deliver, or deliver it now if the run is over."""
         if self.over:
             deliver()
         else:
-            self._pending.append(PendingEvent((kind, number), deliver, is_obsolete))
+            self._pending.append(PendingEvent((kind, number), deliver, is_obsolete, sent_ns))
             self.mark_active()
 
     # -- replies -------------------------------------------------------------------------------
@@ -827,7 +837,9 @@ class Scheduler(RunState):
             else:
                 run_now(handle)
 
-        self.enqueue(WAKE_UP, number, deliver, handle.cancelled)
+        subtask = getattr(task, "subtask", None)
+        sent_ns = subtask.ended_ns if subtask and number != PEER else 0
+        self.enqueue(WAKE_UP, number, deliver, handle.cancelled, sent_ns)
 
 
 def was_woken_by_peer(record: Record) -> bool:

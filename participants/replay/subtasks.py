@@ -46,6 +46,7 @@ class Subtask:
         is_cut_off: Whether a wait for nothing but its end was given up, so it is no service.
         may_retry: Whether its next model call may repeat one that its run's end has cut off.
         inboxes: The users of the queues from which it has taken an item.
+        ended_ns: When its work in a thread, or its last child's, ended on that thread's clock.
     """
 
     kind: Literal["agent", "task", "job", "thread"]
@@ -69,6 +70,7 @@ class Subtask:
     is_cut_off: bool = False
     may_retry: bool = False
     inboxes: tuple[Any, ...] = ()
+    ended_ns: int = 0
 
     def __attrs_post_init__(self) -> None:
         if self.parent is not None:

@@ -11,6 +11,7 @@ from __future__ import annotations
 import sys
 import zlib
 from collections.abc import Callable
+from itertools import islice
 from time import time_ns  # the real one: patches leave this package alone
 from types import FrameType
 from typing import Literal
@@ -150,8 +151,10 @@ class ThreadClock:
         due = self._due
         if place not in due:
             # If these functions were edited, their places are matched in the order of first use.
-            names, code, _ = place.split(".")
-            edited = (old for old in list(due) if old.startswith(names) and f".{code}." not in old)
+            names, layout, _ = place.split(".")
+            edited = (
+                old for old in list(due) if old.startswith(names) and f".{layout}." not in old
+            )
             due[place] = due.pop(next(edited, ""), iter(()))
         return next(due[place], None)
 
@@ -235,7 +238,7 @@ class _SteppedClock:
 
 
 def _place_of(reader: FrameType) -> str:
-    """Name a frame and its two callers by digests of their functions, code and positions."""
+    """Name a frame and its two callers by digests of their functions, layouts and positions."""
     caller = reader.f_back or reader
     outer = caller.f_back or caller
     # `f_code` would cost an audit event for each frame.
@@ -254,12 +257,18 @@ def _place_of(reader: FrameType) -> str:
         frames = [each for each in (reader, caller, outer) if _package_of(each) not in ours]
         facts = (
             [each.f_code.co_name for each in frames],
-            [each.f_code.co_code for each in frames],
-            [each.f_lasti for each in frames],
+            [each.f_code.co_linetable for each in frames],
+            [_position_of(each) for each in frames],
         )
         place = ".".join(f"{zlib.crc32(repr(each).encode()) & 0xFFFFF:05x}" for each in facts)
         _PLACES[key] = place
     return place
+
+
+def _position_of(frame: FrameType) -> tuple[int | None, ...]:
+    """Return a call's line within its function, and its columns. `f_lasti` changes in hot code."""
+    line, _, *columns = next(islice(frame.f_code.co_positions(), frame.f_lasti // 2, None))
+    return (line or 0) - frame.f_code.co_firstlineno, *columns
 
 
 def _package_of(frame: FrameType) -> str:

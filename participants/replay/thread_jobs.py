@@ -15,7 +15,7 @@ import pickle
 import sys
 import threading
 from collections import Counter
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from concurrent.futures import Future
 from contextvars import Context, copy_context
 from types import FrameType
@@ -30,7 +30,7 @@ from quiesce.participants.replay.context import BLOCKED, JOB, STARTING_JOB, SUBT
 from quiesce.participants.replay.subtasks import Subtask, Subtasks
 from quiesce.participants.replay.thread_clock import ThreadClock
 from quiesce.participants.replay.thread_probe import ThreadProbe
-from quiesce.participants.replay.thread_time import ThreadTime
+from quiesce.participants.replay.thread_time import ThreadTime, WorkEnd
 from quiesce.participants.rollouts.journal import JOB_EVENT, Journal
 from quiesce.participants.rollouts.reply import Reply
 from quiesce.participants.rollouts.saved_calls import FUTURE
@@ -75,6 +75,11 @@ class ThreadJob:
     is_in_process: bool = False
     probe: ThreadProbe | None = None
 
+    def note_end(self) -> WorkEnd:
+        work = self.time.progress()
+        self.subtask.ended_ns = work.at_ns
+        return work
+
     @property
     def working(self) -> bool:
         """Whether the job is unfinished, and waits neither for a call nor for a job it started."""
@@ -106,7 +111,12 @@ class JobScheduler(Protocol):
         """Create the replayable clock and random generators of the named job."""
 
     def enqueue(
-        self, kind: str, number: int, deliver: Callable[[], None], is_obsolete: Callable[[], bool]
+        self,
+        kind: str,
+        number: int,
+        deliver: Callable[[], None],
+        is_obsolete: Callable[[], bool],
+        sent_ns: int = 0,
     ) -> None:
         """Queue an event. `deliver` delivers it, unless `is_obsolete` returns True by then."""
 
@@ -203,13 +213,13 @@ class ThreadJobs:
         job = self.current()
         return self._run.clock.main if job is None else job.time.clock
 
-    def resume_locked(self, frames: Mapping[int, FrameType]) -> None:
-        """Set the clocks of the threads that wait for a built-in lock, whose end no patch sees."""
+    def at_builtin_locks(self, frames: Mapping[int, FrameType]) -> Iterator[ThreadJob]:
+        """Yield the jobs that are in a wait whose end no patch sees."""
         for job in list(self._open.values()):
             frame = frames.get(job.thread)
             is_unseen = job.is_executing and not job.time.is_waiting
             if is_unseen and frame and job.probe and job.probe.state(frame) == "locked":
-                job.time.resume()
+                yield job
 
     def note_process_work(self, number: int) -> None:
         """Note that a followed future is a process pool's, whose work no hold delays."""
@@ -281,12 +291,16 @@ class ThreadJobs:
     def finish(self, job: ThreadJob) -> None:
         """Mark a job as done from its own thread, and notify the run's scheduler."""
         job.done = True
-        job.time.count_work()
+        ended_ns = job.note_end().at_ns
+        if (starter := job.subtask.parent) is not None and starter.kind in ("agent", "task"):
+            starter.ended_ns = ended_ns  # anyio wakes that task without an event of the job.
         with contextlib.suppress(RuntimeError):  # the loop is closed
-            Context().run(
-                self._loop.call_soon_threadsafe, self._run.clock.expire_limits, job.subtask
-            )
+            Context().run(self._loop.call_soon_threadsafe, self._expire_limits, job)
             Context().run(self._loop.call_soon_threadsafe, self._run.mark_active)
+
+    def _expire_limits(self, job: ThreadJob) -> None:
+        waiters = [who for each in job.subtask.lineage() for who in (each, each.waiter)]
+        self._run.clock.expire_limits(waiters.__contains__, job.subtask.ended_ns, job.time.lead_ns)
 
     def new_background(self, work: Any, parent: ThreadJob | None) -> ThreadJob:
         """Create the job under whose name the calls of a plain thread are recorded."""
@@ -336,9 +350,12 @@ class ThreadJobs:
             self._run.mark_active()
         else:
             if job.is_in_process:
-                job.time.count_work()
-            self._run.clock.expire_limits(job.subtask)
-            self._run.enqueue(JOB_EVENT, job.number, deliver, outer.done)
+                job.note_end()
+            self._expire_limits(job)
+            is_own = job.subtask.root is self._run.subtasks.root
+            self._run.enqueue(
+                JOB_EVENT, job.number, deliver, outer.done, job.subtask.ended_ns if is_own else 0
+            )
 
     def call_soon_threadsafe(
         self, callback: Any, args: tuple[Any, ...], send: Callable[..., Any]
@@ -348,22 +365,23 @@ class ThreadJobs:
         `send` is the event loop's real `call_soon_threadsafe`.
         """
         job, context = self.current(), copy_context()
-        if job is not None:
-            self._run.clock.reach(job.time.clock.peek_ns())
+        sent_ns = 0 if job is None else job.time.clock.peek_ns()
         context.run(JOB.set, job)
         context.run(SUBTASK.set, self._run.subtasks.executing())
         handle = asyncio.Handle(callback, args, self._loop, context)
-        send(self._enqueue_callback, job, handle, context=Context())
+        send(self._enqueue_callback, job, handle, sent_ns, context=Context())
         return handle
 
-    def _enqueue_callback(self, job: ThreadJob | None, handle: asyncio.Handle) -> None:
+    def _enqueue_callback(
+        self, job: ThreadJob | None, handle: asyncio.Handle, sent_ns: int
+    ) -> None:
         """Queue a thread's callback as an event. An unknown thread prevents a replay."""
         if job is None:
             self._run.mark_unreplayable(
                 "receives a callback from a thread that its run did not start"
             )
         number = 0 if job is None else job.number
-        self._run.enqueue(JOB_EVENT, number, lambda: run_now(handle), handle.cancelled)
+        self._run.enqueue(JOB_EVENT, number, lambda: run_now(handle), handle.cancelled, sent_ns)
 
 
 def _job_number(name: str) -> int:
@@ -380,7 +398,7 @@ def run_as_job(job: ThreadJob, work: Callable[..., Any], /, *args: Any, **kwargs
     was_executing = job.is_executing
     job.is_executing = True
     if not was_executing:
-        job.time.begin()
+        job.time.resume()  # It may have waited for a thread of its pool.
     try:
         if job.is_withdrawn:
             raise ThreadCancelled
@@ -391,7 +409,7 @@ def run_as_job(job: ThreadJob, work: Callable[..., Any], /, *args: Any, **kwargs
         job.is_executing = was_executing
         if not was_executing:
             job.subtask.note_end()
-            job.time.count_work()
+            THIS_THREAD.last_work = job.note_end()
         STARTING_JOB.reset(token)
         THIS_THREAD.job = before
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import sys
 import threading
 from pathlib import Path
@@ -59,6 +60,17 @@ class ThreadProbe:
         elif not (is_quiet and used_ns and self._state == "polling"):  # It may be amid a poll.
             self._state = "working"
         return self._state
+
+
+def has_native_work() -> bool:
+    """Return whether a thread that Python has not started is running, as in Polars or torch."""
+    of_python = {str(thread.native_id) for thread in threading.enumerate()}
+    of_python.add(str(threading.get_native_id()))  # A fork leaves the main thread's id outdated.
+    for task in Path("/proc/self/task").glob("*"):
+        with contextlib.suppress(OSError):
+            if task.name not in of_python and b") R " in (task / "stat").read_bytes():
+                return True
+    return False
 
 
 def waiting_frame(frame: FrameType) -> FrameType:

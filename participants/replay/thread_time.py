@@ -6,7 +6,7 @@ continues at its run's time. Any other wait, as for a process or a timeout, take
 
 from __future__ import annotations
 
-from typing import Protocol
+from typing import NamedTuple, Protocol
 
 from quiesce.participants.replay.context import CURRENT, THIS_THREAD
 from quiesce.participants.replay.thread_clock import ThreadClock
@@ -22,7 +22,23 @@ class SharedTime(Protocol):
 
     def shown_ns(self) -> int: ...
 
-    def count_work(self, ended_ns: int) -> None: ...
+    def peek_s(self) -> float: ...
+
+    def counted_ns(self, ended_ns: int) -> int: ...
+
+
+class WorkEnd(NamedTuple):
+    """How far a rollout's code had come when it woke a thread.
+
+    Attributes:
+        run: Identifies its run, and keeps nothing of it alive.
+    """
+
+    run: object
+    at_ns: int
+
+
+ON_EVENT_LOOP = WorkEnd(None, 0)
 
 
 class ThreadTime:
@@ -30,6 +46,7 @@ class ThreadTime:
 
     Attributes:
         is_waiting: Whether the thread is between `begin_wait` and `end_wait`.
+        lead_ns: How far its clock was ahead of the run's timers when it began.
     """
 
     def __init__(self, clock: ThreadClock, run: SharedTime, starter: ThreadClock) -> None:
@@ -41,29 +58,26 @@ class ThreadTime:
         self._reply_span_us: int | None = None
         clock.resume_in(starter.span_us, starter.epoch_ns)
         clock.resume_at(self._wait_began_ns)
+        self.lead_ns = self._wait_began_ns - round(run.peek_s() * 1e9)
 
-    def begin(self) -> None:
-        """End the job's wait for a thread of its pool."""
-        THIS_THREAD.has_run_job = True
-        self.resume()
-
-    def count_work(self) -> None:
-        """Pass this thread's time on to whatever waits for it."""
-        self._run.count_work(self.clock.peek_ns())
+    def progress(self) -> WorkEnd:
+        """Return this thread's time, for whatever waits for it."""
+        return WorkEnd(self.clock.count, self._run.counted_ns(self.clock.peek_ns()))
 
     def begin_wait(self) -> None:
         self.is_waiting = True
         self._wait_began_ns = self.clock.peek_ns()
         self._release = self._run.last_release
 
-    def end_wait(self, *, by_rollout: bool) -> None:
+    def end_wait(self, waker: WorkEnd | None) -> None:
+        """End a wait. Unless a rollout's code has done that, it has taken real time."""
         self.is_waiting = False
-        if by_rollout:
-            self.resume()
+        if waker is not None:
+            self.resume(waker.at_ns if waker.run is self.clock.count else 0)
             self.end_call()
 
-    def resume(self) -> None:
-        at_ns = max(self._wait_began_ns, self._run.shown_ns())
+    def resume(self, work_ended_ns: int = 0) -> None:
+        at_ns = max(self._wait_began_ns, self._run.shown_ns(), work_ended_ns)
         # Only a saved reply makes a wait longer than it really was.
         if at_ns < self.clock.peek_ns() or self._release is not self._run.last_release:
             self.clock.resume_at(at_ns)
@@ -86,10 +100,9 @@ def end_call() -> None:
         THIS_THREAD.job.time.end_call()
 
 
-def note_wake_up() -> bool:
-    """Note that the caller wakes another thread, and return whether it is a rollout's code."""
+def as_waker() -> WorkEnd | None:
+    """Describe the caller, which wakes another thread, or return None if it is no rollout's."""
     job = THIS_THREAD.job
-    if job is not None:
-        job.time.count_work()
     # A pool's thread completes a job's future after it has left the job.
-    return job is not None or THIS_THREAD.has_run_job or CURRENT.get() is not None
+    work: WorkEnd | None = THIS_THREAD.last_work if job is None else job.time.progress()
+    return work or (None if CURRENT.get() is None else ON_EVENT_LOOP)

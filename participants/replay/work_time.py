@@ -17,8 +17,12 @@ from functools import partial
 from types import FrameType
 from typing import NamedTuple, Protocol
 
+from quiesce.participants.replay.thread_probe import has_native_work
+from quiesce.participants.replay.thread_time import ThreadTime
+
 EPSILON_S = 1e-6
 POLL_S = 0.25  # between two checks of a call that makes no progress
+LONG_HOLD_S = 1.0
 SAMPLED_CALLS = 16
 STALL_SAMPLE = 2  # This many of the oldest and of the newest model calls show a stall.
 
@@ -73,8 +77,11 @@ class Waiter(Protocol):
     def on_peers_delayed(self, frames: Mapping[int, FrameType]) -> None:
         """React to a growth of `HoldTimes.delayed_s`."""
 
-    def resume_locked_threads(self, frames: Mapping[int, FrameType]) -> None:
-        """Take a delay off the clocks of the threads that have spent it at a built-in lock."""
+    def locked_threads(self, frames: Mapping[int, FrameType]) -> list[ThreadTime]:
+        """Return the clocks of its threads that seem to wait for a built-in lock."""
+
+    def on_long_hold(self) -> None:
+        """React to the end of a hold that has lasted `LONG_HOLD_S` or more."""
 
 
 class HoldTimes:
@@ -115,6 +122,8 @@ class HoldTimes:
         if not (closed or self.open.is_running):
             self.released_s = self.real_s()
             self._stop_probing()
+            for waiter in self.waiters if self.released_s - self._closed_s >= LONG_HOLD_S else ():
+                waiter.on_long_hold()
         elif closed and self.open.is_running:
             self._closed_s = self.real_s()
             self._probe_soon()
@@ -129,7 +138,7 @@ class HoldTimes:
         """Keep looking for threads at built-in locks during a hold, as one look cannot tell."""
 
         def probe() -> None:
-            self._resume_locked_threads()
+            self._locked_threads()
             self._probe_soon()
 
         delay_s = max(POLL_S, (self.real_s() - self._closed_s) / 8)
@@ -143,10 +152,16 @@ class HoldTimes:
             if self.released_s - self._closed_s >= POLL_S:
                 self._resume_locked_threads()
 
-    def _resume_locked_threads(self) -> None:
+    def _locked_threads(self) -> list[ThreadTime]:
         frames = sys._current_frames()
-        for waiter in list(self.waiters):
-            waiter.resume_locked_threads(frames)
+        return [each for waiter in list(self.waiters) for each in waiter.locked_threads(frames)]
+
+    def _resume_locked_threads(self) -> None:
+        """Take a delay off their clocks, unless they may be waiting for a native library."""
+        threads = self._locked_threads()
+        if threads and not has_native_work():
+            for thread in threads:
+                thread.resume()
 
     def note_delay(self, call: OpenCall) -> None:
         """Add a call's new delay to `delayed_s`, which never grows faster than time passes."""
@@ -161,7 +176,7 @@ class HoldTimes:
             frames = sys._current_frames()
             for waiter in list(self.waiters):
                 waiter.on_peers_delayed(frames)
-                waiter.resume_locked_threads(frames)
+            self._resume_locked_threads()
 
     def watch_for_stalls(self) -> None:
         """Stop the clocks of waiting runs whenever quiesce delays all model calls."""

@@ -337,8 +337,12 @@ class Rescoring:
             await self._archive.keep(new, newest.incarnation)
         self._errors.add(reply)
         failure = wire.error_in(reply)
+        marks = row.marks.split()
+        if wire.UNCERTAIN_TIMES in reply.resumptions.keys() - marks and reward != row.reward:
+            marks.append(wire.UNCERTAIN_TIMES)
         return replace(
             row,
+            marks=" ".join(marks),
             status="failed" if failure else "ok",
             reward=reward,
             end=failure.kind if failure else "result",

@@ -153,7 +153,7 @@ class Rollout:
 
     @property
     def uncertain_times(self) -> bool:
-        """Whether its agent read a real clock during a replay, in which calls take no time."""
+        """Whether a replay or a pause may have made its agent measure too short a time."""
         return bool(self.packed_row.get("uncertain_times_at"))
 
     @property

@@ -52,6 +52,26 @@ async def test_a_slow_program_misses_its_limit_in_a_pause(model, tmp_path):
     assert {one.task["way"]: one.reward for [one] in groups} == dict.fromkeys(AWAITED, -1)
 
 
+async def test_programs_that_end_in_one_pause_keep_their_own_times(model, tmp_path):
+    tasks = [
+        {"way": way, "folder": str(tmp_path)}
+        for way in ("to_thread", "anyio", "subprocess", "polls")
+    ]
+    async with Job(tmp_path / "job", agent=timed_agents.two_programs, model=model.url) as job:
+        playing = asyncio.create_task(job.play(1, tasks))
+        await until_begun(tmp_path, 2 * len(tasks))
+        await asyncio.sleep(LIMIT_S)
+        async with job.engine.paused("weights"):
+            for name in ("half", "end"):
+                (tmp_path / name).touch()
+                await asyncio.sleep(PAUSE_S + LIMIT_S)
+        *awaited, [polled] = await playing
+    for [one] in awaited:
+        assert one.reward > LIMIT_S / 2
+        assert not one.uncertain_times
+    assert polled.uncertain_times
+
+
 @pytest.mark.parametrize("clock", ["active", "real"])
 async def test_a_pause_uses_up_no_limit_around_a_call(model, tmp_path, clock):
     tasks = [{"way": way, "folder": str(tmp_path)} for way in CALLERS]
@@ -96,11 +116,16 @@ async def test_real_clocks_count_the_downtime_and_keep_the_turns(model, tmp_path
 
 
 @pytest.mark.parametrize("flags", [(), ("--clock", "real")])
-def test_a_run_takes_the_clock_as_a_flag(model, tmp_path, flags):
+def test_a_rescoring_repeats_a_reading_or_marks_its_row(model, tmp_path, flags):
     folder = Folder(tmp_path, model)
     folder.write([{"n": 1}])
-    folder.run(*flags, agent=("--agent", "tests.jobs.timed_agents:is_true_time"))
-    assert [result["reward"] for result in folder.results()] == [bool(flags)]
+    agent = "--agent", "tests.jobs.timed_agents:clock_reading"
+    folder.run(*flags, agent=agent)
+    [first] = folder.results()
+    folder.run(*flags, "--rescore", agent=agent)
+    [again] = folder.results()
+    assert (again["reward"] > first["reward"]) == bool(flags)
+    assert again["marks"] == ("uncertain_times" if flags else "")
 
 
 @pytest.mark.parametrize("options", [{"clock": "wall"}, {"agent_options": {"clock": "real"}}])

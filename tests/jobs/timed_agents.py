@@ -71,11 +71,15 @@ BLOCKING = {
 }
 
 
+def program(task, until="end"):
+    script = f"cd {task['folder']}; touch began$$; until [ -e {until} ]; do sleep 0.1; done"
+    return ["sh", "-c", script]
+
+
 async def grader(task):
     """Time a program that runs until the test lets it end."""
     await client.send(_request("go"))
-    script = f"cd {task['folder']}; touch began$$; until [ -e end ]; do sleep 0.1; done"
-    command = ["sh", "-c", script]
+    command = program(task)
     if task["way"] in BLOCKING:
         return await asyncio.to_thread(timed, BLOCKING[task["way"]], command)
     began_s = asyncio.get_running_loop().time()
@@ -85,6 +89,23 @@ async def grader(task):
     except TimeoutError:
         return -1
     return asyncio.get_running_loop().time() - began_s
+
+
+async def two_programs(task):
+    """Return by how much the second of two programs has outlasted the first."""
+
+    async def end_of(command):
+        if task["way"] == "polls":
+            process = await asyncio.to_thread(subprocess.Popen, command)
+            while process.poll() is None:  # noqa: ASYNC110
+                await asyncio.sleep(0.01)
+        else:
+            await AWAITED[task["way"]](command)
+        return time.perf_counter()
+
+    await client.send(_request("go"))
+    first_s, second_s = await asyncio.gather(end_of(program(task, "half")), end_of(program(task)))
+    return second_s - first_s
 
 
 def converse(task):
@@ -144,6 +165,7 @@ async def dates(task, http):
     return {"seen": seen}
 
 
-def is_true_time(task):
+def clock_reading(task):
+    began_s = time.time()
     blocking_client.send(_request("go"))
-    return float(current_run().has_real_clock)
+    return began_s

@@ -11,7 +11,7 @@ from typing import Any
 from quiesce.participants.replay import subtasks
 from quiesce.participants.replay.context import SUBTASK
 from quiesce.participants.replay.event_loop import END_OF_SLEEP, RunAwareMixin
-from quiesce.participants.replay.run_clock import _TIME_LIMITS
+from quiesce.participants.replay.run_clock import TIME_LIMITS
 from quiesce.participants.replay.subtasks import Subtask
 
 
@@ -58,7 +58,7 @@ def _ends_wait_in_vain(handle: Any) -> bool:
     """Return whether this callback is that of a time limit, or of a cancelled `shield`."""
     name = getattr(handle._callback, "__name__", "")
     if isinstance(handle, asyncio.TimerHandle):
-        return name in _TIME_LIMITS
+        return name in TIME_LIMITS
     return name == "_outer_done_callback" and handle._args[0].cancelled()
 
 

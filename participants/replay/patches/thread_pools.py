@@ -53,8 +53,10 @@ def _wrap_future(real: Any) -> Any:
 def _in_threads_own_loop(future: Any, wrapped: asyncio.Future[Any]) -> asyncio.Future[Any]:
     """Set a job's clock when the call or the other job that it awaits has ended (H39)."""
     if (job := THIS_THREAD.job) is not None:
-        resume = job.time.resume if subtask_of(future) else job.time.end_call
-        wrapped.add_done_callback(lambda _: resume())
+        if (awaited := subtask_of(future)) is None:
+            wrapped.add_done_callback(lambda _: job.time.end_call())
+        elif awaited.root is job.subtask.root:
+            wrapped.add_done_callback(lambda _: job.time.resume(awaited.ended_ns))
     return wrapped
 
 

@@ -60,10 +60,10 @@ class _WaitersLock:
         subtasks.note_receiver(self)
         self._is_sliced = is_sliced
         self._lock = threading.Lock()
-        self._is_released_by_rollout = False
+        self._waker: thread_time.WorkEnd | None = None
 
     def release(self) -> None:
-        self._is_released_by_rollout = thread_time.note_wake_up()
+        self._waker = thread_time.as_waker()
         self._lock.release()
 
     def acquire(self, blocking: bool = True, timeout: float = math.inf) -> bool:
@@ -76,7 +76,7 @@ class _WaitersLock:
         else:
             is_acquired = self._lock.acquire(timeout=-1 if limit_s == math.inf else limit_s)
         if job is not None:
-            job.time.end_wait(by_rollout=self._is_released_by_rollout)
+            job.time.end_wait(self._waker)
         if not is_acquired and limit_s > 0:  # A pool checks for an idle thread without waiting.
             subtasks.note_timeout()
         return is_acquired
@@ -98,7 +98,11 @@ def _join(real: Any) -> Any:
         else:
             has_ended = attempt(timeout)
         if job is not None:
-            job.time.end_wait(by_rollout=has_ended)
+            job.time.end_wait(None)
+            if has_ended and (joined := subtask_of(self)) and joined.root is job.subtask.root:
+                job.time.resume(joined.ended_ns)
+            elif has_ended and job.children:  # It may be the thread of their pool.
+                job.time.resume(max(child.subtask.ended_ns for child in job.children))
         if not has_ended:
             subtasks.note_timeout()
             if (subtask := subtask_of(self)) is not None:

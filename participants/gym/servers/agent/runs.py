@@ -278,18 +278,20 @@ class LoopRun(ServerRun):
             if kind in (*_AFTER_A_CRASH, "forked") and not is_marked:
                 journal.note_resumption("repeated_effects", turns)
 
-    def note_uncertain_turns(self) -> None:
-        """Mark a sample that may lack a turn, or have one that its agent did not use (W77)."""
-        if all(kind != wire.UNCERTAIN_TURNS for kind, _ in self.journal.resumptions):
-            self.journal.note_resumption(wire.UNCERTAIN_TURNS)
+    def note_doubt(self, mark: str) -> None:
+        """Give the sample a mark such as `uncertain_turns`, unless it has that (W77, H39)."""
+        if all(kind != mark for kind, _ in self.journal.resumptions):
+            self.journal.note_resumption(mark)
 
     def note_clock(self) -> None:
-        """Note how far the loop's date lags, or that it has timed a replay with a real clock."""
+        """Note how far the loop's date lags, and whether it may have timed something wrongly."""
         scheduler = self.scheduler
-        if scheduler.has_real_clock:
-            if scheduler.has_reread_clock or (self.saved_calls and scheduler.readings.by_user):
-                self.journal.note_resumption(wire.UNCERTAIN_TIMES)
-        elif (sources := scheduler.current_clock_and_random()) is not None:
+        skips_calls = self.saved_calls is not None or not scheduler.replayed.is_set()
+        has_reread = scheduler.has_reread_clock or (skips_calls and scheduler.readings.by_user)
+        if has_reread or scheduler.clock.has_overslept:
+            self.note_doubt(wire.UNCERTAIN_TIMES)
+        sources = scheduler.current_clock_and_random()
+        if sources is not None and not scheduler.has_real_clock:
             date_ns = sources.clock.peek_ns() + sources.clock.epoch_ns
             self.clock_lag_s = max(0, (wall_us() - date_ns // 1000) // 1_000_000)
             if self.clock_lag_s >= LONG_LAG_S and self.plan.cause not in ("forked", "rescored"):
@@ -326,6 +328,8 @@ class LoopRun(ServerRun):
     def record(self) -> Record:
         """Return the journal's contents, with the loop's latest clock and random reads."""
         self.scheduler.save_reads()
+        if self.scheduler.clock.has_overslept:  # A replay would not find that out again.
+            self.note_doubt(wire.UNCERTAIN_TIMES)
         return super().record()
 
     def is_draining(self, since_s: float) -> bool:

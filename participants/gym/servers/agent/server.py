@@ -326,7 +326,7 @@ class AgentServer(RunServer[LoopRun]):
             result = None
             error = RunError(AGENT_ERROR, verdict.error)
         if verdict.is_uncertain and not run.over:
-            run.note_uncertain_turns()
+            run.note_doubt(wire.UNCERTAIN_TURNS)
         if not run.over:
             run.note_clock()
         run.lacked_files |= open_files.are_used_up()
