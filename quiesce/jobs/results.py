@@ -153,7 +153,7 @@ class Rollout:
 
     @property
     def uncertain_times(self) -> bool:
-        """Whether a replay or a pause may have made its agent measure too short a time."""
+        """Whether a crash or a pause may have changed a time that it measured, or waited for."""
         return bool(self.packed_row.get("uncertain_times_at"))
 
     @property

@@ -88,6 +88,7 @@ class Meeting:
 
 
 MEETINGS = defaultdict(Meeting)
+PAIR = asyncio.Barrier(2)
 PLACE = asyncio.Semaphore()
 THREAD_PLACE = threading.Semaphore()
 REQUESTS = asyncio.Queue()
@@ -159,6 +160,8 @@ async def hand_over(task):
     if "effects" in task:
         append(task["effects"], task["generation"])
     meeting.answers.append(await chat(f"answer {task['way']} {task['generation']}"))
+    if task.get("wakes") and task["generation"] < SIZE - 1:
+        await PAIR.wait()
     if task["generation"] == SIZE - 1:
         await getattr(meeting, f"by_{task['way']}")()
         return sum(meeting.answers)
@@ -171,6 +174,15 @@ async def hang(task):
     await chat(f"rank hang {task['generation']}")
     if task["generation"] == SIZE - 1:
         await asyncio.Event().wait()
+    return 1
+
+
+async def wait_alone(task):
+    """The last member waits for something that no other rollout has."""
+    append(task["effects"], task["generation"])
+    await chat(f"rank {task['way']} {task['generation']}")
+    if task["generation"] == SIZE - 1:
+        await getattr(Meeting(), f"by_{task['way']}")()
     return 1
 
 

@@ -178,13 +178,35 @@ async def test_a_group_that_cannot_be_replayed_starts_over_in_new_memory(
 async def test_a_time_limit_that_expires_for_lack_of_a_member_is_not_scored(
     new_job, model, tmp_path, way, timeout_s
 ):
-    tasks = [{"way": way, "effects": str(tmp_path / "effects")}]
+    tasks = [{"way": way, "effects": str(tmp_path / "effects"), "wakes": timeout_s is None}]
     agent = sharing_agents.hand_over
     hold(model, "answer")
     await interrupt(new_job(agent=agent), model, lambda job: job.play(1, tasks))
     async with new_job(agent=agent, timeout_s=timeout_s) as job:
         assert rewards(await job.play(1, tasks)) == [[0, 0, total(way)]]
     assert (tmp_path / "effects").read_text().count("0") == 2
+
+
+async def test_a_group_that_shares_nothing_keeps_its_results(new_job, model, tmp_path):
+    tasks = [{"way": way, "effects": str(tmp_path / way)} for way in ("patience", "deadline")]
+    agent = sharing_agents.wait_alone
+    hold(model, "rank")
+    await interrupt(new_job(agent=agent), model, lambda job: job.play(1, tasks), len(tasks))
+    async with new_job(agent=agent) as job:
+        groups = await job.play(1, tasks)
+    assert rewards(groups) == [[1] * SIZE] * len(tasks)
+    assert [rollout.uncertain_times for rollout in groups[0]] == [False, False, True]
+    assert not model.repeated
+
+
+async def test_a_member_that_hangs_again_in_a_new_group_times_out(new_job, model, tmp_path):
+    tasks = [{"way": "event", "effects": str(tmp_path / "effects")}]
+    agent = sharing_agents.wait_alone
+    hold(model, "rank")
+    await interrupt(new_job(agent=agent), model, lambda job: job.play(1, tasks))
+    async with new_job(agent=agent, timeout_s=6) as job:
+        [group] = await job.play(1, tasks)
+    assert [rollout.end for rollout in group] == ["result", "result", "timeout"]
 
 
 async def test_an_agent_that_hangs_by_itself_still_times_out(new_job, model):

@@ -161,8 +161,13 @@ class MemoryWaits:
         if wait.calls != run.scheduler.calls_made or wait.waited_s < MIN_WAIT_S:
             return
         has_given_up = wait.wake_ups == run.scheduler.wake_ups and (error or run.is_behind)
-        if (error and error.kind == TIMEOUT) or (has_given_up and self._lacks_member(run)):
+        if error and error.kind == TIMEOUT:
             self._end_wait(run)
+        elif has_given_up and self._lacks_member(run):
+            if run.is_behind or self._has_shared(run):
+                self._end_wait(run)
+            else:
+                run.note_doubt(wire.UNCERTAIN_TIMES)
 
     # -- who waits -------------------------------------------------------------------------------
 
@@ -247,7 +252,7 @@ class MemoryWaits:
         return wait
 
     def _note_expiry(self, run: LoopRun, wait: _Wait) -> None:
-        """Keep an agent from scoring what it does after it has waited in vain."""
+        """Discard or mark what an agent does after it may have waited in vain."""
         if run.over or isinstance(run, PartnerRun):
             return
         has_expired = wait.unbroken_s >= MIN_WAIT_S and wait.has_expired
@@ -257,7 +262,10 @@ class MemoryWaits:
         if has_expired and self._lacks_paused_run(run):
             self._end_wait(run)
         elif (has_expired or has_given_up) and self._lacks_member(run):
-            self._start_over(run.group)
+            if self._has_shared(run) or (has_expired and run.is_behind):
+                self._start_over(run.group)
+            else:  # An agent that shares nothing looks the same when it backs off.
+                run.note_doubt(wire.UNCERTAIN_TIMES)
 
     def _ask(self, run: LoopRun, code: str) -> bool:
         asking = self._requests.pop(run.rollout_id, None)
@@ -270,6 +278,10 @@ class MemoryWaits:
     def _lacks_member(self, run: LoopRun) -> bool:
         return bool(run.group) and not all(map(self._executed.get, self.group(run.group).finished))
 
+    def _has_shared(self, run: LoopRun) -> bool:
+        """Return whether a wake-up shows that a run or its finished members share memory."""
+        return run.scheduler.shares_memory or self.group(run.group).has_met
+
     def _lacks_paused_run(self, run: LoopRun) -> bool:
         return bool(run.during_pause) and any(other.is_paused for other in self._runs)
 
@@ -281,6 +293,7 @@ class MemoryWaits:
         # A step that its replay has skipped may have provided what it waits for.
         needs_steps = has_replayed_step(run.journal) and not run.scheduler.shares_memory
         is_replaying = not run.scheduler.replayed.is_set()
+        was_stuck = run.sharing is not None and run.sharing.was_stuck
         if self._lacks_paused_run(run):
             run.cancel(wire.NEEDS_PAUSED, PAUSED_PEER)
         elif self._lacks_member(run):
@@ -289,7 +302,8 @@ class MemoryWaits:
             run.diverge("the loop waits for something that its replay does not bring")
         elif run.group and (run.is_behind or (is_deadlocked and self.is_damaged)):
             self._start_over(run.group)
-        elif run.sharing is not None and run.sharing.was_stuck and is_deadlocked:
+        elif was_stuck and is_deadlocked and not self.group(run.group).finished:
+            # A member that had finished since would show that no other group is needed.
             run.cancel(wire.STILL_STUCK, wire.START_OVER[wire.STILL_STUCK])
 
     def _end_replay(self, run: LoopRun) -> None:
@@ -302,7 +316,8 @@ class MemoryWaits:
     def _start_over(self, group: str) -> None:
         """Cancel a group, and those that would each need another restart for the same reason."""
         waiting = (run for run, wait in self._runs.items() if wait and wait.waited_s >= MIN_WAIT_S)
-        groups = {group, *(run.group for run in waiting if self._lacks_member(run))}
+        lacking = filter(self._lacks_member, waiting)
+        groups = {group, *(run.group for run in lacking if run.is_behind or self._has_shared(run))}
         for run in [run for run in self._runs if run.group in groups]:
             run.cancel(wire.STUCK, wire.START_OVER[wire.STUCK])
         for name in groups:
