@@ -365,6 +365,14 @@ def is_for_worker() -> bool:
     return helper.is_known_shared or bool(helper.inboxes)
 
 
+def serves_others(run: Any, subtask: Subtask) -> bool:
+    """Return whether a subtask of a live run has been seen to take work from other runs."""
+    lineage = [each for each in subtask.lineage() if each.is_running]
+    inboxes = (inbox for each in lineage for inbox in each.inboxes)
+    caller = LIVE.get(run)
+    return not subtask.is_abandoned and any(box.has_work_of_others(caller) for box in inboxes)
+
+
 def is_generation(caller: Caller, url: httpx.URL) -> bool:
     return _GENERATING_ROUTE.search(url.path) is not None and caller.is_model(url)
 

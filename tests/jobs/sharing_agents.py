@@ -210,6 +210,25 @@ async def use_batcher(task):
     return total
 
 
+async def leave_batcher(task):
+    """The first member starts a batcher, which calls a judge for the second."""
+
+    async def serve():
+        future = await REQUESTS.get()
+        async with httpx.AsyncClient(verify=False) as client:
+            url = f"{task['judge']}/v1/chat/completions"
+            reply = await client.post(**request("judge", "judge") | {"url": url})
+        future.set_result(number_in(reply))
+
+    if task["generation"] == 0:
+        BATCHERS.append(asyncio.create_task(serve()))
+        return await chat("owner")
+    await chat("user")
+    future = asyncio.get_running_loop().create_future()
+    REQUESTS.put_nowait(future)
+    return await future
+
+
 async def take_place(task):
     def blocking():
         with THREAD_PLACE:

@@ -7,9 +7,9 @@ import signal
 
 import pytest
 
-from quiesce import FolderStore, Job, JobError
+from quiesce import FolderStore, Job, JobError, Tool
 from tests.jobs import sharing_agents
-from tests.jobs.model import reply_to, until, wait_until
+from tests.jobs.model import Model, reply_to, until, wait_until
 from tests.jobs.sharing_agents import SIZE
 from tests.jobs.support import descendants, finish, python, saved_turns
 
@@ -146,6 +146,21 @@ async def test_a_shared_batcher_survives_batches_that_differ(new_job, model):
     expected = [sum(int(reply_to([f"{turn} {n}"])) for turn in turns) for n in range(SIZE)]
     assert rewards(groups) == [expected]
     assert all(prompt.startswith("judge") for prompt, _ in model.repeated)
+
+
+@pytest.mark.parametrize("kind", ["tool", "other_host", "same_host"])
+async def test_a_batchers_call_outlives_the_rollout_that_started_it(new_job, model, kind):
+    with Model().running() as other:
+        judge = model if kind == "same_host" else other
+        model.holds = other.holds = lambda prompt, _: (
+            prompt == "judge" or (prompt == "owner" and ("judge", 0) not in judge.held)
+        )
+        tools = {judge.url: Tool(mode="stateless")} if kind == "tool" else None
+        async with new_job(agent=sharing_agents.leave_batcher, group_size=2, tools=tools) as job:
+            playing = asyncio.create_task(job.play(1, [{"judge": judge.url}]))
+            await until(lambda: sum(body["model"] == "judge" for *_, body in judge.requests) == 2)
+            judge.release()
+            assert rewards(await playing) == [[int(reply_to([it])) for it in ("owner", "judge")]]
 
 
 @pytest.mark.parametrize("obstacle", ["effects", "no_archive", "signed"])

@@ -230,11 +230,9 @@ class OutgoingCalls(CallSender):
     ) -> None:
         """Store a tool request, even a replayed one, as a recovered run may have to resend it."""
         if entry.revision and entry.revision == self._restored.get(entry.server):
-            self._request_rebuild(entry, _outgoing_request(url, request, body))
+            self._request_rebuild(entry, outgoing_request(url, request, body))
         if self._rebuilder is not None and entry.call is None:
-            self._rebuilder.requests[entry.number] = outgoing = _outgoing_request(
-                url, request, body
-            )
+            self._rebuilder.requests[entry.number] = outgoing = outgoing_request(url, request, body)
             outgoing.extensions.pop("timeout", None)
 
     def _request_rebuild(self, entry: Entry, request: httpx.Request) -> None:
@@ -463,7 +461,7 @@ class OutgoingCalls(CallSender):
         self, entry: Entry, url: httpx.URL, request: httpx.Request, body: bytes
     ) -> OutcomeOrError:
         """Make a model or tool call. If the run ends, return an error instead of raising."""
-        outgoing = _outgoing_request(url, request, body)
+        outgoing = outgoing_request(url, request, body)
         live = self._resource_call if entry.call is None else self._model_call
         try:
             has_lasting_effect = entry.call is not None or entry.server in self._router.irreversible
@@ -926,7 +924,7 @@ def _warn_of_queueing(server: str) -> None:
     )
 
 
-def _outgoing_request(url: httpx.URL, request: httpx.Request, body: bytes) -> httpx.Request:
+def outgoing_request(url: httpx.URL, request: httpx.Request, body: bytes) -> httpx.Request:
     """Return a copy of the request for `url`, with this body and headers to match."""
     # A loop may send its body in chunks, but here it is complete.
     headers = replace_headers(

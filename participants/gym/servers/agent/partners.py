@@ -70,6 +70,9 @@ class PartnerTransport(JournalTransport):
         super().__init__(run, gate, router)
         self.calls = _SavedOutcomes(run, gate, router)
 
+    def repeat_shared_calls(self) -> None:
+        """Do nothing, because this replay sends nothing."""
+
     def step_now(
         self, name: str, digest: str, _: Callable[[], Reply | Failure], inputs: str = ""
     ) -> Reply | Failure:

@@ -134,6 +134,8 @@ class LoopRun(ServerRun):
             self._stop()  # A time limit leaves the agent's thread running, and a retry may follow.
         else:
             self.scheduler.end(FINISH)
+            if self.scheduler.transport is not None:
+                self.scheduler.transport.repeat_shared_calls()
             if self.scheduler.jobs.waits_for_loop:  # An abandoned thread may hold a shared lock.
                 self.scheduler.fail_open_calls(httpx.TransportError(self.why_over))
             self.scheduler.release()

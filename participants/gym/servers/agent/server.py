@@ -406,7 +406,7 @@ class AgentServer(RunServer[LoopRun]):
                 log_raised(raised_log, f"the loop of {run.rollout_id}", error)
             return None, outages.error_of(error)
         finally:
-            transport.calls.close()
+            transport.end_calls()
 
     def _new_transport(self, run: LoopRun, router: ServiceRouter) -> JournalTransport:
         """Create the httpx transport that records and replays this run's calls."""

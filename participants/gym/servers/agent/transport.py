@@ -23,18 +23,23 @@ from attrs import evolve
 
 from quiesce.fsm.ports.outcome import Refused
 from quiesce.participants.gym.servers.agent import control_messages
-from quiesce.participants.gym.servers.agent.calls import OutgoingCalls, response_of
+from quiesce.participants.gym.servers.agent.calls import (
+    OutgoingCalls,
+    outgoing_request,
+    response_of,
+)
 from quiesce.participants.gym.servers.agent.runs import LoopRun, rebuild_transport_error
 from quiesce.participants.gym.servers.hold.gate import GateView
 from quiesce.participants.gym.servers.runs import rollout_states
 from quiesce.participants.gym.servers.runs.call_errors import verdict_on
 from quiesce.participants.gym.servers.runs.service_router import ServiceRouter
 from quiesce.participants.replay import call_inputs, other_hosts
-from quiesce.participants.replay.callers import is_for_worker
+from quiesce.participants.replay.callers import is_for_worker, note_direct_post, serves_others
 from quiesce.participants.replay.context import CURRENT, JOB, submit_to_loop
 from quiesce.participants.replay.digests import BodyDigests
 from quiesce.participants.replay.patches.replacing import report_websocket
 from quiesce.participants.replay.steps import context_of_step
+from quiesce.participants.replay.subtasks import Subtask
 from quiesce.participants.replay.thread_jobs import ThreadCancelled
 from quiesce.participants.rollouts.credentials import recorded_body
 from quiesce.participants.rollouts.deltas import Patch, Patcher, without_excerpts
@@ -165,11 +170,16 @@ def _rewrite_cookie(cookie: str, prefix: str) -> str:
 # -- the transport ---------------------------------------------------------------------------------
 
 
+class _RunFinished(Exception):
+    """Tells a task that serves other runs to repeat its call outside its own run."""
+
+
 class JournalTransport(httpx.AsyncBaseTransport):
     """The transport of one run, which answers calls from the journal or else sends them."""
 
     records_requests = True
     holds_images = False  # whether rows may leave their images to the journal
+    _shared_calls: tuple[int, ...] = ()  # those that other runs needed when the agent returned
 
     def __init__(self, run: LoopRun, gate: GateView, router: ServiceRouter) -> None:
         self._run = run
@@ -179,7 +189,29 @@ class JournalTransport(httpx.AsyncBaseTransport):
         self._bodies = Patcher()
         self._digests = BodyDigests(run.journal.beginning.seed)
         self._known_bodies = 0  # `_bodies` has seen the requests up to this call
+        self._calls_of_tasks: dict[int, Subtask] = {}  # those in flight that are safe to repeat
         self.calls = OutgoingCalls(run, gate, router)
+
+    def end_calls(self) -> None:
+        """Cancel the calls in flight as the agent returns, and note which of them others need."""
+        scheduler = self._run.scheduler
+        self._shared_calls = tuple(
+            number
+            for number, subtask in self._calls_of_tasks.items()
+            if serves_others(scheduler, subtask)
+            # Without a queue, only a wake-up shows it. That is too little to sample again.
+            or (
+                scheduler.has_met_peers
+                and subtask.is_background
+                and self._run.journal.entry(number).call is None
+            )
+        )
+        self.calls.close()
+
+    def repeat_shared_calls(self) -> None:
+        """Let the tasks that serve other runs continue, now that this one has finished (H31)."""
+        for number in self._shared_calls:
+            self._run.scheduler.enqueue_outcome(number, _RunFinished())
 
     def knows(self, url: httpx.URL) -> bool:
         """Return whether the URL belongs to a configured service, or to any model."""
@@ -284,7 +316,18 @@ class JournalTransport(httpx.AsyncBaseTransport):
         has_setback = self._run.rollout_id in self._router.retries.setbacks
         if self._run.messages or entry.abandoned or has_setback:
             self.calls.note_messages(entry, body)
-        outcome = await self._outcome_of(entry, begin)
+        subtask = self._run.scheduler.subtasks.executing()
+        if subtask.kind == "task" and JOB.get() is None and self._is_repeatable(entry, request):
+            self._calls_of_tasks[entry.number] = subtask
+        try:
+            outcome = await self._outcome_of(entry, begin)
+        except _RunFinished:
+            subtask.may_retry = False  # Other runs may use the reply, so they must be marked.
+            note_direct_post(url)
+            repeating = self._send_unrecorded(server, url, request)
+            return await Context().run(asyncio.ensure_future, repeating)
+        finally:
+            self._calls_of_tasks.pop(entry.number, None)
         is_answered = outcome.good and not verdict_on(outcome)
         if not is_answered or self._run.messages or self._run.unreached:
             self.calls.note_messages(entry, body, is_answered=is_answered)
@@ -297,6 +340,26 @@ class JournalTransport(httpx.AsyncBaseTransport):
                 outcome, self._router.url_for(server, self._run.rollout_id, b"/")
             )
         return response_of(outcome)
+
+    def _is_repeatable(self, entry: Entry, request: httpx.Request) -> bool:
+        if entry.is_other_host:
+            return other_hosts.is_model_call(request.url.path, request.content)
+        has_no_state = entry.call is not None or entry.server in self._gate.stateless
+        return has_no_state and entry.server not in self._router.irreversible
+
+    async def _send_unrecorded(
+        self, service: str, url: httpx.URL, request: httpx.Request
+    ) -> httpx.Response:
+        if sender := request.extensions.get(other_hosts.SENDER):
+            outcome = await other_hosts.send(request)
+            if isinstance(outcome, Failure):
+                raise sender.error_of(outcome)
+            return response_of(outcome)
+        server = self._router.server_for(service, self._run.rollout_id)
+        call = outgoing_request(url, request, request.content)
+        response = await self._router.transports[server].handle_async_request(call)
+        await response.aread()
+        return response
 
     def _find(self, request: httpx.Request) -> tuple[str, bytes]:
         """Return the request's service and route. Raises if unknown, or the run is cancelled."""
