@@ -186,6 +186,26 @@ async def wait_alone(task):
     return 1
 
 
+async def leave_task(task):
+    """Each member but the last leaves a task, which has an effect once the last has its reply."""
+    meeting = MEETINGS["left"]
+
+    async def report():
+        await meeting.event.wait()
+        append(task["effects"], "report")
+
+    await chat(f"rank {task['generation']}")
+    if task["generation"] < SIZE - 1:
+        meeting.answers.append(asyncio.create_task(report()))
+        return 1
+    meeting.answers.append(asyncio.create_task(asyncio.sleep(0)))
+    await meeting.by_polling()
+    await chat("last")
+    meeting.event.set()
+    await asyncio.wait(meeting.answers)
+    return 1
+
+
 async def serve_batches():
     while True:
         batch = [await REQUESTS.get()]

@@ -224,6 +224,16 @@ async def test_a_member_that_hangs_again_in_a_new_group_times_out(new_job, model
     assert [rollout.end for rollout in group] == ["result", "result", "timeout"]
 
 
+async def test_a_task_that_a_replayed_member_leaves_has_no_effect(new_job, model, tmp_path):
+    tasks = [{"effects": str(tmp_path / "effects")}]
+    agent = sharing_agents.leave_task
+    hold(model, "rank")
+    await interrupt(new_job(agent=agent), model, lambda job: job.play(1, tasks))
+    async with new_job(agent=agent) as job:
+        assert rewards(await job.play(1, tasks)) == [[1] * SIZE]
+    assert not (tmp_path / "effects").exists()
+
+
 async def test_an_agent_that_hangs_by_itself_still_times_out(new_job, model):
     hold(model, "rank")
     await interrupt(new_job(agent=sharing_agents.hang), model, lambda job: job.play(1, [{}]))

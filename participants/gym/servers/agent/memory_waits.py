@@ -95,8 +95,8 @@ class MemoryWaits:
         on_stuck: Called when a group must start over, although its traces are in this process.
 
     Attributes:
-        is_damaged: Whether a replay was cancelled after it had met other runs. It may have taken
-            with it a task that serves them.
+        is_damaged: Whether a replay was cancelled after it had met other runs, or with tasks left.
+            It may have taken with it a task that serves others.
     """
 
     def __init__(self, on_stuck: Callable[[], None]) -> None:

@@ -5,6 +5,7 @@ Such a replay sends nothing and executes no step. It has no result, and no snaps
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Callable, Iterable
 
 import httpx
@@ -39,6 +40,25 @@ class PartnerRun(LoopRun):
 
     scheduler_class = _PartnerScheduler
     group_journals: Iterable[Record] = ()
+
+    def cancel_leftover_tasks(self) -> bool:
+        """Cancel the run if it leaves tasks that seem to serve no other, and return if it did.
+
+        No journal shows what they did after the rollout's end, and they would do it again.
+        """
+        left = {
+            task: subtask
+            for task in asyncio.all_tasks()
+            if (subtask := getattr(task, "subtask", None))
+            and subtask.root is self.scheduler.subtasks.root
+            and not task.cancelling()
+        }
+        if not left or self.scheduler.shares_memory or any(it.inboxes for it in left.values()):
+            return False
+        self.cancel(wire.NOT_RECORDED, "its tasks would continue after its end")
+        for task in left:
+            task.cancel()
+        return True
 
 
 class _SavedOutcomes(OutgoingCalls):

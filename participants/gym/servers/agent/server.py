@@ -483,7 +483,10 @@ class AgentServer(RunServer[LoopRun]):
             _, error = run.work.result()
             if error is None or not run.is_behind:
                 self._waits.note_replayed(run)
-            run.finish(build_run_reply(run, None, error))
+            if run.cancel_leftover_tasks():
+                self._waits.is_damaged = True
+            else:
+                run.finish(build_run_reply(run, None, error))
         self._waits.remove(run)
         self._router.forget(run.rollout_id)
         await run.unwind()
