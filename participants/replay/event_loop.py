@@ -237,6 +237,8 @@ class RunAwareMixin(asyncio.BaseEventLoop):
         future = RunFuture(loop=self)
         future.number = scheduler.next_number()
         subtasks.note_receiver(future)
+        if scheduler.subtasks.permits is not None and subtasks.is_acquiring(sys._getframe()):
+            scheduler.subtasks.permits.append(future)
         return future
 
     def new_job_future(self, number: int, subtask: Subtask) -> asyncio.Future[Any]:

@@ -12,9 +12,11 @@ from __future__ import annotations
 
 import asyncio
 import itertools
+import traceback
 import weakref
 from collections.abc import Iterable, Iterator, Mapping
 from numbers import Number
+from types import FrameType
 from typing import Any, Literal
 
 from attrs import define, field
@@ -22,6 +24,7 @@ from attrs import define, field
 from quiesce.participants.replay.context import CURRENT, STARTING_JOB, SUBTASK, THIS_THREAD
 
 now = itertools.count(1).__next__
+_LOCK_MODULES = ("asyncio.locks", "threading", "anyio._backends._asyncio")
 MIN_POLLS = 2  # A single sleep is a delay, as between the starts of tasks.
 
 
@@ -224,6 +227,14 @@ def note_receiver(wait: Any) -> None:
         wait.quiesce_receiver = run.subtasks
 
 
+def is_acquiring(frame: FrameType) -> bool:
+    """Return whether this frame is within the acquisition of a lock or a semaphore."""
+    return any(
+        each.f_globals.get("__name__") in _LOCK_MODULES and each.f_code.co_name == "acquire"
+        for each, _ in traceback.walk_stack(frame)
+    )
+
+
 def note_answer(waits: Iterable[Any], value: Any = None) -> None:
     """Note that the caller ends these waits, during which it may have called the model for them."""
     if (run := CURRENT.get()) is None:
@@ -255,7 +266,10 @@ class Subtasks:
         has_called_model: Whether the run has made a model call that was, or could become, a turn.
         has_served_peer: Whether it has passed another run a value that may be a model's reply.
         was_served_by_peer: Whether it has received such a value.
+        permits: For an evaluation in a pause, the futures of its waits for locks and semaphores.
     """
+
+    permits: list[asyncio.Future[Any]] | None = None
 
     def __init__(self) -> None:
         self.root = Subtask("agent")

@@ -249,6 +249,22 @@ async def leave_batcher(task):
     return await future
 
 
+POOL = asyncio.Queue()
+POOL.put_nowait("a place")
+
+
+async def take_from_pool(task):
+    """Wait briefly for the one shared place, or at an empty queue of its own."""
+    pool = asyncio.Queue() if task.get("is_own") else POOL
+    try:
+        place = await asyncio.wait_for(pool.get(), 4)
+    except TimeoutError:
+        return -1
+    reward = await chat(task["name"]) + await chat("more")
+    pool.put_nowait(place)
+    return reward
+
+
 async def take_place(task):
     def blocking():
         with THREAD_PLACE:

@@ -256,3 +256,18 @@ async def test_an_evaluation_that_needs_a_paused_rollout_is_refused(new_job, mod
             with pytest.raises(JobError, match="paused"):
                 await job.evaluate([task])
         assert rewards(await playing) == rewards(await job.evaluate([task]))
+
+
+async def test_an_evaluation_is_refused_for_a_shared_queue_but_not_for_its_own(model, new_job):
+    task = {"name": "train"}
+    hold(model, "train", "")
+    async with new_job(agent=sharing_agents.take_from_pool, group_size=1) as job:
+        playing = asyncio.create_task(job.play(1, [task]))
+        await until(lambda: model.held)
+        async with job.engine.paused("evaluation", generations="abort"):
+            [[alone]] = await job.evaluate([task | {"is_own": True}])
+            with pytest.raises(JobError, match="paused"):
+                await job.evaluate([task])
+        model.release()
+        await playing
+    assert alone.reward == -1

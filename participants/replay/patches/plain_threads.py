@@ -217,6 +217,19 @@ def _note_item(channel: Any, waits: Any, item: Any) -> None:
         subtasks.note_answer(waits, item)
 
 
+def waits_at_shared_queue(run: Any) -> bool:
+    """Return whether a run waits at a queue from which another live run has taken an item."""
+    for reference in _USERS.keyrefs():
+        channel = reference()
+        if channel is not None and _USERS[channel].takers - {callers.LIVE.get(run)}:
+            is_blocking = isinstance(channel, queue.Queue)
+            owner, name = (channel.not_empty, "_waiters") if is_blocking else (channel, "_getters")
+            waits = tuple(getattr(owner, name, ()))
+            if any(getattr(wait, "quiesce_receiver", None) is run.subtasks for wait in waits):
+                return True
+    return False
+
+
 def _note_put(channel: Any) -> None:
     caller = callers.current_caller()
     helper = callers.current_helper()

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import os
+import sys
 from collections import OrderedDict
 from collections.abc import Callable
 from contextvars import Context
@@ -23,6 +24,8 @@ from quiesce.participants.gym.protocol.ends import TIMEOUT, RunError
 from quiesce.participants.gym.servers.agent.partners import PartnerRun
 from quiesce.participants.gym.servers.agent.runs import LoopRun
 from quiesce.participants.replay import subtasks
+from quiesce.participants.replay.patches.plain_threads import waits_at_shared_queue
+from quiesce.participants.replay.scheduler import Scheduler
 from quiesce.participants.replay.subtasks import Subtask
 from quiesce.participants.rollouts.saved_calls import has_replayed_step
 from quiesce.participants.rollouts.unrecorded import CONNECTION, side_effect
@@ -57,6 +60,7 @@ class _Wait:
         waited_s: For how long it has done no work of any other kind either.
         unbroken_s: The part of that since a time limit last expired, and in which no thread or
             child process may have worked for it.
+        needs_permit: Whether an evaluation was seen to wait for something that a run can hold.
     """
 
     calls: int
@@ -67,6 +71,7 @@ class _Wait:
     idle_s: float = 0.0
     waited_s: float = 0.0
     unbroken_s: float = 0.0
+    needs_permit: bool = False
 
     @property
     def has_expired(self) -> bool:
@@ -113,6 +118,8 @@ class MemoryWaits:
         """Note that this process executes a run."""
         self._runs[run] = None
         self._deadlock_s = 0.0
+        if run.during_pause:
+            run.scheduler.subtasks.permits = []
         self._executed[run.rollout_id] = not isinstance(run, PartnerRun)
         if run.sharing is not None:
             self._groups.setdefault(run.group, WaitingGroup(run.sharing.finished))
@@ -241,6 +248,8 @@ class MemoryWaits:
             wait.waited_s = wait.unbroken_s = 0.0
             return wait
         wait.waited_s += passed_s
+        if run.during_pause and not wait.needs_permit:
+            wait.needs_permit = _waits_for_permit(scheduler)
         if wait.has_expired:
             wait.unbroken_s = 0.0
         elif not (computes or has_children()):
@@ -295,7 +304,7 @@ class MemoryWaits:
         is_replaying = not run.scheduler.replayed.is_set()
         was_stuck = run.sharing is not None and run.sharing.was_stuck
         if self._lacks_paused_run(run):
-            run.cancel(wire.NEEDS_PAUSED, PAUSED_PEER)
+            self._end_evaluation(run)
         elif self._lacks_member(run):
             self._start_over(run.group)
         elif is_replaying and (needs_steps or not run.group):
@@ -305,6 +314,18 @@ class MemoryWaits:
         elif was_stuck and is_deadlocked and not self.group(run.group).finished:
             # A member that had finished since would show that no other group is needed.
             run.cancel(wire.STILL_STUCK, wire.START_OVER[wire.STILL_STUCK])
+
+    def _end_evaluation(self, run: LoopRun) -> None:
+        """Refuse an evaluation that needs a paused run, or mark one whose wait may be its own."""
+        wait = self._runs[run]
+        scheduler = run.scheduler
+        has_ended = run.work is None or run.work.done()
+        may_end = has_ended or scheduler.clock.timers or scheduler.jobs.working_jobs()
+        is_stuck = self._deadlock_s >= (STUCK_S if may_end else DEADLOCK_S)
+        if is_stuck or (wait and wait.needs_permit):
+            run.cancel(wire.NEEDS_PAUSED, PAUSED_PEER)
+        else:
+            run.note_doubt(wire.UNCERTAIN_TIMES)
 
     def _end_replay(self, run: LoopRun) -> None:
         """Stop a run from catching up. A run that works may still give it what it waits for."""
@@ -329,6 +350,17 @@ def _needs_checks(run: LoopRun) -> bool:
     return not run.over and bool(
         run.group or run.during_pause or not run.scheduler.replayed.is_set()
     )
+
+
+def _waits_for_permit(run: Scheduler) -> bool:
+    """Return whether it waits for a lock, a semaphore, a pool's thread or a shared queue's item."""
+    if not all(future.done() for future in run.subtasks.permits or ()):
+        return True
+    frames = sys._current_frames()
+    for job in run.jobs.working_jobs():
+        if job.thread not in frames or subtasks.is_acquiring(frames[job.thread]):
+            return True
+    return any(run.jobs.at_builtin_locks(frames)) or waits_at_shared_queue(run)
 
 
 def _connects(run: LoopRun) -> bool:
