@@ -93,7 +93,7 @@ def test_results_and_rows_of_an_earlier_release_get_the_new_columns(tmp_path):
     lines = list(map(json.loads, path.read_text().splitlines()))
     marks = dict.fromkeys(["ran_again", "repeated_effects", "regenerated", "went_back"], False)
     unknown = dict.fromkeys(["end", "model", "sampling", "agent_digest"], "")
-    counts = dict.fromkeys(("resampled", "replies", "truncated_replies"), 0)
+    counts = dict.fromkeys(("resampled", "replies", "truncated_replies", "clock_lag_s"), 0)
     others = {"attempts": 1, "marks": "", "server_error": False, "crc32": lines[0]["crc32"]}
     assert lines[0] == old | marks | unknown | counts | others
     assert [line["ran_again"] for line in lines] == [False, False, True]

@@ -36,7 +36,7 @@ async def rows_and_archive(folder, url):
         groups = await job.play(1, tasks)
         groups.append(await job.fork(groups[0][0], 18))
         groups += await job.evaluate(tasks_of(3, 1))
-    rows = [{**rollout.row, "rollout": "", "group": ""} for [rollout] in groups]
+    rows = [{**rollout.row, "rollout": "", "group": "", "clock_lag_s": 0} for [rollout] in groups]
     kept = read(folder / "rollouts", forkable=True)
     return rows, sorted(repr((one.turns, one.result, [*one.rows.values()])) for one in kept)
 

@@ -11,6 +11,7 @@ import time
 import pytest
 
 from quiesce.fsm.ports.outcome import Saved
+from quiesce.gym import step
 from quiesce.participants.controller import recovery_steps
 from quiesce.participants.gym.protocol import recovery, wire
 from quiesce.participants.gym.protocol.placement import home
@@ -173,7 +174,7 @@ class Asks(RecoveryJob):
         for _ in range(TURNS):
             said = {"messages": [{"content": f"{task} {added}"}]}
             await ask(http, "http://policy/v1/chat/completions", said)
-            added.append(time.monotonic_ns())
+            added.append(step(time.monotonic_ns)())  # The simulated clock would repeat by itself.
             assert (await ask(http, "http://tools/add", {"n": added[-1]}))["count"] == sum(added)
         return {"reward": 1.0}
 
