@@ -242,7 +242,7 @@ def test_a_failed_task_is_recorded_once_and_the_others_continue(folder, model):
     assert folder.run("-n", 2, "--retry-failed")[0] == 3
     assert folder.results() == [
         *before[:3],
-        before[3] | {"attempts": 2, "resampled": 1, "replies": 6, "crc32": ANY},
+        before[3] | {"attempts": 2, "resampled": 1, "replies": 6, "clock_lag_s": ANY, "crc32": ANY},
     ]
     assert {prompt for prompt, _ in model.repeated} == {"bad/1"}
 
