@@ -225,6 +225,8 @@ def note_receiver(wait: Any) -> None:
     if (run := CURRENT.get()) is not None:
         wait.quiesce_since = now()
         wait.quiesce_receiver = run.subtasks
+        lineage = run.subtasks.executing().lineage()
+        wait.quiesce_in_background = any(each.is_background for each in lineage)
 
 
 def is_acquiring(frame: FrameType) -> bool:

@@ -214,7 +214,9 @@ def _note_item(channel: Any, waits: Any, item: Any) -> None:
     """Note an answer to those that wait at a queue, unless the caller returns a pool's item."""
     users = _USERS.get(channel) if waits else None
     if waits and (users is None or callers.current_caller() not in users.takers):
-        subtasks.note_answer(waits, item)
+        # What a background task waits for is a request, as to a shared grader.
+        others = [it for it in tuple(waits) if not getattr(it, "quiesce_in_background", False)]
+        subtasks.note_answer(others, item)
 
 
 def waits_at_shared_queue(run: Any) -> bool:

@@ -239,6 +239,32 @@ async def test_rollouts_that_share_only_permits_and_scores_are_not_marked(tmp_pa
     assert all(map(is_clean, await play(agent, server.url, tmp_path, "ab")))
 
 
+async def test_a_request_to_a_shared_grader_is_no_answer(tmp_path, server):
+    requests = asyncio.Queue()
+    graders = []
+
+    async def grade():
+        while True:
+            _, future = await requests.get()
+            future.set_result(1.0)
+
+    async def work(name):
+        if name == "a":
+            graders.append(asyncio.create_task(grade()))
+            await chat(server, name)
+            graders.append("is waiting")
+            await until(lambda: "has graded" in graders)
+        else:
+            await until(lambda: "is waiting" in graders)
+            future = asyncio.get_running_loop().create_future()
+            requests.put_nowait((await chat(server, name), future))
+            await future
+            graders.append("has graded")
+
+    assert all(map(is_clean, await play(in_order(work, "b"), server.url, tmp_path, "ab")))
+    graders[0].cancel()
+
+
 async def test_a_worker_with_a_queue_of_its_own_may_outlive_its_rollout(tmp_path, server):
     workers = []
 
