@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import json
+import re
 from collections.abc import Mapping
 from typing import Any
 
@@ -92,6 +93,9 @@ def _line(line: str) -> Any:
 def _steady(value: Any, name: str = "") -> Any:
     if name in TIMES or (name in IDS and isinstance(value, str)):
         return type(value).__name__
+    if name == "message" and isinstance(value, str):
+        # A parser reports a position in the body that it got, which has the capture fields too.
+        return re.sub(r"(at line \d+ column) \d+", r"\1", value)
     if isinstance(value, dict):
         return {key: _steady(item, key) for key, item in value.items()}
     return list(map(_steady, value)) if isinstance(value, list) else value
