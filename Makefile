@@ -165,7 +165,7 @@ test-stores: .venv-stores/ready ## Test a job on emulators of S3, GCS and Azure;
 
 test-agents: .venv-agents/ready ## Test agents and environments of other frameworks
 	$(ON_LOOPBACK) .venv-agents/bin/pytest -n auto --maxprocesses 4 --dist loadgroup --loop-table \
-		tests/unit/participants/replay/test_shapes_of_loops.py tests/unit/participants/gym/servers/policy/test_capture.py \
+		tests/unit/quiesce/_replay/test_shapes_of_loops.py tests/unit/quiesce/_servers/policy/test_capture.py \
 		tests/agents $(ARGS)
 
 test-environments: .venv-environments/ready ## Test the example environments, MCP 2 and ATIF; needs Python 3.12

@@ -26,7 +26,7 @@ from starlette.requests import Request
 from starlette.responses import JSONResponse
 from starlette.routing import Route
 
-from quiesce.participants.gym.servers.http.listening import serving
+from quiesce._servers.http.listening import serving
 
 KINDS = ("raise", "hang", "block", "segfault", "overflow", "oversized")
 TURNS = 3

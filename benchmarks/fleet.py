@@ -22,13 +22,13 @@ import httpx
 from attrs import frozen
 
 from quiesce._engine.planning import lognormal_factor
+from quiesce._servers.agent.server import AgentServer
+from quiesce._servers.policy.server import PolicyServer
+from quiesce._servers.resource.server import ResourceServer
+from quiesce._testing.in_process import ByHost
 from quiesce.participants.gym.client.actor import GymCoordinator
 from quiesce.participants.gym.client.client import GymServer
 from quiesce.participants.gym.protocol import wire
-from quiesce.participants.gym.servers.agent.server import AgentServer
-from quiesce.participants.gym.servers.policy.server import PolicyServer
-from quiesce.participants.gym.servers.resource.server import ResourceServer
-from quiesce.participants.testing.in_process import ByHost
 
 TOKEN = secrets.token_hex(16)
 AT_ONCE = 200  # rollouts that are started together

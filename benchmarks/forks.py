@@ -17,8 +17,8 @@ from benchmarks import terminal
 from benchmarks.programs import make_image, show
 from benchmarks.report import machine
 from quiesce import CommandAgent, Job, TerminalAgent
-from quiesce.participants.gym.servers.http.listening import serving
-from quiesce.participants.testing.loop_check.model import ScriptedModel
+from quiesce._servers.http.listening import serving
+from quiesce._testing.loop_check.model import ScriptedModel
 from quiesce.sandbox import OverlaySandbox
 
 FORKS, FILES, TURN, ROUNDS = 8, 5000, 5, 5

@@ -21,9 +21,9 @@ from attrs import evolve
 
 from quiesce.participants.histories.archive import RolloutArchive
 from quiesce.participants.histories.history import History
-from quiesce.participants.rollouts.deltas import Patcher
-from quiesce.participants.rollouts.journal import Beginning, Entry, Record
-from quiesce.participants.rollouts.reply import Reply
+from quiesce.storage.journal.deltas import Patcher
+from quiesce.storage.journal.journal import Beginning, Entry, Record
+from quiesce.storage.journal.reply import Reply
 
 READ, GENERATED = 300, 200  # new tokens in each turn
 ROLLOUTS = 100_000

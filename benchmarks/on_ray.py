@@ -12,7 +12,7 @@ import ray
 from quiesce import transfer_queue
 from quiesce.demo import local_ray
 from quiesce.gym import PolicyServer
-from quiesce.jobs.servers import ServerContext
+from quiesce.jobs.launching.servers import ServerContext
 
 
 def start(folder: Path, model: str) -> tuple[transfer_queue.TransferQueueRows, bytes]:

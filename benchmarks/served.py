@@ -15,10 +15,10 @@ from starlette.requests import Request
 from starlette.responses import Response
 
 from benchmarks.fleet import Model, Rows, Size, Tools, play
-from quiesce.participants.gym.servers.agent.server import AgentServer
-from quiesce.participants.gym.servers.policy.server import PolicyServer
-from quiesce.participants.gym.servers.resource.server import ResourceServer
-from quiesce.participants.gym.servers.serve import serve
+from quiesce._servers.agent.server import AgentServer
+from quiesce._servers.policy.server import PolicyServer
+from quiesce._servers.resource.server import ResourceServer
+from quiesce._servers.serve import serve
 
 HOST, TURN = "127.0.0.1", "/benchmark/turn"
 

@@ -29,8 +29,8 @@ from quiesce import Attempt, Engine, FolderStore, Participant, Saved
 from quiesce.fsm.ports.store import FileEntry
 from quiesce.fsm.tables import hold
 from quiesce.jobs.cluster.parts import ClusterGym
-from quiesce.jobs.runtime import config_of
-from quiesce.jobs.servers import placeholder_url, server_at
+from quiesce.jobs.launching.servers import placeholder_url, server_at
+from quiesce.jobs.lifecycle.runtime import config_of
 from quiesce.participants.controller.controller import RlController
 from quiesce.participants.controller.loader import ListLoader
 from quiesce.participants.controller.participant import Controller

@@ -19,9 +19,9 @@ import httpx
 from benchmarks.programs import show
 from benchmarks.report import machine
 from quiesce import Job, Terminal, TerminalAgent
-from quiesce.participants.gym.servers.http.listening import serving
-from quiesce.participants.terminal.images import SANDBOXES
-from quiesce.participants.testing.loop_check.model import ScriptedModel
+from quiesce._servers.http.listening import serving
+from quiesce._servers.terminal.images import SANDBOXES
+from quiesce._testing.loop_check.model import ScriptedModel
 from quiesce.sandbox import CommandSandbox, Contents, ExecRequest, Launch
 
 TURNS, MODEL_S = 10, 2.0

@@ -24,9 +24,9 @@ from quiesce.controller import (
 )
 from quiesce.demo import local_ray
 from quiesce.gym import Gym
-from quiesce.jobs.local_launcher import LocalLauncher
-from quiesce.jobs.runtime import config_of, default_backend
-from quiesce.jobs.servers import server_specs
+from quiesce.jobs.launching.local_launcher import LocalLauncher
+from quiesce.jobs.launching.servers import server_specs
+from quiesce.jobs.lifecycle.runtime import config_of, default_backend
 from quiesce.participants.histories.archive import FOLDER
 
 DEFAULT = "default"

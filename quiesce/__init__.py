@@ -17,6 +17,7 @@ from quiesce._engine.engine import Engine
 from quiesce._engine.estimate import Estimate
 from quiesce._engine.failures import TooManyFailures
 from quiesce._engine.preemption import Preemption, Signal, ray_drain
+from quiesce._testing.memory import Fault, MemoryParticipant
 from quiesce.fsm.ports.config import EngineConfig as Config
 from quiesce.fsm.ports.importing import missing_extra
 from quiesce.fsm.ports.outcome import (
@@ -47,11 +48,10 @@ from quiesce.fsm.ports.participant import Attempt, Elsewhere, Participant, Pause
 from quiesce.fsm.ports.store import SavedPart
 from quiesce.fsm.ports.token import RestoreToken
 from quiesce.fsm.running.pause_steps import ActivePause
-from quiesce.jobs.archiving import Archive
 from quiesce.jobs.cluster.settings import RayCluster
 from quiesce.jobs.errors import JobError, Preempted, RolloutsFailed, SetupError
+from quiesce.jobs.lifecycle.archiving import Archive
 from quiesce.participants.data_plane.barrier import AsyncBarrier
-from quiesce.participants.testing.memory import Fault, MemoryParticipant
 from quiesce.storage.folder.store import FolderStore
 from quiesce.storage.memory.store import MemoryStore
 
@@ -132,13 +132,13 @@ _LAZY_NAMES = {  # a name, and the module that defines it
     "AgentOptions": "quiesce.jobs.options",
     "BlockingJob": "quiesce.jobs.blocking",
     "CommandAgent": "quiesce.jobs.agents",
-    "CommandResult": "quiesce.participants.terminal.client",
+    "CommandResult": "quiesce._servers.terminal.client",
     "ConfigOptions": "quiesce.jobs.options",
     "Job": "quiesce.jobs.job",
     "PolicyOptions": "quiesce.jobs.options",
     "Rollout": "quiesce.jobs.results",
-    "Sampling": "quiesce.participants.rollouts.sampling",
-    "Terminal": "quiesce.participants.terminal.client",
+    "Sampling": "quiesce.storage.journal.sampling",
+    "Terminal": "quiesce._servers.terminal.client",
     "TerminalAgent": "quiesce.jobs.agents",
     "Tool": "quiesce.jobs.tools",
     "VerifiersAgent": "quiesce.jobs.verifiers_agent",
@@ -157,6 +157,7 @@ if TYPE_CHECKING:
     from quiesce import spans as spans
     from quiesce import testing as testing
     from quiesce import transfer_queue as transfer_queue
+    from quiesce._servers.terminal.client import CommandResult, Terminal
     from quiesce.jobs.agents import CommandAgent, TerminalAgent
     from quiesce.jobs.blocking import BlockingJob
     from quiesce.jobs.job import Job
@@ -164,8 +165,7 @@ if TYPE_CHECKING:
     from quiesce.jobs.results import Rollout
     from quiesce.jobs.tools import Tool
     from quiesce.jobs.verifiers_agent import VerifiersAgent
-    from quiesce.participants.rollouts.sampling import Sampling
-    from quiesce.participants.terminal.client import CommandResult, Terminal
+    from quiesce.storage.journal.sampling import Sampling
 else:
 
     def __getattr__(name: str) -> object:

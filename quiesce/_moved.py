@@ -2,20 +2,66 @@
 
 from __future__ import annotations
 
-import importlib
+import importlib.util
 import sys
 from importlib.machinery import ModuleSpec
 from types import ModuleType
 
 _POLICY = "participants.gym.servers.policy"
-# Each former name and the present one, both below `quiesce`.
+# Journals name functions by these former modules, as version 0.3.0 did.
+_RECORDED = {
+    "participants.gym.servers": "_servers",
+    "participants.replay": "_replay",
+    "participants.rollouts": "storage.journal",
+    "participants.sandbox": "_sandbox",
+    "participants.terminal": "_servers.terminal",
+    "participants.testing": "_testing",
+    "jobs.drill": "_testing.drill",
+    "jobs.loop_check": "_testing.loop_check.check",
+    "jobs.archiving": "jobs.lifecycle.archiving",
+    "jobs.capacity": "jobs.checks.capacity",
+    "jobs.checkpoints": "jobs.lifecycle.checkpoints",
+    "jobs.controllers": "jobs.playing.controllers",
+    "jobs.discards": "jobs.reporting.discards",
+    "jobs.group_filter": "jobs.playing.group_filter",
+    "jobs.growth": "jobs.lifecycle.growth",
+    "jobs.interpreter": "jobs.launching.interpreter",
+    "jobs.iterable_tasks": "jobs.playing.iterable_tasks",
+    "jobs.launcher": "jobs.launching.launcher",
+    "jobs.local_launcher": "jobs.launching.local_launcher",
+    "jobs.model_check": "jobs.checks.model_check",
+    "jobs.pacing": "jobs.playing.pacing",
+    "jobs.proxies": "jobs.workers.proxies",
+    "jobs.queues": "jobs.checks.queues",
+    "jobs.rebuilding": "jobs.launching.rebuilding",
+    "jobs.replica_check": "jobs.checks.replica_check",
+    "jobs.request_hooks": "jobs.workers.request_hooks",
+    "jobs.runtime": "jobs.lifecycle.runtime",
+    "jobs.scores": "jobs.reporting.scores",
+    "jobs.sent_mark": "jobs.playing.sent_mark",
+    "jobs.serializing": "jobs.launching.serializing",
+    "jobs.servers": "jobs.launching.servers",
+    "jobs.side_rollouts": "jobs.playing.side_rollouts",
+    "jobs.step_log": "jobs.reporting.step_log",
+    "jobs.step_metrics": "jobs.reporting.step_metrics",
+    "jobs.stream": "jobs.playing.stream",
+    "jobs.stream_controller": "jobs.playing.stream_controller",
+    "jobs.task_reader": "jobs.playing.task_reader",
+    "jobs.variables": "jobs.workers.variables",
+    "jobs.watched_tool": "jobs.workers.watched_tool",
+    "jobs.websocket_proxy": "jobs.workers.websocket_proxy",
+    "jobs.weights": "jobs.lifecycle.weights",
+    "jobs.worker_monitor": "jobs.workers.worker_monitor",
+}
+# Each former name and the present one, both below `quiesce`. A package takes its modules along.
 MOVED = {
+    **_RECORDED,
+    "batch.line_file": "storage.disk.line_file",
     "blocking": "_engine.blocking",
     "engine": "_engine.engine",
     "estimate": "_engine.estimate",
     "failures": "_engine.failures",
     "finding": "_query",
-    "finding.search": "_query.search",
     "history": "_monitoring.history",
     "inspection": "_query.inspection",
     "page": "_monitoring.page",
@@ -25,12 +71,32 @@ MOVED = {
     "rehearsal": "_query.inspection",
     "timeline": "_monitoring.timeline",
     "watch": "_monitoring.watch",
-    f"{_POLICY}.formats": "participants.rollouts.model_apis",
-    f"{_POLICY}.formats.reply_format": "participants.rollouts.model_apis.api",
-    f"{_POLICY}.freezing": f"{_POLICY}.model_servers",
+    f"{_POLICY}.formats": "storage.journal.model_apis",
+    f"{_POLICY}.formats.reply_format": "storage.journal.model_apis.api",
+    f"{_POLICY}.freezing": "_servers.policy.model_servers",
     "participants.transfer_queue.sink": "participants.transfer_queue.cluster",
 }
-_FULL_NAMES = {f"quiesce.{old}": f"quiesce.{new}" for old, new in MOVED.items()}
+_PRESENT_NAMES = {f"quiesce.{old}": f"quiesce.{new}" for old, new in MOVED.items()}
+_RECORDED_NAMES = {f"quiesce.{new}": f"quiesce.{old}" for old, new in _RECORDED.items()}
+
+
+def present_name(module: str) -> str:
+    """Return the name that a module has now, which is the given one unless it was moved."""
+    return _renamed(module, _PRESENT_NAMES)
+
+
+def recorded_name(function: object) -> str:
+    """Return a function's name in journals. It stays the same if quiesce moves the function."""
+    module = _renamed(str(getattr(function, "__module__", "")), _RECORDED_NAMES)
+    return f"{module}.{getattr(function, '__qualname__', type(function).__name__)}"
+
+
+def _renamed(module: str, names: dict[str, str]) -> str:
+    """Replace the longest part of a dotted name, from its beginning, that `names` has."""
+    package = module
+    while package and package not in names:
+        package = package.rpartition(".")[0]
+    return names.get(package, "") + module.removeprefix(package)
 
 
 class _AliasImporter:
@@ -38,7 +104,10 @@ class _AliasImporter:
 
     def find_spec(self, name: str, *_: object) -> ModuleSpec | None:
         """Claim the import if `name` is the former name of a module, and otherwise return None."""
-        return ModuleSpec(name, self) if name in _FULL_NAMES else None  # type: ignore[arg-type]
+        present = present_name(name)
+        if present == name or importlib.util.find_spec(present) is None:
+            return None
+        return ModuleSpec(name, self)  # type: ignore[arg-type]
 
     def create_module(self, _: ModuleSpec) -> None:
         # None makes Python create a placeholder, which `exec_module` replaces.
@@ -47,7 +116,7 @@ class _AliasImporter:
     def exec_module(self, placeholder: ModuleType) -> None:
         """Replace the placeholder in `sys.modules` with the module from its new location."""
         name = placeholder.__name__
-        sys.modules[name] = importlib.import_module(_FULL_NAMES[name])
+        sys.modules[name] = importlib.import_module(present_name(name))
 
 
 def install() -> None:

@@ -15,19 +15,19 @@ from quiesce.participants.gym.protocol.ends import Outage
 from quiesce.participants.gym.protocol.wire import RunReply, RunRequest
 
 if TYPE_CHECKING:
-    from quiesce.participants.gym.servers.agent.server import AgentServer
-    from quiesce.participants.gym.servers.nemo.wrapping import (
+    from quiesce._replay.steps import StepFailed, step
+    from quiesce._servers.agent.server import AgentServer
+    from quiesce._servers.nemo.wrapping import (
         checkpointed,
         checkpointed_nemo_server,
     )
-    from quiesce.participants.gym.servers.policy.model_servers import PauseRoutes
-    from quiesce.participants.gym.servers.policy.server import PolicyServer
-    from quiesce.participants.gym.servers.policy.sink import HttpSink, receiving
-    from quiesce.participants.gym.servers.program.server import Finished, ProgramServer
-    from quiesce.participants.gym.servers.resource.server import ResourceServer
-    from quiesce.participants.gym.servers.resource.sessions import SessionCodec
-    from quiesce.participants.gym.servers.serve import serve
-    from quiesce.participants.replay.steps import StepFailed, step
+    from quiesce._servers.policy.model_servers import PauseRoutes
+    from quiesce._servers.policy.server import PolicyServer
+    from quiesce._servers.policy.sink import HttpSink, receiving
+    from quiesce._servers.program.server import Finished, ProgramServer
+    from quiesce._servers.resource.server import ResourceServer
+    from quiesce._servers.resource.sessions import SessionCodec
+    from quiesce._servers.serve import serve
 
 __all__ = [
     "AgentServer",
@@ -55,20 +55,20 @@ __all__ = [
 ]
 
 _SERVERS = {
-    "AgentServer": "participants.gym.servers.agent.server",
-    "Finished": "participants.gym.servers.program.server",
-    "HttpSink": "participants.gym.servers.policy.sink",
-    "PauseRoutes": "participants.gym.servers.policy.model_servers",
-    "PolicyServer": "participants.gym.servers.policy.server",
-    "ProgramServer": "participants.gym.servers.program.server",
-    "ResourceServer": "participants.gym.servers.resource.server",
-    "SessionCodec": "participants.gym.servers.resource.sessions",
-    "StepFailed": "participants.replay.steps",
-    "checkpointed": "participants.gym.servers.nemo.wrapping",
-    "checkpointed_nemo_server": "participants.gym.servers.nemo.wrapping",
-    "receiving": "participants.gym.servers.policy.sink",
-    "serve": "participants.gym.servers.serve",
-    "step": "participants.replay.steps",
+    "AgentServer": "_servers.agent.server",
+    "Finished": "_servers.program.server",
+    "HttpSink": "_servers.policy.sink",
+    "PauseRoutes": "_servers.policy.model_servers",
+    "PolicyServer": "_servers.policy.server",
+    "ProgramServer": "_servers.program.server",
+    "ResourceServer": "_servers.resource.server",
+    "SessionCodec": "_servers.resource.sessions",
+    "StepFailed": "_replay.steps",
+    "checkpointed": "_servers.nemo.wrapping",
+    "checkpointed_nemo_server": "_servers.nemo.wrapping",
+    "receiving": "_servers.policy.sink",
+    "serve": "_servers.serve",
+    "step": "_replay.steps",
 }
 
 

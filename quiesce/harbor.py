@@ -14,8 +14,8 @@ from collections.abc import Awaitable, Callable
 from functools import partial
 from typing import Any
 
-from quiesce.participants.terminal.harbor_tasks import tasks
-from quiesce.participants.terminal.task_check import checked_tasks
+from quiesce._servers.terminal.harbor_tasks import tasks
+from quiesce._servers.terminal.task_check import checked_tasks
 
 __all__ = ["checked_tasks", "tasks", "terminus_2"]
 

@@ -4,6 +4,6 @@ from quiesce._query.search import read
 from quiesce.participants.histories.conversation import conversation
 from quiesce.participants.histories.history import History
 from quiesce.participants.histories.runner import Runner
-from quiesce.participants.rollouts.model_apis.api import ToolCall
+from quiesce.storage.journal.model_apis.api import ToolCall
 
 __all__ = ["History", "Runner", "ToolCall", "conversation", "read"]

@@ -3,13 +3,13 @@
 See docs/reference/sandboxes.md.
 """
 
-from quiesce.participants.sandbox.by_exec import ExecSandbox, Provider
-from quiesce.participants.sandbox.container import ContainerSandbox
-from quiesce.participants.sandbox.contents import Contents
-from quiesce.participants.sandbox.gvisor import GvisorSandbox
-from quiesce.participants.sandbox.nemo_gym import NemoGymProvider
-from quiesce.participants.sandbox.overlay import OverlaySandbox
-from quiesce.participants.sandbox.port import (
+from quiesce._sandbox.by_exec import ExecSandbox, Provider
+from quiesce._sandbox.container import ContainerSandbox
+from quiesce._sandbox.contents import Contents
+from quiesce._sandbox.gvisor import GvisorSandbox
+from quiesce._sandbox.nemo_gym import NemoGymProvider
+from quiesce._sandbox.overlay import OverlaySandbox
+from quiesce._sandbox.port import (
     CommandSandbox,
     ExecRequest,
     ExecResult,

@@ -25,27 +25,27 @@ from typing import TYPE_CHECKING, Any
 from quiesce.fsm.ports.importing import missing_extra
 
 try:
-    from quiesce.participants.testing.conformance import Conformance
-    from quiesce.participants.testing.conformance.barrier import BarrierConformance
-    from quiesce.participants.testing.conformance.data_plane import (
+    from quiesce._testing.conformance import Conformance
+    from quiesce._testing.conformance.barrier import BarrierConformance
+    from quiesce._testing.conformance.data_plane import (
         CaptureSinkConformance,
         DataPlaneConformance,
     )
-    from quiesce.participants.testing.conformance.plugin import IN_PROCESS
-    from quiesce.participants.testing.conformance.rl_state import RlStateConformance
-    from quiesce.participants.testing.conformance.sandbox import SandboxConformance
-    from quiesce.participants.testing.conformance.servers import ServerConformance
+    from quiesce._testing.conformance.plugin import IN_PROCESS
+    from quiesce._testing.conformance.rl_state import RlStateConformance
+    from quiesce._testing.conformance.sandbox import SandboxConformance
+    from quiesce._testing.conformance.servers import ServerConformance
 except ModuleNotFoundError as error:
     raise missing_extra("the conformance suite", "testing", error) from error
 
 if TYPE_CHECKING:
-    from quiesce.jobs.loop_check import check_loop
-    from quiesce.participants.testing.local_check import check_local_loop
-    from quiesce.participants.testing.loop_check import LoopReport, ToolCall
-    from quiesce.participants.testing.program_check import ProgramReport, check_program
-    from quiesce.participants.testing.replay_check.check import replay
-    from quiesce.participants.testing.replay_check.verdict import Verdict
-    from quiesce.participants.testing.session_check import check_sessions
+    from quiesce._testing.local_check import check_local_loop
+    from quiesce._testing.loop_check import LoopReport, ToolCall
+    from quiesce._testing.loop_check.check import check_loop
+    from quiesce._testing.program_check import ProgramReport, check_program
+    from quiesce._testing.replay_check.check import replay
+    from quiesce._testing.replay_check.verdict import Verdict
+    from quiesce._testing.session_check import check_sessions
 
 __all__ = [
     "IN_PROCESS",
@@ -67,15 +67,15 @@ __all__ = [
     "replay",
 ]
 _LAZY_NAMES = {
-    "LoopReport": "participants.testing.loop_check",
-    "ProgramReport": "participants.testing.program_check",
-    "ToolCall": "participants.testing.loop_check",
-    "Verdict": "participants.testing.replay_check.verdict",
-    "check_local_loop": "participants.testing.local_check",
-    "check_loop": "jobs.loop_check",
-    "check_program": "participants.testing.program_check",
-    "check_sessions": "participants.testing.session_check",
-    "replay": "participants.testing.replay_check.check",
+    "LoopReport": "_testing.loop_check",
+    "ProgramReport": "_testing.program_check",
+    "ToolCall": "_testing.loop_check",
+    "Verdict": "_testing.replay_check.verdict",
+    "check_local_loop": "_testing.local_check",
+    "check_loop": "_testing.loop_check.check",
+    "check_program": "_testing.program_check",
+    "check_sessions": "_testing.session_check",
+    "replay": "_testing.replay_check.check",
 }
 
 

@@ -17,7 +17,7 @@ sys.path.insert(0, str(Path(__file__).parents[1]))  # `specs` is not installed
 from quiesce.fsm.checking.diagram import markdown, mermaid
 from quiesce.fsm.checking.explore import EVERY_TABLE
 from quiesce.fsm.tables.hold import HOLD, MESSAGES
-from quiesce.participants.rollouts.recorder import RECORDERS
+from quiesce.storage.journal.recorder import RECORDERS
 from specs import openapi
 from tests.jobs import causes
 

@@ -14,9 +14,9 @@ from typing import Any
 import pytest
 
 from quiesce._monitoring import watch
+from quiesce._servers.hold.part import ExportCache, IsIdle
 from quiesce.demo.local_ray import private_home
 from quiesce.fsm.running.execution import Execution
-from quiesce.participants.gym.servers.hold.part import ExportCache, IsIdle
 from tests import own_mounts
 from tests.harness.processes import answer_errors_without_threads, was_killed
 from tests.traces import problems

@@ -13,9 +13,9 @@ from starlette.requests import Request
 from starlette.responses import JSONResponse
 from starlette.routing import Route
 
+from quiesce._servers.resource.server import ResourceServer
+from quiesce._testing.loop_check.servers import InProcessServers
 from quiesce.participants.gym.protocol import wire
-from quiesce.participants.gym.servers.resource.server import ResourceServer
-from quiesce.participants.testing.loop_check.servers import InProcessServers
 from tests.gym_protocol import (
     TIMED,
     TOKEN,

@@ -6,7 +6,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from quiesce.participants.testing.loop_check.report import (
+from quiesce._testing.loop_check.report import (
     EXACT,
     RAN_AGAIN,
     STARTED_OVER,

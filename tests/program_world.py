@@ -14,13 +14,13 @@ import httpx
 import pytest
 
 from quiesce import Config, Engine, FolderStore, Refused, Saved
+from quiesce._testing.in_process import ByHost, InProcess
+from quiesce._testing.loop_check.model import ScriptedModel, numbered
 from quiesce.controller import DataPlanePart, MemoryDataPlane
 from quiesce.gym import Gym, GymCoordinator, GymServer, PolicyServer, ProgramServer, RunRequest
 from quiesce.participants.gym.protocol import placement
-from quiesce.participants.rollouts.model_apis.api import ToolCall
-from quiesce.participants.testing.in_process import ByHost, InProcess
-from quiesce.participants.testing.loop_check.model import ScriptedModel, numbered
 from quiesce.sandbox import Exit, State
+from quiesce.storage.journal.model_apis.api import ToolCall
 
 TOKEN, ROLLOUT = "secret", "p0_g0"
 TOOLS = [{"type": "function", "function": {"name": "bash"}}]

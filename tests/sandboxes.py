@@ -17,7 +17,7 @@ from typing import Any
 import pytest
 from attrs import frozen
 
-from quiesce.participants.sandbox import bubblewrap
+from quiesce._sandbox import bubblewrap
 from quiesce.sandbox import (
     Contents,
     ExecRequest,

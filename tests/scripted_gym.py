@@ -25,23 +25,23 @@ from attrs import define, evolve
 from starlette.requests import Request
 from starlette.responses import Response
 
-from quiesce.fsm.ports import strict
-from quiesce.fsm.ports.outcome import Refused
-from quiesce.participants.gym.client.client import GymServer
-from quiesce.participants.gym.protocol import wire
-from quiesce.participants.gym.protocol.deltas import TrackedDict, lists_of
-from quiesce.participants.gym.servers.hold.gate import ServerGate
-from quiesce.participants.gym.servers.hold.part import PartExport
-from quiesce.participants.gym.servers.hold.routes import ControlPlane, Route
-from quiesce.participants.gym.servers.http.admission import Admission
-from quiesce.participants.gym.servers.http.asgi import (
+from quiesce._servers.hold.gate import ServerGate
+from quiesce._servers.hold.part import PartExport
+from quiesce._servers.hold.routes import ControlPlane, Route
+from quiesce._servers.http.admission import Admission
+from quiesce._servers.http.asgi import (
     call_buffered,
     error_response,
     handle_errors,
     json_response,
     parse_message,
 )
-from quiesce.participants.testing.in_process import InProcess
+from quiesce._testing.in_process import InProcess
+from quiesce.fsm.ports import strict
+from quiesce.fsm.ports.outcome import Refused
+from quiesce.participants.gym.client.client import GymServer
+from quiesce.participants.gym.protocol import wire
+from quiesce.participants.gym.protocol.deltas import TrackedDict, lists_of
 
 TOKEN, RUN_TOKEN = "a-token-for-tests", "another-token-for-tests"
 MESSAGES: dict[str, type] = {

@@ -9,8 +9,8 @@ from typing import Any
 
 import httpx
 
+from quiesce._testing.in_process import read_body
 from quiesce.participants.gym.protocol import wire
-from quiesce.participants.testing.in_process import read_body
 from tests.gym_world import GymHarness
 
 PATH = "/v1/chat/completions"

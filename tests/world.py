@@ -14,13 +14,13 @@ from typing import Any, TypeVar
 
 from attrs import define, field
 
+from quiesce._testing.memory import MemoryParticipant, _Call
 from quiesce.fsm.ports.config import EngineConfig
 from quiesce.fsm.ports.outcome import Unavailable
 from quiesce.fsm.ports.participant import Attempt, Participant, Restore
 from quiesce.fsm.ports.store import Fence
 from quiesce.fsm.running.engine import SnapshotEngine
 from quiesce.fsm.tables import hold
-from quiesce.participants.testing.memory import MemoryParticipant, _Call
 from quiesce.storage.format.manifest import decode
 from quiesce.storage.format.names import order_of
 from quiesce.storage.memory.store import MemoryDisk, MemoryStore

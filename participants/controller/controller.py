@@ -120,8 +120,8 @@ from quiesce.participants.histories.live import (
     fetch_history,
     with_plain_rows,
 )
-from quiesce.participants.rollouts.model_apis.api import Action
-from quiesce.participants.rollouts.tagged_values import task_as_json
+from quiesce.storage.journal.model_apis.api import Action
+from quiesce.storage.journal.tagged_values import task_as_json
 
 _log = logger("quiesce.controller")
 

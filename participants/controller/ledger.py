@@ -20,7 +20,7 @@ from quiesce.fsm.ports.outcome import InvariantError
 from quiesce.participants.controller.bookkeeping import LazyRecords
 from quiesce.participants.data_plane.participant import TRAINING_ROW
 from quiesce.participants.gym.protocol.wire import NEEDS_REPAIR, ResultRef
-from quiesce.participants.rollouts.json_values import to_builtins
+from quiesce.storage.journal.json_values import to_builtins
 
 RolloutState = Literal["reserved", "dispatched", "sealed", "claimed", "trained", "dropped"]
 UNFINISHED: tuple[RolloutState, ...] = ("reserved", "dispatched")

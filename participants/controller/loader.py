@@ -16,7 +16,7 @@ from quiesce.fsm.ports import strict
 from quiesce.fsm.ports.logs import logger
 from quiesce.participants.controller.training_rows import digest
 from quiesce.participants.gym.protocol.merge import join_names
-from quiesce.participants.rollouts.json_values import to_builtins
+from quiesce.storage.journal.json_values import to_builtins
 
 _log = logger("quiesce.controller")
 

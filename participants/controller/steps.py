@@ -24,7 +24,7 @@ from quiesce.participants.controller.pumps import RolloutPump
 from quiesce.participants.controller.restoring import GAVE_UP, OTHER_PROMPTS, RESTORED
 from quiesce.participants.data_plane.plane import Barrier, DataPlane
 from quiesce.participants.gym.protocol.branching import NOT_FORKABLE
-from quiesce.participants.rollouts.tagged_values import task_as_json
+from quiesce.storage.journal.tagged_values import task_as_json
 
 _log = logger("quiesce.controller")
 Task = Mapping[str, Any]

@@ -14,8 +14,8 @@ from quiesce.participants.data_plane.joining import join_calls
 from quiesce.participants.data_plane.plane import Row, owner_of
 from quiesce.participants.gym.protocol.weights import UNKNOWN_VERSION
 from quiesce.participants.gym.protocol.wire import RESUMPTIONS, RunReply
-from quiesce.participants.rollouts.json_values import as_json, finite
-from quiesce.participants.rollouts.tagged_values import untagged
+from quiesce.storage.journal.json_values import as_json, finite
+from quiesce.storage.journal.tagged_values import untagged
 
 _FEW_ROLLOUTS = 64
 

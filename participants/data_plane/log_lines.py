@@ -23,8 +23,8 @@ from quiesce.participants.data_plane.packed import (
 )
 from quiesce.participants.data_plane.plane import CAPTURE, Tag
 from quiesce.participants.data_plane.tokens import Chunk, PrefixTree
-from quiesce.participants.rollouts.trained_models import model_of
 from quiesce.storage.format.jsontext import loads
+from quiesce.storage.journal.trained_models import model_of
 from quiesce.storage.parts.shared_log import id_of, line_of
 
 _dumps = json.JSONEncoder(separators=(",", ":")).encode

@@ -25,6 +25,11 @@ from typing import Any, TypeVar
 
 from attrs import asdict, evolve
 
+from quiesce._servers.hold.part import Read
+from quiesce._servers.policy import ledger
+from quiesce._servers.program import saved as programs
+from quiesce._servers.resource import sessions
+from quiesce._servers.runs.saved import read_part as checked_agent
 from quiesce.fsm.ports.logs import logger
 from quiesce.fsm.ports.outcome import (
     NotReleased,
@@ -50,11 +55,6 @@ from quiesce.participants.gym.client.ray_handle import as_local_actor
 from quiesce.participants.gym.protocol import merge, placement, weights, wire
 from quiesce.participants.gym.protocol.offload import offload_if_long
 from quiesce.participants.gym.protocol.recovery import Outlook, Recall
-from quiesce.participants.gym.servers.hold.part import Read
-from quiesce.participants.gym.servers.policy import ledger
-from quiesce.participants.gym.servers.program import saved as programs
-from quiesce.participants.gym.servers.resource import sessions
-from quiesce.participants.gym.servers.runs.saved import read_part as checked_agent
 from quiesce.participants.gym.shutdowns import ServerShutdowns
 from quiesce.participants.gym.versions import VersionHistory, WeightsLog
 from quiesce.storage.parts.part import carry_files, has_records

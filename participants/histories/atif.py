@@ -10,7 +10,7 @@ from typing import Any
 from quiesce.participants.data_plane.packed import unpack_row
 from quiesce.participants.histories.conversation import Conversation, Turn
 from quiesce.participants.histories.history import History, turns_of
-from quiesce.participants.rollouts.model_apis.content import (
+from quiesce.storage.journal.model_apis.content import (
     ASSISTANT,
     Message,
     RecordedToolCall,

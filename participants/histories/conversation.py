@@ -12,10 +12,10 @@ from typing import Any, Literal, TypedDict
 from quiesce.participants.histories.history import History, requests_of, turns_of
 from quiesce.participants.histories.local_calls import as_model_request, with_json_replies
 from quiesce.participants.histories.prompt_diff import Prompt, PromptDiff, PromptDiffer
-from quiesce.participants.rollouts.journal import REPLY, STEP, Entry, Failure, Record
-from quiesce.participants.rollouts.json_values import mapping, mappings
-from quiesce.participants.rollouts.model_apis import api_of, replies, sse
-from quiesce.participants.rollouts.model_apis.content import (
+from quiesce.storage.journal.journal import REPLY, STEP, Entry, Failure, Record
+from quiesce.storage.journal.json_values import mapping, mappings
+from quiesce.storage.journal.model_apis import api_of, replies, sse
+from quiesce.storage.journal.model_apis.content import (
     Message,
     Repeat,
     message,
@@ -23,10 +23,10 @@ from quiesce.participants.rollouts.model_apis.content import (
     value_of,
     without_base64,
 )
-from quiesce.participants.rollouts.model_apis.replies import Tokens, body_text
-from quiesce.participants.rollouts.model_apis.requests import Request
-from quiesce.participants.rollouts.program_journal import SHELL, ProgramJournal
-from quiesce.participants.rollouts.reply import Reply
+from quiesce.storage.journal.model_apis.replies import Tokens, body_text
+from quiesce.storage.journal.model_apis.requests import Request
+from quiesce.storage.journal.program_journal import SHELL, ProgramJournal
+from quiesce.storage.journal.reply import Reply
 
 Kind = Literal["tool", "step", "command", "model"]
 State = Literal["answered", "failed", "abandoned", "open"]

@@ -14,7 +14,7 @@ from quiesce.fsm.ports.outcome import Refused
 from quiesce.participants.data_plane.plane import Row
 from quiesce.participants.gym.protocol.branching import NOT_FORKABLE
 from quiesce.participants.histories.history import NO_JOURNAL, History, requests_of, turns_of
-from quiesce.participants.rollouts.journal import (
+from quiesce.storage.journal.journal import (
     REPLY,
     SEED_BYTES,
     SHARED,
@@ -25,12 +25,12 @@ from quiesce.participants.rollouts.journal import (
     Record,
     truncated,
 )
-from quiesce.participants.rollouts.json_values import json_of, mapping
-from quiesce.participants.rollouts.model_apis.api import Action, ToolCall
-from quiesce.participants.rollouts.program_journal import fork_details
-from quiesce.participants.rollouts.recorder import RECORDERS
-from quiesce.participants.rollouts.records import decode_journal, encode_journal
-from quiesce.participants.rollouts.reply import Reply, call_number
+from quiesce.storage.journal.json_values import json_of, mapping
+from quiesce.storage.journal.model_apis.api import Action, ToolCall
+from quiesce.storage.journal.program_journal import fork_details
+from quiesce.storage.journal.recorder import RECORDERS
+from quiesce.storage.journal.records import decode_journal, encode_journal
+from quiesce.storage.journal.reply import Reply, call_number
 
 
 @frozen(kw_only=True)
@@ -222,7 +222,7 @@ def _replies(
             "Fork at an earlier turn, or without actions."
         )
     # This is imported here because it needs httpx, which `import quiesce` does not load.
-    from quiesce.participants.rollouts.model_apis.scripted import response_to
+    from quiesce.storage.journal.model_apis.scripted import response_to
 
     *_, (entry, body) = requests_of(journal)
     request, path = mapping(json_of((body or "").encode())), entry.route.partition("?")[0]

@@ -7,11 +7,11 @@ from typing import TYPE_CHECKING, Any, Literal, NamedTuple
 
 from attrs import frozen
 
-from quiesce.participants.rollouts.json_values import finite, mapping
+from quiesce.storage.journal.json_values import finite, mapping
 
 if TYPE_CHECKING:  # every `quiesce` command imports this module
     from quiesce.participants.histories.history import History
-    from quiesce.participants.rollouts.journal import Kind
+    from quiesce.storage.journal.journal import Kind
 
 State = Literal[
     "reserved", "running", "starts_over", "finished", "sealed", "claimed", "trained", "dropped"

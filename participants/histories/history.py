@@ -11,9 +11,9 @@ from attrs import field, frozen
 from quiesce.participants.data_plane.plane import Row
 from quiesce.participants.gym.protocol.ends import End, end_of
 from quiesce.participants.gym.protocol.wire import RunReply
-from quiesce.participants.rollouts.deltas import Patcher, without_excerpts
-from quiesce.participants.rollouts.journal import Beginning, Entry, Record
-from quiesce.participants.rollouts.records import decode_journal
+from quiesce.storage.journal.deltas import Patcher, without_excerpts
+from quiesce.storage.journal.journal import Beginning, Entry, Record
+from quiesce.storage.journal.records import decode_journal
 
 NO_JOURNAL = Record(Beginning("", 0, 0))
 

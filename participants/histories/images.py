@@ -11,8 +11,8 @@ from attrs import evolve
 from quiesce.participants.data_plane.plane import Row
 from quiesce.participants.gym.protocol.wire import RunReply
 from quiesce.participants.histories.history import History, requests_of
-from quiesce.participants.rollouts.images import ImageIds, image_json, images_in
-from quiesce.participants.rollouts.json_values import json_of, mapping
+from quiesce.storage.journal.images import ImageIds, image_json, images_in
+from quiesce.storage.journal.json_values import json_of, mapping
 
 
 def omitted_images(row: Row) -> list[str]:

@@ -14,7 +14,7 @@ from quiesce.participants.gym.protocol.branching import Copy
 from quiesce.participants.gym.protocol.wire import RunRequest
 from quiesce.participants.histories.history import History, turns_of
 from quiesce.participants.histories.images import with_images
-from quiesce.participants.rollouts.records import decode_journal
+from quiesce.storage.journal.records import decode_journal
 
 TIMEOUT_S = 60.0
 

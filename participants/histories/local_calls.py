@@ -13,11 +13,11 @@ from typing import Any
 
 from attrs import evolve
 
-from quiesce.participants.rollouts.inert_pickle import json_of_pickle
-from quiesce.participants.rollouts.journal import Entry, Failure, Record
-from quiesce.participants.rollouts.json_values import mapping
-from quiesce.participants.rollouts.pickled import pickles_in
-from quiesce.participants.rollouts.reply import Reply
+from quiesce.storage.journal.inert_pickle import json_of_pickle
+from quiesce.storage.journal.journal import Entry, Failure, Record
+from quiesce.storage.journal.json_values import mapping
+from quiesce.storage.journal.pickled import pickles_in
+from quiesce.storage.journal.reply import Reply
 
 _GENERATED_IDS = ("token_ids", "tokens", "response_ids", "output_ids")
 

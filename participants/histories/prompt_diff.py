@@ -11,8 +11,8 @@ from typing import Any
 
 from attrs import field, frozen
 
-from quiesce.participants.rollouts.model_apis import api_of
-from quiesce.participants.rollouts.model_apis.content import (
+from quiesce.storage.journal.model_apis import api_of
+from quiesce.storage.journal.model_apis.content import (
     ASSISTANT,
     Message,
     ids_text,

@@ -10,12 +10,12 @@ from attrs import evolve
 
 from quiesce.participants.histories.forking import ForkPoint
 from quiesce.participants.histories.history import History, requests_of
-from quiesce.participants.rollouts.journal import REPLY, Entry, Record, as_unused, truncated
-from quiesce.participants.rollouts.json_values import json_of, mapping
-from quiesce.participants.rollouts.records import encode_journal
-from quiesce.participants.rollouts.saved_calls import FUTURE
-from quiesce.participants.rollouts.trained_models import TrainedModels, model_of
-from quiesce.participants.rollouts.unrecorded import EVENT, Unrecorded
+from quiesce.storage.journal.journal import REPLY, Entry, Record, as_unused, truncated
+from quiesce.storage.journal.json_values import json_of, mapping
+from quiesce.storage.journal.records import encode_journal
+from quiesce.storage.journal.saved_calls import FUTURE
+from quiesce.storage.journal.trained_models import TrainedModels, model_of
+from quiesce.storage.journal.unrecorded import EVENT, Unrecorded
 
 
 def until_last_reply(

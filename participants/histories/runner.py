@@ -27,8 +27,8 @@ from quiesce.participants.histories.live import (
     fetch_history,
     with_plain_rows,
 )
-from quiesce.participants.rollouts.journal import SHARED
-from quiesce.participants.rollouts.model_apis.api import Action
+from quiesce.storage.journal.journal import SHARED
+from quiesce.storage.journal.model_apis.api import Action
 
 _FORK_SUFFIX = re.compile(r"\.f[0-9a-f]{10}$")
 

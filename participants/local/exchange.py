@@ -14,9 +14,9 @@ from quiesce.participants.histories.forking import check_forkable, shared_turns
 from quiesce.participants.histories.history import History, turns_of
 from quiesce.participants.local import pickles
 from quiesce.participants.local.history import Label, LocalHistory
-from quiesce.participants.rollouts.inert_pickle import json_of_pickle
-from quiesce.participants.rollouts.journal import SHARED, Fork, Resumption
-from quiesce.participants.rollouts.session_state import SessionStates
+from quiesce.storage.journal.inert_pickle import json_of_pickle
+from quiesce.storage.journal.journal import SHARED, Fork, Resumption
+from quiesce.storage.journal.session_state import SessionStates
 
 
 def exported(history: LocalHistory, **fields: Any) -> History:

@@ -14,9 +14,9 @@ from typing import Literal, TypeVar
 
 from attrs import evolve, field, frozen
 
-from quiesce.participants.rollouts.journal import Entry, Record, Resumption
-from quiesce.participants.rollouts.reply import Reply, call_id
-from quiesce.participants.rollouts.session_state import SessionStates
+from quiesce.storage.journal.journal import Entry, Record, Resumption
+from quiesce.storage.journal.reply import Reply, call_id
+from quiesce.storage.journal.session_state import SessionStates
 
 T = TypeVar("T")
 UNKNOWN_VERSION = -1

@@ -21,10 +21,10 @@ from quiesce.participants.local.history import (
     recorded_entry,
     session_entry,
 )
-from quiesce.participants.rollouts import binary_deltas
-from quiesce.participants.rollouts.journal import Beginning, Record
-from quiesce.participants.rollouts.pickled import PickleDelta, recorded_deltas
-from quiesce.participants.rollouts.session_state import SessionState, SessionStates
+from quiesce.storage.journal import binary_deltas
+from quiesce.storage.journal.journal import Beginning, Record
+from quiesce.storage.journal.pickled import PickleDelta, recorded_deltas
+from quiesce.storage.journal.session_state import SessionState, SessionStates
 
 _EMPTY = Record(Beginning("", 0, 0), kind="local")
 

@@ -19,8 +19,8 @@ from quiesce.fsm.ports.store import PartWriter, RestoredRecords, SavedPart
 from quiesce.participants.local import older_formats
 from quiesce.participants.local.catch_up import Schedule
 from quiesce.participants.local.history import Label, LocalHistory
-from quiesce.participants.rollouts.records import decode_journal, encode_journal
-from quiesce.participants.rollouts.session_state import SessionStates
+from quiesce.storage.journal.records import decode_journal, encode_journal
+from quiesce.storage.journal.session_state import SessionStates
 
 PARTS, SCHEDULE = "journal_parts", "schedule"
 # What earlier releases wrote in place of `PARTS`.

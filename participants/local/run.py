@@ -26,13 +26,13 @@ from quiesce.participants.local.history import (
 )
 from quiesce.participants.local.pickles import Named
 from quiesce.participants.local.states import Export, StateExporter, Untrusted
-from quiesce.participants.rollouts import binary_deltas
-from quiesce.participants.rollouts.credentials import recorded_body
-from quiesce.participants.rollouts.deltas import Patch, Patcher, without_excerpts
-from quiesce.participants.rollouts.journal import Entry
-from quiesce.participants.rollouts.pickled import PickleDelta, ReplyCodec, recorded_deltas
-from quiesce.participants.rollouts.reply import Reply, call_id
-from quiesce.participants.rollouts.session_state import SessionState, SessionStates
+from quiesce.storage.journal import binary_deltas
+from quiesce.storage.journal.credentials import recorded_body
+from quiesce.storage.journal.deltas import Patch, Patcher, without_excerpts
+from quiesce.storage.journal.journal import Entry
+from quiesce.storage.journal.pickled import PickleDelta, ReplyCodec, recorded_deltas
+from quiesce.storage.journal.reply import Reply, call_id
+from quiesce.storage.journal.session_state import SessionState, SessionStates
 
 log = logger("quiesce.local")
 

@@ -13,9 +13,9 @@ from typing import IO
 
 from harbor.environments import base
 
+from quiesce._sandbox.port import ExecRequest, ExecResult
+from quiesce._servers.terminal import commands
 from quiesce.fsm.ports.daemons import to_daemon
-from quiesce.participants.sandbox.port import ExecRequest, ExecResult
-from quiesce.participants.terminal import commands
 
 _MAKE_LOG_FOLDERS = 'mkdir -p "$1" && cd "$1" && mkdir -pm 777 agent verifier artifacts'
 

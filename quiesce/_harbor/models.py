@@ -18,14 +18,14 @@ from starlette.requests import Request
 from starlette.responses import Response
 
 from quiesce._harbor.recorder import TrialRecorder
+from quiesce._servers.http import asgi, limits
+from quiesce._servers.http.listening import serving
+from quiesce._servers.program.gateway import _HARMLESS, _PLAIN_PATH
+from quiesce._servers.runs.outages import describe_failure
+from quiesce._servers.terminal.session import log
 from quiesce.participants.gym.client import tls
-from quiesce.participants.gym.servers.http import asgi, limits
-from quiesce.participants.gym.servers.http.listening import serving
-from quiesce.participants.gym.servers.program.gateway import _HARMLESS, _PLAIN_PATH
-from quiesce.participants.gym.servers.runs.outages import describe_failure
-from quiesce.participants.rollouts.model_apis import UNKNOWN, api_of
-from quiesce.participants.rollouts.reply import UNCOMPRESSED, Reply, reply_headers
-from quiesce.participants.terminal.session import log
+from quiesce.storage.journal.model_apis import UNKNOWN, api_of
+from quiesce.storage.journal.reply import UNCOMPRESSED, Reply, reply_headers
 
 _HOP_HEADERS = {"host", "content-length", "connection", "transfer-encoding"}
 

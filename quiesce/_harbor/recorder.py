@@ -18,23 +18,23 @@ from typing import Any, NoReturn, TypeVar
 
 from attrs import evolve
 
-from quiesce.fsm.ports.daemons import to_daemon
-from quiesce.participants.local.playing import recorded
-from quiesce.participants.sandbox.archive import StateArchive
-from quiesce.participants.sandbox.port import (
+from quiesce._sandbox.archive import StateArchive
+from quiesce._sandbox.port import (
     CommandSandbox,
     ExecRequest,
     ExecResult,
     SandboxError,
     saves_processes,
 )
-from quiesce.participants.terminal.saved import CommandLog, SavedTerminal
-from quiesce.participants.terminal.session import (
+from quiesce._servers.terminal.saved import CommandLog, SavedTerminal
+from quiesce._servers.terminal.session import (
     CommandsLost,
     TerminalCall,
     TerminalSession,
     log,
 )
+from quiesce.fsm.ports.daemons import to_daemon
+from quiesce.participants.local.playing import recorded
 
 T = TypeVar("T")
 _NEWEST = "newest"

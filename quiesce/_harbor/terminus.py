@@ -15,9 +15,9 @@ from harbor.models.task.config import EnvironmentConfig
 from harbor.models.trial.paths import TrialPaths
 
 from quiesce._harbor.environment import CommandEnvironment
-from quiesce.participants.replay.steps import context_outside_runs
-from quiesce.participants.sandbox.port import ExecRequest, ExecResult
-from quiesce.participants.terminal.client import Terminal
+from quiesce._replay.steps import context_outside_runs
+from quiesce._sandbox.port import ExecRequest, ExecResult
+from quiesce._servers.terminal.client import Terminal
 
 
 class _TerminalEnvironment(CommandEnvironment):

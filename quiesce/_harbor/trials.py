@@ -30,26 +30,26 @@ from harbor.trial.trial import Trial
 from quiesce._harbor.environment import CommandEnvironment
 from quiesce._harbor.models import recording
 from quiesce._harbor.recorder import RetryTrial, TrialRecorder
-from quiesce.fsm.ports.daemons import to_daemon
-from quiesce.local import LocalJob, play
-from quiesce.participants.sandbox.contents import Contents
-from quiesce.participants.sandbox.port import (
+from quiesce._sandbox.contents import Contents
+from quiesce._sandbox.port import (
     CommandSandbox,
     ExecRequest,
     ExecResult,
     Launch,
     SandboxError,
 )
-from quiesce.participants.sandbox.scratch import LockedFolder, Scratch
-from quiesce.participants.terminal.harbor_tasks import (
+from quiesce._sandbox.scratch import LockedFolder, Scratch
+from quiesce._servers.terminal.harbor_tasks import (
     NO_FILES,
     EnvironmentConfig,
     check_environment,
     digest_of,
     is_build_folder,
 )
-from quiesce.participants.terminal.images import SandboxKind, task_sandbox
-from quiesce.participants.terminal.session import log
+from quiesce._servers.terminal.images import SandboxKind, task_sandbox
+from quiesce._servers.terminal.session import log
+from quiesce.fsm.ports.daemons import to_daemon
+from quiesce.local import LocalJob, play
 
 MAX_ATTEMPTS = 4
 FOLDER = ".quiesce"  # beside the job's folder, because a resume deletes unknown folders in it

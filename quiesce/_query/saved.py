@@ -17,6 +17,15 @@ from attrs import evolve, frozen
 from quiesce._query import inspection
 from quiesce._query.archive_files import Warn
 from quiesce._query.inspection import predict_restore
+from quiesce._servers.hold.chunked_records import join_increments, parse_increment
+from quiesce._servers.program.saved import SAVE_POINTS
+from quiesce._servers.resource.request_log import (
+    EMPTY_LOG,
+    LoggedRequests,
+    SavedLog,
+)
+from quiesce._servers.runs import saved as agents
+from quiesce._servers.runs.rollout_states import RetainedResult
 from quiesce.fsm.ports import strict
 from quiesce.fsm.ports.outcome import SnapshotRejected
 from quiesce.fsm.ports.store import SavedPart
@@ -27,15 +36,6 @@ from quiesce.participants.data_plane.plane import CAPTURE, TRAIN, Row
 from quiesce.participants.data_plane.records import RowRecord, SavedRows, parse_content
 from quiesce.participants.gym.protocol import placement, wire
 from quiesce.participants.gym.protocol.ends import OUTAGES, Outage
-from quiesce.participants.gym.servers.hold.chunked_records import join_increments, parse_increment
-from quiesce.participants.gym.servers.program.saved import SAVE_POINTS
-from quiesce.participants.gym.servers.resource.request_log import (
-    EMPTY_LOG,
-    LoggedRequests,
-    SavedLog,
-)
-from quiesce.participants.gym.servers.runs import saved as agents
-from quiesce.participants.gym.servers.runs.rollout_states import RetainedResult
 from quiesce.participants.histories.forking import ForkPoint
 from quiesce.participants.histories.found import StoredHistory, generated
 from quiesce.participants.histories.history import History, turns_of
@@ -43,11 +43,11 @@ from quiesce.participants.histories.images import with_images
 from quiesce.participants.local import records as local_records
 from quiesce.participants.local.catch_up import group_of
 from quiesce.participants.local.exchange import exported
-from quiesce.participants.rollouts.journal import Kind
-from quiesce.participants.rollouts.tagged_values import result_as_json
 from quiesce.participants.transfer_queue.contents import CHECKPOINT
 from quiesce.storage.folder.reader import open_snapshot, read_manifest
 from quiesce.storage.format.manifest import Manifest, check_formats
+from quiesce.storage.journal.journal import Kind
+from quiesce.storage.journal.tagged_values import result_as_json
 from quiesce.storage.parts.part import SavedFolder, has_records
 
 # -- training rows and token-capture rows --------------------------------------------------------

@@ -27,12 +27,12 @@ from quiesce.participants.histories.archive_format import Depth
 from quiesce.participants.histories.conversation import conversation, tokens
 from quiesce.participants.histories.found import Head, StoredHistory, names_of
 from quiesce.participants.histories.history import NO_JOURNAL, History
-from quiesce.participants.rollouts.model_apis.content import value_of
 from quiesce.storage.disk import durable
 from quiesce.storage.disk.paths import is_root
 from quiesce.storage.disk.tree import MAX_THREADS, run_parallel
 from quiesce.storage.folder.key import load_key
 from quiesce.storage.format.names import split_url
+from quiesce.storage.journal.model_apis.content import value_of
 
 log = logger("quiesce.rollouts")
 

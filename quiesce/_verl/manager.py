@@ -27,12 +27,12 @@ from quiesce._verl.settings import GREEDY, Settings
 from quiesce.fsm.ports.logs import logger
 from quiesce.jobs.blocking import BlockingJob
 from quiesce.jobs.errors import SetupError
+from quiesce.jobs.playing.side_rollouts import SideRollouts
 from quiesce.jobs.results import Group
-from quiesce.jobs.side_rollouts import SideRollouts
 from quiesce.participants.controller.restoring import GAVE_UP
 from quiesce.participants.controller.steps import Task
 from quiesce.participants.controller.training_rows import digest
-from quiesce.participants.rollouts.tagged_values import task_as_json
+from quiesce.storage.journal.tagged_values import task_as_json
 
 log = logger("quiesce.job")
 

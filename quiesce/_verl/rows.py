@@ -10,7 +10,7 @@ from quiesce.fsm.ports.logs import logger
 from quiesce.jobs.errors import JobError
 from quiesce.jobs.results import Rollout, has_reward
 from quiesce.participants.controller.trajectory import Trajectory
-from quiesce.participants.rollouts.json_values import finite
+from quiesce.storage.journal.json_values import finite
 
 log = logger("quiesce.job")
 

@@ -14,9 +14,9 @@ from quiesce.fsm.ports.config import Duration, seconds
 from quiesce.fsm.ports.parsing import check_choice
 from quiesce.jobs.job import Job
 from quiesce.participants.controller.training_rows import digest
-from quiesce.participants.rollouts.json_values import finite
-from quiesce.participants.rollouts.sampling import NEUTRAL, Parameters, checked_sampling
-from quiesce.participants.rollouts.tagged_values import task_as_json
+from quiesce.storage.journal.json_values import finite
+from quiesce.storage.journal.sampling import NEUTRAL, Parameters, checked_sampling
+from quiesce.storage.journal.tagged_values import task_as_json
 
 ROLLOUT = "actor_rollout_ref.rollout"
 MODEL = "actor_rollout_ref.model"

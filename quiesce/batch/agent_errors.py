@@ -9,10 +9,10 @@ from collections.abc import Iterable, Iterator
 from tqdm import tqdm
 
 from quiesce.fsm.ports.logs import counted, plain
-from quiesce.jobs.variables import dotenv_values
+from quiesce.jobs.workers.variables import dotenv_values
 from quiesce.participants.gym.protocol.wire import RunReply
-from quiesce.participants.rollouts.credentials import add_known_keys
-from quiesce.participants.rollouts.url_keys import masked_error
+from quiesce.storage.journal.credentials import add_known_keys
+from quiesce.storage.journal.url_keys import masked_error
 
 MAX_KINDS = 20
 MAX_MESSAGE_CHARS = 2000

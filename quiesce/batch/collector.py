@@ -16,11 +16,11 @@ from quiesce.batch.rollout_result import DERIVED_MARKS, MARKS, RolloutResult
 from quiesce.batch.task_log import TaskLog
 from quiesce.fsm.ports.logs import counted, logger
 from quiesce.fsm.tables.rollout import POLICIES
-from quiesce.jobs.controllers import JobController, JobPump
+from quiesce.jobs.checks.model_check import describe_mismatch
 from quiesce.jobs.errors import JobError
-from quiesce.jobs.model_check import describe_mismatch
+from quiesce.jobs.lifecycle.runtime import Runtime
+from quiesce.jobs.playing.controllers import JobController, JobPump
 from quiesce.jobs.results import assemble, has_reward
-from quiesce.jobs.runtime import Runtime
 from quiesce.participants.controller import training_rows
 from quiesce.participants.controller.evidence import MIN_TASKS_ONCE_WORKING
 from quiesce.participants.controller.ledger import LedgerEntry
@@ -39,8 +39,8 @@ from quiesce.participants.gym.protocol.wire import (
 from quiesce.participants.histories import archive
 from quiesce.participants.histories.conversation import tokens
 from quiesce.participants.histories.history import History
-from quiesce.participants.rollouts.tagged_values import untagged
-from quiesce.participants.rollouts.trained_models import SENT_MODEL
+from quiesce.storage.journal.tagged_values import untagged
+from quiesce.storage.journal.trained_models import SENT_MODEL
 
 log = logger("quiesce.run")
 

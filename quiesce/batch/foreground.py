@@ -13,10 +13,10 @@ from attrs import evolve
 
 from quiesce.batch.agent_errors import AgentErrors
 from quiesce.batch.settings import BatchSettings
-from quiesce.jobs.controllers import JobController
-from quiesce.jobs.local_launcher import LocalLauncher
+from quiesce.jobs.launching.local_launcher import LocalLauncher
+from quiesce.jobs.playing.controllers import JobController
+from quiesce.jobs.playing.side_rollouts import SideRollouts
 from quiesce.jobs.results import Rollout
-from quiesce.jobs.side_rollouts import SideRollouts
 from quiesce.participants.controller.steps import StepLoader
 from quiesce.participants.data_plane.barrier import AsyncBarrier
 from quiesce.participants.data_plane.memory import MemoryDataPlane

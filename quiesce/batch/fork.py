@@ -9,12 +9,12 @@ from pathlib import Path
 
 from quiesce._query.bucket_archive import BucketArchive
 from quiesce.batch.settings import BatchSettings
-from quiesce.jobs.controllers import JobController
-from quiesce.jobs.local_launcher import LocalLauncher
+from quiesce.jobs.launching.local_launcher import LocalLauncher
+from quiesce.jobs.launching.servers import ServerSpec
+from quiesce.jobs.playing.controllers import JobController
+from quiesce.jobs.playing.side_rollouts import SideRollouts, saved_history
 from quiesce.jobs.results import Group
 from quiesce.jobs.sandboxes import SAVE_POINTS
-from quiesce.jobs.servers import ServerSpec
-from quiesce.jobs.side_rollouts import SideRollouts, saved_history
 from quiesce.participants.controller.steps import StepLoader
 from quiesce.participants.data_plane.barrier import AsyncBarrier
 from quiesce.participants.data_plane.memory import MemoryDataPlane

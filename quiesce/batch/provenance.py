@@ -17,8 +17,8 @@ from pathlib import Path
 
 from quiesce.participants.data_plane.plane import Row
 from quiesce.participants.histories.history import History, turns_of
-from quiesce.participants.rollouts.reply import Reply
-from quiesce.participants.rollouts.trained_models import SENT_MODEL
+from quiesce.storage.journal.reply import Reply
+from quiesce.storage.journal.trained_models import SENT_MODEL
 
 DIGEST_CHARS = 12
 _SERVED_MODEL = re.compile(rb'"model(?:Version)?"\s*:\s*"([^"\\]{1,256})"')

@@ -24,6 +24,8 @@ from tqdm import tqdm
 
 from quiesce._query.bucket_archive import BucketArchive
 from quiesce._query.search import FoundRun, Search
+from quiesce._replay.other_hosts import is_model_route
+from quiesce._servers.terminal.harbor_tasks import FOLDER_FIELD
 from quiesce.batch.agent_errors import AgentErrors, without_secrets
 from quiesce.batch.collector import result_text, reward_of
 from quiesce.batch.fork import scratch_servers
@@ -46,10 +48,10 @@ from quiesce.batch.task_log import accept_changes
 from quiesce.fsm.ports.daemons import to_daemon
 from quiesce.fsm.ports.logs import logger
 from quiesce.fsm.ports.outcome import Refused
-from quiesce.jobs.controllers import with_generation
 from quiesce.jobs.errors import JobError
-from quiesce.jobs.launcher import START_TIMEOUT_S
-from quiesce.jobs.scores import DAMAGED
+from quiesce.jobs.launching.launcher import START_TIMEOUT_S
+from quiesce.jobs.playing.controllers import with_generation
+from quiesce.jobs.reporting.scores import DAMAGED
 from quiesce.participants.data_plane.memory import MemoryDataPlane
 from quiesce.participants.gym.client.actor import GymCoordinator
 from quiesce.participants.gym.protocol import wire
@@ -64,12 +66,10 @@ from quiesce.participants.histories.rescoring import (
     repeats_every_turn,
     until_last_reply,
 )
-from quiesce.participants.replay.other_hosts import is_model_route
-from quiesce.participants.rollouts.journal import Entry
-from quiesce.participants.rollouts.tagged_values import task_as_json
-from quiesce.participants.terminal.harbor_tasks import FOLDER_FIELD
 from quiesce.storage.disk.line_file import LineFile
 from quiesce.storage.folder.store import FolderStore
+from quiesce.storage.journal.journal import Entry
+from quiesce.storage.journal.tagged_values import task_as_json
 
 log = logger("quiesce.run")
 

@@ -17,7 +17,7 @@ from quiesce.batch.rollout_result import NEWER_COLUMNS, PROVENANCE, RolloutResul
 from quiesce.batch.summary import BatchSummary, printed
 from quiesce.fsm.ports.logs import logger
 from quiesce.jobs.errors import JobError
-from quiesce.jobs.scores import DAMAGED
+from quiesce.jobs.reporting.scores import DAMAGED
 from quiesce.participants.gym.protocol.ends import LOST
 from quiesce.participants.gym.protocol.merge import join_names
 from quiesce.storage.disk.line_file import LineFile

@@ -8,7 +8,7 @@ from typing import Any
 
 import msgspec
 
-from quiesce.jobs.scores import OUTAGE_ENDS
+from quiesce.jobs.reporting.scores import OUTAGE_ENDS
 from quiesce.participants.gym.protocol.ends import LOST, TASK_ERROR
 
 MARKS = ("ran_again", "repeated_effects", "regenerated", "went_back", "server_error")

@@ -30,12 +30,12 @@ from quiesce.batch.task_log import TaskLog
 from quiesce.fsm.ports.daemons import to_daemon
 from quiesce.fsm.ports.logs import counted, logger
 from quiesce.fsm.ports.outcome import DAMAGED, Restored, SnapshotRejected
-from quiesce.jobs.archiving import Archive, ArchiveRetention
+from quiesce.jobs.checks.model_check import ModelCheck
+from quiesce.jobs.checks.replica_check import check_replicas
 from quiesce.jobs.cluster.settings import RayCluster
 from quiesce.jobs.errors import JobError
-from quiesce.jobs.model_check import ModelCheck
-from quiesce.jobs.replica_check import check_replicas
-from quiesce.jobs.runtime import Runtime, config_of, default_notices
+from quiesce.jobs.lifecycle.archiving import Archive, ArchiveRetention
+from quiesce.jobs.lifecycle.runtime import Runtime, config_of, default_notices
 from quiesce.participants.gym.protocol import forecast
 from quiesce.storage.folder.store import FolderStore
 

@@ -10,21 +10,21 @@ import httpx
 import msgspec
 from attrs import asdict, evolve, field, frozen
 
+from quiesce._replay.thread_clock import ClockKind
+from quiesce._servers.terminal.client import SERVICE as TERMINAL
+from quiesce._servers.terminal.images import SandboxKind
 from quiesce.batch.provenance import code_digest
 from quiesce.fsm.ports.logs import logger
 from quiesce.fsm.ports.secrets import redacted_url
 from quiesce.jobs.agents import Agent, CommandAgent, TerminalAgent
-from quiesce.jobs.capacity import Capacity
+from quiesce.jobs.checks.capacity import Capacity
 from quiesce.jobs.errors import JobError
-from quiesce.jobs.servers import ServerSpec, model_urls, server_specs
+from quiesce.jobs.launching.servers import ServerSpec, model_urls, server_specs
 from quiesce.jobs.tools import Tool
-from quiesce.jobs.variables import BASE_URL, DEFAULT_KEY, ModelAccess, users_value
+from quiesce.jobs.workers.variables import BASE_URL, DEFAULT_KEY, ModelAccess, users_value
 from quiesce.participants.gym.protocol.placement import service_of
-from quiesce.participants.replay.thread_clock import ClockKind
-from quiesce.participants.rollouts.sampling import checked_sampling
-from quiesce.participants.rollouts.trained_models import TrainedModels
-from quiesce.participants.terminal.client import SERVICE as TERMINAL
-from quiesce.participants.terminal.images import SandboxKind
+from quiesce.storage.journal.sampling import checked_sampling
+from quiesce.storage.journal.trained_models import TrainedModels
 
 log = logger("quiesce.job")
 

@@ -10,7 +10,7 @@ from typing import Any
 
 from quiesce.batch.rollout_result import PROVENANCE, RolloutResult
 from quiesce.fsm.ports.logs import counted
-from quiesce.jobs.scores import OUTAGE_ENDS, Samples, TaskMean, gives_rewards, mean_of
+from quiesce.jobs.reporting.scores import OUTAGE_ENDS, Samples, TaskMean, gives_rewards, mean_of
 
 SUMMARY_FILE = "summary.json"
 MAX_VALUES = 20  # of each provenance column, in a summary

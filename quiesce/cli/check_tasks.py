@@ -14,16 +14,16 @@ import msgspec
 from attrs import evolve
 
 from quiesce._query.locations import INTERRUPTED, USAGE, Failed
+from quiesce._sandbox.port import SandboxError
+from quiesce._servers.terminal.harbor_tasks import RefusedTask, read_tasks
+from quiesce._servers.terminal.harbor_verifier import Scoring
+from quiesce._servers.terminal.task_check import USABLE, TaskCheck, TaskFinding, report_lines
 from quiesce.batch import task_log
 from quiesce.batch.run import CHECKS_FOLDER, refuse_foreign_folder
 from quiesce.batch.selection import TaskSelection
 from quiesce.batch.task_files import TaskFile
 from quiesce.cli.command import print_lines
 from quiesce.fsm.ports.logs import logger
-from quiesce.participants.sandbox.port import SandboxError
-from quiesce.participants.terminal.harbor_tasks import RefusedTask, read_tasks
-from quiesce.participants.terminal.harbor_verifier import Scoring
-from quiesce.participants.terminal.task_check import USABLE, TaskCheck, TaskFinding, report_lines
 
 log = logger("quiesce.run")
 

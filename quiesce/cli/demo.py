@@ -115,8 +115,8 @@ def _check(options: Options, folder: Path | None) -> None:
             f"this demo needs {', '.join(_absent(*missing))}. Run: {_install(missing)}", USAGE
         )
     if options.env == PROGRAMS:
-        from quiesce.participants.sandbox import bubblewrap
-        from quiesce.participants.sandbox.port import SandboxError
+        from quiesce._sandbox import bubblewrap
+        from quiesce._sandbox.port import SandboxError
 
         try:
             bubblewrap.find()

@@ -27,9 +27,9 @@ from quiesce.fsm.ports.importing import missing_extra
 from quiesce.fsm.ports.logs import logger
 from quiesce.fsm.ports.outcome import QuiesceError, SnapshotRejected
 from quiesce.fsm.ports.secrets import redacted_url
-from quiesce.jobs.archiving import Archive
 from quiesce.jobs.cluster.settings import cluster_of
 from quiesce.jobs.errors import Preempted
+from quiesce.jobs.lifecycle.archiving import Archive
 
 if TYPE_CHECKING:
     from quiesce.batch.run import BatchRun
@@ -59,7 +59,7 @@ def _settings(args: argparse.Namespace, earlier: BatchSettings) -> BatchSettings
 
 def _model_urls(given: tuple[str, ...]) -> tuple[str, ...]:
     """Return the values of --model, or else the user's OPENAI_BASE_URL."""
-    from quiesce.jobs.variables import BASE_URL, users_value
+    from quiesce.jobs.workers.variables import BASE_URL, users_value
 
     for text in given:
         if not _ADDRESS.match(text):
@@ -148,9 +148,9 @@ def _drill(
     args: argparse.Namespace, tasks: TaskFile, selection: TaskSelection, settings: BatchSettings
 ) -> int:
     """Run `quiesce run --drill`, and return its exit code."""
-    from quiesce.jobs.drill.playing import drilling
-    from quiesce.jobs.drill.report import Crash, report_lines
-    from quiesce.jobs.model_check import describe_mismatch
+    from quiesce._testing.drill.playing import drilling
+    from quiesce._testing.drill.report import Crash, report_lines
+    from quiesce.jobs.checks.model_check import describe_mismatch
     from quiesce.participants.gym.protocol.wire import REPEATED_EFFECTS
 
     if args.ray:

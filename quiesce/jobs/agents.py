@@ -19,18 +19,9 @@ from typing import TYPE_CHECKING, Any
 import httpx
 from attrs import field, frozen
 
-from quiesce.fsm.ports.importing import import_object
-from quiesce.fsm.ports.logs import logger
-from quiesce.fsm.ports.parsing import check_choice
-from quiesce.jobs.sandboxes import SAVE_POINTS, Folder, is_folder, sandbox_for
-from quiesce.participants.gym.protocol.ends import CRASH, TIMEOUT, RunFailed, describe_timeout
-from quiesce.participants.gym.servers.agent.server import Loop
-from quiesce.participants.gym.servers.program.command_line import Command, arguments_of, filled
-from quiesce.participants.replay import executing
-from quiesce.participants.rollouts.json_values import to_builtins
-from quiesce.participants.rollouts.tagged_values import task_as_json
-from quiesce.participants.sandbox import bubblewrap
-from quiesce.participants.sandbox.port import (
+from quiesce._replay import executing
+from quiesce._sandbox import bubblewrap
+from quiesce._sandbox.port import (
     CommandSandbox,
     ExecRequest,
     Exit,
@@ -38,8 +29,10 @@ from quiesce.participants.sandbox.port import (
     SandboxError,
     sandbox_of,
 )
-from quiesce.participants.terminal.client import BlockingTerminal, Terminal, TerminalConnection
-from quiesce.participants.terminal.commands import (
+from quiesce._servers.agent.server import Loop
+from quiesce._servers.program.command_line import Command, arguments_of, filled
+from quiesce._servers.terminal.client import BlockingTerminal, Terminal, TerminalConnection
+from quiesce._servers.terminal.commands import (
     CopyFailed,
     Exec,
     clean_copy_folders,
@@ -47,13 +40,20 @@ from quiesce.participants.terminal.commands import (
     has_lost_tools,
     script,
 )
-from quiesce.participants.terminal.harbor_tasks import FOLDER_FIELD, SEPARATE_FIELD
-from quiesce.participants.terminal.harbor_verifier import Scoring, failure, verify
-from quiesce.participants.terminal.images import SandboxKind
-from quiesce.participants.terminal.session import TerminalCall
+from quiesce._servers.terminal.harbor_tasks import FOLDER_FIELD, SEPARATE_FIELD
+from quiesce._servers.terminal.harbor_verifier import Scoring, failure, verify
+from quiesce._servers.terminal.images import SandboxKind
+from quiesce._servers.terminal.session import TerminalCall
+from quiesce.fsm.ports.importing import import_object
+from quiesce.fsm.ports.logs import logger
+from quiesce.fsm.ports.parsing import check_choice
+from quiesce.jobs.sandboxes import SAVE_POINTS, Folder, is_folder, sandbox_for
+from quiesce.participants.gym.protocol.ends import CRASH, TIMEOUT, RunFailed, describe_timeout
+from quiesce.storage.journal.json_values import to_builtins
+from quiesce.storage.journal.tagged_values import task_as_json
 
 if TYPE_CHECKING:
-    from quiesce.participants.gym.servers.program.server import Finished
+    from quiesce._servers.program.server import Finished
 
 log = logger("quiesce.job")
 

@@ -18,13 +18,13 @@ from quiesce.fsm.ports.outcome import SaveOutcome
 from quiesce.fsm.ports.participant import Generations
 from quiesce.fsm.ports.pause_block import inside_pause
 from quiesce.fsm.running.pause_steps import ActivePause
-from quiesce.jobs.group_filter import Keep
 from quiesce.jobs.job import Job
+from quiesce.jobs.lifecycle.runtime import default_notices
+from quiesce.jobs.playing.group_filter import Keep
 from quiesce.jobs.results import Group, Rollout
-from quiesce.jobs.runtime import default_notices
 from quiesce.participants.controller.steps import Task
-from quiesce.participants.rollouts.model_apis.api import Action
-from quiesce.participants.rollouts.sampling import Sampling
+from quiesce.storage.journal.model_apis.api import Action
+from quiesce.storage.journal.sampling import Sampling
 
 T = TypeVar("T")
 

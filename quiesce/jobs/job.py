@@ -17,6 +17,7 @@ from attrs import frozen
 
 from quiesce._engine.engine import Engine
 from quiesce._engine.preemption import Notice
+from quiesce._replay.thread_clock import ClockKind
 from quiesce.fsm.ports.config import Duration, EngineConfig
 from quiesce.fsm.ports.logs import logger
 from quiesce.fsm.ports.outcome import Anchor, Refused, SaveOutcome, SnapshotRejected
@@ -29,40 +30,39 @@ from quiesce.fsm.running.timing import now_s
 from quiesce.fsm.tables.job import JOB, JOB_STEP
 from quiesce.fsm.tables.rollout import POLICIES
 from quiesce.jobs.agents import Agent
-from quiesce.jobs.archiving import Archive, ArchiveRetention
-from quiesce.jobs.capacity import Capacity
-from quiesce.jobs.checkpoints import Checkpoints
+from quiesce.jobs.checks.capacity import Capacity
+from quiesce.jobs.checks.model_check import ModelCheck
+from quiesce.jobs.checks.replica_check import check_replicas
 from quiesce.jobs.cluster.settings import RayCluster, cluster_of
-from quiesce.jobs.controllers import Steps
-from quiesce.jobs.group_filter import Keep
-from quiesce.jobs.growth import CheckpointWarning
-from quiesce.jobs.iterable_tasks import IterableController, IterableLoader
-from quiesce.jobs.model_check import ModelCheck
+from quiesce.jobs.launching.servers import server_specs
+from quiesce.jobs.lifecycle.archiving import Archive, ArchiveRetention
+from quiesce.jobs.lifecycle.checkpoints import Checkpoints
+from quiesce.jobs.lifecycle.growth import CheckpointWarning
+from quiesce.jobs.lifecycle.runtime import Runtime, config_of, default_notices
+from quiesce.jobs.lifecycle.weights import paused_for_weights, set_policy_version
 from quiesce.jobs.options import AgentOptions, ConfigOptions, PolicyOptions
-from quiesce.jobs.replica_check import check_replicas
+from quiesce.jobs.playing.controllers import Steps
+from quiesce.jobs.playing.group_filter import Keep
+from quiesce.jobs.playing.iterable_tasks import IterableController, IterableLoader
+from quiesce.jobs.playing.side_rollouts import SideRollouts, saved_history
+from quiesce.jobs.playing.stream import Stream
+from quiesce.jobs.playing.stream_controller import StreamController, StreamLoader, VersionedLoader
+from quiesce.jobs.playing.task_reader import is_list, task_list
+from quiesce.jobs.reporting.step_log import DroppedGroups, StepLog
+from quiesce.jobs.reporting.step_metrics import Durations, group_metrics, timing_metrics
 from quiesce.jobs.results import Group, Rollout
-from quiesce.jobs.runtime import Runtime, config_of, default_notices
-from quiesce.jobs.servers import server_specs
-from quiesce.jobs.side_rollouts import SideRollouts, saved_history
-from quiesce.jobs.step_log import DroppedGroups, StepLog
-from quiesce.jobs.step_metrics import Durations, group_metrics, timing_metrics
-from quiesce.jobs.stream import Stream
-from quiesce.jobs.stream_controller import StreamController, StreamLoader, VersionedLoader
-from quiesce.jobs.task_reader import is_list, task_list
 from quiesce.jobs.tools import Tools
-from quiesce.jobs.weights import paused_for_weights, set_policy_version
 from quiesce.participants.controller.loader import IfOther
 from quiesce.participants.controller.steps import Task
 from quiesce.participants.data_plane.participant import DataPlanePart
 from quiesce.participants.data_plane.plane import DataPlane
 from quiesce.participants.histories.archive import FOLDER
-from quiesce.participants.replay.thread_clock import ClockKind
-from quiesce.participants.rollouts.json_values import finite, to_builtins
-from quiesce.participants.rollouts.model_apis.api import Action
-from quiesce.participants.rollouts.sampling import Sampling, checked_sampling
-from quiesce.participants.rollouts.trained_models import TrainedModels
 from quiesce.storage.base.store import BaseStore
 from quiesce.storage.folder.store import FolderStore
+from quiesce.storage.journal.json_values import finite, to_builtins
+from quiesce.storage.journal.model_apis.api import Action
+from quiesce.storage.journal.sampling import Sampling, checked_sampling
+from quiesce.storage.journal.trained_models import TrainedModels
 
 log = logger("quiesce.job")
 

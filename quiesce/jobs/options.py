@@ -7,14 +7,14 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from pathlib import Path
 from typing import Any, TypedDict
 
+from quiesce._servers.policy.model_servers import Known, PauseRoutes
+from quiesce._servers.policy.server import Tokens
+from quiesce._servers.policy.tokens.generation import TokenMode
+from quiesce._servers.program.recorded_history import ResumeMethod
+from quiesce._servers.runs.server import Mode
 from quiesce.fsm.ports.config import Drain, Duration, ReleaseAt, Straggler
 from quiesce.fsm.ports.parsing import suggestion
 from quiesce.participants.gym.protocol.wire import Isolation
-from quiesce.participants.gym.servers.policy.model_servers import Known, PauseRoutes
-from quiesce.participants.gym.servers.policy.server import Tokens
-from quiesce.participants.gym.servers.policy.tokens.generation import TokenMode
-from quiesce.participants.gym.servers.program.recorded_history import ResumeMethod
-from quiesce.participants.gym.servers.runs.server import Mode
 
 
 class ConfigOptions(TypedDict, total=False):

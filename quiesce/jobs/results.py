@@ -19,8 +19,8 @@ from quiesce.participants.controller.trajectory import Trajectory, trajectories
 from quiesce.participants.data_plane.packed import PackedRow, unpack_row
 from quiesce.participants.data_plane.plane import Row
 from quiesce.participants.gym.protocol.wire import RunReply
-from quiesce.participants.rollouts.sampling import Sampling
-from quiesce.participants.rollouts.tagged_values import task_as_json, untagged
+from quiesce.storage.journal.sampling import Sampling
+from quiesce.storage.journal.tagged_values import task_as_json, untagged
 
 log = logger("quiesce.job")
 _END_COLUMNS = {

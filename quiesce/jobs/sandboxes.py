@@ -8,11 +8,11 @@ from collections.abc import Sequence
 from functools import partial
 from pathlib import Path
 
-from quiesce.participants.gym.servers.program.command_line import filled
-from quiesce.participants.sandbox.overlay import OverlaySandbox
-from quiesce.participants.sandbox.port import CommandSandbox
-from quiesce.participants.terminal.fallback import gvisor_or_container
-from quiesce.participants.terminal.images import SANDBOXES, SandboxKind, task_sandbox
+from quiesce._sandbox.overlay import OverlaySandbox
+from quiesce._sandbox.port import CommandSandbox
+from quiesce._servers.program.command_line import filled
+from quiesce._servers.terminal.fallback import gvisor_or_container
+from quiesce._servers.terminal.images import SANDBOXES, SandboxKind, task_sandbox
 
 Folder = str | os.PathLike[str]
 SAVE_POINTS = "save_points"  # in a job's folder: the sandbox states that are retained for forks

@@ -24,15 +24,15 @@ from typing import NoReturn
 
 from attrs import define, evolve
 
+from quiesce._servers.serve import serve
 from quiesce.fsm.ports import strict
 from quiesce.fsm.ports.logs import logger
 from quiesce.fsm.ports.secrets import redacted_urls
 from quiesce.fsm.running import gc_control
-from quiesce.jobs.interpreter import InterpreterSettings
-from quiesce.jobs.servers import ServerContext, ServerSpec
-from quiesce.jobs.worker_monitor import WorkerMonitor, describe_exit
+from quiesce.jobs.launching.interpreter import InterpreterSettings
+from quiesce.jobs.launching.servers import ServerContext, ServerSpec
+from quiesce.jobs.workers.worker_monitor import WorkerMonitor, describe_exit
 from quiesce.participants.gym.protocol import wire
-from quiesce.participants.gym.servers.serve import serve
 
 log = logger("quiesce.job")
 

@@ -16,15 +16,15 @@ from attrs import define, field
 from starlette.requests import Request
 from starlette.responses import Response
 
-from quiesce.fsm.ports.logs import logger
-from quiesce.participants.gym.protocol import ends
-from quiesce.participants.gym.servers.agent.external import (
+from quiesce._servers.agent.external import (
     EpisodeRequest,
     ExternalEpisode,
 )
-from quiesce.participants.gym.servers.http.asgi import to_response
-from quiesce.participants.gym.servers.http.listening import serving
-from quiesce.participants.rollouts.json_values import json_of, mapping, mappings
+from quiesce._servers.http.asgi import to_response
+from quiesce._servers.http.listening import serving
+from quiesce.fsm.ports.logs import logger
+from quiesce.participants.gym.protocol import ends
+from quiesce.storage.journal.json_values import json_of, mapping, mappings
 
 log = logger("quiesce.job")
 

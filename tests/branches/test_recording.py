@@ -11,10 +11,10 @@ from hypothesis import strategies as st
 from quiesce import rollouts
 from quiesce.participants.gym.protocol import wire
 from quiesce.participants.histories.history import requests_of
-from quiesce.participants.rollouts.credentials import recorded_body
-from quiesce.participants.rollouts.deltas import Patcher
-from quiesce.participants.rollouts.model_apis import APIS, sse
-from quiesce.participants.rollouts.model_apis.scripted import response_to
+from quiesce.storage.journal.credentials import recorded_body
+from quiesce.storage.journal.deltas import Patcher
+from quiesce.storage.journal.model_apis import APIS, sse
+from quiesce.storage.journal.model_apis.scripted import response_to
 from tests.branches.job import PARENT, ForkableJob
 from tests.recovery.job import simulated
 

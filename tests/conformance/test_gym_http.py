@@ -10,17 +10,17 @@ from typing import Any
 import httpx
 import pytest
 
+from quiesce._servers.agent.server import AgentServer
+from quiesce._servers.policy.server import PolicyServer
+from quiesce._servers.resource.server import ResourceServer
+from quiesce._servers.runs.rollout_states import RetainedResult
+from quiesce._testing.conformance.plugin import ConformanceBase
 from quiesce.fsm.ports.participant import Attempt, Restore
 from quiesce.participants.data_plane.memory import MemoryDataPlane
 from quiesce.participants.gym.client.actor import GymCoordinator
 from quiesce.participants.gym.client.client import GymServer
 from quiesce.participants.gym.participant import Gym
 from quiesce.participants.gym.protocol import wire
-from quiesce.participants.gym.servers.agent.server import AgentServer
-from quiesce.participants.gym.servers.policy.server import PolicyServer
-from quiesce.participants.gym.servers.resource.server import ResourceServer
-from quiesce.participants.gym.servers.runs.rollout_states import RetainedResult
-from quiesce.participants.testing.conformance.plugin import ConformanceBase
 from quiesce.testing import Conformance
 from tests.gym_world import TOKEN, Counter, Upstream, play, run_request
 from tests.integration.http_support import Ports, served

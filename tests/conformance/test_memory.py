@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from quiesce.participants.testing.memory import MemoryParticipant
+from quiesce._testing.memory import MemoryParticipant
 from quiesce.testing import Conformance
 
 

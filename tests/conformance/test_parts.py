@@ -9,13 +9,13 @@ from typing import Any
 
 import pytest
 
+from quiesce._testing.conformance.barrier import BarrierConformance
+from quiesce._testing.conformance.data_plane import CaptureSinkConformance
+from quiesce._testing.conformance.rl_state import RlStateConformance
 from quiesce.participants.controller.controller import RlController
 from quiesce.participants.data_plane.barrier import AsyncBarrier
 from quiesce.participants.data_plane.memory import MemoryDataPlane
 from quiesce.participants.data_plane.plane import CAPTURE, Row
-from quiesce.participants.testing.conformance.barrier import BarrierConformance
-from quiesce.participants.testing.conformance.data_plane import CaptureSinkConformance
-from quiesce.participants.testing.conformance.rl_state import RlStateConformance
 from tests.controller_support import world
 from tests.examples.program import EXAMPLES
 

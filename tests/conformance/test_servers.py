@@ -12,13 +12,13 @@ from typing import Any
 import httpx
 import pytest
 
+from quiesce._servers.agent.server import AgentServer
+from quiesce._servers.policy.server import PolicyServer
+from quiesce._servers.resource.server import ResourceServer
+from quiesce._testing.conformance import servers
+from quiesce._testing.conformance.rules import ConformanceFailure
 from quiesce.gym import ProgramServer
 from quiesce.participants.gym.protocol import wire
-from quiesce.participants.gym.servers.agent.server import AgentServer
-from quiesce.participants.gym.servers.policy.server import PolicyServer
-from quiesce.participants.gym.servers.resource.server import ResourceServer
-from quiesce.participants.testing.conformance import servers
-from quiesce.participants.testing.conformance.rules import ConformanceFailure
 from quiesce.testing import ServerConformance
 from tests.gym_world import Counter, Rows
 from tests.integration.http_support import serving

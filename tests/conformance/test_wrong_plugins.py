@@ -14,9 +14,9 @@ from typing import Any
 import pytest
 
 from quiesce import Attempt, MemoryParticipant, Participant, Refused, Restore, Unavailable
+from quiesce._testing.conformance import rules
+from quiesce._testing.conformance.rules import ConformanceRule
 from quiesce.fsm.ports.store import FileEntry, SavedPart
-from quiesce.participants.testing.conformance import rules
-from quiesce.participants.testing.conformance.rules import ConformanceRule
 from quiesce.testing import Conformance
 from tests.conformance.plain import Plain, PlainSuite
 from tests.conformance.test_memory import TestMemory as MemorySuite

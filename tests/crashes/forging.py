@@ -8,7 +8,7 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
 
-from quiesce.participants.gym.servers.hold.part import trusted_json_line
+from quiesce._servers.hold.part import trusted_json_line
 from quiesce.storage.format.jsontext import canonical
 from quiesce.storage.format.manifest import _digest
 from quiesce.storage.format.names import MANIFEST

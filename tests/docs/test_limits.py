@@ -5,20 +5,20 @@ from __future__ import annotations
 import pytest
 
 from quiesce._monitoring import history
+from quiesce._replay import event_loop
+from quiesce._sandbox import workspace
+from quiesce._sandbox.inside import shell
+from quiesce._servers.hold import gate, writing
+from quiesce._servers.http import limits
+from quiesce._servers.program import attempt, commands, gateway, saver
+from quiesce._servers.resource import sessions
 from quiesce.cli import command, list_snapshots
 from quiesce.fsm.ports import store, strict
 from quiesce.participants.controller import recovery_steps
 from quiesce.participants.data_plane import plane as data_plane
 from quiesce.participants.gym.client import retire_queue
-from quiesce.participants.gym.servers.hold import gate, writing
-from quiesce.participants.gym.servers.http import limits
-from quiesce.participants.gym.servers.program import attempt, commands, gateway, saver
-from quiesce.participants.gym.servers.resource import sessions
-from quiesce.participants.replay import event_loop
-from quiesce.participants.rollouts import reply
-from quiesce.participants.sandbox import workspace
-from quiesce.participants.sandbox.inside import shell
 from quiesce.storage.disk import tree
+from quiesce.storage.journal import reply
 from quiesce.storage.parts import part
 from tests.fresh import REPOSITORY
 

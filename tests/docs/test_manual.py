@@ -8,7 +8,7 @@ import attrs
 import pytest
 
 from quiesce import Config
-from quiesce.jobs.runtime import config_of
+from quiesce.jobs.lifecycle.runtime import config_of
 from tests.fresh import PACKAGES, REPOSITORY
 
 README = REPOSITORY / "README.md"

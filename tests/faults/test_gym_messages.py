@@ -7,13 +7,13 @@ from typing import Any
 
 import pytest
 
+from quiesce._testing.virtual_time import run
 from quiesce.fsm.ports.config import EngineConfig
 from quiesce.fsm.ports.outcome import Aborted, Restored, RestoreFailed, Saved
 from quiesce.fsm.running.engine import SnapshotEngine
 from quiesce.fsm.tables import hold
 from quiesce.participants.gym.participant import Gym
 from quiesce.participants.gym.protocol import wire
-from quiesce.participants.testing.virtual_time import run
 from quiesce.storage.memory.store import MemoryDisk, MemoryStore
 from tests.gym_support import actor_of, continuation, five_servers
 from tests.scripted_gym import Fault, ScriptedGym

@@ -9,6 +9,7 @@ import httpx
 import pytest
 from attrs import define, field
 
+from quiesce._testing.virtual_time import run
 from quiesce.fsm.ports.config import EngineConfig
 from quiesce.fsm.ports.outcome import Anchor, Restored, RestoreFailed, Saved
 from quiesce.fsm.ports.participant import Elsewhere, Participant
@@ -21,7 +22,6 @@ from quiesce.participants.data_plane.participant import DataPlanePart
 from quiesce.participants.data_plane.plane import TRAIN
 from quiesce.participants.gym.participant import Gym
 from quiesce.participants.gym.protocol import wire
-from quiesce.participants.testing.virtual_time import run
 from quiesce.storage.memory.store import MemoryDisk, MemoryStore
 from tests.controller_support import ControllerHarness, world
 from tests.gym_support import actor_of, five_servers

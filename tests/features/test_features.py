@@ -12,8 +12,8 @@ from typing import get_args
 import pytest
 
 from quiesce import Refused
-from quiesce.participants.rollouts.recorder import RECORDERS, Feature
 from quiesce.rollouts import conversation, read
+from quiesce.storage.journal.recorder import RECORDERS, Feature
 from quiesce.testing import replay
 from tests import sandboxes
 from tests.features.agents import TURNS

@@ -10,10 +10,10 @@ from typing import Any
 
 import pytest
 
+from quiesce._servers.http.asgi import parse_message
 from quiesce.fsm.ports.outcome import BadValue, Refused
 from quiesce.fsm.ports.strict import encoded
 from quiesce.participants.gym.protocol import wire
-from quiesce.participants.gym.servers.http.asgi import parse_message
 from quiesce.storage.format.jsontext import strict_loads
 from tests.growth.cpu_time import assert_linear
 

@@ -14,18 +14,18 @@ import aiohttp
 import httpx
 import pytest
 
-from quiesce.participants.gym.servers.agent.calls import response_of
-from quiesce.participants.gym.servers.policy import capture
-from quiesce.participants.replay.context import current_run
-from quiesce.participants.replay.event_loop import YIELD_EVERY_BYTES
-from quiesce.participants.rollouts.model_apis import sse
-from quiesce.participants.rollouts.reply import Reply
+from quiesce._replay.context import current_run
+from quiesce._replay.event_loop import YIELD_EVERY_BYTES
+from quiesce._servers.agent.calls import response_of
+from quiesce._servers.policy import capture
+from quiesce.storage.journal.model_apis import sse
+from quiesce.storage.journal.reply import Reply
 from tests.growth.cpu_time import assert_linear
 from tests.gym_world import GymHarness
 from tests.streaming import BODY, DONE, Model, chunk, stripped
 
 URL = "http://policy/v1/chat/completions"
-SOURCE = str(Path(sse.__file__).parents[3])  # The `participants` package.
+SOURCE = str(Path(sse.__file__).parents[3])  # The `quiesce` package.
 
 
 def read_events(count: int) -> None:

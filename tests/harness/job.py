@@ -14,6 +14,9 @@ from typing import Any
 import httpx
 
 from quiesce import Anchor, Config, Engine, FolderStore, Restored
+from quiesce._servers.agent.server import AgentServer
+from quiesce._servers.policy.server import PolicyServer
+from quiesce._servers.resource.server import ResourceServer
 from quiesce.fsm.ports.participant import Participant
 from quiesce.fsm.tables import hold
 from quiesce.participants.controller.controller import RlController
@@ -28,9 +31,6 @@ from quiesce.participants.gym.client.actor import GymCoordinator
 from quiesce.participants.gym.client.client import GymServer
 from quiesce.participants.gym.participant import Gym
 from quiesce.participants.gym.protocol import wire
-from quiesce.participants.gym.servers.agent.server import AgentServer
-from quiesce.participants.gym.servers.policy.server import PolicyServer
-from quiesce.participants.gym.servers.resource.server import ResourceServer
 from tests.gym_world import TOKEN, Counter, Upstream
 from tests.harness.network import Host, Network, url_of
 from tests.harness.processes import Process

@@ -9,8 +9,8 @@ from typing import Any
 import httpx
 from attrs import define, field, frozen
 
-from quiesce.participants.gym.servers.http.asgi import call_buffered
-from quiesce.participants.testing.in_process import build_scope
+from quiesce._servers.http.asgi import call_buffered
+from quiesce._testing.in_process import build_scope
 from tests.harness.processes import OWN, Process, this_loop
 
 

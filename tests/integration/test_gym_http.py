@@ -19,6 +19,10 @@ from starlette.requests import Request
 from starlette.responses import JSONResponse
 from starlette.routing import Route
 
+from quiesce._servers.agent.server import AgentServer
+from quiesce._servers.hold import gate
+from quiesce._servers.policy.server import PolicyServer
+from quiesce._servers.resource.server import ResourceServer
 from quiesce.fsm.ports.config import EngineConfig
 from quiesce.fsm.ports.outcome import Aborted, AbortReason, Refused, RestoreFailed, Saved
 from quiesce.fsm.ports.participant import Attempt, Facts, Participant, Restore
@@ -28,10 +32,6 @@ from quiesce.participants.gym.client.actor import GymCoordinator
 from quiesce.participants.gym.client.client import GymServer
 from quiesce.participants.gym.participant import Gym
 from quiesce.participants.gym.protocol import wire
-from quiesce.participants.gym.servers.agent.server import AgentServer
-from quiesce.participants.gym.servers.hold import gate
-from quiesce.participants.gym.servers.policy.server import PolicyServer
-from quiesce.participants.gym.servers.resource.server import ResourceServer
 from quiesce.storage.folder.store import FolderStore
 from tests.gym_support import run, until
 from tests.integration.http_support import Ports, served

@@ -27,9 +27,9 @@ tq = pytest.importorskip("transfer_queue")
 from tensordict import TensorDict  # noqa: E402
 
 from quiesce import Config, Engine, Saved  # noqa: E402
+from quiesce._testing.conformance.data_plane import ROW, DataPlaneConformance  # noqa: E402
 from quiesce.fsm.ports.outcome import Refused, SnapshotRejected, Unavailable  # noqa: E402
 from quiesce.participants.data_plane.plane import CAPTURE, TRAIN  # noqa: E402
-from quiesce.participants.testing.conformance.data_plane import ROW, DataPlaneConformance  # noqa: E402
 from quiesce.participants.transfer_queue.participant import TransferQueue  # noqa: E402
 from quiesce.participants.transfer_queue.plane import TransferQueuePlane  # noqa: E402
 from quiesce.storage.folder.store import FolderStore  # noqa: E402

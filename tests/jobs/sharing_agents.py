@@ -11,8 +11,8 @@ from pathlib import Path
 
 import httpx
 
+from quiesce._servers.agent import memory_waits
 from quiesce.gym import step
-from quiesce.participants.gym.servers.agent import memory_waits
 
 SIZE = 3
 

@@ -6,7 +6,7 @@ import os
 
 import httpx
 
-from quiesce.participants.sandbox.failures import HostUnusable
+from quiesce._sandbox.failures import HostUnusable
 from quiesce.sandbox import OverlaySandbox
 
 CHAT = "http://policy/v1/chat/completions"

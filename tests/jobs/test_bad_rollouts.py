@@ -8,7 +8,7 @@ from functools import partial
 import pytest
 
 from quiesce import Job, Tool
-from quiesce.jobs import worker_monitor
+from quiesce.jobs.workers import worker_monitor
 from quiesce.participants.controller import recovery_steps
 from tests.jobs import bad_agents
 from tests.jobs.model import until

@@ -7,7 +7,7 @@ from attrs import evolve
 
 from quiesce import Job, Refused, RolloutsFailed, SetupError
 from quiesce.fsm.tables.rollout import POLICIES
-from quiesce.jobs.side_rollouts import _SidePump
+from quiesce.jobs.playing.side_rollouts import _SidePump
 from tests.jobs import agents
 from tests.jobs.model import until
 from tests.jobs.support import expected, options, tasks_of

@@ -7,9 +7,9 @@ from email.utils import format_datetime
 import httpx
 import pytest
 
-from quiesce.jobs import servers
-from quiesce.jobs.servers import HostedApi
-from quiesce.participants.gym.servers.runs.retries import SEND_ONCE, retry_after_s
+from quiesce._servers.runs.retries import SEND_ONCE, retry_after_s
+from quiesce.jobs.launching import servers
+from quiesce.jobs.launching.servers import HostedApi
 
 KEY = "sk-0123456789"
 

@@ -3,7 +3,7 @@
 import pytest
 
 from quiesce import Job, JobError
-from quiesce.jobs import capacity
+from quiesce.jobs.checks import capacity
 from tests.jobs.model import wait_until
 from tests.jobs.support import expected, finish, options, python, tasks_of
 from tests.jobs.test_run import AGENT, Folder

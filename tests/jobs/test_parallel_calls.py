@@ -8,8 +8,8 @@ import signal
 import pytest
 
 from quiesce import Refused, Tool
+from quiesce._servers.http.listening import serving
 from quiesce.jobs.tools import named_tools
-from quiesce.participants.gym.servers.http.listening import serving
 from tests.jobs import parallel_shell as shell
 from tests.jobs.model import until, wait_until
 from tests.jobs.parallel_shell import AFTER, AMID, BEFORE, HISTORY, ONE_OPEN

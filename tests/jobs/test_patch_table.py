@@ -3,7 +3,7 @@
 import pkgutil
 
 from quiesce import Job
-from quiesce.participants.replay.patches.table import PATCHES
+from quiesce._replay.patches.table import PATCHES
 from tests.jobs import patch_scan
 
 

@@ -18,7 +18,7 @@ from tests.jobs.test_run import Folder
 NO_PERIODIC_SAVES = """
 import sys
 from quiesce.cli import main
-from quiesce.jobs.runtime import DEFAULTS
+from quiesce.jobs.lifecycle.runtime import DEFAULTS
 
 DEFAULTS["snapshot_attempt_interval_s"] = 3600
 main(sys.argv[1:])

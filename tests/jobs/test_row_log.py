@@ -12,8 +12,8 @@ import pytest
 from quiesce import Job, TooManyFailures
 from quiesce._query import saved
 from quiesce.controller import DataPlanePart, MemoryDataPlane
-from quiesce.jobs import runtime
-from quiesce.jobs.step_log import StepLog, read_steps
+from quiesce.jobs.lifecycle import runtime
+from quiesce.jobs.reporting.step_log import StepLog, read_steps
 from quiesce.participants.data_plane import log_plane
 from quiesce.participants.gym.client.actor import GymCoordinator
 from quiesce.rollouts import read

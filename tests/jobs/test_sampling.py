@@ -13,7 +13,7 @@ from quiesce import Job, cli
 from quiesce.participants.controller.training_rows import assemble
 from quiesce.participants.data_plane.joining import with_current_columns
 from quiesce.participants.gym.protocol import wire
-from quiesce.participants.rollouts.sampling import checked_sampling
+from quiesce.storage.journal.sampling import checked_sampling
 from tests.gym_world import GymHarness
 
 SAMPLING = {"temperature": 0.7, "top_p": 1.0, "top_k": 0, "min_p": 0.1}

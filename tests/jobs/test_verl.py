@@ -12,7 +12,7 @@ from quiesce._verl.failures import FailureStreak
 from quiesce._verl.rows import UNCUT, outputs_of
 from quiesce._verl.settings import MODEL, ROLLOUT, VLLM, Settings
 from quiesce.jobs.results import Rollout
-from quiesce.participants.rollouts.sampling import NEUTRAL
+from quiesce.storage.journal.sampling import NEUTRAL
 from tests.jobs.support import expected, options
 
 CONFIG = {

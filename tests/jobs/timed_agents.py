@@ -11,7 +11,7 @@ from pathlib import Path
 
 import anyio.to_thread
 
-from quiesce.participants.replay.context import current_run
+from quiesce._replay.context import current_run
 from tests.jobs.agents import blocking_client, client
 from tests.jobs.drilled_agents import _request
 

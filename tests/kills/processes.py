@@ -17,6 +17,11 @@ from typing import Any
 from attrs import frozen
 
 from quiesce import Anchor, Config, Engine, FolderStore, Participant
+from quiesce._servers.agent.server import AgentServer
+from quiesce._servers.policy.server import PolicyServer
+from quiesce._servers.policy.sink import HttpSink, receiving
+from quiesce._servers.resource.server import ResourceServer
+from quiesce._servers.serve import serve
 from quiesce.demo.spec import write_atomically
 from quiesce.demo.trainer import BOOTSTRAP, Anchors, TrainPump, log_to_stderr
 from quiesce.participants.controller.controller import RlController
@@ -32,11 +37,6 @@ from quiesce.participants.gym.client.client import GymServer
 from quiesce.participants.gym.client.ray_handle import as_local_actor
 from quiesce.participants.gym.participant import Gym
 from quiesce.participants.gym.protocol import wire
-from quiesce.participants.gym.servers.agent.server import AgentServer
-from quiesce.participants.gym.servers.policy.server import PolicyServer
-from quiesce.participants.gym.servers.policy.sink import HttpSink, receiving
-from quiesce.participants.gym.servers.resource.server import ResourceServer
-from quiesce.participants.gym.servers.serve import serve
 from tests.gym_world import Counter, Upstream
 from tests.harness.job import play
 from tests.kills.places import Early, Late, Places

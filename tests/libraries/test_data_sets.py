@@ -6,7 +6,7 @@ from functools import partial
 import pytest
 
 from quiesce import Job
-from quiesce.participants.rollouts.tagged_values import task_as_json, untagged
+from quiesce.storage.journal.tagged_values import task_as_json, untagged
 from tests.jobs import agents
 from tests.jobs.model import Model
 from tests.jobs.support import options

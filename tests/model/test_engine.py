@@ -9,6 +9,7 @@ from typing import Literal
 import pytest
 from attrs import evolve
 
+from quiesce._testing.memory import Fault, MemoryParticipant, _Call
 from quiesce.fsm.ports.config import EngineConfig
 from quiesce.fsm.ports.outcome import (
     Aborted,
@@ -25,7 +26,6 @@ from quiesce.fsm.ports.outcome import (
 from quiesce.fsm.ports.participant import Attempt, Restore
 from quiesce.fsm.running.engine import SnapshotEngine
 from quiesce.fsm.tables.save import SAVE, SAVE_RELEASE_AT_CUT
-from quiesce.participants.testing.memory import Fault, MemoryParticipant, _Call
 from quiesce.storage.memory.store import MemoryDisk, MemoryStore
 from tests.tables import way
 

@@ -22,6 +22,8 @@ from hypothesis.stateful import (
     run_state_machine_as_test,
 )
 
+from quiesce._testing.memory import Fault
+from quiesce._testing.virtual_time import VirtualTimeLoop
 from quiesce.fsm.ports.outcome import (
     Aborted,
     InvariantError,
@@ -38,8 +40,6 @@ from quiesce.fsm.ports.token import RestoreToken
 from quiesce.fsm.running.locks import PUBLISH
 from quiesce.fsm.tables.restore import RESTORE
 from quiesce.fsm.tables.save import SAVE, SAVE_RELEASE_AT_CUT, SAVE_STAY_PAUSED
-from quiesce.participants.testing.memory import Fault
-from quiesce.participants.testing.virtual_time import VirtualTimeLoop
 from quiesce.storage.format.names import order_of, snapshot_name
 from quiesce.storage.memory.store import MemoryStore, PublishFault
 from tests import sampling

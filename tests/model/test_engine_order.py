@@ -9,13 +9,13 @@ from typing import Any
 import pytest
 from attrs import evolve
 
+from quiesce._testing.memory import Fault, MemoryParticipant
+from quiesce._testing.virtual_time import run
 from quiesce.fsm.ports.config import EngineConfig
 from quiesce.fsm.ports.outcome import Aborted, AbortReason, RestoreFailed, Saved
 from quiesce.fsm.ports.participant import Attempt, Restore
 from quiesce.fsm.ports.store import Draft
 from quiesce.fsm.running.engine import SnapshotEngine
-from quiesce.participants.testing.memory import Fault, MemoryParticipant
-from quiesce.participants.testing.virtual_time import run
 from quiesce.storage.memory.store import MemoryStore
 from tests.model.test_engine import CONFIG, EngineHarness, saved_world
 

@@ -20,9 +20,9 @@ from hypothesis.stateful import (
     run_state_machine_as_test,
 )
 
+from quiesce._testing.memory import Fault
+from quiesce._testing.virtual_time import VirtualTimeLoop
 from quiesce.fsm.ports.outcome import RestoreFailed, Saved, SnapshotRejected
-from quiesce.participants.testing.memory import Fault
-from quiesce.participants.testing.virtual_time import VirtualTimeLoop
 from quiesce.storage.format.lineage import abandoned_snapshots
 from tests.world import CONFIG, NAMES, FaultyEngineHarness
 

@@ -8,6 +8,7 @@ import threading
 
 import pytest
 
+from quiesce._testing.memory import MemoryParticipant
 from quiesce.fsm.ports.outcome import (
     Aborted,
     AbortReason,
@@ -21,7 +22,6 @@ from quiesce.fsm.ports.outcome import (
 )
 from quiesce.fsm.ports.participant import Attempt, Restore
 from quiesce.fsm.running.engine import SnapshotEngine
-from quiesce.participants.testing.memory import MemoryParticipant
 from quiesce.storage.memory.store import MemoryStore
 from tests.model.test_engine import CONFIG
 

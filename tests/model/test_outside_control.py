@@ -13,12 +13,12 @@ from typing import Any
 import pytest
 from attrs import evolve
 
+from quiesce._testing.memory import Fault
+from quiesce._testing.virtual_time import run
 from quiesce.fsm.ports.outcome import RestoreFailed, Saved, Skipped, SkipReason
 from quiesce.fsm.tables.restore import RESTORE
 from quiesce.fsm.tables.save import SAVE, SAVE_RELEASE_AT_CUT
 from quiesce.fsm.tables.table import IRREVOCABLE, StateTable
-from quiesce.participants.testing.memory import Fault
-from quiesce.participants.testing.virtual_time import run
 from quiesce.storage.memory.store import MemoryStore
 from tests.tables import way
 from tests.world import CONFIG, NAMES, FaultyEngineHarness

@@ -9,12 +9,12 @@ from typing import Any
 
 import pytest
 
+from quiesce._testing.memory import MemoryParticipant
 from quiesce.fsm.ports.outcome import Aborted, AbortReason, RestoreFailed, Saved
 from quiesce.fsm.ports.participant import Attempt, Restore
 from quiesce.fsm.ports.store import Store
 from quiesce.fsm.running import operation
 from quiesce.fsm.running.engine import SnapshotEngine
-from quiesce.participants.testing.memory import MemoryParticipant
 from quiesce.storage.folder.store import FolderStore
 from quiesce.storage.format import manifest
 from quiesce.storage.memory.store import MemoryStore

@@ -21,7 +21,7 @@ from quiesce import (
     Skipped,
     SkipReason,
 )
-from quiesce.participants.testing.memory import Fault
+from quiesce._testing.memory import Fault
 from tests.model.test_engine import CONFIG, EngineHarness
 from tests.model.test_stay_paused import LONG_S, held
 

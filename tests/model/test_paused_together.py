@@ -11,8 +11,8 @@ from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
 from quiesce import PauseFailed, Saved
-from quiesce.participants.testing.memory import Fault
-from quiesce.participants.testing.virtual_time import VirtualTimeLoop
+from quiesce._testing.memory import Fault
+from quiesce._testing.virtual_time import VirtualTimeLoop
 from tests.model.test_engine import CONFIG, EngineHarness
 from tests.model.test_stay_paused import held
 

@@ -16,6 +16,8 @@ from attrs import evolve
 from hypothesis import Phase, seed, settings
 from hypothesis.stateful import run_state_machine_as_test
 
+from quiesce._testing.memory import Fault, MemoryParticipant
+from quiesce._testing.virtual_time import run
 from quiesce.fsm.ports.outcome import Aborted, AbortReason, RestoreFailed, Saved
 from quiesce.fsm.ports.participant import overridden_hook
 from quiesce.fsm.ports.store import Fence, Publication
@@ -25,8 +27,6 @@ from quiesce.fsm.running.operation import HookFailed, Operation
 from quiesce.fsm.running.operation_steps import ParticipantRelease
 from quiesce.fsm.running.restore_steps import RestoreSteps
 from quiesce.fsm.running.save_steps import SaveSteps
-from quiesce.participants.testing.memory import Fault, MemoryParticipant
-from quiesce.participants.testing.virtual_time import run
 from quiesce.storage.memory.store import MemoryStore
 from tests.model.test_engine_machine import EngineMachine
 from tests.world import CONFIG, FaultyEngineHarness

@@ -9,6 +9,7 @@ import gc
 import pytest
 from attrs import evolve
 
+from quiesce._testing.memory import Fault, MemoryParticipant
 from quiesce.fsm.ports.outcome import (
     Aborted,
     AbortReason,
@@ -21,7 +22,6 @@ from quiesce.fsm.ports.outcome import (
 from quiesce.fsm.ports.participant import Attempt, Restore
 from quiesce.fsm.running.engine import SnapshotEngine
 from quiesce.fsm.running.operation import with_hard_timeout
-from quiesce.participants.testing.memory import Fault, MemoryParticipant
 from quiesce.storage.memory.store import MemoryStore
 from tests.model.test_engine import CONFIG
 

@@ -8,8 +8,8 @@ from collections.abc import Mapping
 import pytest
 
 from quiesce import Engine
+from quiesce._testing.memory import Fault
 from quiesce.fsm.ports.outcome import Aborted, InvariantError, Saved, Skipped, SkipReason
-from quiesce.participants.testing.memory import Fault
 from tests.model.test_engine import CONFIG, EngineHarness
 
 LONG_S = 100 * CONFIG.lease_s

@@ -9,14 +9,14 @@ import re
 import httpx
 import pytest
 
-from quiesce.participants.gym.servers.policy.loop_request import read_request
-from quiesce.participants.gym.servers.policy.prompt_ids import PromptParser
-from quiesce.participants.gym.servers.policy.tokens import generation
-from quiesce.participants.gym.servers.policy.tokens.detection import detect
-from quiesce.participants.gym.servers.policy.tokens.interface import PreviousTurn, TokenChunk
-from quiesce.participants.gym.servers.policy.tokens.proof import proven
-from quiesce.participants.rollouts.model_apis import api_of, sse
-from quiesce.participants.rollouts.model_apis.api import DONE
+from quiesce._servers.policy.loop_request import read_request
+from quiesce._servers.policy.prompt_ids import PromptParser
+from quiesce._servers.policy.tokens import generation
+from quiesce._servers.policy.tokens.detection import detect
+from quiesce._servers.policy.tokens.interface import PreviousTurn, TokenChunk
+from quiesce._servers.policy.tokens.proof import proven
+from quiesce.storage.journal.model_apis import api_of, sse
+from quiesce.storage.journal.model_apis.api import DONE
 from tests.model_servers.calls import COMMON
 from tests.model_servers.expected import ALL
 from tests.model_servers.servers import chosen

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from tests.mutants.safeguard import Safeguard
 
-SERVERS = "participants/gym/servers"
+SERVERS = "quiesce/_servers"
 FORKING = "participants/histories/forking.py"
 FORKS = "tests/branches/test_forks.py"
 BACK = "tests/branches/test_going_back.py"
-EXCERPTS = "tests/unit/participants/rollouts/test_deltas.py"
+EXCERPTS = "tests/unit/storage/journal/test_deltas.py"
 RESCORING = "tests/unit/participants/histories/test_rescoring.py"
 RECORDED = "tests/branches/test_recording.py"
 
@@ -18,21 +18,21 @@ ROWS = (
               "turns <= {entry.number for entry in replayed.entries if entry.committed}", "True",
               "B8: a rollout that skips a recorded turn is not scored again",
               f"{RESCORING}::test_a_replay_must_repeat_every_turn"),
-    Safeguard("participants/rollouts/credentials.py", "_without_secret_members(text)",
+    Safeguard("storage/journal/credentials.py", "_without_secret_members(text)",
               "text", "B1: credentials in a request body are never journaled",
               f"{RECORDED}::test_a_recorded_body_has_no_credentials"),
     Safeguard(f"{SERVERS}/agent/transport.py",
               "self._bodies.text(earlier, without_excerpts(patch))", "pass",
               "B1: a restored run keeps storing requests as patches to the replayed ones",
               f"{RECORDED}::test_a_conversation_is_stored_once_and_read_in_full_across_a_restore"),
-    Safeguard("participants/rollouts/journal.py", "ReplyPatcher(list(earlier))", "ReplyPatcher()",
+    Safeguard("storage/journal/journal.py", "ReplyPatcher(list(earlier))", "ReplyPatcher()",
               "B1: a restored run keeps storing its replies as patches",
               f"{EXCERPTS}::test_parallel_calls_and_calls_after_a_restore_store_only_new_ids"),
-    Safeguard("participants/rollouts/records.py",
+    Safeguard("storage/journal/records.py",
               " and entries[piece.number - 1].outcome is piece.reply", "",
               "B1: a truncated journal never refers to a dropped reply",
               f"{EXCERPTS}::test_a_reply_survives_the_replacement_of_the_reply_that_it_quotes"),
-    Safeguard("participants/rollouts/resume.py", "self.go_backs_left - 1", "self.go_backs_left - 1 / 32",
+    Safeguard("storage/journal/resume.py", "self.go_backs_left - 1", "self.go_backs_left - 1 / 32",
               "B2: a rollout is rewound only a limited number of times",
               f"{BACK}::test_a_loop_that_keeps_diverging_eventually_starts_over"),
     Safeguard(f"{SERVERS}/agent/rebuilding.py",
@@ -55,7 +55,7 @@ ROWS = (
               "if False:", "B5: a recovered fork is not rewound past its fork point",
               "tests/branches/test_branch_failures.py::"
               "test_a_recovered_fork_never_rewinds_past_its_fork_point[marked]"),
-    Safeguard("participants/rollouts/journal.py", "turns and not turns[-1].shared", "turns",
+    Safeguard("storage/journal/journal.py", "turns and not turns[-1].shared", "turns",
               "B6: no policy server is asked for a shared turn",
               f"{FORKS}::test_a_fork_can_be_given_its_next_action_and_has_no_tokens_for_it"),
     Safeguard("participants/controller/restoring.py", ", *saved.forks.shared_rows(after, capture)",

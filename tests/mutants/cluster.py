@@ -30,7 +30,7 @@ ROWS = (
     Safeguard(TRANSFER, "download.digest.hexdigest() != name", "False",
               "C3: a copied file has the digest that its writer reported",
               f"{OF_TRANSFER}::test_a_damaged_file_is_refused_and_not_retained"),
-    Safeguard("quiesce/jobs/weights.py", "if now_s() >= end_s:", "if True:",
+    Safeguard("quiesce/jobs/lifecycle/weights.py", "if now_s() >= end_s:", "if True:",
               "C4: a weight update waits for a policy server that restarts",
               "tests/jobs/test_job.py::test_a_weight_update_waits_for_a_policy_server_that_restarts"),
     Safeguard("participants/gym/client/client.py", "if refusal.code == wire.IO_ERROR:", "if False:",

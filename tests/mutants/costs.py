@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from tests.mutants.safeguard import Safeguard
 
-SERVERS = "participants/gym/servers"
+SERVERS = "quiesce/_servers"
 HEADS, ASGI, SINK = (
     f"{SERVERS}/http/header_limits.py",
     f"{SERVERS}/http/asgi.py",
@@ -45,7 +45,7 @@ ROWS = (
     Safeguard(ASGI, "if strict.is_too_deep(data, body):", "if False:",
               "W34: a message that no snapshot could hold is refused when it comes in",
               f"{OF_BODIES}::test_message_parsing_refuses_values_that_no_snapshot_could_hold"),
-    Safeguard("participants/rollouts/json_values.py",
+    Safeguard("storage/journal/json_values.py",
               "return None if is_too_deep(value, body)", "return None if False",
               "W34: JSON that is nested too deeply is not inspected",
               f"{OF_BODIES}::test_json_that_is_nested_too_deeply_is_treated_as_unreadable"),
@@ -64,10 +64,10 @@ ROWS = (
     Safeguard("storage/format/jsontext.py", "if math.isinf(number):", "if False:",
               "W34: a number that cannot be written back as JSON is refused on arrival",
               f"{OF_BODIES}::test_message_parsing_refuses_values_that_no_snapshot_could_hold"),
-    Safeguard("participants/rollouts/reply.py", "and len(text) <= MAX_DIGITS", "",
+    Safeguard("storage/journal/reply.py", "and len(text) <= MAX_DIGITS", "",
               "W34: an oversized number in a response header is not parsed",
               f"{OF_BODIES}::test_unusual_response_headers_reach_the_loop_unchanged"),
-    Safeguard("participants/gym/servers/agent/calls.py", "encoded(reply.headers)", "list(reply.headers)",
+    Safeguard("quiesce/_servers/agent/calls.py", "encoded(reply.headers)", "list(reply.headers)",
               "W34: a loop receives every byte of a header",
               f"{OF_BODIES}::test_unusual_response_headers_reach_the_loop_unchanged"),
 )

@@ -5,7 +5,7 @@ from __future__ import annotations
 from tests.mutants.safeguard import Safeguard
 
 CONTROLLER = "participants/controller"
-SERVERS = "participants/gym/servers"
+SERVERS = "quiesce/_servers"
 OF_ENDS = f"tests/unit/{SERVERS}/agent/test_ends.py"
 OF_RETRIES = f"tests/unit/{SERVERS}/agent/test_retries.py"
 OF_COSTS = "tests/unit/quiesce/_monitoring/test_costs.py"

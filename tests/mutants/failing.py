@@ -27,10 +27,10 @@ ROWS = (
     Safeguard("participants/controller/controller.py", "self._holds.interrupt_all()", "pass",
               "O3: a held failure stays in the snapshots after its worker is lost",
               "tests/simulation/test_blame.py::test_a_held_failure_survives_the_loss_of_its_worker_and_then_a_crash"),
-    Safeguard("participants/gym/servers/runs/resume.py", "if request.after_repair and", "if False and",
+    Safeguard("quiesce/_servers/runs/resume.py", "if request.after_repair and", "if False and",
               "O4: a rollout continues after the repair",
               f"{OF_JOBS}::test_rollouts_keep_their_turns_and_sessions_over_a_repair"),
-    Safeguard("quiesce/jobs/side_rollouts.py", "batch.newest_version > step", "False",
+    Safeguard("quiesce/jobs/playing/side_rollouts.py", "batch.newest_version > step", "False",
               "O5: no evaluation has turns of weights that a crash has lost",
               f"{OF_JOBS}::test_an_evaluation_continues_unless_its_weights_are_lost"),
 )

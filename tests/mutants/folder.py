@@ -49,7 +49,7 @@ ROWS = (
     Safeguard(OUTCOME, "{what}: {why}{then}", "{what}: {why}",
               "F3.8: a refusal explains what to do",
               f"{OF_RESTORING}::test_a_refusal_names_snapshot_file_reason_and_remedy"),
-    Safeguard("participants/rollouts/records.py", "(2, VERSION)", "(VERSION,)",
+    Safeguard("storage/journal/records.py", "(2, VERSION)", "(VERSION,)",
               "F3.9: snapshots of earlier releases still restore",
               f"{OF_RELEASED}::test_a_released_root_is_restored"),
     Safeguard(ROOT, "filter(names.is_draft,", 'filter(lambda name: name.startswith("tmp_"),',

@@ -4,46 +4,46 @@ from __future__ import annotations
 
 from tests.mutants.safeguard import Safeguard
 
-GATE = "participants/gym/servers/hold/gate.py"
+GATE = "quiesce/_servers/hold/gate.py"
 HOLD_RULES = "fsm/tables/hold.py"
-AGENT = "participants/gym/servers/runs/server.py"
-ROLLOUTS = "participants/gym/servers/agent/server.py"
-TRANSPORT = "participants/gym/servers/agent/transport.py"
-CALLS = "participants/gym/servers/agent/calls.py"
-POLICY = "participants/gym/servers/policy/server.py"
-RESOURCE = "participants/gym/servers/resource/server.py"
-SESSIONS = "participants/gym/servers/resource/sessions.py"
-OF_BOUNDARIES = "tests/unit/participants/gym/servers/resource/test_boundaries.py"
-UNORDERED = "participants/replay/unordered.py"
-OF_UNORDERED = "tests/unit/participants/replay/test_unordered.py"
-WRITING = "participants/gym/servers/hold/writing.py"
-GROWING = "participants/gym/servers/hold/chunked_records.py"
-OF_GROWING = "tests/unit/participants/gym/servers/hold/test_chunked_records.py"
-OF_LEFT_OUT = "tests/unit/participants/gym/servers/hold/test_left_out.py"
+AGENT = "quiesce/_servers/runs/server.py"
+ROLLOUTS = "quiesce/_servers/agent/server.py"
+TRANSPORT = "quiesce/_servers/agent/transport.py"
+CALLS = "quiesce/_servers/agent/calls.py"
+POLICY = "quiesce/_servers/policy/server.py"
+RESOURCE = "quiesce/_servers/resource/server.py"
+SESSIONS = "quiesce/_servers/resource/sessions.py"
+OF_BOUNDARIES = "tests/unit/quiesce/_servers/resource/test_boundaries.py"
+UNORDERED = "quiesce/_replay/unordered.py"
+OF_UNORDERED = "tests/unit/quiesce/_replay/test_unordered.py"
+WRITING = "quiesce/_servers/hold/writing.py"
+GROWING = "quiesce/_servers/hold/chunked_records.py"
+OF_GROWING = "tests/unit/quiesce/_servers/hold/test_chunked_records.py"
+OF_LEFT_OUT = "tests/unit/quiesce/_servers/hold/test_left_out.py"
 DELTAS = "participants/gym/protocol/deltas.py"
-LEDGER = "participants/gym/servers/policy/ledger.py"
-CAPTURE = "participants/gym/servers/policy/capture.py"
-AGENT_PART = "participants/gym/servers/runs/saved.py"
-REQUEST_LOG = "participants/gym/servers/resource/request_log.py"
-TOOL_CALLS = "participants/gym/servers/resource/calls.py"
-OF_TOOL_CALLS = "tests/unit/participants/gym/servers/resource/test_calls.py"
-OF_REQUEST_LOG = "tests/unit/participants/gym/servers/resource/test_request_log.py"
-OF_SUBSCRIPTIONS = "tests/unit/participants/gym/servers/resource/test_subscriptions.py"
+LEDGER = "quiesce/_servers/policy/ledger.py"
+CAPTURE = "quiesce/_servers/policy/capture.py"
+AGENT_PART = "quiesce/_servers/runs/saved.py"
+REQUEST_LOG = "quiesce/_servers/resource/request_log.py"
+TOOL_CALLS = "quiesce/_servers/resource/calls.py"
+OF_TOOL_CALLS = "tests/unit/quiesce/_servers/resource/test_calls.py"
+OF_REQUEST_LOG = "tests/unit/quiesce/_servers/resource/test_request_log.py"
+OF_SUBSCRIPTIONS = "tests/unit/quiesce/_servers/resource/test_subscriptions.py"
 PARTICIPANT = "participants/gym/participant.py"
 OF_PARTICIPANT = "tests/unit/participants/gym/test_participant.py"
-OF_GATE = "tests/unit/participants/gym/servers/hold/test_gate.py"
-OF_OVERTAKEN = "tests/unit/participants/gym/servers/hold/test_gate_overtaken.py"
-MODEL_CALLS = "participants/gym/servers/runs/calls.py"
-KNOWN = "participants/gym/servers/runs/rollout_states.py"
-OF_SEEN = "tests/unit/participants/gym/servers/hold/test_export_cache.py"
-OF_DRAIN_CHECKS = "tests/unit/participants/gym/servers/agent/test_drain_checks.py"
-OF_AGENT = "tests/unit/participants/gym/servers/agent/test_server.py"
-OF_CALLS = "tests/unit/participants/gym/servers/agent/test_calls.py"
-OF_POLICY = "tests/unit/participants/gym/servers/policy/test_server.py"
-OF_RESOURCE = "tests/unit/participants/gym/servers/resource/test_server.py"
-OF_CAPTURE = "tests/unit/participants/gym/servers/policy/test_capture.py"
-OF_STREAMS = "tests/unit/participants/gym/servers/policy/test_streams.py"
-OF_PARTS = "tests/unit/participants/gym/servers/hold/test_part.py"
+OF_GATE = "tests/unit/quiesce/_servers/hold/test_gate.py"
+OF_OVERTAKEN = "tests/unit/quiesce/_servers/hold/test_gate_overtaken.py"
+MODEL_CALLS = "quiesce/_servers/runs/calls.py"
+KNOWN = "quiesce/_servers/runs/rollout_states.py"
+OF_SEEN = "tests/unit/quiesce/_servers/hold/test_export_cache.py"
+OF_DRAIN_CHECKS = "tests/unit/quiesce/_servers/agent/test_drain_checks.py"
+OF_AGENT = "tests/unit/quiesce/_servers/agent/test_server.py"
+OF_CALLS = "tests/unit/quiesce/_servers/agent/test_calls.py"
+OF_POLICY = "tests/unit/quiesce/_servers/policy/test_server.py"
+OF_RESOURCE = "tests/unit/quiesce/_servers/resource/test_server.py"
+OF_CAPTURE = "tests/unit/quiesce/_servers/policy/test_capture.py"
+OF_STREAMS = "tests/unit/quiesce/_servers/policy/test_streams.py"
+OF_PARTS = "tests/unit/quiesce/_servers/hold/test_part.py"
 OF_DELTAS = "tests/unit/participants/gym/protocol/test_deltas.py"
 
 # fmt: off
@@ -136,28 +136,28 @@ ROWS = (
               f"{OF_CALLS}::test_a_newer_run_begins_when_the_older_loop_has_ended"),
     Safeguard(TRANSPORT, "raise kind(str(error)) from None", "raise",
               "H31: a cancelled run's thread does not retry its call",
-              "tests/unit/participants/gym/servers/agent/test_overlap.py"
+              "tests/unit/quiesce/_servers/agent/test_overlap.py"
               "::test_a_thread_unwinds_without_retries_before_the_next_run"),
-    Safeguard("participants/replay/temporary_files.py", "not left.is_replaceable or ", "",
+    Safeguard("quiesce/_replay/temporary_files.py", "not left.is_replaceable or ", "",
               "H30: the files of a finished run stay where they are",
-              "tests/unit/participants/replay/test_temporary_files.py"
+              "tests/unit/quiesce/_replay/test_temporary_files.py"
               "::test_a_folder_that_may_be_needed_stays"),
-    Safeguard("participants/replay/thread_clock.py", "else _place_of(reader)", 'else "a.b.c"',
+    Safeguard("quiesce/_replay/thread_clock.py", "else _place_of(reader)", 'else "a.b.c"',
               "H39: a reading is repeated only at its own place",
-              "tests/unit/participants/replay/test_thread_clock.py::test_a_replay_that_fills_a_cache_measures_only_that_anew"),
-    Safeguard("participants/replay/scheduler.py", "if self.readings.is_over_limit:", "if False:",
+              "tests/unit/quiesce/_replay/test_thread_clock.py::test_a_replay_that_fills_a_cache_measures_only_that_anew"),
+    Safeguard("quiesce/_replay/scheduler.py", "if self.readings.is_over_limit:", "if False:",
               "H39: a run whose readings are not recorded runs again",
-              "tests/unit/participants/replay/test_thread_clock.py::test_a_rollout_with_too_many_readings_runs_again_on_its_replies"),
+              "tests/unit/quiesce/_replay/test_thread_clock.py::test_a_rollout_with_too_many_readings_runs_again_on_its_replies"),
     Safeguard(AGENT, "await gate.until_open()  # no result", "pass  # no result",
               "H6: a closed agent records no finish",
               f"{OF_AGENT}::test_a_tool_timeout_is_raised_in_the_loop_and_the_call_is_settled"),
     Safeguard(AGENT, "state.reply.result_digest == result.result_digest", "True",
               "H2: a result is kept until this result is acknowledged",
               f"{OF_AGENT}::test_results_are_retained_until_acknowledged"),
-    Safeguard("participants/gym/servers/runs/resume.py", "(request.expect_call, request.lineage) == (call, state.lineage)", "True",
+    Safeguard("quiesce/_servers/runs/resume.py", "(request.expect_call, request.lineage) == (call, state.lineage)", "True",
               "R7: only a caller that knows a continuation's position can claim it",
               f"{OF_AGENT}::test_only_a_matching_request_can_claim_a_continuation"),
-    Safeguard("participants/gym/servers/runs/resume.py", "digest_of(request.task) != state.task_digest", "False",
+    Safeguard("quiesce/_servers/runs/resume.py", "digest_of(request.task) != state.task_digest", "False",
               "W9: a continuation resumes only with its own task",
               f"{OF_AGENT}::test_only_a_matching_request_can_claim_a_continuation"),
     Safeguard(AGENT, 'run.cancel(wire.STALE_ATTEMPT, "a snapshot was restored")', "pass",
@@ -177,7 +177,7 @@ ROWS = (
               "H5: a drain for calls waits for all of them",
               f"{OF_DRAIN_CHECKS}::test_the_next_hold_waits_for_a_run_that_was_saved_during_a_model_call"),
 
-    Safeguard("participants/rollouts/journal.py", "not entry.is_kind(*kind)", "False",
+    Safeguard("storage/journal/journal.py", "not entry.is_kind(*kind)", "False",
               "W9: a call that the saved run did not make here is a mismatch",
               f"{OF_AGENT}::test_a_loop_that_takes_a_different_path_is_a_replay_mismatch"),
 
@@ -321,7 +321,7 @@ ROWS = (
     Safeguard(REQUEST_LOG, "if name not in _LIVE_HEADERS", "if True",
               "W23: the call that triggers a session's rebuild supplies its own headers",
               f"{OF_REQUEST_LOG}::test_authorization_and_rollout_headers_are_not_logged"),
-    Safeguard("participants/gym/servers/resource/sessions.py", 'if self.isolation != "per_session":\n                raise Refused(',
+    Safeguard("quiesce/_servers/resource/sessions.py", 'if self.isolation != "per_session":\n                raise Refused(',
               "if True:\n                raise Refused(",
               "W23: one session that its codec refuses costs one rollout",
               f"{OF_REQUEST_LOG}::test_a_failed_session_import_affects_only_its_own_rollout"),
@@ -348,25 +348,25 @@ ROWS = (
     Safeguard(UNORDERED, "if not timers:", "if True:",
               "H25: a timer that the saved run lacked fires",
               f"{OF_UNORDERED}::test_rollouts_that_share_slots_continue_after_each_crash[per_call-polling]"),
-    Safeguard("participants/gym/servers/agent/runs.py", "if not self.may_leave_replay or", "if True or",
+    Safeguard("quiesce/_servers/agent/runs.py", "if not self.may_leave_replay or", "if True or",
               "H40: a replay that differs keeps serving other runs",
               "tests/jobs/test_shared_memory.py::test_a_shared_batcher_survives_batches_that_differ"),
-    Safeguard("participants/gym/servers/agent/server.py", "self._waits.review(run, error)", "pass",
+    Safeguard("quiesce/_servers/agent/server.py", "self._waits.review(run, error)", "pass",
               "H42: a wait that a crash has caused is not scored",
               "tests/jobs/test_shared_memory.py::test_a_time_limit_that_expires_for_lack_of_a_member_is_not_scored"),
-    Safeguard("participants/gym/servers/agent/memory_waits.py", "self._on_stuck()", "pass",
+    Safeguard("quiesce/_servers/agent/memory_waits.py", "self._on_stuck()", "pass",
               "H42: a group starts over in new memory",
               "tests/jobs/test_shared_memory.py::test_a_group_that_cannot_be_replayed_starts_over_in_new_memory[effects]"),
-    Safeguard("participants/gym/servers/agent/memory_waits.py", "return run.scheduler.shares_memory or", "return True or",
+    Safeguard("quiesce/_servers/agent/memory_waits.py", "return run.scheduler.shares_memory or", "return True or",
               "H42: an agent's own short wait costs no finished result",
               "tests/jobs/test_shared_memory.py::test_a_group_that_shares_nothing_keeps_its_results"),
-    Safeguard("participants/gym/servers/agent/server.py", "if run.cancel_leftover_tasks():", "if False:",
+    Safeguard("quiesce/_servers/agent/server.py", "if run.cancel_leftover_tasks():", "if False:",
               "H41: a finished member's leftover task repeats no effect",
               "tests/jobs/test_shared_memory.py::test_a_task_that_a_replayed_member_leaves_has_no_effect"),
-    Safeguard("participants/gym/servers/agent/partners.py", "run.scheduler.enqueue_outcome(entry.number, saved.outcome)", "break",
+    Safeguard("quiesce/_servers/agent/partners.py", "run.scheduler.enqueue_outcome(entry.number, saved.outcome)", "break",
               "H41: a finished member gets the outcome of its group's equal call",
               "tests/jobs/test_shared_memory.py::test_a_call_for_the_group_may_fall_to_a_finished_member"),
-    Safeguard("participants/gym/servers/agent/memory_waits.py", "return bool(run.during_pause) and", "return False and",
+    Safeguard("quiesce/_servers/agent/memory_waits.py", "return bool(run.during_pause) and", "return False and",
               "H43: an evaluation that waits for a paused rollout is not scored",
               "tests/jobs/test_shared_memory.py::test_an_evaluation_that_needs_a_paused_rollout_is_refused[False]"),
 )

@@ -2,7 +2,7 @@
 
 from tests.mutants.safeguard import Safeguard
 
-PROGRAM = "participants/gym/servers/program"
+PROGRAM = "quiesce/_servers/program"
 RESTORING = "tests/sandbox/test_restoring_programs.py"
 MEMORY = "tests/sandbox/test_history_guard.py"
 SAVING, SAVED, SERVER = (
@@ -25,7 +25,7 @@ ROWS = (
     Safeguard(f"{PROGRAM}/runs.py", "self.sandbox_deaths += 1", "pass",
               "P30: a sandbox that keeps dying is not restored without end",
               f"{PROCESSES}::test_a_sandbox_that_keeps_dying_is_an_outage"),
-    Safeguard("participants/rollouts/program_journal.py", "secrets.token_hex(12)", "str(entry.number)",
+    Safeguard("storage/journal/program_journal.py", "secrets.token_hex(12)", "str(entry.number)",
               "P31: a fork never gets the files of another history",
               f"{FORKS}::test_forks_and_their_forks_have_the_files_of_their_own_history"),
     Safeguard(f"{PROGRAM}/saver.py", "await gate.until(lambda: not gate.drained)", "pass",
@@ -81,7 +81,7 @@ ROWS = (
               "if name != \"host\" and ",
               "P10: a program cannot impersonate another rollout",
               f"{OF_GATEWAY}::test_a_program_cannot_impersonate_another_rollout"),
-    Safeguard("participants/gym/servers/program/saver.py", " if seen_lengths else 0", " * 0 if seen_lengths else 0",
+    Safeguard("quiesce/_servers/program/saver.py", " if seen_lengths else 0", " * 0 if seen_lengths else 0",
               "P13: replies from another model are reported",
               f"{SAVING}::test_a_reply_from_another_model_causes_a_warning"),
     Safeguard(f"{PROGRAM}/state_gc.py", "noted -= named | ", "noted -= ",
@@ -93,10 +93,10 @@ ROWS = (
     Safeguard(f"{PROGRAM}/gateway.py", "without_random_names(arguments)",
               "is_helper and arguments", "P5: random names in commands do not prevent a replay",
               f"{RESTORING}::test_random_names_and_helper_commands_do_not_prevent_a_replay"),
-    Safeguard("participants/gym/servers/program/recorded_history.py", "and not replies.calls_tools(reply):",
+    Safeguard("quiesce/_servers/program/recorded_history.py", "and not replies.calls_tools(reply):",
               "and False:", "P7: a later phase is not handed off to a restarted program",
               f"{FALLBACK}::test_a_handoff_does_not_give_a_later_phases_conversation_to_the_first_phase"),
-    Safeguard("participants/gym/servers/program/recorded_history.py", "return not adds_an_instruction(items)",
+    Safeguard("quiesce/_servers/program/recorded_history.py", "return not adds_an_instruction(items)",
               "return True", "P7: the reply to the program's own instruction is not handed off",
               f"{FALLBACK}::test_a_handoff_does_not_skip_what_the_program_did_at_its_next_turn"),
     Safeguard(f"{PROGRAM}/attempt.py", "if not self.budget.reached:",
@@ -112,7 +112,7 @@ ROWS = (
     Safeguard(f"{PROGRAM}/attempt.py", "else self._point.active_s",
               "else 0.0", "P16: time counts across restores",
               f"{BUDGET}::test_a_limit_ends_a_rollout_after_the_same_tools"),
-    Safeguard("participants/gym/servers/hold/gate.py", "self.on_change()",
+    Safeguard("quiesce/_servers/hold/gate.py", "self.on_change()",
               "pass", "P16: a pause takes no time from a rollout",
               f"{BUDGET}::"
               "test_time_stops_during_a_pause_and_while_the_policy_server_is_unreachable"),

@@ -52,9 +52,9 @@ ROWS = (
               "switches_data_set(self.loader, saved.loader)", "False",
               "R11: no group of one data set continues with a prompt of another",
               f"{TESTS}/test_data_set.py::test_if_other_start_begins_a_new_data_set_at_its_first_prompt_only_once"),
-    Safeguard("quiesce/jobs/iterable_tasks.py",
+    Safeguard("quiesce/jobs/playing/iterable_tasks.py",
               "self._repeats = repeats", "pass",
               "R15: a sampler's tasks since the checkpoint are not drawn twice",
-              "tests/unit/quiesce/jobs/test_iterable_tasks.py::test_a_sampler_continues_from_any_checkpoint_and_later_snapshot"),
+              "tests/unit/quiesce/jobs/playing/test_iterable_tasks.py::test_a_sampler_continues_from_any_checkpoint_and_later_snapshot"),
 )
 # fmt: on

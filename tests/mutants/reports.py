@@ -16,7 +16,7 @@ FROM_ZERO = f"{ANCHORS}::test_a_trainer_that_counts_from_zero_is_warned_and_keep
 
 # fmt: off
 ROWS = (
-    Safeguard("quiesce/jobs/runtime.py", "if not retries_left:", "if True:",
+    Safeguard("quiesce/jobs/lifecycle/runtime.py", "if not retries_left:", "if True:",
               "R14: a job tries a failed restore again",
               "tests/simulation/test_restore_retries.py::test_a_server_may_die_during_the_restore[play-restore]"),
     Safeguard("participants/controller/training_queue.py", "if step <= self._anchor.step", "if False",
@@ -51,12 +51,12 @@ ROWS = (
     Safeguard("fsm/running/timing.py", "GROWTH * self._longest_recent_s(now_s)", "self._max_s",
               "S18: a few slow saves do not put off saving",
               f"{INTERVAL}::test_the_interval_grows_only_while_saves_stay_slow"),
-    Safeguard("participants/gym/servers/hold/gate.py", "self._waiting_since_s.append(now_s())",
+    Safeguard("quiesce/_servers/hold/gate.py", "self._waiting_since_s.append(now_s())",
               "pass", "H22: a call that waits for the release is counted",
               f"{WAITS}::test_a_rollout_waits_from_its_reply_until_the_release[none-1-3]"),
     Safeguard("fsm/running/save_steps.py", "await self.operation.exit_deferred()", "pass",
               "S19: nothing is sealed before all parts are synced", SLOW_DISK),
-    Safeguard("participants/gym/servers/hold/writing.py", "stop, threading.Event())", "stop, stop)",
+    Safeguard("quiesce/_servers/hold/writing.py", "stop, threading.Event())", "stop, stop)",
               "H23: a release does not stop the writing of a captured part", SLOW_DISK),
     Safeguard(f"{CONTROLLER}/participant.py", "unchanged and not attempt.independent", "unchanged",
               "S7: an idle controller does not skip the save of independent participants",
@@ -64,10 +64,10 @@ ROWS = (
     Safeguard("participants/gym/client/actor.py", "if not report.counts.get(wire.UNCHANGED):", "if False:",
               "S7: a job saves as soon as a waiting rollout has moved",
               "tests/jobs/test_idle.py::test_periodic_saves_are_skipped_only_while_all_rollouts_wait"),
-    Safeguard("participants/gym/servers/runs/saved.py", "counts |= self._unrecorded.counts()", "pass",
+    Safeguard("quiesce/_servers/runs/saved.py", "counts |= self._unrecorded.counts()", "pass",
               "W80: the forecast counts the rollouts that would run again",
               "tests/jobs/test_repeated_effects.py::test_the_forecast_comes_true"),
-    Safeguard("quiesce/jobs/sent_mark.py", "return position <= self._inherited", "return False",
+    Safeguard("quiesce/jobs/playing/sent_mark.py", "return position <= self._inherited", "return False",
               "H32: a rollout that began after the last snapshot is marked",
               "tests/jobs/test_repeated_effects.py::test_a_rollout_that_no_snapshot_has_is_marked_only_if_it_had_begun"),
 )

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from tests.mutants.safeguard import Safeguard
 
-SANDBOX, UNIT = "participants/sandbox", "tests/sandbox"
+SANDBOX, UNIT = "quiesce/_sandbox", "tests/sandbox"
 OF_FILES, OF_PUT = f"{UNIT}/test_files.py", f"{UNIT}/test_put.py"
 OF_CLEANUP, SECURITY = f"{UNIT}/test_cleanup.py", "tests/security/test_sandboxes.py"
 
@@ -26,7 +26,7 @@ ROWS = (
     Safeguard(f"{SANDBOX}/workspace.py", "if size_bytes > self._max_bytes:", "if False:",
               "P8: no program fills the snapshots",
               f"{OF_FILES}::test_saves_fail_and_name_an_unsavable_file_until_it_is_removed[overlay]"),
-    Safeguard("participants/sandbox/restore_plan.py", "elif _overwrote_needed_image(node, saved_node):", "elif False:",
+    Safeguard("quiesce/_sandbox/restore_plan.py", "elif _overwrote_needed_image(node, saved_node):", "elif False:",
               "P9: no program continues with a mix of two runs' files",
               f"{OF_PUT}::test_changing_an_image_file_that_the_saved_run_left_alone_is_a_mismatch[overlay]"),
     Safeguard(f"{SANDBOX}/workspace.py", "if differing or (value.image != self._sizes and not has_build):", "if False:",

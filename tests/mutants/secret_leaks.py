@@ -5,7 +5,7 @@ from __future__ import annotations
 from tests.mutants.safeguard import Safeguard
 
 SECRETS = "fsm/ports/secrets.py"
-REQUEST_LOG = "participants/gym/servers/resource/request_log.py"
+REQUEST_LOG = "quiesce/_servers/resource/request_log.py"
 OF_SECRETS = "tests/security/test_secrets.py"
 OF_CREDENTIALS = "tests/security/test_credentials.py"
 OF_TOKENS = (
@@ -44,18 +44,18 @@ ROWS = (
     Safeguard("quiesce/demo/supervisor.py", 'self.spec.servers[name] != "policy"', "False",
               "W29: a demo's tools do not get its Ray cluster's token",
               f"{OF_SECRETS}::test_a_demos_tools_cannot_join_its_cluster"),
-    Safeguard("participants/gym/servers/serve.py", "with listener, hidden_from_children(), ",
+    Safeguard("quiesce/_servers/serve.py", "with listener, hidden_from_children(), ",
               "with listener, ",
               "W29: a tool's subprocesses do not inherit our secrets",
               f"{OF_SECRETS}::test_subprocesses_of_a_served_tool_do_not_inherit_quiesce_secrets"),
-    Safeguard("participants/gym/servers/nemo/wrapping.py", "with hidden_from_children():",
+    Safeguard("quiesce/_servers/nemo/wrapping.py", "with hidden_from_children():",
               "if True:",
               "W29: a stock server's subprocesses do not inherit our secrets",
               f"{OF_SECRETS}::test_subprocesses_of_a_stock_nemo_server_do_not_inherit_quiesce_secrets"),
     Safeguard(SECRETS, "threading.current_thread() is threading.main_thread()", "True",
               "W29: a server in a thread leaves the process's environment unchanged",
               f"{OF_SECRETS}::test_serving_in_a_thread_leaves_the_environment_unchanged"),
-    Safeguard("participants/gym/servers/nemo/wrapping.py", "token: str = field(repr=False)\n",
+    Safeguard("quiesce/_servers/nemo/wrapping.py", "token: str = field(repr=False)\n",
               "token: str\n",
               "W29: printing the settings reveals no token",
               f"{OF_SECRETS}::test_reprs_do_not_contain_secrets"),
@@ -66,10 +66,10 @@ ROWS = (
     Safeguard(REQUEST_LOG, "value or credentials.get(name, value)", "value",
               "W23: a session is rebuilt with the current call's credentials",
               f"{OF_CREDENTIALS}::test_credentials_come_from_the_current_call_and_are_never_saved"),
-    Safeguard("participants/rollouts/journal.py", "route = recorded_route(route)", "pass",
+    Safeguard("storage/journal/journal.py", "route = recorded_route(route)", "pass",
               "W9: credentials in a query string are never journaled",
               f"{OF_CREDENTIALS}::test_credentials_come_from_the_current_call_and_are_never_saved"),
-    Safeguard("participants/rollouts/records.py", "recorded_route(self.route)  #",
+    Safeguard("storage/journal/records.py", "recorded_route(self.route)  #",
               "self.route  #",
               "W9: older journals with credentials in a query string still replay",
               f"{OF_CREDENTIALS}::test_older_snapshots_that_contain_credentials_are_restored"),

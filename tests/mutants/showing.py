@@ -15,7 +15,7 @@ ROWS = (
     Safeguard(LOGS, "(shown := plain(redacted_urls(raised), lines=True)) != raised", "False",
               "W29: a traceback contains no terminal control characters",
               f"{OF_TEXT}::test_a_logged_traceback_keeps_newlines_but_no_other_control_characters"),
-    Safeguard("participants/gym/servers/serve.py", '("uvicorn.error", "asyncio")', "()",
+    Safeguard("quiesce/_servers/serve.py", '("uvicorn.error", "asyncio")', "()",
               "W29: an app's exception is escaped in the server's log, by every logger",
               f"{OF_TEXT}::test_an_exception_from_an_app_is_escaped_in_the_server_log"),
     Safeguard(OUTCOME, "return plain(redacted_urls(super().__str__()))", "return super().__str__()",

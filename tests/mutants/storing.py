@@ -214,11 +214,11 @@ ROWS = (
               "F6.1: a failed open releases its lock",
               f"{OF_STORE}::test_take_over_is_refused_if_another_controller_has_started_since"),
 
-    Safeguard("participants/gym/servers/hold/gate.py",
+    Safeguard("quiesce/_servers/hold/gate.py",
               "if not names.is_draft_of(message.fence, message.folder):", "if False:",
               "F5.4: a server writes into the folder of its own attempt",
               f"{OF_ROOTS}::test_a_server_only_writes_into_the_folder_of_the_current_save"),
-    Safeguard("participants/gym/servers/hold/writing.py", "if target.sealed:", "if False:",
+    Safeguard("quiesce/_servers/hold/writing.py", "if target.sealed:", "if False:",
               "F5.4: a server never writes into a sealed snapshot",
               f"{OF_ROOTS}::test_a_server_only_writes_into_the_folder_of_the_current_save"),
     Safeguard("storage/base/store.py", "if self._closed:", "if False:",

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from tests.mutants.safeguard import Safeguard
 
-POLICY = "participants/gym/servers/policy"
+POLICY = "quiesce/_servers/policy"
 GENERATION = f"{POLICY}/tokens/generation.py"
 OF_JOBS = "tests/token_mode/test_continuing.py"
 OF_CALLS = "tests/token_mode/test_calls.py"

@@ -4,18 +4,18 @@ from __future__ import annotations
 
 from tests.mutants.safeguard import Safeguard
 
-PATCHES = "participants/replay/patches"
+PATCHES = "quiesce/_replay/patches"
 SETTINGS = "tests/jobs/test_worker_settings.py"
 
 # fmt: off
 ROWS = (
-    Safeguard("participants/gym/servers/agent/server.py", "external.migrated(plan.journal)",
+    Safeguard("quiesce/_servers/agent/server.py", "external.migrated(plan.journal)",
               "plan.journal", "W73: a released episode keeps its replies",
               "tests/released/test_episode.py::test_a_released_episode_keeps_its_turns_and_its_untrained_replies"),
-    Safeguard("quiesce/jobs/variables.py", " and is_below(url, self.urls)", "",
+    Safeguard("quiesce/jobs/workers/variables.py", " and is_below(url, self.urls)", "",
               "W74: the model's key goes only to the model",
               f"{SETTINGS}::test_each_key_goes_only_to_its_own_server"),
-    Safeguard("quiesce/jobs/proxies.py", "add_hook(note)", "pass",
+    Safeguard("quiesce/jobs/workers/proxies.py", "add_hook(note)", "pass",
               "W75: the job follows the client's choice of proxy",
               f"{SETTINGS}::test_calls_use_the_proxy_exactly_if_the_agents_client_would"),
     Safeguard(f"{PATCHES}/sockets.py", "if _begins_call(connection, head):", "if False:",

@@ -25,12 +25,12 @@ from unittest.mock import patch
 import httpx
 from attrs import asdict
 
-from quiesce.participants.gym.servers.nemo.inventory import DICTIONARIES, REPLAYED
-from quiesce.participants.rollouts.model_apis import responses
-from quiesce.participants.rollouts.model_apis.api import Generation
-from quiesce.participants.testing.session_check import _Check
-from quiesce.participants.testing.session_check.processes import ForkServer, SessionCheckFailed
-from quiesce.participants.testing.session_check.rollout import ComparingTransport
+from quiesce._servers.nemo.inventory import DICTIONARIES, REPLAYED
+from quiesce._testing.session_check import _Check
+from quiesce._testing.session_check.processes import ForkServer, SessionCheckFailed
+from quiesce._testing.session_check.rollout import ComparingTransport
+from quiesce.storage.journal.model_apis import responses
+from quiesce.storage.journal.model_apis.api import Generation
 from tests.nemo_gym.stock import CASE, KEPT, RAISED, folder_of, make
 from tests.nemo_gym.survey_page import GIVEN_UP, NOT_HERE, PAGES, Found, page
 

@@ -12,7 +12,7 @@ pytest.importorskip("nemo_gym")
 from nemo_gym.sandbox import SandboxSpec, create_provider
 from nemo_gym.sandbox.providers.registry import list_providers
 
-from quiesce.participants.sandbox import nemo_gym
+from quiesce._sandbox import nemo_gym
 from quiesce.sandbox import NemoGymProvider, SandboxError
 from quiesce.testing import check_program
 from tests.sandbox.rollouts import restored

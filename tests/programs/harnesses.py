@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 
-from quiesce.participants.sandbox.bubblewrap import ENV
+from quiesce._sandbox.bubblewrap import ENV
 from quiesce.sandbox import OverlaySandbox
 from tests.fresh import REPOSITORY
 

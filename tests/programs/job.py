@@ -14,10 +14,10 @@ import httpx
 from attrs import asdict, frozen
 from starlette.responses import Response
 
+from quiesce._testing.in_process import read_body
+from quiesce._testing.loop_check.model import CALL, ScriptedModel
 from quiesce.fsm.ports.store import Fence
 from quiesce.participants.gym.protocol import wire
-from quiesce.participants.testing.in_process import read_body
-from quiesce.participants.testing.loop_check.model import CALL, ScriptedModel
 from tests.integration.http_support import serving
 from tests.kills.job import LOOK_EVERY_S, SubprocessJob
 from tests.kills.processes import TOKEN

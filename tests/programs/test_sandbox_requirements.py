@@ -7,8 +7,8 @@ import socket
 
 import pytest
 
-from quiesce.participants.sandbox import workspace
-from quiesce.participants.sandbox.local import relay
+from quiesce._sandbox import workspace
+from quiesce._sandbox.local import relay
 from quiesce.sandbox import Contents, Launch, OverlaySandbox, SandboxError
 from tests.programs.harnesses import NEEDS_HARNESSES
 from tests.waiting import settle

@@ -16,10 +16,10 @@ import httpx
 from attrs import evolve
 from starlette.responses import JSONResponse
 
+from quiesce._servers.resource.server import ResourceServer
 from quiesce.fsm.ports.outcome import Saved
 from quiesce.participants.gym.protocol import wire
 from quiesce.participants.gym.protocol.placement import service_of
-from quiesce.participants.gym.servers.resource.server import ResourceServer
 from tests.gym_world import TOKEN, Counter
 from tests.harness import job as base
 from tests.harness.job import MODEL, MODEL_S, agent_server, ask

@@ -14,7 +14,7 @@ from obstore.store import MemoryStore
 from quiesce import Aborted, Saved
 from quiesce.cli import main
 from quiesce.fsm.running.timing import now_s
-from quiesce.jobs.runtime import config_of
+from quiesce.jobs.lifecycle.runtime import config_of
 from quiesce.participants.gym.protocol import wire
 from quiesce.storage.bucket.store import BucketStore
 from tests.harness.job import MODEL_S

@@ -11,10 +11,10 @@ import pytest
 from starlette.responses import Response
 from starlette.websockets import WebSocket
 
+from quiesce._servers.agent.runs import LoopRun
+from quiesce._servers.resource import websockets
 from quiesce.gym import ResourceServer
 from quiesce.participants.gym.protocol import wire
-from quiesce.participants.gym.servers.agent.runs import LoopRun
-from quiesce.participants.gym.servers.resource import websockets
 from tests.gym_world import TOKEN
 from tests.harness.job import MODEL_S, ask
 from tests.recovery.job import ROLLOUTS, RecoveryJob, generate, simulated

@@ -7,12 +7,12 @@ import json
 import math
 import zlib
 
+from quiesce.participants.gym.servers.policy.tokens.proof import QUESTION
 from starlette.applications import Starlette
 from starlette.responses import JSONResponse, StreamingResponse
 from starlette.routing import Route
 
 from quiesce.demo.scripted import answer, completion, generation_after
-from quiesce.participants.gym.servers.policy.tokens.proof import QUESTION
 
 PARTIAL_TOKENS = 16
 

@@ -13,6 +13,8 @@ from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
 
+from quiesce.participants.gym.servers.nemo.sessions import SESSION_ID
+from quiesce.participants.gym.servers.nemo.wrapping import NemoSettings, resource_server
 from starlette.applications import Starlette
 from starlette.requests import Request
 from starlette.responses import JSONResponse
@@ -20,8 +22,6 @@ from starlette.routing import Route
 
 from quiesce import Anchor
 from quiesce.participants.gym.protocol import wire
-from quiesce.participants.gym.servers.nemo.sessions import SESSION_ID
-from quiesce.participants.gym.servers.nemo.wrapping import NemoSettings, resource_server
 from quiesce.storage.folder.reader import read_manifest
 from quiesce.storage.format.names import MANIFEST, records_in, segment_of
 from quiesce.storage.parts.part import SavedFolder

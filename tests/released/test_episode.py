@@ -5,11 +5,11 @@
 
 import json
 
+from quiesce._servers.agent.external import EpisodeRequest, ExternalEpisode
+from quiesce._servers.runs.rollout_states import SavedRun, digest_of
 from quiesce.participants.gym.protocol import wire
-from quiesce.participants.gym.servers.agent.external import EpisodeRequest, ExternalEpisode
-from quiesce.participants.gym.servers.runs.rollout_states import SavedRun, digest_of
-from quiesce.participants.rollouts.journal import Journal
-from quiesce.participants.rollouts.records import decode_journal
+from quiesce.storage.journal.journal import Journal
+from quiesce.storage.journal.records import decode_journal
 from tests.gym_protocol import reply_of
 from tests.gym_world import GymHarness
 from tests.released import HERE

@@ -2,17 +2,19 @@
 
 from __future__ import annotations
 
-import importlib
+import importlib.util
 import io
 import json
+import subprocess
 
 import pytest
 from attrs import asdict
 
-from quiesce import Config
-from quiesce._moved import MOVED
+from quiesce import Config, Terminal
+from quiesce._moved import MOVED, present_name, recorded_name
+from quiesce._servers.nemo.pickling import Unpickler
 from quiesce.participants.controller.dispatch import ChangeNotifier
-from quiesce.participants.gym.servers.nemo.pickling import Unpickler
+from tests.fresh import REPOSITORY
 from tests.released import HERE, RELEASES, surface
 from tests.released.surface import lacking
 
@@ -88,9 +90,29 @@ def test_only_incompatible_signature_changes_are_reported(
 
 def test_a_moved_module_is_the_same_module_under_both_names() -> None:
     for old, new in MOVED.items():
-        if "transfer_queue" not in new:
+        if "transfer_queue" not in new and "websocket" not in new:  # These need an extra.
             modules = [importlib.import_module(f"quiesce.{name}") for name in (old, new)]
             assert modules[0] is modules[1], old
+
+
+def test_every_module_of_the_last_release_can_be_found() -> None:
+    folders = ["fsm", "participants", "quiesce", "storage"]
+    listing = ["git", "ls-tree", "-r", "--name-only", RELEASES[-1], *folders]
+    paths = subprocess.check_output(listing, cwd=REPOSITORY, text=True).split()
+    modules = [path.removeprefix("quiesce/")[:-3] for path in paths if path.endswith(".py")]
+    present = [present_name(f"quiesce.{path.replace('/', '.')}") for path in modules]
+    assert [n for n in present if not (REPOSITORY / f"{n.replace('.', '/')}.py").exists()] == []
+
+
+def test_a_moved_package_has_no_modules_but_its_own() -> None:
+    assert importlib.util.find_spec("quiesce.participants.replay.steps")
+    assert not importlib.util.find_spec("quiesce.participants.replay.nothing")
+
+
+def test_a_moved_function_keeps_its_name_in_journals() -> None:
+    """A user can make it a step or run it in a thread, and both are recorded by name."""
+    assert recorded_name(Terminal.exec) == "quiesce.participants.terminal.client.Terminal.exec"
+    assert recorded_name(json.dumps) == "json.dumps"
 
 
 def test_the_change_notifier_still_supports_heard_and_ring() -> None:

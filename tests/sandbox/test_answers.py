@@ -4,7 +4,7 @@ import json
 
 import pytest
 
-from quiesce.participants.sandbox.workspace import Layout, TrackedFolder, Workspace
+from quiesce._sandbox.workspace import Layout, TrackedFolder, Workspace
 from quiesce.sandbox import Contents, SandboxError
 
 

@@ -6,8 +6,8 @@ import socket
 
 import pytest
 
-from quiesce.participants.sandbox.channel import Channel, ChannelState
-from quiesce.participants.sandbox.inside import multiplexer as frames
+from quiesce._sandbox.channel import Channel, ChannelState
+from quiesce._sandbox.inside import multiplexer as frames
 from quiesce.sandbox import ContainerSandbox, GvisorSandbox, SandboxDied, SandboxError
 from tests.sandboxes import as_tool
 

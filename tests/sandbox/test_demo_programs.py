@@ -13,6 +13,8 @@ import pytest
 
 pytest.importorskip("gymnasium", reason="the demo's lake is Gymnasium's (extra demo)")
 
+from quiesce._servers.http.listening import serving
+from quiesce._servers.program.server import Finished
 from quiesce.demo.envs import DemoFailed
 from quiesce.demo.events import EventLog, LogTail
 from quiesce.demo.options import DemoPaths, Options
@@ -21,8 +23,6 @@ from quiesce.demo.programs.model import DONE, Coder
 from quiesce.demo.programs.repositories import REPOSITORIES, TESTS, Repository
 from quiesce.demo.programs.server import reward
 from quiesce.demo.spec import Spec
-from quiesce.participants.gym.servers.http.listening import serving
-from quiesce.participants.gym.servers.program.server import Finished
 from quiesce.sandbox import Contents, Launch
 from tests.sandboxes import needs_bubblewrap
 

@@ -4,9 +4,9 @@ import shlex
 
 import pytest
 
-from quiesce.participants.sandbox import failures
-from quiesce.participants.sandbox.engines import ContainerEngine
-from quiesce.participants.sandbox.failures import HostUnusable, RegistryUnavailable, UnusableImage
+from quiesce._sandbox import failures
+from quiesce._sandbox.engines import ContainerEngine
+from quiesce._sandbox.failures import HostUnusable, RegistryUnavailable, UnusableImage
 from quiesce.sandbox import ContainerSandbox, Contents, Launch, SandboxError
 
 

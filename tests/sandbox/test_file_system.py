@@ -13,7 +13,7 @@ import pytest
 from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
-from quiesce.participants.sandbox import overlay
+from quiesce._sandbox import overlay
 from quiesce.sandbox import SandboxError
 from tests.fresh import REPOSITORY
 from tests.sampling import EXAMPLES

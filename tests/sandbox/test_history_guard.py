@@ -2,7 +2,7 @@
 
 import pytest
 
-from quiesce.participants.gym.servers.program import saved
+from quiesce._servers.program import saved
 from quiesce.sandbox import SandboxError
 from tests.program_world import (
     DictSandbox,

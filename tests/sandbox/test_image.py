@@ -5,7 +5,7 @@ import subprocess
 
 import pytest
 
-from quiesce.participants.sandbox.inside import image
+from quiesce._sandbox.inside import image
 from quiesce.sandbox import SandboxError
 from tests.sandboxes import Containers, needs_bubblewrap, needs_containers, on_all, opened
 

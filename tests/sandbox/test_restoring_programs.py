@@ -6,10 +6,10 @@ import json
 import pytest
 from attrs import evolve
 
-from quiesce.participants.gym.servers.program import attempt, server
-from quiesce.participants.gym.servers.program.saver import Saver
-from quiesce.participants.rollouts.model_apis import api_of
+from quiesce._servers.program import attempt, server
+from quiesce._servers.program.saver import Saver
 from quiesce.sandbox import SandboxError, StateRejected
+from quiesce.storage.journal.model_apis import api_of
 from tests.program_world import (
     TOOLS,
     DictSandbox,

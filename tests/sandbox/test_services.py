@@ -3,9 +3,9 @@
 import pytest
 from attrs import evolve
 
-from quiesce.participants.sandbox.processes import Process
-from quiesce.participants.sandbox.proxies import FIRST_PORT, Proxies
-from quiesce.participants.sandbox.services import _keepalives
+from quiesce._sandbox.processes import Process
+from quiesce._sandbox.proxies import FIRST_PORT, Proxies
+from quiesce._sandbox.services import _keepalives
 from quiesce.sandbox import IncompleteState, OverlaySandbox, StateRejected
 from tests.sandboxes import as_tool
 

@@ -4,7 +4,7 @@ import pytest
 from attrs import evolve
 
 from quiesce import Refused
-from quiesce.participants.sandbox import processes
+from quiesce._sandbox import processes
 from quiesce.sandbox import SandboxError
 from tests.program_world import DictSandbox, ProgramServerHarness, saved_at
 from tests.sandbox.rollouts import StartedOver, restored

@@ -8,8 +8,8 @@ import signal
 
 import pytest
 
-from quiesce.participants.gym.servers.program.commands import COMMAND_BYTES
-from quiesce.participants.sandbox.inside import shell
+from quiesce._sandbox.inside import shell
+from quiesce._servers.program.commands import COMMAND_BYTES
 from quiesce.sandbox import Exit
 from quiesce.testing import check_program
 from tests.sandboxes import HELPERS, Lab, on_both, opened

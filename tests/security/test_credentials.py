@@ -10,16 +10,16 @@ import pytest
 from starlette.requests import Request
 from starlette.responses import Response
 
+from quiesce._servers.resource import request_log
 from quiesce.participants.gym.protocol import wire
-from quiesce.participants.gym.servers.resource import request_log
-from quiesce.participants.rollouts import journal
-from quiesce.participants.rollouts.credentials import (
+from quiesce.storage.journal import journal
+from quiesce.storage.journal.credentials import (
     is_credential,
     with_credentials,
     without_credentials,
 )
 from tests.gym_world import GymHarness, code, fence
-from tests.unit.participants.gym.servers.agent.test_server import (
+from tests.unit.quiesce._servers.agent.test_server import (
     CONTINUE,
     _restored,
     _saved_at_call_2,

@@ -11,11 +11,11 @@ from typing import Any
 import httpx
 import pytest
 
+from quiesce._servers.http import limits
+from quiesce._servers.policy.server import PolicyServer
+from quiesce._testing import virtual_time
 from quiesce.fsm.ports import strict
 from quiesce.participants.gym.protocol import wire
-from quiesce.participants.gym.servers.http import limits
-from quiesce.participants.gym.servers.policy.server import PolicyServer
-from quiesce.participants.testing import virtual_time
 from tests.gym_world import (
     KINDS,
     TOKEN,

@@ -26,6 +26,7 @@ import pytest
 import uvicorn
 
 import quiesce
+from quiesce._servers.nemo.wrapping import NemoSettings
 from quiesce.cli import main
 from quiesce.demo.options import Options
 from quiesce.demo.spec import Spec
@@ -45,7 +46,6 @@ from quiesce.gym import (
 )
 from quiesce.object_store import BucketStore
 from quiesce.participants.gym.client.client import GymClient
-from quiesce.participants.gym.servers.nemo.wrapping import NemoSettings
 from quiesce.storage.folder.key import load_key
 from tests.gym_world import Rows, Upstream, play
 from tests.integration.http_support import serving

@@ -25,13 +25,13 @@ from attrs import evolve
 
 from quiesce import Config, Engine, FolderStore, cli
 from quiesce._query import inspection
+from quiesce._servers.http.listening import allowed_host, configure_tokenless_access
+from quiesce._testing.conformance.rules import ConformanceFailure
+from quiesce._testing.loop_check.report import WRONG, LoopReport, RestoreResult
+from quiesce._testing.memory import Fault, MemoryParticipant
+from quiesce._testing.session_check.processes import SessionCheckFailed
 from quiesce.fsm.ports import outcome
 from quiesce.fsm.ports.logs import logger, plain
-from quiesce.participants.gym.servers.http.listening import allowed_host, configure_tokenless_access
-from quiesce.participants.testing.conformance.rules import ConformanceFailure
-from quiesce.participants.testing.loop_check.report import WRONG, LoopReport, RestoreResult
-from quiesce.participants.testing.memory import Fault, MemoryParticipant
-from quiesce.participants.testing.session_check.processes import SessionCheckFailed
 from quiesce.storage.folder.reader import read_manifest
 from quiesce.storage.format.manifest import encode, file_counts
 from tests.folders import root_with
@@ -555,7 +555,7 @@ def test_an_exception_from_an_app_is_escaped_in_the_server_log(tmp_path: Path) -
     """uvicorn logs the exceptions that quiesce does not catch."""
     words = "".join(HARMFUL.values())
     serving = f"""
-from quiesce.participants.gym.servers.serve import serve
+from quiesce._servers.serve import serve
 
 async def app(scope, receive, send):
     raise RuntimeError({words!r})

@@ -12,13 +12,13 @@ from quiesce.fsm.ports.logs import logger
 from quiesce.fsm.ports.secrets import redacted_url
 from quiesce.gym import StepFailed, step
 from quiesce.jobs.errors import JobError
-from quiesce.participants.rollouts.credentials import recorded_route
-from quiesce.participants.rollouts.journal import STEP, Journal, new_record, truncated
-from quiesce.participants.rollouts.model_apis.sse import event_of
-from quiesce.participants.rollouts.reply import Reply
+from quiesce.storage.journal.credentials import recorded_route
+from quiesce.storage.journal.journal import STEP, Journal, new_record, truncated
+from quiesce.storage.journal.model_apis.sse import event_of
+from quiesce.storage.journal.reply import Reply
 from tests.gym_world import GymHarness, fence
 from tests.security.test_credentials import written
-from tests.unit.participants.gym.servers.agent.test_server import (
+from tests.unit.quiesce._servers.agent.test_server import (
     CONTINUE,
     _restored,
     _saved_at_call_2,

@@ -7,10 +7,10 @@ import json
 from collections import Counter
 from pathlib import Path
 
+from quiesce._testing.in_process import InProcess
 from quiesce.controller import MemoryDataPlane
 from quiesce.gym import AgentServer, PolicyServer, ProgramServer, ResourceServer
 from quiesce.participants.gym.protocol import wire
-from quiesce.participants.testing.in_process import InProcess
 from tests.harness.network import Host, Network, url_of
 from tests.harness.processes import Process
 from tests.simulation import agents

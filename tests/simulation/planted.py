@@ -5,10 +5,13 @@ from __future__ import annotations
 import inspect
 import textwrap
 
+from quiesce._servers.policy.updates import Updates
+from quiesce._servers.resource.sessions import CodecAdapter
+from quiesce._servers.runs.probes import ServiceHealth
 from quiesce.batch import collector
-from quiesce.jobs import runtime
 from quiesce.jobs.job import Job
-from quiesce.jobs.stream import Stream
+from quiesce.jobs.lifecycle import runtime
+from quiesce.jobs.playing.stream import Stream
 from quiesce.participants.controller import restoring
 from quiesce.participants.controller.cleanup import Reconciler
 from quiesce.participants.controller.controller import RlController
@@ -17,9 +20,6 @@ from quiesce.participants.data_plane import joining, log_lines
 from quiesce.participants.gym.client.actor import GymCoordinator
 from quiesce.participants.gym.client.health import HealthChecker
 from quiesce.participants.gym.client.retire_queue import RetireQueue
-from quiesce.participants.gym.servers.policy.updates import Updates
-from quiesce.participants.gym.servers.resource.sessions import CodecAdapter
-from quiesce.participants.gym.servers.runs.probes import ServiceHealth
 
 # Each edit has a function, a text in its source, and the text that replaces it.
 BUGS = {

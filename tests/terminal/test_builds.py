@@ -7,8 +7,8 @@ import subprocess
 import pytest
 
 from quiesce import harbor
-from quiesce.participants.sandbox.failures import UnusableImage, start_sandbox
-from quiesce.participants.terminal.images import task_sandbox
+from quiesce._sandbox.failures import UnusableImage, start_sandbox
+from quiesce._servers.terminal.images import task_sandbox
 from quiesce.sandbox import ContainerSandbox, Contents, Launch, StateRejected
 from tests.sandboxes import as_tool
 from tests.terminal.containers import ENGINE, IMAGE, containers

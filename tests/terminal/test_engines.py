@@ -14,7 +14,7 @@ from pathlib import Path
 import pytest
 from msgspec import structs
 
-from quiesce.participants.sandbox import engines, runtime
+from quiesce._sandbox import engines, runtime
 from quiesce.sandbox import (
     ContainerSandbox,
     Contents,

@@ -12,10 +12,10 @@ from starlette.requests import Request
 from starlette.responses import Response
 
 from quiesce import Job, TerminalAgent, harbor
-from quiesce.participants.rollouts.model_apis.scripted import response_to
-from quiesce.participants.terminal import commands
+from quiesce._servers.terminal import commands
 from quiesce.rollouts import ToolCall
 from quiesce.sandbox import ExecResult
+from quiesce.storage.journal.model_apis.scripted import response_to
 from tests.jobs.model import Model, served, until, wait_until
 from tests.jobs.support import finish, python
 from tests.terminal.containers import (

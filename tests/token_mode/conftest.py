@@ -1,6 +1,6 @@
 import pytest
 
-from quiesce.participants.gym.servers.policy.tokens import generation, saved
+from quiesce._servers.policy.tokens import generation, saved
 from tests.token_mode import model
 
 

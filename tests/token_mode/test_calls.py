@@ -8,15 +8,15 @@ import httpx
 import pytest
 
 from quiesce import Job
+from quiesce._servers.http import correction
+from quiesce._servers.policy.ledger import read_and_check
+from quiesce._servers.policy.model_servers import ModelServer
+from quiesce._servers.policy.tokens.generation import DETECT_EVERY_S
+from quiesce._testing.virtual_time import VirtualTimeLoop
 from quiesce.fsm.running.timing import now_s
 from quiesce.gym import PolicyServer
 from quiesce.participants.gym.protocol import wire
-from quiesce.participants.gym.servers.http import correction
-from quiesce.participants.gym.servers.policy.ledger import read_and_check
-from quiesce.participants.gym.servers.policy.model_servers import ModelServer
-from quiesce.participants.gym.servers.policy.tokens.generation import DETECT_EVERY_S
-from quiesce.participants.rollouts.reply import UNPARSABLE, Reply
-from quiesce.participants.testing.virtual_time import VirtualTimeLoop
+from quiesce.storage.journal.reply import UNPARSABLE, Reply
 from tests.gym_world import TOKEN, Rows, code, commit, control, fence, prepare, send
 from tests.token_mode.model import LENGTH, Models
 

@@ -8,12 +8,12 @@ import logging
 import httpx
 import pytest
 
+from quiesce._servers.policy.tokens import detection, generation
+from quiesce._servers.policy.tokens.routes import CHAT
+from quiesce._testing.virtual_time import VirtualTimeLoop
 from quiesce.gym import PolicyServer
 from quiesce.participants.gym.protocol import wire
-from quiesce.participants.gym.servers.policy.tokens import detection, generation
-from quiesce.participants.gym.servers.policy.tokens.routes import CHAT
-from quiesce.participants.rollouts.model_apis import sse
-from quiesce.participants.testing.virtual_time import VirtualTimeLoop
+from quiesce.storage.journal.model_apis import sse
 from tests.gym_world import TOKEN, Rows, code, control
 from tests.token_mode.model import paused_stream
 from tests.token_mode.test_calls import CALLER

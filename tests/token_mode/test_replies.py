@@ -9,24 +9,24 @@ import msgspec
 import pytest
 from attrs import evolve
 
-from quiesce.participants.gym.servers.policy.loop_request import read_request
-from quiesce.participants.gym.servers.policy.prompt_ids import PromptParser
-from quiesce.participants.gym.servers.policy.tokens.append_only import find_turn_ends, next_prompt
-from quiesce.participants.gym.servers.policy.tokens.detection import detect
-from quiesce.participants.gym.servers.policy.tokens.interface import (
+from quiesce._servers.policy.loop_request import read_request
+from quiesce._servers.policy.prompt_ids import PromptParser
+from quiesce._servers.policy.tokens.append_only import find_turn_ends, next_prompt
+from quiesce._servers.policy.tokens.detection import detect
+from quiesce._servers.policy.tokens.interface import (
     PreviousTurn,
     RouteFailed,
     TokenChunk,
     Unsupported,
 )
-from quiesce.participants.gym.servers.policy.tokens.routes import CHAT
-from quiesce.participants.gym.servers.policy.tokens.sglang import SglangApi, SglangCall
-from quiesce.participants.gym.servers.policy.tokens.stop_strings import first_stop
-from quiesce.participants.gym.servers.policy.tokens.vllm import MESSAGES, WRITERS, VllmCall
-from quiesce.participants.gym.servers.policy.tokens.vllm_parser import VllmParser
-from quiesce.participants.rollouts.model_apis import api_of, sse
-from quiesce.participants.rollouts.model_apis.content import message
-from quiesce.participants.rollouts.reply import UNPARSABLE
+from quiesce._servers.policy.tokens.routes import CHAT
+from quiesce._servers.policy.tokens.sglang import SglangApi, SglangCall
+from quiesce._servers.policy.tokens.stop_strings import first_stop
+from quiesce._servers.policy.tokens.vllm import MESSAGES, WRITERS, VllmCall
+from quiesce._servers.policy.tokens.vllm_parser import VllmParser
+from quiesce.storage.journal.model_apis import api_of, sse
+from quiesce.storage.journal.model_apis.content import message
+from quiesce.storage.journal.reply import UNPARSABLE
 
 END = "$"
 ENDS = frozenset([ord(END)])

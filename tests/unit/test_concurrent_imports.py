@@ -7,8 +7,8 @@ import types
 
 import pytest
 
-from quiesce.jobs.serializing import Serializer, loads
-from quiesce.participants.replay.patches.replacing import replace
+from quiesce._replay.patches.replacing import replace
+from quiesce.jobs.launching.serializing import Serializer, loads
 
 
 @pytest.fixture

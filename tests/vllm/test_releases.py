@@ -10,10 +10,10 @@ import httpx
 import pytest
 
 import quiesce
+from quiesce._servers.policy.tokens.proof import Probe, folded, meaning
+from quiesce._servers.policy.tokens.routes import CHAT, MESSAGES, RESPONSES
 from quiesce.demo.processes import free_ports
-from quiesce.participants.gym.servers.policy.tokens.proof import Probe, folded, meaning
-from quiesce.participants.gym.servers.policy.tokens.routes import CHAT, MESSAGES, RESPONSES
-from quiesce.participants.rollouts.model_apis import api_of
+from quiesce.storage.journal.model_apis import api_of
 from tests.model_servers.servers import MODEL, Servers, chosen
 from tests.vllm import releases
 from tests.vllm.releases import FAMILIES, say

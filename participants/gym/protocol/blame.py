@@ -12,7 +12,7 @@ import re
 from collections.abc import Iterable, Iterator, Mapping
 from typing import Final, Literal
 
-from quiesce.participants.rollouts.json_values import json_of, mapping
+from quiesce.storage.journal.json_values import json_of, mapping
 
 Blame = Literal["try_later", "setup", "request", "unknown"]
 TRY_LATER: Final = "try_later"  # The same request will succeed after a wait.

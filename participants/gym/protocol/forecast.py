@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
 
-from quiesce.participants.rollouts.unrecorded import Unrecorded, rerun_reason, side_effect
+from quiesce.storage.journal.unrecorded import Unrecorded, rerun_reason, side_effect
 
 RUN_AGAIN = "would_run_again"
 REPEAT_EFFECTS = "would_repeat_effects"

@@ -23,7 +23,7 @@ from quiesce.participants.gym.protocol.ends import (
     RunError,
     end_of,
 )
-from quiesce.participants.rollouts.tagged_values import task_as_json
+from quiesce.storage.journal.tagged_values import task_as_json
 
 SCHEMA_VERSION = 1
 PREFIX = "/ng-control/v1"

@@ -115,7 +115,7 @@ class TaskFile:
         """Whether `path` is a folder of Harbor tasks. Raises TaskFileError."""
         if self.more_paths or not self.path.is_dir():
             return False
-        from quiesce.participants.terminal.harbor_tasks import has_tasks  # slow to import
+        from quiesce._servers.terminal.harbor_tasks import has_tasks  # slow to import
 
         with _explaining(self.path):
             return has_tasks(self.path)
@@ -234,7 +234,7 @@ class TaskFile:
         return TableOptions(None, self.header_line, self.columns, self.quotes, self.notes_are_tasks)
 
     def _read_harbor_tasks(self) -> Iterator[Task]:
-        from quiesce.participants.terminal import harbor_tasks  # slow to import
+        from quiesce._servers.terminal import harbor_tasks  # slow to import
 
         skip_option = None if self.skip_unsupported else "--skip-unsupported"
         try:

@@ -18,8 +18,8 @@ from quiesce.batch.rollout_result import RolloutResult
 from quiesce.batch.summary import BatchSummary
 from quiesce.cli.report.folders import Folder, PlayedTask
 from quiesce.fsm.ports.logs import counted
-from quiesce.jobs.scores import Samples, TaskMean, gives_rewards
-from quiesce.participants.rollouts.json_values import finite
+from quiesce.jobs.reporting.scores import Samples, TaskMean, gives_rewards
+from quiesce.storage.journal.json_values import finite
 
 STEP = "step"
 NO_VALUE = "(no value)"

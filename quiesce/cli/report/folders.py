@@ -19,6 +19,8 @@ from quiesce._query import archive_files
 from quiesce._query.archive_files import Warn
 from quiesce._query.locations import Failed, root_of
 from quiesce._query.search import FoundRun, Search
+from quiesce._servers.terminal.fallback import SANDBOX_FIELD
+from quiesce._servers.terminal.harbor_tasks import FOLDER_FIELD
 from quiesce.batch.results_file import RESULTS_FILE, IndexSet, read_tasks
 from quiesce.batch.rollout_result import RolloutResult
 from quiesce.batch.run import DIGEST_FILE
@@ -27,18 +29,16 @@ from quiesce.batch.summary import SUMMARY_FILE, BatchSummary
 from quiesce.cli.report.masking import Masker
 from quiesce.fsm.ports.logs import counted
 from quiesce.jobs.errors import JobError
-from quiesce.jobs.step_log import LoggedRollout, LoggedStep, read_steps
+from quiesce.jobs.reporting.step_log import LoggedRollout, LoggedStep, read_steps
 from quiesce.participants.gym.protocol.ends import AGENT_ERROR
 from quiesce.participants.histories.archive import FOLDER
 from quiesce.participants.histories.conversation import tokens
 from quiesce.participants.histories.found import StoredHistory
 from quiesce.participants.histories.history import turns_of
-from quiesce.participants.rollouts.json_values import finite, mapping
-from quiesce.participants.rollouts.model_apis.content import value_of
-from quiesce.participants.terminal.fallback import SANDBOX_FIELD
-from quiesce.participants.terminal.harbor_tasks import FOLDER_FIELD
 from quiesce.storage.disk.line_file import LineFile
 from quiesce.storage.folder.root import read_records
+from quiesce.storage.journal.json_values import finite, mapping
+from quiesce.storage.journal.model_apis.content import value_of
 
 PREVIEW_CHARS = 200
 MASKED_CHARS = 2000  # A text is masked before it is cut, so that no part of a key remains.

@@ -6,8 +6,8 @@ import re
 from typing import Any
 
 from quiesce.fsm.ports.secrets import MIN_KEY_CHARS, redacted_urls
-from quiesce.jobs.variables import DEFAULT_KEY, dotenv_values, users_value
-from quiesce.participants.rollouts.credentials import (
+from quiesce.jobs.workers.variables import DEFAULT_KEY, dotenv_values, users_value
+from quiesce.storage.journal.credentials import (
     is_credential,
     keys_in_environment,
     looks_like_key,

@@ -25,8 +25,8 @@ from quiesce.cli.report.folders import Folder
 from quiesce.cli.report.markup import Content, Markup, render, tag
 from quiesce.cli.report.table import RolloutTable
 from quiesce.fsm.ports.logs import counted
-from quiesce.jobs.scores import Samples, gives_rewards
-from quiesce.participants.rollouts.model_apis.content import value_of
+from quiesce.jobs.reporting.scores import Samples, gives_rewards
+from quiesce.storage.journal.model_apis.content import value_of
 
 MOST_VALUES = 200  # of a field
 MOST_LISTED = 5  # of errors, and of the values that a score mixes

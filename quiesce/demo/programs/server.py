@@ -8,16 +8,16 @@ from typing import TYPE_CHECKING, Any
 
 from starlette.types import ASGIApp
 
+from quiesce._sandbox.port import SandboxError
+from quiesce._servers.program.runs import ProgramRun
+from quiesce._servers.program.server import Finished, ProgramServer
+from quiesce._servers.runs.rollout_states import SavedRun
 from quiesce.demo.events import EffectLog, EventLog
 from quiesce.demo.programs.repositories import TESTS
 from quiesce.demo.programs.sandboxes import ENV, INSIDE, sandbox
 from quiesce.participants.gym.protocol import wire
-from quiesce.participants.gym.servers.program.runs import ProgramRun
-from quiesce.participants.gym.servers.program.server import Finished, ProgramServer
-from quiesce.participants.gym.servers.runs.rollout_states import SavedRun
-from quiesce.participants.rollouts.program_journal import SHELL
-from quiesce.participants.rollouts.resume import ResumePlan
-from quiesce.participants.sandbox.port import SandboxError
+from quiesce.storage.journal.program_journal import SHELL
+from quiesce.storage.journal.resume import ResumePlan
 
 if TYPE_CHECKING:
     from quiesce.demo.spec import Spec

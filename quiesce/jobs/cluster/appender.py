@@ -16,7 +16,7 @@ from quiesce.fsm.ports.logs import logger
 from quiesce.fsm.ports.outcome import Unavailable
 from quiesce.jobs.cluster.rows import Appender, view_of
 from quiesce.jobs.errors import JobError
-from quiesce.jobs.launcher import LogOutOfReach
+from quiesce.jobs.launching.launcher import LogOutOfReach
 from quiesce.participants.error_log import ThrottledLog
 from quiesce.participants.gym.client.client import cancel_all
 from quiesce.participants.gym.client.ray_handle import RemoteActor

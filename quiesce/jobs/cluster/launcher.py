@@ -23,6 +23,8 @@ from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
 from quiesce._engine.engine import Engine
 from quiesce._engine.preemption import Notice, ray_drain
+from quiesce._servers.http.listening import serving
+from quiesce._servers.policy.sink import receiver
 from quiesce.fsm.ports.daemons import to_daemon
 from quiesce.fsm.ports.logs import logger
 from quiesce.fsm.ports.outcome import SnapshotRejected, Unavailable
@@ -35,8 +37,14 @@ from quiesce.jobs.cluster.relay import Relay, RelayDirectory, RelaySettings, act
 from quiesce.jobs.cluster.settings import RayCluster
 from quiesce.jobs.cluster.transfer import RelayConnection, RelayTransfer
 from quiesce.jobs.errors import JobError
-from quiesce.jobs.launcher import START_TIMEOUT_S, Launcher
-from quiesce.jobs.servers import TRAINER, ServerSpec, placeholder_url, server_at, sink_factory_of
+from quiesce.jobs.launching.launcher import START_TIMEOUT_S, Launcher
+from quiesce.jobs.launching.servers import (
+    TRAINER,
+    ServerSpec,
+    placeholder_url,
+    server_at,
+    sink_factory_of,
+)
 from quiesce.participants.data_plane.log_plane import LogDataPlane
 from quiesce.participants.data_plane.plane import CaptureSink
 from quiesce.participants.error_log import ThrottledLog
@@ -46,8 +54,6 @@ from quiesce.participants.gym.client.fan_out import FanOut
 from quiesce.participants.gym.client.ray_handle import RemoteActor
 from quiesce.participants.gym.participant import Gym
 from quiesce.participants.gym.protocol.merge import join_names
-from quiesce.participants.gym.servers.http.listening import serving
-from quiesce.participants.gym.servers.policy.sink import receiver
 from quiesce.storage.folder.store import FolderStore
 from quiesce.storage.parts.transfer import CACHES, FileCache
 

@@ -18,23 +18,23 @@ from typing import TYPE_CHECKING, Any
 import ray
 from attrs import field, frozen
 
+from quiesce._sandbox.port import SandboxError
+from quiesce._sandbox.scratch import LockedFolder, Scratch
 from quiesce.fsm.ports.daemons import to_daemon
 from quiesce.fsm.ports.secrets import bearer
 from quiesce.fsm.ports.store import FileEntry
-from quiesce.jobs import worker_monitor
 from quiesce.jobs.cluster import rows
 from quiesce.jobs.cluster.network import NodeNetwork, ServerAddress
 from quiesce.jobs.errors import JobError
-from quiesce.jobs.interpreter import InterpreterSettings
-from quiesce.jobs.local_launcher import SupervisorProcess
-from quiesce.jobs.servers import ServerContext, ServerSpec, SinkFactory, placeholder_url
+from quiesce.jobs.launching.interpreter import InterpreterSettings
+from quiesce.jobs.launching.local_launcher import SupervisorProcess
+from quiesce.jobs.launching.servers import ServerContext, ServerSpec, SinkFactory, placeholder_url
+from quiesce.jobs.workers import worker_monitor
 from quiesce.participants import open_files
 from quiesce.participants.gym.client import fan_out, tls
 from quiesce.participants.gym.client.connections import MinimalClient
 from quiesce.participants.gym.client.failover import READ_TIMEOUT_S
 from quiesce.participants.gym.client.ray_handle import RemoteActor
-from quiesce.participants.sandbox.port import SandboxError
-from quiesce.participants.sandbox.scratch import LockedFolder, Scratch
 from quiesce.storage.bucket.tails import Tail
 from quiesce.storage.format import names
 from quiesce.storage.parts.transfer import ByteRange, FileCache

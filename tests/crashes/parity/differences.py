@@ -6,8 +6,8 @@ from collections.abc import Iterable, Iterator, Mapping
 from itertools import pairwise
 from typing import Any
 
+from quiesce._testing.differences import difference
 from quiesce.demo import audit
-from quiesce.participants.testing.differences import difference
 from tests.crashes.parity.done import Done, Restart
 from tests.crashes.parity.played import Call
 from tests.harness.processes import LATENCY_S

@@ -51,7 +51,7 @@ from quiesce.participants.data_plane.barrier import AsyncBarrier
 from quiesce.participants.data_plane.plane import CAPTURE, TRAIN
 from quiesce.participants.gym.protocol import wire
 from quiesce.participants.gym.protocol.placement import service_of
-from quiesce.participants.rollouts.model_apis.api import Generation
+from quiesce.storage.journal.model_apis.api import Generation
 from tests.gym_world import Counter
 from tests.harness.job import ask
 from tests.kills.places import Places

@@ -16,9 +16,9 @@ from unittest import mock
 import httpx
 
 from quiesce.gym import GymCoordinator, GymServer
-from quiesce.jobs.launcher import START_TIMEOUT_S, Launcher
-from quiesce.jobs.runtime import BACKEND
-from quiesce.jobs.servers import TRAINER, ServerContext, redirected, sink_factory_of
+from quiesce.jobs.launching.launcher import START_TIMEOUT_S, Launcher
+from quiesce.jobs.launching.servers import TRAINER, ServerContext, redirected, sink_factory_of
+from quiesce.jobs.lifecycle.runtime import BACKEND
 from quiesce.participants.data_plane.log_participant import LogPart
 from quiesce.participants.data_plane.log_plane import LogDataPlane
 from quiesce.participants.gym.client.connections import ConnectionPool

@@ -9,8 +9,8 @@ from itertools import zip_longest
 
 from attrs import evolve
 
-from quiesce.participants.gym.servers.agent import withholding
-from quiesce.participants.gym.servers.runs import retries
+from quiesce._servers.agent import withholding
+from quiesce._servers.runs import retries
 from tests.simulation.jobs import faults
 from tests.simulation.jobs.cases import FORKED
 from tests.simulation.jobs.execution import RESTART_S, Execution

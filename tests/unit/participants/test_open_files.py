@@ -11,11 +11,11 @@ from pathlib import Path
 import pytest
 from starlette.responses import JSONResponse
 
+from quiesce._replay.steps import StepFailed, step
+from quiesce._servers.http.asgi import call_buffered
+from quiesce._servers.http.listening import listening
 from quiesce.participants import open_files
 from quiesce.participants.gym.protocol import ends
-from quiesce.participants.gym.servers.http.asgi import call_buffered
-from quiesce.participants.gym.servers.http.listening import listening
-from quiesce.participants.replay.steps import StepFailed, step
 from tests.gym_world import GymHarness, until
 
 

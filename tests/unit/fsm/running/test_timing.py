@@ -21,9 +21,9 @@ from quiesce import (
     Saved,
 )
 from quiesce._monitoring.status import status_lines
+from quiesce._testing.virtual_time import run
 from quiesce.fsm.running.timing import AutoInterval, now_s
 from quiesce.metrics import Metrics
-from quiesce.participants.testing.virtual_time import run
 
 HOUR_S = 3600
 

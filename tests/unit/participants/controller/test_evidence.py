@@ -4,8 +4,8 @@ import asyncio
 
 import pytest
 
+from quiesce._testing.virtual_time import VirtualTimeLoop
 from quiesce.participants.controller.evidence import MAX_HOLD_S, FailureEvidence, Suspect
-from quiesce.participants.testing.virtual_time import VirtualTimeLoop
 
 
 async def hold(evidence, count, *, signature=lambda n: "alike", **fields):

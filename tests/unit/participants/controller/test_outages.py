@@ -9,11 +9,11 @@ from typing import Any
 import pytest
 from attrs import evolve
 
+from quiesce._testing.virtual_time import run
 from quiesce.fsm.ports.outcome import Refused
 from quiesce.gym import Outage, RunReply, RunRequest
 from quiesce.participants.data_plane.memory import MemoryDataPlane
 from quiesce.participants.data_plane.plane import CAPTURE, TRAIN
-from quiesce.participants.testing.virtual_time import run
 from tests.controller_support import ControllerHarness, restored_into, send_all, world
 from tests.unit.participants.controller.test_steps import asked, begin, opened, tasks
 

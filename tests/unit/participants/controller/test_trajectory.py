@@ -11,14 +11,14 @@ from attrs import frozen
 from hypothesis import given
 from hypothesis import strategies as st
 
+from quiesce._servers.policy.capture import CallVersions, build_row
+from quiesce._servers.policy.loop_request import read_request
+from quiesce._servers.policy.prompt_ids import PromptParser
 from quiesce.controller import Trajectory, check_row, trajectories, trajectory
 from quiesce.participants.controller.training_rows import assemble
 from quiesce.participants.data_plane.joining import with_current_columns
 from quiesce.participants.data_plane.packed import unpack_row
 from quiesce.participants.gym.protocol.wire import RunReply
-from quiesce.participants.gym.servers.policy.capture import CallVersions, build_row
-from quiesce.participants.gym.servers.policy.loop_request import read_request
-from quiesce.participants.gym.servers.policy.prompt_ids import PromptParser
 from tests.samples.job import spans_of
 
 RELEASED_COLUMNS = {

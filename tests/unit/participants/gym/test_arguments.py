@@ -11,6 +11,7 @@ import httpx
 import pytest
 
 from quiesce import Config, Engine, FolderStore, MemoryStore, RestoreFailed, Saved
+from quiesce._servers.hold import part
 from quiesce.gym import (
     AgentServer,
     Gym,
@@ -22,7 +23,6 @@ from quiesce.gym import (
 )
 from quiesce.object_store import BucketStore
 from quiesce.participants.gym.protocol import wire
-from quiesce.participants.gym.servers.hold import part
 from tests.gym_world import TOKEN, Rows, Upstream
 
 URL = "http://127.0.0.1:8000"

@@ -7,12 +7,12 @@ from typing import Any
 
 import pytest
 
+from quiesce._testing.virtual_time import VirtualTimeLoop
 from quiesce.fsm.ports.outcome import NotReleased, Refused, SnapshotRejected
 from quiesce.fsm.ports.store import Fence, FileEntry
 from quiesce.fsm.tables import hold
 from quiesce.participants.gym.participant import Gym
 from quiesce.participants.gym.protocol import merge, wire
-from quiesce.participants.testing.virtual_time import VirtualTimeLoop
 from tests.gym_support import (
     FENCE,
     FOLDER,

@@ -20,21 +20,21 @@ from starlette.responses import Response
 
 from quiesce import FolderStore
 from quiesce._harbor.recorder import TrialRecorder
+from quiesce._replay import run_clock
+from quiesce._replay.context import CURRENT
+from quiesce._servers.agent.calls import MAX_QUEUED_S, _warn_of_queueing
+from quiesce._servers.hold.model_users import ModelUsers, tool_work
+from quiesce._servers.runs.retries import Retries
+from quiesce._servers.terminal.client import Terminal, TerminalConnection
+from quiesce._servers.terminal.server import TerminalServer
+from quiesce._testing.in_process import InProcess
+from quiesce._testing.virtual_time import VirtualTimeLoop
 from quiesce.fsm.running.engine import SnapshotEngine
 from quiesce.fsm.running.timing import now_s
 from quiesce.gym import Gym, step
 from quiesce.participants.gym.protocol import weights
-from quiesce.participants.gym.servers.agent.calls import MAX_QUEUED_S, _warn_of_queueing
-from quiesce.participants.gym.servers.hold.model_users import ModelUsers, tool_work
-from quiesce.participants.gym.servers.runs.retries import Retries
-from quiesce.participants.replay import run_clock
-from quiesce.participants.replay.context import CURRENT
-from quiesce.participants.rollouts.websocket_calls import PIPELINED
-from quiesce.participants.terminal.client import Terminal, TerminalConnection
-from quiesce.participants.terminal.server import TerminalServer
-from quiesce.participants.testing.in_process import InProcess
-from quiesce.participants.testing.virtual_time import VirtualTimeLoop
 from quiesce.sandbox import ExecResult
+from quiesce.storage.journal.websocket_calls import PIPELINED
 from tests.gym_protocol import reply_of
 from tests.gym_world import TOKEN, fence
 from tests.unit.participants.gym.test_weights import CONFIG, LONG_S, WeightUpdateHarness
@@ -261,8 +261,8 @@ async def test_only_a_terminal_commands_own_time_counts(tmp_path, monkeypatch, t
         async with asyncio.timeout(11):
             await Terminal(TerminalConnection(http, {})).exec("make")
 
-    monkeypatch.setattr("quiesce.participants.terminal.session.monotonic", now_s)
-    monkeypatch.setattr("quiesce.participants.terminal.client.SERVICE", "tools")
+    monkeypatch.setattr("quiesce._servers.terminal.session.monotonic", now_s)
+    monkeypatch.setattr("quiesce._servers.terminal.client.SERVICE", "tools")
     sandbox = mock.AsyncMock(start=taking(30), exec=taking(takes_s, ExecResult(0)))
     server = TerminalServer("tools", sandbox, tmp_path, TOKEN)
     job = job_with(tmp_path, loop)
@@ -505,7 +505,7 @@ async def test_the_steps_of_blocking_agents_run_side_by_side(tmp_path, anyio_bac
 async def test_a_tool_may_block_its_loop_for_a_thread_that_calls_the_model(
     tmp_path, monkeypatch, is_updating
 ) -> None:
-    monkeypatch.setattr("quiesce.participants.gym.servers.hold.model_users.BLOCKED_S", 0.01)
+    monkeypatch.setattr("quiesce._servers.hold.model_users.BLOCKED_S", 0.01)
     users = ModelUsers(WeightUpdateHarness(tmp_path).resource.app, [httpx.URL(MODEL)])
     users.is_updating = lambda _: is_updating
     model = httpx.MockTransport(lambda _: httpx.Response(200, json=len(tool.model_calls)))

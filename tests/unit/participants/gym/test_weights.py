@@ -13,12 +13,12 @@ from starlette.requests import Request
 from starlette.responses import JSONResponse, Response
 
 from quiesce import Config, FolderStore, PauseFailed, Refused, Saved
+from quiesce._servers.policy.model_servers import PauseRoutes
+from quiesce._testing.in_process import ByHost, InProcess
+from quiesce._testing.virtual_time import VirtualTimeLoop
 from quiesce.fsm.running.engine import SnapshotEngine
 from quiesce.gym import Gym, GymCoordinator, GymServer, PolicyServer
 from quiesce.participants.gym.protocol import weights, wire
-from quiesce.participants.gym.servers.policy.model_servers import PauseRoutes
-from quiesce.participants.testing.in_process import ByHost, InProcess
-from quiesce.participants.testing.virtual_time import VirtualTimeLoop
 from tests.gym_protocol import reply_of, status
 from tests.gym_world import TIMED, TOKEN, GymHarness, code, fence, play, send
 

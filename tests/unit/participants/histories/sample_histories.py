@@ -8,14 +8,14 @@ from collections.abc import Iterable
 from pathlib import Path
 from typing import Any
 
+from quiesce._servers.agent.server import Loop
+from quiesce._testing.loop_check.model import Model, ScriptedModel
+from quiesce._testing.loop_check.servers import InProcessServers, MakeResource
 from quiesce.participants.data_plane.memory import MemoryDataPlane
 from quiesce.participants.gym.protocol import wire
-from quiesce.participants.gym.servers.agent.server import Loop
 from quiesce.participants.histories.history import History
-from quiesce.participants.rollouts.journal import Beginning, Entry, Record
-from quiesce.participants.rollouts.reply import Reply, body_digest
-from quiesce.participants.testing.loop_check.model import Model, ScriptedModel
-from quiesce.participants.testing.loop_check.servers import InProcessServers, MakeResource
+from quiesce.storage.journal.journal import Beginning, Entry, Record
+from quiesce.storage.journal.reply import Reply, body_digest
 
 CHAT = "/v1/chat/completions"
 

@@ -15,6 +15,7 @@ from attrs import evolve
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from quiesce._replay.steps import step
 from quiesce.participants.histories.conversation import (
     NO_JOURNAL,
     NO_REQUESTS,
@@ -23,18 +24,17 @@ from quiesce.participants.histories.conversation import (
     tokens,
 )
 from quiesce.participants.histories.history import History
-from quiesce.participants.replay.steps import step
-from quiesce.participants.rollouts.journal import REPLY, SUPPLIED, Beginning, Event, Failure, Fork
-from quiesce.participants.rollouts.model_apis import APIS
-from quiesce.participants.rollouts.model_apis.api import (
+from quiesce.storage.journal.journal import REPLY, SUPPLIED, Beginning, Event, Failure, Fork
+from quiesce.storage.journal.model_apis import APIS
+from quiesce.storage.journal.model_apis.api import (
     Generation,
     ModelApi,
     ToolCall,
 )
-from quiesce.participants.rollouts.model_apis.requests import Request
-from quiesce.participants.rollouts.model_apis.sse import event_of
-from quiesce.participants.rollouts.program_journal import SHELL, ProgramJournal
-from quiesce.participants.rollouts.reply import Reply
+from quiesce.storage.journal.model_apis.requests import Request
+from quiesce.storage.journal.model_apis.sse import event_of
+from quiesce.storage.journal.program_journal import SHELL, ProgramJournal
+from quiesce.storage.journal.reply import Reply
 from tests.fresh import REPOSITORY
 from tests.unit.participants.histories.sample_histories import (
     CHAT,

@@ -4,10 +4,10 @@ from attrs import evolve
 
 from quiesce.participants.histories.history import History
 from quiesce.participants.histories.rescoring import repeats_every_turn, until_last_reply
-from quiesce.participants.rollouts.journal import STEP, Entry, as_unused, new_record
-from quiesce.participants.rollouts.records import decode_journal
-from quiesce.participants.rollouts.reply import Reply
-from quiesce.participants.rollouts.trained_models import TrainedModels
+from quiesce.storage.journal.journal import STEP, Entry, as_unused, new_record
+from quiesce.storage.journal.records import decode_journal
+from quiesce.storage.journal.reply import Reply
+from quiesce.storage.journal.trained_models import TrainedModels
 
 JUDGE = "http://judge"
 

@@ -1,8 +1,8 @@
 import pytest
 
 from quiesce import MemoryStore
+from quiesce._testing.virtual_time import VirtualTimeLoop
 from quiesce.participants.local import run
-from quiesce.participants.testing.virtual_time import VirtualTimeLoop
 from tests.unit.participants.local import environments
 
 

@@ -7,8 +7,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from quiesce import MemoryStore
+from quiesce._testing import virtual_time
 from quiesce.local import recorded
-from quiesce.participants.testing import virtual_time
 from tests.unit.participants.local.job import job_attempt
 
 BATCH, WORKERS, STEPS = 2, 3, 5

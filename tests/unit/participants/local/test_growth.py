@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 
 from quiesce import FolderStore
 from quiesce.local import recorded
-from quiesce.participants.rollouts.pickled import ReplyCodec
+from quiesce.storage.journal.pickled import ReplyCodec
 from tests.unit.participants.local.job import job_attempt
 
 TOKENS, TURNS = 200, 30

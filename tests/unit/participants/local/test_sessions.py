@@ -12,7 +12,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from quiesce.local import checkpointed, play, recorded
-from quiesce.participants.rollouts import binary_deltas
+from quiesce.storage.journal import binary_deltas
 from tests.unit.participants.local.job import Dice, job_attempt
 
 

@@ -15,11 +15,11 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from quiesce import FolderStore, Saved
+from quiesce._testing import virtual_time
 from quiesce.local import LocalJob, LocalRollouts, play, recorded
 from quiesce.participants.local import write_ahead
 from quiesce.participants.local.catch_up import Schedule
 from quiesce.participants.local.write_ahead import LogFile
-from quiesce.participants.testing import virtual_time
 from quiesce.storage.disk import durable
 from tests.crashes.saved_job import run_cli
 from tests.unit.participants.local.job import TURNS, Dice, LocalRolloutsHarness, job_attempt

@@ -24,7 +24,7 @@ from quiesce import (
     SkipReason,
     TooManyFailures,
 )
-from quiesce.participants.testing.memory import Fault, MemoryParticipant
+from quiesce._testing.memory import Fault, MemoryParticipant
 
 PATIENCE_S = 30.0
 

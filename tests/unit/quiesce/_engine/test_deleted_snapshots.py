@@ -10,8 +10,8 @@ from pathlib import Path
 import pytest
 
 from quiesce import Config, Engine, FolderStore, Saved
+from quiesce._testing.memory import MemoryParticipant
 from quiesce.cli import main
-from quiesce.participants.testing.memory import MemoryParticipant
 from quiesce.storage.disk import durable
 
 LOGGED = "was deleted by something other than quiesce, so this restore went back to"

@@ -32,8 +32,8 @@ from quiesce import (
 )
 from quiesce._engine.failures import FailureCounter
 from quiesce._monitoring.watch import outcome_to_json
-from quiesce.participants.testing.memory import Fault, MemoryParticipant
-from quiesce.participants.testing.virtual_time import run
+from quiesce._testing.memory import Fault, MemoryParticipant
+from quiesce._testing.virtual_time import run
 from quiesce.storage.format.manifest import decode
 
 EVERY_S = 10.0

@@ -10,7 +10,7 @@ import pytest
 from quiesce import Config, Engine, Estimate, Fault, FolderStore, MemoryParticipant, MemoryStore
 from quiesce._engine.estimate import RECENT
 from quiesce._monitoring.history import HISTORY
-from quiesce.participants.testing.virtual_time import run
+from quiesce._testing.virtual_time import run
 
 
 def slow(drain_s: float, commit_s: float) -> MemoryParticipant:

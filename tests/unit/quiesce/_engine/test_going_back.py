@@ -21,12 +21,12 @@ from quiesce import (
     Saved,
     SnapshotRejected,
 )
+from quiesce._testing.memory import Fault, MemoryParticipant
 from quiesce.fsm.ports.store import SnapshotSelector
 from quiesce.participants.controller.state import Found
 from quiesce.participants.data_plane.memory import MemoryDataPlane
 from quiesce.participants.data_plane.participant import DataPlanePart
 from quiesce.participants.data_plane.plane import CAPTURE, TRAIN
-from quiesce.participants.testing.memory import Fault, MemoryParticipant
 from quiesce.storage.format import names
 from quiesce.storage.format.lineage import (
     AbandonedSnapshot,

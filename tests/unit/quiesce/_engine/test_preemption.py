@@ -23,7 +23,7 @@ from quiesce import (
     Signal,
     ray_drain,
 )
-from quiesce.participants.testing.virtual_time import run
+from quiesce._testing.virtual_time import run
 
 
 def new() -> tuple[Engine, MemoryParticipant]:

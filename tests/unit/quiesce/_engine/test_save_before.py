@@ -26,9 +26,9 @@ from quiesce import (
     SkipReason,
     Unavailable,
 )
+from quiesce._testing.memory import _Call
+from quiesce._testing.virtual_time import run
 from quiesce.fsm.running.timing import now_s
-from quiesce.participants.testing.memory import _Call
-from quiesce.participants.testing.virtual_time import run
 
 NOTICE_S = 30.0
 

@@ -13,10 +13,10 @@ from prometheus_client import CollectorRegistry
 from starlette.responses import Response
 
 from quiesce import Aborted, BlockingEngine, Config, Engine, FolderStore, MemoryParticipant
+from quiesce._testing import virtual_time
 from quiesce.cli import main as command
 from quiesce.metrics import Metrics
 from quiesce.participants.controller.state import Found
-from quiesce.participants.testing import virtual_time
 from tests.controller_support import (
     ControllerHarness,
     play,

@@ -8,9 +8,9 @@ import pytest
 
 from quiesce import Attempt, Engine, MemoryStore, Participant, Refused
 from quiesce._monitoring.costs import CostTracker
+from quiesce._testing.virtual_time import run
 from quiesce.fsm.running.timing import now_s
-from quiesce.jobs.runtime import config_of
-from quiesce.participants.testing.virtual_time import run
+from quiesce.jobs.lifecycle.runtime import config_of
 
 WORK = "8 running rollouts"
 

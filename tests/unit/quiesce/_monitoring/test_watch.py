@@ -18,10 +18,10 @@ import pytest
 
 from quiesce import Aborted, Attempt, Config, Engine, MemoryStore, Saved, Skipped
 from quiesce._monitoring import history, watch
+from quiesce._testing.memory import Fault, MemoryParticipant
+from quiesce._testing.virtual_time import run
 from quiesce.cli import main as cli
 from quiesce.fsm.tables.save import SAVE
-from quiesce.participants.testing.memory import Fault, MemoryParticipant
-from quiesce.participants.testing.virtual_time import run
 from quiesce.storage.memory.store import MemoryDisk
 
 CONFIG = Config(prepare_timeout_s=60, lease_s=30, renew_every_s=5)

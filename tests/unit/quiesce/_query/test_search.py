@@ -15,11 +15,11 @@ from obstore.store import LocalStore
 from quiesce import FolderStore, SnapshotRejected
 from quiesce._query import search
 from quiesce._query.search import Search, read
-from quiesce.participants.gym.servers.hold import chunked_records
-from quiesce.participants.gym.servers.resource import sessions
+from quiesce._servers.hold import chunked_records
+from quiesce._servers.resource import sessions
+from quiesce._testing import virtual_time
 from quiesce.participants.histories.archive import RolloutArchive
 from quiesce.participants.histories.found import StoredHistory
-from quiesce.participants.testing import virtual_time
 from quiesce.storage.bucket.store import BucketStore
 from tests.branches import job as branches
 from tests.crashes.saved_job import run_cli

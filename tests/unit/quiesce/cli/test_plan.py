@@ -23,9 +23,9 @@ from quiesce._engine.planning import (
     siblings_are_kept,
     turns_are_kept,
 )
+from quiesce._testing import virtual_time
 from quiesce.cli import main
 from quiesce.local import LocalRollouts, play, recorded
-from quiesce.participants.testing import virtual_time
 
 JOB = Workload(turn_s=30, turns=40, mtbf_s=8 * 3600)
 

@@ -24,8 +24,8 @@ from quiesce.batch.summary import BatchSummary
 from quiesce.cli import main
 from quiesce.cli.report import table
 from quiesce.cli.report.masking import Masker
+from quiesce.jobs.reporting.step_log import StepLog
 from quiesce.jobs.results import Rollout
-from quiesce.jobs.step_log import StepLog
 from quiesce.participants.histories.archive import RolloutArchive
 from quiesce.rollouts import read
 from tests.released import kept, named, unpack

@@ -20,8 +20,8 @@ from attrs import evolve
 from quiesce.cli import main
 from quiesce.participants.histories.archive import RolloutArchive
 from quiesce.participants.histories.history import History
-from quiesce.participants.rollouts.journal import SUPPLIED, Fork
-from quiesce.participants.rollouts.reply import Reply
+from quiesce.storage.journal.journal import SUPPLIED, Fork
+from quiesce.storage.journal.reply import Reply
 from tests.security.test_text import HARMFUL, harmful_in
 from tests.unit.participants.histories.sample_histories import (
     history_of,

@@ -14,7 +14,7 @@ from quiesce._query import archive_files
 from quiesce.cli import main
 from quiesce.participants.histories.archive import RolloutArchive
 from quiesce.participants.histories.history import History
-from quiesce.participants.rollouts.journal import Fork
+from quiesce.storage.journal.journal import Fork
 from tests.crashes.saved_job import run_cli
 from tests.recovery.job import RecoveryJob, simulated
 from tests.unit.participants.histories.sample_histories import history_of, model_call, says

@@ -17,19 +17,19 @@ EXEMPT = {
         "quiesce/demo/*",
         "fsm/checking/*",
         "participants/local/*",
-        "participants/testing/*",
+        "quiesce/_testing/*",
         "storage/memory/*",
         "storage/bucket/root.py:BucketRoot.maintenance_lock",
         "storage/bucket/root.py:BucketRoot._identity",
         "storage/format/names.py:name_in",
         "quiesce/_monitoring/status.py:status_lines",
-        "participants/gym/servers/nemo/*",
-        "participants/rollouts/recorder.py:",
+        "quiesce/_servers/nemo/*",
+        "storage/journal/recorder.py:",
     ),
     "steps, checkpoints, pauses and training rows": (
         "quiesce/_engine/failures.py:_WITH_CHECKPOINTS",
-        "quiesce/jobs/controllers.py:_kind_of",
-        "quiesce/jobs/side_rollouts.py:SideRollouts.submit",
+        "quiesce/jobs/playing/controllers.py:_kind_of",
+        "quiesce/jobs/playing/side_rollouts.py:SideRollouts.submit",
         "participants/controller/controller.py:RlController.mask",
         "participants/controller/losses.py:RestoreLosses.report",
         "participants/controller/losses.py:RestoreLosses.step_requested",
@@ -54,7 +54,7 @@ EXEMPT = {
         "storage/base/store.py:BaseStore.begin",
         "storage/format/lineage.py:check_take_over",
     ),
-    "another meaning of the word": ("participants/sandbox/overlay.py:_cause",),
+    "another meaning of the word": ("quiesce/_sandbox/overlay.py:_cause",),
 }
 
 

@@ -15,8 +15,8 @@ from typing import Any
 import pytest
 
 from quiesce import Config, Engine, Fault, FolderStore, MemoryParticipant, SnapshotRejected
+from quiesce._testing.virtual_time import run
 from quiesce.cli import main
-from quiesce.participants.testing.virtual_time import run
 from tests.docs import nights
 from tests.unit.quiesce._monitoring.test_watch import engine, written
 

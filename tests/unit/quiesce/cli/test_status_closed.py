@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from quiesce import Fault
-from quiesce.participants.testing.virtual_time import run
+from quiesce._testing.virtual_time import run
 from tests.unit.quiesce._monitoring.test_watch import engine, written
 from tests.unit.quiesce.cli.test_status import IDLE, rewrite, status
 

@@ -22,11 +22,11 @@ from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanE
 from prometheus_client import CollectorRegistry
 
 from quiesce import Attempt, Config, Engine, FolderStore, Restored, Saved, Skipped, SkipReason
+from quiesce._testing import virtual_time
+from quiesce._testing.memory import Fault, MemoryParticipant
 from quiesce.cli import main
 from quiesce.metrics import Metrics
 from quiesce.participants.gym.client.client import SHOWN, Timing, Timings
-from quiesce.participants.testing import virtual_time
-from quiesce.participants.testing.memory import Fault, MemoryParticipant
 from quiesce.spans import Spans
 from tests.gym_support import FENCE
 

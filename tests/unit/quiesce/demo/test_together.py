@@ -11,6 +11,9 @@ import pytest
 
 pytest.importorskip("gymnasium", reason="the demo's lake is Gymnasium's (extra demo)")
 
+from quiesce._servers.agent.server import AgentServer
+from quiesce._servers.policy.server import PolicyServer
+from quiesce._servers.resource.server import ResourceServer
 from quiesce.demo.audit import Finish, tool_calls
 from quiesce.demo.events import read_effects
 from quiesce.demo.frozenlake import Lake, turns_of
@@ -21,9 +24,6 @@ from quiesce.fsm.ports.strict import read, write
 from quiesce.participants.data_plane.memory import MemoryDataPlane
 from quiesce.participants.data_plane.plane import CAPTURE
 from quiesce.participants.gym.protocol import wire
-from quiesce.participants.gym.servers.agent.server import AgentServer
-from quiesce.participants.gym.servers.policy.server import PolicyServer
-from quiesce.participants.gym.servers.resource.server import ResourceServer
 
 TOKEN, SEED = "secret", 5
 

@@ -9,7 +9,7 @@ from attrs import fields_dict
 
 from quiesce import AgentOptions, Config, ConfigOptions, Job, PolicyOptions
 from quiesce.gym import AgentServer, PolicyServer, ProgramServer
-from quiesce.jobs.runtime import _saves_off_warning, config_of
+from quiesce.jobs.lifecycle.runtime import _saves_off_warning, config_of
 
 SET_BY_THE_JOB = {
     *("name", "root", "token", "run_token", "inner", "servers", "policy", "app", "loop"),

@@ -16,8 +16,8 @@ from typing import Any
 import pytest
 
 from quiesce import Attempt, Config, Engine
+from quiesce._testing.memory import MemoryParticipant
 from quiesce.fsm.running import locks
-from quiesce.participants.testing.memory import MemoryParticipant
 from quiesce.storage.disk import durable
 from quiesce.storage.folder import store
 from quiesce.storage.folder.store import FolderStore

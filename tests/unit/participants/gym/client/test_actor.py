@@ -8,12 +8,12 @@ from typing import Any
 import pytest
 from attrs import evolve
 
+from quiesce._testing.virtual_time import VirtualTimeLoop
 from quiesce.fsm.ports.outcome import NotReleased, Refused, Unavailable
 from quiesce.fsm.ports.store import Fence
 from quiesce.fsm.tables import hold
 from quiesce.participants.gym.client.actor import GymCoordinator
 from quiesce.participants.gym.protocol import merge, wire
-from quiesce.participants.testing.virtual_time import VirtualTimeLoop
 from tests.gym_support import (
     FENCE,
     SNAPSHOT,

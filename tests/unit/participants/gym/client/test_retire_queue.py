@@ -12,12 +12,12 @@ from typing import Any
 import httpx
 import pytest
 
+from quiesce._testing.virtual_time import VirtualTimeLoop
 from quiesce.fsm.ports.outcome import Refused
 from quiesce.participants.gym.client import retire_queue
 from quiesce.participants.gym.client.client import GymClient, GymServer
 from quiesce.participants.gym.client.health import Liveness
 from quiesce.participants.gym.protocol import placement, wire
-from quiesce.participants.testing.virtual_time import VirtualTimeLoop
 from tests.cluster import JobAttempt, replicas
 from tests.gym_support import actor_of, five_servers, until
 from tests.gym_world import run_request

@@ -1,0 +1,402 @@
+"""An asyncio event loop that knows to which run each task, callback and timer belongs.
+
+An agent loop's timers are delivered like replies, in a recorded order. They do not count the time
+for which the run is parked, because users put `asyncio.timeout(60)` around a model call and a pause
+of several minutes must not fail the rollout (H6).
+"""
+
+from __future__ import annotations
+
+import asyncio
+import functools
+import operator
+import sys
+import weakref
+from collections import deque
+from collections.abc import AsyncIterator, Generator, Iterable, Sequence
+from concurrent.futures import ProcessPoolExecutor, ThreadPoolExecutor
+from contextvars import Context, copy_context
+from time import monotonic_ns  # the real one: patches leave this package alone
+from types import FrameType
+from typing import TYPE_CHECKING, Any, cast
+
+from quiesce._replay import callers, subtasks
+from quiesce._replay.alarms import in_callers_scope
+from quiesce._replay.clock_and_random import wall_us
+from quiesce._replay.context import CURRENT, SUBTASK, TOOL_WORK
+from quiesce._replay.run_clock import RunClock, Timer
+from quiesce._replay.scheduler import PendingEvent, Scheduler
+from quiesce._replay.subtasks import Subtask
+from quiesce._replay.thread_clock import Source
+from quiesce._replay.work_time import HoldTimes
+from quiesce.storage.journal.journal import WAKE_UP, Beginning
+from quiesce.storage.journal.unrecorded import CONNECTION, PROCESS, UnrecordedKind
+
+MAX_THREADS = 4096  # shared by all runs of a process, and started on demand
+YIELD_EVERY_BYTES = 1 << 14  # chunk size of a streamed reply; an SDK parses one in about 20 ms
+END_OF_SLEEP = vars(asyncio.futures)["_set_result_unless_cancelled"]
+_ASYNC_PACKAGES = ("asyncio.", "anyio.")
+
+
+class RunFuture(asyncio.Future[Any]):
+    """A future that hashes by number, not address, so that sets keep their order in a replay."""
+
+    __slots__ = ("quiesce_receiver",)  # The collector would track a dict that held it.
+    number = 0
+
+    def __hash__(self) -> int:
+        return self.number
+
+    def set_result(self, result: Any, /) -> None:
+        super().set_result(result)
+        # Locks and semaphores pass no value either, but what they pass on is only a permit.
+        if not isinstance(result, bool | None) or (result and _sets_event(sys._getframe(1))):
+            subtasks.note_answer([self], result)
+
+
+def _sets_event(frame: FrameType) -> bool:
+    """Return whether this frame sets an `asyncio.Event`. anyio builds its limiters from those."""
+    if frame.f_code is not asyncio.Event.set.__code__:
+        return False
+    return not str((frame.f_back or frame).f_globals.get("__name__")).startswith("anyio.")
+
+
+def _note_plain_future(future: Any, waiter: Scheduler) -> None:
+    """Note the result of an `asyncio.Future()`, which may be as old as the run that awaits it."""
+    if not isinstance(future._result, bool | None):
+        future.quiesce_receiver = waiter.subtasks
+        future.quiesce_since = waiter.subtasks.root.id
+        subtasks.note_answer([future], future._result)
+
+
+class _OfSubtask(asyncio.Future[Any] if TYPE_CHECKING else object):  # type: ignore[misc]
+    """Tells a subtask who waits for its future, who stops waiting, and who takes its result."""
+
+    subtask: Subtask
+
+    def __await__(self) -> Generator[Any, None, Any]:
+        self.subtask.note_wait()
+        try:
+            return (yield from super().__await__())
+        finally:
+            if self.done() and not self.cancelled():
+                self.subtask.note_result_taken()
+
+    def add_done_callback(self, callback: Any, /, **options: Any) -> None:
+        # `gather`, `wait` and task groups wait in this way. Other callbacks only clean up.
+        module = getattr(getattr(callback, "func", callback), "__module__", None) or ""
+        if module.startswith(_ASYNC_PACKAGES):
+            self.subtask.note_wait()
+        super().add_done_callback(callback, **options)
+
+    def remove_done_callback(self, callback: Any, /) -> int:
+        if not self.done() and CURRENT.get() is not None:
+            self.subtask.note_wait_in_vain()
+        return int(super().remove_done_callback(callback))
+
+    def done(self) -> bool:
+        if super().done():
+            return True
+        module = str(sys._getframe(1).f_globals.get("__name__"))
+        if not module.startswith((*_ASYNC_PACKAGES, "quiesce.")):
+            subtasks.note_poll(is_sleep=False)
+        return False
+
+    def result(self) -> Any:
+        if self.done() and not self.cancelled():
+            self.subtask.note_result_taken()
+        return super().result()
+
+
+class JobFuture(_OfSubtask, RunFuture):
+    """The future of a run's thread job."""
+
+
+class RunTask(_OfSubtask, asyncio.Task[Any]):
+    """A task that hashes by number like `RunFuture`. The number also identifies its wake-ups."""
+
+    def __init__(self, number: int, parent: Subtask, coro: Any, **options: Any) -> None:
+        self.number = number
+        self.subtask = Subtask("task", parent, weakref.ref(self))
+        super().__init__(coro, **options)
+
+    def __hash__(self) -> int:
+        return self.number
+
+
+def _unreplayable_io(name: str, what: str, kind: UnrecordedKind = CONNECTION) -> Any:
+    """Wrap the event loop's I/O method `name`, so that a rollout that calls it is not replayed.
+
+    The method still works. `what` is a format string that describes the I/O in the warning.
+    """
+
+    async def method(self: Any, *args: Any, **kwargs: Any) -> Any:
+        scheduler = CURRENT.get()
+        if scheduler is not None:
+            advice = "Have each rollout set up the state that it uses there, or use a `Tool`."
+            scheduler.mark_unreplayable(what.format(args[1:3]), advice, kind)
+        result = await getattr(super(RunAwareMixin, self), name)(*args, **kwargs)
+        if scheduler is not None and kind == PROCESS:
+            _count_as_work(result[0], scheduler)
+        return result
+
+    return method
+
+
+def _count_as_work(process: Any, run: Scheduler) -> None:
+    """Deliver the exit of a process as an event, after the time that it has really taken (H39)."""
+    starter = run.subtasks.executing()
+    offset_ns = run.clock.main.peek_ns() - run.clock.source()
+    lead_ns = run.clock.main.peek_ns() - round(run.clock.peek_s() * 1e9)
+
+    def may_wait(task: Subtask) -> bool:
+        return task in starter.lineage() or task.parent is starter
+
+    def on_exit(code: int) -> None:
+        del process._process_exited
+        ended_ns = run.clock.counted_ns(run.clock.source() + offset_ns)
+        run.clock.expire_limits(may_wait, ended_ns, lead_ns)
+        run.enqueue(WAKE_UP, 0, lambda: process._process_exited(code), lambda: False, ended_ns)
+
+    if process.get_returncode() is None:
+        process._process_exited = on_exit
+
+
+class RunAwareMixin(asyncio.BaseEventLoop):
+    """An event loop mixin that routes a run's callbacks, timers and threads to its scheduler."""
+
+    def beginning(self) -> Beginning:
+        """Return the seed and clock values for a run that starts now."""
+        return Beginning.now(int(self.real_time() * 1e6), wall_us())
+
+    def run_clock(self, begin: Beginning, holds: HoldTimes) -> RunClock:
+        """Create the pausable clock of a run that starts with these clock values."""
+        return RunClock(self, begin, holds)
+
+    def choose_event(self, pending: Sequence[PendingEvent], _: Scheduler) -> PendingEvent | None:
+        """Choose the event to deliver next from a non-empty list. An override may return None.
+
+        None means that nothing is delivered yet.
+        """
+        return pending[0]
+
+    def is_this_thread(self) -> bool:
+        """Return whether the caller is on the thread that runs this event loop."""
+        return asyncio._get_running_loop() is self
+
+    def real_time(self) -> float:
+        """Return the real monotonic time, even when called from a run with its own clock."""
+        return Context().run(super().time)
+
+    def real_source(self) -> Source:
+        """Return a function for `real_time` in nanoseconds, which a test's loop may simulate."""
+        if super().time.__func__ is asyncio.BaseEventLoop.time:  # type: ignore[attr-defined]
+            return monotonic_ns
+        return lambda: round(self.real_time() * 1e6) * 1000
+
+    def real_call_soon(self, callback: Any, *args: Any) -> asyncio.Handle:
+        """Schedule a callback that belongs to no run, and so is not recorded or held back."""
+        return super().call_soon(callback, *args, context=Context())
+
+    def real_call_at(self, when: float, callback: Any, *args: Any) -> asyncio.TimerHandle:
+        """Set a timer on the real clock that belongs to no run, and so is never paused."""
+        return super().call_at(when, callback, *args, context=Context())
+
+    async def yield_to_other_runs(self, scheduler: Scheduler) -> None:
+        """Yield to the event loop, but hold back this run's other ready callbacks meanwhile.
+
+        Only work outside the run proceeds, so the run's callbacks keep the order that they would
+        have if the calling task had not yielded.
+        """
+        ready: deque[asyncio.Handle] = self._ready  # type: ignore[attr-defined]
+        held = {
+            at: handle
+            for at, handle in enumerate(ready)
+            if handle._context.get(CURRENT) is scheduler  # type: ignore[attr-defined]
+        }
+        for at in held:
+            ready[at] = nothing = asyncio.Handle(id, (), self, Context())
+            nothing.cancel()
+        try:
+            await asyncio.sleep(0)
+        finally:
+            for handle in held.values():
+                scheduler.admit_callback(handle)
+                ready.append(handle)
+
+    def time(self) -> float:
+        """Return the calling run's own time, or the real time outside a run."""
+        scheduler = CURRENT.get()
+        return super().time() if scheduler is None else scheduler.read_loop_time(sys._getframe(1))
+
+    def create_future(self) -> asyncio.Future[Any]:
+        """Create a future, numbered within a run so that it hashes the same in a replay."""
+        scheduler = CURRENT.get()
+        if scheduler is None:
+            return super().create_future()
+        future = RunFuture(loop=self)
+        future.number = scheduler.next_number()
+        subtasks.note_receiver(future)
+        if scheduler.subtasks.permits is not None and subtasks.is_acquiring(sys._getframe()):
+            scheduler.subtasks.permits.append(future)
+        return future
+
+    def new_job_future(self, number: int, subtask: Subtask) -> asyncio.Future[Any]:
+        """Create a job's future. It hashes by `number`, so sets keep their order in a replay."""
+        future = JobFuture(loop=self)
+        future.number = number
+        future.subtask = subtask
+        return future
+
+    def create_task(self, coro: Any, **options: Any) -> asyncio.Task[Any]:
+        """Create a task, numbered within a run so that it hashes the same in a replay."""
+        context = options.get("context")
+        scheduler = CURRENT.get() if context is None else context.get(CURRENT)
+        if scheduler is None:
+            if callers.is_leaving_run(coro, context):
+                options["context"] = callers.of_unknown_run(context)
+            return super().create_task(coro, **options)
+        parent = scheduler.subtasks.executing()
+        if self.get_task_factory() is not None:
+            custom: Any = super().create_task(coro, **options)
+            # Nothing shows who waits for such a task.
+            custom.subtask = Subtask("task", parent, weakref.ref(custom), awaited_at=subtasks.now())
+            return cast("asyncio.Task[Any]", custom)
+        task = RunTask(scheduler.next_number(), parent, coro, loop=self, **options)
+        if not scheduler.replayed.is_set():
+            running = (other for other in scheduler.replay_tasks if not other.done())
+            scheduler.replay_tasks = (*running, task)
+        return task
+
+    def call_at(  # type: ignore[override]  # the callback arguments are untyped
+        self, when: float, callback: Any, *args: Any, context: Context | None = None
+    ) -> asyncio.TimerHandle:
+        """Set a timer. Within a run, it follows the run's pausable clock and is recorded."""
+        scheduler = CURRENT.get()
+        if scheduler is None:
+            return super().call_at(when, callback, *args, context=context)
+        return Timer(scheduler, scheduler.delay_until(when), callback, args, context=context)
+
+    def call_later(  # type: ignore[override]
+        self, delay: float, callback: Any, *args: Any, context: Context | None = None
+    ) -> asyncio.TimerHandle:
+        """Set a timer. Within a run, that needs no reading of the clock."""
+        scheduler = CURRENT.get()
+        if scheduler is None:
+            return super().call_later(delay, callback, *args, context=context)
+        if callback is END_OF_SLEEP:
+            subtasks.note_poll(is_sleep=True)
+        return Timer(scheduler, delay, callback, args, context=context)
+
+    def call_soon(  # type: ignore[override]
+        self, callback: Any, *args: Any, context: Context | None = None
+    ) -> asyncio.Handle:
+        """Schedule a callback. One that wakes a run from outside is queued as an event."""
+        scheduler = CURRENT.get() if context is None else context.get(CURRENT)
+        if context is not None and (step := context.get(TOOL_WORK)) is not None:
+            step.note_wake_up()
+        if scheduler is None or scheduler.admit_callback(callback):
+            return super().call_soon(callback, *args, context=context)
+        handle = asyncio.Handle(callback, args, self, context)
+        if args and type(args[0]) is asyncio.Future:
+            _note_plain_future(args[0], scheduler)
+        scheduler.wake_up(callback, handle)
+        return handle
+
+    def call_soon_threadsafe(  # type: ignore[override]
+        self, callback: Any, *args: Any, context: Context | None = None
+    ) -> asyncio.Handle:
+        """Schedule a callback. One from a run's worker thread is queued as an event."""
+        scheduler = CURRENT.get()
+        if scheduler is None:
+            return super().call_soon_threadsafe(callback, *args, context=context)
+        if self.is_this_thread():
+            if context is None:
+                context = copy_context()
+                context.run(SUBTASK.set, scheduler.subtasks.executing())
+            return self.call_soon(callback, *args, context=context)
+        send = super().call_soon_threadsafe
+        handle: asyncio.Handle = scheduler.jobs.call_soon_threadsafe(callback, args, send)
+        return handle
+
+    def run_in_executor(  # type: ignore[override]
+        self, executor: Any, func: Any, *args: Any
+    ) -> Any:
+        """Run a function in an executor. A run's thread work is tracked for replay."""
+        scheduler = CURRENT.get()
+        if executor is None and TOOL_WORK.get() is not None:
+            executor = _run_thread_pool()  # Steps would be charged for a wait in the default pool.
+        if scheduler is None or not isinstance(executor, ThreadPoolExecutor | None):
+            future = super().run_in_executor(executor, func, *args)
+            if isinstance(future, JobFuture) and isinstance(executor, ProcessPoolExecutor):
+                scheduler.jobs.note_process_work(future.number)
+            return future
+        submit: Any = functools.partial(super().run_in_executor, executor or _run_thread_pool())
+        scoped = functools.partial(submit, in_callers_scope(operator.call))
+        return scheduler.jobs.start(scoped, functools.partial(func, *args))
+
+    create_connection = _unreplayable_io("create_connection", "opens a connection of its own to {}")
+    create_datagram_endpoint = _unreplayable_io(
+        "create_datagram_endpoint", "opens a datagram socket of its own"
+    )
+    sock_connect = _unreplayable_io("sock_connect", "connects a socket of its own to {}")
+    subprocess_exec = _unreplayable_io("subprocess_exec", "starts a process", PROCESS)
+    subprocess_shell = _unreplayable_io("subprocess_shell", "starts a process", PROCESS)
+
+
+@functools.cache
+def _run_thread_pool() -> ThreadPoolExecutor:
+    """Return the thread pool for runs, which is separate from the event loop's small one.
+
+    A function occupies its thread while it waits for a reply or for a snapshot to finish. In the
+    default pool that would block other work, including the writing of that same snapshot.
+    """
+    return ThreadPoolExecutor(MAX_THREADS, thread_name_prefix="quiesce-run")
+
+
+async def let_others_run() -> None:
+    """Let other runs proceed while the current run is in the middle of long work."""
+    scheduler = CURRENT.get()
+    if scheduler is not None and scheduler.loop.is_this_thread():
+        await scheduler.loop.yield_to_other_runs(scheduler)
+
+
+async def yielding_chunks(pieces: Iterable[bytes]) -> AsyncIterator[bytes]:
+    """Yield the pieces of a buffered reply, letting other runs proceed at intervals."""
+    yielded_bytes = 0
+    for piece in pieces:
+        yield piece
+        yielded_bytes += len(piece)
+        if yielded_bytes >= YIELD_EVERY_BYTES:
+            yielded_bytes = 0
+            await let_others_run()
+
+
+class RunAwareLoop(RunAwareMixin, asyncio.SelectorEventLoop):
+    """The event loop of a Gym server's process."""
+
+
+_RUN_AWARE_CLASSES: dict[
+    type, type
+] = {}  # each event loop class, and its subclass with RunAwareMixin
+
+
+def make_run_aware(loop: asyncio.AbstractEventLoop) -> RunAwareMixin:
+    """Add `RunAwareMixin` to a running event loop in place, and return the loop.
+
+    Raises:
+        RuntimeError: The loop is not asyncio's own, so its timers could not be replayed.
+    """
+    if isinstance(loop, RunAwareMixin):
+        return loop
+    if not isinstance(loop, asyncio.BaseEventLoop):
+        raise RuntimeError(
+            f"an agent server needs asyncio's own event loop, not {type(loop).__module__}: serve "
+            "it with quiesce.gym.serve, or give uvicorn --loop asyncio"
+        )
+    kind = type(loop)
+    if kind not in _RUN_AWARE_CLASSES:
+        _RUN_AWARE_CLASSES[kind] = type(f"Parking{kind.__name__}", (RunAwareMixin, kind), {})
+    adopted: Any = loop
+    adopted.__class__ = _RUN_AWARE_CLASSES[kind]
+    return adopted  # type: ignore[no-any-return]

@@ -1,0 +1,356 @@
+"""Patches the standard clock and random functions to use those of the calling run.
+
+`datetime` is patched in place, because its classes must keep their identity for all code.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import asyncio.base_events
+import asyncio.tasks
+import contextlib
+import ctypes
+import datetime
+import gc
+import importlib
+import logging
+import os
+import random
+import sys
+import tempfile
+import threading
+import time
+import types
+import uuid
+from collections.abc import Callable, Iterator
+from contextvars import Context
+from functools import partial
+from typing import Any
+
+from quiesce._replay.clock_and_random import ClockAndRandom
+from quiesce._replay.context import CURRENT, SESSION, STEP_GENERATORS
+from quiesce._replay.patches.late_imports import PatchingFinder
+from quiesce._replay.patches.replacing import Wrap, replace
+from quiesce._replay.seeding import Library
+from quiesce.storage.journal.journal import SINGLE_STREAM_SEED_CHARS
+
+US = 1_000_000
+# Microseconds from 1582, the epoch of UUID timestamps, to 1970.
+UUID_EPOCH_US = 12_219_292_800 * US
+NS = 1_000_000_000
+# These set or expose a generator's state, so later draws have to follow from that state alone.
+_SEEDING = frozenset(
+    {
+        "seed",
+        "getstate",
+        "setstate",
+        "get_state",
+        "set_state",
+        "get_bit_generator",
+        "set_bit_generator",
+    }
+)
+# The functions of `numpy.random` that use its global generator, but are not methods of it.
+_NUMPY_FUNCTIONS: dict[str, Callable[..., Any]] = {
+    "seed": lambda own, seed=None: _seed_numpy(own, seed),
+    "sample": lambda own, size=None: own.random_sample(size),
+    "ranf": lambda own, size=None: own.random_sample(size),
+    "get_bit_generator": lambda own: own._bit_generator,
+    "set_bit_generator": lambda own, bitgen: own.__init__(bitgen),
+}
+_lock = threading.Lock()
+_collecting: set[int] = set()  # threads in which the garbage collector is running
+
+
+def current_sources() -> ClockAndRandom | None:
+    """Return the caller's replayable clock and randomness, or None if it gets the real ones.
+
+    They exist in an agent loop's run, and while a tool server handles a request that it records.
+    """
+    owner = CURRENT.get() or SESSION.get()
+    if owner is None or (_collecting and threading.get_ident() in _collecting):
+        return None
+    sources: ClockAndRandom | None = owner.current_clock_and_random()
+    return sources
+
+
+def _on_gc_start(phase: str, _: Any) -> None:
+    """Give this thread the real clock and randomness during a garbage collection.
+
+    Finalizers of unrelated objects run in the context of whichever run is executing, and must not
+    count as that run.
+    """
+    if phase == "start":
+        _collecting.add(threading.get_ident())
+
+
+def _on_gc_stop(phase: str, _: Any) -> None:
+    """Give this thread its run's clock and randomness back after a garbage collection."""
+    if phase == "stop":
+        _collecting.discard(threading.get_ident())
+
+
+def _install_gc_callbacks() -> None:
+    """Put our GC callbacks first and last, because other GC callbacks read clocks too."""
+    if gc.callbacks[:1] != [_on_gc_start] or gc.callbacks[-1] is not _on_gc_stop:
+        ours = (_on_gc_start, _on_gc_stop)
+        others = [callback for callback in gc.callbacks if callback not in ours]
+        gc.callbacks[:] = [_on_gc_start, *others, _on_gc_stop]
+
+
+def install(seed: str = "") -> None:
+    """Patch the clock and random functions for a history with this seed. It is cheap to repeat."""
+    with _lock:
+        if not hasattr(time.time, "of_a_run"):
+            # The event loop's timers and log timestamps keep the real time.
+            real = types.SimpleNamespace(**vars(time))
+            asyncio.base_events.time = logging.time = real  # type: ignore[attr-defined]
+            _patch_datetime()
+            replace(*_stdlib_patches())
+            vars(tempfile)["_Random"] = _tempfile_generator
+        # Code that imported numpy itself would lose its seed when the next run patched it. But a
+        # history with a single stream was recorded that way.
+        if "numpy" in sys.modules or len(seed) != SINGLE_STREAM_SEED_CHARS:
+            _NUMPY_FINDER.install()
+            if "numpy.random" in sys.modules:
+                with contextlib.suppress(ImportError):  # This waits for a thread's import of it.
+                    _patch_numpy(importlib.import_module("numpy.random"))
+        _install_gc_callbacks()
+
+
+def _patch_numpy(module: Any) -> None:
+    # `default_rng()` needs no patch, because it gets its seed from `secrets`.
+    replace(*_random_patches(module, module.mtrand._rand, "numpy"))
+
+
+# Importing numpy takes 20 MB and a thread for each core, which most agents and tools can be spared.
+_NUMPY_FINDER = PatchingFinder({"numpy": None, "numpy.random": _patch_numpy})
+
+
+def _stdlib_patches() -> Iterator[tuple[Any, str, Wrap]]:
+    """Yield (owner, name, wrapper factory) for each standard library function to patch."""
+    for name in ("time", "monotonic", "perf_counter"):
+        yield time, name, partial(_clock, is_wall=name == "time", is_ns=False)
+        yield time, f"{name}_ns", partial(_clock, is_wall=name == "time", is_ns=True)
+    for name in ("gmtime", "localtime", "ctime"):
+        yield time, name, _default_to_now
+    yield time, "strftime", _strftime
+    yield from _random_patches(random, vars(random)["_inst"], "random")
+    yield random.Random, "seed", _seed
+    yield os, "urandom", _urandom
+    yield random, "_urandom", _urandom  # used by SystemRandom and secrets
+    yield uuid, "uuid1", _patch_with(_uuid1)
+    yield asyncio.tasks, "as_completed", _as_completed
+    yield asyncio, "as_completed", _as_completed
+
+
+def _patch_with(inside: Callable[..., Any]) -> Wrap:
+    """Return a patch that calls `inside` within a run, and the real function elsewhere.
+
+    `inside` receives the run's `ClockAndRandom` as its first argument.
+    """
+
+    def wrap(real: Any) -> Any:
+        """Return the replacement for `real`, which calls `inside` within a run."""
+
+        def function(*args: Any, **kwargs: Any) -> Any:
+            """Call `inside` with the run's clock and randomness, or `real` outside a run."""
+            sources = current_sources()
+            return real(*args, **kwargs) if sources is None else inside(sources, *args, **kwargs)
+
+        return function
+
+    return wrap
+
+
+# -- clocks ----------------------------------------------------------------------------------------
+
+
+def _clock(real: Any, *, is_wall: bool, is_ns: bool) -> Any:
+    def read() -> Any:
+        sources = current_sources()
+        if sources is None:
+            return real()
+        reader = sys._getframe(1)
+        at_ns = sources.clock.read_wall_ns(reader) if is_wall else sources.clock.read_ns(reader)
+        return at_ns if is_ns else at_ns / NS
+
+    return read
+
+
+def _wall_us(sources: ClockAndRandom) -> int:
+    """Read the wall clock for the caller of a function that `_patch_with` has replaced."""
+    return sources.clock.read_wall_ns(sys._getframe(3)) // 1000
+
+
+def _default_to_now(real: Any) -> Any:
+    """Make `gmtime`, `localtime` or `ctime` default to the patched `time.time()`."""
+    return lambda seconds=None: real(time.time() if seconds is None else seconds)
+
+
+def _strftime(real: Any) -> Any:
+    """Make `time.strftime` default to the patched `time.localtime()`."""
+    return lambda form, /, *when: real(form, *(when or (time.localtime(),)))
+
+
+def _patch_datetime() -> None:
+    """Make `now`, `utcnow` and `today` read the calling run's clock."""
+    methods: tuple[tuple[type, str, Callable[..., Any]], ...] = (
+        (datetime.datetime, "now", _now),
+        (datetime.datetime, "utcnow", _utcnow),
+        (datetime.date, "today", _today),  # datetime inherits this too
+    )
+    for kind, name, method in methods:
+        # This is the only way to set attributes of types implemented in C.
+        namespace = gc.get_referents(kind.__dict__)[0]
+        function = _patch_with(method)(_unbound(namespace[name]))
+        function.__name__ = name  # A method is pickled by its name.
+        namespace[name] = classmethod(function)
+        ctypes.pythonapi.PyType_Modified(ctypes.py_object(kind))
+
+
+def _unbound(method: Any) -> Any:
+    """Turn a class method descriptor into a plain function that takes the class first."""
+    return lambda cls, *args, **kwargs: method.__get__(None, cls)(*args, **kwargs)
+
+
+def _now(sources: ClockAndRandom, cls: Any, tz: Any = None) -> Any:
+    """Implement `datetime.now` on the run's clock."""
+    return cls.fromtimestamp(_wall_us(sources) / US, tz)
+
+
+def _utcnow(sources: ClockAndRandom, cls: Any) -> Any:
+    """Implement `datetime.utcnow` on the run's clock."""
+    now = datetime.datetime.fromtimestamp(_wall_us(sources) / US, datetime.UTC)
+    return cls.combine(now.date(), now.time())
+
+
+def _today(sources: ClockAndRandom, cls: Any) -> Any:
+    """Implement `date.today` on the run's clock."""
+    return cls.fromtimestamp(_wall_us(sources) / US)
+
+
+def _as_completed(real: Any) -> Any:
+    """Make `as_completed` create a run's tasks in the given order, not by memory address."""
+
+    def as_completed(fs: Any, *, timeout: float | None = None) -> Any:
+        is_invalid = asyncio.isfuture(fs) or asyncio.iscoroutine(fs)
+        if CURRENT.get() is not None and asyncio._get_running_loop() and not is_invalid:
+            fs = [asyncio.ensure_future(awaitable) for awaitable in dict.fromkeys(fs)]
+        return real(fs, timeout=timeout)
+
+    return as_completed
+
+
+# -- randomness ------------------------------------------------------------------------------------
+
+
+def _entropy_sources() -> ClockAndRandom | None:
+    """Return `current_sources`, but None in forked processes, which would all draw the same."""
+    sources = current_sources()
+    if sources is None or not sources.seeded.is_in_child_process:
+        return sources
+    return sources if sources.seeded.is_single_stream else None
+
+
+def _random_patches(
+    module: Any, generator: Any, library: Library
+) -> Iterator[tuple[Any, str, Wrap]]:
+    """Yield patches for a module's functions that use its global generator."""
+    for name in module.__all__:
+        if getattr(getattr(module, name), "__self__", None) is generator:
+            yield module, name, partial(_global_function, library, name)
+    for name in _NUMPY_FUNCTIONS if library == "numpy" else ():
+        yield module, name, partial(_global_function, library, name)
+
+
+def _global_function(library: Library, name: str, real: Any) -> Any:
+    """Return the replacement for a function such as `random.choice` or `numpy.random.seed`."""
+    special = _NUMPY_FUNCTIONS.get(name) if library == "numpy" else None
+    is_draw = not special and name not in _SEEDING
+
+    def function(*args: Any, **kwargs: Any) -> Any:
+        sources = _entropy_sources()
+        if is_draw and sources and (generator := sources.unseeded(library)) is not None:
+            return getattr(generator, name)(*args, **kwargs)
+        return use_shared(sources, args, kwargs)
+
+    def use_shared(sources: ClockAndRandom | None, args: Any, kwargs: Any) -> Any:
+        def call(generator: Any) -> Any:
+            if generator is None:
+                if sources is None:
+                    return real(*args, **kwargs)
+                generator = getattr(sources, library)
+            method = partial(special, generator) if special else getattr(generator, name)
+            return method(*args, **kwargs)
+
+        user = STEP_GENERATORS.get() if sources is None else (sources.seeded, sources.name)
+        if user is None or threading.get_ident() in _collecting:
+            return real(*args, **kwargs)
+        seeded, thread = user
+        if seeded.is_single_stream:
+            return real(*args, **kwargs) if special else call(None)
+        if seeded.is_in_child_process:
+            return real(*args, **kwargs)
+        if name in ("seed", "setstate", "set_state"):
+            # SciPy and scikit-learn draw from the process's generator without these functions.
+            Context().run(real, *args, **kwargs)
+        return seeded.of(library).use(thread, call, seeds=name in _SEEDING)
+
+    return function
+
+
+def _seed_numpy(generator: Any, seed: Any) -> None:
+    """Implement `numpy.random.seed`, which unlike the method accepts any bit generator."""
+    bits = generator._bit_generator
+    if type(bits).__name__ == "MT19937":
+        generator.seed(seed)
+    else:
+        bits.state = type(bits)(seed).state
+
+
+def _urandom(real: Any) -> Any:
+    """Make `os.urandom` draw from the run's own stream, which no seed affects."""
+
+    def urandom(size: int, /) -> Any:
+        sources = _entropy_sources()
+        return real(size) if sources is None else sources.urandom(size)
+
+    return urandom
+
+
+def _tempfile_generator() -> random.Random:
+    """Create the generator of temporary names, which belongs to the process and to no run.
+
+    It would otherwise use up numbers of whichever run comes first, which is another in a replay.
+    """
+    sources = current_sources()
+    if sources is not None and sources.seeded.is_single_stream:
+        return random.Random()
+    return Context().run(random.Random)
+
+
+def _seed(real: Any) -> Any:
+    """Make an unseeded `random.Random()` take its seed from the run."""
+
+    def seed(self: Any, a: Any = None, version: int = 2) -> None:
+        sources = _entropy_sources() if a is None else None
+        real(self, a if sources is None else sources.random.getrandbits(256), version)
+
+    return seed
+
+
+def _uuid1(
+    sources: ClockAndRandom, node: int | None = None, clock_seq: int | None = None
+) -> uuid.UUID:
+    """Implement `uuid.uuid1` with the run's clock and randomness."""
+    if clock_seq is None:
+        clock_seq = sources.random.getrandbits(14)
+    if node is None:  # random, because the replay may run on another machine
+        node = sources.random.getrandbits(48) | (1 << 40)
+    stamp = (_wall_us(sources) + UUID_EPOCH_US) * 10
+    fields = (
+        stamp & 0xFFFFFFFF, (stamp >> 32) & 0xFFFF, (stamp >> 48) & 0x0FFF,
+        (clock_seq >> 8) & 0x3F, clock_seq & 0xFF, node,
+    )  # fmt: skip
+    return uuid.UUID(fields=fields, version=1)

@@ -1,0 +1,159 @@
+"""Patches the waits of threads, so that alarms end them (H27) and the server outlasts them (H28).
+
+Futures, events, queues and semaphores all wait on a lock that `threading.Condition` allocates.
+That lock also shows when a time limit expires, after which a model's reply is late (W77).
+"""
+
+from __future__ import annotations
+
+import math
+import selectors
+import subprocess
+import sys
+import threading
+import time
+from collections.abc import Callable
+from time import monotonic  # the real one: patches leave this package alone
+from typing import Any
+
+from quiesce._replay import subtasks, thread_time
+from quiesce._replay.alarms import TICK_S, has_thread_alarm
+from quiesce._replay.blocking import scope_on_loop, serve_threads
+from quiesce._replay.context import THIS_THREAD
+from quiesce._replay.patches.plain_threads import note_join, subtask_of
+from quiesce._replay.patches.replacing import replace
+from quiesce._replay.thread_probe import waiting_frame
+
+POLLING_TIMEOUT_S = 2e6  # about the longest that `poll` accepts
+
+
+def install() -> None:
+    """Patch `threading.Condition`, `Thread.join` and `time.sleep`. Safe to repeat."""
+    vars(threading)["_allocate_lock"] = _allocate_lock
+    replace((threading.Thread, "join", _join))
+    replace((time, "sleep", _sleep), mark="waits_in_slices")
+
+
+def install_for_alarms() -> None:
+    """Patch the waits that matter only once a thread sets an alarm. Safe to repeat."""
+    replace(
+        (selectors.PollSelector, "select", _select),
+        (subprocess.Popen, "wait", _wait_for_process),
+        (subprocess.Popen, "communicate", _communicate),
+        mark="waits_in_slices",
+    )
+
+
+def _allocate_lock() -> Any:
+    is_sliced = bool(has_thread_alarm() or scope_on_loop())
+    is_watched = is_sliced or THIS_THREAD.job is not None
+    if is_watched and sys._getframe(1).f_code is threading.Condition.wait.__code__:
+        # A thread starts without the event loop, and a pool holds a global lock meanwhile.
+        caller = sys._getframe(2).f_back
+        if caller is None or caller.f_code.co_qualname != "Thread.start":
+            return _WaitersLock(is_sliced=is_sliced)
+    return threading.Lock()
+
+
+class _WaitersLock:
+    def __init__(self, *, is_sliced: bool) -> None:
+        subtasks.note_receiver(self)
+        self._is_sliced = is_sliced
+        self._lock = threading.Lock()
+        self._waker: thread_time.WorkEnd | None = None
+
+    def release(self) -> None:
+        self._waker = thread_time.as_waker()
+        self._lock.release()
+
+    def acquire(self, blocking: bool = True, timeout: float = math.inf) -> bool:
+        limit_s = timeout if blocking else 0.0
+        subtasks.note_blocking()
+        if (job := THIS_THREAD.job) is not None:
+            job.time.begin_wait()
+        if self._is_sliced:
+            is_acquired = _wait(self._lock.acquire, limit_s)
+        else:
+            is_acquired = self._lock.acquire(timeout=-1 if limit_s == math.inf else limit_s)
+        if job is not None:
+            job.time.end_wait(self._waker)
+        if not is_acquired and limit_s > 0:  # A pool checks for an idle thread without waiting.
+            subtasks.note_timeout()
+        return is_acquired
+
+
+def _join(real: Any) -> Any:
+    def join(self: threading.Thread, timeout: float | None = None) -> None:
+        def attempt(timeout: float | None) -> bool:
+            real(self, timeout)
+            return not self.is_alive()  # This also notes how the wait has ended.
+
+        note_join(self)
+        if subtask_of(self) is None:  # It may be a pool's.
+            subtasks.note_blocking()
+        if (job := THIS_THREAD.job) is not None:
+            job.time.begin_wait()
+        if has_thread_alarm() or scope_on_loop():
+            has_ended = _wait(attempt, math.inf if timeout is None else timeout)
+        else:
+            has_ended = attempt(timeout)
+        if job is not None:
+            job.time.end_wait(None)
+            if has_ended and (joined := subtask_of(self)) and joined.root is job.subtask.root:
+                job.time.resume(joined.ended_ns)
+            elif has_ended and job.children:  # It may be the thread of their pool.
+                job.time.resume(max(child.subtask.ended_ns for child in job.children))
+        if not has_ended:
+            subtasks.note_timeout()
+            if (subtask := subtask_of(self)) is not None:
+                subtask.is_cut_off = True
+
+    return join
+
+
+def _sleep(real: Any) -> Any:
+    def sleep(seconds: float, /) -> None:
+        caller = waiting_frame(sys._getframe())
+        if caller.f_globals is not vars(subprocess):  # That polls only for its process.
+            subtasks.note_poll(is_sleep=True)
+        if has_thread_alarm() and seconds > TICK_S:
+            _wait(lambda timeout: real(timeout), seconds)  # noqa: PLW0108
+        else:
+            real(seconds)
+
+    return sleep
+
+
+def _select(real: Any) -> Any:
+    def select(self: Any, timeout: float | None = None) -> Any:
+        if not has_thread_alarm():
+            return real(self, timeout)
+        _wait(lambda timeout: bool(real(self, timeout)), math.inf if timeout is None else timeout)
+        return real(self, 0)
+
+    return select
+
+
+def _polling(timeout: float | None) -> float | None:
+    """Return a timeout under which `subprocess` polls, if an alarm has to interrupt it."""
+    return POLLING_TIMEOUT_S if timeout is None and has_thread_alarm() else timeout
+
+
+def _wait_for_process(real: Any) -> Any:
+    return lambda self, timeout=None: real(self, _polling(timeout))
+
+
+def _communicate(real: Any) -> Any:
+    return lambda self, input=None, timeout=None: real(self, input, _polling(timeout))  # noqa: A006
+
+
+def _wait(attempt: Callable[..., bool], limit_s: float) -> bool:
+    """Repeat short attempts until one succeeds or the time is up, and return the last result."""
+    end_s = monotonic() + limit_s
+    scope = scope_on_loop()
+    while not attempt(timeout=max(0.0, min(TICK_S, end_s - monotonic()))):
+        if monotonic() >= end_s:
+            return False
+        if scope is not None and scope.run.jobs.waits_for_loop:
+            return serve_threads(scope, lambda: attempt(timeout=0.0), end_s)
+    return True

@@ -1,0 +1,467 @@
+"""The clock of an agent loop's run, which decides when its timers and replies are due (H6)."""
+
+from __future__ import annotations
+
+import asyncio
+import heapq
+import math
+from collections.abc import Callable, Mapping
+from contextvars import Context
+from types import FrameType
+from typing import Any, Protocol
+
+from msgspec import Struct
+
+from quiesce._replay import subtasks
+from quiesce._replay.thread_clock import Source, ThreadClock
+from quiesce._replay.thread_jobs import ThreadJobs, run_now
+from quiesce._replay.thread_time import ThreadTime
+from quiesce._replay.work_time import (
+    EPSILON_S,
+    POLL_S,
+    HoldTimes,
+    OpenCall,
+    Stopwatch,
+    WorkClock,
+)
+from quiesce.storage.journal.journal import TIMER, Beginning, Event, Journal
+from quiesce.storage.journal.unrecorded import PROCESS
+
+# A timer this short is taken to be a poll. It may fire this far ahead of a server's last report,
+# so that it does not cost a request each time.
+SHORT_S = 0.25
+# A stall is found after the run has read its clock, which then stands still for at most this long.
+MAX_AHEAD_S = 1.0
+# A reply may overtake a delayed call by this much, so that quick calls cost no requests.
+MAX_LEAD_S = 1.0
+# A busy process may always have a delayed call, so one wait is spared at most this much of them.
+MAX_SPARED_S = 600.0
+# The callbacks of asyncio and anyio. The last is that of `as_completed` in Python 3.13.
+TIME_LIMITS = "_on_timeout", "_release_waiter", "_timeout", "_handle_timeout"
+
+
+class TimerScheduler(Protocol):
+    """What a timer needs from its run's `Scheduler`."""
+
+    loop: Any
+    clock: RunClock
+    jobs: ThreadJobs
+    journal: Journal
+    unrepeatable: str | None
+
+    @property
+    def may_wait_for_peer(self) -> bool:
+        """Whether the run has no busy thread, and no I/O of its own."""
+
+    def time(self) -> float:
+        """Return the run's time as its timers count it, in seconds."""
+
+    def enqueue(
+        self,
+        kind: str,
+        number: int,
+        deliver: Callable[[], None],
+        is_obsolete: Callable[[], bool],
+        sent_ns: int = 0,
+    ) -> None:
+        """Queue an event. `deliver` delivers it, unless `is_obsolete` returns True by then."""
+
+
+class Timer(asyncio.TimerHandle):
+    """The handle that `call_at` returns to an agent loop's code.
+
+    The callback runs only when the scheduler delivers the timer's event. `when()` is on the
+    `RunClock`, and not on the clock that the loop reads.
+
+    Attributes:
+        earliest_s: When it would be due if the loop's code took no time, which a replay changes.
+    """
+
+    def __init__(
+        self,
+        scheduler: TimerScheduler,
+        delay_s: float,
+        callback: Callable[..., Any],
+        args: tuple[Any, ...],
+        *,
+        context: Context | None,
+    ) -> None:
+        super().__init__(scheduler.time() + delay_s, callback, args, scheduler.loop, context)
+        self._scheduler = scheduler
+        self.setter = subtasks.current()
+        self.delay_s = delay_s
+        self.earliest_s = scheduler.clock.event_us / 1e6 + delay_s
+        self.real_deadline_s: float = scheduler.loop.real_time() + delay_s
+        self.number = scheduler.clock.add(self)
+        if scheduler.clock.on_timer is not None:
+            scheduler.clock.on_timer(self)
+
+    def cancel(self) -> None:
+        self._scheduler.clock.timers.pop(self.number, None)
+        super().cancel()
+
+    @property
+    def is_time_limit(self) -> bool:
+        callback = self._callback  # type: ignore[attr-defined]
+        return getattr(callback, "__name__", "") in TIME_LIMITS
+
+    @property
+    def may_limit_wait_for_peer(self) -> bool:
+        return self.is_time_limit and self._scheduler.may_wait_for_peer
+
+    def enqueue(self, shown_ns: int = 0) -> None:
+        """Queue the timer's callback with the scheduler, now that its time has elapsed."""
+        self._scheduler.enqueue(TIMER, self.number, self.fire, self.cancelled, shown_ns)
+
+    def fire(self) -> None:
+        """Run the callback now."""
+        self._scheduler.clock.timers.pop(self.number, None)
+        if self.setter is not None and self.is_time_limit:
+            self.setter.timed_out_at = subtasks.now()
+        elif self.setter is not None:
+            self.setter.slept_at = subtasks.now()
+        run_now(self)
+
+
+def due_time_s(limit: asyncio.Timeout) -> float | None:
+    """Return when a run's time limit is due on its `RunClock`, or None if it has no timer."""
+    timer = limit._timeout_handler  # type: ignore[attr-defined]
+    return timer.when() if isinstance(timer, asyncio.TimerHandle) else None
+
+
+class _Release(Struct, frozen=True, gc=False):
+    """The end of a run's last wait for a call or a peer, and its newest timer at that moment."""
+
+    at_ns: int
+    real_s: float
+    timer: int
+
+
+class RunClock(WorkClock):
+    """A run's monotonic and wall clocks, which are stopped during a replay.
+
+    After a hold, several timers and replies may be overdue. They are released in the order of their
+    times, and each only after the loop has reacted to the one before.
+
+    No reading of a thread's clock advances this one, so code that runs beside a held call uses up
+    none of that call's time limits. The threads' clocks get ahead of it instead (H39).
+
+    Attributes:
+        main: The clock of the run's code on the event loop, which the scheduler provides.
+        event_us: The time of the last event.
+        ahead_us: How far `main` is ahead.
+        has_overslept: Whether a hold has prolonged a sleep while the run's own work went on.
+    """
+
+    main: ThreadClock
+    has_overslept = False
+
+    def __init__(self, loop: Any, begin: Beginning, holds: HoldTimes) -> None:
+        super().__init__(holds, begin.at_us / 1e6)
+        self.timers: dict[int, Timer] = {}
+        self.on_timer: Callable[[Timer], None] | None = None  # called in the task that sets one
+        self.event_us = begin.at_us
+        self.ahead_us = 0
+        self.last_release: _Release | None = None
+        self._newest_timer = 0
+        self._loop = loop
+        self._wall_offset_us = begin.wall_us - begin.at_us
+        self._deadlines: list[tuple[float, int]] = []  # a heap, with the numbers of their timers
+        self._early_replies: dict[int, asyncio.Future[None]] = {}
+        self._alarm: asyncio.TimerHandle | None = None
+        self._is_delivering = False
+        self._is_over = False
+        self._peers_delayed_s = holds.delayed_s  # at the last event
+        self._spared_s = 0.0  # since then
+        self._checking_peers: asyncio.Task[None] | None = None
+        self.has_slept = False  # whether the last event was a timer
+        self._watched: TimerScheduler | None = None
+
+    def elapsed_us(self) -> int:
+        """Return the run's monotonic time."""
+        return round(self.read_s() * 1e6)
+
+    def now(self) -> tuple[int, int]:
+        """Return the monotonic time and the wall-clock time, in microseconds."""
+        return self._with_wall_time(self.elapsed_us())
+
+    def stamp(self, timer: Timer | None, sent_ns: int) -> tuple[int, int, int]:
+        """Return the times of an `Event` that is being delivered now, given its timer, if any."""
+        self._peers_delayed_s = self.holds.delayed_s
+        self._spared_s = 0.0
+        self.has_slept = timer is not None
+        at_us = max(self.elapsed_us(), self.event_us)
+        self._get_ahead(max(sent_ns, self.main.last_ns), at_us)
+        return *self._with_wall_time(at_us), self.ahead_us
+
+    def _with_wall_time(self, at_us: int) -> tuple[int, int]:
+        """Return this monotonic time together with the matching wall-clock time."""
+        return at_us, at_us + self._wall_offset_us
+
+    def set_to(self, event: Event) -> None:
+        """Set the stopped clock to the time at which a saved event was delivered."""
+        self.reset(event.at_us / 1e6)
+        self._wall_offset_us = event.wall_us - event.at_us
+        self.ahead_us = event.ahead_us
+
+    def go_live(self, at_s: float) -> None:
+        """Start the clock after a replay, which has brought the loop to this time."""
+        self.reset(max(at_s, self._seen_s))
+        self._deadlines = sorted((timer.when(), number) for number, timer in self.timers.items())
+        self.start()
+
+    def end(self) -> None:
+        """Let the timers of a run that is over follow real time, so that its cleanup can end."""
+        for number in list(self.calls):
+            self.close_call(number, is_delivered=False)
+        self.holds.waiters.pop(self, None)
+        self._watched = None
+        self.on_timer = None
+        self._is_over = True
+        self._is_delivering = False
+        self._watch = Stopwatch(self.holds.real_s, self.read_s())
+        self._cancel_alarm()
+        self.start()
+
+    def add(self, timer: Timer) -> int:
+        """Register a timer and return its number, which is the same in a replay."""
+        if len(self._deadlines) > 2 * len(self.timers):
+            self._deadlines = sorted(item for item in self._deadlines if item[1] in self.timers)
+        self._newest_timer += 1
+        number = self._newest_timer
+        self.timers[number] = timer
+        heapq.heappush(self._deadlines, (self.read_s() + timer.delay_s, number))
+        self._set_alarm(timer.delay_s)
+        return number
+
+    def is_due(self, number: int) -> bool:
+        """Return whether a finished call's outcome may be delivered now."""
+        if number not in self.calls or not self._watch.is_running:
+            return True
+        end_s = self.calls[number].at_s
+        if not self._is_first(number) or self._is_delivering or self._calls_behind(end_s):
+            return False
+        return end_s <= self._next_deadline_s() + EPSILON_S
+
+    def _is_first(self, number: int) -> bool:
+        """Return whether no other finished call precedes this one."""
+        end_s = self.calls[number].at_s
+        return all(call.at_s >= end_s for call in self.calls.values() if call.is_finished)
+
+    def _calls_behind(self, end_s: float) -> list[OpenCall]:
+        """Return the model calls and commands that may be delayed, and end before this time."""
+        return [
+            call
+            for call in self.calls.values()
+            if call.has_reports and not call.is_finished and call.confirmed_s < end_s - MAX_LEAD_S
+        ]
+
+    async def until_due(self, number: int) -> None:
+        """Wait until the loop has received the timers and replies that precede this call's end."""
+        while not self.is_due(number):
+            self._early_replies[number] = self._loop.create_future()
+            self._on_change()
+            for call in self._calls_behind(self.calls[number].at_s):
+                call.confirm()
+            try:
+                await asyncio.wait([self._early_replies[number]], timeout=POLL_S)
+            finally:
+                del self._early_replies[number]
+
+    def close_call(self, number: int, *, is_delivered: bool) -> None:
+        self._is_delivering |= is_delivered and number in self.calls and not self._is_over
+        super().close_call(number, is_delivered=is_delivered)
+
+    def mark_delivered(self) -> None:
+        """Note that the loop has reacted to all timers and replies that were released."""
+        self._is_delivering = False
+        if self.timers or self._early_replies:
+            self._advance()
+
+    def _on_change(self) -> None:
+        if self.timers or self._early_replies:
+            self._set_alarm(0.0)
+
+    def _next_deadline_s(self) -> float:
+        while self._deadlines and self._deadlines[0][1] not in self.timers:
+            heapq.heappop(self._deadlines)
+        return self._deadlines[0][0] if self._deadlines else math.inf
+
+    def _advance(self) -> None:
+        """Release the next reply or timer if it is due, or else arrange to check again."""
+        for number, waiting in self._early_replies.items():
+            if not waiting.done() and self.is_due(number):
+                waiting.set_result(None)
+        deadline_s = self._next_deadline_s()
+        if self._is_delivering or not self._watch.is_running or deadline_s == math.inf:
+            return
+        if not (self.holds.open.is_running or self._is_over):
+            self.holds.waiting[self._on_change] = None
+            if not (self.calls and self.holds.delivering.is_running):
+                return
+        calls = self.calls.values()
+        left_s = deadline_s - min((call.at_s for call in calls), default=self._watch.read_s())
+        timer = self.timers[self._deadlines[0][1]]
+        if left_s > EPSILON_S:
+            if all(call.is_running or call.at_s >= deadline_s - EPSILON_S for call in calls):
+                self._set_alarm(left_s)
+        elif self._may_fire(timer, deadline_s):
+            heapq.heappop(self._deadlines)
+            if not 0 <= self.peek_s() - deadline_s < SHORT_S:
+                self.reset(max(self._seen_s, deadline_s))
+            self._is_delivering = not self._is_over
+            timer.enqueue()
+            if self._is_over:
+                self._on_change()
+
+    def _may_fire(self, timer: Timer, deadline_s: float) -> bool:
+        """Return whether a timer that seems due is known to be, or else begin to find out."""
+        is_short = timer.delay_s < SHORT_S
+        if self.calls or is_short:
+            return self.is_confirmed(deadline_s - (SHORT_S if is_short else 0.0))
+        if not all(other.may_limit_wait_for_peer for other in self.timers.values()):
+            return True
+        if self._checking_peers is None and self.holds.calls:
+            checking = self._loop.create_task(self.holds.find_delays(), context=Context())
+            checking.add_done_callback(self._on_peers_checked, context=Context())
+            self._checking_peers = checking
+        if self._checking_peers is not None and not self._checking_peers.done():
+            return False
+        self.skip_delays_of_peers()
+        self._on_change()
+        return self._watch.read_s() >= deadline_s - EPSILON_S
+
+    def _on_peers_checked(self, checking: asyncio.Task[None]) -> None:
+        if not checking.cancelled():
+            self._advance()
+        self._checking_peers = None
+
+    def skip_delays_of_peers(self) -> None:
+        """Take back the time by which other runs were delayed while this one waited for them."""
+        delay_s = max(0.0, self.holds.delayed_s - self._peers_delayed_s)
+        if not self.calls:
+            spared_s = min(delay_s, MAX_SPARED_S - self._spared_s)
+            self._spared_s += spared_s
+            self._watch.set(max(self._seen_s, self._watch.read_s() - spared_s))
+        self._peers_delayed_s += delay_s
+
+    # -- the clocks that the run's code reads (H39) --------------------------------------------
+
+    @property
+    def source(self) -> Source:
+        """The time that passes for code that runs."""
+        source: Source = self._loop.real_source()
+        return source
+
+    def shown_ns(self) -> int:
+        """Return the time at which a thread continues after a wait. Any thread may call this."""
+        return (round(self.peek_s() * 1e6) + self.ahead_us) * 1000
+
+    def show(self, event: Event, *, ends_held_wait: bool = False) -> None:
+        """Set the event loop's clock to the time of an event that is being delivered."""
+        self.event_us = event.at_us
+        self.main.begin_span(event.at_us + event.ahead_us, event.wall_us + event.ahead_us)
+        if ends_held_wait:
+            self.last_release = _Release(self.main.last_ns, self.holds.real_s(), self._newest_timer)
+
+    def follow_main(self) -> None:
+        """Let the next wait begin at the event loop's last reading."""
+        if self._watch.is_running:
+            self._get_ahead(self.main.last_ns, round(self.peek_s() * 1e6))
+
+    def _get_ahead(self, shown_ns: int, at_us: int) -> None:
+        self.ahead_us = max(self.ahead_us, -(-shown_ns // 1000) - at_us)
+
+    def counted_ns(self, ended_ns: int) -> int:
+        """Return when some work has ended, without its part beside an earlier held wait."""
+        if (release := self.last_release) is None:
+            return ended_ns
+        return min(ended_ns, release.at_ns + round((self.holds.real_s() - release.real_s) * 1e9))
+
+    def expire_limits(
+        self, may_wait: Callable[[subtasks.Subtask], bool], ended_ns: int, lead_ns: int
+    ) -> None:
+        """Fire the time limits that surround no call, and that work has exceeded during a hold.
+
+        Args:
+            may_wait: Returns whether a task may be waiting for that work.
+            ended_ns: When it ended, on a clock that was `lead_ns` ahead of this one at its start.
+        """
+        release = self.last_release
+        if self.calls or release is None or self._is_over or not self._watch.is_running:
+            return
+        for due_s, number in sorted(self._deadlines):
+            timer = self.timers.get(number)
+            if timer is None or number <= release.timer or not timer.is_time_limit:
+                continue
+            due_ns = due_s * 1e9 + lead_ns
+            is_over = due_ns <= ended_ns and timer.real_deadline_s <= self.holds.real_s()
+            if is_over and timer.setter is not None and may_wait(timer.setter):
+                self._deadlines = sorted(item for item in self._deadlines if item[1] != number)
+                timer.enqueue(math.ceil(due_ns))
+
+    def start(self) -> None:
+        super().start()
+        self.main.resume_at(self.shown_ns())
+
+    def take_back(self, stall_s: float) -> None:
+        super().take_back(stall_s)
+        self.main.resume_at(self.shown_ns())
+
+    # -- runs that poll for another run, or wait for it in a thread ----------------------------
+
+    def watch(self, scheduler: TimerScheduler) -> None:
+        """Follow the delays of other runs, because no event may show the end of this one's wait."""
+        if self._watched is None and not self._is_over:
+            self._watched = scheduler
+            self.holds.waiters[self] = None
+            self.holds.watch_for_stalls()
+
+    def is_waiting(self, frames: Mapping[int, FrameType]) -> bool:
+        run = self._watched
+        if run is None or run.unrepeatable or self.calls or not self._watch.is_running:
+            return False
+        locked = run.jobs.locked(frames)
+        return all(locked) if locked else self.has_slept
+
+    def skip_stall(self, stall_s: float) -> None:
+        # Sleeps are postponed along with limits, so a run that only sleeps gets the same result.
+        self._watch.set(max(self._seen_s - MAX_AHEAD_S, self._watch.read_s() - stall_s))
+        self._peers_delayed_s += stall_s
+
+    def locked_threads(self, frames: Mapping[int, FrameType]) -> list[ThreadTime]:
+        jobs = () if self._watched is None else self._watched.jobs.at_builtin_locks(frames)
+        return [job.time for job in jobs]
+
+    def on_long_hold(self) -> None:
+        run = self._watched
+        if run is None or self.calls or not (self.has_slept and self._watch.is_running):
+            return
+        # It may poll for that work until a deadline, which the work has passed unseen.
+        has_process = any(action.kind == PROCESS for action in run.journal.unrecorded)
+        if has_process or run.jobs.working_jobs():
+            self.has_overslept |= not all(timer.is_time_limit for timer in self.timers.values())
+
+    def on_peers_delayed(self, frames: Mapping[int, FrameType]) -> None:
+        if self._watched is None or self.calls or not self._watched.jobs.working_jobs():
+            return
+        if self.is_waiting(frames):
+            self.skip_delays_of_peers()
+        else:
+            self._peers_delayed_s = self.holds.delayed_s
+
+    def _set_alarm(self, delay_s: float) -> None:
+        """Make sure that `_advance` is called within this time."""
+        at_s = self._loop.real_time() + max(0.0, delay_s)
+        if self._alarm is None or at_s < self._alarm.when() - EPSILON_S:
+            self._cancel_alarm()
+            self._alarm = self._loop.real_call_at(at_s, self._on_alarm)
+
+    def _cancel_alarm(self) -> None:
+        if self._alarm is not None:
+            self._alarm.cancel()
+            self._alarm = None
+
+    def _on_alarm(self) -> None:
+        self._alarm = None
+        self._advance()

@@ -1,0 +1,300 @@
+"""Recorded steps, which run once in the agent's process and store their result in the journal.
+
+Use a step for work that a replay must not repeat, such as a side effect through a library, a costly
+computation or direct I/O. Do not use one to change memory that the loop reads later, because a
+replay returns the result without doing the work. Calls through `http` need no step, because they
+are already journaled.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import functools
+import hashlib
+import inspect
+import json
+import threading
+from collections.abc import Awaitable, Callable
+from contextvars import Context, copy_context
+from typing import Any, ParamSpec, TypeVar, overload
+
+from attrs import define
+
+from quiesce._moved import recorded_name
+from quiesce._replay import call_inputs, step_values, step_warnings
+from quiesce._replay.blocking import call_blocking
+from quiesce._replay.callers import unrecorded_step
+from quiesce._replay.context import (
+    CURRENT,
+    STEP_GENERATORS,
+    STEP_OF,
+    current_run,
+)
+from quiesce._replay.seeding import SeededGenerators
+from quiesce._replay.step_process import outcome_in_process
+from quiesce._replay.step_values import Ending
+from quiesce.storage.journal.journal import Failure
+from quiesce.storage.journal.reply import Reply
+from quiesce.storage.journal.unrecorded import STEP_FILES, STEP_FILES_ADVICE
+
+P = ParamSpec("P")
+T = TypeVar("T")
+
+
+class StepFailed(Exception):
+    """The function of a `step` raised, returned a result that is not JSON, or lost its process.
+
+    The journal stores only the error's text, so the first run and a replay both raise this. A step
+    with `exact` raises it only if its process gives no result.
+    """
+
+
+@overload
+def step(
+    work: Callable[P, T],
+    *,
+    exact: bool = False,
+    process: bool = False,
+    timeout_s: float | None = None,
+) -> Callable[P, T]: ...
+
+
+@overload
+def step(
+    *, exact: bool = False, process: bool = False, timeout_s: float | None = None
+) -> Callable[[Callable[P, T]], Callable[P, T]]: ...
+
+
+def step(
+    work: Callable[P, T] | None = None,
+    *,
+    exact: bool = False,
+    process: bool = False,
+    timeout_s: float | None = None,
+) -> Any:
+    """Record a function's result, so that a replay returns it without calling the function again.
+
+    Use it as `@step` or as `step(work)(arguments)`, for I/O and other work in an agent loop that a
+    replay cannot repeat. Outside a rollout, the function is simply called.
+
+    Without `exact`, the result is stored as JSON and returned as JSON reads it, so a tuple or an
+    array becomes a list. If the function raises, or its result is not JSON, the call raises
+    `StepFailed`.
+
+    Args:
+        work: The function, which sees the real clock, and real randomness unless the rollout has
+            set a seed. A coroutine function stays one. Any other function blocks the event loop or
+            thread that calls it.
+        exact: Return the function's own value, and raise its own exception. A replay gets a copy
+            from a pickle. If no equal copy can be made, a restored rollout runs its steps again.
+        process: Call the function in a forked process, also outside a rollout. It has a main thread
+            and real randomness there, and a crash raises `StepFailed`.
+        timeout_s: Kill that process after this many seconds, and raise `StepFailed`.
+
+    Returns:
+        A function that takes the same arguments as `work`, or a decorator if `work` is omitted.
+
+    Raises:
+        ValueError: `timeout_s` is not positive, or is given without `process`.
+    """
+    if timeout_s is not None and not process:
+        raise ValueError("A step's timeout_s needs process=True, as only a process can be stopped.")
+    if timeout_s is not None and not timeout_s > 0:
+        raise ValueError(f"A step's timeout_s must be positive or None, but is {timeout_s!r}.")
+    if work is None:
+        return functools.partial(step, exact=exact, process=process, timeout_s=timeout_s)
+    name = recorded_name(work)
+
+    @functools.wraps(work)
+    async def asynchronous(*args: P.args, **kwargs: P.kwargs) -> Any:
+        """Return the step's recorded result, or await `work` and record its result."""
+        run = _current_scheduler()
+        bound: Any = functools.partial(work, *args, **kwargs)
+        call = _StepCall(name, run, is_exact=exact)
+        outcome = functools.partial(call.await_here, bound)
+        if process:
+            outcome = functools.partial(call.await_process, lambda: asyncio.run(bound()), timeout_s)
+        if run is None:
+            with unrecorded_step():
+                return call.ending(await outcome()).result() if process else await bound()
+        inputs = _inputs(run, bound)
+        digest = _digest(args, kwargs)
+        with step_warnings.watching(name, bound):
+            return (await call.record(digest, outcome, inputs)).result()
+
+    @functools.wraps(work)
+    def blocking(*args: P.args, **kwargs: P.kwargs) -> Any:
+        """Return the step's recorded result, or call `work` and record its result."""
+        run = _current_scheduler()
+        bound: Any = functools.partial(work, *args, **kwargs)
+        call = _StepCall(name, run, is_exact=exact)
+        if run is None:
+            with unrecorded_step():
+                if not process:
+                    return bound()
+                return call.ending(call.call_process(bound, timeout_s, threading.Event())).result()
+        digest = _digest(args, kwargs)
+        inputs = _inputs(run, bound)
+        if process:
+            in_process = call.record(digest, lambda: call.await_process(bound, timeout_s), inputs)
+            return call_blocking(in_process, run).result()
+        with step_warnings.watching(name, bound):
+            if run.loop.is_this_thread():
+                outcome = run.transport.step_now(
+                    name, digest, lambda: call.call_here(bound), inputs
+                )
+                return call.ending(outcome).result()
+            in_thread = call.record(
+                digest, lambda: asyncio.to_thread(call.call_here, bound), inputs
+            )
+            return call_blocking(in_thread, run).result()
+
+    return asynchronous if inspect.iscoroutinefunction(work) else blocking
+
+
+@define
+class _StepCall:
+    """One call of a step.
+
+    Attributes:
+        run: The scheduler of the run that records it, or None.
+        own: With `is_exact`, how the function has ended, if it was called.
+    """
+
+    name: str
+    run: Any
+    is_exact: bool
+    own: Ending | None = None
+
+    async def record(
+        self, digest: str, work: Callable[[], Awaitable[Reply | Failure]], inputs: str
+    ) -> Ending:
+        """Return the ending that the journal has, or else do the work and record its outcome."""
+        return self.ending(await self.run.transport.step(self.name, digest, work, inputs))
+
+    def ending(self, outcome: Reply | Failure) -> Ending:
+        """Return what the caller gets for an outcome. One that cannot be restored ends the run."""
+        if self.own is not None:
+            return self.own
+        step_warnings.check_outcome(self.name, outcome)
+        if isinstance(outcome, Failure):
+            return Ending(error=StepFailed(f"{outcome.kind}: {outcome.message}"))
+        # Unpickling may read the clock, which the saved run did not do here.
+        ending = Context().run(step_values.ending_of, outcome)
+        if ending is None:
+            self.run.diverge(f"the outcome of the step {self.name} cannot be restored")
+            raise asyncio.CancelledError
+        return ending
+
+    async def await_here(self, bound: Callable[[], Any]) -> Reply | Failure:
+        try:
+            ending = Ending(await bound())
+        except Exception as error:  # noqa: BLE001  # every error is passed on to the loop
+            ending = Ending(error=error)
+        finally:
+            _release_generators()
+        return self._keep(ending, self._encode(ending))
+
+    def call_here(self, bound: Callable[[], Any]) -> Reply | Failure:
+        ending = _call(bound)
+        return self._keep(ending, self._encode(ending))
+
+    async def await_process(
+        self, bound: Callable[[], Any], timeout_s: float | None
+    ) -> Reply | Failure:
+        cancelled = threading.Event()
+        try:
+            return await asyncio.to_thread(self.call_process, bound, timeout_s, cancelled)
+        finally:
+            cancelled.set()
+
+    def call_process(
+        self, bound: Callable[[], Any], timeout_s: float | None, cancelled: threading.Event
+    ) -> Reply | Failure:
+        try:
+            outcome = outcome_in_process(lambda: self._encode(_call(bound)), timeout_s, cancelled)
+        except OSError as error:
+            return step_values.failure_of(error)
+        if not self.is_exact or isinstance(outcome, Failure):
+            return outcome
+        if (ending := step_values.ending_of(outcome)) is None:
+            return Failure("PicklingError", "The step's outcome cannot be copied from its process.")
+        return self._keep(ending, outcome)
+
+    def _encode(self, ending: Ending) -> Reply | Failure:
+        return (step_values.exact_outcome if self.is_exact else step_values.json_outcome)(ending)
+
+    def _keep(self, ending: Ending, outcome: Reply | Failure) -> Reply | Failure:
+        """Retain an exact step's ending for its caller, and return the outcome to record."""
+        if not self.is_exact:
+            return outcome
+        self.own = ending
+        if step_values.may_have_key(ending, outcome):
+            outcome = step_values.UNSAVED
+        if outcome is step_values.UNSAVED and self.run is not None:
+            self.run.note_unrecorded(
+                STEP_FILES,
+                f"calls the step {self.name}, whose outcome cannot be saved",
+                "Its steps run again too. To avoid that, return and raise only values that have "
+                "no keys, and that pickle copies without loss.",
+            )
+        return outcome
+
+
+def _current_scheduler() -> Any:
+    """Return the current run's scheduler, or raise `CancelledError` if a newer run replaced it.
+
+    A run is replaced when its rollout goes back to an earlier turn. A `@step` function in the old
+    run's `finally` block must not then clean up what the new run needs.
+    """
+    scheduler = CURRENT.get()
+    if scheduler is not None and scheduler.over and scheduler.superseded:
+        raise asyncio.CancelledError
+    return current_run()
+
+
+def context_outside_runs() -> Context:
+    """Return a copy of the current context that belongs to no run."""
+    context = copy_context()
+    context.run(CURRENT.set, None)
+    return context
+
+
+def context_of_step(seeded: SeededGenerators | None, number: int) -> Context:
+    """Return the context of a step, which shares only the seeded generators with its run."""
+    context = context_outside_runs()
+    context.run(STEP_OF.set, CURRENT.get())
+    if seeded is not None and not seeded.is_single_stream:
+        context.run(STEP_GENERATORS.set, (seeded, f"step {number}"))
+    return context
+
+
+def _release_generators() -> None:
+    if (generators := STEP_GENERATORS.get()) is not None:
+        seeded, name = generators
+        seeded.end_step(name)
+
+
+def _call(bound: Callable[[], Any]) -> Ending:
+    try:
+        return Ending(bound())
+    except Exception as error:  # noqa: BLE001  # every error is passed on to the loop
+        return Ending(error=error)
+    finally:
+        _release_generators()
+
+
+def _inputs(run: Any, bound: functools.partial[Any]) -> str:
+    """Return the digest of a step's inputs, and note if it is given the run's temporary files."""
+    # No hook would see a server or a C library write there for the step.
+    if run.temporary_files.are_named_in(call_inputs.plain_values([bound.args, bound.keywords])):
+        run.note_unrecorded(STEP_FILES, "passes its temporary files to a step", STEP_FILES_ADVICE)
+    return call_inputs.of_step(bound)
+
+
+def _digest(args: Any, kwargs: Any) -> str:
+    """Hash a step's arguments so that a replay notices a change. Return "" if they are not JSON."""
+    try:
+        return hashlib.sha256(json.dumps([args, kwargs], sort_keys=True).encode()).hexdigest()
+    except (TypeError, ValueError):
+        return ""

@@ -1,0 +1,341 @@
+"""Records which task or thread of a run makes each model call, and who waits for it (W77).
+
+Everything here is an observation of the run, and times are positions in one sequence of such
+observations. A replay makes them again, so none is saved.
+
+A turn is in doubt if it came after a time limit of whatever had started or awaited its subtask, or
+if that subtask was left alone and its result was never taken. The end of polling counts as such a
+limit, because nothing shows whether it had succeeded.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import itertools
+import traceback
+import weakref
+from collections.abc import Iterable, Iterator, Mapping
+from numbers import Number
+from types import FrameType
+from typing import Any, Literal
+
+from attrs import define, field
+
+from quiesce._replay.context import CURRENT, STARTING_JOB, SUBTASK, THIS_THREAD
+
+now = itertools.count(1).__next__
+_LOCK_MODULES = ("asyncio.locks", "threading", "anyio._backends._asyncio")
+MIN_POLLS = 2  # A single sleep is a delay, as between the starts of tasks.
+
+
+@define(eq=False)
+class Subtask:
+    """The agent's own task, or a task, a pool's job or a plain thread that descends from it.
+
+    Attributes:
+        id: When it began.
+        turns: How many turns it and its descendants have received.
+        open_calls: How many calls of any kind they have in flight.
+        last_turn_began_at: When the call of their latest turn was made.
+        timed_out_at: When a time limit of its own last expired.
+        slept_at: When it last woke from a sleep, which may have been a wait for a descendant.
+        polls: Its sleeps, and checks in vain after one, since it last did anything else.
+        stopped_polling_at: When it last went on to something else after polling.
+        checked_at: When it was last found to be unfinished.
+        awaited_at: When a wait for it last began.
+        waiter: The last subtask other than its parent that has waited for it.
+        needs_taker: Whether a wait for it may expire unseen, as that for a thread may.
+        is_unread: Whether it got a turn while nothing waited for it, and none has taken its result.
+        is_cut_off: Whether a wait for nothing but its end was given up, so it is no service.
+        may_retry: Whether its next model call may repeat one that its run's end has cut off.
+        inboxes: The users of the queues from which it has taken an item.
+        ended_ns: When its work in a thread, or its last child's, ended on that thread's clock.
+    """
+
+    kind: Literal["agent", "task", "job", "thread"]
+    parent: Subtask | None = None
+    task: weakref.ref[asyncio.Task[Any]] | None = None
+    id: int = field(factory=now)
+    has_ended: bool = False
+    has_called: bool = False
+    turns: int = 0
+    open_calls: int = 0
+    last_turn_began_at: int = 0
+    timed_out_at: int = 0
+    slept_at: int = 0
+    polls: int = 0
+    stopped_polling_at: int = 0
+    checked_at: int = 0
+    awaited_at: int = 0
+    waiter: Subtask | None = None
+    needs_taker: bool = False
+    is_unread: bool = False
+    is_cut_off: bool = False
+    may_retry: bool = False
+    inboxes: tuple[Any, ...] = ()
+    ended_ns: int = 0
+
+    def __attrs_post_init__(self) -> None:
+        if self.parent is not None:
+            self.parent.stop_polling(self.id)
+
+    def lineage(self) -> Iterator[Subtask]:
+        """Yield this subtask and its ancestors, ending with the agent's own task."""
+        subtask: Subtask | None = self
+        while subtask is not None:
+            yield subtask
+            subtask = subtask.parent
+
+    @property
+    def root(self) -> Subtask:
+        return [*self.lineage()][-1]
+
+    @property
+    def is_running(self) -> bool:
+        if self.task is None:
+            return not self.has_ended
+        task = self.task()
+        return task is not None and not task.done()
+
+    @property
+    def is_background(self) -> bool:
+        """Whether it is a task or a plain thread for whose end nothing has waited."""
+        return self.kind in ("task", "thread") and not self.awaited_at
+
+    @property
+    def is_abandoned(self) -> bool:
+        """Whether it is, or is working for, something that its run has cut off."""
+        for each in self.lineage():
+            task = each.task and each.task()
+            if each.is_running and (each.is_cut_off or (task and task.cancelling())):
+                return True
+            if each.kind == "thread" and each.is_background and not each.open_calls:
+                break
+        return False
+
+    @property
+    def is_late(self) -> bool:
+        """Whether a timed wait that may have been for this subtask has expired."""
+        waiters = filter(None, (self.parent, self.waiter))
+        limits = (max(each.timed_out_at, each.stopped_polling_at) for each in waiters)
+        return self.is_cut_off or any(at > self.id for at in limits)
+
+    @property
+    def is_passed_over(self) -> bool:
+        """Whether its parent was seen to go on without waiting for it."""
+        has_slept = self.parent is not None and self.parent.slept_at > self.id
+        return self.checked_at > self.awaited_at or (has_slept and not self.awaited_at)
+
+    def stop_polling(self, at: int) -> None:
+        """Note that this subtask makes a call, starts another, or begins a blocking wait."""
+        if self.polls >= MIN_POLLS:
+            self.stopped_polling_at = at
+        self.polls = 0
+
+    def note_end(self) -> None:
+        self.has_ended = True
+        if self.kind == "job" and self.parent is not None and not self.has_called:
+            # It may have done nothing but wait on its parent's behalf.
+            self.parent.timed_out_at = max(self.parent.timed_out_at, self.timed_out_at)
+
+    def note_wait(self) -> None:
+        """Note that the caller begins to wait for this subtask's end."""
+        if (waiter := current() or SUBTASK.get()) is not None:
+            self.awaited_at = now()
+            self.is_unread = False
+            if self.is_running:
+                waiter.stop_polling(self.awaited_at)
+            if waiter is not self.parent:
+                self.waiter = waiter
+
+    def note_wait_in_vain(self) -> None:
+        self.checked_at = now()
+
+    def note_result_taken(self) -> None:
+        # A callback may take the result only to log an error.
+        if self.is_unread and (current() is not None or not self.is_passed_over):
+            self.is_unread = False
+
+
+def current() -> Subtask | None:
+    """Return the subtask that is executing, or None in a callback or outside all runs."""
+    loop = asyncio._get_running_loop()
+    task: Any = loop and asyncio.current_task(loop)
+    subtask: Subtask | None = getattr(task, "subtask", None)
+    if subtask is not None or hasattr(loop, "is_this_thread"):
+        return subtask
+    return _of(THIS_THREAD.job) if task is None else of_threads_task(task)
+
+
+def of_threads_task(task: Any) -> Subtask | None:
+    """Return the subtask for a task of another thread's event loop, from within its context."""
+    subtask: Subtask | None = getattr(task, "subtask", None)
+    if subtask is not None:
+        return subtask
+    # That loop may run the tasks of any rollout. The context also names older ancestors.
+    starters = filter(None, (SUBTASK.get(), _of(STARTING_JOB.get())))
+    if (parent := max(starters, key=lambda each: each.id, default=None)) is not None:
+        subtask = task.subtask = Subtask("task", parent, weakref.ref(task))
+    return subtask
+
+
+def _of(job: Any) -> Subtask | None:
+    return None if job is None else job.subtask
+
+
+def note_timeout() -> None:
+    """Note that a time limit of the executing code has expired."""
+    if (subtask := current()) is not None:
+        subtask.timed_out_at = now()
+
+
+def note_poll(*, is_sleep: bool) -> None:
+    """Note that the executing code sleeps, or finds a subtask unfinished."""
+    if (subtask := current()) is not None and (is_sleep or subtask.polls):
+        subtask.polls += 1
+
+
+def note_blocking() -> None:
+    """Note that the executing code begins to wait for another thread."""
+    if (subtask := current()) is not None:
+        subtask.stop_polling(now())
+
+
+def note_sending(channel: Any) -> None:
+    """Have a queue or a future carry the unread turns of the subtask that fills it."""
+    if (sender := current()) is not None:
+        for each in sender.lineage():
+            if each.is_unread:
+                _CARRIED.setdefault(channel, {})[each] = each.turns
+
+
+def note_receiving(channel: Any) -> None:
+    """Count the turns that a queue or a future carries as read, once they leave their subtask."""
+    if _CARRIED and channel in _CARRIED and (reader := current()) is not None:
+        for sender, turns in _CARRIED.pop(channel, {}).copy().items():
+            if turns == sender.turns and sender not in reader.lineage():
+                sender.is_unread = False
+
+
+_CARRIED = weakref.WeakKeyDictionary[Any, dict[Subtask, int]]()
+
+
+def note_receiver(wait: Any) -> None:
+    """Note on a new future, event or waiter's lock which run has created it, and when."""
+    if (run := CURRENT.get()) is not None:
+        wait.quiesce_since = now()
+        wait.quiesce_receiver = run.subtasks
+        lineage = run.subtasks.executing().lineage()
+        wait.quiesce_in_background = any(each.is_background for each in lineage)
+
+
+def is_acquiring(frame: FrameType) -> bool:
+    """Return whether this frame is within the acquisition of a lock or a semaphore."""
+    return any(
+        each.f_globals.get("__name__") in _LOCK_MODULES and each.f_code.co_name == "acquire"
+        for each, _ in traceback.walk_stack(frame)
+    )
+
+
+def note_answer(waits: Iterable[Any], value: Any = None) -> None:
+    """Note that the caller ends these waits, during which it may have called the model for them."""
+    if (run := CURRENT.get()) is None:
+        return
+    own = run.subtasks
+    for wait in tuple(waits):
+        peer = getattr(wait, "quiesce_receiver", own)
+        if peer is own or own.executing().last_turn_began_at < wait.quiesce_since:
+            continue
+        if not (peer.has_called_model and _is_scores(value)):
+            own.has_served_peer = True
+            peer.was_served_by_peer = True
+
+
+def _is_scores(value: Any, depth: int = 4) -> bool:
+    """Return whether a value holds only numbers, apart from the keys of mappings."""
+    if depth and isinstance(value, Mapping | list | tuple):
+        items = value.values() if isinstance(value, Mapping) else value
+        return all(_is_scores(item, depth - 1) for item in tuple(items))
+    is_array = getattr(getattr(value, "dtype", None), "kind", None) == "f"
+    return value is None or isinstance(value, Number) or is_array
+
+
+class Subtasks:
+    """The subtasks of one run.
+
+    Attributes:
+        with_turns: Those that have received a turn, except the agent's own task.
+        has_called_model: Whether the run has made a model call that was, or could become, a turn.
+        has_served_peer: Whether it has passed another run a value that may be a model's reply.
+        was_served_by_peer: Whether it has received such a value.
+        permits: For an evaluation in a pause, the futures of its waits for locks and semaphores.
+    """
+
+    permits: list[asyncio.Future[Any]] | None = None
+
+    def __init__(self) -> None:
+        self.root = Subtask("agent")
+        self.with_turns: dict[Subtask, None] = {}
+        self.has_served_peer = False
+        self.was_served_by_peer = False
+        self._model_calls = 0
+        self._open: dict[int, tuple[Subtask, int]] = {}  # by call number, with when it was made
+        self._has_late_turn = False
+
+    @property
+    def has_called_model(self) -> bool:
+        return self._model_calls > 0
+
+    @property
+    def has_unread_reply(self) -> bool:
+        return self._has_late_turn or any(each.is_unread for each in self.with_turns)
+
+    def executing(self) -> Subtask:
+        """Return the subtask of this run on whose behalf the caller executes."""
+        subtask = current() or SUBTASK.get()
+        return subtask if subtask is not None and subtask.root is self.root else self.root
+
+    def begin_call(self, number: int, *, is_for_model: bool) -> None:
+        subtask = self.executing()
+        subtask.stop_polling(now())
+        self._open[number] = subtask, now()
+        self._model_calls += is_for_model
+        for each in subtask.lineage():
+            each.has_called = True
+            each.open_calls += 1
+
+    def end_call(self, number: int, *, is_turn: bool = False, is_untrained: bool = False) -> None:
+        """Note that the run has received a call's outcome, or has abandoned the call."""
+        if number not in self._open:
+            return
+        subtask, began_at = self._open.pop(number)
+        self._model_calls -= is_untrained
+        for each in subtask.lineage():
+            each.open_calls -= 1
+            if not is_turn:
+                continue
+            each.turns += 1
+            each.last_turn_began_at = max(each.last_turn_began_at, began_at)
+            if each is not self.root:
+                self.with_turns[each] = None
+                self._has_late_turn |= each.is_late
+                each.is_unread = each.is_passed_over or (each.needs_taker and not each.awaited_at)
+
+    def note_value_for(self, peer: Subtasks) -> None:
+        """Note that this run completes a future of another run with a value."""
+        giver = self.executing()
+        is_service = any(
+            each.is_background or (each.waiter is not None and each.waiter.root is peer.root)
+            for each in giver.lineage()
+            if each.turns
+        )
+        # The members of a group may exchange scores, but then each has called the model itself.
+        if is_service or (giver.turns and not peer.has_called_model):
+            self.has_served_peer = True
+            peer.was_served_by_peer = True
+
+    def allow_retries(self) -> None:
+        """Note which subtasks have a call in flight as the run ends."""
+        for subtask, _ in self._open.values():
+            for each in subtask.lineage():
+                each.may_retry = True

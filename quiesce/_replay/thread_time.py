@@ -1,0 +1,108 @@
+"""Decides which of a worker thread's waits count on its clock (H39).
+
+A wait that a call or a rollout's code ends may have been prolonged by quiesce, so the thread then
+continues at its run's time. Any other wait, as for a process or a timeout, takes real time.
+"""
+
+from __future__ import annotations
+
+from typing import NamedTuple, Protocol
+
+from quiesce._replay.context import CURRENT, THIS_THREAD
+from quiesce._replay.thread_clock import ThreadClock
+
+
+class SharedTime(Protocol):
+    """What a thread needs from its `RunClock`."""
+
+    main: ThreadClock
+
+    @property
+    def last_release(self) -> object: ...
+
+    def shown_ns(self) -> int: ...
+
+    def peek_s(self) -> float: ...
+
+    def counted_ns(self, ended_ns: int) -> int: ...
+
+
+class WorkEnd(NamedTuple):
+    """How far a rollout's code had come when it woke a thread.
+
+    Attributes:
+        run: Identifies its run, and keeps nothing of it alive.
+    """
+
+    run: object
+    at_ns: int
+
+
+ON_EVENT_LOOP = WorkEnd(None, 0)
+
+
+class ThreadTime:
+    """Keeps the clock of one thread job in step with its run.
+
+    Attributes:
+        is_waiting: Whether the thread is between `begin_wait` and `end_wait`.
+        lead_ns: How far its clock was ahead of the run's timers when it began.
+    """
+
+    def __init__(self, clock: ThreadClock, run: SharedTime, starter: ThreadClock) -> None:
+        self.clock = clock
+        self.is_waiting = False
+        self._run = run
+        self._wait_began_ns = starter.peek_ns()
+        self._release = run.last_release
+        self._reply_span_us: int | None = None
+        clock.resume_in(starter.span_us, starter.epoch_ns)
+        clock.resume_at(self._wait_began_ns)
+        self.lead_ns = self._wait_began_ns - round(run.peek_s() * 1e9)
+
+    def progress(self) -> WorkEnd:
+        """Return this thread's time, for whatever waits for it."""
+        return WorkEnd(self.clock.count, self._run.counted_ns(self.clock.peek_ns()))
+
+    def begin_wait(self) -> None:
+        self.is_waiting = True
+        self._wait_began_ns = self.clock.peek_ns()
+        self._release = self._run.last_release
+
+    def end_wait(self, waker: WorkEnd | None) -> None:
+        """End a wait. Unless a rollout's code has done that, it has taken real time."""
+        self.is_waiting = False
+        if waker is not None:
+            self.resume(waker.at_ns if waker.run is self.clock.count else 0)
+            self.end_call()
+
+    def resume(self, work_ended_ns: int = 0) -> None:
+        at_ns = max(self._wait_began_ns, self._run.shown_ns(), work_ended_ns)
+        # Only a saved reply makes a wait longer than it really was.
+        if at_ns < self.clock.peek_ns() or self._release is not self._run.last_release:
+            self.clock.resume_at(at_ns)
+
+    def note_reply(self) -> None:
+        """Note that the event which is being delivered ends a call of this thread."""
+        self._reply_span_us = self._run.main.span_us
+
+    def end_call(self) -> None:
+        """Continue from that event. The thread calls this itself, so it is measuring nothing."""
+        if (span_us := self._reply_span_us) is not None:
+            self._reply_span_us = None
+            self._wait_began_ns = 0
+            self.clock.resume_in(span_us, self._run.main.epoch_ns)
+
+
+def end_call() -> None:
+    """Note that the current thread has the outcome of a call."""
+    if THIS_THREAD.job is not None:
+        THIS_THREAD.job.time.end_call()
+
+
+def as_waker() -> WorkEnd | None:
+    """Describe the caller, which wakes another thread, or return None if it is no rollout's."""
+    job = THIS_THREAD.job
+    # A pool's thread completes a job's future after it has left the job.
+    work: WorkEnd | None = THIS_THREAD.last_work if job is None else job.time.progress()
+    return work or (None if CURRENT.get() is None else ON_EVENT_LOOP)

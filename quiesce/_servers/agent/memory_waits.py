@@ -1,0 +1,377 @@
+"""Follows the runs that may wait in memory for a rollout that quiesce has taken away (H41 to H43).
+
+A crash takes away the rollouts that had finished, and a pause those that it holds. A run that waits
+first gets the finished ones replayed. If that does not help, it ends without a score.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import sys
+from collections import OrderedDict
+from collections.abc import Callable
+from contextvars import Context
+from functools import cache
+from time import process_time, thread_time  # the real ones: patches leave this package alone
+from typing import Any
+
+from attrs import define
+
+from quiesce._replay import subtasks
+from quiesce._replay.patches.plain_threads import waits_at_shared_queue
+from quiesce._replay.scheduler import Scheduler
+from quiesce._replay.subtasks import Subtask
+from quiesce._servers.agent.partners import PartnerRun
+from quiesce._servers.agent.runs import LoopRun
+from quiesce.fsm.ports.outcome import Refused
+from quiesce.participants.gym.protocol import wire
+from quiesce.participants.gym.protocol.ends import TIMEOUT, RunError
+from quiesce.storage.journal.saved_calls import has_replayed_step
+from quiesce.storage.journal.unrecorded import CONNECTION, side_effect
+
+CHECK_S = 0.25
+MANY_RUNS = 64
+MAX_CHECKING_SHARE = 0.02  # of the event loop's time, for that many
+MIN_WAIT_S = 0.5  # A shorter wait is taken to be a poll.
+MIN_POLLING_S = 1.5
+ASK_WIDER_S = 3.0
+DEADLOCK_S = 20.0  # for a wait while no run of the process works
+STUCK_S = 600.0  # for a replay's wait beside runs that work, and may hold what it needs
+MAX_IDLE_CPU_SHARE = 0.1
+MAX_REMEMBERED = 65_536
+PAUSED_PEER = (
+    "It waits in memory, and seems to need something that a paused rollout holds, such as a "
+    "semaphore. Evaluate outside the pause, or give evaluations their own."
+)
+
+
+@define(eq=False)
+class _Wait:
+    """What is known about a run since its latest call.
+
+    Attributes:
+        calls: How many calls the run had made.
+        sleeps: The timers of its first sleeps. Those are work, whereas later ones may be polls.
+        waiters: The subtasks that may be waiting.
+        checked_at: When that was noted, on the clock of `subtasks`.
+        wake_ups: How many wake-ups the run had had by then.
+        idle_s: For how long it has had no call in flight.
+        waited_s: For how long it has done no work of any other kind either.
+        unbroken_s: The part of that since a time limit last expired, and in which no thread or
+            child process may have worked for it.
+        needs_permit: Whether an evaluation was seen to wait for something that a run can hold.
+    """
+
+    calls: int
+    sleeps: frozenset[int]
+    waiters: tuple[Subtask, ...] = ()
+    checked_at: int = 0
+    wake_ups: int = 0
+    idle_s: float = 0.0
+    waited_s: float = 0.0
+    unbroken_s: float = 0.0
+    needs_permit: bool = False
+
+    @property
+    def has_expired(self) -> bool:
+        return any(waiter.timed_out_at > self.checked_at for waiter in self.waiters)
+
+
+@define(eq=False)
+class WaitingGroup:
+    """The members of a group that this process executes after a crash.
+
+    Attributes:
+        finished: The members that have finished, as far as the trainer has said.
+        has_met: Whether the journal of a finished member shows a wake-up by another run.
+        ask_after_s: How long a wait must be for the next request. A result may be on its way.
+    """
+
+    finished: tuple[str, ...] = ()
+    has_met: bool = False
+    ask_after_s: float = 0.0
+
+
+class MemoryWaits:
+    """Checks the runs of one agent server, for as long as any of them needs that.
+
+    Args:
+        on_stuck: Called when a group must start over, although its traces are in this process.
+
+    Attributes:
+        is_damaged: Whether a replay was cancelled after it had met other runs, or with tasks left.
+            It may have taken with it a task that serves others.
+    """
+
+    def __init__(self, on_stuck: Callable[[], None]) -> None:
+        self.is_damaged = False
+        self._on_stuck = on_stuck
+        self._runs: dict[LoopRun, _Wait | None] = {}
+        self._groups: dict[str, WaitingGroup] = {}
+        self._executed = OrderedDict[str, bool]()  # False for a partner that is incomplete
+        self._requests: dict[str, asyncio.Future[str]] = {}  # by rollout
+        self._checking: asyncio.Task[None] | None = None
+        self._deadlock_s = 0.0
+
+    def add(self, run: LoopRun) -> None:
+        """Note that this process executes a run."""
+        self._runs[run] = None
+        self._deadlock_s = 0.0
+        if run.during_pause:
+            run.scheduler.subtasks.permits = []
+        self._executed[run.rollout_id] = not isinstance(run, PartnerRun)
+        if run.sharing is not None:
+            self._groups.setdefault(run.group, WaitingGroup(run.sharing.finished))
+        if len(self._executed) > MAX_REMEMBERED:
+            self._executed.popitem(last=False)
+        if _needs_checks(run) and (self._checking is None or self._checking.done()):
+            self._checking = asyncio.create_task(self._keep_checking(), context=Context())
+
+    def remove(self, run: LoopRun) -> None:
+        self._runs.pop(run, None)
+
+    def note_replayed(self, partner: PartnerRun) -> None:
+        self._executed[partner.rollout_id] = True
+
+    def has_executed(self, rollout_id: str) -> bool:
+        return rollout_id in self._executed
+
+    def group(self, name: str) -> WaitingGroup:
+        return self._groups.setdefault(name, WaitingGroup())
+
+    def members(self, group: str) -> list[LoopRun]:
+        return [run for run in self._runs if run.group == group and not run.over]
+
+    async def until_answered(self, run: LoopRun) -> None:
+        """Wait for a run's end, or raise Refused to request finished rollouts for it."""
+        asking: asyncio.Future[Any] = asyncio.get_running_loop().create_future()
+        self._requests[run.rollout_id] = asking
+        reply = run.reply
+        try:
+            await asyncio.wait([reply, asking], return_when=asyncio.FIRST_COMPLETED)
+        finally:
+            if self._requests.get(run.rollout_id) is asking:
+                del self._requests[run.rollout_id]
+        if not reply.done():
+            raise Refused(asking.result(), "Send the request again, with `partners`.")
+        # Its threads may be waiting still, so the refusal cannot wait for them as others do.
+        error = reply.exception()
+        if isinstance(error, Refused) and error.code in wire.WAITED_IN_VAIN:
+            raise error
+
+    def review(self, run: LoopRun, error: RunError | None) -> None:
+        """Cancel a run whose code has ended, if a wait that quiesce caused has shaped its end."""
+        if (wait := self._runs.get(run)) is None:
+            return
+        self._note_expiry(run, wait)
+        if wait.calls != run.scheduler.calls_made or wait.waited_s < MIN_WAIT_S:
+            return
+        has_given_up = wait.wake_ups == run.scheduler.wake_ups and (error or run.is_behind)
+        if error and error.kind == TIMEOUT:
+            self._end_wait(run)
+        elif has_given_up and self._lacks_member(run):
+            if run.is_behind or self._has_shared(run):
+                self._end_wait(run)
+            else:
+                run.note_doubt(wire.UNCERTAIN_TIMES)
+
+    # -- who waits -------------------------------------------------------------------------------
+
+    async def _keep_checking(self) -> None:
+        period_s = CHECK_S
+        while any(map(_needs_checks, self._runs)):
+            of_threads_s = process_time() - thread_time()
+            await asyncio.sleep(period_s)
+            began_s = thread_time()
+            # A run may wait for a plain thread, whose work nothing else shows.
+            computes = process_time() - began_s - of_threads_s > MAX_IDLE_CPU_SHARE * period_s
+            self._check(period_s, computes=computes)
+            took_s = thread_time() - began_s if len(self._runs) > MANY_RUNS else 0.0
+            period_s = max(CHECK_S, took_s / MAX_CHECKING_SHARE)
+        self._groups.clear()
+        self._deadlock_s = 0.0
+
+    def _check(self, passed_s: float, *, computes: bool) -> None:
+        needed = {run.group for run in self._runs if not (run.over or isinstance(run, PartnerRun))}
+        self._groups = {name: group for name, group in self._groups.items() if name in needed}
+        has_children = cache(_has_children)
+        runs = [run for run in self._runs if not (run.over or run.is_paused)]
+        waits = {run: self._observe(run, passed_s, has_children, computes=computes) for run in runs}
+        if not all(wait and wait.waited_s and not _connects(run) for run, wait in waits.items()):
+            self._deadlock_s = 0.0
+        elif waits and not computes:
+            self._deadlock_s += passed_s
+        asks_wider = self._deadlock_s - passed_s < ASK_WIDER_S <= self._deadlock_s
+        for run, wait in waits.items():
+            if wait is None or run.over:
+                continue
+            if isinstance(run, PartnerRun):
+                if run.group not in needed and wait.waited_s >= DEADLOCK_S:
+                    run.cancel(wire.STALE_ATTEMPT, "its group has ended")
+            elif min(self._deadlock_s, wait.waited_s) >= DEADLOCK_S:
+                self._end_wait(run)
+            elif wait.waited_s >= STUCK_S and run.is_behind:
+                self._end_replay(run)
+            elif run.group and asks_wider:
+                asks_wider = not self._ask(run, wire.NEEDS_PEERS)
+            elif run.group and (wait.waited_s or wait.idle_s >= ASK_WIDER_S):
+                group = self.group(run.group)
+                if wait.idle_s >= group.ask_after_s and self._ask(run, wire.NEEDS_PARTNERS):
+                    group.ask_after_s = max(ASK_WIDER_S / 2, 4 * wait.idle_s)
+
+    def _observe(
+        self, run: LoopRun, passed_s: float, has_children: Callable[[], bool], *, computes: bool
+    ) -> _Wait | None:
+        """Update what is known about a run's wait. Return None if it has a call in flight."""
+        scheduler = run.scheduler
+        if run.work is None or run.work.done():
+            return None
+        if (wait := self._runs[run]) is not None:
+            self._note_expiry(run, wait)
+        if run.is_calling:
+            self._runs[run] = None
+            return None
+        timers = scheduler.clock.timers
+        if wait is None or wait.calls != scheduler.calls_made:
+            sleeps = (number for number, timer in timers.items() if not timer.is_time_limit)
+            wait = self._runs[run] = _Wait(scheduler.calls_made, frozenset(sleeps))
+            passed_s = 0.0
+        wait.idle_s += passed_s
+        has_met = bool(run.group) and self.group(run.group).has_met
+        if (
+            not wait.sleeps.isdisjoint(timers)
+            or scheduler.jobs.are_busy
+            or (_connects(run) and not has_met)
+            or (side_effect(run.journal.unrecorded) and has_children())
+        ):
+            wait.waited_s = wait.unbroken_s = 0.0
+            return wait
+        wait.waited_s += passed_s
+        if run.during_pause and not wait.needs_permit:
+            wait.needs_permit = _waits_for_permit(scheduler)
+        if wait.has_expired:
+            wait.unbroken_s = 0.0
+        elif not (computes or has_children()):
+            wait.unbroken_s += passed_s
+        wait.wake_ups = scheduler.wake_ups
+        in_threads = (job.subtask for job in scheduler.jobs.working_jobs())
+        wait.waiters = (scheduler.subtasks.root, *scheduler.subtasks.with_turns, *in_threads)
+        wait.checked_at = subtasks.now()
+        return wait
+
+    def _note_expiry(self, run: LoopRun, wait: _Wait) -> None:
+        """Discard or mark what an agent does after it may have waited in vain."""
+        if run.over or isinstance(run, PartnerRun):
+            return
+        has_expired = wait.unbroken_s >= MIN_WAIT_S and wait.has_expired
+        # Nothing can have answered the polls of a run that leaves a deadlock by itself.
+        has_gone_on = wait.calls != run.scheduler.calls_made or (run.work and run.work.done())
+        has_given_up = has_gone_on and min(self._deadlock_s, wait.waited_s) >= MIN_POLLING_S
+        if has_expired and self._lacks_paused_run(run):
+            self._end_wait(run)
+        elif (has_expired or has_given_up) and self._lacks_member(run):
+            if self._has_shared(run) or (has_expired and run.is_behind):
+                self._start_over(run.group)
+            else:  # An agent that shares nothing looks the same when it backs off.
+                run.note_doubt(wire.UNCERTAIN_TIMES)
+
+    def _ask(self, run: LoopRun, code: str) -> bool:
+        asking = self._requests.pop(run.rollout_id, None)
+        if asking is not None:
+            asking.set_result(code)
+        return asking is not None
+
+    # -- whose fault it is -----------------------------------------------------------------------
+
+    def _lacks_member(self, run: LoopRun) -> bool:
+        return bool(run.group) and not all(map(self._executed.get, self.group(run.group).finished))
+
+    def _has_shared(self, run: LoopRun) -> bool:
+        """Return whether a wake-up shows that a run or its finished members share memory."""
+        return run.scheduler.shares_memory or self.group(run.group).has_met
+
+    def _lacks_paused_run(self, run: LoopRun) -> bool:
+        return bool(run.during_pause) and any(other.is_paused for other in self._runs)
+
+    def _end_wait(self, run: LoopRun) -> None:
+        """End a run that waits in vain, unless it would do so without quiesce too."""
+        if run.over:
+            return
+        is_deadlocked = self._deadlock_s >= MIN_WAIT_S
+        # A step that its replay has skipped may have provided what it waits for.
+        needs_steps = has_replayed_step(run.journal) and not run.scheduler.shares_memory
+        is_replaying = not run.scheduler.replayed.is_set()
+        was_stuck = run.sharing is not None and run.sharing.was_stuck
+        if self._lacks_paused_run(run):
+            self._end_evaluation(run)
+        elif self._lacks_member(run):
+            self._start_over(run.group)
+        elif is_replaying and (needs_steps or not run.group):
+            run.diverge("the loop waits for something that its replay does not bring")
+        elif run.group and (run.is_behind or (is_deadlocked and self.is_damaged)):
+            self._start_over(run.group)
+        elif was_stuck and is_deadlocked and not self.group(run.group).finished:
+            # A member that had finished since would show that no other group is needed.
+            run.cancel(wire.STILL_STUCK, wire.START_OVER[wire.STILL_STUCK])
+
+    def _end_evaluation(self, run: LoopRun) -> None:
+        """Refuse an evaluation that needs a paused run, or mark one whose wait may be its own."""
+        wait = self._runs[run]
+        scheduler = run.scheduler
+        has_ended = run.work is None or run.work.done()
+        may_end = has_ended or scheduler.clock.timers or scheduler.jobs.working_jobs()
+        is_stuck = self._deadlock_s >= (STUCK_S if may_end else DEADLOCK_S)
+        if is_stuck or (wait and wait.needs_permit):
+            run.cancel(wire.NEEDS_PAUSED, PAUSED_PEER)
+        else:
+            run.note_doubt(wire.UNCERTAIN_TIMES)
+
+    def _end_replay(self, run: LoopRun) -> None:
+        """Stop a run from catching up. A run that works may still give it what it waits for."""
+        if self._lacks_member(run):
+            self._start_over(run.group)
+        elif not (run.scheduler.replayed.is_set() or run.leave_replay()):
+            run.diverge(f"its replay has made no call for {STUCK_S:g} s")
+
+    def _start_over(self, group: str) -> None:
+        """Cancel a group, and those that would each need another restart for the same reason."""
+        waiting = (run for run, wait in self._runs.items() if wait and wait.waited_s >= MIN_WAIT_S)
+        lacking = filter(self._lacks_member, waiting)
+        groups = {group, *(run.group for run in lacking if run.is_behind or self._has_shared(run))}
+        for run in [run for run in self._runs if run.group in groups]:
+            run.cancel(wire.STUCK, wire.START_OVER[wire.STUCK])
+        for name in groups:
+            self._groups[name] = WaitingGroup()
+        self._on_stuck()
+
+
+def _needs_checks(run: LoopRun) -> bool:
+    return not run.over and bool(
+        run.group or run.during_pause or not run.scheduler.replayed.is_set()
+    )
+
+
+def _waits_for_permit(run: Scheduler) -> bool:
+    """Return whether it waits for a lock, a semaphore, a pool's thread or a shared queue's item."""
+    if not all(future.done() for future in run.subtasks.permits or ()):
+        return True
+    frames = sys._current_frames()
+    for job in run.jobs.working_jobs():
+        if job.thread not in frames or subtasks.is_acquiring(frames[job.thread]):
+            return True
+    return any(run.jobs.at_builtin_locks(frames)) or waits_at_shared_queue(run)
+
+
+def _connects(run: LoopRun) -> bool:
+    """Return whether a run has connections of its own, on which it may wait unseen."""
+    return any(action.kind == CONNECTION for action in run.journal.unrecorded)
+
+
+def _has_children() -> bool:
+    """Return whether this process has a child."""
+    try:
+        os.waitid(os.P_ALL, 0, os.WEXITED | os.WNOHANG | os.WNOWAIT)
+    except ChildProcessError:
+        return False
+    return True

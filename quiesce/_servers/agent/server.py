@@ -1,0 +1,595 @@
+"""The agent server, which runs user-written agent loops and can pause, save and resume them."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import math
+from collections.abc import Awaitable, Callable, Mapping, Sequence
+from contextvars import copy_context
+from copy import deepcopy
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+import httpx
+from attrs import evolve
+from starlette.requests import Request
+
+from quiesce._replay import callers
+from quiesce._replay.context import GUARD
+from quiesce._replay.patches import (
+    clocks,
+    http_clients,
+    plain_threads,
+    side_effects,
+    signals,
+    sockets,
+    temporary_names,
+    thread_pools,
+)
+from quiesce._replay.scheduler import ignore, was_woken_by_peer
+from quiesce._replay.scope import Scope
+from quiesce._replay.thread_clock import ClockKind
+from quiesce._replay.thread_jobs import ThreadCancelled
+from quiesce._servers.agent import control_messages, external
+from quiesce._servers.agent.activity import ActivityRecord, Findings
+from quiesce._servers.agent.memory_waits import MemoryWaits
+from quiesce._servers.agent.partners import PartnerRun, PartnerTransport
+from quiesce._servers.agent.runs import LoopRun
+from quiesce._servers.agent.transport import JournalTransport
+from quiesce._servers.agent.trials import Trials
+from quiesce._servers.agent.watchdog import Watchdog
+from quiesce._servers.agent.withholding import (
+    can_withhold,
+    end_reproduction,
+    must_repeat,
+    withhold,
+)
+from quiesce._servers.hold.model_users import ModelUsers
+from quiesce._servers.hold.part import Read
+from quiesce._servers.hold.routes import Route
+from quiesce._servers.http.asgi import (
+    App,
+    error_response,
+    log_raised,
+)
+from quiesce._servers.runs import outages
+from quiesce._servers.runs.rollout_states import (
+    RESOURCE,
+    STATELESS,
+    STEP,
+    Ending,
+    RetainedResult,
+    RolloutState,
+    SavedRun,
+    ServerRun,
+    build_run_reply,
+)
+from quiesce._servers.runs.saved import AgentPart, read_part
+from quiesce._servers.runs.server import NO_RUN_TOKEN, Mode, RunServer
+from quiesce._servers.runs.service_router import ServiceRouter
+from quiesce._servers.runs.write_ahead import WriteAhead
+from quiesce.fsm.ports.logs import logger
+from quiesce.fsm.ports.outcome import Refused
+from quiesce.fsm.ports.parsing import check_choice
+from quiesce.participants import open_files
+from quiesce.participants.gym.protocol import blame, branching, weights, wire
+from quiesce.participants.gym.protocol.ends import (
+    AGENT_ERROR,
+    SETUP_ERROR,
+    TOOL_SERVER,
+    RunError,
+    RunFailed,
+)
+from quiesce.storage.journal.journal import Record, ReplayMismatch
+from quiesce.storage.journal.records import decode_journal
+from quiesce.storage.journal.resume import ResumePlan
+from quiesce.storage.journal.tagged_values import untagged
+from quiesce.storage.journal.unrecorded import DIVERGED, rerun_reason, side_effect
+
+log = logger("quiesce.gym.agent")
+raised_log = logger("quiesce.gym.agent.raised")  # `quiesce run` shows tracebacks in its place.
+
+RESTART_AFTER_S = 1.0  # The trainer has to learn first which groups start over.
+
+Loop = Callable[[dict[str, Any], httpx.AsyncClient], Awaitable[Any]]
+
+
+class AgentServer(RunServer[LoopRun]):
+    """Runs an agent loop for each rollout, and records its calls so that a restore can replay them.
+
+    Its attribute `app` is the ASGI app to pass to `serve`. It serves POST /run and the control
+    routes.
+
+    Args:
+        name: The server's name in the trainer's list, such as "agent" or "agent/0".
+        loop: `async def loop(task, http)`, which returns the rollout's result. It calls the model
+            and the tools through the httpx client `http`.
+        servers: The base URL of each server that the loop calls, by name. List replicas as
+            `tools/0` and `tools/1`; the loop calls them as `http://tools`.
+        root: The snapshot root.
+        token: The bearer token of the control routes.
+        run_token: The bearer token of POST /run. Without one, only processes on this host may start
+            rollouts.
+        policy: The name of the model's service in `servers`.
+        mode: Pass "restart_only" if the loop does I/O that cannot be recorded. Its rollouts then
+            start over after a restore.
+        isolation: Pass "shared" if rollouts influence each other, as for `ResourceServer`.
+        sources: Give loops a clock and random numbers that a replay repeats. If False, they get the
+            real ones.
+        clock: With "real", loops read the true time, as for `Job`.
+        inner: A transport for all servers, or one for each name, in place of the network.
+        app: The ASGI app of an agent that is itself a server. It gets requests without quiesce's
+            headers, and the loop's requests to the server `name`, which are part of the run.
+        write_ahead: Keep journals in the root, at most one turn behind, so that a replica can
+            continue from them if this server is lost.
+        record_requests: Record the task and request bodies, so that rollouts can be read, replayed
+            and forked. A restore needs only their digests.
+        keep_replies: If a replay diverges, let the loop start over with its saved replies for equal
+            requests, as a loop that cannot be replayed always does. A `Job` turns this on.
+        replay_effects: Replay a loop that runs blocking commands or creates files, with its old ids
+            and times, instead of running it again. It then finds whatever it named after those.
+        allow_uncaptured: Keep the result of a rollout whose tokens may lack a model call (W77).
+    """
+
+    def __init__(
+        self,
+        name: str,
+        loop: Loop,
+        servers: Mapping[str, str],
+        root: Path | str,
+        token: str | None,
+        *,
+        run_token: str | None = None,
+        policy: str = "policy",
+        mode: Mode = "export",
+        isolation: wire.Isolation = "per_session",
+        sources: bool = True,
+        clock: ClockKind = "active",
+        inner: httpx.AsyncBaseTransport | Mapping[str, httpx.AsyncBaseTransport] | None = None,
+        app: App | None = None,
+        write_ahead: bool = False,
+        record_requests: bool = True,
+        keep_replies: bool = False,
+        replay_effects: bool = False,
+        allow_uncaptured: bool = False,
+    ) -> None:
+        check_choice("mode", mode, Mode)
+        check_choice("isolation", isolation, wire.Isolation)
+        check_choice("clock", clock, ClockKind)
+        itself = None if app is None else (name, app)
+        router = ServiceRouter(servers, inner, policy, itself)
+        super().__init__(name, router, root, token, run_token)
+        self.mode = mode
+        self._gave_up_s = -math.inf
+        self._part = AgentPart(self._rollouts, saves_runs=mode == "export")
+        self.app.routes[weights.STOP_CLOCKS] = Route(wire.Control, self._stop_clocks)
+        self.app.routes[f"{wire.CHECKPOINT}/drain"] = Route(wire.Drain, self._drain)
+        self.isolation, self._loop, self._sources, self._app = isolation, loop, sources, app
+        self._clock = clock
+        self._records_requests = record_requests
+        self._holds_images = False  # Only a job's readers are sure to fill in its rows.
+        self._keeps_replies = keep_replies
+        self._replays_effects = replay_effects
+        self._allows_uncaptured = allow_uncaptured
+        if write_ahead and mode == "export":
+            self._write_ahead = WriteAhead(self.gate.root)
+        models = [router.urls[server] for server in router.services[policy]]
+        self._model_users = ModelUsers(self.app, models)
+        self._is_model = router.is_model  # one object for all runs (H20)
+        self._watchdog: Watchdog | None = None
+        self._trials: Trials | None = None
+        self._waits = MemoryWaits(self._restart_soon)
+        self._restarting: asyncio.Task[None] | None = None
+        thread_pools.install()
+        sockets.install()
+        plain_threads.install()
+        side_effects.install()
+        temporary_names.install()
+
+    def waits_for(self, blocker: str) -> str:
+        """Describe what keeps a rollout from pausing, naming the server of a call that hangs.
+
+        Args:
+            blocker: The id of a rollout that a save is waiting for.
+
+        Returns:
+            A description for error messages and logs.
+        """
+        run = self._rollouts.entries.get(blocker)
+        if not isinstance(run, LoopRun):
+            return blocker
+        longest = run.longest_call()
+        if longest is None:
+            return f"the loop of {blocker} is still running its own code"
+        call, place, took_s = longest
+        if place == STEP:
+            return f"step {call.route!r} of {blocker} has not ended for {took_s:.0f} s"
+        server = self._router.server_for(call.server, blocker)
+        return (
+            f"{server} has not answered {blocker} for {took_s:.0f} s ({call.method} {call.route})"
+        )
+
+    async def _serve(self, scope: Any, receive: Any, send: Any) -> None:
+        """Handle an ASGI request. Without a rollout header, it goes to the user's app, if any."""
+        request = Request(scope, receive) if scope["type"] == "http" else None
+        if self._app is None or request is None or wire.ROLLOUT in request.headers:
+            await super()._serve(scope, receive, send)
+        else:
+            await self._forward(self._app, request, send)
+
+    async def _forward(self, app: App, request: Request, send: Any) -> None:
+        """Pass a request that belongs to no rollout on to the user's ASGI app.
+
+        The work that such a request starts is not saved, and pauses do not affect it (H7).
+        """
+        if request.method == "POST":
+            try:
+                # a POST may start work, so it needs the run token (W13)
+                self._run_admission.check(request, NO_RUN_TOKEN)
+            except Refused as refusal:
+                await error_response(refusal)(request.scope, request.receive, send)
+                return
+        await app(request.scope, request.receive, send)
+
+    def _new_run(
+        self, request: wire.RunRequest, plan: ResumePlan, _: SavedRun | None = None
+    ) -> LoopRun:
+        """Create a run of the agent loop, which first replays the plan's journal, if it has one."""
+        if plan.is_fork and self.mode == "restart_only":
+            why = f'{self.name} cannot replay its loops (mode="restart_only")'
+            raise Refused(branching.NOT_FORKABLE, f"{request.rollout_id}: {why}")
+        plan = self._prepared(plan)
+        run = LoopRun(
+            request,
+            plan,
+            self.gate.seen_by(request.during_pause),
+            self._rollouts.mark_dirty,
+            sources=self._sources,
+            clock=self._clock,
+            write_ahead=self._write_ahead,
+            holds=self._holds_of(request),
+            unsaved_tools=self._router.unsaved,
+        )
+        run.scheduler.replays_effects = self._replays_effects
+        if plan.journal is not None:
+            is_plain = run.aligned and plan.cause != "rescored" and not plan.journal.forks
+            run.may_leave_replay = self._keeps_replies and is_plain and not plan.go_backs_left
+            # The successor must not inherit this run's context, or its loop's changes to the task.
+            again = evolve(request, task=deepcopy(request.task))
+            context = copy_context()
+            run.replace = lambda diverged, why: context.run(self._replace, again, diverged, why)
+        return run
+
+    def _prepared(self, plan: ResumePlan) -> ResumePlan:
+        """Install the patches that a run needs, and choose its way to resume."""
+        http_clients.install()  # repeated for each run, because a library may be imported late
+        signals.install()
+        if self._sources:
+            clocks.install(plan.journal.beginning.seed if plan.journal else "")
+        return evolve(plan, journal=plan.journal and external.migrated(plan.journal)).with_way()
+
+    def _replace(self, request: wire.RunRequest, run: LoopRun, detail: str) -> None:
+        """Let another run take over from one that has diverged, if that can save any turns."""
+        plan = run.plan
+        self._waits.is_damaged |= run.scheduler.has_met_peers
+        may_go_back = plan.go_backs_left and not plan.has_new_judge(run.journal)
+        if may_go_back and not run.scheduler.may_send.is_set():
+            self._go_back(request, run, detail)
+        elif plan.is_fork or plan.way == "rerun_with_steps":
+            return
+        elif plan.way == "rerun" or self._keeps_replies:
+            log.info("%s runs again, because %s", run.rollout_id, detail)
+            if not rerun_reason(run.journal.unrecorded):
+                run.journal.note_unrecorded(DIVERGED)
+            self._take_over(request, run, plan.running_again(run.journal))
+
+    def _take_over(self, request: wire.RunRequest, run: LoopRun, plan: ResumePlan) -> LoopRun:
+        """Replace `run` atomically, so that no snapshot misses the rollout.
+
+        The new run reuses the old one's number, and answers `request`.
+        """
+        successor = self._new_run(request, plan)
+        successor.reply, run.reply = run.reply, successor.reply
+        run.scheduler.superseded = True
+        return self._launch(successor)
+
+    def _go_back(self, request: wire.RunRequest, run: LoopRun, detail: str) -> None:
+        """Restart a run that has sent nothing from the last call that matched its journal (B2)."""
+        journal = run.journal
+        run.scheduler.save_reads()
+        successor = self._take_over(request, run, run.plan.going_back(journal))
+        successor.journal.note_going_back(journal)
+        turns = len(journal.committed()), len(successor.journal.committed())
+        log.info(
+            "%s goes back from turn %d to turn %d and continues from there, because its replay "
+            "differs from the saved run: %s",
+            run.rollout_id,
+            *turns,
+            detail,
+        )
+
+    async def _play(self, run: LoopRun) -> tuple[Any, RunError | None]:
+        """Run the agent loop, and return its result and its error, if any."""
+        callers.begin(run.scheduler, self._is_model)
+        run.unreached = callers.LIVE[run.scheduler].unreached
+        has_failed = True
+        try:
+            result, error = await self._call_loop(run)
+            has_failed = error is not None
+        finally:
+            verdict = callers.end(run.scheduler, has_failed=has_failed)
+        if self._trials is not None:
+            self._trials.check_replies(run)
+        if verdict.error is not None and not self._allows_uncaptured:
+            result = None
+            error = RunError(AGENT_ERROR, verdict.error)
+        if verdict.is_uncertain and not run.over:
+            run.note_doubt(wire.UNCERTAIN_TURNS)
+        if not run.over:
+            run.note_clock()
+        run.lacked_files |= open_files.are_used_up()
+        return result, error
+
+    async def _review(self, run: LoopRun, ending: Ending, /) -> Ending:
+        """Withhold a result that a server's failure has shaped, or report an outage (W50)."""
+        result, error = ending
+        self._waits.review(run, error)
+        if run.over:
+            return ending
+        if run.journal.unreplayed and error is None:
+            run.leave_replay()
+        await run.until_judged()
+        if run.is_reproduction:
+            await end_reproduction(run, self._router)
+        obstacle = self._obstacle_of(run, error)
+        if obstacle and self.mode == "export" and can_withhold(run, self._router, obstacle):
+            await withhold(run, self._router, obstacle, ending)
+        elif run.saved_calls is not None and not run.over:
+            try:
+                run.saved_calls.finish(has_failed=error is not None)
+            except ReplayMismatch as mismatch:
+                run.diverge(str(mismatch))
+        run.note_repeated_effects()
+        if run.lacked_files:  # The loop may have caught the error.
+            error = outages.OUT_OF_FILES
+        record = run.journal.record()
+        failed = self._router.retries.setback_of(run.rollout_id).failed
+        if obstacle is None and failed and run.journal.replayed_turns >= failed.turns:
+            obstacle = outages.skipped_call(record, run.messages, failed)
+        return result, outages.rollout_error(record, error, obstacle)
+
+    def _obstacle_of(self, run: LoopRun, error: RunError | None) -> outages.Obstacle | None:
+        """Return a failure that no sample has caused, and that the agent has not overcome."""
+        record = run.journal.record()
+        retries = self._router.retries
+        if run.over or outages.reported_outage(record):
+            return None
+        if retries.repeats and run.unreached:
+            detail = f"the agent could not connect to the model at {min(run.unreached.values())}"
+            if blame.blame_for(httpx.codes.BAD_GATEWAY, detail) == blame.SETUP:
+                return outages.Obstacle(None, RunError(SETUP_ERROR, detail))
+            return outages.Obstacle(None, RunError.of_outage(TOOL_SERVER, detail))
+        excuse = partial(retries.is_part_of_task, run.rollout_id) if retries.repeats else None
+        of_model = outages.model_obstacle(record, run.messages, error)
+        is_due = partial(must_repeat, run, self._router)
+        return of_model or outages.tool_obstacle(record, run.messages, excuse, is_due)
+
+    async def _call_loop(self, run: LoopRun) -> tuple[Any, RunError | None]:
+        """Run the user's agent loop, and return (result, None) or (None, error).
+
+        A `CancelledError` from the loop is returned as an error too.
+        """
+        transport = self._new_transport(run, self._router)
+        transport.records_requests = self._records_requests
+        transport.holds_images = self._holds_images
+        transport.calls.can_go_back = self.mode == "export"
+        transport.calls.model_users = self._model_users
+        run.scheduler.transport = transport
+        run.scheduler.adopt_this_task()
+        GUARD.set(control_messages)
+        scope = Scope(run.scheduler, self, during_pause=run.during_pause)
+        watchdog = self._watchdog
+        try:
+            async with httpx.AsyncClient(transport=transport, timeout=None) as http, scope:
+                with watchdog.watching(run, scope) if watchdog else contextlib.nullcontext():
+                    result = await self._loop(untagged(run.task), http)
+                    await callers.let_subtasks_end(run.scheduler)
+                    return result, None
+        except (asyncio.CancelledError, ThreadCancelled):
+            return None, RunError(AGENT_ERROR, "CancelledError")
+        except RunFailed as failure:
+            return None, failure.error
+        except Exception as error:  # noqa: BLE001  # the loop is user code
+            if not (run.scheduler.over or open_files.is_shortage(error)):
+                log_raised(raised_log, f"the loop of {run.rollout_id}", error)
+            return None, outages.error_of(error)
+        finally:
+            transport.end_calls()
+
+    def _new_transport(self, run: LoopRun, router: ServiceRouter) -> JournalTransport:
+        """Create the httpx transport that records and replays this run's calls."""
+        gate = self.gate.seen_by(run.during_pause)
+        if isinstance(run, PartnerRun):
+            return PartnerTransport(run, gate, router)
+        return JournalTransport(run, gate, router)
+
+    # -- rollouts that wait for each other (H41, H42) --------------------------------------------
+
+    async def _admit(self, request: wire.RunRequest) -> None:
+        if self._restarting is not None:
+            await asyncio.wait([self._restarting])
+        if request.sharing is None or (partners := request.sharing.partners) is None:
+            return
+        self._check_not_stale(request)
+        state = self._rollouts.entries.get(request.rollout_id)
+        if state is None:
+            raise Refused(self._code_for_unknown_run(request), "This server has restarted.")
+        if isinstance(state, LoopRun) and not state.over:
+            self._replay_partners(request, state.group, partners)
+
+    async def _reply_of(self, run: ServerRun) -> wire.RunReply:
+        reply = run.reply  # A successor would take this over.
+        if isinstance(run, LoopRun) and (run.group or run.during_pause):
+            await self._waits.until_answered(run)
+        return await self._when_released(run, reply)
+
+    def _replay_partners(
+        self, request: wire.RunRequest, name: str, partners: Sequence[wire.Partner]
+    ) -> None:
+        """Replay those of these finished rollouts that have no effects, once in each process."""
+        group = self._waits.group(name)
+        group.finished = tuple(partner.rollout_id for partner in partners if partner.is_member)
+        journals = [member.journal.record() for member in self._waits.members(name)]
+        for partner in partners:
+            if self._waits.has_executed(partner.rollout_id):
+                continue
+            journal = _journal_of(partner)
+            if partner.is_member:
+                group.has_met |= journal is not None and was_woken_by_peer(journal)
+            if journal is None or side_effect(journal.unrecorded) or self.mode == "restart_only":
+                continue
+            if self._trials is not None and self._trials.distrusts(partner.rollout_id):
+                continue
+            run = PartnerRun(
+                evolve(
+                    request,
+                    rollout_id=partner.rollout_id,
+                    attempt_index=partner.attempt_index + 1,
+                    task=partner.task,
+                    with_journal=False,
+                    sharing=wire.Sharing(name),
+                ),
+                self._prepared(ResumePlan(cause="restored", journal=journal)),
+                self.gate.seen_by(request.during_pause),
+                ignore,
+                sources=self._sources,
+                clock=self._clock,
+                holds=self._holds_of(request),
+            )
+            journals.append(journal)
+            run.group_journals = journals
+            run.may_leave_replay = True
+            self._waits.add(run)
+            self._detach(self._replay_partner(run))
+
+    async def _replay_partner(self, run: PartnerRun) -> None:
+        run.work = asyncio.create_task(self._play(run))
+        await asyncio.wait([run.work])
+        if run.over:
+            self._waits.is_damaged |= run.scheduler.has_met_peers
+        else:
+            _, error = run.work.result()
+            if error is None or not run.is_behind:
+                self._waits.note_replayed(run)
+            if run.cancel_leftover_tasks():
+                self._waits.is_damaged = True
+            else:
+                run.finish(build_run_reply(run, None, error))
+        self._waits.remove(run)
+        self._router.forget(run.rollout_id)
+        await run.unwind()
+
+    def _restart_soon(self) -> None:
+        """Have the supervisor replace this process, in which a group would find its old values."""
+
+        async def restart(watchdog: Watchdog) -> None:
+            await asyncio.sleep(RESTART_AFTER_S)
+            await self.gate.until_open()
+            watchdog.restart()
+
+        if self._watchdog is not None and self._restarting is None:
+            log.warning("%s restarts, so that a stuck group starts over in new memory.", self.name)
+            self._restarting = asyncio.create_task(restart(self._watchdog))
+
+    # -- under a supervisor ----------------------------------------------------------------------
+
+    def _report_to_supervisor(self, record: ActivityRecord, findings: Findings) -> None:
+        """Publish whose code executes, and act on what has ended earlier processes (L19, L21)."""
+        self._watchdog = Watchdog(record)
+        self._trials = Trials(findings, self._watchdog)
+
+    def _code_for_unknown_run(self, request: wire.RunRequest) -> str:
+        is_excused = self._trials is not None and self._trials.is_excused(request)
+        return wire.WORKER_RESTARTED if is_excused else wire.SERVER_LOST
+
+    async def _prepare_recovery(self, request: wire.RunRequest) -> SavedRun | None:
+        if self._trials is not None:
+            await self._trials.fetch_images(request, self._router)
+        return await super()._prepare_recovery(request)
+
+    def _state_for(
+        self, request: wire.RunRequest, state: RolloutState | None, logged: SavedRun | None
+    ) -> SavedRun | RetainedResult | None:
+        setback = self._router.retries.setback_of(request.rollout_id)
+        if request.expect != "recovery":  # They were about another sample.
+            setback.failed = setback.suspicion = None
+        elif setback.suspicion is not None and setback.suspicion.is_confirmed:
+            return RetainedResult(setback.suspicion.result, request.incarnation)
+        found = super()._state_for(request, state, logged)
+        if self._trials is None or isinstance(found, RetainedResult):
+            return found
+        return self._trials.result_of(request, found) or found
+
+    async def _execute(self, run: LoopRun) -> None:
+        self._waits.add(run)
+        try:
+            if self._trials is not None:
+                await self._trials.wait_for_turn(run)
+            await super()._execute(run)
+        finally:
+            self._waits.remove(run)
+
+    # -- holds and saves -------------------------------------------------------------------------
+
+    async def _stop_clocks(self, _: wire.Control) -> wire.Report:
+        """Accept the message, which has nothing to do because every hold stops the clocks (H6)."""
+        return self.gate.status()
+
+    def begin(self) -> None:
+        """Do nothing when a pause starts, because each run stops at its own next call or event."""
+
+    def tracks_all_changes(self) -> bool:
+        return True
+
+    def blockers(self) -> list[str]:
+        """Return the ids of the rollouts whose calls a hold with drain="calls" still waits for."""
+        if self.gate.holds_replies or self.mode == "restart_only":
+            return []
+        # A call that one save stopped waiting for does not delay the next (H8).
+        since_s = self._gave_up_s if self.gate.skips_stragglers else -math.inf
+        return sorted(
+            run.rollout_id
+            for run in self._rollouts.entries.values()
+            if isinstance(run, LoopRun) and run.is_draining(since_s)
+        )
+
+    def give_up(self) -> None:
+        """Stop waiting for the calls in flight, in this hold and in later ones."""
+        self._gave_up_s = asyncio.get_running_loop().time()
+        super().give_up()
+
+    async def _drain(self, message: wire.Drain) -> wire.Report:
+        """Wait until the runs have paused, and return a report.
+
+        For a weight update, the report counts the runs that are still calling a tool, which may be
+        using the model.
+        """
+        report = await self.gate.drain(message)
+        if self.gate.weights is None or not self.gate.weights.paused:
+            return report
+        calls = sum(
+            not {STATELESS, RESOURCE}.isdisjoint(run.in_flight.values()) for run in self._runs()
+        )
+        return evolve(report, counts={weights.STATELESS_CALLS: calls}) if calls else report
+
+    def check(self, read: Read) -> tuple[dict[str, SavedRun | RetainedResult], wire.Report]:
+        """Read and validate this server's snapshot files, and return rollouts and a report."""
+        return read_part(read)
+
+
+def _journal_of(partner: wire.Partner) -> Record | None:
+    with contextlib.suppress(ValueError):
+        return decode_journal(partner.journal or {})
+    return None

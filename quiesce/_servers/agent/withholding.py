@@ -1,0 +1,220 @@
+"""Withholds a result that an outage or a broken set-up has shaped, and goes back to its call (W88).
+
+An agent sees such an error first, because it may have a fallback or renew its token.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from functools import partial
+
+from attrs import evolve
+
+from quiesce._servers.agent.runs import LoopRun
+from quiesce._servers.runs import call_errors, outages, retries
+from quiesce._servers.runs.outages import Obstacle
+from quiesce._servers.runs.rollout_states import (
+    Ending,
+    build_run_reply,
+    journal_to_send,
+)
+from quiesce._servers.runs.service_router import ServiceRouter
+from quiesce.fsm.ports.outcome import Refused
+from quiesce.participants.gym.protocol import ends, wire
+from quiesce.participants.gym.protocol.ends import RunError
+from quiesce.storage.journal.journal import (
+    STEP,
+    Entry,
+    Record,
+    as_unused,
+    rewound,
+    until_issued,
+)
+from quiesce.storage.journal.reply import Reply
+from quiesce.storage.journal.saved_calls import is_user_step
+from quiesce.storage.journal.unrecorded import EVENT, NEW_SESSIONS, Unrecorded, rerun_reason
+
+FIRST_PATIENCE_S = 120.0  # It doubles each time that the rollout goes back.
+FIRST_PAUSE_S = 5.0
+MAX_PAUSE_S = 60.0
+# A tool may pass on the 429 or 503 of whatever the agent has asked it to fetch, for ever.
+MAX_BUSY_TOOL_S = 90.0
+
+
+def can_withhold(run: LoopRun, router: ServiceRouter, obstacle: Obstacle) -> bool:
+    """Return whether the rollout can continue from the failed call, instead of starting over."""
+    entry = obstacle.entry
+    if not router.retries.repeats or obstacle.error.kind == ends.TASK_ERROR:
+        return False
+    if entry is not None and not call_errors.verdict_on(entry.outcome):
+        return False
+    if run.journal.forks and _has_effects(run, router, entry):
+        return False  # New sessions would not have its parent's state.
+    later = run.journal.record().entries[entry.number :] if entry else ()
+    if any(call.server in router.irreversible and call.outcome for call in later):
+        return False
+    if entry is None or entry.number in run.messages:
+        return True
+    is_busy = isinstance(entry.outcome, Reply) and call_errors.asks_to_wait(entry.outcome)
+    if is_busy and router.retries.setback_of(run.rollout_id).waited_s >= MAX_BUSY_TOOL_S:
+        return False
+    has_turns = bool(run.journal.committed())
+    return has_turns and router.retries.waits_for_tools and entry.server not in router.irreversible
+
+
+def must_repeat(run: LoopRun, router: ServiceRouter, failed: Entry) -> bool:
+    """Return whether a rollout goes back to a tool's outage even if the tool has recovered."""
+    status = failed.outcome.status if isinstance(failed.outcome, Reply) else 0
+    obstacle = Obstacle(failed, RunError(ends.TOOL_SERVER, ""))
+    is_passed_on = (failed.server, status) in router.retries.passed_on
+    return not is_passed_on and can_withhold(run, router, obstacle)
+
+
+async def withhold(
+    run: LoopRun, router: ServiceRouter, obstacle: Obstacle, ending: Ending | None = None
+) -> Refused:
+    """Suspend the run as of before its failed call, to continue now or after a repair.
+
+    `ending` is the result and the error of its agent, if that has ended.
+    """
+    entry, error = obstacle
+    suspend = partial(run.suspend, rewind=partial(_before, run, router, entry))
+    message = run.journal.keys.mask_error(error.message)
+    setback = router.retries.setbacks.setdefault(run.rollout_id, retries.Setback())
+    if setback.suspicion is not None and setback.suspicion.is_confirmed:
+        return await suspend(wire.WITHHELD, message)
+    if error.kind == ends.SETUP_ERROR:
+        router.retries.forget(run.rollout_id)
+        # An error that an earlier run has recorded may be from before the repair.
+        is_new = entry is None or entry.attempt_index == run.run.attempt_index
+        return await suspend(wire.NEEDS_REPAIR if is_new else wire.WITHHELD, message)
+    if setback.waited_s >= retries.MAX_WAIT_S:
+        router.retries.forget(run.rollout_id)
+        return await suspend(wire.NEEDS_REPAIR, retries.describe_long_wait(message))
+
+    turns = sum(turn.number < entry.number for turn in run.journal.committed()) if entry else 0
+    if entry is not None:
+        failed = evolve(entry, attempt_index=run.run.attempt_index)
+        setback.failed = call_errors.FailedCall(failed, turns, run.messages.get(entry.number))
+    earlier = setback.suspicion
+    if earlier is None or earlier.tries.verdict not in (None, call_errors.OUTAGE):
+        causes = (tries for tries in setback.suspects.values() if tries.may_have_caused_outage)
+        suspect = next(causes, None) if error.kind == ends.TOOL_SERVER else None
+        setback.suspicion = _suspicion(run, suspect, ending) if suspect and ending else None
+    for tries in setback.suspects.values():
+        tries.verdict = None
+    if entry is not None and entry.number in run.messages and _can_wait(router, entry):
+        wait_s = setback.patience_s = max(FIRST_PATIENCE_S, 2 * setback.patience_s)
+    else:  # Such a call cannot wait long by itself.
+        wait_s = min(FIRST_PAUSE_S + 5 * setback.waited_s, MAX_PAUSE_S)
+        setback.turns = setback.turns or turns
+        if router.retries.is_due(wire.WITHHELD):
+            retries.log.warning(
+                "%s waits, and keeps its turns, because %s.", run.rollout_id, message
+            )
+        await asyncio.wait([run.reply], timeout=wait_s)
+    setback.waited_s += wait_s
+    return await suspend(wire.WITHHELD, message)
+
+
+# -- a call that may have caused the outage (W93) --------------------------------------------------
+
+
+def _suspicion(run: LoopRun, suspect: retries.Tries, ending: Ending) -> retries.Suspicion | None:
+    """Return the run's result as the suspect's fault, unless another outage has shaped it."""
+    record = run.record()
+    server = run.journal.entry(suspect.number).server
+    outage = call_errors.OUTAGE
+    failed = {
+        entry.number: entry.outcome
+        for entry in record.entries
+        if entry.outcome and call_errors.verdict_on(entry.outcome) == outage
+        if entry.server == server and not entry.unused
+    }
+    has_moved_on = not outages.tool_obstacle(record, run.messages, must_repeat=lambda _: False)
+    entries = list(record.entries)
+    for number, outcome in failed.items():
+        own = call_errors.with_verdict(outcome, call_errors.SERVER_ERROR)
+        entries[number - 1] = evolve(entries[number - 1], outcome=own)
+    record = evolve(record, entries=tuple(entries))
+    if outages.model_obstacle(record, run.messages) or outages.tool_obstacle(record, run.messages):
+        return None
+    reply = outages.with_errors_met(build_run_reply(run, *ending), record)
+    result = evolve(
+        reply,
+        journal=journal_to_send(record, is_wanted=run.with_journal),
+        resumptions={"recovered": (reply.turns,)} | reply.resumptions,
+    )
+    status = suspect.status if len(failed) == 1 else None
+    return retries.Suspicion(suspect, result, status, has_moved_on)
+
+
+async def reproduce_crash(
+    run: LoopRun, router: ServiceRouter, suspect: retries.Tries, error: RunError
+) -> Refused:
+    """Have the agent run again with new sessions, to see whether it kills its tool again."""
+    setback = router.retries.setbacks.setdefault(run.rollout_id, retries.Setback())
+    suspect.verdict = None
+    setback.suspicion = _suspicion(run, suspect, (None, error))
+    return await run.suspend(wire.WITHHELD, error.message, partial(_before, run, router, None))
+
+
+async def end_reproduction(run: LoopRun, router: ServiceRouter) -> Refused:
+    """Suspend a run that has repeated its sample's actions. Clear the suspect if nothing failed."""
+    await run.until_judged()
+    record = run.journal.record()
+    excuse = partial(router.retries.is_part_of_task, run.rollout_id)
+    obstacle = outages.tool_obstacle(record, run.messages, excuse)
+    obstacle = obstacle or outages.model_obstacle(record, run.messages)
+    if obstacle is not None and can_withhold(run, router, obstacle):
+        return await withhold(run, router, obstacle)
+    setback = router.retries.setback_of(run.rollout_id)
+    if (suspicion := setback.suspicion) is not None:
+        # Only this call still fails, and the rollout can wait no longer for it.
+        if suspicion.has_moved_on and suspicion.tries.verdict == call_errors.OUTAGE:
+            suspicion.tries.is_culprit = True
+        setback.suspicion = suspicion if suspicion.is_confirmed else None
+    detail = "It has only repeated its actions, to see whether they bring a server down."
+    return await run.suspend(wire.WITHHELD, detail, partial(_before, run, router, None))
+
+
+# -- the journal to go back to ---------------------------------------------------------------------
+
+
+def _before(run: LoopRun, router: ServiceRouter, failed: Entry | None, record: Record) -> Record:
+    """Return a journal from which the failed call is made again, and no other is applied twice."""
+    has_effects = _has_effects(run, router, failed)
+    has_effects |= run.has_recorded_key  # A replay would give the agent the refused key again.
+    if failed and not (has_effects or rerun_reason(record.unrecorded)):
+        if failed.abandoned:  # Its time limit has to begin again.
+            record = until_issued(record, failed.number)
+        return rewound(record, failed.number)
+
+    def is_made_again(entry: Entry) -> bool:
+        has_failed = call_errors.verdict_on(entry.outcome) in call_errors.NOT_THE_SAMPLES
+        return has_failed or (has_effects and _may_have_effect(run, router, entry))
+
+    # The agent runs again, and gets its saved replies while its requests are equal (H26).
+    entries = tuple(as_unused(entry) if is_made_again(entry) else entry for entry in record.entries)
+    reason = NEW_SESSIONS if has_effects else Unrecorded(EVENT, "has met an outage")
+    return evolve(
+        record, entries=entries, unrecorded=(*dict.fromkeys((*record.unrecorded, reason)),)
+    )
+
+
+def _has_effects(run: LoopRun, router: ServiceRouter, failed: Entry | None) -> bool:
+    """Return whether a step or a session may have changed anything, from the failed call on."""
+    since = run.journal.record().entries[failed.number - 1 if failed else 0 :]
+    return any(_may_have_effect(run, router, entry) for entry in since if not entry.unused)
+
+
+def _may_have_effect(run: LoopRun, router: ServiceRouter, entry: Entry) -> bool:
+    if entry.server == STEP:
+        return is_user_step(entry)
+    is_tool = entry.call is None and not entry.is_other_host
+    return is_tool and entry.server not in router.irreversible | run.stateless_tools
+
+
+def _can_wait(router: ServiceRouter, entry: Entry) -> bool:
+    """Return whether a call to a model can be repeated, unlike one in a saved session (W84)."""
+    return entry.revision is None or entry.server in router.unsaved

@@ -1,0 +1,158 @@
+"""What one model server calls each sampling parameter, and which ones it lacks (W90)."""
+
+from __future__ import annotations
+
+import asyncio
+import math
+import re
+from collections import defaultdict
+from collections.abc import Awaitable, Callable, Mapping, Sequence
+from typing import Any, TypeVar
+
+import httpx
+from attrs import evolve
+
+from quiesce._servers.policy.logprobs_probe import LIST_TIMEOUT_S, listed_models
+from quiesce._servers.policy.loop_request import LoopRequest
+from quiesce._servers.policy.response_parser import ModelReply
+from quiesce._servers.policy.upstream import content_of
+from quiesce.fsm.ports.logs import logger
+from quiesce.fsm.running.timing import now_s
+from quiesce.storage.journal.model_apis import chat, completions, responses
+from quiesce.storage.journal.model_apis.api import ModelApi
+from quiesce.storage.journal.sampling import NEUTRAL, Parameters, Renamed
+
+log = logger("quiesce.gym.policy")
+
+T = TypeVar("T")
+OpenRoute = Callable[[str, bytes | None], Awaitable[httpx.Response]]
+LIST_EVERY_S = 1.0  # until a call has succeeded
+_EXTENSIONS = ("top_k", "min_p", "repetition_penalty")  # OpenAI's APIs have none of these.
+_CHAT, _COMPLETIONS, _RESPONSES = (module.API.name for module in (chat, completions, responses))
+# These servers ignore unknown fields, so no reply shows that a parameter had no effect.
+_RENAMED: Mapping[str, Mapping[str, Renamed]] = {
+    "llama.cpp": {
+        api: {"repetition_penalty": "repeat_penalty"} for api in (_CHAT, _COMPLETIONS, _RESPONSES)
+    },
+    "Ollama": {
+        _CHAT: dict.fromkeys(_EXTENSIONS),
+        _COMPLETIONS: dict.fromkeys(_EXTENSIONS),
+        _RESPONSES: dict.fromkeys((*_EXTENSIONS, "presence_penalty", "frequency_penalty")),
+    },
+    "TGI": {
+        # It would turn presence_penalty into a repetition penalty that is higher by 2.
+        _CHAT: dict.fromkeys((*_EXTENSIONS, "presence_penalty")),
+        _COMPLETIONS: dict.fromkeys(("top_k", "min_p", "presence_penalty")),
+    },
+}
+_OWNERS = {"llamacpp": "llama.cpp", "library": "Ollama"}
+
+
+def _kind_of(models: Sequence[Mapping[str, Any]]) -> str:
+    for model in models:
+        owner = str(model.get("owned_by"))
+        if owner in _OWNERS:
+            return _OWNERS[owner]
+        if "/" in owner and owner == model.get("id"):
+            return "TGI"
+    return ""
+
+
+def _depends_on_kind(request: LoopRequest) -> bool:
+    fields = request.options or {}
+    return any(
+        name in fields or other in fields
+        for apis in _RENAMED.values()
+        for name, other in apis.get(request.format.name, {}).items()
+    )
+
+
+class SamplingNames:
+    """Learns a server's names from its list of models, and from the "off" values it refuses."""
+
+    def __init__(self) -> None:
+        self._kind: str | None = None
+        self._listing = asyncio.Lock()
+        self._list_at_s = -math.inf
+        # The parameters whose "off" value it has accepted or refused, by API and model.
+        self._accepted = defaultdict[tuple[str, str], set[str]](set)
+        self._refused = defaultdict[tuple[str, str], set[str]](set)
+
+    def renamed(self, wanted: Parameters, api: ModelApi, model: str) -> Renamed:
+        """Return how a request that is to have `wanted` must differ from the API's usual names."""
+        refused = _turned_off(wanted).intersection(self._refused.get((api.name, model), ()))
+        return {**_RENAMED.get(self._kind or "", {}).get(api.name, {}), **dict.fromkeys(refused)}
+
+    async def generate(
+        self,
+        request: LoopRequest,
+        wanted: Parameters,
+        *,
+        open_route: OpenRoute,
+        respell: Callable[[Renamed], Awaitable[LoopRequest]],
+        generate: Callable[[LoopRequest], Awaitable[T]],
+    ) -> tuple[LoopRequest, T]:
+        """Make a call in this server's names. Return the request as it applied, and the reply."""
+        if not request.is_trained or request.format.sampling_field:
+            return request, await generate(request)
+        needs_kind = self._kind is None and _depends_on_kind(request)
+        if needs_kind:
+            await self._identify(open_route, is_up=False)
+        key = request.format.name, request.model
+        refused = set[str]()
+        while True:
+            renamed = {
+                **self.renamed(wanted, request.format, request.model),
+                **dict.fromkeys(refused),
+            }
+            if renamed != request.renamed:
+                request = await respell(renamed)
+            reply = await generate(request)
+            off = _turned_off(wanted).intersection(request.sampling)
+            if not isinstance(reply, ModelReply) or reply.succeeded:
+                break
+            if not (more := _refused_in(reply, off.difference(self._accepted.get(key, ())))):
+                return request, reply
+            refused |= more
+        if off or refused:
+            self._accepted[key] |= off
+            self._refused[key] = (self._refused[key] | refused) - self._accepted[key]
+        if needs_kind:  # A server that was still starting has got the usual names.
+            await self._identify(open_route, is_up=True)
+            ignored = self.renamed({}, request.format, request.model).keys() - renamed.keys()
+            applied = {
+                name: value for name, value in request.sampling.items() if name not in ignored
+            }
+            request = evolve(request, sampling=applied)
+        return request, reply
+
+    async def _identify(self, open_route: OpenRoute, *, is_up: bool) -> None:
+        """Ask for the list of models. A failure is final only if the server `is_up`."""
+
+        async def send(path: str, body: bytes | None = None) -> httpx.Response:
+            response = await open_route(path, body)
+            await content_of(response)
+            return response
+
+        async with self._listing:
+            if self._kind is not None or (now_s() < self._list_at_s and not is_up):
+                return
+            models: Sequence[Mapping[str, Any]] = ()
+            try:
+                async with asyncio.timeout(LIST_TIMEOUT_S):
+                    models = await listed_models(send)
+            except Exception:  # The transport may be user code.
+                log.debug("Could not list a model server's models.", exc_info=True)
+            self._list_at_s = now_s() + LIST_EVERY_S
+            if models or is_up:
+                self._kind = _kind_of(models)
+
+
+def _turned_off(wanted: Parameters) -> set[str]:
+    return {name for name, value in wanted.items() if value == NEUTRAL[name]}
+
+
+def _refused_in(reply: ModelReply, names: set[str]) -> set[str]:
+    """Return those of the parameters that a refusal of the request names."""
+    is_refusal = reply.reply.status in (400, 422)
+    return names.intersection(re.findall(r"\w+", reply.error or "")) if is_refusal else set()

@@ -1,0 +1,616 @@
+"""A resource server's record of each rollout's session: saving, importing and rewinding it."""
+
+from __future__ import annotations
+
+import contextlib
+import copy
+import hashlib
+import itertools
+import json
+import math
+from collections import OrderedDict
+from collections.abc import Iterable, Iterator, Mapping, Sized
+from functools import partial
+from typing import Any, Literal, Protocol
+
+import msgspec
+from attrs import define, evolve, field, frozen
+
+from quiesce._servers.hold.chunked_records import (
+    GrowingRecords,
+    SavedIncrements,
+    increment_key,
+    join_increments,
+    parse_increment,
+)
+from quiesce._servers.hold.part import (
+    ExportCache,
+    IsIdle,
+    KeyedRecords,
+    PartExport,
+    Read,
+    trusted_json_line,
+)
+from quiesce._servers.resource.overlap import CallGroup
+from quiesce._servers.resource.request_log import (
+    EMPTY_LOG,
+    LoggedRequests,
+    RequestLog,
+    SavedLog,
+)
+from quiesce.fsm.ports import strict
+from quiesce.fsm.ports.logs import logger
+from quiesce.fsm.ports.outcome import Refused
+from quiesce.fsm.running.timing import now_s
+from quiesce.participants.gym.protocol import recovery, wire
+from quiesce.participants.gym.protocol.deltas import TrackedDict
+from quiesce.storage.journal.reply import Reply
+
+log = logger("quiesce.gym.resource")
+
+MAX_ANSWERS = 1024  # recorded responses per session
+EXPORT_SHARE = 0.02  # of a server's time, for exports that no save has asked for
+EXPORT_BURST_S = 0.05  # how much of that time can be saved up
+_REWINDS = itertools.count(1)
+
+Mode = Literal["export", "replay", "stateless", "restart_only"]
+
+CHAIN_LETTERS = 16
+_VOLATILE_HEADERS = frozenset({"date", "content-length", recovery.CHAIN})
+
+
+class SessionCodec(Protocol):
+    """Exports and imports an environment's sessions for a `ResourceServer`.
+
+    Its methods are called between the requests of a rollout. The app finds a request's session by
+    the header `x-quiesce-rollout`. A session must change only through requests, because one that
+    has had none since its last export is not exported again.
+    """
+
+    def export_session(self, rollout_id: str) -> Any:
+        """Return the session as JSON data, or None if there is nothing to save."""
+
+    def import_session(self, rollout_id: str, state: Any) -> None:
+        """Install an exported session, replacing any that this rollout has."""
+
+    def drop_session(self, rollout_id: str) -> None:
+        """Delete the session, if there is one.
+
+        It is also called before a session begins, because files may hold leftover state.
+        """
+
+
+@frozen
+class RecordedResponse:
+    """The recorded response to a request id, so that a repeat has no second effect (H2)."""
+
+    digest: str
+    revision: int
+    reply: Reply
+
+
+@frozen
+class Boundary:
+    """A copy of a session as it was between two calls (H24).
+
+    Attributes:
+        state: The codec's export, as JSON text.
+    """
+
+    version: Any
+    attempt_index: int
+    lineage: int
+    revision: int
+    answers: tuple[tuple[str, RecordedResponse], ...]
+    requests: LoggedRequests
+    state: str
+
+
+@define(eq=False)
+class ResourceSession:
+    """A rollout's session in a tool, since the rollout last started from its prompt.
+
+    Attributes:
+        uncertain: Whether its state is unknown, after an outage in a mutation or a failed replay.
+        pinned: What a snapshot holds of it while a call runs, or None between calls.
+        exported: The last boundary at which its codec exported it.
+        is_export_due: Whether a save has found it in a call since then.
+        log: The requests that rebuild it.
+        state: What its codec exported, until a restore has imported it.
+        chain: A digest of its mutations and their responses, or "" before the first.
+        rewind: Identifies its last rewind, or is 0.
+        lines: Its records in the snapshot that it was read from.
+        group: Its latest calls, if they may overlap.
+        stays_pinned: Whether calls have overlapped, so that its log no longer rebuilds it (W97).
+    """
+
+    run: wire.RunId
+    lineage: int
+    revision: int = 0
+    answers: OrderedDict[str, RecordedResponse] = field(factory=OrderedDict)
+    uncertain: bool = False
+    pinned: Boundary | None = None
+    exported: Boundary | None = None
+    is_export_due: bool = False
+    log: RequestLog = field(factory=RequestLog)
+    state: Any = None
+    chain: str = ""
+    rewind: int = 0
+    lines: SavedIncrements[LoggedRequests] | None = None
+    group: CallGroup | None = None
+    stays_pinned: bool = False
+    number: int = field(factory=itertools.count().__next__)
+
+    @property
+    def version(self) -> Any:
+        """A value that changes whenever the session's saved record does."""
+        return self.number, self.run, self.lineage, self.revision, self.rewind
+
+    def record(self, request_id: str, response: RecordedResponse) -> None:
+        """Store a response, so that a retry of the request gets it too.
+
+        Also update `chain`, the hash of the session's changes so far, from the response's header.
+        """
+        self.answers[request_id] = response
+        self.chain = dict(response.reply.headers).get(recovery.CHAIN, "")
+        if len(self.answers) > MAX_ANSWERS:
+            self.answers.popitem(last=False)
+
+    def response_to(
+        self, request_id: str, digest: str, revision: int | None, chain: str
+    ) -> RecordedResponse | None:
+        """Return the recorded response to this request, if it was applied to the same state."""
+        response = self.answers.get(request_id)
+        if response is None or (response.digest, response.revision - 1) != (digest, revision):
+            return None
+        is_same_history = not chain or chained(chain, digest, response.reply) == response.reply
+        return response if is_same_history else None
+
+    def forget_responses(self, revision: int) -> None:
+        """Drop the responses up to change number `revision`, which will not be requested again."""
+        for request_id in [k for k, v in self.answers.items() if v.revision <= revision]:
+            del self.answers[request_id]
+
+    def check_state(self, revision: int | None, chain: str = "") -> None:
+        """Raise Refused unless the session is in the state that the caller expects.
+
+        `revision` is the expected number of changes, and `chain` their hash. None and "" match any.
+        """
+        if revision not in (None, self.revision) or chain not in ("", self.chain):
+            detail = (
+                f"The session is at revision {self.revision}, but the caller expects {revision}, "
+                "or a different history."
+            )
+            raise Refused(wire.REVISION_MISMATCH, detail)
+
+    def reset(self, run: wire.RunId, lineage: int) -> None:
+        """Empty the session's records, because its rollout starts from its prompt again.
+
+        `lineage` is the number of the run in which it did so.
+        """
+        self.run, self.lineage, self.revision = run, lineage, 0
+        self.answers.clear()
+        self.exported = None
+        self.group = None
+        self.pinned = None
+        self.stays_pinned = False
+        self.uncertain, self.log, self.chain = False, RequestLog(), ""
+
+    def note_rewind(self) -> None:
+        """Take a new rewind number, which becomes part of the session name that the app sees.
+
+        An app without a codec keeps the stale state under the old name. The number is unique in
+        this process, because a dropped session may have had the same rollout and seed.
+        """
+        self.rewind = next(_REWINDS)
+
+
+@frozen
+class _SavedAnswer:
+    request_id: str
+    digest: str
+    revision: int
+    status: int
+    headers: tuple[tuple[str, str], ...]
+    body_base64: str
+
+
+@frozen
+class _SavedSession:
+    rollout_id: str
+    attempt_index: int
+    lineage: int
+    revision: int
+    answers: tuple[_SavedAnswer, ...]
+    state: Any
+    requests: SavedLog | None = None
+
+
+class SessionsPart(ExportCache):
+    """Builds what a resource server saves: the tool session of each rollout.
+
+    Args:
+        shared: Whether sessions share their state, so that none can be left out.
+
+    Attributes:
+        global_changes: Counts the calls that may have changed any session.
+        agents_rerun: Whether a restored agent sends all its calls again, to a new session (H26).
+    """
+
+    agents_rerun = False
+
+    def __init__(
+        self,
+        sessions: TrackedDict[ResourceSession],
+        codec: SessionCodec,
+        mode: Mode,
+        *,
+        shared: bool = False,
+    ) -> None:
+        super().__init__(sessions)
+        self._sessions, self._codec, self._mode, self._shared = sessions, codec, mode, shared
+        self.global_changes = self._seen_global_changes = 0
+        self._revisions = TrackedDict[int]()
+        self._lines = GrowingRecords(
+            self._logged_requests,
+            self._line,
+            grows=mode == "replay",
+            trimmed_line=partial(self._line, is_last=False),
+        )
+        # The sessions that were in a call at their last refresh. It may end while they are written.
+        self._pinned: dict[str, Boundary] = {}
+        self._next_export_s = -math.inf
+
+    def start_over_reason(self, session: ResourceSession) -> str | None:
+        """Return the code for why the session cannot be saved, or None if it can."""
+        if self._mode == "restart_only" and not self.agents_rerun:
+            return wire.RESTART_ONLY
+        return wire.UNCERTAIN if session.uncertain else None
+
+    @contextlib.contextmanager
+    def pinning(self, name: str, session: ResourceSession) -> Iterator[None]:
+        """Keep what the block does to a session out of snapshots, until the block ends (H24)."""
+        if not (self._shared or session.stays_pinned) and self.start_over_reason(session) is None:
+            session.pinned = self._boundary_before_call(name, session)
+        try:
+            yield
+        finally:
+            if self._mode == "replay" and session.group and session.group.has_overlapped:
+                session.stays_pinned = True
+            if not session.stays_pinned:
+                session.pinned = None
+
+    def pin_restored(self, session: ResourceSession) -> None:
+        """Let snapshots hold a restored session as it was read, until the app can import it."""
+        session.pinned = self._boundary(session, json.dumps(session.state))
+
+    def _boundary_before_call(self, name: str, session: ResourceSession) -> Boundary:
+        """Return the session as it is now, or its last export if a new one would cost too much.
+
+        Beyond `EXPORT_SHARE`, a session is exported only after a save has had to skip it. So the
+        result lacks at most the calls that began between two saves.
+        """
+        if self._mode != "export":
+            return self._boundary(session)
+        if not session.revision:  # The app may not know the session yet.
+            session.exported = self._boundary(session)
+        last = session.exported
+        if last is not None and last.version == self._version(session):
+            return last
+        began_s = now_s()
+        if last is None or session.is_export_due or began_s >= self._next_export_s:
+            with contextlib.suppress(Refused):  # The next save between two calls reports it.
+                last = self._export(name, session)
+            if began_s >= self._next_export_s:
+                since_s = max(self._next_export_s, began_s - EXPORT_BURST_S / EXPORT_SHARE)
+                self._next_export_s = since_s + (now_s() - began_s) / EXPORT_SHARE
+        return last or self._boundary(ResourceSession(session.run, session.lineage))
+
+    def _export(self, name: str, session: ResourceSession) -> Boundary:
+        """Return a session that is between two calls. Raises Refused if its codec fails."""
+        if self._mode != "export":
+            return self._boundary(session)
+        session.is_export_due = False
+        boundary = self._boundary(session, _exported(self._codec, name))
+        if not self._shared:
+            session.exported = boundary
+        return boundary
+
+    def _boundary(self, session: ResourceSession, state: str = "null") -> Boundary:
+        return Boundary(
+            self._version(session),
+            session.run.attempt_index,
+            session.lineage,
+            session.revision,
+            tuple(session.answers.items()),
+            session.log.record(),
+            state,
+        )
+
+    def _version(self, session: ResourceSession) -> Any:
+        return session.version, self.global_changes
+
+    def refresh_changed(self, is_idle: IsIdle = lambda _: True) -> None:
+        """Update what the next snapshot saves of each session that has changed and is idle.
+
+        After a call outside any rollout, every session counts as changed.
+        """
+        if self._seen_global_changes != self.global_changes:
+            self._seen_global_changes = self.global_changes
+            for name in self._sessions.entries:
+                self._sessions.mark_dirty(name)
+        super().refresh_changed(is_idle)
+
+    def _refresh(self, name: str) -> None:
+        """Update what is saved of this rollout's session, or note why it cannot be saved."""
+        session = self._sessions.entries.get(name)
+        self._restarts.pop(name, None)
+        if session is not None and (reason := self.start_over_reason(session)):
+            self._restarts[name], session = wire.Restart(name, reason), None
+        if session is None:
+            self._forget(name)
+            return
+        self._pinned.pop(name, None)
+        version = self._version(session)
+        if (pinned := session.pinned) is not None:
+            self._pinned[name] = pinned
+            session.is_export_due = True
+            version = pinned.version
+        if self._lines.version(name) != version:
+            self._lines.put(name, version)
+            self._revisions.put(name, (pinned or session).revision)
+
+    def _forget(self, name: str) -> None:
+        """Remove the rollout's session from what is saved."""
+        self._pinned.pop(name, None)
+        self._lines.drop(name)
+        self._revisions.drop(name)
+
+    def share(self, restored: Mapping[str, ResourceSession]) -> dict[str, Any]:
+        """Let the next snapshot reuse the records of restored sessions that have not changed.
+
+        Return a marker for detecting changes to each record. A reused record has an old run number,
+        which is harmless, because a session also accepts the later runs that continue it.
+        """
+        versions: dict[str, Any] = {}
+        for name, session in restored.items():
+            lines, session.lines = session.lines, None
+            if lines is not None and self._sessions.entries.get(name) is session:
+                versions |= self._lines.restore(name, lines, self._version(session))
+                self._revisions.put(name, session.revision)
+        return versions
+
+    def export(self) -> PartExport:
+        """Return the sessions' records and revisions for a snapshot."""
+        counts = _counts(self._revisions.entries, self._restarts)
+        report = wire.Report("", counts=counts, restarts=tuple(self._restarts.values()))
+        may_drift = self._mode == "export"
+        records = {"sessions": KeyedRecords(self._lines.versions, self._lines.line, may_drift)}
+        without = None if self._shared else self.without
+        return PartExport(records, report, {"revisions": self._revisions}, without=without)
+
+    def record(self, rollout_id: str) -> dict[str, Any]:
+        """Return one session's record, as a snapshot would contain it."""
+        session = self._sessions.entries[rollout_id]
+        boundary = session.pinned or self._export(rollout_id, session)
+        record: dict[str, Any] = json.loads(_line(rollout_id, boundary, boundary.requests, 0))
+        return record
+
+    def _pinned_boundary(self, rollout_id: str) -> Boundary | None:
+        """Return what to write in place of the live session. A call may begin during a precopy."""
+        return self._pinned.get(rollout_id) or self._sessions.entries[rollout_id].pinned
+
+    def _logged_requests(self, rollout_id: str) -> tuple[Any, LoggedRequests]:
+        """Return the version and the logged requests of a rollout's session."""
+        if pinned := self._pinned_boundary(rollout_id):
+            return pinned.version, pinned.requests
+        session = self._sessions.entries[rollout_id]
+        return self._version(session), session.log.record()
+
+    def _line(
+        self, rollout_id: str, requests: LoggedRequests, number: int, *, is_last: bool = True
+    ) -> bytes:
+        """Export a rollout's session through the codec, and encode it for sessions.jsonl.
+
+        A long request log is split over several lines, and `number` counts them from 0.
+        """
+        boundary = self._pinned_boundary(rollout_id)
+        if boundary is None:
+            boundary = self._export(rollout_id, self._sessions.entries[rollout_id])
+        if not is_last:
+            boundary = evolve(boundary, answers=())
+        return _line(rollout_id, boundary, requests, number)
+
+
+def _exported(codec: SessionCodec, rollout_id: str) -> str:
+    """Export a session as JSON text, since the app may later mutate the object it returned."""
+    try:
+        return strict.encoded(codec.export_session(rollout_id), "state")
+    except Exception as error:
+        detail = f"export_session({rollout_id!r}): {type(error).__name__}: {error}"
+        raise Refused(wire.BAD_STATE, detail) from error
+
+
+def _line(rollout_id: str, session: Boundary, requests: LoggedRequests, number: int) -> bytes:
+    """Encode a tool session as a line of sessions.jsonl.
+
+    A long request log is split over several lines, and `number` counts them from 0.
+    """
+    record = {
+        "rollout_id": rollout_id,
+        "attempt_index": session.attempt_index,
+        "lineage": session.lineage,
+        "revision": session.revision,
+        "answers": [_encode_response(*response) for response in session.answers],
+        "requests": requests.record(),
+    }
+    if number:
+        record |= increment_key(number, requests)
+    unfinished = memoryview(trusted_json_line(record))[: -len(b"}\n")]
+    return b"".join((unfinished, b',"state":', session.state.encode(), b"}\n"))
+
+
+def _encode_response(request_id: str, response: RecordedResponse) -> dict[str, Any]:
+    """Return a recorded response as the JSON object that a snapshot stores."""
+    return {
+        "request_id": request_id,
+        "digest": response.digest,
+        "revision": response.revision,
+        "status": response.reply.status,
+        "headers": response.reply.headers,
+        "body_base64": msgspec.to_builtins(response.reply.body),
+    }
+
+
+def _counts(sessions: Sized, restarts: Sized) -> dict[str, int]:
+    """Return the numbers of saved sessions and of rollouts that start over, for a report."""
+    return {"sessions": len(sessions), "restarts": len(restarts)}
+
+
+def read_and_check(read: Read) -> tuple[dict[str, ResourceSession], wire.Report]:
+    """Load a resource server's snapshot files, and return sessions by rollout and a report.
+
+    `read(name)` yields the records of one file. Raises ValueError if they are invalid.
+    """
+    sessions = dict(_sessions(read("sessions")))
+    revisions = {name: session.revision for name, session in sessions.items()}
+    return sessions, wire.Report("", counts=_counts(sessions, ()), revisions=revisions)
+
+
+def _sessions(records: Iterable[Any]) -> Iterator[tuple[str, ResourceSession]]:
+    """Parse the records of sessions.jsonl, and yield each rollout's id and session."""
+
+    def lines() -> Iterator[tuple[str, int, _SavedSession, LoggedRequests]]:
+        """Yield each line's rollout id, part number, parsed record and logged requests."""
+        for number, record in enumerate(records, start=1):
+            line, part, (request_count, events) = parse_increment(record, 2)
+            saved = strict.read(_SavedSession, line, f"sessions.jsonl:{number}")
+            requests = saved.requests or EMPTY_LOG
+            yield (
+                saved.rollout_id,
+                part,
+                saved,
+                LoggedRequests.of(requests, (request_count, events)),
+            )
+
+    for saved, parts in join_increments(lines()):
+        run = wire.RunId(0, saved.attempt_index)
+        log = RequestLog(parts.complete.saved())
+        session = ResourceSession(
+            run, saved.lineage, saved.revision, log=log, state=saved.state, lines=parts
+        )
+        for response in saved.answers:
+            session.record(response.request_id, _decode_response(response))
+        yield saved.rollout_id, session
+
+
+def _decode_response(saved: _SavedAnswer) -> RecordedResponse:
+    """Decode a recorded response from the form that a snapshot stores."""
+    body = msgspec.convert(saved.body_base64, bytes)  # three times as fast as `base64`
+    return RecordedResponse(saved.digest, saved.revision, Reply(saved.status, saved.headers, body))
+
+
+# -- dropping and importing sessions ---------------------------------------------------------------
+
+
+@frozen
+class CodecAdapter:
+    """Wraps an optional codec, and limits its errors to one session unless state is shared."""
+
+    codec: SessionCodec | None
+    isolation: wire.Isolation
+
+    def drop(self, rollout_id: str) -> None:
+        """Delete the rollout's session through the codec, if there is one."""
+        if self.codec is not None:
+            self.codec.drop_session(rollout_id)
+
+    def try_drop(self, rollout_id: str) -> None:
+        """Delete a finished session through the codec, and log an error instead of raising it.
+
+        Other sessions can then still be restored, and the deletion is retried before this rollout
+        starts again. If the sessions share their state, the error is raised.
+        """
+        try:
+            self.drop(rollout_id)
+        except Exception as error:
+            if self.isolation != "per_session":
+                raise
+            log.warning(
+                "The codec's drop_session(%r) raised %s: %s. The session may be left behind.",
+                rollout_id,
+                type(error).__name__,
+                error,
+            )
+
+    def try_import(self, rollout_id: str, state: Any) -> bool:
+        """Import a session, and return whether that succeeded.
+
+        After a failure only this rollout starts over, because its session is missing. If the
+        sessions share their state, none may be missing, so a failure raises Refused.
+        """
+        if self.codec is None or state is None:
+            return True
+        try:
+            self.codec.import_session(rollout_id, state)
+        except Exception as error:
+            detail = f"import_session({rollout_id!r}): {type(error).__name__}: {error}"
+            if self.isolation != "per_session":
+                raise Refused(wire.BAD_STATE, detail) from error
+            log.warning("%s starts over: %s", rollout_id, detail)
+            self.try_drop(rollout_id)
+            return False
+        return True
+
+
+# -- rewinding, so that the agent can send the later calls again (L5) ------------------------------
+
+
+def chained(before: str, request_digest: str, reply: Reply) -> Reply:
+    """Return the reply with a header that hashes the session's changes, including this call.
+
+    `before` is the previous hash. Two histories can have the same number of changes, and only this
+    hash tells them apart.
+    """
+    headers = [pair for pair in reply.headers if pair[0] not in _VOLATILE_HEADERS]
+    digest = hashlib.sha256(repr((before, request_digest, reply.status, headers)).encode())
+    digest.update(reply.body)
+    return with_chain(reply, digest.hexdigest()[:CHAIN_LETTERS])
+
+
+def with_chain(reply: Reply, chain: str) -> Reply:
+    """Return the reply with this digest of the session's history in a header."""
+    headers = [pair for pair in reply.headers if pair[0] != recovery.CHAIN]
+    return Reply(reply.status, (*headers, (recovery.CHAIN, chain)), reply.body)
+
+
+def rewind(
+    rollout_id: str,
+    session: ResourceSession,
+    saved_session: ResourceSession | None,
+    limit: int,
+    states: CodecAdapter,
+) -> bool:
+    """Set the session back to at most `limit` changes, and return whether it was modified.
+
+    Use the newest state within that limit: the current one, `saved_session`, or an empty one.
+    `states` applies the result to the app.
+    """
+    if saved_session is not None and (
+        saved_session.lineage != session.lineage or saved_session.revision > limit
+    ):
+        saved_session = None
+    if (
+        saved_session.revision if saved_session else 0
+    ) <= session.revision <= limit and not session.uncertain:
+        return False
+    states.drop(rollout_id)
+    session.reset(session.run, session.lineage)
+    session.note_rewind()
+    if saved_session is not None and states.try_import(
+        rollout_id, copy.deepcopy(saved_session.state)
+    ):
+        session.revision, session.chain = saved_session.revision, saved_session.chain
+        session.answers.update(saved_session.answers)
+        session.log = RequestLog(saved_session.log.record().saved())
+    return True

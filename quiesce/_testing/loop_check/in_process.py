@@ -1,0 +1,582 @@
+"""Implements `check_loop` for a loop that can run in this process.
+
+The loop first runs without interruption. Then, for each turn, it is saved at that turn, restored
+into new servers and finished. Each restored run must match the uninterrupted one.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import json
+import secrets
+import tempfile
+from collections.abc import Awaitable, Callable, Sequence
+from pathlib import Path
+from random import Random
+from typing import Any, Self
+
+import httpx
+from attrs import define, field, frozen
+
+from quiesce._replay.event_loop import RunAwareMixin
+from quiesce._replay.run_clock import RunClock, Timer
+from quiesce._replay.scheduler import PendingEvent, Scheduler
+from quiesce._replay.thread_clock import Source
+from quiesce._replay.thread_jobs import ThreadJob
+from quiesce._replay.work_time import EPSILON_S, HoldTimes
+from quiesce._servers.agent.runs import LoopRun
+from quiesce._servers.agent.server import AgentServer, Loop
+from quiesce._servers.agent.transport import JournalTransport
+from quiesce._servers.http.asgi import App
+from quiesce._servers.resource.request_log import is_replaying
+from quiesce._servers.runs.rollout_states import SavedRun
+from quiesce._servers.runs.service_router import ServiceRouter
+from quiesce._testing.differences import difference, first_difference
+from quiesce._testing.in_process import read_body, started
+from quiesce._testing.loop_check.model import Model, ScriptedModel
+from quiesce._testing.loop_check.report import (
+    EXACT,
+    RAN_AGAIN,
+    STARTED_OVER,
+    WRONG,
+    LoopReport,
+    RestoreResult,
+)
+from quiesce._testing.loop_check.servers import InProcessServers, MakeResource
+from quiesce._testing.one_rollout import (
+    RESTORED,
+    ROLLOUT,
+    SAVED,
+    TIMED,
+    Reports,
+    SingleRolloutTrainer,
+)
+from quiesce._testing.reruns import describe_loss, result_difference, why_run_again
+from quiesce.fsm.ports.outcome import Refused
+from quiesce.participants.data_plane.memory import MemoryDataPlane
+from quiesce.participants.gym.protocol import wire
+from quiesce.participants.histories.history import History
+from quiesce.storage.journal.journal import JOB_EVENT, STEP, Beginning, Entry, Failure, Record
+from quiesce.storage.journal.reply import Reply
+from quiesce.storage.journal.resume import ResumePlan
+from quiesce.storage.journal.unrecorded import rerun_reason
+
+BEGINNING = Beginning(seed="5eed" * 17, at_us=1_000_000, wall_us=1_700_000_000_000_000)
+STEP_US = 1000  # how far the clock advances with each event, unless a timer needs more
+# How long to wait for a silent thread, which may itself be waiting for another event.
+PATIENCE_S = 0.5
+
+
+# -- tracing calls and their effects ---------------------------------------------------------------
+
+
+@frozen
+class TracedCall:
+    """A request or a step of the loop.
+
+    Attributes:
+        what: Its name, such as `POST policy/v1/responses`.
+        body: The request's body, parsed if it is JSON, or the digest of a step.
+    """
+
+    what: str
+    body: Any
+
+
+@frozen
+class TracedOutcome:
+    """The outcome of call `number`, as the loop received it."""
+
+    number: int
+    outcome: str
+
+
+Trace = list[TracedCall | TracedOutcome]
+
+
+class ObservedTransport(JournalTransport):
+    """A run's transport that traces its calls and their outcomes."""
+
+    trace: Trace
+    effects: list[TracedCall]
+
+    def _issue(self, server: str, route: bytes, request: httpx.Request, body: bytes) -> Entry:
+        """Append the request to the trace, and return its journal entry."""
+        what = f"{request.method} {server}{route.decode('ascii')}"
+        self.trace.append(TracedCall(what, _json_or_text(body)))
+        return super()._issue(server, route, request, body)
+
+    def _issue_step(self, name: str, digest: str, inputs: str) -> Entry:
+        """Append the `@step` call to the trace, and return its journal entry."""
+        self.trace.append(TracedCall(f"{STEP} {name}", digest))
+        return super()._issue_step(name, digest, inputs)
+
+    async def _outcome_of(self, entry: Entry, begin: Callable[[], None]) -> Reply | Failure:
+        """Wait for the call's reply or failure, and append it to the trace."""
+        outcome = await super()._outcome_of(entry, begin)
+        self.trace.append(TracedOutcome(entry.number, _format_outcome(outcome)))
+        return outcome
+
+    async def step(
+        self, name: str, digest: str, work: Callable[[], Awaitable[Reply | Failure]], inputs: str
+    ) -> Reply | Failure:
+        """Run or replay an async `@step`, adding it to `effects` only if it really runs."""
+
+        async def recorded() -> Reply | Failure:
+            """Add the step to `effects`, and run it."""
+            self.effects.append(TracedCall(f"{STEP} {name}", digest))
+            return await work()
+
+        return await super().step(name, digest, recorded, inputs)
+
+    def step_now(
+        self, name: str, digest: str, work: Callable[[], Reply | Failure], inputs: str = ""
+    ) -> Reply | Failure:
+        """Run or replay a blocking `@step`, adding it to `effects` only if it really runs."""
+
+        def recorded() -> Reply | Failure:
+            """Add the step to `effects`, and run it."""
+            self.effects.append(TracedCall(f"{STEP} {name}", digest))
+            return work()
+
+        return super().step_now(name, digest, recorded, inputs)
+
+
+class ObservedAgent(AgentServer):
+    """An agent server that traces its runs.
+
+    Attributes:
+        trace: The calls and outcomes of all runs.
+        effects: The steps that were executed instead of replayed.
+        restored: The journal that a run has continued from, if any.
+        id_salt: If set, runs take their uuids from it and not from the fixed seed.
+        ignores_effects: Whether runs are replayed although they start processes or create files.
+    """
+
+    def __init__(self, *args: Any, **options: Any) -> None:
+        super().__init__(*args, **options)
+        self.trace: Trace = []
+        self.effects: list[TracedCall] = []
+        self.restored: Record | None = None
+        self.id_salt = ""
+        self.ignores_effects = False
+
+    def _new_transport(self, run: LoopRun, router: ServiceRouter) -> JournalTransport:
+        """Create a transport for the run that writes to this server's trace and effects."""
+        transport = ObservedTransport(run, self.gate, router)
+        transport.trace, transport.effects = self.trace, self.effects
+        return transport
+
+    def _new_run(
+        self, request: wire.RunRequest, plan: ResumePlan, saved: SavedRun | None = None
+    ) -> LoopRun:
+        run = super()._new_run(request, plan, saved)
+        self.restored = self.restored or plan.journal
+        if self.ignores_effects:
+            vars(run.scheduler)["note_unrecorded"] = lambda *_: None
+        if salt := secrets.token_hex() if run.saved_calls else self.id_salt:
+            run.scheduler._id_salt = salt
+            run.scheduler._main.new_ids = Random(salt)
+        return run
+
+
+def _record_effects(server: str, app: App, effects: list[TracedCall]) -> App:
+    """Wrap a resource server's app so that each request is appended to `effects`.
+
+    Requests that are replayed to rebuild a restored session are left out.
+    """
+
+    async def wrapped(scope: Any, receive: Any, send: Any) -> None:
+        """Append the request to `effects` unless it is replayed, then call the app."""
+        if scope["type"] != "http" or is_replaying():
+            await app(scope, receive, send)
+            return
+        body = await read_body(receive)
+        query = f"?{scope['query_string'].decode()}" if scope["query_string"] else ""
+        what = f"{scope['method']} {server}{scope['path']}{query}"
+        effects.append(TracedCall(what, _json_or_text(body)))
+        pieces = iter([{"type": "http.request", "body": body, "more_body": False}])
+
+        async def again() -> Any:
+            """Return the request body that was already read, then further ASGI messages."""
+            message = next(pieces, None)
+            return await receive() if message is None else message
+
+        await app(scope, again, send)
+
+    return wrapped
+
+
+def _format_outcome(outcome: Reply | Failure) -> str:
+    """Format a call's response as its status and body, or its failure as kind and message."""
+    if isinstance(outcome, Failure):
+        return f"{outcome.kind}: {outcome.message}"
+    return f"{outcome.status} {outcome.body.decode(errors='replace')}"
+
+
+def _json_or_text(body: bytes) -> Any:
+    """Parse a body as JSON, or else decode it as text."""
+    try:
+        return json.loads(body)
+    except ValueError:
+        return body.decode(errors="replace")
+
+
+# -- a deterministic event loop --------------------------------------------------------------------
+# Every run starts at the same time with the same random seed, and its clock advances in the same
+# steps.
+
+
+class DeterministicClock(RunClock):
+    """A clock that advances by fixed steps, or to the deadline of a timer that fires.
+
+    Timers still wait for their delay in real time. Replies are delivered in the order of their
+    arrival, because the measured times of instant calls differ from run to run.
+    """
+
+    def __init__(self, loop: Any, begin: Beginning, holds: HoldTimes) -> None:
+        super().__init__(loop, begin, holds)
+        self._arrivals: dict[int, int] = {}  # each finished call's place, by its number
+
+    def _is_first(self, number: int) -> bool:
+        place = self._arrivals.setdefault(number, len(self._arrivals))
+        # A reply that waits for a timer must not hold back one that this timer waits for.
+        return all(
+            self._arrivals.get(other, place) >= place
+            for other, call in self.calls.items()
+            if call.at_s <= self._next_deadline_s() + EPSILON_S
+        )
+
+    def elapsed_us(self) -> int:
+        """Return the time of the run's beginning, so that only events advance its clocks."""
+        return BEGINNING.at_us
+
+    @property
+    def source(self) -> Source:
+        return lambda: 0
+
+    def shown_ns(self) -> int:
+        return 0
+
+    def follow_main(self) -> None:
+        """Do nothing, because `stamp` continues from the loop's last reading."""
+
+    def stamp(self, timer: Timer | None, _: int) -> tuple[int, int, int]:
+        """Return times one fixed step after that reading, or the timer's deadline if later."""
+        at_us = self.main.last_ns // 1000 + STEP_US
+        if timer is not None:
+            at_us = max(at_us, int(timer.when() * 1e6))
+        return at_us, BEGINNING.wall_us + at_us, 0
+
+
+class DeterministicMixin(RunAwareMixin):
+    """Delivers the events of a run's threads in a fixed order, before all other events.
+
+    Otherwise their order would depend on which thread is faster, and differ between runs.
+    """
+
+    _awaited_job: ThreadJob | None = None
+    _patient_until_s = 0.0
+
+    def choose_event(
+        self, pending: Sequence[PendingEvent], scheduler: Scheduler
+    ) -> PendingEvent | None:
+        """Choose the event to deliver, or return None to wait briefly for a working thread."""
+        at_work = sorted(scheduler.jobs.working_jobs(), key=lambda job: job.name)
+        if not at_work:
+            return pending[0]
+        by_key = {event.key: event for event in reversed(pending)}
+        job, now_s = at_work[0], self.real_time()
+        if (JOB_EVENT, job.number) in by_key:
+            self._awaited_job = None
+            return by_key[JOB_EVENT, job.number]
+        if self._awaited_job is not job:
+            self._awaited_job, self._wait_until_s = job, now_s + PATIENCE_S
+            self.real_call_at(self._wait_until_s, scheduler.mark_active)
+        return pending[0] if now_s >= self._wait_until_s else None
+
+    def beginning(self) -> Beginning:
+        """Return the fixed seed and clock values with which every run starts."""
+        return BEGINNING
+
+    def run_clock(self, begin: Beginning, holds: HoldTimes) -> RunClock:
+        """Create a clock for a run that advances in fixed steps."""
+        return DeterministicClock(self, begin, holds)
+
+
+class DeterministicLoop(DeterministicMixin, asyncio.SelectorEventLoop):
+    """An event loop on which runs have a fixed seed, clock and order of thread events."""
+
+
+# -- the check -------------------------------------------------------------------------------------
+
+
+@frozen
+class RunTrace:
+    """The reply, trace and side effects of a run from its start to its end."""
+
+    reply: wire.RunReply
+    trace: Trace
+    effects: list[TracedCall]
+
+
+class ServerSet(SingleRolloutTrainer):
+    """A new set of servers for one run, with its trace and the trainer's side of the protocol."""
+
+    def __init__(self, check: LoopCheck, folder: Path, model: ScriptedModel) -> None:
+        folder.mkdir(exist_ok=True)
+        made = InProcessServers(
+            folder,
+            check.loop,
+            model,
+            MemoryDataPlane(),
+            check.resources,
+            kind=ObservedAgent,
+            model_url=check.model_url,
+            keep_replies=check.keep_replies,
+        )
+        assert isinstance(made.agent, ObservedAgent)
+        self.agent, self.trace, self.effects = made.agent, made.agent.trace, made.agent.effects
+        self.agent.id_salt = str(folder) if check.needs_new_ids else ""
+        self.agent.ignores_effects = check.ignores_effects
+        self._environments = made.environments
+        for server in made.environments:
+            server.inner = _record_effects(server.name, server.inner, self.effects)
+        super().__init__(folder, check.task, made.agent, (made.policy, *made.environments))
+        self._apps = contextlib.AsyncExitStack()
+
+    async def begin(self) -> Self:
+        """Run the startup of the resource servers' apps, and return this object."""
+        for server in self._environments:
+            await self._apps.enter_async_context(started(server.app))
+        return self
+
+    async def close(self) -> None:
+        """Delete the rollout's sessions, which module globals might retain, and stop the apps."""
+        retire = wire.Retire(incarnation=RESTORED.incarnation, rollouts=(ROLLOUT,))
+        for server in self.client.of("resource"):
+            await self.client.post_for_report(server, wire.RETIRE, retire, timeout_s=30.0)
+        await self._apps.aclose()
+
+    async def save(self, model: ScriptedModel) -> Reports:
+        """Begin to pause the agent server, let `model` answer its pending call, and then save."""
+        closing = wire.Prepare(fence=SAVED, lease_s=60.0, straggler="start_over", **TIMED)
+        # Close first, so that the loop's concurrent work gets no further than in an uninterrupted
+        # run.
+        await self.agent.gate.prepare(closing)
+        model.open.set()
+        return await self.commit(closing)
+
+    def why_not_saved(self, saved: Reports) -> str:
+        """Return why the rollout would start over, or "" if it was saved."""
+        for name, report in saved.items():
+            for restart in report.restarts:
+                return f"{restart.reason} (reported by the {name} server)"
+        return ""
+
+    async def end(self, running: asyncio.Task[wire.RunReply]) -> None:
+        """Discard the rollout that was just saved, resume the servers, and shut them down."""
+        await self.actor.retire([ROLLOUT], incarnation=SAVED.incarnation, timeout_s=30.0)
+        await asyncio.gather(running, return_exceptions=True)
+        await self.actor.resume_checkpoint(wire.Release(fence=SAVED, **TIMED))
+        await self.close()
+
+
+@define
+class LoopCheck:
+    """The implementation of `check_loop`. `event_loop` creates the event loop for all runs."""
+
+    loop: Loop
+    task: dict[str, Any]
+    model: Model
+    resources: Sequence[MakeResource]
+    depends_on_time: bool = False
+    limit_s: float = 60.0
+    event_loop: Callable[[], asyncio.AbstractEventLoop] = field(default=DeterministicLoop)
+    model_url: str | None = field(default=None, kw_only=True, repr=False)
+    keep_replies: bool = field(default=False, kw_only=True)
+    # Judge as release 0.2.0 did, in which a loop was replayed or else started over.
+    ignores_effects: bool = field(default=False, kw_only=True)
+    # With the same uuids, a run would find the files that an earlier one has named after them.
+    needs_new_ids: bool = field(default=False, init=False)
+    _results: list[Any] = field(factory=list, init=False)  # of the uninterrupted runs
+
+    def run(self) -> LoopReport:
+        """Return the report of all restores. Raise AssertionError if the loop fails by itself."""
+        with (
+            tempfile.TemporaryDirectory(prefix="quiesce-loop-") as folder,
+            asyncio.Runner(loop_factory=self.event_loop) as runner,
+        ):
+            return runner.run(self._check_every_turn(Path(folder)))
+
+    async def _check_every_turn(self, folder: Path) -> LoopReport:
+        """Run the loop uninterrupted, then test a save and restore at each model call."""
+        name = getattr(self.loop, "__name__", type(self.loop).__name__)
+        model = ScriptedModel(self.model)
+        servers = await ServerSet(self, folder / "whole", model).begin()
+        async with asyncio.timeout(self.limit_s):
+            reply = await servers.run(0, expect="fresh")
+        await servers.close()
+        self._results.append(reply.result)
+        if rerun_reason(History.of_reply(reply).journal.unrecorded) and not self.needs_new_ids:
+            self.needs_new_ids = True
+            return await self._check_every_turn(folder)
+        problem = model.problem or reply.error
+        assert problem is None, f"{name} fails even without a save or restore: {problem}"
+        baseline = RunTrace(reply, servers.trace, servers.effects)
+        turns = range(1, model.asked + 1)
+        cuts = [await self._check_turn(folder / str(turn), turn, baseline) for turn in turns]
+        (policy,), status = servers.client.of("policy"), wire.Control(fence=SAVED, **TIMED)
+        counts = (await servers.client.operate("status", policy, status)).counts
+        return LoopReport(name, tuple(filter(None, cuts)), counts["rows_without_tokens"])
+
+    async def _check_turn(
+        self, folder: Path, turn: int, baseline: RunTrace
+    ) -> RestoreResult | None:
+        """Save and restore at this turn. Return None if a time-dependent loop ended before it."""
+        try:
+            async with asyncio.timeout(2 * self.limit_s):
+                return await self._save_and_restore(folder, turn, baseline)
+        except TimeoutError:
+            return RestoreResult(turn, WRONG, f"it did not end within {2 * self.limit_s:g} s")
+        except Refused as refusal:
+            return RestoreResult(turn, WRONG, f"the save or restore was refused: {refusal}")
+
+    async def _save_and_restore(
+        self, folder: Path, turn: int, baseline: RunTrace
+    ) -> RestoreResult | None:
+        """Save at this model call, restore into new servers, and compare it with `baseline`."""
+        model = ScriptedModel(self.model, hold_from=turn)
+        first = await ServerSet(self, folder, model).begin()
+        running = first.run(0, expect="fresh")
+        reached = asyncio.create_task(model.reached.wait())
+        await asyncio.wait({running, reached}, return_when=asyncio.FIRST_COMPLETED)
+        if not reached.done():
+            reached.cancel()
+            await first.close()
+            return self._ended_early(turn, await running)
+        saved = await first.save(model)
+        trace, effects = list(first.trace), list(first.effects)
+        why = first.why_not_saved(saved)
+        await first.end(running)
+        if why:
+            return RestoreResult(turn, STARTED_OVER, why)
+        second = await ServerSet(self, folder, model).begin()
+        await second.restore(saved)
+        try:
+            reply = await second.finish_restored(saved)
+        except Refused as refusal:
+            return RestoreResult(
+                turn, STARTED_OVER, _describe_refusal(refusal, trace, second.trace)
+            )
+        finally:
+            await second.close()
+        if wire.RAN_AGAIN in reply.resumptions:
+            assert second.agent.restored is not None
+            return self._judge_rerun(turn, second.agent.restored, reply)
+        later = _without_interrupted_steps(second.effects, effects, second.agent.restored)
+        restored = RunTrace(reply, second.trace, effects + later)
+        if saved[second.agent.name].finished:
+            restored.trace[:] = trace
+        problem = _replay_mismatch(trace, restored) or self._describe_difference(baseline, restored)
+        return RestoreResult(turn, WRONG if problem else EXACT, problem)
+
+    def _judge_rerun(self, turn: int, saved: Record, reply: wire.RunReply) -> RestoreResult:
+        """Judge a loop that ran again by whether it has kept its replies and its result."""
+        if self.ignores_effects:
+            return RestoreResult(turn, STARTED_OVER, why_run_again(saved))
+        if loss := describe_loss(saved, History.of_reply(reply).journal):
+            return RestoreResult(turn, STARTED_OVER, loss)
+        if problem := result_difference(reply, [] if self.depends_on_time else self._results):
+            return RestoreResult(turn, WRONG, f"{problem} ({why_run_again(saved)})")
+        return RestoreResult(turn, RAN_AGAIN, why_run_again(saved))
+
+    def _ended_early(self, turn: int, reply: wire.RunReply) -> RestoreResult | None:
+        """Return a failing result for a loop that ended before the save planned at `turn`.
+
+        Return None if the user set `depends_on_time`, which allows runs to differ in length.
+        """
+        if self.depends_on_time:
+            return None
+        end = f"failed: {reply.error}" if reply.error else f"returned {reply.result!r}"
+        return RestoreResult(
+            turn, WRONG, f"the loop {end} before this turn's save, unlike in the first run"
+        )
+
+    def _describe_difference(self, baseline: RunTrace, restored: RunTrace) -> str:
+        """Describe how the restored run differs from the uninterrupted one, or return ""."""
+        if restored.reply.error is not None:
+            return f"the restored loop failed: {restored.reply.error}"
+        calls = _calls_in(restored.trace)
+        if self.depends_on_time:
+            return _duplicate_effect(restored.effects, calls)
+        if self.needs_new_ids:
+            duplicate = _duplicate_effect(restored.effects, calls)
+            return duplicate or result_difference(restored.reply, self._results)
+        return (
+            _first_different_call("call", _calls_in(baseline.trace), calls)
+            or _first_different_call("effect", baseline.effects, restored.effects)
+            or difference(restored.reply.result, baseline.reply.result, "result")
+        )
+
+
+def _calls_in(trace: Trace) -> list[TracedCall]:
+    """Return the calls among a run's traced events, in order."""
+    return [event for event in trace if isinstance(event, TracedCall)]
+
+
+def _without_interrupted_steps(
+    later: Sequence[TracedCall], earlier: Sequence[TracedCall], saved: Record | None
+) -> list[TracedCall]:
+    """Return the effects after a restore, without the steps that were running at the save.
+
+    A save does not wait for a step, so such a step rightly runs again.
+    """
+    interrupted = [effect for effect in earlier if effect.what.startswith(f"{STEP} ")]
+    for entry in saved.entries if saved else ():
+        step = TracedCall(f"{entry.server} {entry.route}", entry.digest)
+        if entry.outcome is not None and step in interrupted:
+            interrupted.remove(step)
+    effects = list(later)
+    for step in interrupted:
+        if step in effects:
+            effects.remove(step)
+    return effects
+
+
+def _replay_mismatch(trace: Trace, restored: RunTrace) -> str:
+    """Describe the first replayed event that differs from the trace before the save, if any."""
+    found = first_difference(trace, restored.trace[: len(trace)])
+    return "" if found is None else f"replayed, event {found[0] + 1} is {found[2]}, not {found[1]}"
+
+
+def _duplicate_effect(effects: Sequence[TracedCall], calls: Sequence[TracedCall]) -> str:
+    """Describe a call that was executed more often than the loop made it, or return ""."""
+    left = list(calls)
+    for effect in effects:
+        if effect not in left:
+            return f"{effect.what} was done once more than the loop asked for: {effect.body}"
+        left.remove(effect)
+    return ""
+
+
+def _first_different_call(
+    kind: str, before: Sequence[TracedCall], after: Sequence[TracedCall]
+) -> str:
+    """Describe the first call that differs between the two lists, or return ""."""
+    found = first_difference(before, after)
+    if found is None:
+        return ""
+    at, expected, made = found
+    if expected is None or made is None or expected.what != made.what:
+        names = [call.what if call else "missing" for call in (made, expected)]
+        return f"{kind} {at + 1} is {names[0]}, not {names[1]}"
+    return f"{kind} {at + 1}, {expected.what}: {difference(made.body, expected.body, 'body')}"
+
+
+def _describe_refusal(refusal: Refused, trace: Trace, restored: Trace) -> str:
+    """Describe why the rollout could not continue, naming the call that differed."""
+    made = _calls_in(restored)
+    other = _first_different_call("call", _calls_in(trace)[: len(made)], made)
+    return f"{refusal.code}: {other or refusal.detail}"

@@ -1,0 +1,65 @@
+"""Connects the Gym servers in one process, without sockets."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Mapping
+from pathlib import Path
+from typing import Any
+
+import httpx
+
+from quiesce._servers.agent.server import AgentServer, Loop
+from quiesce._servers.http.asgi import App
+from quiesce._servers.policy.server import PolicyServer
+from quiesce._servers.resource.server import ResourceServer
+from quiesce._testing.in_process import InProcess
+from quiesce._testing.loop_check.model import numbered
+from quiesce._testing.one_rollout import TOKEN
+from quiesce.participants.data_plane.plane import CaptureSink
+
+MakeResource = Callable[[Path, str], ResourceServer]
+
+
+class InProcessServers:
+    """A policy server in front of `model`, an agent server with `loop`, and resource servers.
+
+    Args:
+        resources: Functions that create each resource server from the snapshot root and the token.
+            The loop calls each server by that server's own name.
+        kind: The class of the agent server.
+        policy: Further options for the policy server.
+        model_url: The address at which the loop's own clients call the model, without `/v1`.
+        keep_replies: As for `AgentServer`.
+    """
+
+    def __init__(
+        self,
+        root: Path,
+        loop: Loop,
+        model: App,
+        sink: CaptureSink,
+        resources: Iterable[MakeResource],
+        *,
+        kind: type[AgentServer] = AgentServer,
+        policy: Mapping[str, Any] | None = None,
+        model_url: str | None = None,
+        keep_replies: bool = False,
+    ) -> None:
+        self.root = root
+        self.policy = PolicyServer(
+            "policy0", "http://model", sink, root, TOKEN, inner=InProcess(model), **(policy or {})
+        )
+        self.environments = [make(root, TOKEN) for make in resources]
+        apps = {"policy": numbered(self.policy.app)}
+        apps |= {server.name: server.app for server in self.environments}
+        self.inner: dict[str, httpx.AsyncBaseTransport] = {
+            name: InProcess(app) for name, app in apps.items()
+        }
+        # Apps may check the Host header.
+        urls = {name: f"http://127.0.0.1:{port}" for port, name in enumerate(apps, start=8000)}
+        if model_url is not None:
+            urls = {name: urls["policy"] if url == model_url else url for name, url in urls.items()}
+            urls["policy"] = model_url
+        self.agent = kind(
+            "agent0", loop, urls, root, TOKEN, inner=self.inner, keep_replies=keep_replies
+        )

@@ -1,0 +1,318 @@
+"""Saves a program at every model call of one run, then restores and finishes each snapshot."""
+
+from __future__ import annotations
+
+import asyncio
+import inspect
+import re
+import tempfile
+from collections import Counter
+from collections.abc import Collection, Mapping
+from itertools import zip_longest
+from pathlib import Path
+from typing import Any
+
+from attrs import define, field, frozen
+
+from quiesce._sandbox.port import Sandbox, saves_processes
+from quiesce._servers.policy.server import PolicyServer
+from quiesce._servers.program.command_line import Command, arguments_of
+from quiesce._servers.program.server import Finished, ProgramServer
+from quiesce._testing.differences import difference
+from quiesce._testing.in_process import InProcess
+from quiesce._testing.loop_check.model import Model, ScriptedModel, numbered
+from quiesce._testing.loop_check.report import EXACT, STARTED_OVER, WRONG, RestoreResult
+from quiesce._testing.one_rollout import TIMED, TOKEN, Reports, SingleRolloutTrainer
+from quiesce.fsm.ports.outcome import Refused
+from quiesce.fsm.ports.store import Fence
+from quiesce.participants.data_plane.memory import MemoryDataPlane
+from quiesce.participants.gym.protocol import wire
+from quiesce.storage.journal.model_apis import APIS
+from quiesce.storage.journal.model_apis.requests import Request, normalized, texts_in
+
+# Durations and the ids of parallel calls are masked. They vary, but two runs can agree by chance.
+_INCIDENTAL = re.compile(r"\b\d+(\.\d+)? ?(ms|s|seconds)\b|(?<=_ms: )\d+|(?<=call_)\d+")
+Requests = Mapping[int, Request]  # by the number of the call
+Parts = list[list[str]]  # The lines of the tools and system prompt, then those of each message.
+LIST_FILES = r"find . \( -name .git -o -name __pycache__ \) -prune -o -type f -exec cksum {} +"
+BY_HANDOFF = "by handoff"
+
+
+# -- comparing model requests ----------------------------------------------------------------------
+
+
+def first_unexpected(restored: Requests, baseline: Requests, second: Requests, saved: int) -> str:
+    """Describe the first restored request that the uninterrupted run did not send, or return "".
+
+    Args:
+        restored: The requests after the restore.
+        baseline: The requests of the run from which the snapshot was taken.
+        second: The requests of another uninterrupted run. Lines that differ between the two runs
+            are not compared, unless they are in the snapshot.
+        saved: The number of the last request in the snapshot.
+    """
+    expected = {number: _parts(request) for number, request in baseline.items()}
+    others = {number: _parts(second.get(number, request)) for number, request in baseline.items()}
+    fixed = {line for at in expected if at <= saved for part in expected[at] for line in part}
+    for number, request in restored.items():
+        parts = _parts(request)
+        # Parallel conversations may have made their calls in another order.
+        found = {at: _difference(parts, expected[at], others[at], fixed) for at in expected}
+        if all(found.values()):
+            return (
+                f"the model saw something else in call {number}: {found.get(number, 'it is new')}"
+            )
+    return ""
+
+
+def _parts(request: Request) -> Parts:
+    """Split a model request into lists of lines to compare, with timings masked.
+
+    The first list has the tool definitions and the system prompt. Each later list is one message.
+    """
+    parts = [request.tools, request.head], *map(normalized, request.items)
+    return [_INCIDENTAL.sub("#", "\n".join(texts_in(part))).split("\n") for part in parts]
+
+
+def _difference(parts: Parts, expected: Parts, other: Parts, fixed: Collection[str]) -> str:
+    """Describe the first line of the request `parts` that differs from `expected`, or return "".
+
+    `other` is the same request in a second uninterrupted run. Lines that differ there too are
+    ignored, unless they are in `fixed`, the lines sent before the save.
+    """
+    if len(parts) != len(expected):
+        return f"{len(parts) - 1} messages, not {len(expected) - 1}"
+    for index, (lines, wanted) in enumerate(zip(parts, expected, strict=True)):
+        varied = other[index] if index < len(other) else wanted
+        if len(varied) != len(wanted) and not all(line in fixed for line in wanted):
+            continue  # its lines cannot be paired
+        for line, want, vary in zip_longest(lines, wanted, varied):
+            if line != want and (want == vary or want in fixed):
+                place = f"message {index}" if index else "its tools or system prompt"
+                return difference(line, want, f"a line of {place}")
+    return ""
+
+
+# -- the check -------------------------------------------------------------------------------------
+
+
+@frozen
+class ProgramReport:
+    """The result of `check_program`. It prints as a verdict and a line for each inexact restore.
+
+    Attributes:
+        program: The program's name.
+        cuts: The `turn`, `verdict` and `why` of each save and restore.
+    """
+
+    program: str
+    cuts: tuple[RestoreResult, ...]
+
+    def __str__(self) -> str:
+        counts = Counter(cut.verdict for cut in self.cuts)
+        handed = sum(cut.why == BY_HANDOFF for cut in self.cuts)
+        can = "can" if self.cuts and counts[EXACT] == len(self.cuts) else "cannot always"
+        verdict = (
+            f"{self.program} {can} be saved: {len(self.cuts)} cuts, {counts[EXACT] - handed} "
+            f"replayed, {handed} handed off, {counts[STARTED_OVER]} started over, "
+            f"{counts[WRONG]} wrong"
+        )
+        return "\n".join([verdict, *(str(cut) for cut in self.cuts if cut.verdict != EXACT)])
+
+
+def check_program(
+    command: Command,
+    task: dict[str, Any] | None = None,
+    *,
+    sandbox: Sandbox,
+    model: Model,
+    may_start_over: bool = False,
+    limit_s: float = 300.0,
+    **options: Any,
+) -> ProgramReport:
+    """Test that a command-line agent continues after a restore as if nothing had happened.
+
+    The program runs once, and is saved at every model call. Each snapshot is restored into a new
+    sandbox and run to its end. The later requests, the workspace's files and the reward must equal
+    those of the first run. Files and new lines of requests that differ between two uninterrupted
+    runs are not compared.
+
+    Args:
+        command: The command, as `ProgramServer` takes it.
+        task: The task to give it.
+        sandbox: The sandbox to run it in.
+        model: The model's replies, as for `check_loop`.
+        may_start_over: Accept restores that make the program start over.
+        limit_s: The time limit of each run.
+        **options: Further arguments of `ProgramServer`, such as `env`, `files` and `reward`.
+
+    Returns:
+        The report, with a verdict for each restore.
+
+    Raises:
+        AssertionError: A restored run is wrong or starts over, or the program fails by itself. The
+            message has the report.
+    """
+    with tempfile.TemporaryDirectory(prefix="quiesce-program-") as folder:
+        check = _Check(command, task or {}, {**options, "sandbox": sandbox}, model, Path(folder))
+        cuts = asyncio.run(check.every_cut(limit_s))
+    report = ProgramReport(Path(arguments_of(command)[0]).name, tuple(cuts))
+    bad = (WRONG,) if may_start_over else (WRONG, STARTED_OVER)
+    if any(cut.verdict in bad for cut in cuts):
+        raise AssertionError(str(report))
+    return report
+
+
+class _Server(ProgramServer):
+    """A program server that records in `files` the checksums of the workspace's final files."""
+
+    files: Mapping[str, str] = {}
+
+    async def _result(self, finished: Finished) -> Any:
+        """Record the checksums of the workspace's files, then return the reward or exit code."""
+        lines = (await finished.run(LIST_FILES)).output.splitlines()
+        self.files = {line.split(" ", 2)[-1]: line for line in lines}
+        # Without a reward, compare only the exit code, because the output has times and ids in it.
+        return await super()._result(finished) if self._reward else {"code": finished.code}
+
+    async def until_copied(self) -> None:
+        """Wait until no running program's files are still being copied."""
+        for attempt in self._gateway.live_attempts():
+            if saves_processes(self._sandbox):  # memory is saved only on request
+                attempt.saver.request_save_point()
+        for run in self._running():
+            await run.until_copied()
+
+
+class _CheckedRun(SingleRolloutTrainer):
+    """One run of the program on new servers, optionally with a save at each model call.
+
+    Attributes:
+        requests: The model's requests, by call number.
+        saves: The servers' reports of each save, by the number of the call that was in flight.
+    """
+
+    def __init__(self, check: _Check, *, saves: bool = False) -> None:
+        self.requests: dict[int, Request] = {}
+        self.saves: dict[int, Reports] = {}
+        self.turns = 0
+        self.script, self._saving = ScriptedModel(check.model), asyncio.Lock() if saves else None
+        model = InProcess(ScriptedModel(self._respond))
+        policy = PolicyServer(
+            "policy", "http://model", MemoryDataPlane(), check.folder, TOKEN, inner=model
+        )
+        self.server = _Server(
+            "agent0", check.command, {"policy": "http://policy"}, check.folder, TOKEN,
+            inner=InProcess(numbered(policy.app)), **check.options,
+        )  # fmt: skip
+        super().__init__(check.folder, check.task, self.server, [policy])
+
+    async def _respond(self, request: dict[str, Any], number: int) -> Any:
+        """Record a model request, take a snapshot if enabled, and return the scripted reply."""
+        if not number:  # not a turn, but for example a model list or a token count
+            return {"object": "list", "data": [], "input_tokens": 1}
+        path = next((known.path for known in APIS if known.prompt in request), "")
+        self.requests[number] = Request.of(path, request)
+        if self._saving is not None:
+            async with self._saving:
+                await self.server.until_copied()
+                fence = Fence("root", 1, len(self.saves) + 1)
+                closing = wire.Prepare(fence=fence, lease_s=600.0, drain="none", **TIMED)
+                self.saves[number] = await self.commit(closing)
+                await self.actor.resume_checkpoint(wire.Release(fence=fence, **TIMED))
+        answer = self.script.answer(request, number)
+        return await answer if inspect.isawaitable(answer) else answer
+
+    async def finish(self, limit_s: float, work: Any) -> wire.RunReply:
+        """Await `work`, the running rollout, for up to `limit_s`. Close the server in any case."""
+        try:
+            reply: wire.RunReply = await asyncio.wait_for(work, limit_s)
+        finally:
+            await self.server.aclose()
+        self.turns = reply.turns
+        return reply
+
+
+@define
+class _Check:
+    """The implementation of `check_program`."""
+
+    command: Command
+    task: dict[str, Any]
+    options: dict[str, Any]
+    model: Model
+    folder: Path
+    _second: _CheckedRun | None = field(default=None, init=False)
+
+    async def every_cut(self, limit_s: float) -> list[RestoreResult]:
+        """Save at every model call of one run, then restore each snapshot and judge it."""
+        baseline = _CheckedRun(self, saves=True)
+        reply = await baseline.finish(limit_s, baseline.run(0, expect="fresh"))
+        problem = baseline.script.problem or reply.error
+        assert problem is None, f"the program fails without any restore: {problem}"
+        cuts = []
+        for sequence, (number, saved) in enumerate(baseline.saves.items(), start=1):
+            resumed = _CheckedRun(self)
+            await resumed.restore(saved, Fence("root", 1, sequence))
+            try:
+                restored = await resumed.finish(limit_s, resumed.finish_restored(saved))
+            except Refused as refusal:
+                cuts.append(RestoreResult(number, STARTED_OVER, refusal.detail))
+            except TimeoutError:
+                cuts.append(RestoreResult(number, WRONG, f"it did not end within {limit_s:g} s"))
+            else:
+                problem = (
+                    restored.error
+                    or await self._compare_requests(baseline, resumed, restored, limit_s)
+                    or await self._compare_files(baseline, resumed, limit_s)
+                    or difference(restored.result, reply.result, "result")
+                )
+                cuts.append(
+                    RestoreResult(number, WRONG, problem)
+                    if problem
+                    else _passing_result(number, resumed)
+                )
+        return cuts
+
+    async def _second_run(self, limit_s: float) -> _CheckedRun:
+        """Return a second uninterrupted run, which shows what varies even without a restore."""
+        if self._second is None:
+            self._second = _CheckedRun(self)
+            await self._second.finish(limit_s, self._second.run(0, expect="fresh"))
+        return self._second
+
+    async def _compare_requests(
+        self, baseline: _CheckedRun, resumed: _CheckedRun, restored: wire.RunReply, limit_s: float
+    ) -> str:
+        """Describe how the restored run's model requests differ from `baseline`'s, or return ""."""
+        if restored.turns != baseline.turns:
+            return f"it took {restored.turns} turns, not {baseline.turns}"
+        # The request in flight is saved too, unless the run fell back to an earlier save point.
+        saved = restored.replayed + (not resumed.server.counts["fell_back"])
+        if not first_unexpected(resumed.requests, baseline.requests, baseline.requests, saved):
+            return ""
+        second = await self._second_run(limit_s)
+        return first_unexpected(resumed.requests, baseline.requests, second.requests, saved)
+
+    async def _compare_files(
+        self, baseline: _CheckedRun, resumed: _CheckedRun, limit_s: float
+    ) -> str:
+        """Name the final files that differ only because of the restore, or return ""."""
+        if differ := _differing(baseline, resumed):
+            differ -= _differing(baseline, await self._second_run(limit_s))
+        return f"other files at the end: {', '.join(sorted(differ)[:5])}" if differ else ""
+
+
+def _passing_result(number: int, run: _CheckedRun) -> RestoreResult:
+    """Classify a restored run that showed no difference as "exact" or "started over"."""
+    counts = run.server.counts
+    if counts["by_handoff"]:
+        return RestoreResult(number, EXACT, BY_HANDOFF)
+    if counts["by_replay"] or counts["by_memory"]:
+        return RestoreResult(number, EXACT)
+    return RestoreResult(number, STARTED_OVER, "it had no save point yet; the log says why")
+
+
+def _differing(one: _CheckedRun, other: _CheckedRun) -> set[str]:
+    """Return the workspace paths whose final checksums differ between the two runs."""
+    return {path for path, _ in one.server.files.items() ^ other.server.files.items()}

@@ -1,0 +1,239 @@
+"""Runs the servers of a job as processes on this machine.
+
+They listen on Unix sockets in a private folder. So a job takes no ports, a restarted server has the
+same address, and other users of the machine can reach neither the tools nor the model's API key.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import hashlib
+import os
+import pickle
+import secrets
+import shutil
+import socket
+import subprocess
+import sys
+import tempfile
+from collections.abc import AsyncIterator, Callable, Coroutine, Sequence
+from functools import lru_cache, partial
+from pathlib import Path
+from typing import Any, Self
+
+import httpx
+from attrs import frozen
+
+from quiesce._servers.http.asgi import App
+from quiesce._servers.http.listening import UNIX, serving
+from quiesce._servers.policy.sink import receiver
+from quiesce.fsm.ports.daemons import to_daemon
+from quiesce.fsm.ports.logs import logger
+from quiesce.jobs.errors import JobError
+from quiesce.jobs.launching.interpreter import InterpreterSettings
+from quiesce.jobs.launching.launcher import START_TIMEOUT_S, Launcher
+from quiesce.jobs.launching.servers import (
+    TRAINER,
+    ServerContext,
+    ServerSpec,
+    placeholder_url,
+    redirected,
+    sink_factory_of,
+)
+from quiesce.jobs.workers import worker_monitor
+from quiesce.participants.data_plane.plane import CaptureSink
+from quiesce.participants.gym.client.actor import GymCoordinator
+from quiesce.participants.gym.client.client import GymServer
+from quiesce.participants.gym.client.connections import ConnectionPool
+
+log = logger("quiesce.job")
+
+MAX_FOLDER_CHARS = 60  # the path of a Unix socket has at most 107 bytes
+ALL_UP = b"."
+_ORIGIN = "http://server"
+
+
+@frozen
+class UnixSockets:
+    """The `ServerNetwork` of a job on one machine."""
+
+    folder: Path
+
+    def path_of(self, server: str) -> str:
+        """Return the path of the named server's Unix socket."""
+        return str(self.folder / hashlib.sha256(server.encode()).hexdigest()[:16])
+
+    def runs_here(self, server: str) -> bool:  # noqa: ARG002
+        """Return True, because the servers of a job on one machine never move."""
+        return True
+
+    def listener_of(self, server: str, app: App) -> tuple[App, str, int]:
+        """Return the arguments of `serve`: the app, "unix:PATH" as the host, and an unused port."""
+        return app, UNIX + self.path_of(server), 0
+
+    def transport_to(self, server: str) -> httpx.AsyncBaseTransport:
+        """Return a transport that sends every request to the named server's socket."""
+        return _ToSocket(self.path_of(server))
+
+
+@lru_cache(maxsize=256)
+def _socket_url(raw_path: bytes) -> httpx.URL:
+    return httpx.URL(_ORIGIN, raw_path=raw_path)
+
+
+class _ToSocket(httpx.AsyncBaseTransport):
+    def __init__(self, path: str) -> None:
+        self._inner = ConnectionPool(sockets={_ORIGIN: path})
+
+    async def handle_async_request(self, request: httpx.Request) -> httpx.Response:
+        """Send the request to the Unix socket, whichever host its URL names."""
+        url = _socket_url(request.url.raw_path)
+        return await self._inner.handle_async_request(redirected(request, url))
+
+    async def aclose(self) -> None:
+        await self._inner.aclose()
+
+
+class LocalLauncher(Launcher):
+    """Runs each server in a process of its own, under a supervisor."""
+
+    def __init__(
+        self, specs: Sequence[ServerSpec], root: Path, *, is_interactive: bool = False
+    ) -> None:
+        self._is_interactive = is_interactive
+        self.root = root
+        self._specs = specs
+        self._interpreter = InterpreterSettings()
+
+    @contextlib.asynccontextmanager
+    async def connected(self, sink: CaptureSink) -> AsyncIterator[Self]:
+        parent = tempfile.gettempdir()
+        folder = tempfile.mkdtemp(
+            prefix="quiesce-", dir=parent if len(parent.encode()) < MAX_FOLDER_CHARS else "/tmp"
+        )
+        async with contextlib.AsyncExitStack() as stack:
+            stack.callback(shutil.rmtree, folder, ignore_errors=True)
+            sockets = UnixSockets(Path(folder))
+            token = secrets.token_hex(32)
+            context = ServerContext(
+                self.root,
+                sockets,
+                token,
+                is_interactive=self._is_interactive,
+                sink_factory=sink_factory_of(sink),
+            )
+            if context.sink_factory is None:
+                listener = serving(receiver(sink, token), 0, UNIX + sockets.path_of(TRAINER))
+                await stack.enter_async_context(listener)
+            self._supervisor = SupervisorProcess(self._specs, context, self._interpreter)
+            stack.push_async_callback(self._supervisor.stop)
+            servers = [
+                GymServer(
+                    spec.kind, spec.name, placeholder_url(spec.name), sockets.path_of(spec.name)
+                )
+                for spec in self._specs
+            ]
+            self.gym = GymCoordinator(servers, token, run_token=token)
+            self.gym._trust_placement()
+            self.gym._liveness.is_busy = partial(to_daemon, worker_monitor.is_busy, sockets.folder)
+            if self._is_interactive:  # A server that is silent has stopped at a breakpoint.
+                self.gym._liveness.is_busy = lambda _: asyncio.sleep(0, result=True)
+            stack.push_async_callback(self.gym.close)
+            yield self
+
+    async def start(self) -> None:
+        await self._supervisor.start(partial(self.gym.until_up, START_TIMEOUT_S))
+
+
+class SupervisorProcess:
+    """A handle on the supervisor process, which it restarts if that is killed."""
+
+    def __init__(
+        self, specs: Sequence[ServerSpec], context: ServerContext, interpreter: InterpreterSettings
+    ) -> None:
+        self._launch_message = pickle.dumps((sys.path, sys.argv, list(specs), context, interpreter))
+        self._command = [sys.executable, *interpreter.flags, "-P", "-m", "quiesce.jobs.supervisor"]
+        # A restarted supervisor gets the same, whatever the trainer has changed since.
+        self._environment = interpreter.environment()
+        self._folder = os.getcwd()
+        self._stdin = None if context.is_interactive else subprocess.DEVNULL
+        self._process: subprocess.Popen[bytes] | None = None
+        self._watching: asyncio.Task[None] | None = None
+
+    async def start(self, until_up: Callable[[], Coroutine[Any, Any, None]]) -> None:
+        """Start the supervisor, and wait for `until_up`. Raises JobError if a server fails."""
+        await self._spawn()
+        report = asyncio.create_task(self._wait_for_exit())
+        all_up = asyncio.create_task(until_up())
+        try:
+            await asyncio.wait([report, all_up], return_when=asyncio.FIRST_COMPLETED)
+            if report.done():
+                raise JobError(report.result() or "The job's servers exited during startup.")
+            all_up.result()
+        finally:
+            report.cancel()
+            all_up.cancel()
+            await asyncio.wait([report, all_up])
+        await self._send(ALL_UP)
+        self._watching = asyncio.create_task(self._watch())
+
+    async def stop(self) -> None:
+        """Stop the supervisor and its servers, and wait for it to exit."""
+        if self._watching is not None:
+            self._watching.cancel()
+            await asyncio.wait([self._watching])
+        await self._end_process()
+
+    async def _spawn(self) -> None:
+        """Start the supervisor process, and send it the servers to run."""
+        self._channel, theirs = socket.socketpair()
+        self._channel.setblocking(False)
+        with theirs:
+            # In a session of its own, the terminal's Ctrl-C reaches only the trainer, which still
+            # needs the servers for its last snapshot.
+            self._process = subprocess.Popen(  # noqa: ASYNC220  it returns at once
+                [*self._command, str(theirs.fileno())],
+                env=self._environment,
+                cwd=self._folder if os.access(self._folder, os.X_OK) else None,
+                stdin=self._stdin,
+                pass_fds=[theirs.fileno()],
+                start_new_session=True,
+            )
+        await self._send(len(self._launch_message).to_bytes(8) + self._launch_message)
+
+    async def _send(self, data: bytes) -> None:
+        """Send bytes to the supervisor, ignoring a closed connection."""
+        with contextlib.suppress(ConnectionError):  # `_wait_for_exit` notices that it has exited
+            await asyncio.get_running_loop().sock_sendall(self._channel, data)
+
+    async def _wait_for_exit(self) -> str:
+        """Wait until the supervisor has exited, and return why a server could not start."""
+        report = b""
+        with contextlib.suppress(ConnectionError):
+            while piece := await asyncio.get_running_loop().sock_recv(self._channel, 1 << 16):
+                report += piece
+        return report.decode(errors="replace").partition("\0")[0]
+
+    async def _watch(self) -> None:
+        """Restart the supervisor whenever it dies, until cancelled."""
+        while True:
+            await self._wait_for_exit()
+            await self._end_process()
+            log.warning(
+                "The process that supervises the job's servers has died. Restarting it and "
+                "the servers."
+            )
+            await asyncio.sleep(1)
+            await self._spawn()
+            await self._send(ALL_UP)
+
+    async def _end_process(self) -> None:
+        """Close the connection, which makes the supervisor exit, and wait until it has."""
+        if self._process is None:
+            return
+        # A forked data loader may hold a copy of the socket, so closing it would not be enough.
+        with contextlib.suppress(OSError):
+            self._channel.shutdown(socket.SHUT_RDWR)
+        self._channel.close()
+        await to_daemon(self._process.wait)

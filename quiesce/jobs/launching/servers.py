@@ -1,0 +1,585 @@
+"""Which servers a job needs, and how each is built in the process that serves it.
+
+Nothing here knows where servers run. A launcher chooses that, and passes a `ServerNetwork`.
+Policy servers reach the model through `HostedApi`, which handles API keys.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import os
+from collections.abc import Callable, Mapping, Sequence
+from pathlib import Path
+from typing import Any, Protocol
+
+import httpx
+from attrs import evolve, field, frozen
+
+from quiesce._replay.thread_clock import ClockKind
+from quiesce._servers.agent.activity import ActivityRecord, Findings
+from quiesce._servers.agent.server import AgentServer
+from quiesce._servers.hold.model_users import ModelUsers
+from quiesce._servers.hold.routes import ControlPlane
+from quiesce._servers.http.asgi import App, encoded
+from quiesce._servers.policy.model_time import TIMER
+from quiesce._servers.policy.server import PolicyServer
+from quiesce._servers.policy.sink import HttpSink
+from quiesce._servers.policy.tokens import generation
+from quiesce._servers.program.server import ProgramServer
+from quiesce._servers.resource.request_log import RequestLog
+from quiesce._servers.resource.server import ResourceServer
+from quiesce._servers.runs import call_errors, retries
+from quiesce._servers.terminal.client import SERVICE as TERMINAL
+from quiesce._servers.terminal.server import TerminalServer
+from quiesce.fsm.ports.logs import logger
+from quiesce.fsm.ports.parsing import check_choice
+from quiesce.fsm.ports.secrets import MIN_KEY_CHARS, bearer, redacted_url
+from quiesce.jobs.agents import Agent, CommandAgent, TerminalAgent, loop_of, program_options
+from quiesce.jobs.launching.serializing import Serializer, loads
+from quiesce.jobs.options import check_keys
+from quiesce.jobs.sandboxes import SAVE_POINTS, sandbox_for
+from quiesce.jobs.tools import Tool, Tools, app_of, named_tools
+from quiesce.jobs.workers.proxies import OutboundTransport, note_choices
+from quiesce.jobs.workers.variables import NO_KEY, ModelAccess, dotenv_values
+from quiesce.jobs.workers.watched_tool import WatchedTool
+from quiesce.jobs.workers.worker_monitor import RESTART_WITHIN_S
+from quiesce.participants.data_plane.plane import CaptureSink
+from quiesce.participants.gym.client.urls import base_url
+from quiesce.participants.gym.protocol import wire
+from quiesce.participants.gym.protocol.blame import TRY_LATER, blame_for
+from quiesce.participants.gym.protocol.placement import service_of
+from quiesce.storage.journal.credentials import add_known_keys
+from quiesce.storage.journal.reply import reply_headers
+
+log = logger("quiesce.job")
+
+
+MAX_WAIT_S = 300.0  # for the rate limit of a call that belongs to no rollout
+
+TRAINER = "trainer"  # the name under which servers reach the trainer
+# A trainer that blocks its event loop should delay model calls, and not fail them.
+SINK_TIMEOUT_S = 3600.0
+_REPLICA = ".replica"
+
+SinkFactory = Callable[[str], CaptureSink]
+"""Opens the sink of the named policy server, in that server's process. It must be picklable."""
+
+
+class HostedApi(httpx.AsyncBaseTransport):
+    """Adds the API key to calls that have none, and masks it in errors.
+
+    Agent servers repeat the calls of rollouts (W82). They never see the model calls of a tool or a
+    step, so those wait for a rate limit here.
+    """
+
+    def __init__(self, inner: httpx.AsyncBaseTransport, api_key: str | None) -> None:
+        self._inner = inner
+        self._api_key = api_key
+        self._has_warned_of_key = False
+        self._messages_headers = ["x-api-key", "authorization"]  # in the order to try
+
+    async def handle_async_request(self, request: httpx.Request) -> httpx.Response:
+        key_headers = self._key_headers(request)
+        may_wait = request.headers.pop(retries.SEND_ONCE, None) is None and TIMER.get() is None
+        left_s = MAX_WAIT_S if may_wait else 0.0
+        pauses_s = retries.growing_pauses_s()
+        while True:
+            response = await self._send(request, key_headers)
+            status = response.status_code
+            if status < 400:
+                return response
+            if status == 401 and _key_of(request) == NO_KEY:
+                self._warn_of_placeholder()
+            requested_s = call_errors.retry_after_s(response.headers)
+            pause_s = requested_s or next(pauses_s)
+            left_s -= pause_s
+            is_limited = status == 429 or requested_s is not None
+            meaning = blame_for(status, response.text, has_retry_after=requested_s is not None)
+            if left_s < 0 or not is_limited or meaning != TRY_LATER:
+                return response
+            await asyncio.sleep(pause_s)
+
+    async def aclose(self) -> None:
+        await self._inner.aclose()
+
+    def _key_headers(self, request: httpx.Request) -> list[str]:
+        """Return the headers in which to try the API key, or none if the request has its own.
+
+        For Messages, Anthropic reads `x-api-key`, and vLLM reads only `authorization`. Claude on
+        AWS rejects a request that has both.
+        """
+        if self._api_key is None or _key_of(request) not in ("", NO_KEY):
+            return []
+        if "x-api-key" in request.headers or "anthropic-version" in request.headers:
+            return self._messages_headers
+        return ["authorization"]
+
+    async def _send(self, request: httpx.Request, key_headers: Sequence[str]) -> httpx.Response:
+        """Send a request, and try the key in the second header if the first gets a 401."""
+        response = await self._send_once(request, next(iter(key_headers), None))
+        if response.status_code != 401 or len(key_headers) < 2:
+            return response
+        retried = await self._send_once(request, key_headers[1])
+        if retried.status_code < 400:
+            self._messages_headers = [*reversed(key_headers)]
+        return response if retried.status_code == 401 else retried
+
+    async def _send_once(self, request: httpx.Request, key_header: str | None) -> httpx.Response:
+        if key_header is not None:
+            for name in self._messages_headers:
+                request.headers.pop(name, None)
+            scheme = "Bearer " if key_header == "authorization" else ""
+            request.headers[key_header] = f"{scheme}{self._api_key}"
+        response = await self._inner.handle_async_request(request)
+        return response if response.status_code < 400 else await _without_key(response, request)
+
+    def _warn_of_placeholder(self) -> None:
+        if not self._has_warned_of_key:
+            self._has_warned_of_key = True
+            log.warning(
+                "The model server rejected the placeholder that stands for a missing API key. Set "
+                "OPENAI_API_KEY before you start, or give the job or the client a key."
+            )
+
+
+def _key_of(request: httpx.Request) -> str:
+    """Return the API key in a request's headers, or "" if it has none."""
+    header: str = request.headers.get("x-api-key") or request.headers.get("authorization", "")
+    return header.removeprefix("Bearer").strip()
+
+
+async def _without_key(response: httpx.Response, request: httpx.Request) -> httpx.Response:
+    """Return the error response with the API key redacted.
+
+    Errors are recorded and logged, and some servers quote the key in them.
+    """
+    try:
+        content = await response.aread()
+    finally:
+        await response.aclose()
+    if len(key := _key_of(request)) >= MIN_KEY_CHARS:
+        content = content.replace(key.encode(), b"***")
+    headers = encoded(reply_headers(response.headers.raw))
+    return httpx.Response(response.status_code, headers=headers, content=content)
+
+
+class ServerNetwork(Protocol):
+    """Where one host's servers listen, and how they reach the others. It must be picklable."""
+
+    @property
+    def folder(self) -> Path:
+        """A private folder on that host, to be deleted when the job is gone."""
+
+    def runs_here(self, server: str) -> bool:
+        """Return whether this server should be running on this object's host now."""
+
+    def listener_of(self, server: str, app: App) -> tuple[App, str, int]:
+        """Return the app to serve for this server, and the host and port to serve it on."""
+
+    def transport_to(self, server: str) -> httpx.AsyncBaseTransport:
+        """Return a transport that delivers every request to this server, whatever its URL is."""
+
+
+@frozen
+class ServerContext:
+    """What a server learns from its launcher.
+
+    Attributes:
+        has_private_root: Whether `root` is on the server's own disk, instead of the trainer's.
+        is_interactive: Whether a server may read the terminal, and wait in a debugger at will.
+        supervision: For an agent or resource server, what it shares with its supervisor.
+        sink_factory: How policy servers write to the data plane. With None, they send their rows
+            to the trainer.
+        locate: Returns where a server runs. It is needed if the data plane cannot refuse the rows
+            of a policy server that has been replaced.
+    """
+
+    root: Path
+    network: ServerNetwork
+    token: str = field(repr=False)
+    has_private_root: bool = False
+    is_on_cluster: bool = False
+    is_interactive: bool = False
+    supervision: tuple[ActivityRecord, Findings] | None = None
+    sink_factory: SinkFactory | None = None
+    locate: Callable[[str], object] | None = None
+
+    def open_sink(self, server: str) -> CaptureSink:
+        """Return the sink for the tokens that this policy server captures."""
+        if self.sink_factory is not None:
+            return self.sink_factory(server)
+        inner = self.network.transport_to(TRAINER)
+        return HttpSink(f"http://{TRAINER}", self.token, timeout_s=SINK_TIMEOUT_S, inner=inner)
+
+
+def sink_factory_of(plane: CaptureSink) -> SinkFactory | None:
+    """Return how other processes write to this plane, or None if it is in the trainer's memory."""
+    return getattr(plane, "_sink_factory", None)
+
+
+@frozen
+class ServerSpec:
+    """One server of a job.
+
+    Attributes:
+        kind: Whether it is an agent, policy or resource server.
+        name: Such as "agent/0". It stays the same when the server is restarted.
+        builder: A pickled function from the name and a `ServerContext` to the server's app. It is
+            unpickled only in the server's own process, because that imports the user's code.
+        environment: Variables to set in that process first.
+        model_access: How the clients in that process get the model's key, if they should.
+        masked_key: The model's key, to mask in results and errors.
+    """
+
+    kind: wire.Kind
+    name: str
+    builder: bytes = field(repr=False)
+    environment: Mapping[str, str] = field(factory=dict, repr=False, hash=False)
+    model_access: ModelAccess | None = field(default=None, hash=False)
+    masked_key: str | None = field(default=None, repr=False)
+
+    def build(self, context: ServerContext) -> App:
+        """Unpickle the server's builder, and return the ASGI app that it builds."""
+        os.environ.update(self.environment)
+        add_known_keys(dotenv_values(), [self.masked_key])
+        build: Callable[[str, ServerContext], ControlPlane] = loads(self.builder)
+        app = build(self.name, context)
+        app.gate.expect_frequent_saves()
+        if context.has_private_root:
+            app.gate.use_private_root()
+        return app
+
+
+def placeholder_url(server: str) -> str:
+    """Return the URL that stands for a server, whose real address only its transport knows."""
+    return f"http://{server.replace('/', _REPLICA)}"
+
+
+def server_at(url: httpx.URL) -> str:
+    """Return the name of the server whose `placeholder_url` this is."""
+    return "/".join(url.host.rsplit(_REPLICA, 1))
+
+
+def _with_clock(agent: Agent, options: Mapping[str, Any], clock: ClockKind) -> Mapping[str, Any]:
+    """Add the job's clock to the options of its agent server. Programs always have the real one."""
+    check_choice("clock", clock, ClockKind)
+    if "clock" in options:
+        raise ValueError("Pass clock to the job itself, and not in agent_options.")
+    return options if isinstance(agent, CommandAgent) else {**options, "clock": clock}
+
+
+def server_specs(
+    *,
+    agent: Agent,
+    model: str | Sequence[str],
+    tools: Tools,
+    workers: int = 1,
+    api_key: str | None = None,
+    timeout_s: float | None = None,
+    trained_models: Sequence[str] = (),
+    sampling: Mapping[str, float] = {},
+    agent_options: Mapping[str, Any] = {},
+    policy_options: Mapping[str, Any] = {},
+    waits_for_start: bool = True,
+    max_masked: int = 0,
+    clock: ClockKind = "active",
+) -> list[ServerSpec]:
+    """Return the servers of a job. Raises ValueError.
+
+    `timeout_s` limits each rollout. `waits_for_start` says whether calls wait for a model that has
+    never answered. The other arguments are those of `Job`.
+    """
+    bearer(api_key, "the API key")
+    models, named = model_urls(model), named_tools(tools)
+    _check_addresses(models, named)
+    if isinstance(agent, CommandAgent):
+        if named:
+            raise ValueError(
+                "A CommandAgent cannot call `tools`. Leave out that argument, and install the "
+                "tools in the agent's image."
+            )
+    elif not isinstance(agent, str | TerminalAgent):
+        loop_of(agent)
+
+    for name in ("trained_models", "sampling"):
+        if name in policy_options:
+            raise ValueError(f"Pass {name} to the job itself, and not in policy_options.")
+    check_keys("policy_options", policy_options, PolicyServer)
+    agent_server = ProgramServer if isinstance(agent, CommandAgent) else AgentServer
+    check_keys("agent_options", agent_options, agent_server, "call_retries")
+    agent_options = _with_clock(agent, agent_options, clock)
+    if trained_models:
+        policy_options = {**policy_options, "trained_models": trained_models}
+        if isinstance(agent, CommandAgent):
+            agent_options = {**agent_options, "trained_models": trained_models}
+
+    serializer = Serializer()
+    dumps = serializer.dumps
+    # Each model server gets the same number of policy servers, and so the same load.
+    policies = models * -(-workers // len(models))
+    urls = {f"policy/{number}": url for number, url in enumerate(policies)}
+    needs_tokens = policy_options.get("tokens") != "given"
+    policy_options = {
+        "token_mode": "auto" if needs_tokens else "off",
+        "check_logprobs": needs_tokens,
+        "sampling": sampling,
+        **policy_options,
+    }
+    check_choice("token_mode", policy_options["token_mode"], generation.TokenMode)
+    specs = []
+    for name, url in urls.items():
+        policy = _Policy(list(dict.fromkeys([url, *models])), api_key, policy_options)
+        specs.append(ServerSpec("policy", name, dumps(policy, "policy_options")))
+    unsaved = frozenset(
+        name
+        for name, tool in named.items()
+        if (tool.mode, tool.isolation) == ("restart_only", "per_session")
+        and not isinstance(agent, CommandAgent)
+    )
+    for name, tool in named.items():
+        _check_codec(name, tool, serializer)
+        builder = dumps(
+            _Resource(tool, models, name in unsaved, timeout_s, clock),
+            f"the tool {name}",
+            imports_state=True,
+        )
+        for number in range(tool.replicas):
+            specs.append(ServerSpec("resource", f"{name}/{number}", builder))
+            urls[f"{name}/{number}"] = tool.url or f"http://{name}"
+    irreversible = {
+        name
+        for name, tool in named.items()
+        if tool.isolation == "shared" and tool.mode != "stateless"
+    }
+    if isinstance(agent, TerminalAgent):
+        irreversible.add(TERMINAL)
+        builder = dumps(_Terminals(evolve(agent, function="")), "the sandbox")
+        for number in range(workers):
+            specs.append(ServerSpec("resource", f"{TERMINAL}/{number}", builder))
+            urls[f"{TERMINAL}/{number}"] = f"http://{TERMINAL}"
+    hosted = [name for name, tool in named.items() if tool.app is not None]
+    outside = models + [tool.url for tool in named.values() if tool.url and tool.app is None]
+    builder = dumps(
+        _Agent(
+            agent,
+            urls,
+            agent_options,
+            timeout_s,
+            unsaved,
+            needs_tokens,
+            outside,
+            waits_for_start,
+            not max_masked,
+            frozenset(irreversible),
+            hosted,
+            {name: tool.codec is not None for name, tool in named.items() if tool.parallel_calls},
+        ),
+        "the agent",
+    )
+    names = (f"agent/{number}" for number in range(workers))
+    return specs + [ServerSpec("agent", name, builder, masked_key=api_key) for name in names]
+
+
+def model_urls(model: str | Sequence[str]) -> list[str]:
+    """Return the URLs without `/v1`, which agents add to some of their calls and not to others."""
+    models: Sequence[Any] = model if isinstance(model, list | tuple) and model else [model]
+    urls = [base_url(url, "model") for url in models]
+    if any(url.path.rstrip("/").endswith("/completions") for url in urls):
+        raise ValueError(
+            "`model` must be the model server's base URL. Remove everything after /v1."
+        )
+    return [str(url).rstrip("/").removesuffix("/v1") for url in urls]
+
+
+def _check_codec(name: str, tool: Tool, serializer: Serializer) -> None:
+    """Raise ValueError if the codec would get a copy of its app's sessions in the worker.
+
+    Such a codec would save and restore the wrong sessions without any error.
+    """
+    app_is_imported = isinstance(tool.app, str) or serializer.is_imported(tool.app)
+    if tool.codec is None or not app_is_imported or serializer.is_imported(tool.codec):
+        return
+    members = [getattr(tool.codec, slot, None) for slot in getattr(tool.codec, "__slots__", ())]
+    members += getattr(tool.codec, "__dict__", {}).values()
+    in_script = type(tool.codec).__module__ == "__main__" and serializer.is_of_script(tool.app)
+    if in_script or any(map(serializer.is_copied, members)):
+        raise ValueError(
+            f"The codec of the tool {name} would get a copy of its app's state in the worker "
+            "process, and so would not save the real state. Create the codec at the top level of "
+            "the app's module, which must not be your script, and pass that."
+        )
+
+
+def _check_addresses(models: Sequence[str], tools: Mapping[str, Tool]) -> None:
+    """Raise ValueError if a tool shares its host and port with the model or another tool."""
+    owners = {httpx.URL(url).netloc: "the model" for url in models}
+    for name, tool in tools.items():
+        netloc = httpx.URL(tool.url or f"http://{name}").netloc
+        if (owner := owners.setdefault(netloc, name)) != name:
+            raise ValueError(
+                f"The tool {name} and {owner} are both at {redacted_url(tool.url or name)}. Give "
+                "each its own host or port."
+            )
+
+
+@frozen
+class _Policy:
+    """Builds the app of a policy server."""
+
+    upstream: Sequence[str]
+    api_key: str | None = field(repr=False)
+    options: Mapping[str, Any]
+
+    def __call__(self, name: str, context: ServerContext) -> ControlPlane:
+        """Build the ASGI app of the named policy server."""
+        sink = context.open_sink(name)
+        if not generation.log.hasHandlers():  # Without one, a worker prints only warnings.
+            generation.log.addHandler(logging.StreamHandler())
+        if name == "policy/0":  # One server says whether token mode is on.
+            generation.log.setLevel(logging.INFO)
+        inner = HostedApi(OutboundTransport(), self.api_key)
+        return PolicyServer(
+            name, self.upstream, sink, context.root, context.token, inner=inner, **self.options
+        ).app
+
+
+@frozen
+class _Resource:
+    """Builds the app of a tool's resource server."""
+
+    tool: Tool
+    models: Sequence[str]
+    agents_rerun: bool
+    timeout_s: float | None
+    clock: ClockKind
+
+    def __call__(self, name: str, context: ServerContext) -> ControlPlane:
+        """Build the ASGI app of the named resource server, which hosts the tool."""
+        tool = self.tool
+        RequestLog.has_real_clock = self.clock == "real"
+        server = ResourceServer(
+            name,
+            app_of(tool),
+            tool.codec,
+            root=context.root,
+            token=context.token,
+            mode=tool.mode,
+            isolation=tool.isolation,
+            format_version=tool.format_version,
+            reads=tool.reads,
+            forkable=tool.forkable,
+        )
+        server._part.agents_rerun = self.agents_rerun
+        app = server.app
+        users = ModelUsers(app, map(httpx.URL, self.models))
+        # If a call may wait for another that is held, its time in a hold is not work.
+        users.serve_tool(app, reports_work=tool.isolation != "shared" and not tool.parallel_calls)
+        if context.supervision is not None and tool.app is not None:
+            app._app = WatchedTool(app._app, *context.supervision, self.timeout_s)
+        return app
+
+
+@frozen
+class _Terminals:
+    """Builds the app of the server that runs a terminal agent's sandboxes."""
+
+    agent: TerminalAgent
+
+    def __call__(self, name: str, context: ServerContext) -> ControlPlane:
+        agent, sandbox = self.agent, self.agent.sandbox
+        if sandbox is None or isinstance(sandbox, str):
+            sandbox = sandbox_for(agent.image, sandbox)
+        archive = context.root / SAVE_POINTS if agent.forkable else None
+        return TerminalServer(
+            name, sandbox, context.root, context.token, reexecute=agent.reexecute, archive=archive
+        ).app
+
+
+@frozen
+class _Agent:
+    """Builds the app of an agent server or a program server.
+
+    `urls` are the addresses that the agent uses. Calls to them go to the job's own servers.
+    `outside_urls` are those for which these servers call another in turn.
+    """
+
+    agent: Agent
+    urls: Mapping[str, str]
+    options: Mapping[str, Any]
+    timeout_s: float | None
+    unsaved_tools: frozenset[str]
+    needs_tokens: bool
+    outside_urls: Sequence[str]
+    waits_for_start: bool
+    waits_for_tools: bool
+    irreversible_tools: frozenset[str]
+    hosted_tools: Sequence[str]
+    parallel_tools: Mapping[str, bool]
+
+    def __call__(self, name: str, context: ServerContext) -> ControlPlane:
+        """Build the ASGI app of the named agent server, or program server for a command."""
+        if context.has_private_root and getattr(self.agent, "forkable", False):
+            raise ValueError(
+                "A forkable sandbox needs a folder that all nodes share. Turn forkable off, or "
+                "pass cluster=RayCluster(shared_folder=True)."
+            )
+        transports = {server: context.network.transport_to(server) for server in self.urls}
+        for server, url in self.urls.items():
+            if service_of(server) == "policy" and (path := httpx.URL(url).raw_path.rstrip(b"/")):
+                transports[server] = _WithoutPrefix(transports[server], path)
+        common = {
+            "servers": self.urls, "root": context.root, "token": context.token,
+            "run_token": context.token, "inner": transports, **self.options,
+        }  # fmt: skip
+        has_retries = common.pop("call_retries", True)
+        agent_server: ProgramServer | AgentServer
+        if isinstance(self.agent, CommandAgent):
+            timeout_s = None if "max_active_s" in self.options else self.timeout_s
+            options = program_options(self.agent, context.root, timeout_s)
+            agent_server = ProgramServer(name, **common, **options)
+        else:
+            common.setdefault("keep_replies", True)
+            common.setdefault("allow_uncaptured", not self.needs_tokens)
+            agent_server = AgentServer(name, loop_of(self.agent, self.timeout_s), **common)
+            agent_server._holds_images = True
+            if context.supervision is not None:
+                agent_server._report_to_supervisor(*context.supervision)
+                if self.timeout_s is not None:
+                    limit_s = self.timeout_s + RESTART_WITHIN_S
+                    agent_server._router.max_blocked_s = dict.fromkeys(self.hosted_tools, limit_s)
+        agent_server.trust_addresses()
+        agent_server._router.unsaved = self.unsaved_tools
+        agent_server._router.parallel = self.parallel_tools
+        if context.locate is not None:
+            agent_server._router.locate = context.locate
+        if has_retries:
+            agent_server._router.retries = retries.Retries(
+                waits_for_start=self.waits_for_start, waits_for_tools=self.waits_for_tools
+            )
+            agent_server._router.irreversible = self.irreversible_tools
+        note_choices(self.outside_urls, is_on_cluster=context.is_on_cluster)
+        return agent_server.app
+
+
+class _WithoutPrefix(httpx.AsyncBaseTransport):
+    """Strips the model URL's path prefix from requests, since the proxy to the model adds it."""
+
+    def __init__(self, inner: httpx.AsyncBaseTransport, prefix: bytes) -> None:
+        self._inner, self._prefix = inner, prefix
+
+    async def handle_async_request(self, request: httpx.Request) -> httpx.Response:
+        """Send the request with the prefix removed from its path."""
+        url = request.url.copy_with(raw_path=request.url.raw_path.removeprefix(self._prefix))
+        return await self._inner.handle_async_request(redirected(request, url))
+
+    async def aclose(self) -> None:
+        await self._inner.aclose()
+
+
+def redirected(request: httpx.Request, url: httpx.URL) -> httpx.Request:
+    """Return a copy with another URL and the same headers. The original may be sent again."""
+    return httpx.Request(
+        request.method, url, headers=request.headers, stream=request.stream,
+        extensions=request.extensions,
+    )  # fmt: skip

@@ -1,0 +1,71 @@
+"""Reads the journals of finished rollouts back from a job's archive, for their partners (H41)."""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import threading
+from collections.abc import Container, Iterator, Sequence
+from pathlib import Path
+from typing import Any
+
+from quiesce._query import archive_files
+from quiesce._query.archive_files import ArchivedLine
+from quiesce._servers.http.limits import CALL_BYTES
+from quiesce._servers.runs.rollout_states import digest_of
+from quiesce.participants.controller.ledger import LedgerEntry
+from quiesce.participants.histories.archive_format import decode_line
+from quiesce.participants.histories.history import NO_JOURNAL
+from quiesce.storage.journal.records import encode_journal
+
+MAX_BYTES = CALL_BYTES // 2  # They travel in one request.
+
+
+class FinishedJournals:
+    """An index of an archive folder, which is built on demand, beginning with the newest file."""
+
+    def __init__(self, folder: Path) -> None:
+        self._folder = folder
+        self._lock = threading.Lock()
+        self._indexed_bytes: dict[Path, int] = {}
+        self._lines: dict[Path, dict[tuple[str, int], ArchivedLine]] = {}
+
+    def read(self, entries: Sequence[LedgerEntry], in_ledger: Container[str]) -> dict[str, Any]:
+        """Return the encoded journals that are intact and fit, by rollout. It blocks."""
+        journals = {}
+        room_bytes = MAX_BYTES
+        with self._lock, contextlib.suppress(OSError):
+            for entry, line in self._find(entries, in_ledger):
+                with contextlib.suppress(ValueError):
+                    history = decode_line(*archive_files.read_line(line), "journal").history
+                    digest = digest_of({"result": history.result, "error": history.error})
+                    if digest == entry.result_digest and history.journal != NO_JOURNAL:
+                        text = json.dumps(encode_journal(history.journal))
+                        if (room_bytes := room_bytes - len(text)) < 0:
+                            break
+                        journals[entry.rollout_id] = json.loads(text)
+        return journals
+
+    def _find(
+        self, entries: Sequence[LedgerEntry], in_ledger: Container[str]
+    ) -> Iterator[tuple[LedgerEntry, ArchivedLine]]:
+        wanted = {(entry.rollout_id, entry.attempt_index): entry for entry in entries}
+        for file in reversed(archive_files.files_in(self._folder)):
+            if not wanted:
+                return
+            lines = self._index(file, in_ledger)
+            for run in [run for run in wanted if run in lines]:
+                yield wanted.pop(run), lines[run]
+
+    def _index(self, file: Path, in_ledger: Container[str]) -> dict[tuple[str, int], ArchivedLine]:
+        lines = {run: it for run, it in self._lines.get(file, {}).items() if run[0] in in_ledger}
+        self._lines[file] = lines
+        start = self._indexed_bytes.get(file, 0)
+        with contextlib.suppress(FileNotFoundError), file.open("rb") as opened:
+            opened.seek(start)
+            for line in archive_files.parse_lines(opened, file, lambda _: None):
+                offset = start + line.offset
+                self._indexed_bytes[file] = offset + line.size_bytes
+                if line.head.rollout_id in in_ledger:
+                    lines[line.head.rollout_id, line.head.run] = line._replace(offset=offset)
+        return lines

@@ -1,0 +1,342 @@
+"""A stream whose tasks come from an iterable, and so are saved by value (R15).
+
+A restart must neither repeat nor omit a task. So it reads again, and discards, what had been read:
+from the beginning, or from a sampler's state at the trainer's checkpoint.
+
+That state is the checkpoint's and not the snapshot's, because the trainer repeats the steps in
+between, and a curriculum would count their rewards twice.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import json
+from collections import Counter
+from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping
+from itertools import chain
+from typing import Any
+
+from attrs import define, evolve, field, frozen
+
+from quiesce.fsm.ports import strict
+from quiesce.fsm.ports.logs import logger
+from quiesce.fsm.ports.outcome import BadValue
+from quiesce.fsm.ports.parsing import check_choice
+from quiesce.jobs.playing.stream_controller import DrawVersions, StreamController
+from quiesce.jobs.playing.task_reader import END, SamplerState, TaskReader
+from quiesce.participants.controller.bookkeeping import LazyRecords
+from quiesce.participants.controller.ledger import LedgerEntry
+from quiesce.participants.controller.loader import IfOther, OtherDataSet
+from quiesce.participants.controller.pumps import MAX_BAD_TASKS
+from quiesce.participants.controller.state import Found, Loaded, Records, RlCut
+from quiesce.participants.controller.steps import Task
+from quiesce.participants.controller.training_rows import digest
+from quiesce.storage.journal.tagged_values import task_as_json, untagged
+
+log = logger("quiesce.job")
+
+DIGEST_CHARS = 16
+
+
+@define
+class _Position:
+    """The saved position of an `IterableLoader`.
+
+    Attributes:
+        prompts: How many tasks it has taken. A task's prompt is its number among them.
+        items_read: How many items it had read when it took the last one.
+        first: The digest of the first task, by which a restart recognizes the data set.
+        last: That of the last one.
+        spare: The prompts that wait for a group, and are drawn first.
+    """
+
+    drawn: int = 0
+    prompts: int = 0
+    items_read: int = 0
+    first: str = ""
+    last: str = ""
+    spare: list[int] = field(factory=list)
+
+
+@frozen
+class _OfPrompt:
+    """A text that belongs to a prompt: its task as JSON, or that task's digest."""
+
+    prompt: int
+    text: str = field(repr=False)
+
+
+@frozen
+class Bookmark:
+    """A sampler as it was at the checkpoint of `step`.
+
+    Attributes:
+        prompts: How many tasks had been taken.
+        last: The digest of the last one.
+        repeats: The digests of tasks that had been taken, and that the sampler would yield again.
+    """
+
+    step: int
+    sampler: SamplerState
+    prompts: int
+    last: str
+    repeats: tuple[str, ...]
+
+
+class IterableLoader:
+    """Draws tasks from an iterable.
+
+    Attributes:
+        tasks: The tasks that may have to be played again, by prompt.
+        digests: Those of a sampler's tasks since its oldest bookmark, by prompt.
+    """
+
+    def __init__(self, tasks: Iterable[Task], epochs: int | None, if_other: IfOther) -> None:
+        check_choice("if_other", if_other, IfOther)
+        self.reader = TaskReader(tasks, epochs)
+        self.versions = DrawVersions()
+        self.position = _Position()
+        self.tasks: dict[str, _OfPrompt] = {}
+        self.digests: dict[str, _OfPrompt] = {}
+        self._repeats = Counter[str]()
+        self._if_other = if_other
+
+    @property
+    def drawn(self) -> int:
+        return self.position.drawn
+
+    @property
+    def exhausted(self) -> bool:
+        return self.reader.has_ended and not self.position.spare
+
+    def groups_within(self, limit: int) -> int:
+        return limit
+
+    def draw(self) -> int | None:
+        self.look_ahead()
+        if not self.position.spare:
+            return None
+        self.position.drawn += 1
+        return self.position.spare.pop(0)
+
+    def look_ahead(self) -> None:
+        """Take the next task, unless one waits for its group already or the tasks have ended."""
+        position = self.position
+        while not position.spare and (task := self._next_task()) is not None:
+            if self._repeats[task_digest := _digest_of(task)]:
+                self._repeats[task_digest] -= 1
+                continue
+            prompt = position.prompts
+            self.hold(prompt, json.dumps(task))
+            if self.reader.has_state:
+                self.digests[str(prompt)] = _OfPrompt(prompt, task_digest)
+            position.spare.append(prompt)
+            position.prompts += 1
+            position.items_read = self.reader.count
+            position.first = position.first or task_digest
+            position.last = task_digest
+
+    def hold(self, prompt: int, text: str) -> None:
+        self.tasks[str(prompt)] = _OfPrompt(prompt, text)
+
+    def put_back(self, index: int) -> None:
+        self.position.spare.append(index)
+
+    def task(self, index: int) -> dict[str, Any]:
+        task: dict[str, Any] = untagged(json.loads(self.tasks[str(index)].text))
+        return task
+
+    def state_dict(self) -> dict[str, Any]:
+        return {**strict.write(self.position), **self.versions.to_json()}
+
+    def load_state_dict(self, state: Mapping[str, Any]) -> None:
+        versions, position = DrawVersions.split_off(state)
+        self.position = strict.read(_Position, position, "the loader's position")
+        self.versions = versions
+
+    def bookmark(self, step: int) -> Bookmark:
+        """Return the sampler's place. Raises `BadValue` if its state cannot be saved."""
+        repeats = tuple(self._repeats.elements())
+        position = self.position
+        return Bookmark(step, self.reader.state(), position.prompts, position.last, repeats)
+
+    def go_to(self, bookmark: Bookmark) -> None:
+        """Load a sampler's state, and see to it that the tasks since then are not taken again.
+
+        They are recognized by their content, because a curriculum may now yield them in another
+        order. If the sampler's tasks are random, only their number can be discarded.
+        """
+        later = (one.text for one in self.digests.values() if one.prompt >= bookmark.prompts)
+        repeats = Counter([*bookmark.repeats, *later])
+        first, again = (self._first_digest_after(bookmark) for _ in range(2))
+        self.reader.go_to(bookmark.sampler)
+        if first != again:
+            for _ in repeats.elements():
+                self._next_task()
+            return
+        # A sampler that advances only after its `yield` begins with its last task.
+        if first and first == bookmark.last and first not in repeats:
+            repeats[first] += 1
+        self._repeats = repeats
+
+    def _first_digest_after(self, bookmark: Bookmark) -> str:
+        self.reader.go_to(bookmark.sampler)
+        return _digest_of(self.reader.read())
+
+    async def read_again(self) -> None:
+        """Find the saved position by reading from the beginning, and check the data set."""
+        reader = self.reader
+        position = self.position
+        count = position.items_read
+        if count == 0:
+            return
+        item = reader.read()
+        is_other = _digest_of(item) != position.first
+        if is_other:
+            self._accept_other("its first task differs")
+        if is_other and self._if_other == "start":
+            reader.unread(item)
+            self.position = _Position(position.drawn, position.prompts, spare=position.spare)
+            return
+        log.info("Reading %d tasks again, to find the place in the data set.", count)
+        for _ in range(count - 1):
+            item = reader.read()
+            await asyncio.sleep(0)
+        if not is_other and _digest_of(item) != position.last:
+            self._accept_other(f"its task number {count} differs")
+
+    def _accept_other(self, difference: str) -> None:
+        if self._if_other == "raise":
+            raise OtherDataSet(
+                f"The job was saved with another data set ({difference}). Yield the same tasks in "
+                "the same order, for example by seeding the shuffle. Otherwise pass "
+                'if_other="continue" to keep the position, or if_other="start" to begin at the '
+                "first task."
+            )
+        log.warning(
+            "The job was saved with another data set (%s). It continues, because if_other=%r.",
+            *(difference, self._if_other),
+        )
+
+    def _next_task(self) -> dict[str, Any] | None:
+        """Return the next task as JSON data, and pass over single items that have no such form."""
+        bad_in_a_row = 0
+        while (item := self.reader.read()) is not END:
+            try:
+                return _as_task(item, f"Item {self.reader.count} of `tasks` cannot be played")
+            except BadValue as error:
+                bad_in_a_row += 1
+                if self.reader.count == 1 or bad_in_a_row == MAX_BAD_TASKS:
+                    raise
+                log.warning("%s. It is left out.", error)
+        return None
+
+
+def _as_task(item: Any, where: str) -> dict[str, Any]:
+    task = task_as_json(item, where)
+    if not isinstance(task, dict):
+        raise BadValue(where, f"It is a {type(item).__name__}. Yield one dict at a time")
+    return task
+
+
+def _digest_of(item: Any) -> str:
+    try:
+        return digest(task_as_json(item))[:DIGEST_CHARS]
+    except BadValue:
+        return ""
+
+
+class IterableController(StreamController):
+    """Saves the tasks of an `IterableLoader`, and its sampler's state at each checkpoint."""
+
+    loader: IterableLoader
+
+    def __init__(self, *parts: Any, **options: Any) -> None:
+        super().__init__(*parts, **options)
+        self._bookmarks: dict[str, Bookmark] = {}  # by step, of checkpoints
+
+    async def start(self, step: int) -> None:
+        loader = self.loader
+        usable = [mark for mark in self._bookmarks.values() if mark.step <= step]
+        self._bookmarks = {}
+        if usable and loader.reader.has_state:
+            bookmark = max(usable, key=lambda mark: mark.step)
+            loader.go_to(bookmark)
+            self._bookmarks[str(bookmark.step)] = bookmark
+        else:
+            await loader.read_again()
+            await self.prepare_checkpoint(step)
+
+    def look_ahead(self) -> None:
+        if self.error is None:
+            with self._reading():
+                self.loader.look_ahead()
+
+    async def draw(self) -> str | None:
+        with self._reading():
+            return await super().draw()
+        return None
+
+    @contextlib.contextmanager
+    def _reading(self) -> Iterator[None]:
+        """Keep an error for good, because a generator that has raised would seem to have ended."""
+        try:
+            yield
+        except Exception as error:  # noqa: BLE001  The stream raises it.
+            self.error = error
+
+    async def prepare_checkpoint(self, step: int) -> None:
+        if self.loader.reader.has_state:
+            bookmark = self.loader.bookmark(step)
+            async with self.mutation("draw"):
+                self._bookmarks[str(step)] = bookmark
+
+    async def commit(self, step: int, write_anchor: Callable[[], Awaitable[object]]) -> None:
+        await super().commit(step, write_anchor)
+        self._bookmarks = {at: mark for at, mark in self._bookmarks.items() if mark.step >= step}
+        loader = self.loader
+        oldest = min((mark.prompts for mark in self._bookmarks.values()), default=0)
+        loader.digests = {key: one for key, one in loader.digests.items() if one.prompt >= oldest}
+
+    async def redraw(self, group: str) -> None:
+        members = self.ledger.group(group)
+        if members and str(members[0].prompt) not in self.loader.tasks:
+            # In a snapshot of 0.3.0, only the rows of a claimed group have its task.
+            await self._recover_task(group)
+        await super().redraw(group)
+
+    def _hold_task(self, member: LedgerEntry, text: str) -> None:
+        super()._hold_task(member, text)
+        self.loader.hold(member.prompt, text)
+
+    def state(self) -> RlCut:
+        loader = self.loader
+        # A claimed group needs its task too, in case its rows get damaged.
+        groups = chain(self.waiting_groups(), *self.replay.claims.values())
+        untrained = (self.ledger.group(group)[0].prompt for group in groups)
+        needed = {*untrained, *loader.position.spare, *self.failed}
+        loader.tasks = {key: task for key, task in loader.tasks.items() if task.prompt in needed}
+        cut = super().state()
+        ours = {
+            "drawn_tasks": LazyRecords(loader.tasks),
+            "task_digests": LazyRecords(loader.digests),
+            "sampler": LazyRecords(self._bookmarks),
+        }
+        return evolve(cut, records={**cut.records, **ours})
+
+    async def load(self, state: Records | None, found: Found | None) -> Loaded:
+        records = state or {}
+        tasks = _by_prompt(records.get("drawn_tasks", ()))
+        digests = _by_prompt(records.get("task_digests", ()))
+        marks = [strict.read(Bookmark, one, "a sampler") for one in records.get("sampler", ())]
+        loaded = await super().load(state, found)
+        self.loader.tasks = tasks
+        self.loader.digests = digests
+        self._bookmarks = {str(mark.step): mark for mark in marks}
+        return loaded
+
+
+def _by_prompt(records: Iterable[Any]) -> dict[str, _OfPrompt]:
+    parsed = (strict.read(_OfPrompt, record, "a drawn task") for record in records)
+    return {str(one.prompt): one for one in parsed}

@@ -1,0 +1,174 @@
+"""Handles the environment variables in which a worker differs from the user's own process."""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+import multiprocessing.process
+import os
+import re
+import subprocess
+import sys
+from collections.abc import Iterable, Mapping, MutableMapping, Sequence
+from contextvars import Context
+from pathlib import Path
+from typing import Any
+
+import httpx
+from attrs import field, frozen
+
+from quiesce._replay.patches.replacing import replace
+from quiesce.fsm.ports.logs import logger
+from quiesce.jobs.workers.request_hooks import add_hook, call_before, is_below
+
+log = logger("quiesce.job")
+
+BASE_URL = "OPENAI_BASE_URL"
+DEFAULT_KEY = "OPENAI_API_KEY"
+NO_KEY = "unused"  # a placeholder, because clients refuse to start without a key
+
+_DOTENV_LINE = re.compile(r"""(?m)^[ \t]*(?:export +)?(\w+) *= *["']?([^\s"'#][^\s"']*)""")
+
+_left_behind = set[str]()
+
+
+@frozen
+class ModelAccess:
+    """Lets `OpenAI()` call the model, although no variable that it reads has the model's key (W74).
+
+    Attributes:
+        urls: The model's base URLs.
+        key: The model's key, if that is not simply the value of OPENAI_API_KEY.
+        is_inherited: Whether a process that inherits the model's URL gets that key with it.
+    """
+
+    urls: Sequence[httpx.URL] = field(repr=False)
+    key: str | None = field(repr=False)
+    is_inherited: bool = True
+
+    def install(self) -> None:
+        """Set up this process, before it imports the user's code."""
+        os.environ[DEFAULT_KEY] = os.environ.get(DEFAULT_KEY, "").strip() or NO_KEY
+        if os.environ[DEFAULT_KEY] == NO_KEY:
+            os.environ.__class__ = _Variables
+        if self.key is not None:
+            add_hook(self._use_key)
+            if self.is_inherited:
+                replace((subprocess.Popen, "__init__", self._popen), mark="passes_key")
+                call_before(os, "system", self._export_key)
+                call_before(multiprocessing.process.BaseProcess, "start", self._export_key)
+
+    def _use_key(self, url: str, headers: MutableMapping[str, str], _has_proxy: object) -> None:
+        """Give a request to the model its key, in place of one that came from OPENAI_API_KEY."""
+        defaults = NO_KEY, os.environ.get(DEFAULT_KEY, NO_KEY)
+        for name, prefix in (("Authorization", "Bearer "), ("X-api-key", ""), ("Api-key", "")):
+            if headers.get(name) in [prefix + key for key in defaults] and is_below(url, self.urls):
+                headers[name] = f"{prefix}{self.key}"
+            elif headers.get(name) == prefix + NO_KEY:
+                _warn_once(
+                    "A call to another URL than --model has no API key, because the key of "
+                    f"--api-key-env is only for the model. If it needs one, set {DEFAULT_KEY}."
+                )
+
+    def _for_child(self, variables: Mapping[str, str]) -> Mapping[str, str]:
+        """Return a new process's variables. Its requests pass no hook, so it needs the key."""
+        key = variables.get(DEFAULT_KEY)
+        is_default = key is not None and key in (NO_KEY, os.environ.get(DEFAULT_KEY))
+        calls_model = is_below(f"{variables.get(BASE_URL, '')}/", self.urls)
+        if self.key is None or key == self.key or not (is_default and calls_model):
+            return variables
+        _warn_once(
+            f"A process that your code starts gets the model's URL in {BASE_URL}, and its key in "
+            f"{DEFAULT_KEY}. If that process calls another provider, pass --keep-openai-key."
+        )
+        return {**variables, DEFAULT_KEY: self.key}
+
+    def _export_key(self, *_: Any, **__: Any) -> None:
+        """Set the key that a new process inherits, without a change to `os.environ`."""
+        if (key := self._for_child(os.environ).get(DEFAULT_KEY)) is not None:
+            os.putenv(DEFAULT_KEY, key)
+
+    def _popen(self, real: Any) -> Any:
+        def init(*arguments: Any, **options: Any) -> None:
+            if options.get("env") is None:
+                self._export_key()
+            elif options["env"] is not os.environb:
+                options["env"] = self._for_child(options["env"])
+            real(*arguments, **options)
+
+        return init
+
+
+@functools.cache
+def _warn_once(message: str) -> None:
+    # A log record reads the clock, and a replay in another process may not log here.
+    Context().run(log.warning, message)
+
+
+def dotenv_values() -> dict[str, str]:
+    """Return the variables of the working folder's `.env` file whose values are single words."""
+    path = Path(".env")
+    with contextlib.suppress(OSError, UnicodeError):
+        text = path.read_text("utf-8-sig") if path.is_file() else ""
+        return dict(_DOTENV_LINE.findall(text))
+    return {}
+
+
+def users_value(name: str) -> str:
+    """Return a variable's value, or else the one in `.env`, or "". Nothing is exported."""
+    in_file = dotenv_values()
+    known = in_file | dict(os.environ)
+    expanded = re.sub(r"\$\{(\w+)\}", lambda found: known.get(found[1], ""), in_file.get(name, ""))
+    return os.environ.get(name, "").strip() or expanded
+
+
+def warn_when_read(names: Iterable[str]) -> None:
+    """Warn if the user's code reads one of the trainer's variables that is unset here (C10)."""
+    _left_behind.update(set(names) - set(os.environ))
+    if _left_behind:
+        os.environ.__class__ = _Variables
+
+
+class _Variables(os._Environ):  # type: ignore[type-arg]
+    """An `os.environ` whose placeholder key gives way to a real one, and that notices omissions."""
+
+    def __getitem__(self, name: str) -> str:
+        try:
+            value: str = super().__getitem__(name)
+        except KeyError:
+            if name in _left_behind and _reading_library() is None:
+                _left_behind.discard(name)
+                Context().run(
+                    log.warning,
+                    "Your code reads the variable %s, which the driver has and this node lacks. "
+                    "Set it on the nodes, or in `env_vars` of Ray's runtime_env.",
+                    name,
+                )
+            raise
+        return value
+
+    def __contains__(self, name: object) -> bool:
+        # Loaders of .env files skip a variable that is set, but other code needs to find it.
+        if self._is_placeholder(name):
+            if (library := _reading_library()) is None:
+                return DEFAULT_KEY not in dotenv_values()
+            return library not in ("dotenv", "decouple", "environs")
+        return super().__contains__(name)
+
+    def setdefault(self, key: str, value: str) -> str:  # type: ignore[override]
+        if self._is_placeholder(key):
+            self[key] = value
+        return str(super().setdefault(key, value))
+
+    def _is_placeholder(self, name: object) -> bool:
+        return name == DEFAULT_KEY and self.get(DEFAULT_KEY) == NO_KEY
+
+
+def _reading_library() -> str | None:
+    """Return the library that is reading a variable, or None if the user's own code is."""
+    frame = sys._getframe()
+    while frame.f_back and frame.f_globals.get("__name__") in (__name__, "os", "collections.abc"):
+        frame = frame.f_back
+    package = str(frame.f_globals.get("__name__")).partition(".")[0]
+    is_installed = "-packages/" in frame.f_code.co_filename or package == "quiesce"
+    return package if is_installed or package in sys.stdlib_module_names else None

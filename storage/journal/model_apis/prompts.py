@@ -1,0 +1,57 @@
+"""Compares or replaces the prompt of a request to any model, even in an API that is not parsed."""
+
+from __future__ import annotations
+
+import json
+import re
+from collections.abc import Iterator
+from typing import Any
+
+from quiesce.storage.journal.json_values import json_of, mapping
+
+# With these, a provider extends a stored conversation or calls tools itself.
+HAS_EFFECTS = re.compile(rb'"(conversation|container|mcp_servers|server_label)":')
+
+_INSTRUCTIONS = ("system", "instructions", "systemInstruction", "system_instruction")
+_GREETING = "Say OK."
+_PROMPTS = {
+    "messages": [{"role": "user", "content": _GREETING}],
+    "contents": [{"role": "user", "parts": [{"text": _GREETING}]}],
+    **dict.fromkeys(("prompt", "input", "text"), _GREETING),
+}
+_LIMITS = dict.fromkeys(("max_tokens", "max_completion_tokens", "max_output_tokens"), 16)
+
+
+def short_request(body: bytes, *, keeps_settings: bool = False) -> bytes | None:
+    """Return a greeting for the same model in the same format, if that format is known."""
+    request = mapping(json_of(body))
+    prompt = next((name for name in _PROMPTS if name in request), None)
+    if prompt is None:
+        return None
+    if keeps_settings and not HAS_EFFECTS.search(body):
+        fields = {name: value for name, value in request.items() if name not in _INSTRUCTIONS}
+    else:
+        fields = {name: request[name] for name in ("model", "anthropic_version") if name in request}
+        fields |= {name: limit for name, limit in _LIMITS.items() if name in request}
+        if prompt == "messages" and _LIMITS.keys().isdisjoint(fields):
+            fields["max_completion_tokens"] = 16  # A policy may ramble on any prompt.
+    text = json.dumps(fields | {prompt: _PROMPTS[prompt]})
+    if '"json_object"' in text:  # OpenAI's JSON mode needs that word in the prompt.
+        text = text.replace(_GREETING, f"{_GREETING} Use json.")
+    return text.encode()
+
+
+def messages_key(body: bytes) -> int:
+    """Return a key that is equal for requests with the same messages, to any model in any API."""
+    request = mapping(json_of(body))
+    return hash(tuple(_texts([request.get(name) for name in (*_INSTRUCTIONS, *_PROMPTS)])) or body)
+
+
+def _texts(value: Any) -> Iterator[object]:
+    if isinstance(value, dict):
+        value = [value[name] for name in sorted(value.keys() - {"role", "type", "cache_control"})]
+    if isinstance(value, list):
+        for item in value:
+            yield from _texts(item)
+    elif value:
+        yield value

@@ -1,0 +1,217 @@
+"""Steps, clocks and randomness are recorded once and then replayed, only inside a run (W18)."""
+
+from __future__ import annotations
+
+import asyncio
+import datetime
+import gc
+import json
+import random
+import re
+import time
+import uuid
+
+import pytest
+
+from quiesce._replay.patches import clocks
+from quiesce._replay.steps import StepFailed, step
+from quiesce.storage.journal.records import OLDER_FORM
+from tests.gym_world import GymHarness, fence, until
+
+ASK = {"messages": [{"role": "user", "content": "hello"}]}
+
+
+async def saved_at_the_model(world, by=None):
+    """Save while the last model call is in flight."""
+    world.upstream.open.clear()
+    running = world.start()
+    await until(lambda: world.upstream.asked or running.done())
+    saving = asyncio.create_task(world.save(fence(1)))
+    await until(lambda: world.resource.gate.closed)
+    world.upstream.open.set()
+    return running, *(await saving)
+
+
+async def restored(tmp_path, loop, snapshot, saved):
+    world = GymHarness(tmp_path, loop)
+    await world.stage(fence(1, 2), snapshot, saved)
+    await world.release(fence(1, 2))
+    call = saved["agent"].continuations[0].last_committed_model_call_id
+    return await world.run(attempt_index=1, incarnation=2, expect="continuation", expect_call=call)
+
+
+async def test_a_step_runs_once_and_its_result_is_replayed(tmp_path):
+    done = []
+
+    @step
+    async def draws(n):
+        await asyncio.sleep(0)
+        done.append(n)
+        return random.random(), n
+
+    @step
+    def fails():
+        done.append("fails")
+        raise LookupError("gone")
+
+    async def loop(task, http):
+        drawn = await asyncio.gather(draws(1), draws(1), draws(2))
+        with pytest.raises(StepFailed, match="LookupError: gone"):
+            fails()
+        await http.post("http://policy/v1/chat/completions", json=ASK)
+        return drawn
+
+    world = GymHarness(tmp_path, loop)
+    running, snapshot, saved = await saved_at_the_model(world)
+    await world.release(fence(1))
+    whole = (await running).json()["result"]
+    again = await restored(tmp_path, loop, snapshot, saved)
+    assert again.result == whole
+    assert [n for _, n in whole] == [1, 1, 2]
+    assert done == [1, 1, 2, "fails"]
+
+
+def test_outside_a_run_a_step_is_a_plain_call():
+    @step
+    def plain(n):
+        return (n,)
+
+    assert plain(1) == (1,)
+
+
+async def test_clocks_and_randomness_are_real_outside_a_run_or_with_sources_off(tmp_path):
+    async def loop(task, http):
+        return [time.time(), random.random(), str(uuid.uuid4())]
+
+    world = GymHarness(tmp_path, loop)
+    world.agent._sources = False
+    before = time.time()
+    at = (await world.run()).result[0]
+    assert before <= at <= time.time()
+    random.seed(1)
+    first = random.random()
+    random.seed(1)
+    assert random.random() == first
+    assert isinstance(datetime.datetime.now(), datetime.datetime)
+    assert type(datetime.datetime.now()) is datetime.datetime
+
+
+async def test_finalizers_called_by_the_garbage_collector_are_outside_the_run(tmp_path):
+    """A finalizer can run at any time, and for the garbage of any run."""
+    asked = []
+
+    class Garbage:
+        def __del__(self):
+            asked.append(clocks.current_sources())
+
+    async def loop(task, http):
+        cycle = Garbage()
+        cycle.itself = cycle
+        del cycle
+        gc.collect()
+        return clocks.current_sources() is not None
+
+    assert (await GymHarness(tmp_path, loop).run()).result is True
+    assert asked == [None]
+
+
+@pytest.mark.parametrize("place", [0, 99], ids=["first", "last"])
+async def test_gc_callbacks_are_outside_the_run(tmp_path, place):
+    """Some callbacks time the collector. The run's clock must not depend on when it collects."""
+    asked = []
+
+    def watch(phase, info):
+        asked.append(clocks.current_sources())
+
+    async def loop(task, http):
+        gc.collect()
+        return clocks.current_sources() is not None
+
+    gc.callbacks.insert(place, watch)
+    try:
+        assert (await GymHarness(tmp_path, loop).run()).result is True
+    finally:
+        gc.callbacks.remove(watch)
+    assert set(asked) == {None}
+
+
+async def test_a_journal_in_an_older_format_is_rejected_with_a_clear_error(tmp_path):
+    """The error tells someone who has upgraded what to do (W19)."""
+
+    async def loop(task, http):
+        await http.post("http://policy/v1/chat/completions", json=ASK)
+
+    _, snapshot, _ = await saved_at_the_model(GymHarness(tmp_path, loop))
+    journal = next((tmp_path / snapshot).rglob("journals.jsonl"))
+    world = GymHarness(tmp_path, loop)
+    lines = [json.loads(line) for line in journal.read_text().splitlines()]
+    for line in lines:
+        line["entries"] = line.pop("journal")["entries"]
+    with pytest.raises(ValueError, match=re.escape(OLDER_FORM)):
+        world.agent.check(
+            lambda name: iter(
+                lines
+                if name == "journals"
+                else map(json.loads, (journal.parent / f"{name}.jsonl").read_text().splitlines())
+            )
+        )
+
+
+class Held:
+    def __init__(self, **fields):
+        vars(self).update(fields)
+
+
+@pytest.mark.parametrize("kind", ["async", "blocking", "thread"])
+@pytest.mark.parametrize(
+    ("change", "warns"),
+    [
+        (lambda held: held.state["basket"].append("egg"), True),
+        (lambda held: held._data.update(basket=["egg"]), True),
+        (lambda held: setattr(held, "money", held.money - 1), True),
+        (lambda held: setattr(held, "_platform", "Linux"), False),
+        (lambda held: len(held.state), False),
+    ],
+)
+async def test_a_step_that_changes_its_argument_is_named_once(
+    tmp_path, caplog, *, kind, change, warns
+):
+    def blocking(held):
+        change(held)
+
+    async def asynchronous(held):
+        change(held)
+
+    work = asynchronous if kind == "async" else blocking
+    work.__qualname__ = f"buy_{uuid.uuid4().hex}"
+
+    async def loop(task, http):
+        for _ in range(2):
+            held = Held(state={"basket": []}, _data={}, money=5, _platform=None)
+            done = asyncio.to_thread(step(work), held) if kind == "thread" else step(work)(held)
+            if done is not None:
+                await done
+
+    assert (await GymHarness(tmp_path, loop).run()).error is None
+    assert caplog.text.count(f"{work.__qualname__} changed during its call") == warns
+
+
+async def test_a_step_that_changes_its_closure_or_returns_no_json_is_named(tmp_path, caplog):
+    basket = []
+
+    @step
+    def buy():
+        basket.append("egg")
+
+    @step
+    def quote():
+        return Held()
+
+    async def loop(task, http):
+        buy()
+        with pytest.raises(StepFailed):
+            quote()
+
+    assert (await GymHarness(tmp_path, loop).run()).error is None
+    assert "buy changed during its call" in caplog.text
+    assert "quote returned a value that is not JSON" in caplog.text

@@ -1,0 +1,20 @@
+"""The names by which an app without a codec identifies its sessions."""
+
+from __future__ import annotations
+
+from quiesce._servers.resource.calls import ToolRequest, scope_with_unique_rollout
+from quiesce._servers.resource.request_log import RequestLog
+from quiesce._servers.resource.sessions import ResourceSession
+from quiesce.participants.gym.protocol.wire import RunId
+
+
+def test_a_rewound_session_never_has_the_name_of_one_that_was_dropped():
+    def name_after_a_rewind():
+        session = ResourceSession(RunId(1, 0), 0)
+        session.log = RequestLog(seed="the same seed")
+        session.note_rewind()
+        return scope_with_unique_rollout(
+            ToolRequest({"headers": []}, {}, b""), "p0_g0", session, 0
+        )["headers"]
+
+    assert name_after_a_rewind() != name_after_a_rewind()
