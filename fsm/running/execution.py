@@ -21,7 +21,7 @@ from quiesce.fsm.running.machine import Machine
 from quiesce.fsm.running.operation import HookFailed, Operation, being_cancelled, classify_error
 from quiesce.fsm.running.operation_steps import OperationSteps
 from quiesce.fsm.tables.save import CANCELLED, HOLD_LOST, LATE, OK
-from quiesce.fsm.tables.table import NO_DEADLINE, RUN, StateTable
+from quiesce.fsm.tables.table import NO_DEADLINE, RUN, Row, StateTable
 
 log = logger("quiesce.engine")
 
@@ -89,7 +89,9 @@ class Execution:
         left_s: Mapping[str, float] | None = None,
     ) -> None:
         self.steps, self.operation = steps, steps.operation
-        self.machine, self.trace = Machine(table), steps.operation.trace
+        self.machine = Machine(table)
+        self.fired: list[Row] = []
+        self.trace = steps.operation.trace
         self.cause: Cause | None = None
         self.cancelled = False
         self.pause_s = 0.0
@@ -227,6 +229,7 @@ class Execution:
             self.trace.add("dropped", event.name, state=self.machine.state, epoch=event.epoch)
             return False
         row = self.machine.fire(event.name)
+        self.fired.append(row)
         moved = row.target != row.source
         if moved and event.name != OK and not self._diverted:
             error = asyncio.CancelledError() if event.name == CANCELLED else TimeoutError()
@@ -323,9 +326,7 @@ class BackgroundHold:
         """Run the operation to its end, and log it if a participant did not stay paused."""
         execution = self.execution
         await execution.run()
-        if any(
-            row.event == HOLD_LOST and row.source != row.target for row in execution.machine.fired
-        ):
+        if any(row.event == HOLD_LOST and row.source != row.target for row in execution.fired):
             # For a restore this is normal, because the other process's activation ends the holds.
             level = logging.WARNING if execution.operation.kind == "save" else logging.INFO
             log.log(

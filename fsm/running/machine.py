@@ -1,4 +1,4 @@
-"""Runs a table with the `transitions` library, which no other module imports.
+"""Runs every table, with the `transitions` library, which no other module imports.
 
 Only its synchronous `Machine` is used, because a transition that cannot be suspended is atomic. The
 asynchronous one swallows outside cancellation and drops queued events (specs/adr/0002).
@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import logging
 from functools import lru_cache
+from types import SimpleNamespace
 
 from transitions import Machine as _Machine
 
@@ -25,64 +26,54 @@ class IllegalEvent(RuntimeError):
         self.table, self.state, self.event = table, state, event
 
 
-class _Model:
-    """The object on which `transitions` stores the state."""
-
-    state: str
-
-
 class Machine:
-    """A running state machine, with its current state and the transitions taken so far."""
+    """A running state machine. Only `fire` changes its attributes.
 
-    def __init__(self, table: StateTable) -> None:
+    Args:
+        state: A saved state to continue from, instead of the table's initial one.
+
+    Attributes:
+        over: Whether the current state is terminal.
+    """
+
+    def __init__(self, table: StateTable, state: str | None = None) -> None:
         self.table = table
-        self.fired: list[Row] = []
-        self._model = _Model()
-        self._model.state = table.initial
-        self._machine = _compiled(tuple(table.states), tuple(table.rows()))
-
-    @property
-    def state(self) -> str:
-        return self._model.state
+        self.state = state or table.initial
+        self.over = table.states[self.state].terminal
+        self._transitions = _transitions_of(table)
 
     @property
     def step(self) -> str | None:
         """The name of the step that runs in the current state, if any."""
         return self.table.states[self.state].step
 
-    @property
-    def over(self) -> bool:
-        """Whether the current state is terminal."""
-        return self.state in self.table.terminal
-
     def fire(self, event: str) -> Row:
         """Take the transition for `event`, or raise `IllegalEvent` and change nothing."""
-        source = self.state
-        if self.table.next(source, event) is None:
-            raise IllegalEvent(self.table.name, source, event)
-        self._machine.events[event].trigger(self._model)
-        row = Row(source, event, self.state)
-        self.fired.append(row)
+        row = self._transitions.get((self.state, event))
+        if row is None:
+            raise IllegalEvent(self.table.name, self.state, event)
+        self.state = row.target
+        self.over = row.target in self.table.terminal
         return row
 
 
 @lru_cache
-def _compiled(states: tuple[str, ...], rows: tuple[Row, ...]) -> _Machine:
-    """Return the library's form of a table. It is slow to build, and has no state of its own."""
-    return _Machine(
+def _transitions_of(table: StateTable) -> dict[tuple[str, str], Row]:
+    """Let the library take each transition once, and return the results by state and event.
+
+    Every callback of a rollout fires an event, and the library is too slow for that.
+    """
+    machine = _Machine(
         None,
-        states=list(states),
+        states=list(table.states),
         initial=None,
-        transitions=[_transition(row) for row in rows],
+        transitions=[[row.event, row.source, row.target] for row in table.rows()],
         auto_transitions=False,
-        send_event=True,
-        queued=False,
-        ignore_invalid_triggers=False,
     )
-
-
-def _transition(row: Row) -> dict[str, str | None]:
-    """Convert a table's row to a transition definition for the `transitions` library."""
-    # A transition to the same state is internal (dest None), so no state is exited or entered.
-    dest = None if row.source == row.target else row.target
-    return {"trigger": row.event, "source": row.source, "dest": dest}
+    taken = {}
+    for state in table.states:
+        for event in machine.get_triggers(state):
+            model = SimpleNamespace(state=state)
+            machine.events[event].trigger(model)
+            taken[state, event] = Row(state, event, model.state)
+    return taken

@@ -95,7 +95,7 @@ def restore_outcome(execution: Execution, restoring: RestoreSteps) -> Restored:
     """
     raise_bug(execution)
     if execution.machine.state == "failed":
-        aborted = any(row.target == "aborting" for row in execution.machine.fired)
+        aborted = any(row.target == "aborting" for row in execution.fired)
         release = restoring.rollback_release if aborted else restoring.activation
         unconfirmed = sorted(name for names in release.unconfirmed().values() for name in names)
         step = "The rollback" if aborted else "The switch to the restored state"

@@ -13,8 +13,11 @@ JOB = StateTable(
     (
         TableState("new", {"enter": "starting"}),
         TableState("starting", {"restored": "running", "exit": "closed"}),
-        TableState("running", {"update": "updating", "exit": "closed"}),
-        TableState("updating", {"updated": "running", "exit": "closed"}, rollouts=PARKED),
+        # The block of `new_weights` can outlast its pause, and so overlap with the next block.
+        TableState("running", {"update": "updating", "updated": STAY, "exit": "closed"}),
+        TableState(
+            "updating", {"updated": "running", "update": STAY, "exit": "closed"}, rollouts=PARKED
+        ),
         end("closed", _EVENTS),
     ),
 )

@@ -11,6 +11,7 @@ missing cell means that the event is a bug, which raises `IllegalEvent` and chan
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Mapping
+from functools import cached_property
 
 from attrs import field, frozen
 
@@ -74,7 +75,7 @@ class Rules:
     spontaneous: frozenset[str] = frozenset()
 
 
-@frozen
+@frozen(eq=False, slots=False)
 class StateTable:
     """A state machine's definition, with a line for each state and a column for each event.
 
@@ -96,11 +97,11 @@ class StateTable:
     def __attrs_post_init__(self) -> None:
         check(self)
 
-    @property
+    @cached_property
     def states(self) -> dict[str, TableState]:
         return {line.name: line for line in self.lines}
 
-    @property
+    @cached_property
     def terminal(self) -> frozenset[str]:
         """The names of the terminal states."""
         return frozenset(line.name for line in self.lines if line.terminal)

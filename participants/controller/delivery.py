@@ -9,6 +9,7 @@ from attrs import frozen
 
 from quiesce.fsm.ports.logs import logger
 from quiesce.fsm.ports.outcome import Refused, Unavailable
+from quiesce.fsm.running.machine import Machine
 from quiesce.fsm.tables.recover import AWAY, RECOVER
 from quiesce.fsm.tables.save import OK
 from quiesce.participants.controller.controller import RlController
@@ -64,11 +65,11 @@ class RunDelivery:
             Refused: The code is in `FINAL`. Or it is `unauthorized`, because the server rejects the
                 run token and no request of this trainer has succeeded yet.
         """
-        state = RECOVER.initial
+        machine = Machine(RECOVER)
         reason = ""
         waits = 0
         try:
-            while (step := RECOVER.states[state].step) and (entry := self._rl.in_flight(request)):
+            while (step := machine.step) and (entry := self._rl.in_flight(request)):
                 event = OK
                 if step == "play":
                     outcome = await self._send_with_retries(server, request)
@@ -89,7 +90,7 @@ class RunDelivery:
                 if event == AWAY:
                     await self._back_off(server, request, waits)
                     waits += 1
-                state = RECOVER.next(state, event) or ""
+                machine.fire(event)
             return None
         finally:
             self.server_errors.forget_caller(server, request.rollout_id)

@@ -10,6 +10,7 @@ from attrs import define, evolve, field
 
 from quiesce.fsm.ports.logs import logger
 from quiesce.fsm.ports.outcome import BadValue, InvariantError, Refused
+from quiesce.fsm.running.machine import Machine
 from quiesce.fsm.tables.recover import LOST
 from quiesce.fsm.tables.rollout import (
     BROKEN,
@@ -47,7 +48,6 @@ OLD_ERROR = "its error may be from before a repair"
 # A rollout that has this many outages in a row while others succeed has a fault in its task.
 MAX_OWN_OUTAGES = 6
 _REFUSALS = {wire.TOO_LARGE: "the task is too large", NOT_FORKABLE: "the fork cannot be made"}
-_STATES = ROLLOUT.states
 
 
 @define
@@ -117,20 +117,20 @@ class RolloutDriver:
     async def drive(self, rollout_id: str) -> None:
         """Take a rollout to an end, or back to the queue for its next run."""
         rl = self._rl
-        state = ROLLOUT.initial
-        while (entry := rl.ledger.get(rollout_id)) and state == ROLLOUT.initial:
+        machine = Machine(ROLLOUT)
+        while (entry := rl.ledger.get(rollout_id)) and machine.state == ROLLOUT.initial:
             run = _Run(
                 entry, self.evidence.successes, max(0, rl.max_start_overs - entry.start_overs)
             )
-            while step := _STATES[state].step:
+            while step := machine.step:
                 event = await getattr(self, f"_{step}")(run)
-                if (state := _STATES[state].moves[event]) == ROLLOUT.initial:
+                if machine.fire(event).target == ROLLOUT.initial:
                     break
             if event != MOVED:
                 rl.adrift.discard(rollout_id)
             if rollout_id != self.evidence.canary:  # The canary keeps its slot.
                 break
-        if state != ROLLOUT.initial:
+        if machine.state != ROLLOUT.initial:
             self.delivery.recovery.forget(rollout_id)
             self._outages.pop(rollout_id, None)
 

@@ -11,12 +11,14 @@ from collections import Counter
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from itertools import chain, compress, filterfalse
 from operator import ne
-from typing import Any, Literal
+from typing import Any, Literal, cast
 
 from attrs import evolve, field, frozen
 
 from quiesce.fsm.ports import strict
 from quiesce.fsm.ports.outcome import InvariantError
+from quiesce.fsm.running.machine import IllegalEvent, Machine
+from quiesce.fsm.tables import ledger as table
 from quiesce.participants.controller.bookkeeping import LazyRecords
 from quiesce.participants.data_plane.participant import TRAINING_ROW
 from quiesce.participants.gym.protocol.wire import NEEDS_REPAIR, ResultRef
@@ -35,16 +37,6 @@ BEGAN_AFTER = "began after the snapshot"
 LOOP_FAILED = "loop_failed"
 BAD_RESULT = "bad_result"
 NO_PROMPT = -1  # the `prompt` of a rollout that belongs to an evaluation or to `Job.fork`
-
-# For each state, the states from which a rollout may enter it.
-_ALLOWED_FROM: Mapping[RolloutState, tuple[RolloutState, ...]] = {
-    "dispatched": ("reserved",),
-    "reserved": ("dispatched",),  # for its next run
-    "sealed": ("dispatched",),
-    "claimed": ("sealed",),
-    "trained": ("claimed",),
-    "dropped": ("reserved", "dispatched", "sealed"),
-}
 
 GROUP_STATES = ("trained", "claimed", "buffered", "in_flight", "reserved", "dropped")
 # A group's state has the name of its rollouts' state, except for these.
@@ -124,7 +116,7 @@ class LedgerEntry:
         """Return the entry for the next, unsent run, without the current run's result."""
         return evolve(
             self,
-            state="reserved",
+            state=state_after(self, table.REQUEUE),
             attempt_index=self.attempt_index + 1,
             expect=expect,
             expect_call=call,
@@ -150,6 +142,15 @@ class LedgerEntry:
             discarded=self.discarded + (reason != BEGAN_AFTER),
             resampled=self.resampled + (reason in (LOOP_FAILED, BAD_RESULT)),
         )
+
+
+def state_after(entry: LedgerEntry, event: str) -> RolloutState:
+    """Return the entry's state after an event of `LEDGER`, or raise `InvariantError`."""
+    try:
+        return cast("RolloutState", Machine(table.LEDGER, entry.state).fire(event).target)
+    except IllegalEvent as error:
+        message = f"{entry.rollout_id} is {entry.state}, so the ledger cannot {event} it."
+        raise InvariantError(message) from error
 
 
 class MutationPermit:
@@ -360,7 +361,7 @@ class RolloutLedger:
         """Mark the run as sent to `server`, by default the one that it was assigned to."""
         permit.check("dispatch")
         entry = self._entries[rollout_id]
-        return self._change(evolve(entry, state="dispatched", server=server or entry.server))
+        return self._change(table.DISPATCH, evolve(entry, server=server or entry.server))
 
     def note_reason(self, permit: MutationPermit, rollout_id: str, reason: str) -> None:
         """Record why the run that is being sent starts from the prompt again."""
@@ -385,15 +386,15 @@ class RolloutLedger:
         permit.check("finish")
         before = self._entries[rollout_id]
         self._change(
+            table.SEAL,
             evolve(
                 before,
-                state="sealed",
                 result_digest=result,
                 row_digest=row,
                 row_key=rollout_id,
                 ack_owed=True,
                 rows=before.rows + rows,
-            )
+            ),
         )
 
     def mask(self, permit: MutationPermit, rollout_id: str) -> None:
@@ -418,21 +419,21 @@ class RolloutLedger:
         """
         permit.check("start_over")
         self._change(
-            evolve(self._entries[rollout_id].restarted(reason, counted=counted), rows=rows)
+            table.RETRY,
+            evolve(self._entries[rollout_id].restarted(reason, counted=counted), rows=rows),
         )
 
     def _unclaim(self, permit: MutationPermit, group: str) -> None:
         """Take a group back from a step whose rows could not be read."""
         permit.check("start_over")
         for entry in self.group(group):
-            self._put(evolve(entry, state="sealed"))
+            self._change(table.UNCLAIM, entry)
 
     def _unseal(self, permit: MutationPermit, rollout_id: str, reason: str) -> None:
         """Start a finished rollout over, without counting that, because its row is lost."""
         permit.check("start_over")
         entry = self._entries[rollout_id]
-        _require(entry.state == "sealed", f"{rollout_id} is {entry.state}, and not sealed.")
-        self._put(evolve(entry.restarted(reason, counted=False), rows=entry.rows))
+        self._change(table.DISCARD, evolve(entry.restarted(reason, counted=False), rows=entry.rows))
 
     def _restart_member(
         self, permit: MutationPermit, rollout_id: str, reason: str, rows: tuple[str, ...]
@@ -440,20 +441,21 @@ class RolloutLedger:
         """Start a rollout over along with its group, however far it is, without counting that."""
         permit.check("start_over")
         entry = self._entries[rollout_id]
-        _require(entry.unfinished or entry.state == "sealed", f"{rollout_id} is {entry.state}.")
-        self._put(evolve(entry.restarted(reason, counted=False), rows=rows))
+        self._change(table.DISCARD, evolve(entry.restarted(reason, counted=False), rows=rows))
 
     def recover(self, permit: MutationPermit, rollout_id: str, server: str) -> None:
         """Schedule the next run on `server` with the same history, after a server was lost."""
         permit.check("recover")
         entry = self._entries[rollout_id]
-        self._change(evolve(entry.next_run("recovery"), server=server, rows=entry.rows))
+        self._change(
+            table.RETRY, evolve(entry.next_run("recovery"), server=server, rows=entry.rows)
+        )
 
     def claim(self, permit: MutationPermit, group: str) -> None:
         """Mark a finished group's rollouts as taken by a training step."""
         permit.check("claim")
         for entry in self.group(group):
-            self._change(evolve(entry, state="claimed"))
+            self._change(table.CLAIM, entry)
 
     def train(
         self,
@@ -471,7 +473,7 @@ class RolloutLedger:
             f"Cannot commit step {step}. The next step is {self.totals.trained_step + 1}.",
         )
         for entry in chain.from_iterable(map(self.group, groups)):
-            self._change(evolve(entry, state="trained", rows=rows.get(entry.rollout_id, ())))
+            self._change(table.TRAIN, evolve(entry, rows=rows.get(entry.rollout_id, ())))
         trained = self.totals.trained + len(groups)
         last_step = max(step, self.totals.trained_step)
         self.totals = evolve(self.totals, trained=trained, trained_step=last_step)
@@ -484,7 +486,7 @@ class RolloutLedger:
         _require(group in self._groups, f"Cannot drop group {group}, which is not in the ledger.")
         for entry in self.group(group):
             capture = rows.get(entry.rollout_id, ())
-            self._change(evolve(entry, state="dropped", reason=reason, rows=capture))
+            self._change(table.DROP, evolve(entry, reason=reason, rows=capture))
         if not entry.is_side:
             self.totals = self.totals.after_drop(reason)
 
@@ -512,16 +514,10 @@ class RolloutLedger:
 
     # -- helpers -------------------------------------------------------------------------------
 
-    def _change(self, entry: LedgerEntry) -> LedgerEntry:
-        """Store an entry with a new state, after checking that the transition is allowed."""
-        name, before, allowed = (
-            entry.rollout_id,
-            self._entries[entry.rollout_id],
-            _ALLOWED_FROM[entry.state],
-        )
-        _require(
-            before.state in allowed, f"{name} is {before.state}, so it cannot become {entry.state}."
-        )
+    def _change(self, event: str, entry: LedgerEntry) -> LedgerEntry:
+        """Store a changed entry, in the state to which `event` leads from the stored one."""
+        name = entry.rollout_id
+        entry = evolve(entry, state=state_after(self._entries[name], event))
         _require(
             bool(entry.row_key) or not entry.needs_row,
             f"{name} is {entry.state}, but has no training row.",

@@ -24,6 +24,7 @@ from attrs import evolve, field, frozen
 
 from quiesce.fsm.ports import strict
 from quiesce.fsm.ports.outcome import InvariantError, Refused
+from quiesce.fsm.tables import ledger as table
 from quiesce.participants.controller.bookkeeping import SplitRecord
 from quiesce.participants.controller.costs import CostRecord
 from quiesce.participants.controller.forks import ForkedGroups
@@ -31,8 +32,8 @@ from quiesce.participants.controller.ledger import (
     BEGAN_AFTER,
     LedgerEntry,
     RolloutLedger,
-    RolloutState,
     Totals,
+    state_after,
 )
 from quiesce.participants.controller.state import Found, Loaded, Records
 from quiesce.participants.controller.training_queue import TrainingQueue
@@ -346,10 +347,11 @@ def _align_with_checkpoint(
             f"step {totals.trained_step} was committed and its rows were deleted, but the "
             f"trainer's checkpoint is from step {anchor}, which is too old for this snapshot"
         )
-    states: dict[str, RolloutState] = dict.fromkeys(trained, "trained")
-    states |= dict.fromkeys(undone, "sealed")
+    events = dict.fromkeys(trained, table.TRAIN) | dict.fromkeys(undone, table.UNCLAIM)
     entries = [
-        evolve(entry, state=states.get(entry.group, entry.state))
+        evolve(entry, state=state_after(entry, events[entry.group]))
+        if entry.group in events
+        else entry
         for entry in saved.ledger.entries()
     ]
     totals = evolve(totals, trained=totals.trained + len(trained), trained_step=anchor)
@@ -381,7 +383,7 @@ def _with_unreceived_as_unsent(
     """
     staged, with_turns = gym.rollouts(), {key.partition("/")[0] for key in capture}
     return [
-        evolve(entry, state="reserved")
+        evolve(entry, state=state_after(entry, table.REQUEUE))
         if (entry.state, entry.expect) == ("dispatched", "fresh")
         and entry.rollout_id not in staged
         and capture_key(entry.rollout_id, entry.attempt_index) not in with_turns
@@ -407,7 +409,7 @@ def _with_current_server(entry: LedgerEntry, gym: GymPart, servers: Sequence[str
 
 def _dropped(entry: LedgerEntry, reason: str) -> LedgerEntry:
     """Return a copy of the entry that is marked as dropped and refers to no rows."""
-    return evolve(entry, state="dropped", reason=reason, row_key="", rows=())
+    return evolve(entry, state=state_after(entry, table.DROP), reason=reason, row_key="", rows=())
 
 
 def _summarize(

@@ -39,7 +39,7 @@ from quiesce._replay.thread_jobs import ThreadJobs, run_now
 from quiesce._replay.unordered import LAST_CALL, UnorderedReplay, is_due
 from quiesce._replay.work_time import HoldTimes
 from quiesce.fsm.ports.logs import logger
-from quiesce.fsm.running.machine import IllegalEvent
+from quiesce.fsm.running.machine import Machine
 from quiesce.fsm.tables.run import (
     AT_REST,
     AWAITING,
@@ -79,7 +79,6 @@ from quiesce.storage.journal.unrecorded import (
 log = logger("quiesce.gym.agent")
 MAX_BUSY_ROUNDS = 10_000  # event loop iterations without going idle that count as busy-waiting
 REACTION_ROUNDS = 16  # A run that may never be idle gets this many to react to each event.
-_OVER = RUN.terminal
 STALL_S = 60.0  # for how long a replay keeps to the saved order for a thread that is busy
 WAKE_UP_S = 10.0  # the same for a wake-up from outside all runs
 STALL_CHECK_S = 0.25
@@ -94,16 +93,14 @@ Outcome = Reply | Failure | BaseException
 # -- the state of one run (specs/run.md) -----------------------------------------------------------
 
 
-# Every callback of thousands of runs fires an event, so a transition is a single dict lookup.
-_NEXT = {(row.source, row.event): row.target for row in RUN.rows()}
-
-
 def ignore(*_: object) -> None:
     """Do nothing. This replaces a callback that is no longer needed."""
 
 
-class RunState:
+class RunState(Machine):
     """Tracks whether a run is replaying, busy, idle or over.
+
+    The events of a run that is over are no longer ordered or recorded.
 
     Args:
         loop: The event loop, as returned by `event_loop.make_run_aware`.
@@ -111,37 +108,20 @@ class RunState:
         on_rest: Called whenever the run becomes idle.
 
     Attributes:
-        state: The name of the current state in the table `RUN`.
         unrepeatable: What the run did that cannot be replayed, or None.
     """
 
     def __init__(
         self, loop: Any, *, on_active: Callable[[], None], on_rest: Callable[[], None]
     ) -> None:
-        self.loop, self.state = loop, RUN.initial
+        super().__init__(RUN)
+        self.loop = loop
         self.unrepeatable: str | None = None
         self._on_active, self._on_rest = on_active, on_rest
         self._scheduled = self._scheduled_at_check = (
             0  # counts of the run's callbacks, now and at the last check
         )
         self._busy_rounds = 0
-
-    def fire(self, event: str) -> bool:
-        """Apply an event, and return whether the state changed.
-
-        Raises:
-            IllegalEvent: This event is not allowed in the current state.
-        """
-        before, after = self.state, _NEXT.get((self.state, event))
-        if after is None:
-            raise IllegalEvent(RUN.name, before, event)
-        self.state = after
-        return after != before
-
-    @property
-    def over(self) -> bool:
-        """Whether the run has ended, so that its events are no longer ordered or recorded."""
-        return self.state in _OVER
 
     @property
     def has_ready_callbacks(self) -> bool:
@@ -153,7 +133,7 @@ class RunState:
 
     def mark_active(self) -> None:
         """Mark the run as active, because a callback may be ready or an event has arrived."""
-        if self.fire(STIR):
+        if self.fire(STIR).source != self.state:
             self._on_active()
             self.schedule_idle_check()
 
@@ -351,7 +331,7 @@ class Scheduler(RunState):
     def current_clock_and_random(self) -> ClockAndRandom | None:
         """Return the calling thread's clock and randomness, or None if it gets the real ones."""
         # Tight loops come here, and `is_this_thread` would cost them a system call.
-        if self.seeded is None or self.state in _OVER:
+        if self.seeded is None or self.over:
             return None
         if self.loop._thread_id == get_ident():
             return None if self.seeded.is_in_child_process else self._main

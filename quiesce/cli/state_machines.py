@@ -12,11 +12,12 @@ from quiesce.cli.command import Command, at_least, print_json, print_lines, prin
 from quiesce.fsm.checking.diagram import markdown, mermaid
 from quiesce.fsm.checking.explore import EVERY_TABLE, SIZES, Check
 from quiesce.fsm.tables.job import JOB, JOB_STEP
+from quiesce.fsm.tables.ledger import LEDGER
 from quiesce.fsm.tables.sandbox import SANDBOX
 from quiesce.fsm.tables.table import StateTable
 
 TABLES: dict[str, StateTable] = {
-    table.name: table for table in (*EVERY_TABLE, JOB, JOB_STEP, SANDBOX)
+    table.name: table for table in (*EVERY_TABLE, JOB, JOB_STEP, LEDGER, SANDBOX)
 }
 
 

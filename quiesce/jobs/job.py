@@ -25,6 +25,7 @@ from quiesce.fsm.ports.parsing import check_choice
 from quiesce.fsm.ports.participant import Generations, IfDiverged, Participant
 from quiesce.fsm.ports.pause_block import enclosing_pause
 from quiesce.fsm.ports.store import Store
+from quiesce.fsm.running.machine import Machine
 from quiesce.fsm.running.pause_steps import ActivePause
 from quiesce.fsm.running.timing import now_s
 from quiesce.fsm.tables.job import JOB, JOB_STEP
@@ -226,8 +227,8 @@ class Job:
         self._durations = Durations()
         self._step_metrics: dict[str, float] = {}
         self._step_log = StepLog(self._runtime.root, self._failed_reward)
-        self._state = JOB.initial
-        self._step_state = JOB_STEP.initial
+        self._lifecycle = Machine(JOB)
+        self._training = Machine(JOB_STEP)
 
     @property
     def step(self) -> int:
@@ -300,7 +301,7 @@ class Job:
         self._capacity.check(len(tasks) * self._group_size)
         self._runtime.warn_if_version_is_unknown()
         self._play_task = asyncio.current_task()
-        self._note("play")
+        self._training.fire("play")
         began_s = now_s()
         self._running.checkpoints.requested_step = step
         try:
@@ -310,7 +311,7 @@ class Job:
             await self._running.checkpoints.save_step()
             await self._log_step(step, groups, dropped)
         finally:
-            self._note("played")
+            self._training.fire("played")
         self._set_step(step, groups, dropped, began_s)
         return groups
 
@@ -397,7 +398,7 @@ class Job:
         """
         running, version = self._check_running(), self._trained_step(step)
         async with paused_for_weights(running.engine, generations, timeout_s) as active:
-            self._note("update")
+            self._lifecycle.fire("update")
             self._has_sent_weights = True
             running.side_rollouts.advance(self._step, version)
             try:
@@ -408,7 +409,7 @@ class Job:
                     await active.forget_policy_version()
                 raise
             finally:
-                self._note("updated")
+                self._lifecycle.fire("updated")
             await set_policy_version(running.engine, self._runtime.gym, active, version)
             self._version = version
             if isinstance(running.source, Stream):
@@ -535,9 +536,9 @@ class Job:
         return await running.side_rollouts.fork(parent, turn, n, actions, raises=raises)
 
     async def __aenter__(self) -> Self:
-        if self._state != JOB.initial:
+        if self._lifecycle.state != JOB.initial:
             raise ValueError("A Job can be entered once. Make another one with the same folder.")
-        self._note("enter")
+        self._lifecycle.fire("enter")
         self._block = self._run()
         await self._block.__aenter__()
         return self
@@ -555,7 +556,7 @@ class Job:
         """Start the servers, restore, and save periodically while the block runs."""
         await self._check_replicas()
         async with self._runtime as runtime, contextlib.AsyncExitStack() as stack:
-            stack.callback(self._note, "exit")
+            stack.callback(self._lifecycle.fire, "exit")
             archive = runtime.root / FOLDER if self._keep_rollouts else None
             source = self._source(archive)
             source.rl.model_check = ModelCheck(self._trained)
@@ -582,17 +583,12 @@ class Job:
                 engine, default_notices() if self._notices is None else self._notices
             ):
                 self._running = _Running(engine, source, side_rollouts, Checkpoints(engine))
-                self._note("restored")
+                self._lifecycle.fire("restored")
                 try:
                     yield
                 finally:
-                    self._note("exit")
+                    self._lifecycle.fire("exit")
                     side_rollouts.keep_all()
-
-    def _note(self, event: str) -> None:
-        """Apply an event to the table that has it."""
-        self._state = JOB.next(self._state, event) or self._state
-        self._step_state = JOB_STEP.next(self._step_state, event) or self._step_state
 
     def _set_step(
         self,
@@ -637,7 +633,7 @@ class Job:
 
     @property
     def _is_running(self) -> bool:
-        return self._state in ("running", "updating")
+        return self._lifecycle.state in ("running", "updating")
 
     def _source(self, archive: Path | None) -> Steps | Stream:
         """Build the object that plays the job's rollouts: `Stream` with a data set, else `Steps`.
@@ -743,10 +739,10 @@ class Job:
         """
         if requested is not None:
             step = self._played_step(requested)
-            self._note("older" if step < self._step else "last")
+            self._training.fire("older" if step < self._step else "last")
             return step
         in_background = self._play_task not in (None, asyncio.current_task())
-        if self._step_state != "in_step" or (in_background and self._step > self._version + 1):
+        if self._training.state != "in_step" or (in_background and self._step > self._version + 1):
             raise ValueError(
                 "Steps are played ahead of training, as in another asyncio task, so the job cannot "
                 "tell which step has been trained. Pass step=... to new_weights() and checkpoint()."
@@ -755,7 +751,7 @@ class Job:
 
     def _check_not_updating(self, method: str) -> None:
         """Raise ValueError if `method` was called inside the block of `new_weights`."""
-        if self._state == "updating" and enclosing_pause() is not None:
+        if self._lifecycle.state == "updating" and enclosing_pause() is not None:
             raise ValueError(f"The weights are changing. Call job.{method}() after new_weights().")
 
     def _check_running(self) -> _Running:

@@ -54,7 +54,7 @@ from quiesce._servers.terminal.saved import (
 from quiesce._servers.terminal.shell_state import ShellStuck, restore_shell, save_shell
 from quiesce.fsm.ports.daemons import to_daemon
 from quiesce.fsm.ports.logs import logger
-from quiesce.fsm.running.machine import IllegalEvent
+from quiesce.fsm.running.machine import Machine
 from quiesce.fsm.tables import sandbox as table
 
 log = logger("quiesce.sandbox")
@@ -100,7 +100,7 @@ class TerminalSession:
         self._label = label
         self.saved = saved
         self._reexecute, self._gateway_url = reexecute, gateway_url
-        self._state = table.SANDBOX.initial
+        self._lifecycle = Machine(table.SANDBOX)
         self._name = ""  # of the newest sandbox
         self._key = ""  # of the newest call
         self._restored_by = ""  # for the log entry of the first command after a restore
@@ -113,15 +113,10 @@ class TerminalSession:
         self.warns = True  # of the next save that fails
         self._saving = asyncio.Lock()
 
-    def _fire(self, event: str) -> None:
-        if (target := table.SANDBOX.next(self._state, event)) is None:
-            raise IllegalEvent(table.SANDBOX.name, self._state, event)
-        self._state = target
-
     @property
     def has_changed(self) -> bool:
         """Whether a command has ended since the last attempt to save."""
-        return self._state == table.CHANGED
+        return self._lifecycle.state == table.CHANGED
 
     @property
     def log(self) -> CommandLog:
@@ -134,12 +129,12 @@ class TerminalSession:
     def lacks_save_point(self, position: int, key: str) -> bool:
         """Return whether `run` would have to restore a state other than the save point's."""
         later = self.log.commands[position:]
-        must_restore = later[0].key != key if later else self._state not in table.LIVE
+        must_restore = later[0].key != key if later else self._lifecycle.state not in table.LIVE
         return must_restore and self.log.saved_commands != position
 
     def running_s(self, key_prefix: str) -> float:
         """Return for how long the command with such a key has been running, or 0 if it is not."""
-        is_running = self._state == table.RUNNING and self._key.startswith(key_prefix)
+        is_running = self._lifecycle.state == table.RUNNING and self._key.startswith(key_prefix)
         return monotonic() - self._began_s if is_running else 0.0
 
     async def run_or_restore(
@@ -150,7 +145,7 @@ class TerminalSession:
         Raises:
             SandboxCrashed: They destroyed the new sandbox too.
         """
-        if self._state == table.CRASHED and self._key == key:
+        if self._lifecycle.state == table.CRASHED and self._key == key:
             raise SandboxCrashed(self._death)
         try:
             return await self.run(position, key, call, idle_s)
@@ -160,7 +155,7 @@ class TerminalSession:
             return await self.run(position, key, call, idle_s, has_died=True)
         except DEATHS as death:
             self._death = death
-            self._fire(table.CRASH)
+            self._lifecycle.fire(table.CRASH)
             raise SandboxCrashed(death) from None
 
     async def run(
@@ -198,11 +193,11 @@ class TerminalSession:
                 await self._wait_as_before(idle_s)
             async with self._saving:
                 self._began_s = monotonic()
-                self._fire(table.BEGIN)
+                self._lifecycle.fire(table.BEGIN)
             try:
                 result = await self._perform(call, f"{position} {key}")
             finally:
-                self._fire(table.END)
+                self._lifecycle.fire(table.END)
             self._idle_since_s = monotonic()
             if why_lost:
                 await self._go_back(self.log.saved_commands, why_lost)
@@ -219,16 +214,16 @@ class TerminalSession:
         self.log = evolve(self.log, commands=(*self.log.commands, command))
         self._unsaved_calls[command.id] = chunks
         self._restored_by = ""
-        self._fire(table.RECORD)
+        self._lifecycle.fire(table.RECORD)
         return command, result
 
     async def save(self) -> None:
         """Take a new save point if that is possible. Otherwise the previous one remains."""
         async with self._saving:
-            is_running = self._state == table.RUNNING
+            is_running = self._lifecycle.state == table.RUNNING
             if not (saves_processes(self._sandbox) if is_running else self.has_changed):
                 return
-            self._fire(table.SAVE)
+            self._lifecycle.fire(table.SAVE)
             try:
                 await self._save()
                 return
@@ -241,7 +236,7 @@ class TerminalSession:
     async def _save(self) -> None:
         count = len(self.log.commands)
         contents = self.saved.contents
-        in_flight = self._key if self._state == table.RUNNING else ""
+        in_flight = self._key if self._lifecycle.state == table.RUNNING else ""
         idle_since_s = self._idle_since_s
         idle_s = monotonic() - idle_since_s
         try:
@@ -291,7 +286,7 @@ class TerminalSession:
 
     async def _start(self, *, has_died: bool) -> str | None:
         """Start the sandbox. After a death, return why commands are lost, instead of raising."""
-        if self._state in table.LIVE:
+        if self._lifecycle.state in table.LIVE:
             return None
         await self.stop()  # A start may have been cancelled.
         point, unsaved = self.log.point, self.log.commands[self.log.saved_commands :]
@@ -322,7 +317,7 @@ class TerminalSession:
             self._restored_by = "reexecution"
         elif point:
             self._restored_by = "memory" if saves_processes(self._sandbox) else "files"
-        self._fire(table.READY)
+        self._lifecycle.fire(table.READY)
         return why_lost
 
     def _can_reexecute(self, commands: Sequence[LoggedCommand]) -> bool:
@@ -333,7 +328,7 @@ class TerminalSession:
         self._sandbox = sandbox_of(self._sandboxes, self.log.task)
         for pause_s in (*(START_RETRY_PAUSES_S if state else ()), None):
             self._name = f"terminal-{secrets.token_hex(8)}"
-            self._fire(table.START)
+            self._lifecycle.fire(table.START)
             launch = Launch(name=self._name, task=self.log.task, door=self._gateway_url)
             try:
                 await start_sandbox(self._sandbox, launch, state, self.saved.contents)
@@ -407,9 +402,9 @@ class TerminalSession:
     async def stop(self) -> None:
         """Remove the sandbox. The log remains."""
         async with self._saving:
-            if self._state in (table.STOPPED, table.CRASHED):
+            if self._lifecycle.state in (table.STOPPED, table.CRASHED):
                 return
-            self._fire(table.STOP)
+            self._lifecycle.fire(table.STOP)
             self._restored_by = ""
             name = self._name
         try:

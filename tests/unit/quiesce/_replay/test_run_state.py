@@ -31,8 +31,8 @@ def test_a_run_goes_idle_when_nothing_is_ready_and_reports_activity_once() -> No
         assert (run.state, said) == (BUSY, ["rests", "stirs"])
         with pytest.raises(IllegalEvent, match="no row for event 'catch_up' in state 'busy'"):
             run.fire(CATCH_UP)
-        assert run.fire(CANCEL)
-        assert not run.fire(FINISH)  # The event arrives too late and has no effect.
+        run.fire(CANCEL)
+        run.fire(FINISH)  # The event arrives too late and has no effect.
         await asyncio.sleep(0)  # Let the event loop run one iteration.
         await asyncio.sleep(0)
         assert (run.state, said) == (CANCELLED, ["rests", "stirs"])

@@ -96,8 +96,7 @@ SAVE = (hold.CLOSING, hold.HELD, hold.COMMITTED)
 @pytest.mark.parametrize("state", STATES)
 @pytest.mark.parametrize("event", EVENTS)
 def test_the_machine_follows_the_table_for_every_state_and_event(state, event):
-    machine = Machine(HOLD)
-    machine._model.state = state
+    machine = Machine(HOLD, state)
     expected = HOLD.next(state, event)
     if expected is None:
         with pytest.raises(IllegalEvent):
