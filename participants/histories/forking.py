@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import hashlib
-import os
 from collections.abc import Mapping, Sequence
 from itertools import chain
 from typing import Any
@@ -16,7 +14,6 @@ from quiesce.participants.gym.protocol.branching import NOT_FORKABLE
 from quiesce.participants.histories.history import NO_JOURNAL, History, requests_of, turns_of
 from quiesce.storage.journal.journal import (
     REPLY,
-    SEED_BYTES,
     SHARED,
     SUPPLIED,
     Entry,
@@ -31,6 +28,7 @@ from quiesce.storage.journal.program_journal import fork_details
 from quiesce.storage.journal.recorder import RECORDERS
 from quiesce.storage.journal.records import decode_journal, encode_journal
 from quiesce.storage.journal.reply import Reply, call_number
+from quiesce.storage.journal.seeds import derived_seed, new_seed
 
 
 @frozen(kw_only=True)
@@ -86,7 +84,7 @@ class ForkPoint:
             replies=tuple(_replies(name, turn, journal if next_call else None, actions)),
             rows=tuple(entry.row for entry in turns[:turn] if entry.row),
             sessions={service: parent.sessions.get(service) for service in services},
-            seed=os.urandom(SEED_BYTES).hex(),
+            seed=new_seed(),
         )
 
     def inherited_history(self, rollout_id: str, index: int) -> dict[str, Any]:
@@ -103,8 +101,7 @@ class ForkPoint:
             entries[-1] = evolve(entries[-1], outcome=reply, no_turn=True)
         # Switch to the fork's own seed at the first event where that changes no shared call (B5).
         delivered, issued = len(record.events), record.events[-1].issued if record.events else 0
-        seed = hashlib.sha256(f"{self.seed} {index}".encode()).hexdigest()
-        seed += self.seed[len(seed) :]  # The length of a seed says how it is used.
+        seed = derived_seed(self.seed, index)
         fork = Fork(self.parent, self.turns, delivered + (issued < len(entries)), seed)
         record = evolve(
             record,

@@ -11,8 +11,8 @@ from collections.abc import Iterator
 from typing import NamedTuple
 
 from quiesce.storage.journal.deltas import match_length
-from quiesce.storage.journal.journal import UNSLICED_SEED_CHARS
 from quiesce.storage.journal.reply import body_digest, may_name_the_run
+from quiesce.storage.journal.seeds import SeedFormat, format_of
 
 BLOCK_BYTES = 8192
 OVERLAP_BYTES = 64  # longer than the name of any identity field
@@ -35,7 +35,7 @@ class BodyDigests:
     """
 
     def __init__(self, seed: str) -> None:
-        self._hashes_slices = len(seed) > UNSLICED_SEED_CHARS
+        self._hashes_slices = format_of(seed) >= SeedFormat.SLICED_DIGESTS
         self._sliced = memoryview(b"")  # the last body that had slices
         self._slices: list[_Slice] = []
         self._last = memoryview(b"")

@@ -21,8 +21,9 @@ from random import Random
 from typing import Any, Literal, TypeVar
 
 from quiesce.storage.journal.deltas import common_prefix_length
-from quiesce.storage.journal.journal import SINGLE_STREAM_SEED_CHARS, Handover, Journal
+from quiesce.storage.journal.journal import Handover, Journal
 from quiesce.storage.journal.json_values import dumps
+from quiesce.storage.journal.seeds import SeedFormat, format_of
 
 T = TypeVar("T")
 Library = Literal["random", "numpy"]
@@ -49,7 +50,7 @@ class SeededGenerators:
     @property
     def is_single_stream(self) -> bool:
         """Whether the history was recorded with one stream for seeded numbers and for entropy."""
-        return len(self._journal.seed) == SINGLE_STREAM_SEED_CHARS
+        return format_of(self._journal.seed) is SeedFormat.SINGLE_STREAM
 
     @property
     def is_in_child_process(self) -> bool:

@@ -10,7 +10,6 @@ from __future__ import annotations
 import ctypes
 import gc
 import itertools
-import os
 import time
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from functools import partial
@@ -30,6 +29,7 @@ from quiesce.storage.journal.deltas import (
 )
 from quiesce.storage.journal.readings import readings_before
 from quiesce.storage.journal.reply import Reply, call_id, call_number
+from quiesce.storage.journal.seeds import new_seed
 from quiesce.storage.journal.trained_models import OTHER_MODEL
 from quiesce.storage.journal.unrecorded import Unrecorded
 from quiesce.storage.journal.url_keys import UrlKeys, converted, spells_out
@@ -41,11 +41,6 @@ _untrack = ctypes.PYFUNCTYPE(None, ctypes.py_object)(("PyObject_GC_UnTrack", cty
 Kind = Literal["loop", "program", "local"]
 STEP = "step"  # `Entry.server` of a recorded step, which runs inside the agent's process
 REPLY, TIMER, JOB_EVENT, WAKE_UP = "reply", "timer", "job", "wake_up"  # kinds of events
-SEED_BYTES = 34
-# A seed of this length marks a history in which `random.seed` also seeds `os.urandom`, and reaches
-# no other thread. The mark is in the seed because forks and rebuilt sessions inherit only that.
-SINGLE_STREAM_SEED_CHARS = 64
-UNSLICED_SEED_CHARS = 66  # Up to this length, a seed marks a history that hashes requests unsliced.
 SHARED = "shared-"  # marks the key of a row that a fork copied from its parent: `child/shared-3`
 SUPPLIED = "x-quiesce-given", "yes"  # the header of a reply supplied in place of the model's
 MAX_QUOTED_CALLS = 16  # how many recent replies a request is searched for repeats of
@@ -251,7 +246,7 @@ class Beginning:
     @classmethod
     def now(cls, at_us: int, wall_us: int) -> Beginning:
         """Return the starting values of a new run: these times and a fresh random seed."""
-        return cls(os.urandom(SEED_BYTES).hex(), at_us, wall_us)
+        return cls(new_seed(), at_us, wall_us)
 
 
 @frozen

@@ -134,7 +134,7 @@ ROWS = (
     Safeguard(DIGESTS, "start.to_bytes(8) + digest", "digest",
               "W9: a digest covers the places of its slices",
               f"{OF_DIGESTS}::test_a_sliced_digest_depends_on_where_its_slices_are"),
-    Safeguard(DIGESTS, "len(seed) > UNSLICED_SEED_CHARS", "True",
+    Safeguard(DIGESTS, "format_of(seed) >= SeedFormat.SLICED_DIGESTS", "True",
               "W9: a released journal keeps its digests",
               f"{OF_DIGESTS}::test_a_request_with_a_long_string_is_replayed"),
     Safeguard("quiesce/_replay/patches/late_imports.py",

@@ -32,7 +32,7 @@ from quiesce._replay.context import CURRENT, SESSION, STEP_GENERATORS
 from quiesce._replay.patches.late_imports import PatchingFinder
 from quiesce._replay.patches.replacing import Wrap, replace
 from quiesce._replay.seeding import Library
-from quiesce.storage.journal.journal import SINGLE_STREAM_SEED_CHARS
+from quiesce.storage.journal.seeds import SeedFormat, format_of
 
 US = 1_000_000
 # Microseconds from 1582, the epoch of UUID timestamps, to 1970.
@@ -110,7 +110,7 @@ def install(seed: str = "") -> None:
             vars(tempfile)["_Random"] = _tempfile_generator
         # Code that imported numpy itself would lose its seed when the next run patched it. But a
         # history with a single stream was recorded that way.
-        if "numpy" in sys.modules or len(seed) != SINGLE_STREAM_SEED_CHARS:
+        if "numpy" in sys.modules or format_of(seed) is not SeedFormat.SINGLE_STREAM:
             _NUMPY_FINDER.install()
             if "numpy.random" in sys.modules:
                 with contextlib.suppress(ImportError):  # This waits for a thread's import of it.

@@ -12,7 +12,7 @@ from hypothesis import example, given
 from hypothesis import strategies as st
 
 from quiesce._replay import digests
-from quiesce.storage.journal import journal
+from quiesce.storage.journal import seeds
 from quiesce.storage.journal.reply import body_digest
 from tests.gym_world import GymHarness, fence
 from tests.unit.quiesce._replay.test_steps import ASK, restored, saved_at_the_model
@@ -76,14 +76,14 @@ def test_pictures_that_have_only_moved_are_not_hashed_again():
     assert not hashing.called
 
 
-@pytest.mark.parametrize("seed_bytes", [32, 33, journal.SEED_BYTES])
+@pytest.mark.parametrize("seed_bytes", [32, 33, seeds.SEED_BYTES])
 async def test_a_request_with_a_long_string_is_replayed(tmp_path, monkeypatch, seed_bytes):
     async def loop(task, http):
         await http.post("http://policy/v1/chat/completions", json=ASK | {"a": "x" * 50_000})
         return 1
 
     with monkeypatch.context() as release:
-        release.setattr(journal, "SEED_BYTES", seed_bytes)
+        release.setattr(seeds, "SEED_BYTES", seed_bytes)
         if seed_bytes < len(SEED) // 2:
             release.setattr(digests.BodyDigests, "digest", lambda _, body, __: body_digest(body))
         world = GymHarness(tmp_path, loop)
