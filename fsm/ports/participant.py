@@ -148,6 +148,11 @@ class HookContext:
         return self._operation.unreleased
 
     @property
+    def participants(self) -> frozenset[str]:
+        """The names of all the engine's participants."""
+        return frozenset(each.name for rank in self._operation.ranks for each in rank)
+
+    @property
     def independent(self) -> frozenset[str]:
         """The names of the participants, except this one, that get no requests from the others.
 
@@ -202,6 +207,7 @@ class Attempt(HookContext):
         releases_at_cut: Whether rollouts resume before the seal, so that `until_seal` defers.
         answer_timeout_s: In `save_before`, the time after which a server that has not answered a
             short message counts as silent. It is None in a save without a deadline.
+        is_periodic: Whether the engine's timer began the save, and not the trainer.
     """
 
     _draft: Draft | None
@@ -211,7 +217,7 @@ class Attempt(HookContext):
     last_saved: Fence | None = None
     releases_at_cut: bool = field(default=False, kw_only=True)
     answer_timeout_s: float | None = field(default=None, kw_only=True)
-    _is_periodic: bool = field(default=False, kw_only=True)
+    is_periodic: bool = field(default=False, kw_only=True)
 
     @property
     def folder(self) -> str:
@@ -294,13 +300,14 @@ class Pause(Attempt):
         generations: Whether model calls in flight are finished, frozen or aborted when `drain`
             returns. The attribute `drain` is "calls" for "finish", and otherwise "none".
         policy_version: The last version that the trainer set in this pause.
+        waits_for_tools: Whether tool calls in flight must end before the pause holds.
     """
 
     # `kw_only` is set per field, because older attrs applies the class option to inherited fields.
     why: str = field(kw_only=True)
     generations: Generations = field(default="finish", kw_only=True)
     policy_version: int | None = field(default=None, kw_only=True)
-    _waits_for_tools: bool = field(default=True, kw_only=True)
+    waits_for_tools: bool = field(default=True, kw_only=True)
 
 
 @frozen
@@ -317,6 +324,7 @@ class Restore(HookContext):
         if_diverged: What to do with rollouts whose agents no longer repeat their saved calls.
         log_access: A blocking function for participants that keep a write-ahead log, or None if
             the store has no place for one.
+        drain: The value of `Config.drain`, which later saves will have.
     """
 
     _snapshot: SavedSnapshot | None
@@ -325,7 +333,7 @@ class Restore(HookContext):
     root: Path | None = None
     if_diverged: IfDiverged = "start_over"
     log_access: Callable[[], LogAccess] | None = None
-    _drain: Literal["calls", "none"] = field(default="calls", kw_only=True)
+    drain: Literal["calls", "none"] = field(default="calls", kw_only=True)
 
     @property
     def snapshot(self) -> SavedSnapshot | None:

@@ -83,14 +83,14 @@ class Controller(Participant):
         unchanged = seen is not None and self._saved == (attempt.last_saved, seen, attempt.anchor)
         if unchanged and not attempt.independent:
             raise Skip(SkipReason.NOTHING_CHANGED)
-        if seen is None and attempt._is_periodic and await self._all_rollouts_wait(attempt):
+        if seen is None and attempt.is_periodic and await self._all_rollouts_wait(attempt):
             raise Skip(SkipReason.NOTHING_CHANGED)
 
     async def _all_rollouts_wait(self, attempt: Attempt) -> bool:
         """Return whether the last snapshot has the rollouts in flight as they are now (S7)."""
         rl = self.rl
-        names = {each.name for rank in attempt._operation.ranks for each in rank}
-        if not isinstance(rl, RlController) or names != {self.name, "gym", "data_plane"}:
+        known = {self.name, "gym", "data_plane"}
+        if not isinstance(rl, RlController) or attempt.participants != known:
             return False  # Other participants cannot tell whether they have changed.
         return (
             attempt.last_saved is not None
@@ -129,7 +129,7 @@ class Controller(Participant):
         may_abort = attempt.answer_timeout_s is None and self._gave_up_waiting != attempt.fence
         if may_abort and gym["_losses"] and isinstance(self.rl, AwaitsRecovery):
             self.rl.check_recovered(runs.keys() - unsaved.keys())
-        if "carried" in gym and isinstance(self.rl, RlController) and not attempt._is_periodic:
+        if "carried" in gym and isinstance(self.rl, RlController) and not attempt.is_periodic:
             return unsaved | await _newer_than_their_part(self.rl, gym)
         return unsaved
 

@@ -144,7 +144,7 @@ class Gym(Participant):
         """Let this save or pause continue without servers that are blocked, if it can (L17)."""
         if not self._carries:
             return
-        occasion: Occasion = "periodic" if attempt._is_periodic else "requested"
+        occasion: Occasion = "periodic" if attempt.is_periodic else "requested"
         if isinstance(attempt, Pause):
             occasion = "pause"
         elif attempt.answer_timeout_s is not None:
@@ -188,7 +188,7 @@ class Gym(Participant):
             # A pause may skip a tool, but not a generation, which would continue under the new
             # weights (U6).
             for_policies = {"straggler": "abort", "drain": attempt.drain}
-            if not attempt._waits_for_tools:
+            if not attempt.waits_for_tools:
                 message = evolve(message, drain="none")
         await self._call_and_merge(
             attempt, lambda actor: actor.prepare_checkpoint(message, **for_policies)
@@ -646,7 +646,7 @@ class Gym(Participant):
             if attempt.snapshot is not None:
                 newest = evolve(newest, snapshot=attempt.snapshot.id, files=attempt.saved().files())
             unsettled = bool(attempt.facts.get(self.name, {}).get("_recover"))
-            self._root = attempt.root if attempt._drain == "none" else None
+            self._root = attempt.root if attempt.drain == "none" else None
             self._previous = newest.snapshot
             await self._call_actors(
                 lambda actor: actor.remember(newest, restored=True, unsettled=unsettled),
