@@ -20,7 +20,7 @@ _RECORDED = {
     "jobs.loop_check": "_testing.loop_check.check",
     "jobs.archiving": "jobs.lifecycle.archiving",
     "jobs.capacity": "jobs.checks.capacity",
-    "jobs.checkpoints": "jobs.lifecycle.checkpoints",
+    "jobs.checkpoints": "jobs.lifecycle.engine",
     "jobs.controllers": "jobs.playing.controllers",
     "jobs.discards": "jobs.reporting.discards",
     "jobs.group_filter": "jobs.playing.group_filter",

@@ -161,7 +161,6 @@ class SnapshotEngine:
         self._deadline_budget: SaveBudget | None = None  # of the deadline save that holds the locks
         self._anchor, self._kept_anchors = anchor, kept_anchors
         self._timer_task: asyncio.Task[object] | None = None
-        self._admits_saves: Callable[[], bool] | None = None  # see `_admitting_saves`
         self._last_saved: Fence | None = None  # of the newest snapshot known to be published
 
     # -- public --------------------------------------------------------------------------------
@@ -339,35 +338,14 @@ class SnapshotEngine:
 
         Otherwise frequent pauses would prevent all snapshots (U5).
         """
-        self._timer_task = asyncio.current_task()
-        if self._admits_saves is not None and self._admits_saves():
-            return await self._save_in_turn()
         if self._lock.locked() or not self._holds.pauses:
             return await self.save()
         async with self._lock.take("save"), self._holds.lock:
             return await self._observed(self._attempt("resume"))
 
-    async def _save_in_turn(self) -> SaveOutcome:
-        """Wait for other operations, except an `exclusive` block that admits saves, and save."""
-        self._holds.refuse_inside("exclusive")
-        is_admitted = self._admits_saves is not None and self._admits_saves()
-        async with self._holds.lock if is_admitted else self._both_locks("exclusive"):
-            return await self._observed(self._attempt("resume"))
-
-    @asynccontextmanager
-    async def _admitting_saves(self, when: Callable[[], bool]) -> AsyncIterator[None]:
-        """Inside `exclusive`, let the timer and `_save_in_turn` save while `when()` is true (S8).
-
-        Those saves have ended when the block does, unless it raises.
-        """
-        self._admits_saves = when
-        try:
-            yield
-        finally:
-            self._admits_saves = None
-        if when():
-            async with self._holds.lock:
-                pass
+    def _is_periodic(self) -> bool:
+        """Return whether the caller is the timer of periodic saves."""
+        return asyncio.current_task() is self._timer_task
 
     async def _attempt(self, then: Then, budget: SaveBudget | None = None) -> SaveOutcome:
         """Run one save. The caller holds the locks that keep other operations out."""
@@ -422,7 +400,7 @@ class SnapshotEngine:
         operation.fence = await self.store.fence()
         operation.label = f"save-{operation.fence.incarnation}-{operation.fence.sequence}"
         saving = SaveSteps(self._context, operation, anchor, self._last_saved)
-        saving.is_periodic = asyncio.current_task() is self._timer_task
+        saving.is_periodic = self._is_periodic()
         await saving.preflight()
         return saving
 

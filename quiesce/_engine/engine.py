@@ -69,7 +69,7 @@ class Engine(SnapshotEngine):
             config, store, participants, barrier=cut, anchor=anchor, kept_anchors=kept_anchors
         )
         self._failures = FailureCounter(config.max_consecutive_failures)
-        self.observer = self._watch = StatusReporter(self)
+        self.observer = self._watch = StatusReporter(self, self._is_periodic)
         self._estimator = Estimator(getattr(store, "root", None))
         self._overdue = OverdueWarning(self, self._watch)
         self.listen(self._overdue.note)
@@ -263,6 +263,7 @@ class Engine(SnapshotEngine):
         configured = self.config.snapshot_attempt_interval_s
         if configured is None:
             return
+        self._timer_task = asyncio.current_task()
         auto = AutoInterval(self.config, now_s())
         try:
             while True:

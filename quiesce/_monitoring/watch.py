@@ -139,8 +139,11 @@ class StatusReporter(participant.Observer):
     permissions that the store's `access` gives (F7).
     """
 
-    def __init__(self, engine: SnapshotEngine) -> None:
+    def __init__(
+        self, engine: SnapshotEngine, is_timer: Callable[[], bool] = lambda: False
+    ) -> None:
         self._engine = engine
+        self._is_timer = is_timer
         root = getattr(engine.store, "root", None)
         self._root = Path(root) if root is not None else None
         self._mode = modes_for(getattr(engine.store, "access", "private")).file
@@ -239,7 +242,7 @@ class StatusReporter(participant.Observer):
     async def watching(self) -> AsyncIterator[None]:
         """Keep the status file current during an operation, and while servers stay paused."""
         self._inside, self._raised, trace = True, None, self._engine.last_trace
-        self._is_periodic = asyncio.current_task() is self._engine._timer_task
+        self._is_periodic = self._is_timer()
         if self._root is not None and not self._has_root:
             self._take_over_costs(self._root)
         if self._monitor_task is None:

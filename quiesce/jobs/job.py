@@ -37,7 +37,7 @@ from quiesce.jobs.checks.replica_check import check_replicas
 from quiesce.jobs.cluster.settings import RayCluster, cluster_of
 from quiesce.jobs.launching.servers import server_specs
 from quiesce.jobs.lifecycle.archiving import Archive, ArchiveRetention
-from quiesce.jobs.lifecycle.checkpoints import Checkpoints
+from quiesce.jobs.lifecycle.engine import JobEngine
 from quiesce.jobs.lifecycle.growth import CheckpointWarning
 from quiesce.jobs.lifecycle.runtime import Runtime, config_of, default_notices
 from quiesce.jobs.lifecycle.weights import paused_for_weights, set_policy_version
@@ -74,10 +74,9 @@ OnError = Literal["retry", "return"]
 
 @frozen
 class _Running:
-    engine: Engine
+    engine: JobEngine
     source: Steps | Stream
     side_rollouts: SideRollouts
-    checkpoints: Checkpoints
 
 
 class Job:
@@ -252,8 +251,7 @@ class Job:
         `would_repeat_effects` count the unfinished rollouts of the last snapshot by what a crash
         would do to them.
         """
-        accounts = self.engine._watch.accounts
-        return accounts.costs.totals() | accounts.forecast.totals()
+        return self._check_running().engine.costs()
 
     def metrics(self, groups: Iterable[Group] | None = None) -> dict[str, float]:
         """Return a flat dict for a logger such as wandb, with the figures of the last step.
@@ -303,12 +301,12 @@ class Job:
         self._play_task = asyncio.current_task()
         self._training.fire("play")
         began_s = now_s()
-        self._running.checkpoints.requested_step = step
+        self._running.engine.requested_step = step
         try:
             groups = await source.groups(step, tasks)
             dropped = source.rl.dropped_groups(step)
             # Save now, because the trainer may next block the event loop and so the periodic saves.
-            await self._running.checkpoints.save_step()
+            await self._running.engine.save_step()
             await self._log_step(step, groups, dropped)
         finally:
             self._training.fire("played")
@@ -348,7 +346,7 @@ class Job:
             self._runtime.warn_if_version_is_unknown()
             step = self._step + 1
             began_s = now_s()
-            self._running.checkpoints.requested_step = step
+            self._running.engine.requested_step = step
             groups = await source.groups(step, count, max_staleness, keep)
             dropped = source.rl.dropped_groups(step)
             if groups or dropped:
@@ -442,7 +440,7 @@ class Job:
 
     async def save(self) -> SaveOutcome:
         """Take a snapshot now. Unlike `engine.save`, it first waits for a save in progress."""
-        return await self.engine._save_in_turn()
+        return await self._check_running().engine.save_in_turn()
 
     async def resize(self, workers: int) -> None:
         """Change the number of agent workers of a job on a cluster, while rollouts keep playing.
@@ -582,7 +580,7 @@ class Job:
             async with runtime.running(
                 engine, default_notices() if self._notices is None else self._notices
             ):
-                self._running = _Running(engine, source, side_rollouts, Checkpoints(engine))
+                self._running = _Running(engine, source, side_rollouts)
                 self._lifecycle.fire("restored")
                 try:
                     yield
@@ -721,7 +719,7 @@ class Job:
                 await source.saved(trained)
                 self._checkpoints.append(trained)
 
-        writing = running.checkpoints.writing(trained, commit, saves_first=saves_first)
+        writing = running.engine.checkpointing(trained, commit, saves_first=saves_first)
         async with writing as outcomes:
             yield outcomes
 

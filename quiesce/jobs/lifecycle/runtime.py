@@ -26,6 +26,7 @@ from quiesce.jobs.errors import Preempted
 from quiesce.jobs.launching.launcher import START_TIMEOUT_S, Launcher, LogOutOfReach
 from quiesce.jobs.launching.local_launcher import LocalLauncher
 from quiesce.jobs.launching.servers import ServerSpec
+from quiesce.jobs.lifecycle.engine import JobEngine
 from quiesce.jobs.lifecycle.growth import DiskWarning
 from quiesce.jobs.playing.controllers import JobController
 from quiesce.participants.controller.participant import Controller
@@ -153,7 +154,7 @@ class Runtime:
         participants: Sequence[Participant] = (),
         anchor: Callable[[], Anchor] | None = None,
         kept_anchors: Callable[[], Sequence[int]] | None = None,
-    ) -> Engine:
+    ) -> JobEngine:
         """Build the job's engine, and lock its snapshot folder against a second trainer.
 
         `participants` are extra components to save. `anchor` returns the trainer's latest
@@ -162,11 +163,15 @@ class Runtime:
         self._gym_part = self.launcher.participant()
         self._gym_part._warns_after_restore = False
         ours = [self._gym_part, self._plane_part, Controller(rl)]
-        engine = Engine(
-            self._config, self._store, [*ours, *participants],
-            barrier=self.barrier, anchor=anchor, kept_anchors=kept_anchors,
-        )  # fmt: skip
-        engine._saves_off_warning = _saves_off_warning(self._config)
+        engine = JobEngine(
+            self._config,
+            self._store,
+            [*ours, *participants],
+            barrier=self.barrier,
+            anchor=anchor,
+            kept_anchors=kept_anchors,
+            saves_off_warning=_saves_off_warning(self._config),
+        )
         self._stack.push_async_callback(engine.close)
         await engine.open()
         if isinstance(self._store, FolderStore) and self._store._root.key:

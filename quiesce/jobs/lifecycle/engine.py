@@ -1,0 +1,82 @@
+"""The engine of a job, which orders saves around the trainer's checkpoints."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import AsyncIterator, Awaitable, Callable
+from typing import Any
+
+from quiesce._engine.engine import Engine
+from quiesce.fsm.ports.outcome import SaveOutcome
+from quiesce.fsm.running.locks import OperationLock
+
+
+class JobEngine(Engine):
+    """Lets one checkpoint be written at a time, and takes a snapshot after each (S8).
+
+    The job's last save waits for a checkpoint, so that the checkpoint gets its snapshot. Other
+    saves wait only until the trainer asks for a later step, whose work would otherwise be at risk
+    for as long as the checkpoint takes.
+
+    Attributes:
+        requested_step: The last step that the trainer has asked for.
+    """
+
+    def __init__(self, *arguments: Any, saves_off_warning: str, **options: Any) -> None:
+        super().__init__(*arguments, **options)
+        self._saves_off_warning = saves_off_warning
+        self.requested_step = 0
+        self._checkpoint_step: int | None = None  # of the checkpoint that is being written
+        self._turn = OperationLock()
+        # It keeps a save from queueing for the engine's lock just as a checkpoint takes that.
+        self._starting = asyncio.Lock()
+
+    def costs(self) -> dict[str, float]:
+        """Return what crashes and outages have cost, and what a crash would cost now."""
+        accounts = self._watch.accounts
+        return accounts.costs.totals() | accounts.forecast.totals()
+
+    async def save_in_turn(self) -> SaveOutcome:
+        """Wait for other operations, except an earlier step's checkpoint, and save."""
+        self._holds.refuse_inside("exclusive")
+        async with self._holds.lock if self._is_past_checkpoint else self._both_locks("exclusive"):
+            return await self._observed(self._attempt("resume"))
+
+    async def save_step(self) -> SaveOutcome:
+        """Save a finished step, even if an earlier step's checkpoint is just beginning."""
+        async with self._starting:
+            return await self.save_in_turn()
+
+    @contextlib.asynccontextmanager
+    async def checkpointing(
+        self, step: int, commit: Callable[[], Awaitable[None]], *, saves_first: bool
+    ) -> AsyncIterator[list[SaveOutcome]]:
+        """Let the block write a checkpoint. The yielded list gets the outcome of its snapshot.
+
+        `commit` runs after the block, and no save comes between it and that snapshot.
+        """
+        self._holds.refuse_inside("exclusive")
+        async with self._turn.take("exclusive"), contextlib.AsyncExitStack() as stack:
+            async with self._starting:
+                if saves_first:
+                    await self.save_in_turn()
+                outcomes = await stack.enter_async_context(self.exclusive("checkpoint"))
+            self._checkpoint_step = step
+            try:
+                yield outcomes
+            finally:
+                self._checkpoint_step = None
+            if self.requested_step > step:
+                async with self._holds.lock:  # Wait for a save that began during the block.
+                    pass
+            await commit()
+
+    @property
+    def _is_past_checkpoint(self) -> bool:
+        return self._checkpoint_step is not None and self.requested_step > self._checkpoint_step
+
+    async def _save_when_due(self) -> SaveOutcome:
+        if self._is_past_checkpoint:
+            return await self.save_in_turn()
+        return await super()._save_when_due()
