@@ -148,11 +148,17 @@ def _only_packed(meta: Any) -> Any:
     )
 
 
+def controller_info() -> Any:
+    """Return the controller's id and addresses, which TransferQueue's client does not expose."""
+    return tq.get_client()._controller
+
+
 async def _request(kind: str, **body: Any) -> Mapping[str, Any]:
     """Send a request to the controller, and return the body of its response."""
     client = tq.get_client()
-    request = ZMQMessage.create(ZMQRequestType[kind], client.client_id, body, client._controller.id)
-    async with client.controller_rpc_pool.alease(client._controller) as socket:
+    controller = controller_info()
+    request = ZMQMessage.create(ZMQRequestType[kind], client.client_id, body, controller.id)
+    async with client.controller_rpc_pool.alease(controller) as socket:
         await socket.send_multipart(request.serialize())
         frames = await socket.recv_multipart()
     response = _decoded(frames)

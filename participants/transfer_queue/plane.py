@@ -109,7 +109,7 @@ class TransferQueuePlane:
         client, backend = tq.get_client(), self.topology.backend
         addresses = OmegaConf.create(
             {
-                "controller": {"zmq_info": client._controller},
+                "controller": {"zmq_info": calls.controller_info()},
                 "backend": {"storage_backend": backend, backend: client.storage_manager.config},
             },
             flags={"allow_objects": True},
@@ -305,7 +305,7 @@ class TransferQueuePlane:
         """
         client = tq.get_client()
         units: Mapping[str, Any] = getattr(client.storage_manager, "get_zmq_server_info", dict)()
-        servers = [("the controller", client._controller, "request_handle_socket")]
+        servers = [("the controller", calls.controller_info(), "request_handle_socket")]
         servers += [
             (f"storage unit {name}", info, "put_get_socket") for name, info in units.items()
         ]

@@ -113,6 +113,7 @@ class BlockingWait:
         self.held: dict[Any, list[asyncio.Handle]] = {}
         self._run = scope.run
         self._loop = scope.run.loop
+        self._callbacks = self._loop._ready
         self._own: list[asyncio.Handle] = []
         self._has_ended = False
 
@@ -131,7 +132,7 @@ class BlockingWait:
     def _wait(self) -> None:
         _warn()
         loop = self._loop
-        ready = loop._ready
+        ready = self._callbacks
         # The interrupted iteration of the event loop will still take up to this many callbacks.
         owed = len(ready)
         # Within the delivery of an event, the run's idle check is scheduled only afterwards.
@@ -174,20 +175,20 @@ class BlockingWait:
             for run in [run for run in self.held if run.cancelled or self._is_needed(run)]:
                 self._release(run)
             # Other threads append to this queue, so it is changed only at its front.
-            handles = [loop._ready.popleft() for _ in range(len(loop._ready))]
+            handles = [self._callbacks.popleft() for _ in range(len(self._callbacks))]
             free = [each for each in handles if not (each.cancelled() or hold_back(each))]
-            loop._ready.extendleft(reversed(free))
+            self._callbacks.extendleft(reversed(free))
             loop._run_once()
 
     def _is_own_check(self, handle: Any) -> bool:
-        return bool(handle._callback == self._run._check_idle)
+        return bool(handle._callback == self._run.check_idle)
 
     def take(self, handle: Any) -> bool:
         """Keep the callback for later if it must not run now, and return whether it was kept."""
         context = handle._context
         run = context.get(CURRENT)
         if run is None:
-            if getattr(handle._callback, "__name__", "") != "_check_idle":
+            if getattr(handle._callback, "__qualname__", "") != "RunState.check_idle":
                 return False
             run = handle._callback.__self__
             scope = None
@@ -207,7 +208,7 @@ class BlockingWait:
                 return True
             self.held[run] = []
             run.clock.stop()
-            self._loop.real_call_soon(run._on_idle)  # A save no longer has to wait for it.
+            self._loop.real_call_soon(run.on_idle)  # A save no longer has to wait for it.
         # Everything after the first callback waits too, so the run sees its usual order.
         self.held[run].append(handle)
         return True
@@ -223,7 +224,7 @@ class BlockingWait:
         return pause == self.scope.during_pause or not other.server.gate.is_held_by(pause)
 
     def _release(self, run: Any) -> None:
-        self._loop._ready.extendleft(reversed(self.held.pop(run)))
+        self._callbacks.extendleft(reversed(self.held.pop(run)))
         if run.over or run.replayed.is_set():
             run.clock.start()
 

@@ -63,10 +63,11 @@ def _sets_event(frame: FrameType) -> bool:
 
 def _note_plain_future(future: Any, waiter: Scheduler) -> None:
     """Note the result of an `asyncio.Future()`, which may be as old as the run that awaits it."""
-    if not isinstance(future._result, bool | None):
+    result = future._result
+    if not isinstance(result, bool | None):
         future.quiesce_receiver = waiter.subtasks
         future.quiesce_since = waiter.subtasks.root.id
-        subtasks.note_answer([future], future._result)
+        subtasks.note_answer([future], result)
 
 
 class _OfSubtask(asyncio.Future[Any] if TYPE_CHECKING else object):  # type: ignore[misc]

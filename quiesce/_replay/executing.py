@@ -59,7 +59,8 @@ def follow_callbacks(real: Any) -> Any:
     """Wrap `asyncio.Handle._run`, so that each callback is attributed to its run."""
 
     def run(handle: Any) -> None:
-        scope = handle._context.get(SCOPE) or handle._context.get(TOOL_CALL)
+        context = handle._context
+        scope = context.get(SCOPE) or context.get(TOOL_CALL)
         before = _EXECUTING.watch if scope is None else switch_to(scope.watch)
         try:
             real(handle)

@@ -140,9 +140,9 @@ class RunState(Machine):
     def schedule_idle_check(self) -> None:
         """Schedule an idle check, which repeats until the run is idle."""
         self._scheduled_at_check = self._scheduled
-        self.loop.real_call_soon(self._check_idle)
+        self.loop.real_call_soon(self.check_idle)
 
-    def _check_idle(self) -> None:
+    def check_idle(self) -> None:
         """Check whether the run is idle, after the callbacks queued earlier have run."""
         if self.over:
             return
@@ -234,7 +234,7 @@ class Scheduler(RunState):
     ) -> None:
         super().__init__(loop, on_active=on_active, on_rest=self._handle_idle)
         self.journal, self._gate = journal, gate
-        self._on_idle, self._on_mismatch = on_idle, on_mismatch
+        self.on_idle, self._on_mismatch = on_idle, on_mismatch
         self._id_salt = salt
         # A server outlives a crash, and any random value may have named something there.
         has_connected = any(action.kind == CONNECTION for action in journal.unrecorded)
@@ -338,6 +338,11 @@ class Scheduler(RunState):
         job = self.jobs.current()
         return None if job is None else job.clock_and_random
 
+    def renew_ids(self, salt: str) -> None:
+        """Draw ids from `salt`, and not from the history's seed. Call it before the run starts."""
+        self._id_salt = salt
+        self._main.new_ids = Random(salt)
+
     def new_clock_and_random(self, name: str) -> ClockAndRandom:
         """Create and register the clock and randomness of the main thread or of a named job."""
         reads = NO_READS if self._unordered else self.journal.reads.get(name, NO_READS)
@@ -395,7 +400,7 @@ class Scheduler(RunState):
             self.clock.mark_delivered()
         if self.clock.has_slept or len(self._clocks_and_random) > 1:
             self.clock.watch(self)
-        self._on_idle()
+        self.on_idle()
         GC_SCHEDULER.tick()
 
     # -- delivering events ---------------------------------------------------------------------
@@ -713,7 +718,7 @@ class Scheduler(RunState):
         Do not call this for a cancelled run, whose code may still use its transport.
         """
         super().release()
-        self._on_idle = self._on_mismatch = ignore
+        self.on_idle = self._on_mismatch = ignore
         self.transport = self._root = None
         self.jobs = ThreadJobs(weakref.proxy(self))  # for tasks that the loop left behind
 

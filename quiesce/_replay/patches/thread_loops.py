@@ -23,10 +23,11 @@ def follow_callbacks(real: Any) -> Any:
             real(handle)
             return
         task: Any = getattr(handle._callback, "__self__", None)
+        context = handle._context
         subtask = None
         if isinstance(task, asyncio.Task) and not isinstance(handle, asyncio.TimerHandle):
-            subtask = handle._context.run(_enter, task)
-        elif (setter := handle._context.get(SUBTASK)) is not None:
+            subtask = context.run(_enter, task)
+        elif (setter := context.get(SUBTASK)) is not None:
             _note_callback(handle, setter)
         real(handle)
         if subtask is not None and subtask.polls and not _is_asleep(task):
@@ -48,7 +49,7 @@ def _note_callback(handle: Any, setter: Subtask) -> None:
     elif _ends_wait_in_vain(handle):
         setter.timed_out_at = subtasks.now()
         task: Any
-        for task in asyncio.all_tasks(handle._loop):
+        for task in asyncio.all_tasks():
             waiters = (context.get(SUBTASK) for _, context in task._callbacks or ())
             if hasattr(task, "subtask") and setter in waiters:
                 task.subtask.waiter = setter

@@ -13,7 +13,6 @@ import secrets
 import tempfile
 from collections.abc import Awaitable, Callable, Sequence
 from pathlib import Path
-from random import Random
 from typing import Any, Self
 
 import httpx
@@ -176,8 +175,7 @@ class ObservedAgent(AgentServer):
         if self.ignores_effects:
             vars(run.scheduler)["note_unrecorded"] = lambda *_: None
         if salt := secrets.token_hex() if run.saved_calls else self.id_salt:
-            run.scheduler._id_salt = salt
-            run.scheduler._main.new_ids = Random(salt)
+            run.scheduler.renew_ids(salt)
         return run
 
 
