@@ -42,16 +42,13 @@ class Work(NamedTuple):
 class Stopwatch:
     """Follows the clock `source` while it is running."""
 
-    __slots__ = ("_source", "_state")
+    __slots__ = ("_source", "_state", "is_running")
 
     def __init__(self, source: Callable[[], float], at_s: float = 0.0) -> None:
         self._source = source
         # Threads read this, so the reading and the time of the last start change together.
         self._state: tuple[float, float | None] = (at_s, None)
-
-    @property
-    def is_running(self) -> bool:
-        return self._state[1] is not None
+        self.is_running = False
 
     def read_s(self) -> float:
         at_s, since_s = self._state
@@ -63,6 +60,7 @@ class Stopwatch:
     def run_if(self, runs: bool) -> None:
         if runs != self.is_running:
             self._state = (self.read_s(), self._source() if runs else None)
+            self.is_running = runs
 
 
 class Waiter(Protocol):

@@ -81,12 +81,12 @@ def sampling_in(fields: Any, renamed: Renamed) -> dict[str, Any]:
 
     SGLang takes a list with an object for each prompt. Values that differ then remain a list.
     """
-    objects = fields if isinstance(fields, list) else [fields]
+    objects = list(map(mapping, fields if isinstance(fields, list) else [fields]))
     found = {}
     for name in NEUTRAL:
-        values = [mapping(one).get(renamed.get(name) or name) for one in objects]
+        values = [one.get(renamed.get(name) or name) for one in objects]
         if name == "top_k":
             values = [ALL_TOKENS if value == 0 else value for value in values]
-        if any(value is not None for value in values):
+        if values.count(None) < len(values):
             found[name] = values[0] if values.count(values[0]) == len(values) else values
     return found

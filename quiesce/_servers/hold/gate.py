@@ -199,7 +199,7 @@ class ServerGate:
     @property
     def closed(self) -> bool:
         """Whether new work is blocked, because the server is pausing or paused."""
-        return self.phase != hold.OPEN
+        return self._machine.state != hold.OPEN
 
     @property
     def drained(self) -> bool:

@@ -60,11 +60,11 @@ def _kind_of(models: Sequence[Mapping[str, Any]]) -> str:
 
 def _depends_on_kind(request: LoopRequest) -> bool:
     fields = request.options or {}
-    return any(
-        name in fields or other in fields
-        for apis in _RENAMED.values()
-        for name, other in apis.get(request.format.name, {}).items()
-    )
+    for apis in _RENAMED.values():
+        renamed = apis.get(request.format.name, {})
+        if not fields.keys().isdisjoint([*renamed, *renamed.values()]):
+            return True
+    return False
 
 
 class SamplingNames:

@@ -71,7 +71,8 @@ def trained_outputs(items: Iterable[Mapping[str, Any]]) -> list[Output]:
 def first_ids(candidates: Iterable[Any]) -> Sequence[int] | None:
     """Return the first candidate that is a list of token ids, preferring a non-empty one."""
     empty = None
-    for ids in map(_ids, filter(lambda candidate: candidate is not None, candidates)):
+    for candidate in candidates:
+        ids = None if candidate is None else _ids(candidate)
         if ids:
             return ids
         if ids is not None:
