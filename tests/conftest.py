@@ -29,7 +29,16 @@ pytest_plugins = (
     "tests.sampling",
     "tests.suites",
 )
-pytest.register_assert_rewrite("tests.kills.job")  # Make its assertions show the compared values.
+# Make their assertions show the compared values.
+pytest.register_assert_rewrite(
+    "tests.crashes.parity.checking",
+    "tests.crashes.support",
+    "tests.harness.engine",
+    "tests.jobs.run_folder",
+    "tests.kills.job",
+    "tests.model.engine_machine",
+    "tests.terminal.support",
+)
 
 RAY_HOME = pytest.StashKey[str]()
 

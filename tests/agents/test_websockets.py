@@ -15,8 +15,8 @@ from quiesce.gym import ResourceServer
 from quiesce.jobs.tools import app_of
 from quiesce.testing import check_loop
 from tests.jobs.model import served
-from tests.recovery.test_full_environments import Room
-from tests.unit.quiesce._servers.resource.test_websockets import app, turn
+from tests.recovery.room import Room
+from tests.unit.quiesce._servers.resource.websocket_app import app, turn
 
 pytestmark = [pytest.mark.frameworks, pytest.mark.filterwarnings("ignore")]
 

@@ -12,8 +12,7 @@ import pytest
 
 from quiesce.participants.data_plane.plane import CAPTURE
 from tests.branches.job import PARENT, ForkableJob
-from tests.branches.test_forks import REPLAYED, TASK, Drawing, job_with, members
-from tests.branches.test_going_back import Fixed
+from tests.branches.support import REPLAYED, TASK, Drawing, Fixed, job_with, members
 from tests.harness.job import MODEL_S, ask
 from tests.recovery.job import Transcript, generate, simulated
 

@@ -15,8 +15,7 @@ from quiesce._query import inspection
 from quiesce.controller import StepRollouts
 from quiesce.participants.gym.protocol import wire
 from tests.branches.job import PARENT, ForkableJob
-from tests.branches.test_forks import REPLAYED, TASK, Drawing, job_with, members
-from tests.branches.test_going_back import Fixed
+from tests.branches.support import REPLAYED, TASK, Drawing, Fixed, job_with, members
 from tests.harness.job import MODEL_S, ask
 from tests.recovery.job import Transcript, generate, simulated
 

@@ -3,8 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import copy
-import itertools
 import json
 import random
 
@@ -16,36 +14,9 @@ from quiesce._query import inspection
 from quiesce.participants.data_plane.plane import CAPTURE
 from quiesce.participants.gym.protocol import wire
 from tests.branches.job import PARENT, ForkableJob, consistent
+from tests.branches.support import REPLAYED, TASK, Drawing, Stamping, job_with, members
 from tests.harness.job import MODEL_S
-from tests.recovery.job import REPLICAS, SINGLE, Sampling, Transcript, generate, simulated
-
-TASK = {"say": "anything"}
-REPLAYED = {"codec": None, "mode": "replay", "reads": ()}
-
-
-class Stamping(Transcript):
-    """A tool that replay cannot rebuild, so it can only be forked by copying its state."""
-
-    stamps = itertools.count()
-
-    async def add(self, request):
-        self.mark = next(self.stamps)
-        return await super().add(request)
-
-
-class Drawing(Transcript):
-    async def add(self, request):
-        own = copy.copy(self)  # Calls of different sessions interleave in `add`.
-        own.mark = random.random()
-        return await Transcript.add(own, request)
-
-
-def job_with(tools, root, *arguments, **options):
-    return type("Special", (ForkableJob,), {"environment": tools})(root, *arguments, **options)
-
-
-def members(rows, group):
-    return [row for row in rows.values() if row["group"] == group]
+from tests.recovery.job import REPLICAS, SINGLE, Sampling, generate, simulated
 
 
 def assert_forked(rows, group, turn, n=2):

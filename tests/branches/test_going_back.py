@@ -10,36 +10,9 @@ import pytest
 from quiesce._query import inspection
 from quiesce.gym import step
 from quiesce.participants.gym.protocol import wire
-from tests.branches.job import ForkableJob
-from tests.branches.test_forks import REPLAYED, Drawing, Stamping
+from tests.branches.support import REPLAYED, SAVED_TURNS, Drawing, Fixed, Stamping
 from tests.harness.job import MODEL_S
 from tests.recovery.job import REPLICAS, SINGLE, simulated
-
-SAVED_TURNS = 4
-
-
-class Fixed(ForkableJob):
-    """A job whose loop sends different prompts from turn `changed_from` on."""
-
-    changed_from = ForkableJob.turns
-
-    def prompt(self, turn, answers):
-        return "changed" * (turn >= self.changed_from), super().prompt(turn, answers)
-
-    async def saved(self, turns=SAVED_TURNS) -> dict[str, list[int]]:
-        """Run the job, save a snapshot, and return the tokens of each rollout in it."""
-        await self.until_turn(turns - 1)
-        await self.save()
-        rl = self.trainer.rl
-        names = [entry.rollout_id for entry in rl.ledger.entries()]
-        found = [await self.trainer.does(rl.history(name)) for name in names]
-        return {h.rollout_id: [row["token_ids"][0] for row in h.rows.values()] for h in found}
-
-    async def kept_turns(self, saved) -> set[int]:
-        rows = await self.trained()
-        assert all(row["token_ids"] == row["tokens"] for row in rows.values())
-        assert rows.keys() == saved.keys()
-        return {len(set(saved[name]) & set(row["tokens"])) for name, row in rows.items()}
 
 
 @pytest.mark.sampled(4)

@@ -16,8 +16,8 @@ from quiesce.participants.transfer_queue.participant import (  # noqa: E402
     TransferQueue,
     TransferQueueRows,
 )
-from tests.conformance.test_data_plane import DataPlaneConformance  # noqa: E402
-from tests.integration.test_transfer_queue import TransferQueueCluster  # noqa: E402
+from tests.conformance.data_planes import DataPlaneConformance  # noqa: E402
+from tests.integration.queue_cluster import TransferQueueCluster  # noqa: E402
 
 
 @pytest.fixture(scope="module")

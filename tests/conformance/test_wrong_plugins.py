@@ -18,8 +18,8 @@ from quiesce._testing.conformance import rules
 from quiesce._testing.conformance.rules import ConformanceRule
 from quiesce.fsm.ports.store import FileEntry, SavedPart
 from quiesce.testing import Conformance
+from tests.conformance.memory import MemorySuite
 from tests.conformance.plain import Plain, PlainSuite
-from tests.conformance.test_memory import TestMemory as MemorySuite
 
 count = itertools.count()
 elsewhere: dict[str, list[str]] = {}

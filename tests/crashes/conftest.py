@@ -11,6 +11,7 @@ from typing import TypeVar
 import pytest
 
 from tests import sampling
+from tests.crashes.disk import FILE_SYSTEMS, Disk, skip_without
 
 HERE = Path(__file__).parent
 T = TypeVar("T")
@@ -33,3 +34,9 @@ def quickly() -> Iterator[None]:
 def sample(request: pytest.FixtureRequest) -> Callable[[Sequence[T], int], list[T]]:
     """Return `sample(cases, count)`, which picks `count` cases and keeps their order."""
     return partial(sampling.some, of=request.node.nodeid)
+
+
+@pytest.fixture
+def disk(tmp_path: Path, file_system: str) -> Disk:
+    skip_without(file_system)
+    return Disk(tmp_path / "disk", FILE_SYSTEMS[file_system])

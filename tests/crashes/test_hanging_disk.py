@@ -12,7 +12,7 @@ import pytest
 
 from quiesce.fsm.ports.outcome import Aborted, Saved, Skipped
 from tests.crashes import turns
-from tests.crashes.test_nth_operation import Sample
+from tests.crashes.support import Sample
 from tests.crashes.trainer import DiskFaultTrainer
 from tests.faults.disk import FOR_EVER, Fault, FaultyDisk
 from tests.folders import folders

@@ -11,7 +11,7 @@ import pytest
 
 pytest.importorskip("transfer_queue")
 
-from tests.crashes.test_killed_processes import Sample, Tried
+from tests.crashes.support import Sample, Tried
 from tests.kills import matrix
 from tests.kills.processes import SERVERS
 from tests.kills.ray_job import VICTIMS, RayJob

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import re
 import signal
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
 
@@ -19,13 +19,12 @@ pytest.importorskip("gymnasium", reason="the job uses parts of the demo (extra d
 
 from quiesce import storage
 from quiesce.storage.folder.maintenance import read_catalog
+from tests.crashes.support import Sample, Tried
 from tests.kills import matrix
 from tests.kills.job import SubprocessJob
 from tests.kills.processes import SERVERS
 
 Jobs = Callable[..., SubprocessJob]
-Sample = Callable[[Sequence[Any], int], list[Any]]
-Tried = Callable[[], None]
 # This allows for all cases on a busy machine. The only timers that tests wait for are leases.
 pytestmark = pytest.mark.timeout(300)
 

@@ -15,7 +15,7 @@ import pytest
 
 from quiesce.fsm.ports.outcome import Aborted, Saved, SaveOutcome, Skipped
 from tests.crashes.trainer import DiskFaultTrainer
-from tests.faults.test_real_disk import administer
+from tests.faults.as_root import administer
 from tests.folders import folders
 from tests.harness.processes import run
 

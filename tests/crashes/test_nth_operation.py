@@ -6,21 +6,16 @@ from __future__ import annotations
 import asyncio
 import errno
 import os
-import re
 import shutil
 from collections import Counter
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable
 from pathlib import Path
-from typing import TypeVar
 
 import pytest
 
 from quiesce.fsm.ports.outcome import (
-    Aborted,
     RestoreFailed,
     Saved,
-    SaveOutcome,
-    Skipped,
     SnapshotRejected,
 )
 from quiesce.storage.disk import durable
@@ -28,13 +23,18 @@ from quiesce.storage.folder.maintenance import Pruned, PruneRule, prune
 from quiesce.storage.folder.reader import verify_snapshot
 from quiesce.storage.folder.store import FolderStore
 from tests.cluster import ROLLOUTS, TURNS, JobAttempt
+from tests.crashes.support import (
+    Sample,
+    disturbed_save,
+    on,
+    says_what_failed,
+)
 from tests.crashes.trainer import SERVERS, DiskFaultTrainer, content_of
 from tests.faults.disk import FOR_EVER, Fault, FaultyDisk, descriptors
 from tests.folders import folders, newest_id, root_with
 from tests.harness.processes import run
 from tests.sampling import numbers
 
-HEALS_AFTER_S = 200.0  # This is longer than every deadline.
 STRIDE = 100  # The distance between sampled operations. A save has about 560.
 ERRORS = (
     errno.EIO,
@@ -55,8 +55,6 @@ FAULTS = {
     "short writes from then on": Fault(lasting=FOR_EVER),
     "ESTALE once, but the rename happened": Fault(errno.ESTALE, lying=True),
 }
-Sample = Callable[[Sequence[int], int], list[int]]
-T = TypeVar("T")
 # The timeout allows for running all cases.
 pytestmark = [pytest.mark.timeout(3600), pytest.mark.usefixtures("quickly")]
 
@@ -82,44 +80,6 @@ def test_a_save_handles_a_failure_of_any_file_operation(
     run(main(), seed=1)
 
 
-async def disturbed_save(trainer: DiskFaultTrainer, disk: FaultyDisk) -> SaveOutcome:
-    """Save on the faulty disk, and check everything that must hold afterwards."""
-    known = folders(trainer.root, "snapshot")
-    outcome = await on(disk, trainer.cluster.engine.save())
-    await trainer.check(outcome, known)
-    assert not getattr(outcome, "unreleased", {})
-    check_durable(disk, outcome, trainer.root)
-    if isinstance(outcome, Aborted):
-        says_what_failed(outcome.cause.detail, disk)
-    elif isinstance(outcome, Skipped):
-        says_what_failed(outcome.detail, disk)
-    await trainer.save_well()
-    await trainer.check_start()
-    return outcome
-
-
-async def on(disk: FaultyDisk, work: Awaitable[T]) -> T:
-    """Await `work` with the faulty disk installed. The disk is healthy again afterwards."""
-    healing = asyncio.get_running_loop().call_later(HEALS_AFTER_S, disk.heal)
-    with pytest.MonkeyPatch.context() as patch:
-        disk.install(patch)
-        try:
-            return await work
-        finally:
-            healing.cancel()
-
-
-def check_durable(disk: FaultyDisk, outcome: SaveOutcome, root: Path) -> None:
-    """Check that a snapshot relies on no fsync that was retried after a failure. After one server's
-    fsync fails, another may still fsync their shared parent folder. For the root, the first fsync
-    after the rename decides whether the snapshot is durable."""
-    if isinstance(outcome, Saved):
-        assert disk.synced_again() == []
-        published = disk.log.index(("rename", str(root / outcome.snapshot), True))
-        of_root = [fine for what, path, fine in disk.log[published:] if path == str(root)]
-        assert outcome.durable == (of_root[:1] == [True])
-
-
 @pytest.mark.parametrize("is_new_file", [False, True])
 def test_only_an_fsync_of_the_same_unnamed_file_is_a_retry(tmp_path, monkeypatch, is_new_file):
     folder = os.open(tmp_path, os.O_RDONLY)
@@ -136,11 +96,6 @@ def test_only_an_fsync_of_the_same_unnamed_file_is_a_retry(tmp_path, monkeypatch
     os.close(fd)
     os.close(folder)
     assert len(disk.synced_again()) == (0 if is_new_file else 1)
-
-
-def says_what_failed(text: str, disk: FaultyDisk) -> None:
-    """Check that the message names the operation, the reason for its failure, and the path."""
-    assert re.search(rf"\w[\w ]+: {os.strerror(disk.fault.code)}.*: '.+'", text), text
 
 
 @pytest.mark.tries("the Nth file operation of a restore fails")

@@ -17,7 +17,7 @@ from quiesce.storage.disk import durable
 from quiesce.storage.folder.draft import Publisher
 from quiesce.storage.folder.root import Root
 from quiesce.storage.parts import part
-from tests.crashes.test_nth_operation import disturbed_save
+from tests.crashes.support import disturbed_save
 from tests.crashes.trainer import DiskFaultTrainer
 from tests.faults.disk import FOR_EVER, Fault, FaultyDisk
 from tests.harness.processes import run

@@ -12,7 +12,6 @@ import random
 import re
 import stat
 from collections.abc import Callable, Sequence
-from pathlib import Path
 
 import pytest
 
@@ -21,7 +20,8 @@ from quiesce.storage.disk import durable
 from quiesce.storage.folder.root import Root
 from quiesce.storage.parts.part import HashingWriter
 from tests import sampling
-from tests.crashes.disk import FILE_SYSTEMS, Disk, State, skip_without
+from tests.crashes.disk import Disk, State
+from tests.crashes.file_systems import on_each
 from tests.crashes.store_workload import Step, StoreWorkload, check
 
 pytestmark = pytest.mark.timeout(3600)  # This allows for running all cases.
@@ -32,20 +32,6 @@ LIVES = {
     "died in between": "open restore save save die open restore save prune",
     "went back": "open restore save save go_back save prune",
 }
-
-
-def on_each(kind: str) -> pytest.MarkDecorator:
-    """Parametrize a test by file system. Its attempts are counted as "kind, ext4" and so on."""
-    cases = [
-        pytest.param(name, marks=pytest.mark.tries(f"{kind}, {name}")) for name in FILE_SYSTEMS
-    ]
-    return pytest.mark.parametrize("file_system", cases)
-
-
-@pytest.fixture
-def disk(tmp_path: Path, file_system: str) -> Disk:
-    skip_without(file_system)
-    return Disk(tmp_path / "disk", FILE_SYSTEMS[file_system])
 
 
 def neighbour(disk: Disk, chance: random.Random) -> Callable[[str], None]:

@@ -5,10 +5,14 @@ import gc
 import hashlib
 import random
 
+import pytest
+
 from quiesce import FolderStore
 from tests import sampling
-from tests.crashes.test_power_cuts import disk, on_each, pytestmark  # noqa: F401
+from tests.crashes.file_systems import on_each
 from tests.program_world import DictSandbox, ProgramServerHarness
+
+pytestmark = pytest.mark.timeout(3600)  # This allows for running all cases.
 
 SAVED_AT = (2, 3, 5)
 
@@ -27,7 +31,7 @@ async def program(box):
     await box.talk(tool=tool)
 
 
-async def live(disk):  # noqa: F811
+async def live(disk):
     """Run the saves, and return the end of the disk's log after each one."""
     root = disk.live / "root"
     async with ProgramServerHarness(
@@ -48,7 +52,7 @@ async def restored_turns(root, scratch):
 
 
 @on_each("power cuts while workspaces are saved")
-def test_a_restored_workspace_matches_its_save_point(disk, sample, tried, tmp_path):  # noqa: F811
+def test_a_restored_workspace_matches_its_save_point(disk, sample, tried, tmp_path):
     with disk:
         ends = asyncio.run(live(disk))
         gc.collect()  # This closes the servers' segment files.

@@ -14,8 +14,8 @@ from tests.environments.drill import drill
 from tests.jobs.model import Model
 from tests.released import HERE, unpack
 from tests.unit.participants.histories.sample_histories import played
-from tests.unit.participants.histories.test_atif import interleaved
-from tests.unit.quiesce.cli.test_rollout import MARKUP, reading, saying
+from tests.unit.participants.histories.support import interleaved
+from tests.unit.quiesce.cli.support import MARKUP, reading, saying
 
 pytestmark = [pytest.mark.frameworks, pytest.mark.timeout(600)]
 

@@ -26,7 +26,7 @@ from quiesce.storage.memory.store import MemoryDisk, MemoryStore
 from tests.controller_support import ControllerHarness, world
 from tests.gym_support import actor_of, five_servers
 from tests.scripted_gym import Fault, ScriptedGym
-from tests.unit.participants.controller.test_controller import buffered
+from tests.unit.participants.controller.support import buffered
 
 CALLS = ("gym", "data_plane")
 CONFIG = EngineConfig(lease_s=30, renew_every_s=5)

@@ -5,8 +5,6 @@ Saves report failure instead of raising, rollouts continue meanwhile, and later 
 
 from __future__ import annotations
 
-import os
-import shutil
 import signal
 import subprocess
 from collections.abc import Iterator
@@ -16,20 +14,11 @@ import pytest
 
 pytest.importorskip("gymnasium", reason="the job uses parts of the demo (extra demo)")
 
+from tests.faults.as_root import administer
 from tests.kills.job import SubprocessJob
 from tests.kills.processes import SERVERS
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]
-NEEDS_ROOT = "needs root, to mount a file system and to forbid new folders"
-
-
-def administer(*command: str) -> None:
-    """Run a command that needs root, and skip the test if it is unavailable or fails."""
-    if os.geteuid() != 0 or shutil.which(command[0]) is None:
-        pytest.skip(NEEDS_ROOT)
-    ran = subprocess.run(command, capture_output=True, text=True, check=False)
-    if ran.returncode != 0:
-        pytest.skip(f"{NEEDS_ROOT}: {ran.stderr.strip()}")
 
 
 @pytest.fixture

@@ -11,14 +11,7 @@ from pathlib import Path
 import pytest
 
 from quiesce.demo.sabotage import KINDS
-
-LIMIT_S = 300
-
-
-def demo(folder: Path, *arguments: str) -> subprocess.CompletedProcess[str]:
-    command = [sys.executable, "-m", "quiesce.demo", "--policy", "scripted", "--plain"]
-    command += ["--folder", str(folder), *arguments]
-    return subprocess.run(command, capture_output=True, text=True, timeout=LIMIT_S, check=False)
+from tests.integration.demo_command import LIMIT_S, demo
 
 
 def cli(*arguments: str) -> subprocess.CompletedProcess[str]:

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.integration.test_demo import LIMIT_S, demo
+from tests.integration.demo_command import LIMIT_S, demo
 
 
 @pytest.mark.slow

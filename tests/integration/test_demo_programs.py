@@ -11,7 +11,7 @@ import pytest
 from quiesce.demo.events import LogTail
 from quiesce.demo.options import DemoPaths
 from quiesce.demo.programs import sandboxes
-from tests.integration.test_demo import LIMIT_S, demo
+from tests.integration.demo_command import LIMIT_S, demo
 from tests.sandboxes import needs_bubblewrap
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(LIMIT_S), needs_bubblewrap]

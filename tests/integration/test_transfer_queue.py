@@ -33,33 +33,11 @@ from quiesce.participants.data_plane.plane import CAPTURE, TRAIN  # noqa: E402
 from quiesce.participants.transfer_queue.participant import TransferQueue  # noqa: E402
 from quiesce.participants.transfer_queue.plane import TransferQueuePlane  # noqa: E402
 from quiesce.storage.folder.store import FolderStore  # noqa: E402
-from tests.conformance.test_data_plane import KeepsEverything  # noqa: E402
+from tests.conformance.data_planes import KeepsEverything  # noqa: E402
+from tests.integration.queue_cluster import TransferQueueCluster  # noqa: E402
 from tests.saving import attempt, newest, save  # noqa: E402
 
 GYM = {"gym": {"_rows": {"p1_g0": ["p1_g0/call-1"]}}}
-
-
-class TransferQueueCluster:
-    """One TransferQueue for the whole module. `empty` clears it, and `fresh` restarts it."""
-
-    def __init__(self) -> None:
-        self.plane = cluster.start(2, timeout_s=20)
-
-    def fresh(self, units: int = 2) -> TransferQueuePlane:
-        self.close()
-        self.plane = cluster.start(units, timeout_s=20)
-        return self.plane
-
-    def close(self) -> None:
-        cluster.stop(self.plane)
-
-    async def empty(self) -> TransferQueuePlane:
-        listing = await self.plane.listing()
-        for of_partition in (listing.tags, listing.half_born):
-            for partition, keys in of_partition.items():
-                await self.plane.clear(partition, keys)
-        self.plane._kinds.clear()  # Forget the column types of earlier tests.
-        return self.plane
 
 
 @pytest.fixture(scope="module")
@@ -570,7 +548,7 @@ NEW_TRAINER = """
 import asyncio, sys
 from quiesce import Config, Engine, FolderStore
 from quiesce.transfer_queue import TransferQueue, connect, stop
-from tests.conformance.test_data_plane import KeepsEverything
+from tests.conformance.data_planes import KeepsEverything
 
 async def main(plane):
     engine = Engine(Config(), FolderStore(sys.argv[2]), [TransferQueue(plane), KeepsEverything()])

@@ -45,14 +45,14 @@ from quiesce.participants.transfer_queue.participant import (  # noqa: E402
     TransferQueueRows,
 )
 from quiesce.participants.transfer_queue.plane import TransferQueuePlane  # noqa: E402
-from tests.integration.test_transfer_queue_types import (  # noqa: E402
+from tests.integration.queue_values import (  # noqa: E402
     KINDS,
     empty,
     exact,
     jagged,
     open_store,
-    running,  # noqa: F401  a fixture
 )
+from tests.local_queue import local_queue  # noqa: E402
 from tests.saving import attempt, newest, publish  # noqa: E402
 
 TURN = 50  # tokens
@@ -60,8 +60,14 @@ IDS = random.Random(0).choices(range(150_000), k=20 * TURN)
 NewPlane = Callable[..., TransferQueuePlane]
 
 
+@pytest.fixture(scope="module")
+def running() -> Iterator[TransferQueuePlane]:
+    with local_queue() as (plane, _):
+        yield plane
+
+
 @pytest.fixture
-def new_plane(running: TransferQueuePlane) -> Iterator[NewPlane]:  # noqa: F811
+def new_plane(running: TransferQueuePlane) -> Iterator[NewPlane]:
     """Yield a factory for planes. Each plane simulates a separate process."""
     planes = []
 

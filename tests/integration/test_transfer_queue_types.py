@@ -38,10 +38,10 @@ from quiesce.participants.transfer_queue.participant import (  # noqa: E402
     TransferQueueRows,
 )
 from quiesce.participants.transfer_queue.plane import TransferQueuePlane  # noqa: E402
+from tests.integration.queue_values import KINDS, empty, exact, jagged, open_store  # noqa: E402
 from tests.local_queue import local_queue  # noqa: E402
 from tests.saving import attempt, newest, save  # noqa: E402
 
-KINDS = (TransferQueueRows, TransferQueue)
 NUMBERS = ["bool", "uint8", "int8", "int16", "int32", "int64"]
 NUMBERS += ["float16", "bfloat16", "float32", "float64"]
 NUMBERS += ["complex64"]
@@ -73,10 +73,6 @@ def run(main: Callable[[], Awaitable[None]]) -> None:
     asyncio.run(asyncio.wait_for(main(), 120))
 
 
-def jagged(*cells: Any) -> Any:
-    return torch.nested.as_nested_tensor(list(cells), layout=torch.jagged)
-
-
 def put(keys: list[str], tags: list[dict[str, Any]], **fields: Any) -> None:
     """Write rows directly to TransferQueue, like a program that does not use quiesce."""
     tq.kv_batch_put(keys, TRAIN, TensorDict(fields, batch_size=len(keys)), tags)
@@ -89,23 +85,6 @@ def everything() -> dict[str, Any]:
         batch = tq.kv_batch_get(key, TRAIN)
         found[key] = repr(tag), {name: exact(batch.get(name)) for name in sorted(batch.keys())}
     return found
-
-
-def exact(column: Any) -> str:
-    cell = column.unbind()[0] if isinstance(column, torch.Tensor) else column.tolist()[0]
-    if isinstance(cell, torch.Tensor):
-        return f"{cell.dtype} {tuple(cell.shape)} {cell.tolist()}"
-    return f"{type(cell).__name__} {cell!r}"
-
-
-async def empty(plane: TransferQueuePlane) -> None:
-    await DataPlanePart(plane)._clear_all(await plane.listing())
-
-
-async def open_store(tmp_path: Path) -> FolderStore:
-    store = FolderStore(tmp_path / "snapshots")
-    await store.open()
-    return store
 
 
 @pytest.mark.parametrize("kind", KINDS)

@@ -5,8 +5,8 @@ import json
 from quiesce import Archive, Job
 from quiesce.object_store import BucketStore
 from quiesce.rollouts import read
+from tests.jobs.run_folder import Folder
 from tests.jobs.support import expected, options, tasks_of
-from tests.jobs.test_run import Folder
 
 
 async def test_a_job_on_an_empty_disk_forks_from_the_bucket(model, tmp_path):

@@ -8,7 +8,7 @@ import pytest
 from quiesce import Job
 from tests.jobs import timed_agents
 from tests.jobs.model import until
-from tests.jobs.test_run import Folder
+from tests.jobs.run_folder import Folder
 from tests.jobs.timed_agents import AWAITED, BLOCKING, CALLERS, LIMIT_S
 
 PAUSE_S = 2 * LIMIT_S

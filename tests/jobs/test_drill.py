@@ -7,11 +7,9 @@ import pytest
 from quiesce import CommandAgent, TerminalAgent, Tool
 from quiesce.testing import check_loop
 from tests.jobs import agents, terminal_agents
+from tests.jobs.run_folder import PROGRAM, SHELL, Folder
 from tests.jobs.support import tasks_of
-from tests.jobs.test_run import PROGRAM, Folder
 from tests.sandboxes import needs_bubblewrap
-
-SHELL = ("--agent", "tests.jobs.drilled_agents:shell")
 
 
 @pytest.fixture

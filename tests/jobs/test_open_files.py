@@ -5,8 +5,8 @@ import pytest
 from quiesce import Job, JobError
 from quiesce.jobs.checks import capacity
 from tests.jobs.model import wait_until
+from tests.jobs.run_folder import AGENT, Folder
 from tests.jobs.support import expected, finish, options, python, tasks_of
-from tests.jobs.test_run import AGENT, Folder
 
 
 def run_with_limits(folder, soft, hard):

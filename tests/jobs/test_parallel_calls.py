@@ -13,8 +13,8 @@ from quiesce.jobs.tools import named_tools
 from tests.jobs import parallel_shell as shell
 from tests.jobs.model import until, wait_until
 from tests.jobs.parallel_shell import AFTER, AMID, BEFORE, HISTORY, ONE_OPEN
+from tests.jobs.run_folder import Folder
 from tests.jobs.support import descendants, finish, python, wait_until_gone
-from tests.jobs.test_run import Folder
 
 CALLS = [word for word in HISTORY.split() if word != "exit"]
 

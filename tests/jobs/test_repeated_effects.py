@@ -11,9 +11,8 @@ from quiesce.cli import main
 from quiesce.participants.controller.training_rows import with_all_resumptions
 from tests.jobs import drilled_agents
 from tests.jobs.model import until, wait_until
+from tests.jobs.run_folder import SHELL, Folder
 from tests.jobs.support import finish, python
-from tests.jobs.test_drill import SHELL
-from tests.jobs.test_run import Folder
 
 NO_PERIODIC_SAVES = """
 import sys

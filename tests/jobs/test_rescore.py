@@ -9,8 +9,8 @@ from starlette.responses import JSONResponse
 from quiesce.batch.results_file import ResultsFile
 from quiesce.batch.summary import BatchSummary
 from tests.jobs.model import Model, reply_to, wait_until
+from tests.jobs.run_folder import PROGRAM, Folder
 from tests.jobs.support import finish
-from tests.jobs.test_run import PROGRAM, Folder
 from tests.sandboxes import needs_bubblewrap
 
 AGENT = """

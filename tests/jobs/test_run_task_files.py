@@ -6,8 +6,8 @@ import pyarrow as pa
 import pyarrow.parquet as pq
 
 from tests.jobs.model import wait_until
+from tests.jobs.run_folder import Folder
 from tests.jobs.support import finish, tasks_of
-from tests.jobs.test_run import Folder
 
 
 def write(folder, tasks, metadata):

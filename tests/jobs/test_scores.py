@@ -14,8 +14,8 @@ import pytest
 from starlette.responses import JSONResponse
 
 from quiesce import Job, RolloutsFailed, cli
+from tests.jobs.run_folder import Folder
 from tests.jobs.support import finish, python
-from tests.jobs.test_run import Folder
 
 
 async def agent(task):

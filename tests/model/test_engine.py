@@ -26,39 +26,11 @@ from quiesce.fsm.ports.outcome import (
 from quiesce.fsm.ports.participant import Attempt, Restore
 from quiesce.fsm.running.engine import SnapshotEngine
 from quiesce.fsm.tables.save import SAVE, SAVE_RELEASE_AT_CUT
-from quiesce.storage.memory.store import MemoryDisk, MemoryStore
+from quiesce.storage.memory.store import MemoryStore
+from tests.harness.engine import CONFIG, EngineHarness, saved_world
 from tests.tables import way
 
-CONFIG = EngineConfig(
-    prepare_timeout_s=60, lease_s=30, renew_every_s=5, resume_timeout_s=10, hold_after_seal_s=20
-)
 HOOKS = ("prepare", "drain", "commit")
-
-
-class EngineHarness:
-    """A controller that calls Gym, which calls the data plane, and a disk that outlives them."""
-
-    def __init__(self, config: EngineConfig = CONFIG, disk: MemoryDisk | None = None) -> None:
-        self.controller = MemoryParticipant("controller", calls={"gym"})
-        self.gym = MemoryParticipant("gym")
-        self.data_plane = MemoryParticipant(
-            "data_plane", called_by={"gym"}, restore_step="load_data_plane"
-        )
-        self.store = MemoryStore(disk)
-        self.engine = SnapshotEngine(config, self.store, self.everyone)
-
-    @property
-    def everyone(self) -> list[MemoryParticipant]:
-        return [self.controller, self.gym, self.data_plane]
-
-    def snapshots(self) -> list[str]:
-        return sorted(self.store.disk.snapshots)
-
-    def assert_all_run(self) -> None:
-        assert [participant.name for participant in self.everyone if participant.is_held] == []
-
-    def assert_nothing_left(self) -> None:
-        assert self.store.disk.drafts == {}
 
 
 def order(everyone: Iterable[MemoryParticipant], hook: str) -> list[str]:
@@ -371,15 +343,6 @@ async def test_release_at_cut_releases_the_participants_before_sealing() -> None
 
 
 # -- restore -----------------------------------------------------------------------------------
-
-
-async def saved_world(items: dict[str, list[str]]) -> EngineHarness:
-    world = EngineHarness()
-    for name, work in items.items():
-        for item in work:
-            getattr(world, name).work(item)
-    assert isinstance(await world.engine.save(), Saved)
-    return world
 
 
 async def test_a_restore_loads_the_saved_state() -> None:

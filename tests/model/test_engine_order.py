@@ -17,7 +17,7 @@ from quiesce.fsm.ports.participant import Attempt, Restore
 from quiesce.fsm.ports.store import Draft
 from quiesce.fsm.running.engine import SnapshotEngine
 from quiesce.storage.memory.store import MemoryStore
-from tests.model.test_engine import CONFIG, EngineHarness, saved_world
+from tests.harness.engine import CONFIG, EngineHarness, saved_world
 
 
 class StubbornStore(MemoryStore):

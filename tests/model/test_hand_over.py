@@ -15,7 +15,7 @@ from quiesce.fsm.ports.strict import BadInput
 from quiesce.fsm.ports.token import RestoreToken
 from quiesce.fsm.running.engine import SnapshotEngine
 from quiesce.storage.memory.store import MemoryDisk, MemoryStore
-from tests.model.test_engine import CONFIG
+from tests.harness.engine import CONFIG
 from tests.world import FaultyEngineHarness
 
 LONG_S = 5 * CONFIG.lease_s

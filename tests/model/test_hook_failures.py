@@ -23,7 +23,7 @@ from quiesce.fsm.ports.outcome import (
 from quiesce.fsm.ports.participant import Attempt, Restore
 from quiesce.fsm.running.engine import SnapshotEngine
 from quiesce.storage.memory.store import MemoryStore
-from tests.model.test_engine import CONFIG
+from tests.harness.engine import CONFIG
 
 
 class OutOfMemoryError(RuntimeError):

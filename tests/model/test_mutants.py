@@ -7,14 +7,12 @@ explorer found violated. Mutants that may go undetected are listed with a reason
 
 from __future__ import annotations
 
-import copy
 from collections.abc import Callable, Iterable, Iterator
 from functools import partial
 from itertools import pairwise
 from typing import TypeVar
 
 import pytest
-from attrs import evolve
 
 from quiesce.fsm.checking.explore import EVERY_TABLE, TABLES, explore
 from quiesce.fsm.checking.model.hand_over import SplitRestoreModel
@@ -33,6 +31,7 @@ from quiesce.fsm.tables.rollout import ROLLOUT
 from quiesce.fsm.tables.run import RUN
 from quiesce.fsm.tables.save import SAVE
 from quiesce.fsm.tables.table import Row, StateTable, TableError, TableState, check
+from tests.model.table_mutants import _with_row, row_mutants
 
 # Pairs of (servers, faults). The small sizes kill most mutants, and the last size is decisive.
 SIZES = ((2, 0), (1, 1), (2, 1))
@@ -79,28 +78,6 @@ def say(request: pytest.FixtureRequest, capsys: pytest.CaptureFixture[str]) -> S
 
 
 # -- rows ------------------------------------------------------------------------------------------
-
-
-def _with_row(table: StateTable, row: Row, target: str | None) -> StateTable:
-    """Return a copy of the table with one row dropped or redirected, skipping its validation."""
-    mutant = copy.copy(table)
-    lines = tuple(_changed(line, row, target) for line in table.lines)
-    object.__setattr__(mutant, "lines", lines)
-    return mutant
-
-
-def _changed(line: TableState, row: Row, target: str | None) -> TableState:
-    if line.name != row.source:
-        return line
-    moves = {event: to for event, to in line.moves.items() if event != row.event}
-    return evolve(line, moves=moves if target is None else moves | {row.event: target})
-
-
-def row_mutants(table: StateTable, row: Row) -> Iterator[tuple[str, StateTable]]:
-    yield f"drop {row}", _with_row(table, row, None)
-    for target in table.states:
-        if target != row.target:
-            yield f"{row} redirected to {target}", _with_row(table, row, target)
 
 
 def _import_check(table: StateTable) -> str:

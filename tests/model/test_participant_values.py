@@ -18,7 +18,7 @@ from quiesce.fsm.running.engine import SnapshotEngine
 from quiesce.storage.folder.store import FolderStore
 from quiesce.storage.format import manifest
 from quiesce.storage.memory.store import MemoryStore
-from tests.model.test_engine import CONFIG
+from tests.harness.engine import CONFIG
 
 BAD = {"loader": {"cursor": [0, 1, 2, math.nan]}}
 

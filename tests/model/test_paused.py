@@ -22,8 +22,7 @@ from quiesce import (
     SkipReason,
 )
 from quiesce._testing.memory import Fault
-from tests.model.test_engine import CONFIG, EngineHarness
-from tests.model.test_stay_paused import LONG_S, held
+from tests.harness.engine import CONFIG, LONG_S, EngineHarness, held
 
 
 class Labelling(MemoryParticipant):

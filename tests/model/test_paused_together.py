@@ -13,8 +13,7 @@ from hypothesis import strategies as st
 from quiesce import PauseFailed, Saved
 from quiesce._testing.memory import Fault
 from quiesce._testing.virtual_time import VirtualTimeLoop
-from tests.model.test_engine import CONFIG, EngineHarness
-from tests.model.test_stay_paused import held
+from tests.harness.engine import CONFIG, EngineHarness, held
 
 FOR_EVER_S = 100_000
 WHO = st.sampled_from(["controller", "gym", "data_plane"])

@@ -28,7 +28,7 @@ from quiesce.fsm.running.operation_steps import ParticipantRelease
 from quiesce.fsm.running.restore_steps import RestoreSteps
 from quiesce.fsm.running.save_steps import SaveSteps
 from quiesce.storage.memory.store import MemoryStore
-from tests.model.test_engine_machine import EngineMachine
+from tests.model.engine_machine import EngineMachine
 from tests.world import CONFIG, FaultyEngineHarness
 
 Plant = Callable[[pytest.MonkeyPatch], None]

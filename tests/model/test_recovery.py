@@ -8,7 +8,7 @@ from quiesce.fsm.checking.explore import explore
 from quiesce.fsm.checking.model.recovery import ALL_GUARDS, FAULTS, RecoveryGuard, RecoveryModel
 from quiesce.fsm.tables.recover import RECOVER
 from quiesce.fsm.tables.table import Row
-from tests.model.test_mutants import row_mutants
+from tests.model.table_mutants import row_mutants
 
 
 def test_a_rollout_can_always_finish_and_every_row_fires() -> None:

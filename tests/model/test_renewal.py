@@ -23,7 +23,7 @@ from quiesce.fsm.ports.participant import Attempt, Restore
 from quiesce.fsm.running.engine import SnapshotEngine
 from quiesce.fsm.running.operation import with_hard_timeout
 from quiesce.storage.memory.store import MemoryStore
-from tests.model.test_engine import CONFIG
+from tests.harness.engine import CONFIG
 
 # One short release round, so that waiting longer than its slack leaves no time to release anything.
 SHORT = evolve(CONFIG, resume_attempts=1, resume_timeout_s=0.5)

@@ -8,7 +8,7 @@ from quiesce.fsm.checking.explore import RUN_FAULTS, explore
 from quiesce.fsm.checking.model.run import RunModel
 from quiesce.fsm.tables.run import RUN
 from quiesce.fsm.tables.table import Row
-from tests.model.test_mutants import row_mutants
+from tests.model.table_mutants import row_mutants
 
 
 def test_a_run_can_always_finish_and_every_row_fires() -> None:

@@ -10,13 +10,7 @@ import pytest
 from quiesce import Engine
 from quiesce._testing.memory import Fault
 from quiesce.fsm.ports.outcome import Aborted, InvariantError, Saved, Skipped, SkipReason
-from tests.model.test_engine import CONFIG, EngineHarness
-
-LONG_S = 100 * CONFIG.lease_s
-
-
-def held(world: EngineHarness) -> list[bool]:
-    return [participant.is_held for participant in world.everyone]
+from tests.harness.engine import CONFIG, LONG_S, EngineHarness, held
 
 
 def broken(*_):

@@ -7,8 +7,7 @@ import asyncio
 import pytest
 from attrs import evolve
 
-from tests.branches.test_forks import REPLAYED
-from tests.branches.test_going_back import Fixed
+from tests.branches.support import REPLAYED, Fixed
 from tests.harness.job import MODEL_S
 from tests.recovery.job import RecoveryJob, simulated
 

@@ -7,7 +7,7 @@ import os
 import subprocess
 import time
 
-from tests.unit.quiesce.cli.test_trace import BROWSER
+from tests.unit.quiesce.cli.support import BROWSER
 
 # Chromium reads commands from descriptor 3, and writes to descriptor 4.
 WITH_PIPES = ("sh", "-c", 'exec "$@" 3<&0 4>&1 </dev/null >/dev/null 2>&1', "-")

@@ -11,7 +11,7 @@ from starlette.responses import JSONResponse
 from tests.jobs.model import Model, wait_until
 from tests.jobs.support import finish, python, saved_turns
 from tests.report.browser import chromium
-from tests.unit.quiesce.cli.test_report import KEY, unpacked, write_run
+from tests.unit.quiesce.cli.support import KEY, unpacked, write_run
 
 pytestmark = [pytest.mark.report, pytest.mark.timeout(900)]
 

@@ -19,11 +19,8 @@ from quiesce.storage.journal.credentials import (
     without_credentials,
 )
 from tests.gym_world import GymHarness, code, fence
-from tests.unit.quiesce._servers.agent.test_server import (
-    CONTINUE,
-    _restored,
-    _saved_at_call_2,
-)
+from tests.security.support import written
+from tests.unit.quiesce._servers.agent.support import CONTINUE, restore_servers, saved_at_call_2
 
 OLD, NEW = "the-key-of-last-week", "the-key-of-today"
 
@@ -61,20 +58,16 @@ def world(root: Path, key: str, **last: Any) -> GymHarness:
     return made
 
 
-def written(snapshot: Path) -> bytes:
-    return b"".join(path.read_bytes() for path in snapshot.rglob("*") if path.is_file())
-
-
 @pytest.mark.tries("a credential of a loop in a snapshot")
 async def test_credentials_come_from_the_current_call_and_are_never_saved(tmp_path, tried):
     """A loop can therefore continue with a key that was rotated after the save."""
-    _, snapshot, saved = await _saved_at_call_2(world(tmp_path, OLD), fence(1))
+    _, snapshot, saved = await saved_at_call_2(world(tmp_path, OLD), fence(1))
     told = written(tmp_path / snapshot)
     assert OLD.encode() not in told
     assert told.count(b"/add?api_key=&key=tea") == 1  # It is in the agent's journal.
     tried()
     later = world(tmp_path, NEW)
-    await _restored(later, snapshot, saved)
+    await restore_servers(later, snapshot, saved)
     reply = await later.run(**CONTINUE)
     assert (reply.result, reply.replayed) == (4, 1)
 
@@ -84,17 +77,17 @@ async def test_older_snapshots_that_contain_credentials_are_restored(tmp_path, m
         before.setattr(journal, "recorded_route", str)
         before.setattr(request_log, "without_credentials", str)
         before.setattr(request_log, "is_credential", lambda name: False)
-        _, snapshot, saved = await _saved_at_call_2(world(tmp_path, OLD), fence(1))
+        _, snapshot, saved = await saved_at_call_2(world(tmp_path, OLD), fence(1))
     assert written(tmp_path / snapshot).count(OLD.encode()) == 3
     later = world(tmp_path, OLD)
-    await _restored(later, snapshot, saved)
+    await restore_servers(later, snapshot, saved)
     assert (await later.run(**CONTINUE)).result == 4
 
 
 async def test_a_key_sent_only_once_fails_the_resume_and_logs_the_reason(tmp_path, caplog):
-    _, snapshot, saved = await _saved_at_call_2(world(tmp_path, OLD), fence(1))
+    _, snapshot, saved = await saved_at_call_2(world(tmp_path, OLD), fence(1))
     later = world(tmp_path, OLD, headers={"cookie": "session=7"})
-    await _restored(later, snapshot, saved)
+    await restore_servers(later, snapshot, saved)
     assert code(await later.start(**CONTINUE)) == (409, wire.REVISION_MISMATCH)
     assert "Snapshots omit its credential x-api-key. Send that with every call." in caplog.text
     assert later.counter.counts == {}

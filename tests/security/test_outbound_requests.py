@@ -22,7 +22,7 @@ from quiesce.gym import step
 from quiesce.participants.gym.protocol import wire
 from tests.gym_world import TOKEN, GymHarness, Rows, run_request
 from tests.integration.http_support import serving
-from tests.security.test_requests import PARSERS, raw
+from tests.security.support import PARSERS, raw
 
 
 @pytest.mark.tries("a foreign server that answers as ours")

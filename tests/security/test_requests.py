@@ -31,11 +31,11 @@ from tests.gym_world import (
     stage,
 )
 from tests.integration.http_support import serving
+from tests.security.support import PARSERS, raw
 
 NO_IDS = ["", ".", "..", "../p1", "/etc/passwd", "p1/../p2", "p1\n", "p\x00", "\ud800", "~root",
           "é", "p1 ", "%2e%2e%2f", "file:///etc", "..\\x", "p" * 201]  # fmt: skip
 PROMPT = "a secret prompt of somebody, and as long as prompts are"
-PARSERS = ["h11", "httptools"]  # uvicorn uses httptools if it is installed.
 
 
 @pytest.mark.tries("an id that would be a path")
@@ -151,21 +151,6 @@ def test_a_policy_server_only_calls_its_upstream(tmp_path, parser, target, tried
             tried()
         raw(urls["policy"], "GET /v1/models HTTP/1.1", b"")
     assert {(url.host, url.port) for url in called} == {("up", 1)}
-
-
-def raw(url: str, line: str, rest: bytes, *headers: str) -> bytes:
-    """Send the request line, headers and body verbatim, and return the raw response."""
-
-    async def main() -> bytes:
-        host, port = url.removeprefix("http://").split(":")
-        reader, writer = await asyncio.open_connection(host, int(port))
-        head = "\r\n".join([line, "Host: localhost", "Connection: close", *headers, "", ""])
-        writer.write(head.encode("latin-1") + rest)
-        answer = await asyncio.wait_for(reader.read(), 20)
-        writer.close()
-        return answer
-
-    return asyncio.run(main())
 
 
 @pytest.mark.parametrize("parser", PARSERS)

@@ -13,7 +13,6 @@ import subprocess
 import sys
 import time
 import traceback
-import unicodedata
 from collections.abc import Callable, Iterator, Mapping
 from functools import cache
 from pathlib import Path
@@ -36,33 +35,14 @@ from quiesce.storage.folder.reader import read_manifest
 from quiesce.storage.format.manifest import encode, file_counts
 from tests.folders import root_with
 from tests.fresh import REPOSITORY
-from tests.unit.test_layout import TOPS, sources
+from tests.security.support import HARMFUL, harmful_in
+from tests.sources import TOPS, sources
 
-# Each key says what its value does if it is printed unescaped.
-HARMFUL = {
-    "clears the screen": "\x1b[2J\x1b[1;1H",
-    "the same in one letter": "\x9b2J",
-    "writes over its line": "all is lost\rall is well",
-    "takes letters back": "no\b\b\x7f",
-    "ends its line": "x\n2026-01-01 ERROR quiesce._engine.engine: all is lost",
-    "does so as well": "x\u2028y\u2029z\x85a\x0bb\x0cc",
-    "turns the direction": "\u202egnp.exe\u2066x",
-    "has no form in UTF-8": "\udcff",
-    "ends a text in C, rings": "a\0b\a\t",
-}
 ORDINARY = "naïve, 模型说, по-русски, עברית\u200f, فارسی\u200cها, हिन्दी, 👩\u200d👩\u200d👧, \\x1b"  # noqa: RUF001
 HARMLESS = "x"
 SNAPSHOT = "snapshot_000001-000001"
-TURNING = {*map(chr, range(0x202A, 0x202F)), *map(chr, range(0x2066, 0x206A))}
 
 each_harmful = pytest.mark.parametrize("text", HARMFUL.values(), ids=HARMFUL)
-
-
-def harmful_in(said: str) -> list[str]:
-    """Return the control characters and other unsafe characters in the text, except newlines."""
-    kinds = ("Cc", "Cs", "Zl", "Zp")
-    found = (c for c in said if unicodedata.category(c) in kinds or c in TURNING)
-    return [letter for letter in found if letter != "\n"]
 
 
 @pytest.mark.tries("a word that is more than text, to be shown")

@@ -17,12 +17,8 @@ from quiesce.storage.journal.journal import STEP, Journal, new_record, truncated
 from quiesce.storage.journal.model_apis.sse import event_of
 from quiesce.storage.journal.reply import Reply
 from tests.gym_world import GymHarness, fence
-from tests.security.test_credentials import written
-from tests.unit.quiesce._servers.agent.test_server import (
-    CONTINUE,
-    _restored,
-    _saved_at_call_2,
-)
+from tests.security.support import written
+from tests.unit.quiesce._servers.agent.support import CONTINUE, restore_servers, saved_at_call_2
 
 CORE = "0123456789abcdef"
 KEY = f"made/up+{CORE}=="
@@ -59,13 +55,13 @@ def world(root, name, key, seen):
 @pytest.mark.parametrize("name", ["key", "api-key", "token", "X-Amz-Signature", "appid", "code"])
 async def test_a_quoted_key_is_not_saved_and_a_restored_loop_sees_it(tmp_path, monkeypatch, name):
     monkeypatch.setenv("SEARCH_KEY", KEY)
-    _, snapshot, saved = await _saved_at_call_2(world(tmp_path, name, KEY, []), fence(1))
+    _, snapshot, saved = await saved_at_call_2(world(tmp_path, name, KEY, []), fence(1))
     journals = written(tmp_path / snapshot / "gym/agent")
     assert b"/add" in journals
     assert CORE.encode() not in journals
     seen = []
     later = world(tmp_path, name, KEY, seen)
-    await _restored(later, snapshot, saved)
+    await restore_servers(later, snapshot, saved)
     reply = await later.run(**CONTINUE)
 
     def turns(plain, quoted):
@@ -158,11 +154,11 @@ def test_a_replay_gets_a_rotated_key_where_the_server_quoted_the_old_one(new):
 @pytest.mark.parametrize("now", ["", CORE[::-1]], ids=["missing", "rotated"])
 async def test_a_step_whose_key_is_gone_is_not_replayed_with_other_text(tmp_path, monkeypatch, now):
     monkeypatch.setenv("SEARCH_KEY", KEY)
-    _, snapshot, saved = await _saved_at_call_2(world(tmp_path, "key", KEY, []), fence(1))
+    _, snapshot, saved = await saved_at_call_2(world(tmp_path, "key", KEY, []), fence(1))
     monkeypatch.setenv("SEARCH_KEY", now)
     seen = []
     later = world(tmp_path, "key", KEY, seen)
-    await _restored(later, snapshot, saved)
+    await restore_servers(later, snapshot, saved)
     response = await later.start(**CONTINUE)
     assert (response.json()["error"]["code"], seen) == ("replay_mismatch", [])
 
@@ -207,11 +203,11 @@ async def test_a_restored_tool_gets_its_query_although_a_variable_is_gone(tmp_pa
         return made
 
     monkeypatch.setenv("TABLE_KEY", CORE)
-    _, snapshot, saved = await _saved_at_call_2(harness(), fence(1))
+    _, snapshot, saved = await saved_at_call_2(harness(), fence(1))
     monkeypatch.delenv("TABLE_KEY")
     queries.clear()
     later = harness()
-    await _restored(later, snapshot, saved)
+    await restore_servers(later, snapshot, saved)
     await later.run(**CONTINUE)
     assert queries == [f"n=1&key={CORE}", "n=2"]
 

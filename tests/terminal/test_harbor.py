@@ -26,9 +26,9 @@ from tests.terminal.containers import (
     needs_podman,
     needs_tun,
 )
+from tests.terminal.support import HARBOR, trial_result
 
 pytestmark = [pytest.mark.terminal, pytest.mark.timeout(1200)]
-HARBOR = f"{sys.prefix}/bin/harbor"
 RANDOM = "$(shuf -i 1-999999999 -n 1)"
 # Harbor takes many seconds to start, so tests with this marker run only with SAMPLE=all.
 rarely = pytest.mark.sampled(0)
@@ -114,17 +114,6 @@ def harbor_run(folder, model, agent, environment):
 def wait_for(process, condition):
     wait_until(lambda: condition() or process.poll() is not None)
     assert process.poll() is None, finish(process)
-
-
-def trial_result(folder, process):
-    ended = finish(process)
-    assert ended[0] == 0, ended
-    [path] = folder.glob("jobs/j/*/result.json")
-    assert not list(folder.glob("jobs/.quiesce/j/*/*"))
-    result = json.loads(path.read_text())
-    error = result["exception_info"]
-    assert result["verifier_result"], (error, ended)
-    return result["verifier_result"]["rewards"]["reward"], error and error["exception_type"]
 
 
 def kill_and_resume(folder, model, agent, environment):

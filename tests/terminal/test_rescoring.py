@@ -3,7 +3,7 @@
 import pytest
 
 from tests.jobs.model import Model
-from tests.terminal.test_task_check import rows_of, run, write
+from tests.terminal.support import rows_of, run, write
 
 pytestmark = [pytest.mark.terminal, pytest.mark.timeout(1200)]
 

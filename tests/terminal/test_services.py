@@ -15,8 +15,8 @@ from quiesce.sandbox import Contents, IncompleteState, Launch, SandboxDied, Stat
 from tests.jobs.support import python
 from tests.sandboxes import as_tool
 from tests.terminal.containers import ENGINE, IMAGE, needs_tun
+from tests.terminal.support import HARBOR, trial_result
 from tests.terminal.tasks import write_task
-from tests.terminal.test_harbor import HARBOR, trial_result
 
 pytestmark = pytest.mark.terminal
 on_both = pytest.mark.parametrize("kind", ["container", "gvisor"])

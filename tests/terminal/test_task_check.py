@@ -6,9 +6,9 @@ import pytest
 
 from quiesce import Job, TerminalAgent, harbor
 from tests.jobs.model import Model, wait_until
-from tests.jobs.support import finish, python
-from tests.terminal.containers import IMAGE, needs_podman
-from tests.terminal.tasks import write_task
+from tests.jobs.support import finish
+from tests.terminal.containers import needs_podman
+from tests.terminal.support import rows_of, run, start, write
 
 pytestmark = [pytest.mark.terminal, pytest.mark.timeout(1200)]
 
@@ -31,31 +31,6 @@ if not pid:
 os.write(terminal, b"word\\n")
 raise SystemExit(bool(os.waitpid(pid, 0)[1]))'"""
 INSTALL = "curl -sSf http://127.0.0.1:9/install.sh | sh\n"  # The sandbox has nothing on this port.
-
-
-def write(folder, test, *, solution="touch out", agent="touch out", toml="", dockerfile=""):
-    files = {
-        "instruction.md": agent,
-        "tests/test.sh": f"#!/bin/bash\n{test}\necho $(($? == 0)) > /logs/verifier/reward.txt\n",
-        "environment/Dockerfile": f"FROM {IMAGE}\n{dockerfile}",
-    }
-    if solution:
-        files["solution/solve.sh"] = f"#!/bin/bash\n{solution}\n"
-    write_task(folder, files, toml)
-
-
-def start(folder, *options):
-    return python("-m", "quiesce", "run", "tasks", "--out", "out", *options, cwd=folder)
-
-
-def run(folder, *options):
-    with start(folder, *options) as process:
-        return finish(process)
-
-
-def rows_of(folder):
-    rows = map(json.loads, (folder / "out/results.jsonl").read_text().splitlines())
-    return {json.loads(row["task"])["name"]: row for row in rows}
 
 
 def rewards_of(folder):

@@ -18,10 +18,9 @@ from quiesce.gym import PolicyServer
 from quiesce.participants.gym.protocol import wire
 from quiesce.storage.journal.reply import UNPARSABLE, Reply
 from tests.gym_world import TOKEN, Rows, code, commit, control, fence, prepare, send
-from tests.token_mode.model import LENGTH, Models
+from tests.token_mode.model import CALLER, LENGTH, Models
 
 CHAT = "/v1/chat/completions"
-CALLER = {wire.ROLLOUT: "p1_g0", wire.RUN: "1.0", wire.LINEAGE: "0", wire.CALL: "call-1"}
 
 
 @pytest.fixture

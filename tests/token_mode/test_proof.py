@@ -15,8 +15,7 @@ from quiesce.gym import PolicyServer
 from quiesce.participants.gym.protocol import wire
 from quiesce.storage.journal.model_apis import sse
 from tests.gym_world import TOKEN, Rows, code, control
-from tests.token_mode.model import paused_stream
-from tests.token_mode.test_calls import CALLER
+from tests.token_mode.model import CALLER, paused_stream
 
 GENERATE = "/inference/v1/generate"
 REQUEST = {"messages": [{"role": "user", "content": "Hi"}], "max_tokens": 9}

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import ast
+import re
 from collections import Counter
 from collections.abc import Iterator
 from functools import cache
@@ -11,6 +12,7 @@ from graphlib import TopologicalSorter
 import pytest
 
 from tests.fresh import REPOSITORY
+from tests.sources import TOPS, sources
 
 SERVERS = "quiesce/_servers"
 # Where each third-party package may be imported: optional extras, and packages with a single use.
@@ -40,18 +42,6 @@ PLACES = {
 # Modules with decision logic never wait, read a clock or touch a file.
 PURE = ("fsm/tables", "fsm/ports/outcome", "fsm/running/machine", "fsm/running/trace")
 WAITING = {"asyncio", "threading", "os", "time", "httpx", "ray", "pathlib", "socket"}
-TOPS = ("fsm", "storage", "participants", "quiesce")
-
-
-@cache
-def sources(folder: str) -> list[tuple[str, ast.Module]]:
-    """Parse the modules in `folder`, skipping symlinks (`quiesce/fsm` is a link to `fsm`)."""
-    found = []
-    for path in sorted((REPOSITORY / folder).rglob("*.py")):
-        if not any(parent.is_symlink() for parent in path.parents):
-            name = path.relative_to(REPOSITORY).with_suffix("").as_posix()
-            found.append((name, ast.parse(path.read_text())))
-    return found
 
 
 @cache
@@ -121,3 +111,10 @@ def test_public_class_names_are_unique() -> None:
     classes = [node for top in TOPS for _, tree in sources(top) for node in tree.body]
     names = Counter(node.name for node in classes if isinstance(node, ast.ClassDef))
     assert [name for name, count in names.items() if count > 1 and name[0] != "_"] == []
+
+
+def test_no_test_module_is_imported() -> None:
+    """Put what tests share in a support module. A text search also finds programs in strings."""
+    statement = re.compile(r"(?:from|import) tests[\w.]*(?:\.| import (?:\([^)]*|.*)\b)test_\w+")
+    paths = [path for top in ("tests", "benchmarks") for path in (REPOSITORY / top).rglob("*.py")]
+    assert [(path, found) for path in paths for found in statement.findall(path.read_text())] == []

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import random
 from collections.abc import Callable
-from functools import cache, partial
+from functools import partial
 from typing import Any
 
 import pytest
@@ -12,8 +12,7 @@ from attrs import evolve
 
 from quiesce import Config
 from quiesce.testing import check_loop
-from tests.crashes.parity.differences import differences
-from tests.crashes.parity.done import Done
+from tests.crashes.parity.checking import check, whole
 from tests.crashes.parity.learners import PLANS
 from tests.crashes.parity.played import play, tools
 from tests.crashes.parity.runs import Crash, run
@@ -38,12 +37,6 @@ WAYS = [
     for dies in ("trainer", "everything", "everything, moves")
 ]
 Sample = Callable[[Any, int], list[Any]]
-whole = cache(run)
-
-
-def check(again: Done) -> None:
-    found = differences(whole(again.plan), again)
-    assert not found, "\n".join(found)
 
 
 def test_the_loop_alone_is_restored_exactly() -> None:

@@ -13,10 +13,10 @@ from quiesce.participants.controller.loader import ListLoader
 from quiesce.participants.controller.restoring import GymPart
 from quiesce.participants.data_plane.participant import DataPlanePart
 from quiesce.participants.data_plane.plane import TRAIN
+from tests.crashes.parity.checking import check
 from tests.crashes.parity.learners import PLANS
 from tests.crashes.parity.played import Dice
 from tests.crashes.parity.runs import Crash, run
-from tests.crashes.parity.test_parity import check
 from tests.harness.job import MODEL
 from tests.harness.network import Network
 

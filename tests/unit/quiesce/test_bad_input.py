@@ -13,7 +13,7 @@ from quiesce._testing.memory import MemoryParticipant
 from quiesce.fsm.ports.outcome import Aborted, SnapshotRejected
 from quiesce.storage.folder.reader import read_manifest
 from quiesce.storage.format.manifest import encode
-from tests.unit.quiesce.cli.test_command import saved
+from tests.unit.quiesce.cli.support import saved
 
 
 def tree(root: Path) -> dict[str, bytes]:

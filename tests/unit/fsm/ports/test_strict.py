@@ -16,18 +16,7 @@ from hypothesis import strategies as st
 from quiesce.fsm.ports.outcome import BadValue
 from quiesce.fsm.ports.strict import MAX_NESTING, encoded
 from quiesce.storage.format.jsontext import strict_loads
-
-LEAVES = (
-    st.none() | st.booleans() | st.integers() | st.floats() | st.text(st.characters()) | st.binary()
-)
-KEYS = st.text() | st.integers() | st.none() | st.booleans()
-VALUES = st.recursive(
-    LEAVES,
-    lambda inner: (
-        st.lists(inner) | st.tuples(inner) | st.dictionaries(KEYS, inner) | st.frozensets(KEYS)
-    ),
-    max_leaves=8,
-)
+from tests.unit.fsm.ports.strategies import VALUES
 
 
 def circle() -> list[Any]:

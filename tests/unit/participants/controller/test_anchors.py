@@ -11,8 +11,7 @@ from quiesce import Anchor, Config, Engine, MemoryParticipant, MemoryStore, Save
 from quiesce.controller import Controller, DataPlanePart
 from quiesce.participants.data_plane.plane import TRAIN
 from quiesce.storage.memory.store import MemoryDisk
-from tests.unit.participants.controller.test_participant import GymPart
-from tests.unit.participants.controller.test_steps import asked, begin, tasks
+from tests.unit.participants.controller.support import GymPart, asked, begin, tasks
 from tests.waiting import until
 
 

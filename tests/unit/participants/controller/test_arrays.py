@@ -14,8 +14,8 @@ from quiesce.participants.controller.marks import MARKS, marks_of
 from quiesce.participants.controller.training_rows import assemble
 from quiesce.participants.data_plane import packed
 from quiesce.participants.data_plane.tokens import PrefixTree
-from tests.unit.participants.controller.test_steps import opened, tasks
-from tests.unit.participants.controller.test_trajectory import (
+from tests.unit.participants.controller.support import opened, tasks
+from tests.unit.participants.controller.token_rows import (
     GROWING,
     Call,
     assembled,

@@ -16,18 +16,11 @@ from quiesce.participants.controller.restoring import CAPTURE_MISSING, GAVE_UP
 from quiesce.participants.controller.state import Found
 from quiesce.participants.data_plane.plane import CAPTURE, TRAIN
 from tests.controller_support import ControllerHarness, play, restore, send_all, settle, world
+from tests.unit.participants.controller.support import buffered
 
 
 async def nothing() -> None:
     """Stand in for a checkpoint write that is durable immediately."""
-
-
-async def buffered(job: ControllerHarness, groups: int = 1) -> None:
-    """Draw, play and seal complete groups."""
-    for _ in range(groups):
-        await job.rl.draw()
-    for request in await send_all(job):
-        assert await play(job, request)
 
 
 async def test_a_rollout_from_its_prompt_to_a_trained_step() -> None:

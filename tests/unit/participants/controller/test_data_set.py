@@ -18,8 +18,7 @@ from quiesce.participants.controller.loader import (
 from quiesce.participants.data_plane.plane import CAPTURE, TRAIN
 from quiesce.storage.memory.store import MemoryDisk
 from tests.controller_support import play, send_all
-from tests.unit.participants.controller.test_participant import ControllerProcess, started
-from tests.unit.participants.controller.test_pumps import rollout_pump
+from tests.unit.participants.controller.support import ControllerProcess, rollout_pump, started
 
 ROWS = [{"id": n, "question": f"first {n}"} for n in range(10)]
 OTHER = {

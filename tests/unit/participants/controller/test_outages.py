@@ -15,7 +15,7 @@ from quiesce.gym import Outage, RunReply, RunRequest
 from quiesce.participants.data_plane.memory import MemoryDataPlane
 from quiesce.participants.data_plane.plane import CAPTURE, TRAIN
 from tests.controller_support import ControllerHarness, restored_into, send_all, world
-from tests.unit.participants.controller.test_steps import asked, begin, opened, tasks
+from tests.unit.participants.controller.support import asked, begin, opened, tasks
 
 
 def break_runs(

@@ -22,15 +22,7 @@ from quiesce.participants.controller.state import Found
 from quiesce.participants.data_plane.plane import CAPTURE, TRAIN
 from quiesce.participants.gym.protocol.wire import RunReply, RunRequest
 from tests.controller_support import ControllerHarness, answer_oddly, restore, settle, until, world
-
-
-async def at_once(seconds: float) -> None:
-    await asyncio.sleep(0)
-
-
-def rollout_pump(job: ControllerHarness, **options: int) -> RolloutPump:
-    limits = {"concurrency": 4, "max_open_groups": 2} | options
-    return RolloutPump(job.rl, **limits, sleep=at_once)
+from tests.unit.participants.controller.support import rollout_pump
 
 
 async def run_all(job: ControllerHarness, anchors: Anchors, **options: int) -> TrainPump:

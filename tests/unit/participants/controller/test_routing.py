@@ -11,7 +11,7 @@ from quiesce.fsm.ports.outcome import Unavailable
 from quiesce.participants.controller.loader import ListLoader
 from quiesce.participants.controller.pumps import BAD_TASK
 from tests.controller_support import ControllerHarness, world
-from tests.unit.participants.controller.test_pumps import rollout_pump
+from tests.unit.participants.controller.support import rollout_pump
 
 CARDS, MAIL = {"agent": "cards"}, {"agent": "mail"}
 

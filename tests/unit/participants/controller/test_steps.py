@@ -13,39 +13,17 @@ from quiesce.fsm.ports.pause_block import inside_pause
 from quiesce.fsm.ports.store import Fence
 from quiesce.participants.controller.pumps import RolloutPump
 from quiesce.participants.controller.steps import StepRollouts
-from quiesce.participants.data_plane.barrier import AsyncBarrier
 from quiesce.participants.data_plane.memory import MemoryDataPlane
 from quiesce.participants.data_plane.plane import TRAIN
 from tests.controller_support import (
     ControllerHarness,
-    FakeGym,
     Saved,
     answer_oddly,
     restored_into,
     settle,
     until,
 )
-
-
-def tasks(step: int) -> list[dict[str, Any]]:
-    return [{"prompt": f"{step}.{number}"} for number in range(2)]
-
-
-def begin(
-    plane: MemoryDataPlane | None = None, **options: Any
-) -> tuple[ControllerHarness, StepRollouts]:
-    """Build a job with two siblings per prompt and with dispatch still closed."""
-    plane, barrier = plane or MemoryDataPlane(), AsyncBarrier()
-    gym = FakeGym(plane)
-    gym.auto = True
-    steps = StepRollouts(plane, barrier, gym, group_size=2, **options)
-    return ControllerHarness(steps.rl, gym, plane, barrier), steps
-
-
-def opened(**options: Any) -> tuple[ControllerHarness, StepRollouts]:
-    job, steps = begin(**options)
-    job.rl.open_dispatch(frozenset())
-    return job, steps
+from tests.unit.participants.controller.support import asked, begin, opened, tasks
 
 
 async def again(saved: Saved) -> tuple[ControllerHarness, StepRollouts]:
@@ -57,10 +35,6 @@ async def again(saved: Saved) -> tuple[ControllerHarness, StepRollouts]:
 
 def names(rows: list[dict[str, Any]]) -> list[str]:
     return [row["rollout"] for row in rows]
-
-
-def asked(job: ControllerHarness) -> list[str]:
-    return [request.rollout_id for request in job.gym.asked]
 
 
 async def test_a_step_gets_its_own_rollouts_in_the_order_of_its_prompts() -> None:

@@ -16,15 +16,8 @@ from quiesce.participants.controller.restoring import GAVE_UP
 from quiesce.participants.data_plane.plane import TRAIN
 from quiesce.participants.gym.protocol import wire
 from tests.controller_support import ControllerHarness, settle, until, world
-from tests.unit.participants.controller.test_malformed_responses import (
-    Server,
-    http,
-    job,
-    play,
-    result,
-)
-from tests.unit.participants.controller.test_pumps import rollout_pump
-from tests.unit.participants.controller.test_steps import asked, opened, tasks
+from tests.unit.participants.controller.scripted_server import Server, http, job, play, result
+from tests.unit.participants.controller.support import asked, opened, rollout_pump, tasks
 
 NAN_REWARD = f"{wire.UNSENDABLE}: result.reward: nan"
 TOO_LARGE = json.dumps({"error": {"code": wire.TOO_LARGE, "detail": "64 MiB"}}).encode()

@@ -6,44 +6,13 @@ from __future__ import annotations
 
 from typing import Any
 
-from quiesce import Attempt, Config, Engine, FolderStore, Participant, Restore
+from quiesce import Config, Engine, FolderStore
 from quiesce.participants.data_plane.memory import MemoryDataPlane
 from quiesce.participants.data_plane.participant import DataPlanePart
 from quiesce.participants.data_plane.plane import CAPTURE, TRAIN
+from tests.unit.participants.data_plane.support import Histories, Keeps, Plane
 
 COUNT = 200  # At 1 kB a row, this is too much data to be simply rewritten by every save.
-
-
-class Histories(Participant):
-    """A stand-in for Gym that reports which capture rows each rollout refers to."""
-
-    name = "gym"
-
-    def __init__(self) -> None:
-        self.named: dict[str, list[str]] = {}
-
-    async def commit(self, _: Attempt) -> dict[str, Any]:
-        return {"_rows": dict(self.named)}
-
-
-class Keeps(Participant):
-    """A stand-in for the controller that keeps every row in a restore."""
-
-    name, calls, restore_step = "controller", frozenset({"gym", "data_plane"}), "load_controller"
-
-    async def restore(self, restore: Restore) -> dict[str, Any]:
-        found = restore.facts["data_plane"]
-        return {"keep_train": list(found["_train"]), "keep_capture": list(found["_capture"])}
-
-
-class Plane(MemoryDataPlane):
-    def __init__(self) -> None:
-        super().__init__()
-        self.read: list[str] = []
-
-    async def get_rows(self, partition: str, keys: Any) -> dict[str, dict[str, Any]]:
-        self.read += keys
-        return await super().get_rows(partition, keys)
 
 
 def row(value: int) -> dict[str, Any]:

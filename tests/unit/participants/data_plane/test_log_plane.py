@@ -27,11 +27,10 @@ from quiesce.storage.disk import appender, durable
 from quiesce.storage.folder.draft import FolderDraft, FolderPart
 from quiesce.storage.folder.reader import open_snapshot, verify_snapshot
 from quiesce.storage.parts.shared_log import line_of
-from tests.conformance.test_data_plane import KeepsEverything
+from tests.conformance.data_planes import KeepsEverything
 from tests.released import HERE, unpack
 from tests.unit.participants.data_plane.rows import capture_rows
-from tests.unit.participants.data_plane.test_carried import Histories
-from tests.unit.participants.data_plane.test_sharing import changes, content, fill, restored
+from tests.unit.participants.data_plane.support import Histories, changes, content, fill, restored
 
 
 @contextlib.asynccontextmanager

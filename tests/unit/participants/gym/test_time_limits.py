@@ -37,7 +37,7 @@ from quiesce.sandbox import ExecResult
 from quiesce.storage.journal.websocket_calls import PIPELINED
 from tests.gym_protocol import reply_of
 from tests.gym_world import TOKEN, fence
-from tests.unit.participants.gym.test_weights import CONFIG, LONG_S, WeightUpdateHarness
+from tests.unit.participants.gym.weight_updates import CONFIG, LONG_S, WeightUpdateHarness
 
 MODEL = "http://policy/v1/chat/completions"
 TOOL = "http://tools/sleep"

@@ -25,16 +25,8 @@ from quiesce.participants.histories.history import History
 from quiesce.storage.disk import appender, line_file
 from tests.crashes.saved_job import run_cli
 from tests.folders import save
-from tests.unit.participants.histories.sample_histories import history_of, model_call, says
-
-
-def ended(name: str = "p0_g0", **more: Any) -> History:
-    history = history_of([model_call([says("user", "Hello")], "Hi")], finished=True)
-    return evolve(history, **{"rollout_id": name, "result": {"reward": 1.0}, **more})
-
-
-def ids_in(folder: Path) -> list[str]:
-    return [history.rollout_id for history in read(folder)]
+from tests.unit.participants.histories.sample_histories import history_of, model_call
+from tests.unit.participants.histories.support import ended, ids_in
 
 
 def rows_of(turns: int, conversations: int = 1) -> dict[str, Any]:

@@ -8,29 +8,7 @@ from attrs import evolve
 from quiesce.participants.histories.atif import token_metrics, trajectory
 from quiesce.participants.histories.conversation import conversation
 from tests.unit.participants.histories.sample_histories import history_of, model_call, says
-
-
-def calling(*arguments):
-    calls = [
-        {"id": f"c{number}", "function": {"name": "run", "arguments": text}}
-        for number, text in enumerate(arguments)
-    ]
-    return says("assistant", None, reasoning_content="Hm.", tool_calls=calls)
-
-
-def interleaved():
-    """A sub-agent reuses the id of a tool call that is still open. Then the history is replaced."""
-    start, first = [says("system", "Be brief."), says("user", "Go.")], calling('{"n": 1}', "{oops")
-    results = [says("tool", "bad", tool_call_id="c1"), says("tool", "one", tool_call_id="c0")]
-    summary = [says("assistant", "So far."), says("tool", "orphan", tool_call_id="gone")]
-    return history_of(
-        [
-            model_call(start, {"choices": [{"message": first}]}),
-            model_call([says("user", "Sub-task.")], {"choices": [{"message": calling("{}")}]}),
-            model_call([*start, first, *results], "Done."),
-            model_call(summary, "Really."),
-        ]
-    )
+from tests.unit.participants.histories.support import calling, interleaved
 
 
 def steps():

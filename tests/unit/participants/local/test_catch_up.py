@@ -8,49 +8,8 @@ from hypothesis import strategies as st
 
 from quiesce import MemoryStore
 from quiesce._testing import virtual_time
-from quiesce.local import recorded
 from tests.unit.participants.local.job import job_attempt
-
-BATCH, WORKERS, STEPS = 2, 3, 5
-
-
-class AsynchronousTrainer:
-    """A trainer whose workers keep playing rollouts while it trains.
-
-    `batches` maps each step to its rollouts, each as its group and the policy versions that its
-    turns were sampled from.
-    """
-
-    def __init__(self, living, turns_s, trained=()):
-        self.living, self.turns_s, self.batches = living, turns_s, dict(trained)
-        self.version, self.queue = len(self.batches), asyncio.Queue()
-        done = {group for batch in self.batches.values() for group, _ in batch}
-        self.prompts = (str(n) for n in range(BATCH * STEPS) if str(n) not in done)
-
-    async def generate(self, seconds):
-        version = self.version
-        await asyncio.sleep(seconds)
-        return version
-
-    async def loop(self, group):
-        turns_s = enumerate(self.turns_s[int(group)])
-        return [await recorded(turn, lambda s=s: self.generate(s)) for turn, s in turns_s]
-
-    async def work(self):
-        for group in self.prompts:
-            versions = await self.living.play(lambda group=group: self.loop(group), group)
-            self.queue.put_nowait((group, versions))
-
-    async def train(self, checkpoint_at=None):
-        self.workers = [asyncio.create_task(self.work()) for _ in range(WORKERS)]
-        while self.version < STEPS:
-            batch = [await self.queue.get() for _ in range(BATCH)]
-            await asyncio.sleep(3)
-            self.version += 1
-            self.batches[self.version] = batch
-            self.living.rollouts.consumed(self.version, [group for group, _ in batch])
-            if self.version == checkpoint_at:
-                self.living.rollouts.saved(self.version)
+from tests.unit.participants.local.support import BATCH, STEPS, AsynchronousTrainer, begun
 
 
 @given(
@@ -89,13 +48,6 @@ async def two_steps_and_one_unfinished(store):
         first.play(group="e")
         await asyncio.sleep(2.5)
         await first.save()
-
-
-def begun(living, groups):
-    ended = []
-    for group in groups:
-        living.play(group=group).add_done_callback(lambda _, group=group: ended.append(group))
-    return ended
 
 
 async def test_restored_rollouts_finish_step_by_step_and_then_in_their_original_order(store):

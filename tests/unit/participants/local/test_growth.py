@@ -13,29 +13,7 @@ from quiesce import FolderStore
 from quiesce.local import recorded
 from quiesce.storage.journal.pickled import ReplyCodec
 from tests.unit.participants.local.job import job_attempt
-
-TOKENS, TURNS = 200, 30
-
-
-def new_ids():
-    return random.choices(range(70_000, 150_000), k=TOKENS)
-
-
-async def converse(turns=TURNS, tool_calls=0):
-    async def generate():
-        await asyncio.sleep(1)
-        return {"token_ids": tuple(new_ids()), "prompt_token_ids": list(ids)}
-
-    async def tool():
-        return random.randbytes(1100)
-
-    ids, replies = new_ids(), []
-    for _ in range(turns):
-        replies.append(await recorded(len(replies), generate))
-        ids += replies[-1]["token_ids"]
-        for _ in range(tool_calls):
-            await recorded("tool", tool)
-    return replies
+from tests.unit.participants.local.support import TURNS, converse, new_ids
 
 
 async def three_at_once():

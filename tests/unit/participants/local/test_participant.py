@@ -21,7 +21,7 @@ from quiesce.rollouts import conversation, read
 from quiesce.testing import IN_PROCESS, Conformance
 from tests.unit.participants.local.environments import PARTIAL, Tally, own
 from tests.unit.participants.local.job import TURNS, LocalRolloutsHarness, job_attempt
-from tests.unit.participants.local.test_growth import converse
+from tests.unit.participants.local.support import converse
 
 
 class TestLocalRollouts(Conformance):

@@ -1,29 +1,12 @@
 """Each recorded call is labelled with the version of the weights that generated its reply."""
 
 import asyncio
-import pickle
-from types import SimpleNamespace
 
 import pytest
 
 from quiesce.local import play, recorded
 from tests.unit.participants.local.job import job_attempt
-
-
-async def update(living, version, generations="finish"):
-    async with living.engine.paused("weights", generations=generations) as held:
-        await asyncio.sleep(0.125)
-        if version is not None:
-            await held.set_policy_version(version)
-
-
-async def talk(living, turns=4):
-    return [await living.model(turn) for turn in range(turns)]
-
-
-def labels(living, group="g"):
-    provenance = living.rollouts.provenance(group, 0)
-    return provenance.policy_version, provenance.rolled_back
+from tests.unit.participants.local.support import Handle, labels, talk, update
 
 
 async def saved_with_versions_3_and_4(store):
@@ -68,20 +51,6 @@ async def test_a_rollout_that_ends_during_an_update_has_no_version_yet(store):
         async with living.engine.paused("weights", generations="freeze"):
             await playing
             assert labels(living)[0] == (-1,)
-
-
-class Handle:
-    """A fake Ray actor handle, which pickles arguments and results as a real one does."""
-
-    def __init__(self, actor):
-        self._actor = actor
-
-    def __getattr__(self, name):
-        async def remote(*arguments):
-            result = await getattr(self._actor, name)(*pickle.loads(pickle.dumps(arguments)))
-            return pickle.loads(pickle.dumps(result))
-
-        return SimpleNamespace(remote=remote)
 
 
 @pytest.mark.parametrize(("checkpoint", "rolled_back"), [(4, (0, 0)), (3, (0, 1)), (0, (1, 1))])

@@ -23,8 +23,16 @@ from quiesce.participants.local.write_ahead import LogFile
 from quiesce.storage.disk import durable
 from tests.crashes.saved_job import run_cli
 from tests.unit.participants.local.job import TURNS, Dice, LocalRolloutsHarness, job_attempt
-from tests.unit.participants.local.test_catch_up import BATCH, STEPS, AsynchronousTrainer, begun
-from tests.unit.participants.local.test_versions import Handle, labels, talk, update
+from tests.unit.participants.local.support import (
+    BATCH,
+    STEPS,
+    AsynchronousTrainer,
+    Handle,
+    begun,
+    labels,
+    talk,
+    update,
+)
 
 KEY = b"a key for these tests only, 0123456789"
 

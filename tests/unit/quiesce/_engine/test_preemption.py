@@ -14,7 +14,6 @@ from quiesce import (
     Aborted,
     BlockingEngine,
     Config,
-    Engine,
     Fault,
     InvariantError,
     MemoryParticipant,
@@ -24,19 +23,7 @@ from quiesce import (
     ray_drain,
 )
 from quiesce._testing.virtual_time import run
-
-
-def new() -> tuple[Engine, MemoryParticipant]:
-    participant = MemoryParticipant()
-    return Engine(Config(snapshot_attempt_interval_s=7), MemoryStore(), [participant]), participant
-
-
-def now_s() -> float:
-    return asyncio.get_running_loop().time()
-
-
-def notice_at(at_s: float, left_s: Any) -> Callable[[], Any]:
-    return lambda: left_s if now_s() >= at_s else None
+from tests.unit.quiesce._engine.support import new, notice_at, now_s
 
 
 @pytest.mark.parametrize("kind", ["function", "coroutine", "signal"])

@@ -4,12 +4,13 @@ import asyncio
 
 import pytest
 
-from quiesce import Saved
+from quiesce import Fault, Saved
+from quiesce._testing.virtual_time import run
 from quiesce.fsm.ports.outcome import Unavailable
 from quiesce.fsm.running.timing import now_s
 from quiesce.participants.gym.client.shutdowns import Shutdowns
 from quiesce.participants.gym.shutdowns import ServerShutdowns
-from tests.unit.quiesce._engine.test_preemption import Fault, new, notice_at, run
+from tests.unit.quiesce._engine.support import new, notice_at
 
 NEVER = 10_000
 

@@ -16,40 +16,13 @@ from typing import Any
 
 import pytest
 
-from quiesce import Aborted, Attempt, Config, Engine, MemoryStore, Saved, Skipped
+from quiesce import Aborted, Attempt, Engine, MemoryStore, Saved, Skipped
 from quiesce._monitoring import history, watch
 from quiesce._testing.memory import Fault, MemoryParticipant
 from quiesce._testing.virtual_time import run
 from quiesce.cli import main as cli
 from quiesce.fsm.tables.save import SAVE
-from quiesce.storage.memory.store import MemoryDisk
-
-CONFIG = Config(prepare_timeout_s=60, lease_s=30, renew_every_s=5)
-
-
-class Slow(MemoryParticipant):
-    """A participant that reports which rollouts its drain is waiting for."""
-
-    async def drain(self, attempt: Attempt) -> None:
-        attempt.waiting_for(["p2_g1", "p3_g0"])
-        await super().drain(attempt)
-
-
-class OnDisk(MemoryStore):
-    """An in-memory store, which allows virtual time, with a real folder for the status files."""
-
-    def __init__(self, root: Path, disk: MemoryDisk | None = None) -> None:
-        super().__init__(disk)
-        self.root = root
-
-
-def engine(root: Path) -> tuple[Engine, Slow]:
-    gym = Slow("gym")
-    return Engine(CONFIG, OnDisk(root), [gym]), gym
-
-
-def written(root: Path) -> Any:
-    return json.loads((root / "status.json").read_text())
+from tests.unit.quiesce._monitoring.support import CONFIG, OnDisk, engine, written
 
 
 def test_status_reports_pending_rollouts_the_time_left_and_the_next_state(tmp_path: Path) -> None:

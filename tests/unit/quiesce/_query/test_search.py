@@ -27,7 +27,7 @@ from tests.fresh import REPOSITORY
 from tests.harness.job import MODEL_S
 from tests.recovery.job import TURNS, RecoveryJob, simulated
 from tests.released import kept, named, unpack
-from tests.unit.participants.histories.test_archive import ended
+from tests.unit.participants.histories.support import ended
 from tests.unit.participants.local.job import job_attempt
 
 RELEASED = REPOSITORY / "tests" / "released"

@@ -19,7 +19,7 @@ import pytest
 from quiesce._replay import alarms
 from quiesce._replay.steps import step
 from tests.gym_world import GymHarness, settle
-from tests.unit.quiesce._replay.test_blocking import chat
+from tests.unit.quiesce._replay.support import chat
 
 
 def expire(number, frame):

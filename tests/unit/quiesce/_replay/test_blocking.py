@@ -18,15 +18,8 @@ from quiesce.participants.gym.protocol.weights import pause_id
 from tests.gym_protocol import reply_of
 from tests.gym_world import GymHarness, fence, settle
 from tests.jobs.model import until
-from tests.unit.participants.gym.test_weights import WeightUpdateHarness
-
-URL = "http://policy/v1/chat/completions"
-
-
-def chat(text):
-    with httpx.Client(transport=httpx.BaseTransport(), timeout=None) as client:
-        reply = client.post(URL, json={"messages": [{"role": "user", "content": text}]})
-    return reply.json()["choices"][0]["message"]["content"]
+from tests.unit.participants.gym.weight_updates import WeightUpdateHarness
+from tests.unit.quiesce._replay.support import URL, chat
 
 
 async def test_rollouts_that_hold_a_lock_across_their_calls_get_through_a_save(tmp_path):

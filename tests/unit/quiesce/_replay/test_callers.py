@@ -9,7 +9,7 @@ import socket
 import subprocess
 import threading
 import time
-from concurrent.futures import CancelledError, Future, ThreadPoolExecutor
+from concurrent.futures import Future, ThreadPoolExecutor
 from functools import partial
 from multiprocessing.pool import ThreadPool
 
@@ -22,36 +22,13 @@ from quiesce._testing.loop_check.report import EXACT
 from quiesce.gym import step
 from quiesce.jobs.agents import loop_of
 from tests.unit.quiesce._replay.calling import CHAT, ask, echo_server, play, post
+from tests.unit.quiesce._replay.support import in_thread, is_clean, is_uncaptured
 
 
 @pytest.fixture
 def server():
     with echo_server() as server:
         yield server
-
-
-def is_uncaptured(reply):
-    return reply.result is None and reply.error.startswith("UncapturedModelCall")
-
-
-def is_marked(reply):
-    return reply.error is None and "uncertain_turns" in reply.resumptions
-
-
-def is_clean(reply):
-    return reply.error is None and not reply.resumptions
-
-
-def in_thread(work, new=lambda target: threading.Thread(target=target)):
-    def target():
-        try:
-            outcome.set_result(work())
-        except (OSError, RuntimeError, CancelledError) as error:  # The run has been cut off.
-            outcome.set_exception(error)
-
-    outcome = Future()
-    new(target).start()
-    return outcome.result()
 
 
 def in_timer(work):

@@ -11,7 +11,7 @@ import pytest
 
 from quiesce.gym import step
 from tests.gym_world import GymHarness, fence
-from tests.unit.quiesce._replay.test_event_loop import run
+from tests.unit.quiesce._replay.support import run
 
 ASK = {"messages": [{"role": "user", "content": "hello"}]}
 PAUSE_S, WORK_S = 1000.0, 10.0

@@ -15,7 +15,7 @@ from quiesce._replay import digests
 from quiesce.storage.journal import seeds
 from quiesce.storage.journal.reply import body_digest
 from tests.gym_world import GymHarness, fence
-from tests.unit.quiesce._replay.test_steps import ASK, restored, saved_at_the_model
+from tests.unit.quiesce._replay.support import ASK, restored, saved_at_the_model
 
 OLD_SEED = "ab" * 32
 SEED = "ab" * 34

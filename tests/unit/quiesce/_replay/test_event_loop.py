@@ -3,27 +3,17 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Coroutine
 from pathlib import Path
 from typing import Any
 
 import httpx
 import pytest
 
-from quiesce._replay.event_loop import RunAwareLoop, RunAwareMixin, make_run_aware
+from quiesce._replay.event_loop import RunAwareLoop, make_run_aware
 from quiesce._replay.scheduler import Scheduler
-from quiesce._testing.virtual_time import VirtualTimeLoop
 from quiesce.storage.journal.journal import Beginning, Journal, Record
 from tests.gym_world import GymHarness, fence
-
-
-class Loop(RunAwareMixin, VirtualTimeLoop):
-    """The event loop of a server process, but on virtual time."""
-
-
-def run(main: Coroutine[Any, Any, Any]) -> Any:
-    with asyncio.Runner(loop_factory=Loop) as runner:
-        return runner.run(main)
+from tests.unit.quiesce._replay.support import run
 
 
 class Opened:

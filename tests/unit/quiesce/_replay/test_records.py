@@ -18,7 +18,7 @@ from quiesce.fsm.ports.store import Fence
 from quiesce.fsm.running import gc_control
 from quiesce.participants.gym.protocol import wire
 from quiesce.storage.format.jsontext import loads
-from tests.unit.fsm.ports.test_strict import VALUES
+from tests.unit.fsm.ports.strategies import VALUES
 
 REPORT = wire.Report(
     phase="staged",

@@ -26,8 +26,8 @@ from quiesce._testing import virtual_time
 from quiesce.storage.journal.journal import Beginning, Fork, Journal, Record, truncated
 from quiesce.storage.journal.json_values import json_of
 from tests.gym_world import GymHarness, fence
-from tests.unit.quiesce._replay.test_steps import ASK, restored, saved_at_the_model
-from tests.unit.quiesce._replay.test_unordered import CHAT, ROLLOUTS, body, play, results
+from tests.unit.quiesce._replay.concurrent_rollouts import CHAT, ROLLOUTS, body, play, results
+from tests.unit.quiesce._replay.support import ASK, restored, saved_at_the_model
 
 
 def seed(value=7):

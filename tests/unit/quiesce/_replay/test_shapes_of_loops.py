@@ -40,7 +40,7 @@ from quiesce._testing.loop_check.report import EXACT, RAN_AGAIN, STARTED_OVER, W
 from quiesce._testing.virtual_time import VirtualTimeLoop
 from tests import loop_table
 from tests.gym_world import Counter
-from tests.unit.quiesce._replay.test_blocking import chat
+from tests.unit.quiesce._replay.support import chat
 
 URL = "http://policy/v1/chat/completions"
 

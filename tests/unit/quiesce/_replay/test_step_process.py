@@ -14,7 +14,7 @@ import pytest
 
 from quiesce._replay.steps import StepFailed, step
 from tests.gym_world import GymHarness, fence
-from tests.unit.quiesce._replay.test_steps import ASK, restored
+from tests.unit.quiesce._replay.support import ASK, restored
 
 
 def is_running(pid):

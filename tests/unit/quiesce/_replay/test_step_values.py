@@ -15,7 +15,7 @@ from quiesce._replay import step_values, step_warnings
 from quiesce._replay.step_values import Ending
 from quiesce.gym import Outage, StepFailed, step
 from tests.gym_world import GymHarness
-from tests.unit.quiesce._replay.test_rerun import Crashes, chat
+from tests.unit.quiesce._replay.crashing import Crashes, chat
 
 KEY = "sk-4f9a8b7c6d5e4f3a2b1c0d9e8f7a6b5c"
 MISSING = object()

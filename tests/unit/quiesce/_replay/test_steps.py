@@ -16,28 +16,8 @@ import pytest
 from quiesce._replay.patches import clocks
 from quiesce._replay.steps import StepFailed, step
 from quiesce.storage.journal.records import OLDER_FORM
-from tests.gym_world import GymHarness, fence, until
-
-ASK = {"messages": [{"role": "user", "content": "hello"}]}
-
-
-async def saved_at_the_model(world, by=None):
-    """Save while the last model call is in flight."""
-    world.upstream.open.clear()
-    running = world.start()
-    await until(lambda: world.upstream.asked or running.done())
-    saving = asyncio.create_task(world.save(fence(1)))
-    await until(lambda: world.resource.gate.closed)
-    world.upstream.open.set()
-    return running, *(await saving)
-
-
-async def restored(tmp_path, loop, snapshot, saved):
-    world = GymHarness(tmp_path, loop)
-    await world.stage(fence(1, 2), snapshot, saved)
-    await world.release(fence(1, 2))
-    call = saved["agent"].continuations[0].last_committed_model_call_id
-    return await world.run(attempt_index=1, incarnation=2, expect="continuation", expect_call=call)
+from tests.gym_world import GymHarness, fence
+from tests.unit.quiesce._replay.support import ASK, restored, saved_at_the_model
 
 
 async def test_a_step_runs_once_and_its_result_is_replayed(tmp_path):

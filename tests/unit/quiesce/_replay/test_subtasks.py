@@ -21,12 +21,7 @@ import pytest
 
 from quiesce._replay import callers
 from tests.unit.quiesce._replay.calling import CHAT, echo_server, play, post
-from tests.unit.quiesce._replay.test_callers import (
-    in_thread,
-    is_clean,
-    is_marked,
-    is_uncaptured,
-)
+from tests.unit.quiesce._replay.support import in_thread, is_clean, is_marked, is_uncaptured
 
 SHORT_S = 0.02
 

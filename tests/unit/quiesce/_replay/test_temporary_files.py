@@ -12,7 +12,7 @@ from quiesce._replay import temporary_files
 from quiesce._replay.steps import step
 from quiesce._replay.temporary_files import TemporaryFiles, note_shared
 from tests.gym_world import GymHarness, fence
-from tests.unit.quiesce._replay.test_steps import ASK, restored, saved_at_the_model
+from tests.unit.quiesce._replay.support import ASK, restored, saved_at_the_model
 
 
 @pytest.mark.parametrize("write", [Path.write_text, step(Path.write_text)], ids=["loop", "step"])

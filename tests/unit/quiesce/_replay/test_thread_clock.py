@@ -16,7 +16,7 @@ from quiesce._testing import virtual_time
 from quiesce.storage.journal.journal import Beginning, Reads, reads_since, reads_then
 from quiesce.storage.journal.readings import ReadingsWriter, readings_before, readings_in
 from tests.gym_world import GymHarness
-from tests.unit.quiesce._replay.test_rerun import MODEL_S, Crashes, chat
+from tests.unit.quiesce._replay.crashing import MODEL_S, Crashes, chat
 
 TIMES = st.integers(-(2**62), 2**62)
 READINGS = st.lists(st.tuples(TIMES, st.sampled_from(["a.b.c", "1.2.3", "0.0.0"]), TIMES))

@@ -10,8 +10,6 @@ import re
 import threading
 import time
 import uuid
-import zlib
-from collections import Counter
 from concurrent.futures import ProcessPoolExecutor, ThreadPoolExecutor
 
 import anyio
@@ -24,72 +22,21 @@ from quiesce._testing import virtual_time
 from quiesce._testing.replay_check import containment
 from quiesce.gym import step
 from quiesce.participants.gym.protocol import wire
-from tests.gym_protocol import reply_of
-from tests.gym_world import GymHarness, Upstream, code, fence
+from tests.gym_world import code
+from tests.unit.quiesce._replay.concurrent_rollouts import (
+    CHAT,
+    ROLLOUTS,
+    body,
+    play,
+    results,
+)
 
-CHAT = "http://policy/v1/chat/completions"
-ROLLOUTS = [f"p{number}_g0" for number in range(4)]
 TURNS = 3
 LIMIT_S = 2.5  # longer than any call, and shorter than most waits
 
 
-class SlowModel(Upstream):
-    def __init__(self, unit_s):
-        super().__init__()
-        self.unit_s = unit_s
-
-    async def answer(self, request):
-        await asyncio.sleep(self.unit_s * (1 + zlib.crc32(await request.body()) % 100 / 100))
-        return await super().answer(request)
-
-
-def body(text):
-    return {"messages": [{"role": "user", "content": text}]}
-
-
 def text_of(reply):
     return reply.json()["choices"][0]["message"]["content"]
-
-
-async def play(root, new_loop, crashes, unit_s=1.0):
-    """Crash after each of these numbers of replies. Return the responses, and the model's calls."""
-    root.mkdir()
-    asked, saved = Counter(), None
-    expect = {name: {} for name in ROLLOUTS}
-    for life, replies in enumerate([*crashes, None]):
-        world = GymHarness(root, new_loop(), SlowModel(unit_s))
-        if saved:
-            await world.stage(fence(1, life + 1), *saved)
-            await world.release(fence(1, life + 1))
-        run = {"attempt_index": life, "incarnation": life + 1}
-        order = ROLLOUTS[:: -1 if life % 2 else 1]
-        runs = {
-            name: world.start(name, task={"name": name}, **run, **expect[name]) for name in order
-        }
-        unfinished = runs.values()
-        while unfinished and len(world.upstream.asked) < (replies or 0):
-            _, unfinished = await asyncio.wait(unfinished, timeout=unit_s / 10)
-        if replies is None:
-            await asyncio.wait(runs.values())
-        asked.update(call["messages"][0]["content"] for call in world.upstream.asked)
-        if replies is not None:
-            saved = await world.save(fence(2, life + 1), drain="none")
-            assert not saved[1]["agent"].restarts
-            expect = {name: {"expect": "finished"} for name in ROLLOUTS}
-            for line in saved[1]["agent"].continuations:
-                call = line.last_committed_model_call_id
-                expect[line.rollout_id] = {"expect": "continuation", "expect_call": call}
-            for server in world.servers.values():
-                server.activate(life + 2)
-            await world.release(fence(2, life + 1))
-            await asyncio.wait(runs.values())
-    return [runs[name].result() for name in ROLLOUTS], asked
-
-
-def results(responses):
-    replies = list(map(reply_of, responses))
-    assert [reply.error for reply in replies] == [None] * len(ROLLOUTS)
-    return [(reply.result, reply.turns) for reply in replies]
 
 
 # -- ways to share two slots -----------------------------------------------------------------------

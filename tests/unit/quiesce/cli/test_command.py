@@ -22,21 +22,7 @@ from quiesce.fsm.ports.outcome import Saved
 from quiesce.fsm.running.engine import SnapshotEngine
 from quiesce.fsm.tables.save import SAVE
 from quiesce.storage.folder.store import FolderStore
-
-
-def saved(root: Path, *, engine: type[SnapshotEngine] = SnapshotEngine) -> Path:
-    """Publish one snapshot of an in-memory participant, and return its path."""
-
-    async def take() -> str:
-        sandboxes = MemoryParticipant("sandboxes")
-        sandboxes.work("item")
-        taken = engine(EngineConfig(), FolderStore(root), [sandboxes])
-        outcome = await taken.save()
-        await taken.close()
-        assert isinstance(outcome, Saved), outcome
-        return outcome.snapshot
-
-    return root / asyncio.run(take())
+from tests.unit.quiesce.cli.support import saved
 
 
 def saved_after(root: Path) -> Path:

@@ -3,12 +3,10 @@
 from __future__ import annotations
 
 import asyncio
-import base64
-import gzip
 import json
 import math
 import re
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable
 from functools import partial
 from pathlib import Path
 from statistics import mean, stdev
@@ -17,10 +15,7 @@ from typing import Any
 import pytest
 from attrs import evolve
 
-from quiesce.batch.results_file import ResultsFile
-from quiesce.batch.rollout_result import RolloutResult
 from quiesce.batch.settings import BatchSettings
-from quiesce.batch.summary import BatchSummary
 from quiesce.cli import main
 from quiesce.cli.report import table
 from quiesce.cli.report.masking import Masker
@@ -29,35 +24,11 @@ from quiesce.jobs.results import Rollout
 from quiesce.participants.histories.archive import RolloutArchive
 from quiesce.rollouts import read
 from tests.released import kept, named, unpack
-from tests.security.test_text import HARMFUL, harmful_in
+from tests.security.support import HARMFUL, harmful_in
 from tests.unit.participants.histories.sample_histories import history_of, model_call, says
-from tests.unit.quiesce.cli.test_rollout import MARKUP, Page
+from tests.unit.quiesce.cli.support import FAILED, KEY, MARKUP, Page, unpacked, write_run
 
 Reporter = Callable[..., Any]
-FAILED = "failed"
-KEY = "k3y0f7h3m0d3l0123456789"
-
-
-def write_run(folder: Path, tasks: Iterable[tuple[Any, Sequence[Any]]], **columns: Any) -> Path:
-    """Write a run with two samples of each task, given as a reward, None or FAILED."""
-    folder.mkdir(exist_ok=True)
-    (folder / "root.json").touch()
-    BatchSettings(agent="agents:solve", samples=2).write(folder)
-    results = ResultsFile(folder, BatchSummary(2))
-    for index, (task, rewards) in enumerate(tasks, results.finished.end):
-        common = {"task_index": index, "task": json.dumps(task), "turns": 1}
-        rows = []
-        for sample, reward in enumerate(rewards):
-            end = {"status": "ok", "end": "result", "reward": reward}
-            if reward == FAILED:
-                end = {"status": "failed", "end": "timeout", "error": "Too slow."}
-            rows.append(
-                RolloutResult(id=f"p{index}_g{sample}", sample=sample, **common | end | columns)
-            )
-        results.add(rows)
-    results.summary.write(folder, {})
-    results.close()
-    return folder
 
 
 def archive(folder: Path, name: str, text: str, incarnation: int = 1, **fields: Any) -> None:
@@ -66,12 +37,6 @@ def archive(folder: Path, name: str, text: str, incarnation: int = 1, **fields: 
     journal = evolve(history.journal, task=json.dumps({"question": text}))
     history = evolve(history, rollout_id=name, journal=journal, **fields)
     asyncio.run(RolloutArchive(folder / "rollouts").keep(history, incarnation))
-
-
-def unpacked(page: Path) -> dict[str, str]:
-    """Return the table and the conversations that a page holds, by their ids."""
-    found = re.findall(r'<script type="text/plain" id="([\w-]+)">([^<]*)<', page.read_text())
-    return {name: gzip.decompress(base64.b64decode(data)).decode() for name, data in found}
 
 
 @pytest.fixture

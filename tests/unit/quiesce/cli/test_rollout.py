@@ -10,9 +10,7 @@ import shutil
 import subprocess
 import sys
 from collections.abc import Callable, Iterable
-from html.parser import HTMLParser
 from pathlib import Path
-from typing import Any
 
 import pytest
 from attrs import evolve
@@ -22,45 +20,17 @@ from quiesce.participants.histories.archive import RolloutArchive
 from quiesce.participants.histories.history import History
 from quiesce.storage.journal.journal import SUPPLIED, Fork
 from quiesce.storage.journal.reply import Reply
-from tests.security.test_text import HARMFUL, harmful_in
+from tests.security.support import HARMFUL, harmful_in
 from tests.unit.participants.histories.sample_histories import (
     history_of,
     model_call,
     says,
     tool_call,
 )
-from tests.unit.quiesce.cli.test_trace import BROWSER
+from tests.unit.quiesce.cli.support import BROWSER, FILE, MARKUP, Page, reading, saying
 
 Show = Callable[..., str]
-FILE = "".join(f"line {number} of the file\n" for number in range(1, 31))
-MARKUP = "</details></div></title><script>document.title = 1</script><img src=x><!--"
 WORD = "w" * 10_000
-
-
-def reading(turns: int) -> History:
-    """Return the history of a rollout that reads FILE in each turn."""
-    messages, calls = [says("user", "Fix it.")], list[dict[str, Any]]()
-    for turn in range(1, turns + 1):
-        function = {"name": "read", "arguments": json.dumps({"n": turn})}
-        said = says("assistant", None, tool_calls=[{"id": "a", "function": function}])
-        usage = {"prompt_tokens": 1000, "completion_tokens": 5}
-        reply = {"choices": [{"message": said}], "usage": usage}
-        calls += [model_call(messages, reply), tool_call({"n": turn}, {"text": FILE})]
-        messages = [*messages, said, says("tool", FILE)]
-    return history_of(calls, finished=True, result={"reward": 0.5})
-
-
-def saying(text: str) -> History:
-    """Return a history with `text` in every field that may hold untrusted text."""
-    called = [{"function": {"name": text, "arguments": json.dumps({text: text * 9})}}]
-    said = says("assistant", text, reasoning_content=text, tool_calls=called)
-    request = {"messages": [says(text, text)], "tools": [{"name": text}]}
-    reply = {"choices": [{"message": said, "finish_reason": text}]}
-    name = text.replace("\udcff", "?")  # A journal has lone surrogates only inside JSON.
-    calls = [model_call(request, reply), tool_call([text], {text: text}, server=name, route=name)]
-    history = history_of(calls, finished=True, error=name)
-    journal = evolve(history.journal, task=json.dumps({text: text}), forks=(Fork(name, 1, 0, ""),))
-    return evolve(history, journal=journal)
 
 
 @pytest.fixture
@@ -188,20 +158,6 @@ def test_untrusted_text_is_escaped_in_a_terminal(show: Show) -> None:
     assert titles(said.splitlines()) == [1]
     assert "\n  user" not in said
     assert show(history, "--json").isascii()
-
-
-class Page(HTMLParser):
-    def __init__(self, file: Path) -> None:
-        super().__init__()
-        self.tags, self.attributes, self.text = list[str](), list[tuple[str, Any]](), ""
-        self.feed(file.read_text(encoding="utf-8"))
-
-    def handle_starttag(self, tag: str, attrs: list[tuple[str, str | None]]) -> None:
-        self.tags.append(tag)
-        self.attributes += attrs
-
-    def handle_data(self, data: str) -> None:
-        self.text += data
 
 
 def test_the_page_is_complete_and_self_contained(show: Show, tmp_path: Path) -> None:

@@ -3,9 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import fcntl
-import io
 import json
 import os
 import signal
@@ -16,21 +14,9 @@ import pytest
 
 from quiesce import Config, Engine, Fault, FolderStore, MemoryParticipant, SnapshotRejected
 from quiesce._testing.virtual_time import run
-from quiesce.cli import main
 from tests.docs import nights
-from tests.unit.quiesce._monitoring.test_watch import engine, written
-
-IDLE = "no save or restore in progress\n"
-
-
-def status(root: Path, *options: str) -> str:
-    with contextlib.redirect_stdout(io.StringIO()) as out:
-        assert main(["status", str(root), *options]) == 0
-    return out.getvalue()
-
-
-def rewrite(root: Path, data: dict[str, Any]) -> None:
-    (root / "status.json").write_text(json.dumps(data))
+from tests.unit.quiesce._monitoring.support import engine, written
+from tests.unit.quiesce.cli.support import IDLE, rewrite, status
 
 
 async def cancel_a_save(root: Path) -> Any:

@@ -10,8 +10,8 @@ import pytest
 
 from quiesce import Fault
 from quiesce._testing.virtual_time import run
-from tests.unit.quiesce._monitoring.test_watch import engine, written
-from tests.unit.quiesce.cli.test_status import IDLE, rewrite, status
+from tests.unit.quiesce._monitoring.support import engine, written
+from tests.unit.quiesce.cli.support import IDLE, rewrite, status
 
 
 @pytest.mark.parametrize("then", ["resume", "stay_paused"])

@@ -29,11 +29,7 @@ from quiesce.metrics import Metrics
 from quiesce.participants.gym.client.client import SHOWN, Timing, Timings
 from quiesce.spans import Spans
 from tests.gym_support import FENCE
-
-BROWSER = (
-    *("--headless", "--disable-gpu", "--window-size=500,900", "--no-first-run"),
-    *("--disable-background-networking", "--disable-component-update", "--disable-sync"),
-)
+from tests.unit.quiesce.cli.support import BROWSER
 
 
 def saved(root: Path, registry: CollectorRegistry | None = None) -> list[str]:

@@ -19,7 +19,7 @@ from quiesce.demo.programs.env import (
     calls_redone,
 )
 from quiesce.demo.trainer import chained
-from tests.unit.quiesce.demo.test_audit import session
+from tests.unit.quiesce.demo.support import session
 
 
 def calls(life: int, first: int, last: int) -> list[ModelCall]:

@@ -25,6 +25,7 @@ from quiesce.storage.folder.store import FolderStore
 from quiesce.storage.format.manifest import encode
 from tests import s3
 from tests.folders import body, folders, newest, save, save_turns, sealed
+from tests.unit.storage.bucket.support import contents, names, started
 
 
 @pytest.fixture
@@ -36,22 +37,6 @@ def objects() -> Objects:
 def _unpacked(monkeypatch: pytest.MonkeyPatch) -> None:
     """Treat every file as large, so that it becomes an object of its own."""
     monkeypatch.setattr(uploads, "LARGE_BYTES", 1)
-
-
-def names(objects: Any, folder: str) -> list[str]:
-    return sorted(entry["path"] for chunk in obstore.list(objects, folder) for entry in chunk)
-
-
-def contents(objects: Any) -> set[str]:
-    return {name for name in names(objects, "data") if not name.endswith(".layout")}
-
-
-async def started(objects: Any, disk: Path, **options: Any) -> BucketStore:
-    """Open a store as a controller that continues from the newest snapshot."""
-    store = BucketStore(objects, disk, **options)
-    await store.open()
-    await store.restored(await newest(store))
-    return store
 
 
 async def another_machine(objects: Any, disk: Path) -> tuple[BucketStore, SavedSnapshot]:

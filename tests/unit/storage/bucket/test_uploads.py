@@ -17,7 +17,7 @@ from quiesce.fsm.ports.store import FileEntry
 from quiesce.storage.bucket import requests, uploads
 from quiesce.storage.bucket.root import BucketRoot
 from tests.folders import body
-from tests.unit.storage.bucket.test_store import contents, names, started
+from tests.unit.storage.bucket.support import contents, names, started
 
 
 @pytest.fixture(autouse=True)

@@ -11,16 +11,17 @@ import pytest
 from quiesce._servers.runs.calls import CallSender
 from quiesce.participants.gym.protocol import wire
 from tests.gym_world import TIMED, GymHarness, code, drain, fence, settle, until
-from tests.unit.quiesce._servers.agent.test_server import (
+from tests.unit.quiesce._servers.agent.support import (
+    ADD,
     ASK,
-    _flaky,
-    _places,
+    MODEL,
     agent_close,
     commit_agent,
+    make_flaky,
     parked,
+    places_in_flight,
+    start_from_nothing,
 )
-
-MODEL, ADD = "http://policy/v1/chat/completions", "http://tools/add"
 
 
 async def assert_unmoved(world, by):
@@ -48,7 +49,7 @@ async def test_a_tool_that_lost_its_session_is_noticed(tmp_path, monkeypatch, ch
 
     world, anew = GymHarness(tmp_path, loop), GymHarness(tmp_path)
     task = world.start()
-    await until(lambda: world.counter.applied and not _places(world))
+    await until(lambda: world.counter.applied and not places_in_flight(world))
     world.agent._router.transports["tools"] = anew.inner["tools"]
     go.set()
     assert code(await task) == (409, wire.REVISION_MISMATCH)
@@ -64,7 +65,7 @@ async def test_after_a_time_out_the_next_call_expects_the_settled_revision(tmp_p
         return (await http.post(ADD, json={"n": 1})).json()["count"]
 
     world = GymHarness(tmp_path, loop)
-    _flaky(world, "tools", "/add", 1).error = httpx.ReadTimeout("too slow")
+    make_flaky(world, "tools", "/add", 1).error = httpx.ReadTimeout("too slow")
     assert (await world.run()).result == 2
 
 
@@ -83,7 +84,7 @@ def test_an_unexpected_exception_in_a_call_ends_its_run(tmp_path, caplog):
 
     async def main():
         world = GymHarness(tmp_path)
-        _flaky(world, "tools", "/add", 1).error = IndexError("deque index out of range")
+        make_flaky(world, "tools", "/add", 1).error = IndexError("deque index out of range")
         assert code(await asyncio.wait_for(world.start(), 20)) == (409, wire.UNCERTAIN)
 
     asyncio.run(main())
@@ -104,7 +105,7 @@ async def test_a_tools_reply_waits_for_the_release(tmp_path):
     world, by = GymHarness(tmp_path, loop), fence(1)
     world.counter.open.clear()
     task = world.start()
-    await until(lambda: "resource" in _places(world))
+    await until(lambda: "resource" in places_in_flight(world))
     await agent_close(world, by, timeout_s=0.0, straggler="start_over")
     assert (await world.ask("agent", "drain", drain(by))).quiet
     world.counter.open.set()
@@ -165,10 +166,10 @@ async def test_a_call_that_the_loop_cancels_is_settled_before_the_save(tmp_path)
     world.counter.open.clear()
     world.upstream.open.clear()
     task = world.start()
-    await until(lambda: world.upstream.asked and "resource" in _places(world))
+    await until(lambda: world.upstream.asked and "resource" in places_in_flight(world))
     await agent_close(world, by)
     world.upstream.open.set()
-    await until(lambda: "gate" in _places(world))  # The loop's next model call is parked.
+    await until(lambda: "gate" in places_in_flight(world))  # The loop's next model call is parked.
     waiting = await world.ask("agent", "drain", drain(by, timeout_s=0.0))
     assert not waiting.quiet
     world.counter.open.set()
@@ -230,12 +231,6 @@ async def test_a_newer_run_begins_when_the_older_loop_has_ended(tmp_path):
     world.upstream.open.set()
     assert (await newer).status_code == 200
     assert steps == ["begin", "end"] * 2
-
-
-async def start_from_nothing(world, incarnation):
-    by, nothing = fence(1, incarnation), wire.Report(phase="")
-    await world.stage(by, "", dict.fromkeys(world.servers, nothing))
-    await world.release(by)
 
 
 async def test_runs_of_older_incarnations_are_stale_whatever_their_name(tmp_path):

@@ -14,7 +14,7 @@ from starlette.routing import Route
 from quiesce._testing.virtual_time import run
 from quiesce.gym import Outage, StepFailed, step
 from tests.gym_world import GymHarness, fence
-from tests.unit.quiesce._servers.agent.test_server import ASK, _flaky
+from tests.unit.quiesce._servers.agent.support import ASK, make_flaky
 
 MODEL, TOOLS = "http://policy/v1/chat/completions", "http://tools"
 NOTHING = {"reward": 0.0}
@@ -79,7 +79,7 @@ def test_a_tool_timeout_is_an_outage_unless_the_tool_responds_later(tmp_path, ti
 
     async def main():
         world = GymHarness(tmp_path, loop)
-        _flaky(world, "tools", "/add", time_outs).error = httpx.ReadTimeout("too slow")
+        make_flaky(world, "tools", "/add", time_outs).error = httpx.ReadTimeout("too slow")
         return await world.run()
 
     assert run(main()).end == end

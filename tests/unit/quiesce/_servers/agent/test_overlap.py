@@ -12,7 +12,7 @@ from quiesce._servers.runs import server
 from quiesce.participants.gym.protocol import wire
 from tests.gym_world import GymHarness, code
 from tests.jobs.model import until
-from tests.unit.quiesce._servers.agent.test_calls import ASK, MODEL, start_from_nothing
+from tests.unit.quiesce._servers.agent.support import ASK, MODEL, start_from_nothing
 from tests.waiting import settle
 
 

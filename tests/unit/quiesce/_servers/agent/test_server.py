@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-from typing import Any
 
 import httpx
 import pytest
@@ -17,7 +16,6 @@ from tests.gym_world import (
     code,
     drain,
     fence,
-    folder_of,
     play,
     prepare,
     report,
@@ -25,22 +23,17 @@ from tests.gym_world import (
     send,
     until,
 )
-
-
-def agent_close(world: GymHarness, by: Any, **options: Any) -> Any:
-    return world.ask("agent", "prepare", prepare(by, **options))
-
-
-async def parked(world: GymHarness, by: Any, **options: Any) -> wire.Report:
-    await agent_close(world, by, **options)
-    return await world.ask("agent", "drain", drain(by))
-
-
-async def commit_agent(world: GymHarness, by: Any) -> wire.Report:
-    (world.root / folder_of(by)).mkdir()
-    message = wire.Commit(fence=by, folder=folder_of(by), **TIMED)
-    return await world.ask("agent", "commit", message)
-
+from tests.unit.quiesce._servers.agent.support import (
+    ASK,
+    CONTINUE,
+    agent_close,
+    commit_agent,
+    make_flaky,
+    parked,
+    places_in_flight,
+    restore_servers,
+    saved_at_call_2,
+)
 
 # -- /run -------------------------------------------------------------------------------------
 
@@ -178,11 +171,11 @@ async def test_a_run_that_is_between_two_retries_is_not_parked(tmp_path):
     by = fence(1)
     await world.ask("policy", "prepare", prepare(by))
     task = world.start()
-    await until(lambda: _places(world) == {"retry"})
+    await until(lambda: places_in_flight(world) == {"retry"})
     assert world.agent.blockers() == ["p7_g2"]
     drained = await parked(world, by)
     assert drained.quiet
-    assert _places(world) == {"gate"}
+    assert places_in_flight(world) == {"gate"}
     await world.release(by)
     assert (await task).status_code == 200
 
@@ -191,7 +184,7 @@ async def test_tool_calls_of_the_current_turn_complete_during_the_drain(tmp_path
     world = GymHarness(tmp_path)
     world.counter.open.clear()
     task = world.start()
-    await until(lambda: world.agent.live_runs() and "resource" in _places(world))
+    await until(lambda: world.agent.live_runs() and "resource" in places_in_flight(world))
     await agent_close(world, fence(1))
     waiting = await world.ask("agent", "drain", drain(fence(1), timeout_s=0.0))
     said = ("tools has not answered p7_g2 for 0 s (POST /add)",)
@@ -203,10 +196,6 @@ async def test_tool_calls_of_the_current_turn_complete_during_the_drain(tmp_path
     assert saved.rows == {"p7_g2": ("p7_g2/call-1",)}
     await world.release(fence(1))
     assert (await task).status_code == 200
-
-
-def _places(world: GymHarness) -> set[str]:
-    return {place for run in world.agent._runs() for place in run.in_flight.values()}
 
 
 async def test_drain_none_does_not_wait_for_the_model(tmp_path):
@@ -244,9 +233,6 @@ def test_parked_time_does_not_count_towards_the_loops_own_timeout(tmp_path):
     virtual_time.run(main())
 
 
-ASK = {"messages": [{"role": "user", "content": "hello"}]}
-
-
 @pytest.mark.parametrize("stuck", ["model", "tool", "code"])
 async def test_a_straggler_is_saved_at_its_last_boundary(tmp_path, stuck):
     go = asyncio.Event()
@@ -266,9 +252,9 @@ async def test_a_straggler_is_saved_at_its_last_boundary(tmp_path, stuck):
     task = world.start()
     places = {"model": "model", "tool": "resource"}
     if stuck == "code":
-        await until(lambda: world.sink.rows and not _places(world))
+        await until(lambda: world.sink.rows and not places_in_flight(world))
     else:
-        await until(lambda: world.upstream.asked and places[stuck] in _places(world))
+        await until(lambda: world.upstream.asked and places[stuck] in places_in_flight(world))
     by = fence(1)
     for kind in ("policy", "agent", "resource"):
         await world.ask(kind, "prepare", prepare(by, timeout_s=0.0, straggler="start_over"))
@@ -308,7 +294,7 @@ async def test_later_saves_do_not_wait_again_for_the_same_hung_call(tmp_path):
     world = GymHarness(tmp_path, loop)
     world.counter.open.clear()
     task = world.start()
-    await until(lambda: "resource" in _places(world))
+    await until(lambda: "resource" in places_in_flight(world))
     assert await _save(world, 1, timeout_s=60.0) == ({"agent", "resource"}, [])
     assert await _save(world, 2, timeout_s=0.0) == (set(), [])
     assert await _save(world, 3, timeout_s=60.0) == (set(), [])
@@ -320,28 +306,6 @@ async def test_later_saves_do_not_wait_again_for_the_same_hung_call(tmp_path):
 # -- calls with an unknown outcome ------------------------------------------------------------
 
 
-class Flaky(httpx.AsyncBaseTransport):
-    """Delivers each request, but then breaks the connection for the first `times` to `path`."""
-
-    def __init__(self, inner: httpx.AsyncBaseTransport, path: str, times: int) -> None:
-        self.inner, self.path, self.times = inner, path, times
-        self.error: Any = httpx.ReadError("connection reset")
-
-    async def handle_async_request(self, request: httpx.Request) -> httpx.Response:
-        response = await self.inner.handle_async_request(request)
-        if request.url.path == self.path and self.times:
-            self.times -= 1
-            await response.aread()
-            raise self.error
-        return response
-
-
-def _flaky(world: GymHarness, server: str, path: str, times: int) -> Flaky:
-    flaky = Flaky(world.inner[server], path, times)
-    world.agent._router.transports[server] = flaky
-    return flaky
-
-
 @pytest.mark.parametrize(
     ("server", "path"), [("tools", "/add"), ("policy", "/v1/chat/completions")]
 )
@@ -349,7 +313,7 @@ async def test_a_call_on_a_broken_connection_is_retried_and_applied_once(
     tmp_path, server, path, no_pauses
 ):
     world = GymHarness(tmp_path)
-    _flaky(world, server, path, 2)
+    make_flaky(world, server, path, 2)
     reply = await world.run()
     assert [count for _, count in reply.result] == [1, 3, 6]
     assert len(world.counter.applied) == len(world.upstream.asked) == 3
@@ -367,7 +331,7 @@ async def test_a_tool_call_whose_outcome_stays_unknown_starts_the_rollout_over(t
     recovered (L1).
     """
     world = GymHarness(tmp_path)
-    _flaky(world, "tools", "/add", 99).error = httpx.WriteError("broken pipe")
+    make_flaky(world, "tools", "/add", 99).error = httpx.WriteError("broken pipe")
     assert code(await world.start()) == (409, wire.UNCERTAIN)
     assert len(world.counter.applied) == 1
     await parked(world, fence(1))
@@ -389,13 +353,13 @@ async def test_a_tool_timeout_is_raised_in_the_loop_and_the_call_is_settled(tmp_
             return (await http.post("http://tools/add", json={"n": 2})).json()["count"]
 
     world = GymHarness(tmp_path, loop)
-    _flaky(world, "tools", "/add", 1).error = httpx.ReadTimeout("too slow")
-    _, snapshot, saved = await _saved_at_call_2(world, fence(1))
+    make_flaky(world, "tools", "/add", 1).error = httpx.ReadTimeout("too slow")
+    _, snapshot, saved = await saved_at_call_2(world, fence(1))
     assert saved["agent"].restarts == ()
     assert saved["agent"].continuations[0].resource_state_revisions == {"tools": 2}
     assert len(world.counter.applied) == 2
     world = GymHarness(tmp_path, loop)
-    await _restored(world, snapshot, saved)
+    await restore_servers(world, snapshot, saved)
     assert (await world.run(**CONTINUE)).result == 3
     assert world.counter.applied == []
 
@@ -446,26 +410,6 @@ async def test_a_server_that_stays_down_raises_a_connect_error_in_the_loop(tmp_p
 # -- restore ----------------------------------------------------------------------------------
 
 
-async def _saved_at_call_2(world: GymHarness, by: Any, **start: Any) -> Any:
-    """Save after one finished turn, so that the second model call is sent after the restore."""
-    world.upstream.open.clear()
-    task = world.start(**start)
-    await until(lambda: world.upstream.asked)
-    saving = asyncio.create_task(world.save(by))
-    await until(lambda: world.resource.gate.closed)
-    world.upstream.open.set()
-    return task, *(await saving)
-
-
-CONTINUE = {"attempt_index": 1, "incarnation": 2, "expect": "continuation", "expect_call": "call-1"}
-
-
-async def _restored(world: GymHarness, snapshot: str, saved: Any, incarnation: int = 2) -> None:
-    by = fence(1, incarnation)
-    await world.stage(by, snapshot, saved)
-    await world.release(by)
-
-
 async def test_a_loop_that_takes_a_different_path_is_a_replay_mismatch(tmp_path):
     async def other(task, http):
         reply = await http.post("http://policy/v1/chat/completions", json=ASK)
@@ -477,10 +421,10 @@ async def test_a_loop_that_takes_a_different_path_is_a_replay_mismatch(tmp_path)
     async def in_other_words(task, http):
         return await play(task | {"say": "good day"}, http)
 
-    _, snapshot, saved = await _saved_at_call_2(GymHarness(tmp_path), fence(1))
+    _, snapshot, saved = await saved_at_call_2(GymHarness(tmp_path), fence(1))
     for loop in (other, short, in_other_words):
         world = GymHarness(tmp_path, loop)
-        await _restored(world, snapshot, saved)
+        await restore_servers(world, snapshot, saved)
         assert code(await world.start(**CONTINUE)) == (409, wire.REPLAY_MISMATCH)
         assert world.upstream.asked == []
         fresh = await world.run(attempt_index=2, incarnation=2)
@@ -500,9 +444,9 @@ async def test_a_loop_that_takes_a_different_path_is_a_replay_mismatch(tmp_path)
     ],
 )
 async def test_only_a_matching_request_can_claim_a_continuation(tmp_path, wrong, why):
-    _, snapshot, saved = await _saved_at_call_2(GymHarness(tmp_path), fence(1))
+    _, snapshot, saved = await saved_at_call_2(GymHarness(tmp_path), fence(1))
     world = GymHarness(tmp_path)
-    await _restored(world, snapshot, saved)
+    await restore_servers(world, snapshot, saved)
     assert code(await world.start(**(CONTINUE | wrong))) == (409, why)
     assert (await world.run(**CONTINUE)).replayed == 1
 
@@ -511,7 +455,7 @@ async def test_a_restore_into_surviving_servers_replaces_their_state(tmp_path):
     """Only the trainer died. Live runs are closed, and sessions and responses are replaced (R4)."""
 
     world = GymHarness(tmp_path)
-    task, snapshot, saved = await _saved_at_call_2(world, fence(1))
+    task, snapshot, saved = await saved_at_call_2(world, fence(1))
     await world.release(fence(1))
     assert (await task).status_code == 200
     assert world.counter.counts == {"p7_g2": 6}
@@ -532,21 +476,21 @@ async def test_a_restore_into_surviving_servers_replaces_their_state(tmp_path):
 
 async def test_a_rollback_leaves_live_runs_intact(tmp_path):
     world = GymHarness(tmp_path)
-    task, snapshot, saved = await _saved_at_call_2(world, fence(1))
+    task, snapshot, saved = await saved_at_call_2(world, fence(1))
     await world.stage(fence(1, 2), snapshot, saved)
     await world.release(fence(1, 2), "rollback")
     assert [count for _, count in (await task).json()["result"]] == [1, 3, 6]
 
 
 async def test_an_unclaimed_continuation_is_in_the_next_snapshot(tmp_path):
-    _, snapshot, saved = await _saved_at_call_2(GymHarness(tmp_path), fence(1))
+    _, snapshot, saved = await saved_at_call_2(GymHarness(tmp_path), fence(1))
     world = GymHarness(tmp_path)
-    await _restored(world, snapshot, saved)
+    await restore_servers(world, snapshot, saved)
     again, saved = await world.save(fence(2, 2))
     (line,) = saved["agent"].continuations
     assert (line.attempt_index, line.capture_key) == (1, "p7_g2")
     world = GymHarness(tmp_path)
-    await _restored(world, again, saved, incarnation=3)
+    await restore_servers(world, again, saved, incarnation=3)
     reply = await world.run(**(CONTINUE | {"attempt_index": 2, "incarnation": 3}))
     assert reply.rows == ("p7_g2/call-1", "p7_g2-a2/call-2", "p7_g2-a2/call-3")
 
@@ -555,11 +499,11 @@ async def test_a_rollout_survives_three_saves_and_crashes_in_a_row(tmp_path):
     whole = await GymHarness(tmp_path).run()
     world, start = GymHarness(tmp_path), {}
     for number in (1, 2, 3):
-        _, snapshot, saved = await _saved_at_call_2(world, fence(9, number), **start)
+        _, snapshot, saved = await saved_at_call_2(world, fence(9, number), **start)
         line = saved["agent"].continuations[0]
         assert line.last_committed_model_call_id == f"call-{number}"
         world = GymHarness(tmp_path)
-        await _restored(world, snapshot, saved, incarnation=number + 1)
+        await restore_servers(world, snapshot, saved, incarnation=number + 1)
         start = {
             "attempt_index": number, "incarnation": number + 1, "expect": "continuation",
             "expect_call": f"call-{number}",
@@ -580,7 +524,7 @@ async def test_a_result_is_the_same_before_and_after_a_restore(tmp_path):
     assert reply.result == {"scores": [1, 2], "turns": {"3": "x"}}
     snapshot, saved = await world.save(fence(1))
     world = GymHarness(tmp_path, loop)
-    await _restored(world, snapshot, saved)
+    await restore_servers(world, snapshot, saved)
     again = await world.run(attempt_index=1, incarnation=2, expect="finished", lineage=0)
     assert (again.result, again.result_digest) == (reply.result, reply.result_digest)
 
@@ -591,7 +535,7 @@ async def test_finished_results_are_part_of_the_snapshot(tmp_path):
     snapshot, saved = await world.save(fence(1))
     assert saved["agent"].finished == (wire.ResultRef("p7_g2", 0, reply.result_digest),)
     world = GymHarness(tmp_path)
-    await _restored(world, snapshot, saved)
+    await restore_servers(world, snapshot, saved)
     again = await world.run(attempt_index=1, incarnation=2, expect="finished", lineage=0)
     assert (again.result, again.rows, again.attempt_index) == (reply.result, reply.rows, 1)
     assert world.upstream.asked == []
@@ -601,7 +545,7 @@ async def test_finished_results_are_part_of_the_snapshot(tmp_path):
 
 
 async def test_discard_removes_a_rollout_from_the_staged_state(tmp_path):
-    _, snapshot, saved = await _saved_at_call_2(GymHarness(tmp_path), fence(1))
+    _, snapshot, saved = await saved_at_call_2(GymHarness(tmp_path), fence(1))
     world, by = GymHarness(tmp_path), fence(1, 2)
     await world.stage(by, snapshot, saved)
     for kind in world.servers:
@@ -614,7 +558,7 @@ async def test_discard_removes_a_rollout_from_the_staged_state(tmp_path):
 
 @pytest.mark.parametrize("kind", ["agent", "policy", "resource"])
 async def test_a_damaged_part_is_refused_entirely(tmp_path, kind):
-    _, snapshot, saved = await _saved_at_call_2(GymHarness(tmp_path), fence(1))
+    _, snapshot, saved = await saved_at_call_2(GymHarness(tmp_path), fence(1))
     entry = next(file for file in saved[kind].files if file.size_bytes)
     path = tmp_path / snapshot / entry.path
     data = bytearray(path.read_bytes())
@@ -726,7 +670,7 @@ async def test_a_hung_tool_blocks_the_loop_no_longer_than_the_loops_own_timeout(
 
     async def loop(task, http):
         first = asyncio.create_task(http.post("http://tools/add", json={"n": 1}))
-        await until(lambda: "resource" in _places(worlds[0]))
+        await until(lambda: "resource" in places_in_flight(worlds[0]))
         first.cancel()
         with pytest.raises(httpx.PoolTimeout, match="earlier call to tools"):
             await http.post("http://tools/add", json={"n": 2}, timeout=0.001)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from quiesce.participants.gym.protocol import wire
 from tests.gym_world import GymHarness, settle, until
-from tests.unit.quiesce._servers.policy.test_server import Policy
+from tests.unit.quiesce._servers.policy.support import Policy
 
 
 async def test_agent_and_tool_changes_since_the_last_refresh_are_exported(tmp_path):

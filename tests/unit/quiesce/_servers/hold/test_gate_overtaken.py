@@ -13,7 +13,7 @@ from attrs import evolve
 from quiesce.fsm.tables import hold
 from quiesce.participants.gym.protocol import wire
 from tests.gym_world import commit, drain, fence, folder_of, prepare, release, stage
-from tests.unit.quiesce._servers.hold.test_gate import GateHarness, refused
+from tests.unit.quiesce._servers.hold.support import GateHarness, refused
 
 
 async def test_an_operation_that_a_newer_fence_overtakes_is_not_begun(tmp_path):

@@ -15,7 +15,7 @@ from quiesce._servers.policy.ledger import CallLedger, LedgerCall
 from quiesce.participants.gym.protocol import wire
 from quiesce.participants.gym.protocol.deltas import TrackedDict
 from tests.gym_world import TIMED, GymHarness, code, drain, fence, lines, send, stage
-from tests.unit.quiesce._servers.agent.test_server import _saved_at_call_2
+from tests.unit.quiesce._servers.agent.support import saved_at_call_2
 
 
 def test_a_turn_whose_call_is_still_in_flight_is_not_saved():
@@ -71,7 +71,7 @@ def test_a_duplicate_record_is_refused(tmp_path, kind, name):
 
 def _refused(tmp_path, kind, name, change):
     async def main():
-        _, snapshot, saved = await _saved_at_call_2(GymHarness(tmp_path), fence(1))
+        _, snapshot, saved = await saved_at_call_2(GymHarness(tmp_path), fence(1))
         files = tuple(
             _rewritten(tmp_path / snapshot, entry, change) if entry.path.endswith(name) else entry
             for entry in saved[kind].files

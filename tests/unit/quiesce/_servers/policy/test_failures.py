@@ -11,7 +11,7 @@ from quiesce.participants.gym.protocol import wire
 from quiesce.storage.journal.model_apis.sse import event_of
 from tests.gym_world import GymHarness, code
 from tests.streaming import DONE, PATH, chunk
-from tests.unit.quiesce._servers.policy.test_transparent import (
+from tests.unit.quiesce._servers.policy.support import (
     PLAIN,
     STREAMED,
     URL,

@@ -8,7 +8,7 @@ import pytest
 from quiesce.gym import PolicyServer
 from quiesce.participants.gym.protocol import wire
 from tests.gym_world import TOKEN, Rows, control
-from tests.token_mode.test_calls import CALLER
+from tests.token_mode.model import CALLER
 
 MESSAGES, RESPONSES = "/v1/messages", "/v1/responses"
 PIECES = ["Hi", " you", "<|im_end|>", "\N{REPLACEMENT CHARACTER}"]

@@ -9,13 +9,8 @@ from quiesce.controller import trajectories
 from quiesce.storage.journal.images import images_in
 from quiesce.storage.journal.model_apis.sse import event_of
 from tests.streaming import DONE, chunk
-from tests.unit.participants.controller.test_trajectory import assembled
-from tests.unit.quiesce._servers.policy.test_transparent import (
-    STREAMED,
-    TransparencyHarness,
-    after,
-    stream,
-)
+from tests.unit.participants.controller.token_rows import assembled
+from tests.unit.quiesce._servers.policy.support import STREAMED, TransparencyHarness, after, stream
 
 CAT = {"type": "image_url", "image_url": {"url": "data:image/png;base64,Y2F0", "detail": "low"}}
 OWL = {"type": "image", "source": {"type": "base64", "data": "b3ds"}}

@@ -12,7 +12,6 @@ from quiesce.participants.gym.protocol import wire
 from quiesce.storage.journal.model_apis.chat import API
 from tests.gym_world import (
     TIMED,
-    GymHarness,
     code,
     commit,
     drain,
@@ -26,38 +25,7 @@ from tests.gym_world import (
     stage,
     until,
 )
-
-PATH = "/v1/chat/completions"
-
-
-def ask(text: str = "hello") -> dict[str, Any]:
-    return {"messages": [{"role": "user", "content": text}]}
-
-
-def mark(call: int, *, run: str = "1.0", lineage: int = 0, after: int | None = None) -> Any:
-    headers = {
-        wire.ROLLOUT: "p7_g2",
-        wire.RUN: run,
-        wire.LINEAGE: str(lineage),
-        wire.CALL: f"call-{call}",
-    }
-    return headers if after is None else headers | {wire.AFTER: f"call-{after}"}
-
-
-class Policy:
-    def __init__(self, root: Any) -> None:
-        self.world = GymHarness(root)
-        self.server, self.upstream = self.world.policy, self.world.upstream
-        self.rows, self.client = self.world.sink.rows, self.world.clients["policy"]
-
-    async def call(self, number: int, text: str = "hello", **marks: Any) -> httpx.Response:
-        return await self.client.post(PATH, json=ask(text), headers=mark(number, **marks))
-
-    def start(self, number: int, **marks: Any) -> asyncio.Task[httpx.Response]:
-        return asyncio.create_task(self.call(number, **marks))
-
-    async def control(self, operation: str, message: Any) -> wire.Report:
-        return await self.world.ask("policy", operation, message)
+from tests.unit.quiesce._servers.policy.support import PATH, Policy, ask, mark
 
 
 def run(root: Any, main: Any) -> None:

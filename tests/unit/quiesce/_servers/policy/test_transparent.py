@@ -20,83 +20,21 @@ from quiesce.participants.gym.protocol import wire
 from quiesce.storage.journal.model_apis import APIS
 from quiesce.storage.journal.model_apis.sse import event_of
 from quiesce.testing import check_loop
-from tests.gym_world import GymHarness, code
+from tests.gym_world import code
 from tests.streaming import DONE, MARKS, PATH, chunk, stripped
+from tests.unit.quiesce._servers.policy.support import (
+    PLAIN,
+    STREAMED,
+    URL,
+    TransparencyHarness,
+    after,
+    generation,
+    stream,
+)
 
-URL = f"http://policy{PATH}"
-PLAIN, STREAMED = {"messages": ["hi"]}, {"messages": ["hi"], "stream": True}
 LOST = httpx.ReadError("the cable was pulled")
 TOO_LONG = {"error": {"message": "longer than the context"}}
 NO_LOGPROBS = {"error": {"message": "logprobs are not supported"}}
-
-
-def stream(*pieces, kind="text/event-stream", framed=True):
-    """Build a streamed response. Each piece is bytes, an error to raise, or an event to await."""
-
-    async def body():
-        for piece in pieces:
-            if isinstance(piece, Exception):
-                raise piece
-            yield await piece.wait() if isinstance(piece, asyncio.Event) else piece
-
-    response = httpx.Response(200, headers={"content-type": kind}, content=body())
-    if not framed:
-        del response.headers["transfer-encoding"]
-    return response
-
-
-def generation(asked):
-    """Return a successful response, which includes tokens only if the request asked for them."""
-    if asked.get("stream"):
-        return stream(chunk("hi", 7) if asked.get("logprobs") else stripped("hi"), DONE)
-    tokens = {"content": [{"id": 7, "logprob": -0.5}]} if asked.get("logprobs") else None
-    return httpx.Response(200, json={"choices": [{"text": "hi", "logprobs": tokens}]})
-
-
-def after(*first):
-    """Return a model that gives these responses first, and successful ones afterwards."""
-    left = list(first)
-    return lambda asked: left.pop(0) if left else generation(asked)
-
-
-class TransparencyHarness:
-    """Gym servers in front of `model`, which maps a request's JSON to a response or an error."""
-
-    def __init__(self, root, model, **options):
-        self.requests, self._model = [], model
-        self.world = GymHarness(root, lambda task, http: self._loop(http), policy=options)
-        self.world.policy._upstream._transport = httpx.MockTransport(self._answer)
-
-    def _answer(self, request):
-        self.requests.append(request)
-        answer = self._model(json.loads(request.content or b"{}"))
-        if isinstance(answer, Exception):
-            raise answer
-        return answer
-
-    async def play(self, loop):
-        self._loop = loop
-        reply = await self.world.run()
-        assert reply.end in ("result", "model_server"), reply.error
-        assert (reply.rows, reply.turns) == (tuple(self.world.sink.rows), len(reply.rows))
-        return reply.result
-
-    async def hears(self, *bodies, url=URL, **options):
-        heard = []
-
-        async def loop(http):
-            heard.extend([await http.post(url, json=body, **options) for body in bodies])
-
-        await self.play(loop)
-        return heard
-
-    @property
-    def calls(self):
-        """The requests that the model has received, without probes."""
-        return [sent for sent in self.requests if b"Say OK." not in sent.content]
-
-    def column(self, name="token_ids"):
-        return [row[name] for row in self.world.sink.rows.values()]
 
 
 # -- errors are answers ----------------------------------------------------------------------------

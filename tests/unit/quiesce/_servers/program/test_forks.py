@@ -13,7 +13,7 @@ from quiesce.participants.histories.runner import Runner
 from quiesce.sandbox import IncompleteState
 from quiesce.testing import ToolCall
 from tests.program_world import ROLLOUT, TOOLS, DictSandbox, ProgramServerHarness, SplittingSandbox
-from tests.unit.quiesce._servers.program.test_memory import MemorySandbox
+from tests.unit.quiesce._servers.program.support import MemorySandbox
 
 
 class ForkingHarness(ProgramServerHarness):

@@ -15,37 +15,9 @@ from quiesce.gym import ResourceServer
 from quiesce.participants.gym.protocol import ends
 from quiesce.testing import check_loop
 from tests.jobs.model import served
+from tests.unit.quiesce._servers.resource.websocket_app import app, turn
 
 URL = "http://env/ws/.websocket"
-
-
-async def concatenate(websocket):
-    await websocket.accept(*websocket.scope["subprotocols"])
-    await websocket.send_text(f"hello {websocket.query_params.get('name', '')}")
-    texts, background = "", []
-    while (event := await websocket.receive())["type"] == "websocket.receive":
-        match event.get("text"):
-            case None:
-                await websocket.send_bytes(event["bytes"])
-            case "bye":
-                await websocket.close(reason="done")
-                return
-            case "raise":
-                raise RuntimeError
-            case "later":
-                background.append(asyncio.create_task(websocket.send_text("now")))
-            case "draw":
-                texts += str(await asyncio.get_running_loop().run_in_executor(None, random.random))
-            case text:
-                texts += text
-                await websocket.send_text(texts)
-
-
-app = Starlette(routes=[WebSocketRoute("/ws", concatenate)])
-
-
-async def turn(http):
-    await http.post("http://policy/v1/completions", json={"prompt": "Go on."})
 
 
 def client_of(state, app):

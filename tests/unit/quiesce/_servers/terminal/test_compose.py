@@ -8,7 +8,7 @@ from quiesce._sandbox.services import Mount, Service, command_of
 from quiesce._servers.terminal.compose import ACCESS_VARIABLE
 from quiesce._servers.terminal.compose_file import Interpolation
 from quiesce._servers.terminal.harbor_tasks import EnvironmentConfig, project_of
-from tests.unit.quiesce._servers.terminal.test_harbor_tasks import write
+from tests.unit.quiesce._servers.terminal.support import write
 
 COMPOSE = "environment/docker-compose.yaml"
 

@@ -18,20 +18,7 @@ from quiesce.batch.summary import BatchSummary
 from quiesce.batch.task_files import TaskFile, TaskFileError
 from quiesce.jobs.sandboxes import is_folder
 from quiesce.sandbox import ExecResult, SandboxError
-
-FILES = {
-    "task.toml": b'[agent]\ntimeout_sec = 9\n[environment]\nmemory = "2G"\nallow_internet = false',
-    "instruction.md": b"<!-- a canary -->\n\nDo it.\n",
-    "environment/Dockerfile": b"FROM scratch\nENTRYPOINT []\n",
-    "tests/test.sh": b"#!/bin/sh\n",
-}
-
-
-def write(folder, changes=()):
-    for name, data in (FILES | dict(changes)).items():
-        (folder / name).parent.mkdir(parents=True, exist_ok=True)
-        if data is not None:
-            (folder / name).write_bytes(data)
+from tests.unit.quiesce._servers.terminal.support import FILES, write
 
 
 def test_nested_tasks_are_read_in_order_even_if_saved_on_windows(tmp_path):

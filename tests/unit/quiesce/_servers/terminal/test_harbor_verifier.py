@@ -15,7 +15,7 @@ from quiesce._servers.terminal.harbor_verifier import Scoring, verify
 from quiesce.batch.rollout_result import RolloutResult
 from quiesce.batch.summary import BatchSummary
 from quiesce.sandbox import ExecResult
-from tests.unit.quiesce._servers.terminal.test_harbor_tasks import write
+from tests.unit.quiesce._servers.terminal.support import write
 
 ERROR = -1.0
 BAD_JSON = (b"", b"1", b"{}", b'{"reward": null}', b'{"reward": "1"}', b'{"a": 1e999}')

@@ -16,7 +16,7 @@ from quiesce.jobs.lifecycle.archiving import ArchiveRetention
 from quiesce.participants.histories.archive import RolloutArchive
 from quiesce.storage.bucket.requests import Bucket
 from tests.jobs.model import until
-from tests.unit.participants.histories.test_archive import ended, ids_in
+from tests.unit.participants.histories.support import ended, ids_in
 
 IDS = [f"p{number}" for number in range(40)]
 

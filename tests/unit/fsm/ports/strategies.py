@@ -1,0 +1,17 @@
+"""Hypothesis strategies for JSON values."""
+
+from __future__ import annotations
+
+from hypothesis import strategies as st
+
+LEAVES = (
+    st.none() | st.booleans() | st.integers() | st.floats() | st.text(st.characters()) | st.binary()
+)
+KEYS = st.text() | st.integers() | st.none() | st.booleans()
+VALUES = st.recursive(
+    LEAVES,
+    lambda inner: (
+        st.lists(inner) | st.tuples(inner) | st.dictionaries(KEYS, inner) | st.frozensets(KEYS)
+    ),
+    max_leaves=8,
+)
