@@ -13,7 +13,7 @@ from starlette.requests import Request
 from starlette.responses import JSONResponse
 from starlette.routing import Route
 
-from quiesce._servers.resource.server import ResourceServer
+from quiesce._servers.resource.server import ResourceServerCore, ResourceSettings
 from quiesce._testing.loop_check.servers import InProcessServers
 from quiesce.participants.gym.protocol import wire
 from tests.gym_protocol import (
@@ -143,10 +143,19 @@ async def play(task: dict[str, Any], http: httpx.AsyncClient) -> Any:
 
 
 class GymHarness(InProcessServers, Protocol):
-    """One policy, agent and resource server each, with control clients under those three names."""
+    """One policy, agent and resource server each, with control clients under those three names.
+
+    `policy`, `agent` and `tools` are fields of each server's settings.
+    """
 
     def __init__(
-        self, root: Path, loop: Any = play, upstream: Any = None, policy: Any = None, **tools: Any
+        self,
+        root: Path,
+        loop: Any = play,
+        upstream: Any = None,
+        policy: Any = None,
+        agent: Any = None,
+        **tools: Any,
     ) -> None:
         self.counter, self.sink = Counter(), Rows()
         self.upstream = upstream or Upstream()
@@ -157,15 +166,18 @@ class GymHarness(InProcessServers, Protocol):
             self.sink,
             [lambda root, token: self._tools(root, token, **tools)],
             policy={"policy_version": 3, **(policy or {})},
+            **(agent or {}),
         )
         (self.resource,) = self.environments
         self.resources = {"resource": self.resource}
         self.servers = {"policy": self.policy, "agent": self.agent, "resource": self.resource}
         self.clients = {name: control(server) for name, server in self.servers.items()}
 
-    def _tools(self, root: Path, token: str, **options: Any) -> ResourceServer:
+    def _tools(self, root: Path, token: str, **options: Any) -> ResourceServerCore:
         options = {"codec": self.counter, **options}
-        return ResourceServer("tools", self.counter.app, **options, root=root, token=token)
+        return ResourceServerCore(
+            ResourceSettings(name="tools", app=self.counter.app, root=root, token=token, **options)
+        )
 
 
 def lines(path: Path) -> list[Any]:

@@ -14,10 +14,11 @@ import httpx
 import pytest
 
 from quiesce import Config, Engine, FolderStore, Refused, Saved
+from quiesce._servers.program.server import ProgramServerCore, ProgramSettings
 from quiesce._testing.in_process import ByHost, InProcess
 from quiesce._testing.loop_check.model import ScriptedModel, numbered
 from quiesce.controller import DataPlanePart, MemoryDataPlane
-from quiesce.gym import Gym, GymCoordinator, GymServer, PolicyServer, ProgramServer, RunRequest
+from quiesce.gym import Gym, GymCoordinator, GymServer, PolicyServer, RunRequest
 from quiesce.participants.gym.protocol import placement
 from quiesce.sandbox import Exit, State
 from quiesce.storage.journal.model_apis.api import ToolCall
@@ -209,8 +210,16 @@ class ProgramServerHarness:
         options = {"scratch": root.parent / "scratch", "sandbox": sandbox} | options
         command, inner = options.pop("command", ["agent"]), InProcess(numbered(policy.app))
         self.servers = {
-            name: ProgramServer(
-                name, command, {"policy": "http://policy"}, root, TOKEN, inner=inner, **options
+            name: ProgramServerCore(
+                ProgramSettings(
+                    name=name,
+                    command=command,
+                    servers={"policy": "http://policy"},
+                    root=root,
+                    token=TOKEN,
+                    inner=inner,
+                    **options,
+                )
             )
             for name in agents
         }

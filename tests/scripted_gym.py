@@ -28,6 +28,7 @@ from starlette.responses import Response
 from quiesce._servers.hold.gate import ServerGate
 from quiesce._servers.hold.part import PartExport
 from quiesce._servers.hold.routes import ControlPlane, Route
+from quiesce._servers.hold.settings import ServerSettings
 from quiesce._servers.http.admission import Admission
 from quiesce._servers.http.asgi import (
     call_buffered,
@@ -152,7 +153,8 @@ class ScriptedServer:
     def restart(self) -> None:
         """Simulate a new process, which is alive and has a fresh, open gate."""
         self.alive = True
-        self.gate = ServerGate(self.part, self._root)
+        settings = ServerSettings(name=self.part.name, root=self._root, token=TOKEN)
+        self.gate = ServerGate(self.part, settings)
         more = (wire.ACKNOWLEDGE, wire.RETIRE) if self.kind == "agent" else (wire.RETIRE,)
         extra = {path: Route(MESSAGES[path], self._accept) for path in more}
         self._plane = ControlPlane(self._run, self.gate, self._describe, TOKEN, extra)

@@ -14,7 +14,7 @@ from typing import Any
 import httpx
 
 from quiesce import Anchor, Config, Engine, FolderStore, Restored
-from quiesce._servers.agent.server import AgentServer
+from quiesce._servers.agent.server import AgentServerCore, AgentSettings
 from quiesce._servers.policy.server import PolicyServer
 from quiesce._servers.resource.server import ResourceServer
 from quiesce.fsm.ports.participant import Participant
@@ -255,11 +255,13 @@ def agent_server(
     root: Path,
     network: httpx.AsyncBaseTransport,
     **options: Any,
-) -> AgentServer:
+) -> AgentServerCore:
     """Build an agent server whose loop can call the policy and resource servers in `neighbours`."""
     urls = {server: url_of(server) for server, kind in neighbours.items() if kind != "agent"}
     options = {"run_token": TOKEN, "inner": network} | options
-    return AgentServer(name, loop, urls, root, TOKEN, **options)
+    return AgentServerCore(
+        AgentSettings(name=name, loop=loop, servers=urls, root=root, token=TOKEN, **options)
+    )
 
 
 def coordinator(servers: Servers, network: httpx.AsyncBaseTransport) -> GymCoordinator:

@@ -30,8 +30,7 @@ async def test_a_policy_server_that_wakes_up_late_overwrites_no_token(root):
 
 @simulated
 async def test_late_rows_of_a_policy_server_that_has_moved_overwrite_no_token(root):
-    job = Sampling(root)
-    job.servers["agent"]._router.locate = job.servers.get
+    job = Sampling(root, agent={"locate": lambda name: job.servers[name]})
     await job.begin(then=0.5)
     late = [call.row for call in job.servers["policy"]._in_flight]
     assert late

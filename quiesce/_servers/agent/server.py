@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import Any
 
 import httpx
-from attrs import evolve
+from attrs import evolve, frozen
 from starlette.requests import Request
 
 from quiesce._replay import callers
@@ -67,7 +67,7 @@ from quiesce._servers.runs.rollout_states import (
     build_run_reply,
 )
 from quiesce._servers.runs.saved import AgentPart, read_part
-from quiesce._servers.runs.server import NO_RUN_TOKEN, Mode, RunServer
+from quiesce._servers.runs.server import NO_RUN_TOKEN, Mode, RunServer, RunSettings
 from quiesce._servers.runs.service_router import ServiceRouter
 from quiesce._servers.runs.write_ahead import WriteAhead
 from quiesce.fsm.ports.logs import logger
@@ -96,87 +96,56 @@ RESTART_AFTER_S = 1.0  # The trainer has to learn first which groups start over.
 Loop = Callable[[dict[str, Any], httpx.AsyncClient], Awaitable[Any]]
 
 
-class AgentServer(RunServer[LoopRun]):
-    """Runs an agent loop for each rollout, and records its calls so that a restore can replay them.
+@frozen(kw_only=True, repr=False)
+class AgentSettings(RunSettings):
+    """The arguments of `AgentServer`, and the settings that only a job chooses.
 
-    Its attribute `app` is the ASGI app to pass to `serve`. It serves POST /run and the control
-    routes.
-
-    Args:
-        name: The server's name in the trainer's list, such as "agent" or "agent/0".
-        loop: `async def loop(task, http)`, which returns the rollout's result. It calls the model
-            and the tools through the httpx client `http`.
-        servers: The base URL of each server that the loop calls, by name. List replicas as
-            `tools/0` and `tools/1`; the loop calls them as `http://tools`.
-        root: The snapshot root.
-        token: The bearer token of the control routes.
-        run_token: The bearer token of POST /run. Without one, only processes on this host may start
-            rollouts.
-        policy: The name of the model's service in `servers`.
-        mode: Pass "restart_only" if the loop does I/O that cannot be recorded. Its rollouts then
-            start over after a restore.
-        isolation: Pass "shared" if rollouts influence each other, as for `ResourceServer`.
-        sources: Give loops a clock and random numbers that a replay repeats. If False, they get the
-            real ones.
-        clock: With "real", loops read the true time, as for `Job`.
-        inner: A transport for all servers, or one for each name, in place of the network.
-        app: The ASGI app of an agent that is itself a server. It gets requests without quiesce's
-            headers, and the loop's requests to the server `name`, which are part of the run.
-        write_ahead: Keep journals in the root, at most one turn behind, so that a replica can
-            continue from them if this server is lost.
-        record_requests: Record the task and request bodies, so that rollouts can be read, replayed
-            and forked. A restore needs only their digests.
-        keep_replies: If a replay diverges, let the loop start over with its saved replies for equal
-            requests, as a loop that cannot be replayed always does. A `Job` turns this on.
-        replay_effects: Replay a loop that runs blocking commands or creates files, with its old ids
-            and times, instead of running it again. It then finds whatever it named after those.
-        allow_uncaptured: Keep the result of a rollout whose tokens may lack a model call (W77).
+    Attributes:
+        holds_images: Whether rows leave their images to the journal. Only a job's readers are sure
+            to fill them in.
+        supervision: Where to publish whose code executes, and what has ended earlier processes
+            (L19, L21).
     """
 
-    def __init__(
-        self,
-        name: str,
-        loop: Loop,
-        servers: Mapping[str, str],
-        root: Path | str,
-        token: str | None,
-        *,
-        run_token: str | None = None,
-        policy: str = "policy",
-        mode: Mode = "export",
-        isolation: wire.Isolation = "per_session",
-        sources: bool = True,
-        clock: ClockKind = "active",
-        inner: httpx.AsyncBaseTransport | Mapping[str, httpx.AsyncBaseTransport] | None = None,
-        app: App | None = None,
-        write_ahead: bool = False,
-        record_requests: bool = True,
-        keep_replies: bool = False,
-        replay_effects: bool = False,
-        allow_uncaptured: bool = False,
-    ) -> None:
-        check_choice("mode", mode, Mode)
-        check_choice("isolation", isolation, wire.Isolation)
-        check_choice("clock", clock, ClockKind)
-        itself = None if app is None else (name, app)
-        router = ServiceRouter(servers, inner, policy, itself)
-        super().__init__(name, router, root, token, run_token)
-        self.mode = mode
+    loop: Loop
+    mode: Mode = "export"
+    isolation: wire.Isolation = "per_session"
+    sources: bool = True
+    clock: ClockKind = "active"
+    app: App | None = None
+    write_ahead: bool = False
+    record_requests: bool = True
+    keep_replies: bool = False
+    replay_effects: bool = False
+    allow_uncaptured: bool = False
+
+    holds_images: bool = False
+    supervision: tuple[ActivityRecord, Findings] | None = None
+
+
+class AgentServerCore(RunServer[LoopRun]):
+    """Runs, records and resumes agent loops. `AgentServer` is its public front."""
+
+    def __init__(self, settings: AgentSettings) -> None:
+        check_choice("mode", settings.mode, Mode)
+        check_choice("isolation", settings.isolation, wire.Isolation)
+        check_choice("clock", settings.clock, ClockKind)
+        super().__init__(settings, settings.app)
+        self._settings = settings
+        router = self._router
+        self.mode = settings.mode
         self._gave_up_s = -math.inf
-        self._part = AgentPart(self._rollouts, saves_runs=mode == "export")
+        self._part = AgentPart(self._rollouts, saves_runs=settings.mode == "export")
         self.app.routes[weights.STOP_CLOCKS] = Route(wire.Control, self._stop_clocks)
-        self.app.routes[f"{wire.CHECKPOINT}/drain"] = Route(wire.Drain, self._drain)
-        self.isolation, self._loop, self._sources, self._app = isolation, loop, sources, app
-        self._clock = clock
-        self._records_requests = record_requests
-        self._holds_images = False  # Only a job's readers are sure to fill in its rows.
-        self._keeps_replies = keep_replies
-        self._replays_effects = replay_effects
-        self._allows_uncaptured = allow_uncaptured
-        if write_ahead and mode == "export":
+        self.isolation = settings.isolation
+        self._loop = settings.loop
+        self._app = settings.app
+        self._records_requests = settings.record_requests
+        if settings.write_ahead and settings.mode == "export":
             self._write_ahead = WriteAhead(self.gate.root)
-        models = [router.urls[server] for server in router.services[policy]]
-        self._model_users = ModelUsers(self.app, models)
+        models = [router.urls[server] for server in router.services[settings.policy]]
+        self._model_users = ModelUsers(self.gate, models, self._drain)
+        self.app.routes[f"{wire.CHECKPOINT}/drain"] = Route(wire.Drain, self._model_users.drain)
         self._is_model = router.is_model  # one object for all runs (H20)
         self._watchdog: Watchdog | None = None
         self._trials: Trials | None = None
@@ -187,6 +156,10 @@ class AgentServer(RunServer[LoopRun]):
         plain_threads.install()
         side_effects.install()
         temporary_names.install()
+        if settings.supervision is not None:
+            record, findings = settings.supervision
+            self._watchdog = Watchdog(record)
+            self._trials = Trials(findings, self._watchdog)
 
     def waits_for(self, blocker: str) -> str:
         """Describe what keeps a rollout from pausing, naming the server of a call that hangs.
@@ -246,16 +219,18 @@ class AgentServer(RunServer[LoopRun]):
             plan,
             self.gate.seen_by(request.during_pause),
             self._rollouts.mark_dirty,
-            sources=self._sources,
-            clock=self._clock,
+            sources=self._settings.sources,
+            clock=self._settings.clock,
             write_ahead=self._write_ahead,
             holds=self._holds_of(request),
             unsaved_tools=self._router.unsaved,
         )
-        run.scheduler.replays_effects = self._replays_effects
+        run.scheduler.replays_effects = self._settings.replay_effects
         if plan.journal is not None:
             is_plain = run.aligned and plan.cause != "rescored" and not plan.journal.forks
-            run.may_leave_replay = self._keeps_replies and is_plain and not plan.go_backs_left
+            run.may_leave_replay = (
+                self._settings.keep_replies and is_plain and not plan.go_backs_left
+            )
             # The successor must not inherit this run's context, or its loop's changes to the task.
             again = evolve(request, task=deepcopy(request.task))
             context = copy_context()
@@ -266,7 +241,7 @@ class AgentServer(RunServer[LoopRun]):
         """Install the patches that a run needs, and choose its way to resume."""
         http_clients.install()  # repeated for each run, because a library may be imported late
         signals.install()
-        if self._sources:
+        if self._settings.sources:
             clocks.install(plan.journal.beginning.seed if plan.journal else "")
         return evolve(plan, journal=plan.journal and external.migrated(plan.journal)).with_way()
 
@@ -279,7 +254,7 @@ class AgentServer(RunServer[LoopRun]):
             self._go_back(request, run, detail)
         elif plan.is_fork or plan.way == "rerun_with_steps":
             return
-        elif plan.way == "rerun" or self._keeps_replies:
+        elif plan.way == "rerun" or self._settings.keep_replies:
             log.info("%s runs again, because %s", run.rollout_id, detail)
             if not rerun_reason(run.journal.unrecorded):
                 run.journal.note_unrecorded(DIVERGED)
@@ -322,7 +297,7 @@ class AgentServer(RunServer[LoopRun]):
             verdict = callers.end(run.scheduler, has_failed=has_failed)
         if self._trials is not None:
             self._trials.check_replies(run)
-        if verdict.error is not None and not self._allows_uncaptured:
+        if verdict.error is not None and not self._settings.allow_uncaptured:
             result = None
             error = RunError(AGENT_ERROR, verdict.error)
         if verdict.is_uncertain and not run.over:
@@ -383,7 +358,7 @@ class AgentServer(RunServer[LoopRun]):
         """
         transport = self._new_transport(run, self._router)
         transport.records_requests = self._records_requests
-        transport.holds_images = self._holds_images
+        transport.holds_images = self._settings.holds_images
         transport.calls.can_go_back = self.mode == "export"
         transport.calls.model_users = self._model_users
         run.scheduler.transport = transport
@@ -464,8 +439,8 @@ class AgentServer(RunServer[LoopRun]):
                 self._prepared(ResumePlan(cause="restored", journal=journal)),
                 self.gate.seen_by(request.during_pause),
                 ignore,
-                sources=self._sources,
-                clock=self._clock,
+                sources=self._settings.sources,
+                clock=self._settings.clock,
                 holds=self._holds_of(request),
             )
             journals.append(journal)
@@ -504,11 +479,6 @@ class AgentServer(RunServer[LoopRun]):
             self._restarting = asyncio.create_task(restart(self._watchdog))
 
     # -- under a supervisor ----------------------------------------------------------------------
-
-    def _report_to_supervisor(self, record: ActivityRecord, findings: Findings) -> None:
-        """Publish whose code executes, and act on what has ended earlier processes (L19, L21)."""
-        self._watchdog = Watchdog(record)
-        self._trials = Trials(findings, self._watchdog)
 
     def _code_for_unknown_run(self, request: wire.RunRequest) -> str:
         is_excused = self._trials is not None and self._trials.is_excused(request)
@@ -587,6 +557,88 @@ class AgentServer(RunServer[LoopRun]):
     def check(self, read: Read) -> tuple[dict[str, SavedRun | RetainedResult], wire.Report]:
         """Read and validate this server's snapshot files, and return rollouts and a report."""
         return read_part(read)
+
+
+class AgentServer(AgentServerCore):
+    """Runs an agent loop for each rollout, and records its calls so that a restore can replay them.
+
+    Its attribute `app` is the ASGI app to pass to `serve`. It serves POST /run and the control
+    routes.
+
+    Args:
+        name: The server's name in the trainer's list, such as "agent" or "agent/0".
+        loop: `async def loop(task, http)`, which returns the rollout's result. It calls the model
+            and the tools through the httpx client `http`.
+        servers: The base URL of each server that the loop calls, by name. List replicas as
+            `tools/0` and `tools/1`; the loop calls them as `http://tools`.
+        root: The snapshot root.
+        token: The bearer token of the control routes.
+        run_token: The bearer token of POST /run. Without one, only processes on this host may start
+            rollouts.
+        policy: The name of the model's service in `servers`.
+        mode: Pass "restart_only" if the loop does I/O that cannot be recorded. Its rollouts then
+            start over after a restore.
+        isolation: Pass "shared" if rollouts influence each other, as for `ResourceServer`.
+        sources: Give loops a clock and random numbers that a replay repeats. If False, they get the
+            real ones.
+        clock: With "real", loops read the true time, as for `Job`.
+        inner: A transport for all servers, or one for each name, in place of the network.
+        app: The ASGI app of an agent that is itself a server. It gets requests without quiesce's
+            headers, and the loop's requests to the server `name`, which are part of the run.
+        write_ahead: Keep journals in the root, at most one turn behind, so that a replica can
+            continue from them if this server is lost.
+        record_requests: Record the task and request bodies, so that rollouts can be read, replayed
+            and forked. A restore needs only their digests.
+        keep_replies: If a replay diverges, let the loop start over with its saved replies for equal
+            requests, as a loop that cannot be replayed always does. A `Job` turns this on.
+        replay_effects: Replay a loop that runs blocking commands or creates files, with its old ids
+            and times, instead of running it again. It then finds whatever it named after those.
+        allow_uncaptured: Keep the result of a rollout whose tokens may lack a model call (W77).
+    """
+
+    def __init__(
+        self,
+        name: str,
+        loop: Loop,
+        servers: Mapping[str, str],
+        root: Path | str,
+        token: str | None,
+        *,
+        run_token: str | None = None,
+        policy: str = "policy",
+        mode: Mode = "export",
+        isolation: wire.Isolation = "per_session",
+        sources: bool = True,
+        clock: ClockKind = "active",
+        inner: httpx.AsyncBaseTransport | Mapping[str, httpx.AsyncBaseTransport] | None = None,
+        app: App | None = None,
+        write_ahead: bool = False,
+        record_requests: bool = True,
+        keep_replies: bool = False,
+        replay_effects: bool = False,
+        allow_uncaptured: bool = False,
+    ) -> None:
+        settings = AgentSettings(
+            name=name,
+            loop=loop,
+            servers=servers,
+            root=root,
+            token=token,
+            run_token=run_token,
+            policy=policy,
+            mode=mode,
+            isolation=isolation,
+            sources=sources,
+            clock=clock,
+            inner=inner,
+            app=app,
+            write_ahead=write_ahead,
+            record_requests=record_requests,
+            keep_replies=keep_replies,
+            replay_effects=replay_effects,
+            allow_uncaptured=allow_uncaptured,
+        )
+        super().__init__(settings)
 
 
 def _journal_of(partner: wire.Partner) -> Record | None:

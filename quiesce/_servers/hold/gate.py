@@ -12,7 +12,6 @@ import math
 import threading
 from collections.abc import Callable, Coroutine, Mapping, Sequence
 from functools import partial
-from pathlib import Path
 from typing import Any, Literal, Protocol, TypeVar
 from uuid import uuid4
 
@@ -27,6 +26,7 @@ from quiesce._servers.hold.part import (
     read_part,
     run_disk_io,
 )
+from quiesce._servers.hold.settings import ServerSettings
 from quiesce._servers.hold.writing import Syncing, Writer
 from quiesce.fsm.ports import strict
 from quiesce.fsm.ports.logs import logger
@@ -43,6 +43,7 @@ from quiesce.participants.gym.protocol.weights import WeightsState, pause_id
 from quiesce.storage.folder.location import root_path
 from quiesce.storage.format import names
 from quiesce.storage.format.jsontext import canonical
+from quiesce.storage.parts.log import SMALL_BYTES
 
 log = logger("quiesce.gym.gate")
 
@@ -107,6 +108,7 @@ class ServerGate:
     """Pauses and resumes one server. The gate is closed while the server is paused (H1, H3).
 
     Attributes:
+        settings: What the server was built from.
         root: The snapshot root as this server sees it.
         has_private_root: Whether that is a folder of its own, which lacks most snapshots.
         moved: Whether the part changed while the server had to be quiet.
@@ -118,8 +120,9 @@ class ServerGate:
         stateless: The services that keep no state between calls.
     """
 
-    def __init__(self, part: Part[Any], root: Path | str) -> None:
+    def __init__(self, part: Part[Any], settings: ServerSettings) -> None:
         self.part = part
+        self.settings = settings
         self.drain_mode: Literal["calls", "none"] = "calls"
         self.fence: Fence | None = None
         self.moved = False
@@ -137,27 +140,19 @@ class ServerGate:
         self._changed = asyncio.Event()  # set, and then replaced, whenever the gate changes
         self._blockers_changed = asyncio.Event()  # set when the blockers may have changed
         self._instance = uuid4().hex  # lets the trainer detect a restart
-        self.root = root_path(root)
-        self.has_private_root = False
+        self.root = root_path(settings.root)
+        self.has_private_root = settings.has_private_root
         self._responses: dict[str, _RecordedOperation] = {}  # by event of HOLD
         self._straggler_deadline_s = math.inf
         place = placement.part_folder(part.kind, placement.check_server(part.name))
-        self._writer = Writer(self.root, place, part)
+        small_bytes = 0 if settings.saves_often else SMALL_BYTES
+        self._writer = Writer(
+            self.root, place, part, small_bytes, creates_drafts=settings.has_private_root
+        )
         self._syncing: dict[Fence, Syncing] = {}  # the background write of the last capture
         self._baseline = CommitBaseline(self._writer)
         self._staged_lines: dict[str, SavedLines] = {}
         self._writing: asyncio.Task[wire.Report] | None = None
-
-    def expect_frequent_saves(self) -> None:
-        """Let snapshots share even small records, so that a save writes only changes (F8.9)."""
-        self._writer.share_small_records()
-
-    def use_private_root(self) -> None:
-        """Declare that this server's snapshot folder is not shared with the trainer.
-
-        Snapshot files are then copied between the server's folder and the trainer's.
-        """
-        self.has_private_root = self._writer.creates_drafts = True
 
     def capabilities(
         self,

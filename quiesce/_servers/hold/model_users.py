@@ -12,7 +12,7 @@ import math
 import threading
 import time
 from collections import OrderedDict
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Awaitable, Callable, Iterable, Iterator
 from functools import partial
 from typing import Any
 
@@ -23,12 +23,11 @@ from starlette.datastructures import Headers
 from quiesce._replay.context import CURRENT, TOOL_WORK
 from quiesce._replay.patches import model_clients
 from quiesce._replay.work_time import Stopwatch, real_time_s
-from quiesce._servers.hold.routes import ControlPlane
+from quiesce._servers.hold.gate import ServerGate
 from quiesce._servers.http.asgi import App
 from quiesce.fsm.running.timing import now_s
 from quiesce.participants.gym.protocol import recovery, wire, work
 
-_DRAIN = f"{wire.CHECKPOINT}/drain"
 POLL_S = 0.02
 THREAD_POLL_S = 0.1
 BLOCKED_S = 5.0  # An event loop that is silent for this long may be waiting for a held thread.
@@ -40,10 +39,19 @@ TOGETHER_S = 0.005  # Calls that end within this time of each other were answere
 
 
 class ModelUsers:
-    """The tools or steps of one server. An update's drain waits for their model calls in flight."""
+    """The tools or steps of one server. An update's drain waits for their model calls in flight.
 
-    def __init__(self, app: ControlPlane, models: Iterable[httpx.URL]) -> None:
-        self.gate = app.gate
+    Args:
+        drain_server: The server's own drain, if it is not the gate's.
+    """
+
+    def __init__(
+        self,
+        gate: ServerGate,
+        models: Iterable[httpx.URL],
+        drain_server: Callable[[wire.Drain], Awaitable[wire.Report]] | None = None,
+    ) -> None:
+        self.gate = gate
         self.addresses = {_address(url.scheme, url.host, url.port) for url in models}
         self.working = set[ToolWork]()  # those that have called the model
         self.evaluating = set[ToolWork]()  # those that the current update does not hold
@@ -53,8 +61,7 @@ class ModelUsers:
         # When the last call ended and how long it took, by group and rollout.
         self._answered = OrderedDict[str, dict[str, tuple[float, float]]]()
         self._durations_s = OrderedDict[tuple[str, ...], float]()  # of recent calls to sessions
-        self._drain_server = app.routes[_DRAIN].work
-        app.routes[_DRAIN] = evolve(app.routes[_DRAIN], work=self._drain)
+        self._drain_server = drain_server or gate.drain
 
     def is_updating(self, during_pause: str = "") -> bool:
         gate = self.gate.seen_by(during_pause)
@@ -76,9 +83,10 @@ class ModelUsers:
         with self.admitting:
             return any(tool.model_calls for tool in self.working - {but})
 
-    async def _drain(self, message: wire.Drain) -> wire.Report:
+    async def drain(self, message: wire.Drain) -> wire.Report:
+        """Drain the server. In a weight update, also wait for these model calls."""
         end_s = now_s() + message.timeout_s
-        report: wire.Report = await self._drain_server(message)
+        report = await self._drain_server(message)
         while self.is_updating() and self.has_calls():
             if now_s() >= end_s:
                 blocker = "the model has not answered a call of a tool or step"
@@ -86,9 +94,9 @@ class ModelUsers:
             await asyncio.sleep(POLL_S)
         return report
 
-    def serve_tool(self, app: ControlPlane, *, reports_work: bool) -> None:
-        """Treat each request to this server's app as the work of a tool."""
-        app._app = partial(self._serve, app._app, reports_work=reports_work)
+    def wrap_tool(self, app: App, *, reports_work: bool) -> App:
+        """Return an app that treats each request to `app` as the work of a tool."""
+        return partial(self._serve, app, reports_work=reports_work)
 
     async def _serve(
         self, app: App, scope: Any, receive: Any, send: Any, *, reports_work: bool

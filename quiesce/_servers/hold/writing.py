@@ -59,11 +59,17 @@ class Writer:
     """
 
     def __init__(
-        self, root: Path, place: str, part: Part[Any], small_bytes: int = SMALL_BYTES
+        self,
+        root: Path,
+        place: str,
+        part: Part[Any],
+        small_bytes: int = SMALL_BYTES,
+        *,
+        creates_drafts: bool = False,
     ) -> None:
         self._root, self._place, self._part = root, place, part
         self._small_bytes = small_bytes
-        self.creates_drafts = False  # In a shared root, only the trainer creates them (F5.4).
+        self._creates_drafts = creates_drafts  # In a shared root, only the trainer does (F5.4).
         self._last_draft: str | None = None
         self._sender: DeltaSender | None = None  # tracks what the trainer already knows
         self._log = RecordLog(root)
@@ -79,10 +85,6 @@ class Writer:
     @property
     def is_writing(self) -> bool:
         return self._lock.locked()
-
-    def share_small_records(self) -> None:
-        """Append even small collections to the log, which suits frequent saves (F8.9)."""
-        self._small_bytes = 0
 
     def may_have_drifted(self, export: PartExport, timeout_s: float) -> bool:
         """Return whether a save might write a record whose version has not changed.
@@ -340,7 +342,7 @@ class Writer:
     ) -> tuple[FileEntry, ...]:
         """Write the server's files into a snapshot folder, and return their entries."""
         target = PartFolder(root, folder, self._place)
-        if self.creates_drafts:
+        if self._creates_drafts:
             self._create_draft(root, folder)
         if target.sealed:
             raise Refused(wire.CONFLICT, f"{folder}: {names.SEALED}")

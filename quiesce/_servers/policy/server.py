@@ -20,7 +20,7 @@ from typing import Any, Literal
 from urllib.parse import quote
 
 import httpx
-from attrs import evolve
+from attrs import evolve, field, frozen
 from starlette.requests import Request
 from starlette.responses import Response
 
@@ -28,6 +28,7 @@ from quiesce._servers.hold.gate import GateView, ServerGate
 from quiesce._servers.hold.part import Part, PartExport, Read
 from quiesce._servers.hold.recovery_cache import RecoveryCache
 from quiesce._servers.hold.routes import ControlPlane, Route, inventory_route
+from quiesce._servers.hold.settings import ServerSettings
 from quiesce._servers.http import correction, limits
 from quiesce._servers.http.asgi import (
     CallingRun,
@@ -97,84 +98,67 @@ Tokens = Literal["wanted", "required", "given"]
 LONG_REQUEST_BYTES = 8 * limits.MIB  # Parsing this much takes a few ms; more goes to a thread.
 
 
-class PolicyServer(Part[CallLedger]):
-    """A proxy that forwards model calls to an OpenAI-compatible server and captures tokens.
+@frozen(kw_only=True, repr=False)
+class PolicySettings(ServerSettings):
+    """The arguments of `PolicyServer`, and the settings that only a job chooses.
 
-    Its attribute `app` is the ASGI app to pass to `serve`.
-
-    Args:
-        name: The server's name in the trainer's list, such as "policy" or "policy/0".
-        upstream: The URL of the model server, or of a router in front of several. In a list, the
-            others are replicas that take its rollouts while the first is unreachable.
-        sink: Receives each call's token-capture row before the reply is sent.
-        root: The snapshot root.
-        token: The bearer token of the control routes.
-        policy_version: The version of the weights until the trainer sets one. The attribute of this
-            name may be set at any time.
-        tokens: "wanted" passes on replies without token ids or logprobs, and marks their rows.
-            "required" refuses them. "given" adds nothing to requests, and captures what is there.
-        token_mode: "auto" generates from token ids if the model server can, so that interrupted
-            replies continue. "append_only" also builds each prompt from the previous call's tokens.
-        pause_routes: How to pause the model servers for `engine.paused(generations="freeze")`.
-        model_servers: If `upstream` is a router, the URLs of the model servers behind it. Each of
-            them is paused, and has its cache reset.
-        reset_cache: Whether to reset the model servers' prefix caches after a weight update.
-        versioned_fields: Fields to set in each request at the moment it is sent, such as `{"model":
-            "adapter-{version}"}` or `{"cache_salt": "{incarnation}-{version}"}`. The incarnation is
-            the trainer's start number, which tells apart the versions that a restore uses again.
-        keep_fields: Further fields to capture, such as "request.temperature" or "reply.usage".
-        trained_models: The models whose calls are turns. The default is all. Calls to others are
-            forwarded unchanged, and their tokens are not captured.
-        sampling: Parameters that replace the agent's own in each call to a trained model.
-        model_name: The name that replaces the agent's own in each call to a trained model. Rows
-            have the agent's in `model`, and this one in `sent_model`.
-        check_logprobs: Whether to find out which logprobs vLLM or SGLang reports, by generating
-            three tokens. Rows then record that, and logprobs that ignore the sampling cause a
-            warning.
-        inner: An httpx transport to use instead of the network.
+    Attributes:
+        refuses_turns: Whether to generate no turns, because rollouts are only scored again.
     """
+
+    upstream: str | Sequence[str]
+    sink: CaptureSink
+    policy_version: int = 0
+    tokens: Tokens = "wanted"
+    token_mode: TokenMode = "off"
+    pause_routes: Known | PauseRoutes | None = None
+    model_servers: Sequence[str] = ()
+    reset_cache: bool = True
+    versioned_fields: Mapping[str, str] | None = None
+    keep_fields: Iterable[str] = ()
+    trained_models: ModelNames = None
+    sampling: Sampling | None = None
+    model_name: str | None = None
+    check_logprobs: bool = False
+    inner: httpx.AsyncBaseTransport | None = None
+
+    refuses_turns: bool = field(default=False, alias="_refuses_turns")
+
+
+class PolicyServerCore(Part[CallLedger]):
+    """Forwards model calls and captures their tokens. `PolicyServer` is its public front."""
 
     kind: wire.Kind = "policy"
 
-    def __init__(
-        self,
-        name: str,
-        upstream: str | Sequence[str],
-        sink: CaptureSink,
-        root: Path | str,
-        token: str | None,
-        *,
-        policy_version: int = 0,
-        tokens: Tokens = "wanted",
-        token_mode: TokenMode = "off",
-        pause_routes: Known | PauseRoutes | None = None,
-        model_servers: Sequence[str] = (),
-        reset_cache: bool = True,
-        versioned_fields: Mapping[str, str] | None = None,
-        keep_fields: Iterable[str] = (),
-        trained_models: ModelNames = None,
-        sampling: Sampling | None = None,
-        model_name: str | None = None,
-        check_logprobs: bool = False,
-        inner: httpx.AsyncBaseTransport | None = None,
-        _refuses_turns: bool = False,
-    ) -> None:
-        check_choice("tokens", tokens, Tokens)
-        check_choice("token_mode", token_mode, TokenMode)
-        self.name = name
-        self._trained = TrainedModels.of(trained_models)
-        self._refuses_turns = _refuses_turns
-        self._sampler = Sampler(name, sampling, check_logprobs=check_logprobs)
-        self._renaming = {"model": model_name} if model_name else {}
+    def __init__(self, settings: PolicySettings) -> None:
+        check_choice("tokens", settings.tokens, Tokens)
+        check_choice("token_mode", settings.token_mode, TokenMode)
+        self.name = settings.name
+        self._trained = TrainedModels.of(settings.trained_models)
+        self._refuses_turns = settings.refuses_turns
+        self._sampler = Sampler(
+            settings.name, settings.sampling, check_logprobs=settings.check_logprobs
+        )
+        self._renaming = {"model": settings.model_name} if settings.model_name else {}
         self._first_models: set[str] = set()  # at most two
-        self._capture = Capture(name, sink, tokens=tokens, keep_fields=keep_fields)
+        self._capture = Capture(
+            settings.name, settings.sink, tokens=settings.tokens, keep_fields=settings.keep_fields
+        )
         self._generator = TokenGenerator(
-            name, token_mode, self._capture.counts, versioned_fields or ()
+            settings.name,
+            settings.token_mode,
+            self._capture.counts,
+            settings.versioned_fields or (),
         )
         self._abortable_calls = dict[asyncio.Timeout, None]()  # in order
-        urls: Sequence[Any] = upstream if isinstance(upstream, list | tuple) else [upstream]
+        urls: Sequence[Any] = (
+            settings.upstream
+            if isinstance(settings.upstream, list | tuple)
+            else [settings.upstream]
+        )
         upstreams = [
-            Upstream(url, adds_fields=tokens != "given", inner=inner) for url in urls or [""]
+            Upstream(url, adds_fields=settings.tokens != "given", inner=settings.inner)
+            for url in urls or [""]
         ]
         self._upstream = upstreams[0]
         self._ledgers = TrackedDict[CallLedger]()
@@ -187,21 +171,26 @@ class PolicyServer(Part[CallLedger]):
         self._part = ledgers.LedgerPart(
             self._ledgers, self._received.lists["continuations"], self._capture.counts
         )
-        self.gate, self._reply_cache = ServerGate(self, root), ReplyCache()
-        routes = routes_of(pause_routes)
-        servers = model_servers_at(model_servers, self._upstream.client, routes)
+        self.gate = ServerGate(self, settings)
+        self._reply_cache = ReplyCache()
+        routes = routes_of(settings.pause_routes)
+        servers = model_servers_at(settings.model_servers, self._upstream.client, routes)
         replicas = {one: model_servers_at((), one.client, routes)[0] for one in upstreams[1:]}
         # With `model_servers`, the upstreams are routers, which cannot be paused.
         self._freezer = Freezer(
             self.gate,
             servers,
             routes,
-            [] if model_servers else [*replicas.values()],
+            [] if settings.model_servers else [*replicas.values()],
             self._model_time.set_frozen,
         )
         self._trial_lease = TrialLease()
         self._updates = Updates(
-            self.gate, servers, policy_version, versioned_fields or {}, reset_cache=reset_cache
+            self.gate,
+            servers,
+            settings.policy_version,
+            settings.versioned_fields or {},
+            reset_cache=settings.reset_cache,
         )
         on_first_use = partial(self._on_first_use, replicas)
         self._replicas = ModelReplicas(upstreams, on_first_use, self._updates.has_updates)
@@ -209,7 +198,9 @@ class PolicyServer(Part[CallLedger]):
         self._recovery_cache = RecoveryCache[CallLedger](
             self.gate, self._on_recall, lambda saved: saved.tokens
         )
-        self.app = ControlPlane(self._serve, self.gate, self.capabilities, token, self._routes())
+        self.app = ControlPlane(
+            self._serve, self.gate, self.capabilities, settings.token, self._routes()
+        )
 
     def _on_first_use(self, replicas: Mapping[Upstream, ModelServer], upstream: Upstream) -> None:
         """Include a replica in later weight updates, because calls are about to move to it."""
@@ -928,6 +919,90 @@ class PolicyServer(Part[CallLedger]):
     def live_runs(self) -> int:
         """Return the number of rollouts whose model calls this server tracks."""
         return len(self._ledgers.entries)
+
+
+class PolicyServer(PolicyServerCore):
+    """A proxy that forwards model calls to an OpenAI-compatible server and captures tokens.
+
+    Its attribute `app` is the ASGI app to pass to `serve`.
+
+    Args:
+        name: The server's name in the trainer's list, such as "policy" or "policy/0".
+        upstream: The URL of the model server, or of a router in front of several. In a list, the
+            others are replicas that take its rollouts while the first is unreachable.
+        sink: Receives each call's token-capture row before the reply is sent.
+        root: The snapshot root.
+        token: The bearer token of the control routes.
+        policy_version: The version of the weights until the trainer sets one. The attribute of this
+            name may be set at any time.
+        tokens: "wanted" passes on replies without token ids or logprobs, and marks their rows.
+            "required" refuses them. "given" adds nothing to requests, and captures what is there.
+        token_mode: "auto" generates from token ids if the model server can, so that interrupted
+            replies continue. "append_only" also builds each prompt from the previous call's tokens.
+        pause_routes: How to pause the model servers for `engine.paused(generations="freeze")`.
+        model_servers: If `upstream` is a router, the URLs of the model servers behind it. Each of
+            them is paused, and has its cache reset.
+        reset_cache: Whether to reset the model servers' prefix caches after a weight update.
+        versioned_fields: Fields to set in each request at the moment it is sent, such as `{"model":
+            "adapter-{version}"}` or `{"cache_salt": "{incarnation}-{version}"}`. The incarnation is
+            the trainer's start number, which tells apart the versions that a restore uses again.
+        keep_fields: Further fields to capture, such as "request.temperature" or "reply.usage".
+        trained_models: The models whose calls are turns. The default is all. Calls to others are
+            forwarded unchanged, and their tokens are not captured.
+        sampling: Parameters that replace the agent's own in each call to a trained model.
+        model_name: The name that replaces the agent's own in each call to a trained model. Rows
+            have the agent's in `model`, and this one in `sent_model`.
+        check_logprobs: Whether to find out which logprobs vLLM or SGLang reports, by generating
+            three tokens. Rows then record that, and logprobs that ignore the sampling cause a
+            warning.
+        inner: An httpx transport to use instead of the network.
+    """
+
+    def __init__(
+        self,
+        name: str,
+        upstream: str | Sequence[str],
+        sink: CaptureSink,
+        root: Path | str,
+        token: str | None,
+        *,
+        policy_version: int = 0,
+        tokens: Tokens = "wanted",
+        token_mode: TokenMode = "off",
+        pause_routes: Known | PauseRoutes | None = None,
+        model_servers: Sequence[str] = (),
+        reset_cache: bool = True,
+        versioned_fields: Mapping[str, str] | None = None,
+        keep_fields: Iterable[str] = (),
+        trained_models: ModelNames = None,
+        sampling: Sampling | None = None,
+        model_name: str | None = None,
+        check_logprobs: bool = False,
+        inner: httpx.AsyncBaseTransport | None = None,
+        _refuses_turns: bool = False,
+    ) -> None:
+        settings = PolicySettings(
+            name=name,
+            upstream=upstream,
+            sink=sink,
+            root=root,
+            token=token,
+            policy_version=policy_version,
+            tokens=tokens,
+            token_mode=token_mode,
+            pause_routes=pause_routes,
+            model_servers=model_servers,
+            reset_cache=reset_cache,
+            versioned_fields=versioned_fields,
+            keep_fields=keep_fields,
+            trained_models=trained_models,
+            sampling=sampling,
+            model_name=model_name,
+            check_logprobs=check_logprobs,
+            inner=inner,
+            _refuses_turns=_refuses_turns,
+        )
+        super().__init__(settings)
 
 
 class _StreamedResponse(Response):

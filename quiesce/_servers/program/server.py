@@ -63,8 +63,7 @@ from quiesce._servers.program.state_gc import StateCollector
 from quiesce._servers.runs import outages
 from quiesce._servers.runs.resume import plan_for
 from quiesce._servers.runs.rollout_states import GATE, RetainedResult, SavedRun
-from quiesce._servers.runs.server import RunServer
-from quiesce._servers.runs.service_router import ServiceRouter
+from quiesce._servers.runs.server import RunServer, RunSettings
 from quiesce.fsm.ports.daemons import to_daemon
 from quiesce.fsm.ports.outcome import Refused
 from quiesce.fsm.ports.parsing import check_choice
@@ -143,101 +142,78 @@ class Finished:
         return await self._program.run(words)
 
 
-class ProgramServer(RunServer[ProgramRun]):
-    """An agent server that runs a command-line agent in a sandbox (docs/reference/programs.md).
+@frozen(kw_only=True, repr=False)
+class ProgramSettings(RunSettings):
+    """The arguments of `ProgramServer`."""
 
-    Its attribute `app` is the ASGI app to pass to `serve`. In `command`, `env` and `files`,
-    `{name}` stands for that field of the task, and `{url}` for the URL at which the program reaches
-    its model.
+    command: Command
+    sandbox: Sandbox
+    reward: Callable[[Finished], Any] | None = None
+    env: Mapping[str, Any] | None = None
+    files: Mapping[str, str] | None = None
+    resume: ResumeMethod | Sequence[ResumeMethod] = ("replay", "handoff")
+    max_turns: int | None = None
+    max_tokens: int | None = None
+    max_active_s: float | Callable[[Mapping[str, Any]], float | None] | None = None
+    trained_models: ModelNames = None
+    keep_save_points: Path | str | None = None
+    random_names: str | Sequence[str] = ()
+    helper_commands: str | Sequence[str] = ()
+    door_host: str = LOOPBACK
+    door_port: int = 0
+    scratch: Path | str | None = None
 
-    The limits `max_turns`, `max_tokens` and `max_active_s` count across restores. A rollout that
-    reaches one is ended and gets its reward.
+    @property
+    def resume_methods(self) -> tuple[ResumeMethod, ...]:
+        """The methods by which programs resume in `sandbox`. Raises ValueError."""
+        return _resume_methods(self.resume, self.sandbox)
 
-    Args:
-        name: The server's name in the trainer's list.
-        command: The program and its arguments.
-        servers: As for `AgentServer`.
-        root: The snapshot root.
-        token: The bearer token of the control routes.
-        sandbox: Where the program runs.
-        reward: A function of `Finished`, async or not, that returns a number or the complete result
-            as a dict.
-        env: Environment variables. OPENAI_BASE_URL and ANTHROPIC_BASE_URL are already set.
-        files: Text to write before the start, by path relative to the home folder.
-        resume: The methods by which a restored program may continue, in order of preference. If
-            none works, it starts over. A sandbox that saves processes always uses "memory".
-        max_turns: The most model calls of a rollout.
-        max_tokens: The most generated tokens of a rollout.
-        max_active_s: The most seconds of a rollout, not counting pauses, or a function of the task
-            that returns them.
-        trained_models: As for `PolicyServer`. Only their calls use up turns and tokens.
-        keep_save_points: A folder in which to retain every save point, so that rollouts can be
-            forked. Replicas must share it.
-        random_names: Regular expressions for the parts of the program's shell commands that differ
-            at each start.
-        helper_commands: Regular expressions for the program's own commands that a replay must run
-            again.
-        run_token: As for `AgentServer`.
-        policy: As for `AgentServer`.
-        door_host: The host of the gateway through which sandboxes reach this server.
-        door_port: The gateway's port. 0 picks a free one.
-        scratch: A folder for saved files that are not in a snapshot yet.
-        inner: As for `AgentServer`.
-    """
 
-    def __init__(
-        self,
-        name: str,
-        command: Command,
-        servers: Mapping[str, str],
-        root: Path | str,
-        token: str | None,
-        *,
-        sandbox: Sandbox,
-        reward: Callable[[Finished], Any] | None = None,
-        env: Mapping[str, Any] | None = None,
-        files: Mapping[str, str] | None = None,
-        resume: ResumeMethod | Sequence[ResumeMethod] = ("replay", "handoff"),
-        max_turns: int | None = None,
-        max_tokens: int | None = None,
-        max_active_s: float | Callable[[Mapping[str, Any]], float | None] | None = None,
-        trained_models: ModelNames = None,
-        keep_save_points: Path | str | None = None,
-        random_names: str | Sequence[str] = (),
-        helper_commands: str | Sequence[str] = (),
-        run_token: str | None = None,
-        policy: str = "policy",
-        door_host: str = LOOPBACK,
-        door_port: int = 0,
-        scratch: Path | str | None = None,
-        inner: httpx.AsyncBaseTransport | Mapping[str, httpx.AsyncBaseTransport] | None = None,
-    ) -> None:
-        self._resume_methods_of = partial(_resume_methods, resume)
-        self._resume_methods = self._resume_methods_of(sandbox)
-        _check_arguments(sandbox, reward, door_host)
-        super().__init__(name, ServiceRouter(servers, inner, policy), root, token, run_token)
-        self._command_line = CommandLine.of(command, env or {}, files or {})
-        add_known_keys({name: str(value) for name, value in (env or {}).items()}, ())
-        self._sandbox, self._reward, self.counts = sandbox, reward, Counter[str]()
-        folder = None if scratch is None else Path(scratch).expanduser().absolute()
+class ProgramServerCore(RunServer[ProgramRun]):
+    """Runs, saves and resumes programs in sandboxes. `ProgramServer` is its public front."""
+
+    def __init__(self, settings: ProgramSettings) -> None:
+        self._resume_methods_of = partial(_resume_methods, settings.resume)
+        self._resume_methods = settings.resume_methods
+        _check_arguments(settings.sandbox, settings.reward, settings.door_host)
+        super().__init__(settings)
+        self._command_line = CommandLine.of(
+            settings.command, settings.env or {}, settings.files or {}
+        )
+        add_known_keys({name: str(value) for name, value in (settings.env or {}).items()}, ())
+        self._sandbox = settings.sandbox
+        self._reward = settings.reward
+        self.counts = Counter[str]()
+        folder = (
+            None if settings.scratch is None else Path(settings.scratch).expanduser().absolute()
+        )
         if folder is not None:
             folder.mkdir(parents=True, exist_ok=True)
         self._new_contents = partial(Contents, folder)
         self._part = self._programs = saved.ProgramPart(self._rollouts)
-        service = placement.service_of(name)
+        service = placement.service_of(settings.name)
         self._state_collector = StateCollector(
-            sandbox, root_path(root), service, folder, self._states
+            settings.sandbox, root_path(settings.root), service, folder, self._states
         )
         archive = None
-        if keep_save_points is not None:
-            archive = SavePointArchive(resolve_user_path(keep_save_points), self._new_contents)
+        if settings.keep_save_points is not None:
+            archive = SavePointArchive(
+                resolve_user_path(settings.keep_save_points), self._new_contents
+            )
         self._context = ProgramContext(
-            sandbox, self.gate, self._router, self.counts, self._note_state,
-            self._resume_methods, Limits(max_turns, max_tokens, max_active_s),
-            CommandPatterns.of(random_names, helper_commands), archive,
-            TrainedModels.of(trained_models),
-        )  # fmt: skip
-        self._gateway, self._gateway_address = SandboxGateway(self._router), (door_port, door_host)
+            settings.sandbox,
+            self.gate,
+            self._router,
+            self.counts,
+            self._note_state,
+            self._resume_methods,
+            Limits(settings.max_turns, settings.max_tokens, settings.max_active_s),
+            CommandPatterns.of(settings.random_names, settings.helper_commands),
+            archive,
+            TrainedModels.of(settings.trained_models),
+        )
+        self._gateway = SandboxGateway(self._router)
+        self._gateway_address = (settings.door_port, settings.door_host)
         self._gateway_url, self._listening = "", contextlib.AsyncExitStack()
         self._busy = set[asyncio.Task[Any]]()  # tasks that own a sandbox
         self.app.routes[f"{wire.CHECKPOINT}/status"] = Route(wire.Control, self._status)
@@ -689,6 +665,103 @@ class ProgramServer(RunServer[ProgramRun]):
         ]
         for newest in (*self._programs.points.entries.values(), *points):
             yield from (point.state for point in newest.with_fallbacks())
+
+
+class ProgramServer(ProgramServerCore):
+    """An agent server that runs a command-line agent in a sandbox (docs/reference/programs.md).
+
+    Its attribute `app` is the ASGI app to pass to `serve`. In `command`, `env` and `files`,
+    `{name}` stands for that field of the task, and `{url}` for the URL at which the program reaches
+    its model.
+
+    The limits `max_turns`, `max_tokens` and `max_active_s` count across restores. A rollout that
+    reaches one is ended and gets its reward.
+
+    Args:
+        name: The server's name in the trainer's list.
+        command: The program and its arguments.
+        servers: As for `AgentServer`.
+        root: The snapshot root.
+        token: The bearer token of the control routes.
+        sandbox: Where the program runs.
+        reward: A function of `Finished`, async or not, that returns a number or the complete result
+            as a dict.
+        env: Environment variables. OPENAI_BASE_URL and ANTHROPIC_BASE_URL are already set.
+        files: Text to write before the start, by path relative to the home folder.
+        resume: The methods by which a restored program may continue, in order of preference. If
+            none works, it starts over. A sandbox that saves processes always uses "memory".
+        max_turns: The most model calls of a rollout.
+        max_tokens: The most generated tokens of a rollout.
+        max_active_s: The most seconds of a rollout, not counting pauses, or a function of the task
+            that returns them.
+        trained_models: As for `PolicyServer`. Only their calls use up turns and tokens.
+        keep_save_points: A folder in which to retain every save point, so that rollouts can be
+            forked. Replicas must share it.
+        random_names: Regular expressions for the parts of the program's shell commands that differ
+            at each start.
+        helper_commands: Regular expressions for the program's own commands that a replay must run
+            again.
+        run_token: As for `AgentServer`.
+        policy: As for `AgentServer`.
+        door_host: The host of the gateway through which sandboxes reach this server.
+        door_port: The gateway's port. 0 picks a free one.
+        scratch: A folder for saved files that are not in a snapshot yet.
+        inner: As for `AgentServer`.
+    """
+
+    def __init__(
+        self,
+        name: str,
+        command: Command,
+        servers: Mapping[str, str],
+        root: Path | str,
+        token: str | None,
+        *,
+        sandbox: Sandbox,
+        reward: Callable[[Finished], Any] | None = None,
+        env: Mapping[str, Any] | None = None,
+        files: Mapping[str, str] | None = None,
+        resume: ResumeMethod | Sequence[ResumeMethod] = ("replay", "handoff"),
+        max_turns: int | None = None,
+        max_tokens: int | None = None,
+        max_active_s: float | Callable[[Mapping[str, Any]], float | None] | None = None,
+        trained_models: ModelNames = None,
+        keep_save_points: Path | str | None = None,
+        random_names: str | Sequence[str] = (),
+        helper_commands: str | Sequence[str] = (),
+        run_token: str | None = None,
+        policy: str = "policy",
+        door_host: str = LOOPBACK,
+        door_port: int = 0,
+        scratch: Path | str | None = None,
+        inner: httpx.AsyncBaseTransport | Mapping[str, httpx.AsyncBaseTransport] | None = None,
+    ) -> None:
+        settings = ProgramSettings(
+            name=name,
+            command=command,
+            servers=servers,
+            root=root,
+            token=token,
+            sandbox=sandbox,
+            reward=reward,
+            env=env,
+            files=files,
+            resume=resume,
+            max_turns=max_turns,
+            max_tokens=max_tokens,
+            max_active_s=max_active_s,
+            trained_models=trained_models,
+            keep_save_points=keep_save_points,
+            random_names=random_names,
+            helper_commands=helper_commands,
+            run_token=run_token,
+            policy=policy,
+            door_host=door_host,
+            door_port=door_port,
+            scratch=scratch,
+            inner=inner,
+        )
+        super().__init__(settings)
 
 
 async def _wait_for_exit(attempt: ProgramAttempt, program: Program) -> Exit:

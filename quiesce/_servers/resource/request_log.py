@@ -13,7 +13,7 @@ import hashlib
 import time
 from collections.abc import Callable, Mapping, MutableMapping
 from time import monotonic_ns  # the real one: patches leave this package alone
-from typing import TYPE_CHECKING, Any, ClassVar
+from typing import TYPE_CHECKING, Any
 from urllib.parse import quote
 
 from attrs import evolve, field, frozen
@@ -129,9 +129,6 @@ class RequestLog:
         seed: Another log's seed, so that this one draws the same random numbers.
     """
 
-    # A job's tool has a process to itself. With real clocks, its sessions count the downtime.
-    has_real_clock: ClassVar[bool] = False
-
     def __init__(self, saved: SavedLog | None = None, *, seed: str = "") -> None:
         self._saved = saved if saved is not None and saved.asked else None
         begun = None if self._saved is None else self._saved.beginning
@@ -178,9 +175,17 @@ class RequestLog:
         return self._sources if self._open_requests else None
 
     async def call_and_log(
-        self, app: App, scope: MutableMapping[str, Any], body: bytes
+        self,
+        app: App,
+        scope: MutableMapping[str, Any],
+        body: bytes,
+        *,
+        counts_downtime: bool = False,
     ) -> tuple[Reply, bool]:
-        """Call the app and log the request. Return the reply and whether it succeeded."""
+        """Call the app and log the request. Return the reply and whether it succeeded.
+
+        With `counts_downtime`, a replayed session's clock catches up with the real time.
+        """
         if self._sources is None:
             self._sources = self._new_sources(Reads())
         clock = self._sources.clock
@@ -188,7 +193,7 @@ class RequestLog:
         epoch_us = clock.epoch_ns // 1000
         now_us = _now_us()
         if self._ahead_us is None:
-            downtime_us = _wall_us() - epoch_us - stood_at_us if self.has_real_clock else 0
+            downtime_us = _wall_us() - epoch_us - stood_at_us if counts_downtime else 0
             self._ahead_us = stood_at_us + downtime_us - now_us
         at_us = max(now_us + self._ahead_us, stood_at_us)
         request = _log_entry(scope, body, at_us, at_us + epoch_us)

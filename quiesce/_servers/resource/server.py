@@ -9,20 +9,24 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import itertools
-from collections.abc import Callable, Coroutine, Iterable, Iterator, Mapping
+from collections.abc import Callable, Coroutine, Iterable, Iterator, Mapping, Sequence
 from functools import partial
 from pathlib import Path
 from typing import Any, TypeVar
 
-from attrs import evolve
+import httpx
+from attrs import evolve, frozen
 from starlette.requests import Request
 from starlette.responses import Response
 
 from quiesce._replay.other_hosts import is_model_call
+from quiesce._replay.thread_clock import ClockKind
 from quiesce._servers.hold.gate import GateView, ServerGate
+from quiesce._servers.hold.model_users import ModelUsers
 from quiesce._servers.hold.part import Part, PartExport, Read
 from quiesce._servers.hold.recovery_cache import RecoveryCache
 from quiesce._servers.hold.routes import ControlPlane, Route, inventory_route
+from quiesce._servers.hold.settings import ServerSettings
 from quiesce._servers.http import limits
 from quiesce._servers.http.asgi import (
     App,
@@ -87,89 +91,89 @@ ORPHAN_TIMEOUT_S = 60.0  # for a call whose rollout is over, which may still be 
 _NOT_FOR_APP = recovery.MAY_DEFER.encode(), recovery.OPEN_CALLS.encode()
 
 
-class ResourceServer(Part[ResourceSession]):
-    """Wraps the ASGI app of a tool or an environment, so that its sessions are saved.
+@frozen(kw_only=True, repr=False)
+class ResourceSettings(ServerSettings):
+    """The arguments of `ResourceServer`, and the settings that only a job chooses.
 
-    Its attribute `app` is the ASGI app to pass to `serve`.
-
-    Args:
-        name: The server's name in the trainer's list, such as "tools" or "tools/0".
-        app: The ASGI app to wrap.
-        codec: Exports and imports the app's sessions.
-        root: The snapshot root.
-        token: The bearer token of the control routes.
-        mode: How sessions are saved. "export" uses the codec, and is the default with one. "replay"
-            saves a session's requests, for apps whose responses depend only on those and that have
-            no effects elsewhere. "stateless" is for apps that keep nothing between calls.
-            "restart_only", the default without a codec, makes rollouts that used the server start
-            over after a restore.
-        isolation: Pass "shared" if sessions influence each other. Then a save waits for the
-            running calls, and no session can be left out of it or moved to another replica.
-        format_version: The version of the saved sessions. A snapshot of another one is refused.
-        reads: The paths whose requests change nothing.
-        forkable: Declares that the app finds a session by the header `x-quiesce-rollout` alone, not
-            by an id or a cookie in the request. Forks can call only such servers, and in replay
-            mode only their live sessions can be rewound.
-
-    Raises:
-        ValueError: `mode` does not fit `codec` or `isolation`.
+    Attributes:
+        agents_rerun: Whether a restored agent sends all its calls again, to a new session (H26).
+        clock: With "real", the clocks of replayed sessions count the downtime.
+        models: The URLs of the model. The app's own calls to them stay out of weight updates (U6).
+        reports_work: With `models`, whether responses say how long the app has worked on them.
+        middleware: Wraps the handler of all requests outside the control routes.
     """
+
+    app: App
+    codec: SessionCodec | None = None
+    mode: Mode | None = None
+    isolation: wire.Isolation = "per_session"
+    format_version: int = 1
+    reads: Iterable[str] = ()
+    forkable: bool = False
+
+    agents_rerun: bool = False
+    clock: ClockKind = "active"
+    models: Sequence[str] = ()
+    reports_work: bool = False
+    middleware: Callable[[App], App] | None = None
+
+
+class ResourceServerCore(Part[ResourceSession]):
+    """Serves a tool and saves its sessions. `ResourceServer` is its public front."""
 
     kind: wire.Kind = "resource"
     # Numbers the generations of sessions in this process. A restore starts a new one, so that an
     # app without a codec does not find the old sessions.
     _generations = itertools.count()
 
-    def __init__(
-        self,
-        name: str,
-        app: App,
-        codec: SessionCodec | None = None,
-        *,
-        root: Path | str,
-        token: str | None,
-        mode: Mode | None = None,
-        isolation: wire.Isolation = "per_session",
-        format_version: int = 1,
-        reads: Iterable[str] = (),
-        forkable: bool = False,
-    ) -> None:
-        self.mode = mode or ("restart_only" if codec is None else "export")
+    def __init__(self, settings: ResourceSettings) -> None:
+        self.mode = settings.mode or ("restart_only" if settings.codec is None else "export")
         check_choice("mode", self.mode, Mode)
-        check_choice("isolation", isolation, wire.Isolation)
-        if (self.mode == "export") != (codec is not None):
-            raise ValueError(f"{name}: mode 'export' needs a codec, and other modes take none")
-        if (self.mode, isolation) == ("replay", "shared"):
+        check_choice("isolation", settings.isolation, wire.Isolation)
+        if (self.mode == "export") != (settings.codec is not None):
             raise ValueError(
-                f"{name}: mode 'replay' rebuilds each session on its own, so it cannot save "
-                "shared state. Use a codec."
+                f"{settings.name}: mode 'export' needs a codec, and other modes take none"
             )
-        self._forkable = forkable
-        self.name, self.isolation, self._protocols = (
-            name,
-            isolation,
-            ProtocolState(codec, self.mode),
-        )
-        self._states = CodecAdapter(self._protocols, isolation)
+        if (self.mode, settings.isolation) == ("replay", "shared"):
+            raise ValueError(
+                f"{settings.name}: mode 'replay' rebuilds each session on its own, so it cannot "
+                "save shared state. Use a codec."
+            )
+        self._settings = settings
+        self._forkable = settings.forkable
+        self.name = settings.name
+        self.isolation = settings.isolation
+        self._protocols = ProtocolState(settings.codec, self.mode)
+        self._states = CodecAdapter(self._protocols, settings.isolation)
         self._sessions = TrackedDict[ResourceSession]()
         shared = self.isolation == "shared"
-        self._part = saved.SessionsPart(self._sessions, self._protocols, self.mode, shared=shared)
+        self._part = saved.SessionsPart(
+            self._sessions,
+            self._protocols,
+            self.mode,
+            shared=shared,
+            agents_rerun=settings.agents_rerun,
+        )
         self._overdue: dict[str, object] = {}  # by rollout, the call that a hold gave up on
         self._staged = {}
         self._calls, self._reply_cache = CallTracker(), ReplyCache()
         self._calls_without_rollout = 0  # number of calls in flight that belong to no rollout
         self._retiring: dict[str, asyncio.Task[None]] = {}
         self._rebuilds = Rebuilds()
-        self._shared_calls = SharedCalls(name)
+        self._shared_calls = SharedCalls(settings.name)
         self._frozen = False
         self._oldest_incarnation = 0
         self._used, self._generation = False, next(self._generations)
-        self.gate = ServerGate(self, root)
+        self.gate = ServerGate(self, settings)
         self._recovery_cache = RecoveryCache[ResourceSession](
             self.gate, self._on_recall, lambda session: session.revision
         )
-        self._reads = frozenset([reads] if isinstance(reads, str) else reads)
-        self.inner, self._codec, self._format_version = app, codec, format_version
+        self._reads = frozenset(
+            [settings.reads] if isinstance(settings.reads, str) else settings.reads
+        )
+        self.inner = settings.app
+        self._codec = settings.codec
+        self._format_version = settings.format_version
         self._tasks: set[asyncio.Task[Response]] = set()
         extra = {
             wire.RETIRE: Route(wire.Retire, self._retire, limits.LISTS_BYTES),
@@ -178,7 +182,14 @@ class ResourceServer(Part[ResourceSession]):
             branching.LOOKUP: Route(branching.Lookup, self._lookup, response_type=branching.Copy),
             branching.OFFER: Route(branching.Offer, self._offer, limits.LISTS_BYTES),
         }
-        self.app = ControlPlane(self._serve, self.gate, self.capabilities, token, extra)
+        serve: App = self._serve
+        if settings.models:
+            users = ModelUsers(self.gate, map(httpx.URL, settings.models))
+            extra[f"{wire.CHECKPOINT}/drain"] = Route(wire.Drain, users.drain)
+            serve = users.wrap_tool(serve, reports_work=settings.reports_work)
+        if settings.middleware is not None:
+            serve = settings.middleware(serve)
+        self.app = ControlPlane(serve, self.gate, self.capabilities, settings.token, extra)
 
     def _app(self, rollout_id: str) -> App:
         """Return the wrapped app, as this rollout's calls reach it."""
@@ -562,7 +573,7 @@ class ResourceServer(Part[ResourceSession]):
         calls. `branch` marks a fork or a truncated journal, which is rewound at once. A crash
         recovery rewinds no lost session until the trainer has named the snapshot to recover from.
         """
-        is_rerun = self._part.agents_rerun and branch and not limit
+        is_rerun = self._settings.agents_rerun and branch and not limit
         if (self.mode == "restart_only" and not is_rerun) or self.isolation == "shared":
             raise Refused(
                 wire.RESTART_ONLY,
@@ -664,14 +675,19 @@ class ResourceServer(Part[ResourceSession]):
         scope = self._scope(rollout_id, session, request)
         body = request.body
         recorded = self.mode == "replay" or is_handshake(body)
-        handle = session.log.call_and_log if recorded else call_buffered
-        reply, succeeded = await handle(self._app(rollout_id), scope, body)
+        app = self._app(rollout_id)
+        if recorded:
+            reply, succeeded = await session.log.call_and_log(
+                app, scope, body, counts_downtime=self._settings.clock == "real"
+            )
+        else:
+            reply, succeeded = await call_buffered(app, scope, body)
         if group is not None:
             group.check_not_cancelled()
         # An app's own error is a response like any other, and the rollout continues from it.
         if not succeeded and ends.HEADER in dict(reply.headers):
             session.uncertain = True
-        elif self._part.agents_rerun and _is_model_error(scope["path"], body, reply):
+        elif self._settings.agents_rerun and _is_model_error(scope["path"], body, reply):
             # It has changed nothing, and the agent server may send the call again (W84).
             return at_revision(with_chain(reply, session.chain), session.revision)
         identity, reply = identity.on(session), chained(session.chain, digest, reply)
@@ -959,6 +975,63 @@ class ResourceServer(Part[ResourceSession]):
     def live_runs(self) -> int:
         """Return the number of rollouts that have a session here."""
         return len(self._sessions.entries)
+
+
+class ResourceServer(ResourceServerCore):
+    """Wraps the ASGI app of a tool or an environment, so that its sessions are saved.
+
+    Its attribute `app` is the ASGI app to pass to `serve`.
+
+    Args:
+        name: The server's name in the trainer's list, such as "tools" or "tools/0".
+        app: The ASGI app to wrap.
+        codec: Exports and imports the app's sessions.
+        root: The snapshot root.
+        token: The bearer token of the control routes.
+        mode: How sessions are saved. "export" uses the codec, and is the default with one. "replay"
+            saves a session's requests, for apps whose responses depend only on those and that have
+            no effects elsewhere. "stateless" is for apps that keep nothing between calls.
+            "restart_only", the default without a codec, makes rollouts that used the server start
+            over after a restore.
+        isolation: Pass "shared" if sessions influence each other. Then a save waits for the
+            running calls, and no session can be left out of it or moved to another replica.
+        format_version: The version of the saved sessions. A snapshot of another one is refused.
+        reads: The paths whose requests change nothing.
+        forkable: Declares that the app finds a session by the header `x-quiesce-rollout` alone, not
+            by an id or a cookie in the request. Forks can call only such servers, and in replay
+            mode only their live sessions can be rewound.
+
+    Raises:
+        ValueError: `mode` does not fit `codec` or `isolation`.
+    """
+
+    def __init__(
+        self,
+        name: str,
+        app: App,
+        codec: SessionCodec | None = None,
+        *,
+        root: Path | str,
+        token: str | None,
+        mode: Mode | None = None,
+        isolation: wire.Isolation = "per_session",
+        format_version: int = 1,
+        reads: Iterable[str] = (),
+        forkable: bool = False,
+    ) -> None:
+        settings = ResourceSettings(
+            name=name,
+            app=app,
+            codec=codec,
+            root=root,
+            token=token,
+            mode=mode,
+            isolation=isolation,
+            format_version=format_version,
+            reads=reads,
+            forkable=forkable,
+        )
+        super().__init__(settings)
 
 
 def _joins(session: ResourceSession, caller: CallingRun, request: ToolRequest) -> bool:

@@ -231,13 +231,11 @@ class SessionsPart(ExportCache):
 
     Args:
         shared: Whether sessions share their state, so that none can be left out.
+        agents_rerun: Whether a restored agent sends all its calls again, to a new session (H26).
 
     Attributes:
         global_changes: Counts the calls that may have changed any session.
-        agents_rerun: Whether a restored agent sends all its calls again, to a new session (H26).
     """
-
-    agents_rerun = False
 
     def __init__(
         self,
@@ -246,9 +244,11 @@ class SessionsPart(ExportCache):
         mode: Mode,
         *,
         shared: bool = False,
+        agents_rerun: bool = False,
     ) -> None:
         super().__init__(sessions)
         self._sessions, self._codec, self._mode, self._shared = sessions, codec, mode, shared
+        self._agents_rerun = agents_rerun
         self.global_changes = self._seen_global_changes = 0
         self._revisions = TrackedDict[int]()
         self._lines = GrowingRecords(
@@ -263,7 +263,7 @@ class SessionsPart(ExportCache):
 
     def start_over_reason(self, session: ResourceSession) -> str | None:
         """Return the code for why the session cannot be saved, or None if it can."""
-        if self._mode == "restart_only" and not self.agents_rerun:
+        if self._mode == "restart_only" and not self._agents_rerun:
             return wire.RESTART_ONLY
         return wire.UNCERTAIN if session.uncertain else None
 

@@ -6,12 +6,12 @@ import asyncio
 import json
 from abc import abstractmethod
 from collections import OrderedDict
-from collections.abc import Coroutine, Iterator, Mapping, Sequence
-from pathlib import Path
+from collections.abc import Callable, Coroutine, Iterator, Mapping, Sequence
 from typing import Any, Generic, Literal, TypeVar
 from weakref import WeakValueDictionary
 
-from attrs import evolve
+import httpx
+from attrs import evolve, field, frozen
 from starlette.requests import Request
 from starlette.responses import Response
 
@@ -20,9 +20,11 @@ from quiesce._servers.hold.gate import ServerGate
 from quiesce._servers.hold.part import Part, PartExport
 from quiesce._servers.hold.recovery_cache import RecoveryCache
 from quiesce._servers.hold.routes import ControlPlane, Route, inventory_route
+from quiesce._servers.hold.settings import ServerSettings
 from quiesce._servers.http import limits
 from quiesce._servers.http.admission import Admission
 from quiesce._servers.http.asgi import (
+    App,
     check_rollout_id,
     handle_errors,
     not_found,
@@ -31,6 +33,7 @@ from quiesce._servers.http.asgi import (
 )
 from quiesce._servers.runs import outages
 from quiesce._servers.runs.resume import expected_state, plan_for, recovered_state
+from quiesce._servers.runs.retries import Retries
 from quiesce._servers.runs.rollout_states import (
     GATE,
     RESULT,
@@ -67,6 +70,59 @@ STILL_RUNNING = (
 )
 
 
+@frozen(kw_only=True, repr=False)
+class RunSettings(ServerSettings):
+    """The settings that agent and program servers share. `AgentServer` describes the first four.
+
+    Attributes:
+        trusts_addresses: Whether runs wait for a server even if it has never responded (L1).
+        call_retries: Whether failed calls are sent again. Otherwise an outage ends its run (W82).
+        waits_for_start: With retries, whether a server that has never answered may be starting.
+        waits_for_tools: With retries, whether runs go back to failed tool calls too.
+        irreversible_tools: With retries, the tools whose state can neither go back nor be built
+            anew (W88).
+        unsaved_tools: The tools whose sessions a restored loop builds anew, by running again (H26).
+        parallel_tools: For each tool whose calls may overlap, whether a codec exports it (W97).
+        max_blocked_s: By tool, how soon its supervisor restarts it if a call blocks it (L23).
+        locate: Returns where a policy server runs. At another place, it counts as another (L10).
+    """
+
+    servers: Mapping[str, str]
+    run_token: str | None = None
+    policy: str = "policy"
+    inner: httpx.AsyncBaseTransport | Mapping[str, httpx.AsyncBaseTransport] | None = None
+
+    trusts_addresses: bool = False
+    call_retries: bool = False
+    waits_for_start: bool = True
+    waits_for_tools: bool = True
+    irreversible_tools: frozenset[str] = frozenset()
+    unsaved_tools: frozenset[str] = frozenset()
+    parallel_tools: Mapping[str, bool] = field(factory=dict)
+    max_blocked_s: Mapping[str, float] = field(factory=dict)
+    locate: Callable[[str], object] | None = None
+
+
+def _router_for(settings: RunSettings, own_app: App | None) -> ServiceRouter:
+    retries = None
+    if settings.call_retries:
+        retries = Retries(
+            waits_for_start=settings.waits_for_start, waits_for_tools=settings.waits_for_tools
+        )
+    return ServiceRouter(
+        settings.servers,
+        settings.inner,
+        settings.policy,
+        None if own_app is None else (settings.name, own_app),
+        unsaved=settings.unsaved_tools,
+        irreversible=settings.irreversible_tools if settings.call_retries else frozenset(),
+        parallel=settings.parallel_tools,
+        max_blocked_s=settings.max_blocked_s,
+        retries=retries,
+        locate=settings.locate,
+    )
+
+
 class RunServer(Part[SavedRun | RetainedResult], Generic[R]):
     """Serves POST /run and the control routes, as the ASGI app `app`.
 
@@ -80,16 +136,12 @@ class RunServer(Part[SavedRun | RetainedResult], Generic[R]):
     _write_ahead: WriteAhead | None = None
     _records_requests = True
 
-    def __init__(
-        self,
-        name: str,
-        router: ServiceRouter,
-        root: Path | str,
-        token: str | None,
-        run_token: str | None,
-    ) -> None:
-        self.name, self._router = name, router
-        self._run_admission = Admission(run_token, "run_token")
+    def __init__(self, settings: RunSettings, own_app: App | None = None) -> None:
+        self.name = settings.name
+        self._router = router = _router_for(settings, own_app)
+        if settings.trusts_addresses:
+            self.trust_addresses()
+        self._run_admission = Admission(settings.run_token, "run_token")
         self._rollouts = TrackedDict[RolloutState]()
         self._live = set[str]()  # as of the last count
         self._uncounted = self._rollouts.changes()
@@ -101,7 +153,7 @@ class RunServer(Part[SavedRun | RetainedResult], Generic[R]):
         # For each rollout whose code is executing, the task that ends when that code has (H31).
         self._executing: dict[str, asyncio.Task[Any]] = {}
         self._restore_cleanup: asyncio.Task[Any] | None = None
-        self.gate = ServerGate(self, root)
+        self.gate = ServerGate(self, settings)
         self.gate.on_change = self._follow_gate
         self._holds = WeakValueDictionary[str, HoldTimes]()  # by `during_pause`
         self._recovery_cache = RecoveryCache[SavedRun | RetainedResult](self.gate, self._on_recall)
@@ -117,9 +169,13 @@ class RunServer(Part[SavedRun | RetainedResult], Generic[R]):
             wire.RETIRE: Route(wire.Retire, self._retire, limits.LISTS_BYTES),
         }
         self.app = ControlPlane(
-            self._serve, self.gate, self.capabilities, token, extra,
-            loopback_only=NO_RUN_TOKEN if run_token is None else "",
-        )  # fmt: skip
+            self._serve,
+            self.gate,
+            self.capabilities,
+            settings.token,
+            extra,
+            loopback_only=NO_RUN_TOKEN if settings.run_token is None else "",
+        )
 
     def capabilities(self) -> wire.Capabilities:
         """Describe this server to the trainer, including the servers that it calls."""

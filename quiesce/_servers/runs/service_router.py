@@ -25,7 +25,7 @@ class ServiceRouter:
     """Routes agent loops' calls to the right replica of each service.
 
     A loop calls a service. The call goes to the rollout's home replica (`placement.home`), unless
-    that one is lost.
+    that one is lost. `RunSettings` describes the keyword arguments.
 
     Args:
         servers: The URL of each server, by name.
@@ -36,11 +36,7 @@ class ServiceRouter:
 
     Attributes:
         reached: The services that have been reached at least once.
-        unsaved: The tools whose sessions a restored loop builds anew, by running again (H26).
-        irreversible: The tools whose state cannot go back, and cannot be built anew (W88).
-        parallel: For each tool whose calls may overlap, whether a codec exports it (W97).
         retries: Judges failed calls, and repeats them in a job (W82).
-        locate: Returns where a policy server runs. At another place, it counts as another (L10).
 
     Raises:
         ValueError: `policy` is not one of the services.
@@ -52,6 +48,13 @@ class ServiceRouter:
         inner: httpx.AsyncBaseTransport | Mapping[str, httpx.AsyncBaseTransport] | None,
         policy: str,
         itself: tuple[str, App] | None = None,
+        *,
+        unsaved: frozenset[str] = frozenset(),
+        irreversible: frozenset[str] = frozenset(),
+        parallel: Mapping[str, bool] = {},
+        max_blocked_s: Mapping[str, float] = {},
+        retries: Retries | None = None,
+        locate: Callable[[str], object] | None = None,
     ) -> None:
         if not isinstance(inner, Mapping):
             inner = dict.fromkeys(servers, inner or ConnectionPool())
@@ -66,13 +69,12 @@ class ServiceRouter:
             known = ", ".join(self.services)
             raise ValueError(f"policy {policy!r} is not one of the servers: {known}")
         self.reached, self.canceller = set[str](), CallCanceller()
-        # By tool, the time within which its supervisor restarts it if a call blocks it (L23).
-        self.max_blocked_s: Mapping[str, float] = {}
-        self.unsaved = frozenset[str]()
-        self.irreversible = frozenset[str]()
-        self.parallel: Mapping[str, bool] = {}
-        self.retries = Retries(repeats=False)
-        self.locate: Callable[[str], object] = lambda _: None
+        self.max_blocked_s = max_blocked_s
+        self.unsaved = unsaved
+        self.irreversible = irreversible
+        self.parallel = parallel
+        self.retries = retries or Retries(repeats=False)
+        self.locate = locate or (lambda _: None)
         self.failing = set[str]()  # servers that have not responded since a call or probe failed
         self.responses = Counter[str]()  # by server
         self._lost = frozenset[str]()

@@ -36,6 +36,7 @@ from quiesce._servers.hold.gate import ServerGate
 from quiesce._servers.hold.part import KeyedRecords, Part, PartExport, Read
 from quiesce._servers.hold.recovery_cache import RecoveryCache
 from quiesce._servers.hold.routes import ControlPlane, Route, inventory_route
+from quiesce._servers.hold.settings import ServerSettings
 from quiesce._servers.http import asgi, limits
 from quiesce._servers.http.asgi import CallingRun
 from quiesce._servers.program.saved import CONTENTS, EXTERNAL
@@ -102,39 +103,45 @@ class _OpenTerminal:
     was_recovered: bool = False
 
 
+@frozen(kw_only=True, repr=False)
+class TerminalSettings(ServerSettings):
+    """The settings of a terminal server.
+
+    Attributes:
+        reexecute: As for `TerminalAgent`.
+        archive: A folder in which to retain the state after every command, for forks.
+    """
+
+    sandbox: CommandSandbox
+    reexecute: bool = False
+    archive: Path | None = None
+
+
 class TerminalServer(Part[SavedTerminal]):
     """Gives each rollout a sandbox. Its attribute `app` is the ASGI app.
 
     It declares itself stateless, because each request names the state that it needs. So a save
     never waits for a command, and a snapshot's log may be ahead of the loop's journal.
-
-    Args:
-        archive: A folder in which to retain the state after every command, for forks.
     """
 
     kind: wire.Kind = "resource"
 
-    def __init__(
-        self,
-        name: str,
-        sandbox: CommandSandbox,
-        root: Path,
-        token: str | None,
-        *,
-        reexecute: bool = False,
-        archive: Path | None = None,
-    ) -> None:
-        self.name, self._sandbox, self._reexecute = name, sandbox, reexecute
-        self._archive = None if archive is None else StateArchive(archive)
+    def __init__(self, settings: TerminalSettings) -> None:
+        self.name = settings.name
+        self._sandbox = settings.sandbox
+        self._reexecute = settings.reexecute
+        self._archive = None if settings.archive is None else StateArchive(settings.archive)
         self._open: dict[str, _OpenTerminal] = {}
         self._staged, self._incarnation = {}, 0
         self._exported, self._chunks = TrackedDict[SavedTerminal](), TrackedDict[None]()
         self._tasks = set[asyncio.Task[Any]]()
         self._save_slots = asyncio.Semaphore(os.cpu_count() or 1)
         self._saved_for: Fence | None = None  # the last snapshot that got new save points
-        self.gate = ServerGate(self, root)
+        self.gate = ServerGate(self, settings)
         self._recalled = RecoveryCache[SavedTerminal](self.gate, self._on_recall)
-        self._collector = StateCollector(sandbox, root, SERVICE, None, self._states)
+        self._collector = StateCollector(
+            self._sandbox, Path(settings.root), SERVICE, None, self._states
+        )
         routes = {
             f"{wire.CHECKPOINT}/precopy": Route(wire.Precopy, self._precopy, limits.LISTS_BYTES),
             f"{wire.CHECKPOINT}/commit": Route(wire.Commit, self._commit, limits.LISTS_BYTES),
@@ -142,7 +149,7 @@ class TerminalServer(Part[SavedTerminal]):
             recovery.RECALL: self._recalled.route,
             recovery.INVENTORY: inventory_route(self._inventory),
         }
-        self.app = ControlPlane(self._serve, self.gate, self._capabilities, token, routes)
+        self.app = ControlPlane(self._serve, self.gate, self._capabilities, settings.token, routes)
 
     def _capabilities(self) -> wire.Capabilities:
         return self.gate.capabilities("stateless", "per_session")

@@ -69,7 +69,6 @@ class _StoppingPolicy:
     """A policy server that the chosen calls never reach, so that they cost nothing."""
 
     def __init__(self, app: ControlPlane, folder: Path) -> None:
-        self.gate = app.gate
         self._app = app
         self._folder = folder
         self._in_flight = Counter[str]()

@@ -25,7 +25,7 @@ from quiesce._replay.thread_clock import Source
 from quiesce._replay.thread_jobs import ThreadJob
 from quiesce._replay.work_time import EPSILON_S, HoldTimes
 from quiesce._servers.agent.runs import LoopRun
-from quiesce._servers.agent.server import AgentServer, Loop
+from quiesce._servers.agent.server import AgentServerCore, AgentSettings, Loop
 from quiesce._servers.agent.transport import JournalTransport
 from quiesce._servers.http.asgi import App
 from quiesce._servers.resource.request_log import is_replaying
@@ -142,7 +142,7 @@ class ObservedTransport(JournalTransport):
         return super().step_now(name, digest, recorded, inputs)
 
 
-class ObservedAgent(AgentServer):
+class ObservedAgent(AgentServerCore):
     """An agent server that traces its runs.
 
     Attributes:
@@ -153,8 +153,8 @@ class ObservedAgent(AgentServer):
         ignores_effects: Whether runs are replayed although they start processes or create files.
     """
 
-    def __init__(self, *args: Any, **options: Any) -> None:
-        super().__init__(*args, **options)
+    def __init__(self, settings: AgentSettings) -> None:
+        super().__init__(settings)
         self.trace: Trace = []
         self.effects: list[TracedCall] = []
         self.restored: Record | None = None

@@ -8,9 +8,9 @@ from typing import Any
 
 import httpx
 
-from quiesce._servers.agent.server import AgentServer, Loop
+from quiesce._servers.agent.server import AgentServerCore, AgentSettings, Loop
 from quiesce._servers.http.asgi import App
-from quiesce._servers.policy.server import PolicyServer
+from quiesce._servers.policy.server import PolicyServerCore, PolicySettings
 from quiesce._servers.resource.server import ResourceServer
 from quiesce._testing.in_process import InProcess
 from quiesce._testing.loop_check.model import numbered
@@ -27,9 +27,9 @@ class InProcessServers:
         resources: Functions that create each resource server from the snapshot root and the token.
             The loop calls each server by that server's own name.
         kind: The class of the agent server.
-        policy: Further options for the policy server.
+        policy: Further fields of `PolicySettings`.
         model_url: The address at which the loop's own clients call the model, without `/v1`.
-        keep_replies: As for `AgentServer`.
+        **agent: Further fields of `AgentSettings`.
     """
 
     def __init__(
@@ -40,14 +40,22 @@ class InProcessServers:
         sink: CaptureSink,
         resources: Iterable[MakeResource],
         *,
-        kind: type[AgentServer] = AgentServer,
+        kind: type[AgentServerCore] = AgentServerCore,
         policy: Mapping[str, Any] | None = None,
         model_url: str | None = None,
-        keep_replies: bool = False,
+        **agent: Any,
     ) -> None:
         self.root = root
-        self.policy = PolicyServer(
-            "policy0", "http://model", sink, root, TOKEN, inner=InProcess(model), **(policy or {})
+        self.policy = PolicyServerCore(
+            PolicySettings(
+                name="policy0",
+                upstream="http://model",
+                sink=sink,
+                root=root,
+                token=TOKEN,
+                inner=InProcess(model),
+                **(policy or {}),
+            )
         )
         self.environments = [make(root, TOKEN) for make in resources]
         apps = {"policy": numbered(self.policy.app)}
@@ -60,6 +68,13 @@ class InProcessServers:
         if model_url is not None:
             urls = {name: urls["policy"] if url == model_url else url for name, url in urls.items()}
             urls["policy"] = model_url
-        self.agent = kind(
-            "agent0", loop, urls, root, TOKEN, inner=self.inner, keep_replies=keep_replies
+        settings = AgentSettings(
+            name="agent0",
+            loop=loop,
+            servers=urls,
+            root=root,
+            token=TOKEN,
+            inner=self.inner,
+            **agent,
         )
+        self.agent = kind(settings)

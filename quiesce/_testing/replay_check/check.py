@@ -8,9 +8,10 @@ from typing import Any
 
 from attrs import evolve
 
-from quiesce._servers.agent.server import AgentServer, Loop
+from quiesce._servers.agent.server import AgentServer, AgentSettings, Loop
 from quiesce._servers.hold.routes import ControlPlane
-from quiesce._servers.program.server import ProgramServer
+from quiesce._servers.program.server import ProgramServer, ProgramSettings
+from quiesce._servers.runs.server import RunServer
 from quiesce._testing.replay_check import local_rollouts, programs
 from quiesce._testing.replay_check.causes import (
     ACT_RAISES,
@@ -87,20 +88,20 @@ async def replay(history: History, loop: Agent, *, limit_s: float = LIMIT_S) -> 
     Raises:
         TypeError: `loop` is none of these.
     """
-    loop = _server_of(loop)
     kinds = kinds_played_by(loop)
     if kinds == {"local"} and history.journal.kind == "loop" and history.journal != NO_JOURNAL:
         raise TypeError(f"{_EXPECTED}, because {history.rollout_id} is not a local rollout")
     if why := _skip_reason(history, kinds):
         return skipped(history, *why)
-    if isinstance(loop, ProgramServer):
-        return await programs.replay(history, loop, limit_s)
-    if history.journal.kind == "local" and not isinstance(loop, AgentServer):
-        return await local_rollouts.replay(history, loop, limit_s)
-    return await _replay_loop(history, loop, limit_s)
+    agent = _settings_or_function(loop)
+    if isinstance(agent, ProgramSettings):
+        return await programs.replay(history, agent, limit_s)
+    if history.journal.kind == "local" and not isinstance(agent, AgentSettings):
+        return await local_rollouts.replay(history, agent, limit_s)
+    return await _replay_loop(history, agent, limit_s)
 
 
-async def _replay_loop(history: History, loop: Loop | AgentServer, limit_s: float) -> Verdict:
+async def _replay_loop(history: History, loop: Loop | AgentSettings, limit_s: float) -> Verdict:
     """Replay an agent loop's history without sending any call, and report whether it matched."""
     verdict = Verdict(rollout_id=history.rollout_id, outcome=GOES_ON, turns=history.turns)
     server = ReplayServer(history, loop)
@@ -116,16 +117,17 @@ async def _replay_loop(history: History, loop: Loop | AgentServer, limit_s: floa
     return verdict
 
 
-def _server_of(agent: Any) -> Any:
-    """Resolve a server's `app`, which is what uvicorn is given, to its server."""
-    return getattr(agent._app, "__self__", agent) if isinstance(agent, ControlPlane) else agent
+def _settings_or_function(agent: Any) -> Any:
+    """Resolve an agent server or its `app`, which is what uvicorn is given, to its settings."""
+    server = agent.gate.part if isinstance(agent, ControlPlane) else agent
+    return server.gate.settings if isinstance(server, RunServer) else server
 
 
 def kinds_played_by(agent: Any) -> set[Kind]:
     """Return the kinds of rollout that this server or function can replay, or raise TypeError."""
-    agent = _server_of(agent)
-    if isinstance(agent, AgentServer | ProgramServer):
-        return {"loop" if isinstance(agent, AgentServer) else "program"}
+    agent = _settings_or_function(agent)
+    if isinstance(agent, AgentSettings | ProgramSettings):
+        return {"loop" if isinstance(agent, AgentSettings) else "program"}
     if not callable(agent) or inspect.isclass(agent):
         raise TypeError(f"{_EXPECTED}, not a {type(agent).__name__}")
     kinds, problem = set[Kind](), ""

@@ -20,7 +20,7 @@ from quiesce._servers.program.attempt import ProgramAttempt
 from quiesce._servers.program.recorded_history import ResumeMethod
 from quiesce._servers.program.runs import ProgramRun
 from quiesce._servers.program.saved import SavedProgram, SavePoint
-from quiesce._servers.program.server import ProgramServer
+from quiesce._servers.program.server import ProgramServerCore, ProgramSettings
 from quiesce._testing.replay_check.verdict import (
     DIVERGES,
     GOES_ON,
@@ -53,17 +53,26 @@ class _DryAttempt(ProgramAttempt):
         self.diverge(_ARRIVED)
 
 
-class _DryServer(ProgramServer):
+class _DryServer(ProgramServerCore):
     """Starts the same program in the same sandbox as another server, but reaches no model."""
 
-    def __init__(self, real: ProgramServer, root: Path) -> None:
-        super().__init__(
-            real.name, ["true"], {"policy": "http://policy.invalid"}, root, None,
-            sandbox=real._sandbox, resume=real._resume_methods, door_host=real._gateway_address[1],
+    def __init__(self, real: ProgramSettings, root: Path) -> None:
+        settings = ProgramSettings(
+            name=real.name,
+            servers={"policy": "http://policy.invalid"},
+            root=root,
+            token=None,
+            command=real.command,
+            env=real.env,
+            files=real.files,
+            sandbox=real.sandbox,
+            resume=real.resume_methods,
+            random_names=real.random_names,
+            helper_commands=real.helper_commands,
+            door_host=real.door_host,
             inner=httpx.MockTransport(lambda _: httpx.Response(200, json=_NO_MODEL)),
-        )  # fmt: skip
-        self._command_line = real._command_line
-        self._context = evolve(self._context, patterns=real._context.patterns)
+        )
+        super().__init__(settings)
 
     def _warn(self, _: str) -> None:
         """Drop the warning, because the server being checked already reports its own settings."""
@@ -116,16 +125,16 @@ def _last_calls(journal: Record) -> tuple[int, ...]:
     return tuple(entry.number for entry in in_flight or calls[-1:])
 
 
-async def replay(history: History, server: ProgramServer, limit_s: float) -> Verdict:
+async def replay(history: History, server: ProgramSettings, limit_s: float) -> Verdict:
     """Check whether a saved command-line agent would resume, by starting it in a sandbox.
 
     The server's ways to resume are tried in order. Returns the verdict of the first that works, or
     else that of the first one tried.
     """
-    if "memory" in server._resume_methods:
+    if "memory" in server.resume_methods:
         return skipped(history, "no replay", "A restore continues its process, with the old code.")
     open_calls, verdicts = _last_calls(history.journal), list[Verdict]()
-    methods = [name for name in server._resume_methods if name != "handoff" or len(open_calls) == 1]
+    methods = [name for name in server.resume_methods if name != "handoff" or len(open_calls) == 1]
     if not open_calls or not methods:
         return skipped(history, "no save point", "A restore starts such rollouts from the top.")
     with tempfile.TemporaryDirectory(prefix="quiesce-replay-") as root:

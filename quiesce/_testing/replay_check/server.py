@@ -15,7 +15,7 @@ from attrs import frozen
 from quiesce._replay.context import CURRENT
 from quiesce._servers.agent.calls import OutcomeOrError, OutgoingCalls
 from quiesce._servers.agent.runs import LoopRun
-from quiesce._servers.agent.server import AgentServer, Loop
+from quiesce._servers.agent.server import AgentServerCore, AgentSettings, Loop
 from quiesce._servers.agent.transport import JournalTransport
 from quiesce._servers.hold.gate import ServerGate
 from quiesce._servers.runs.rollout_states import SavedRun, digest_of
@@ -239,28 +239,36 @@ class ReplayTransport(JournalTransport):
             raise Stopped
 
 
-class ReplayServer(AgentServer):
+class ReplayServer(AgentServerCore):
     """An agent server that replays one history.
 
     Args:
-        agent: A loop, or a server whose loop and options to use.
+        agent: A loop, or the settings of a server whose loop and addresses to use.
 
     Attributes:
         raised: The exception that the loop raised before it was stopped, if any.
     """
 
-    def __init__(self, history: History, agent: Loop | AgentServer) -> None:
-        options: dict[str, Any]
-        if isinstance(agent, AgentServer):
-            name, self._user_loop, router = agent.name, agent._loop, agent._router
-            servers = {server: str(url) for server, url in router.urls.items()}
-            options = {"policy": router.policy, "sources": agent._sources, "app": agent._app}
-        else:
-            name, self._user_loop = "agent", agent
+    def __init__(self, history: History, agent: Loop | AgentSettings) -> None:
+        if not isinstance(agent, AgentSettings):
             servers, policy = _placeholder_servers(history)
-            options = {"policy": policy}
+            agent = AgentSettings(
+                name="agent", loop=agent, servers=servers, policy=policy, root=".", token=None
+            )
+        self._user_loop = agent.loop
         nowhere = httpx.AsyncBaseTransport()
-        super().__init__(name, self._run_user_loop, servers, ".", None, inner=nowhere, **options)
+        settings = AgentSettings(
+            name=agent.name,
+            loop=self._run_user_loop,
+            servers=agent.servers,
+            root=".",
+            token=None,
+            policy=agent.policy,
+            sources=agent.sources,
+            app=agent.app,
+            inner=nowhere,
+        )
+        super().__init__(settings)
         self._history = history
         self.raised: BaseException | None = None
 
@@ -297,9 +305,9 @@ class ReplayServer(AgentServer):
         self, request: wire.RunRequest, plan: ResumePlan, _: SavedRun | None = None
     ) -> LoopRun:
         """Create the run that replays the history, with sleeps shortened."""
-        install(sources=self._sources)
+        install(sources=self._settings.sources)
         self._run = ReplayRun(
-            request, plan, self.gate, self._rollouts.mark_dirty, sources=self._sources
+            request, plan, self.gate, self._rollouts.mark_dirty, sources=self._settings.sources
         )
         self._run.set_history(self._history)
         return self._run

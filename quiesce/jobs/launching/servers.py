@@ -10,6 +10,7 @@ import asyncio
 import logging
 import os
 from collections.abc import Callable, Mapping, Sequence
+from functools import partial
 from pathlib import Path
 from typing import Any, Protocol
 
@@ -18,20 +19,18 @@ from attrs import evolve, field, frozen
 
 from quiesce._replay.thread_clock import ClockKind
 from quiesce._servers.agent.activity import ActivityRecord, Findings
-from quiesce._servers.agent.server import AgentServer
-from quiesce._servers.hold.model_users import ModelUsers
+from quiesce._servers.agent.server import AgentServer, AgentServerCore, AgentSettings
 from quiesce._servers.hold.routes import ControlPlane
 from quiesce._servers.http.asgi import App, encoded
 from quiesce._servers.policy.model_time import TIMER
-from quiesce._servers.policy.server import PolicyServer
+from quiesce._servers.policy.server import PolicyServer, PolicyServerCore, PolicySettings
 from quiesce._servers.policy.sink import HttpSink
 from quiesce._servers.policy.tokens import generation
-from quiesce._servers.program.server import ProgramServer
-from quiesce._servers.resource.request_log import RequestLog
-from quiesce._servers.resource.server import ResourceServer
+from quiesce._servers.program.server import ProgramServer, ProgramServerCore, ProgramSettings
+from quiesce._servers.resource.server import ResourceServerCore, ResourceSettings
 from quiesce._servers.runs import call_errors, retries
 from quiesce._servers.terminal.client import SERVICE as TERMINAL
-from quiesce._servers.terminal.server import TerminalServer
+from quiesce._servers.terminal.server import TerminalServer, TerminalSettings
 from quiesce.fsm.ports.logs import logger
 from quiesce.fsm.ports.parsing import check_choice
 from quiesce.fsm.ports.secrets import MIN_KEY_CHARS, bearer, redacted_url
@@ -205,6 +204,15 @@ class ServerContext:
     sink_factory: SinkFactory | None = None
     locate: Callable[[str], object] | None = None
 
+    def common_settings(self) -> dict[str, Any]:
+        """Return the fields of `ServerSettings` that all servers on this host share."""
+        return {
+            "root": self.root,
+            "token": self.token,
+            "has_private_root": self.has_private_root,
+            "saves_often": True,
+        }
+
     def open_sink(self, server: str) -> CaptureSink:
         """Return the sink for the tokens that this policy server captures."""
         if self.sink_factory is not None:
@@ -243,12 +251,8 @@ class ServerSpec:
         """Unpickle the server's builder, and return the ASGI app that it builds."""
         os.environ.update(self.environment)
         add_known_keys(dotenv_values(), [self.masked_key])
-        build: Callable[[str, ServerContext], ControlPlane] = loads(self.builder)
-        app = build(self.name, context)
-        app.gate.expect_frequent_saves()
-        if context.has_private_root:
-            app.gate.use_private_root()
-        return app
+        build: Callable[[str, ServerContext], App] = loads(self.builder)
+        return build(self.name, context)
 
 
 def placeholder_url(server: str) -> str:
@@ -362,18 +366,20 @@ def server_specs(
     outside = models + [tool.url for tool in named.values() if tool.url and tool.app is None]
     builder = dumps(
         _Agent(
-            agent,
-            urls,
-            agent_options,
-            timeout_s,
-            unsaved,
-            needs_tokens,
-            outside,
-            waits_for_start,
-            not max_masked,
-            frozenset(irreversible),
-            hosted,
-            {name: tool.codec is not None for name, tool in named.items() if tool.parallel_calls},
+            agent=agent,
+            urls=urls,
+            options=agent_options,
+            timeout_s=timeout_s,
+            unsaved_tools=unsaved,
+            needs_tokens=needs_tokens,
+            outside_urls=outside,
+            waits_for_start=waits_for_start,
+            waits_for_tools=not max_masked,
+            irreversible_tools=frozenset(irreversible),
+            hosted_tools=hosted,
+            parallel_tools={
+                name: tool.codec is not None for name, tool in named.items() if tool.parallel_calls
+            },
         ),
         "the agent",
     )
@@ -439,9 +445,15 @@ class _Policy:
         if name == "policy/0":  # One server says whether token mode is on.
             generation.log.setLevel(logging.INFO)
         inner = HostedApi(OutboundTransport(), self.api_key)
-        return PolicyServer(
-            name, self.upstream, sink, context.root, context.token, inner=inner, **self.options
-        ).app
+        settings = PolicySettings(
+            name=name,
+            upstream=self.upstream,
+            sink=sink,
+            inner=inner,
+            **context.common_settings(),
+            **self.options,
+        )
+        return PolicyServerCore(settings).app
 
 
 @frozen
@@ -457,27 +469,28 @@ class _Resource:
     def __call__(self, name: str, context: ServerContext) -> ControlPlane:
         """Build the ASGI app of the named resource server, which hosts the tool."""
         tool = self.tool
-        RequestLog.has_real_clock = self.clock == "real"
-        server = ResourceServer(
-            name,
-            app_of(tool),
-            tool.codec,
-            root=context.root,
-            token=context.token,
+        watch = None
+        if context.supervision is not None and tool.app is not None:
+            record, findings = context.supervision
+            watch = partial(WatchedTool, record=record, findings=findings, limit_s=self.timeout_s)
+        settings = ResourceSettings(
+            name=name,
+            app=app_of(tool),
+            codec=tool.codec,
             mode=tool.mode,
             isolation=tool.isolation,
             format_version=tool.format_version,
             reads=tool.reads,
             forkable=tool.forkable,
+            agents_rerun=self.agents_rerun,
+            clock=self.clock,
+            models=self.models,
+            # If a call may wait for another that is held, its time in a hold is not work.
+            reports_work=tool.isolation != "shared" and not tool.parallel_calls,
+            middleware=watch,
+            **context.common_settings(),
         )
-        server._part.agents_rerun = self.agents_rerun
-        app = server.app
-        users = ModelUsers(app, map(httpx.URL, self.models))
-        # If a call may wait for another that is held, its time in a hold is not work.
-        users.serve_tool(app, reports_work=tool.isolation != "shared" and not tool.parallel_calls)
-        if context.supervision is not None and tool.app is not None:
-            app._app = WatchedTool(app._app, *context.supervision, self.timeout_s)
-        return app
+        return ResourceServerCore(settings).app
 
 
 @frozen
@@ -491,9 +504,14 @@ class _Terminals:
         if sandbox is None or isinstance(sandbox, str):
             sandbox = sandbox_for(agent.image, sandbox)
         archive = context.root / SAVE_POINTS if agent.forkable else None
-        return TerminalServer(
-            name, sandbox, context.root, context.token, reexecute=agent.reexecute, archive=archive
-        ).app
+        settings = TerminalSettings(
+            name=name,
+            sandbox=sandbox,
+            reexecute=agent.reexecute,
+            archive=archive,
+            **context.common_settings(),
+        )
+        return TerminalServer(settings).app
 
 
 @frozen
@@ -529,37 +547,41 @@ class _Agent:
             if service_of(server) == "policy" and (path := httpx.URL(url).raw_path.rstrip(b"/")):
                 transports[server] = _WithoutPrefix(transports[server], path)
         common = {
-            "servers": self.urls, "root": context.root, "token": context.token,
-            "run_token": context.token, "inner": transports, **self.options,
-        }  # fmt: skip
-        has_retries = common.pop("call_retries", True)
-        agent_server: ProgramServer | AgentServer
+            **context.common_settings(),
+            "servers": self.urls,
+            "run_token": context.token,
+            "inner": transports,
+            "trusts_addresses": True,
+            "call_retries": True,
+            "waits_for_start": self.waits_for_start,
+            "waits_for_tools": self.waits_for_tools,
+            "irreversible_tools": self.irreversible_tools,
+            "unsaved_tools": self.unsaved_tools,
+            "parallel_tools": self.parallel_tools,
+            "locate": context.locate,
+            **self.options,
+        }
         if isinstance(self.agent, CommandAgent):
             timeout_s = None if "max_active_s" in self.options else self.timeout_s
             options = program_options(self.agent, context.root, timeout_s)
-            agent_server = ProgramServer(name, **common, **options)
+            app = ProgramServerCore(ProgramSettings(name=name, **common, **options)).app
         else:
             common.setdefault("keep_replies", True)
             common.setdefault("allow_uncaptured", not self.needs_tokens)
-            agent_server = AgentServer(name, loop_of(self.agent, self.timeout_s), **common)
-            agent_server._holds_images = True
-            if context.supervision is not None:
-                agent_server._report_to_supervisor(*context.supervision)
-                if self.timeout_s is not None:
-                    limit_s = self.timeout_s + RESTART_WITHIN_S
-                    agent_server._router.max_blocked_s = dict.fromkeys(self.hosted_tools, limit_s)
-        agent_server.trust_addresses()
-        agent_server._router.unsaved = self.unsaved_tools
-        agent_server._router.parallel = self.parallel_tools
-        if context.locate is not None:
-            agent_server._router.locate = context.locate
-        if has_retries:
-            agent_server._router.retries = retries.Retries(
-                waits_for_start=self.waits_for_start, waits_for_tools=self.waits_for_tools
+            max_blocked_s = {}
+            if context.supervision is not None and self.timeout_s is not None:
+                max_blocked_s = dict.fromkeys(self.hosted_tools, self.timeout_s + RESTART_WITHIN_S)
+            settings = AgentSettings(
+                name=name,
+                loop=loop_of(self.agent, self.timeout_s),
+                holds_images=True,
+                supervision=context.supervision,
+                max_blocked_s=max_blocked_s,
+                **common,
             )
-            agent_server._router.irreversible = self.irreversible_tools
+            app = AgentServerCore(settings).app
         note_choices(self.outside_urls, is_on_cluster=context.is_on_cluster)
-        return agent_server.app
+        return app
 
 
 class _WithoutPrefix(httpx.AsyncBaseTransport):

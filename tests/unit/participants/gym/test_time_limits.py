@@ -24,9 +24,8 @@ from quiesce._replay import run_clock
 from quiesce._replay.context import CURRENT
 from quiesce._servers.agent.calls import MAX_QUEUED_S, _warn_of_queueing
 from quiesce._servers.hold.model_users import ModelUsers, tool_work
-from quiesce._servers.runs.retries import Retries
 from quiesce._servers.terminal.client import Terminal, TerminalConnection
-from quiesce._servers.terminal.server import TerminalServer
+from quiesce._servers.terminal.server import TerminalServer, TerminalSettings
 from quiesce._testing.in_process import InProcess
 from quiesce._testing.virtual_time import VirtualTimeLoop
 from quiesce.fsm.running.engine import SnapshotEngine
@@ -75,12 +74,11 @@ async def sleeping_tool(scope: Any, receive: Any, send: Any) -> None:
     await Response("done")(scope, receive, send)
 
 
-def job_with(root: Any, loop: Any, tool: Any = sleeping_tool) -> WeightUpdateHarness:
+def job_with(root: Any, loop: Any, tool: Any = sleeping_tool, **agent: Any) -> WeightUpdateHarness:
     """Return servers whose tool is served as a Job serves it."""
-    job = WeightUpdateHarness(root, loop)
+    model_url = "http://127.0.0.1:8000"  # the policy server's, in this harness
+    job = WeightUpdateHarness(root, loop, agent=agent, models=[model_url], reports_work=True)
     job.resource.inner = tool
-    users = ModelUsers(job.resource.app, [job.agent._router.urls["policy"]])
-    users.serve_tool(job.resource.app, reports_work=True)
     return job
 
 
@@ -94,9 +92,8 @@ async def hold(job: WeightUpdateHarness, for_s: float) -> None:
 @LIMITS
 @pytest.mark.parametrize("delay", ["hold", "finish", "freeze", "abort", "trainer", "rate limit"])
 async def test_only_the_models_own_time_counts(tmp_path, *, delay, kind, limit_s, in_time) -> None:
-    job = job_with(tmp_path, with_heartbeat)
+    job = job_with(tmp_path, with_heartbeat, call_retries=delay == "rate limit")
     if delay == "rate limit":
-        job.agent._router.retries = Retries(waits_for_start=True)
         job.model.statuses["/v1/chat/completions"] = [429] * 5
     run = job.start(task={"url": MODEL, "kind": kind, "limit_s": limit_s})
     await asyncio.sleep(5.9)
@@ -264,7 +261,9 @@ async def test_only_a_terminal_commands_own_time_counts(tmp_path, monkeypatch, t
     monkeypatch.setattr("quiesce._servers.terminal.session.monotonic", now_s)
     monkeypatch.setattr("quiesce._servers.terminal.client.SERVICE", "tools")
     sandbox = mock.AsyncMock(start=taking(30), exec=taking(takes_s, ExecResult(0)))
-    server = TerminalServer("tools", sandbox, tmp_path, TOKEN)
+    server = TerminalServer(
+        TerminalSettings(name="tools", sandbox=sandbox, root=tmp_path, token=TOKEN)
+    )
     job = job_with(tmp_path, loop)
     job.agent._router.transports["tools"] = InProcess(server.app)
     job.agent.gate.stateless = frozenset({"tools"})
@@ -506,7 +505,7 @@ async def test_a_tool_may_block_its_loop_for_a_thread_that_calls_the_model(
     tmp_path, monkeypatch, is_updating
 ) -> None:
     monkeypatch.setattr("quiesce._servers.hold.model_users.BLOCKED_S", 0.01)
-    users = ModelUsers(WeightUpdateHarness(tmp_path).resource.app, [httpx.URL(MODEL)])
+    users = ModelUsers(WeightUpdateHarness(tmp_path).resource.gate, [httpx.URL(MODEL)])
     users.is_updating = lambda _: is_updating
     model = httpx.MockTransport(lambda _: httpx.Response(200, json=len(tool.model_calls)))
     pool = ThreadPoolExecutor()
@@ -543,7 +542,7 @@ async def test_the_model_calls_of_other_clients_are_noticed(tmp_path, call, anyi
 
     async with await asyncio.start_server(answer, "127.0.0.1") as server:
         url = f"http://127.0.0.1:{server.sockets[0].getsockname()[1]}"
-        users = ModelUsers(WeightUpdateHarness(tmp_path).resource.app, [httpx.URL(url)])
+        users = ModelUsers(WeightUpdateHarness(tmp_path).resource.gate, [httpx.URL(url)])
         with tool_work(users, "") as tool:
             await (call(url) if call is with_aiohttp else asyncio.to_thread(call, url))
     assert (in_flight, tool.model_calls) == ([1], set())
@@ -584,9 +583,7 @@ async def test_restored_and_new_rollouts_share_a_rate_limiter(tmp_path, in_step,
                     await (step(take_permit) if in_step else take_permit)()
                     await http.post(MODEL, json={"messages": []})
 
-        job = job_with(tmp_path, loop)
-        job.agent._clock = clock
-        return job
+        return job_with(tmp_path, loop, clock=clock)
 
     first = new_job()
     run = first.start(task={})

@@ -75,9 +75,9 @@ class Model:
 class WeightUpdateHarness(GymHarness):
     """The three servers, and an engine that holds them."""
 
-    def __init__(self, root: Path, loop: Any = play, routes: Any = "vllm") -> None:
+    def __init__(self, root: Path, loop: Any = play, routes: Any = "vllm", **settings: Any) -> None:
         self.model = Model()
-        super().__init__(root, loop, self.model, {"pause_routes": routes})
+        super().__init__(root, loop, self.model, {"pause_routes": routes}, **settings)
         self.network = ByHost({kind: server.app for kind, server in self.servers.items()})
         listed = [GymServer(kind, at.name, f"http://{kind}") for kind, at in self.servers.items()]
         self.actor = GymCoordinator(listed, TOKEN, transport=self.network)

@@ -78,7 +78,14 @@ def ask(text):
 async def play(agent, url, root, names="a", *, needs_tokens=True):
     """Play one rollout for each name, all at once, and return their replies."""
     async with httpx.AsyncHTTPTransport(verify=False) as inner:
-        server = AgentServer("agent", loop_of(agent), {"policy": url}, root, TOKEN, inner=inner)
-        server._allows_uncaptured = not needs_tokens
+        server = AgentServer(
+            "agent",
+            loop_of(agent),
+            {"policy": url},
+            root,
+            TOKEN,
+            inner=inner,
+            allow_uncaptured=not needs_tokens,
+        )
         runs = (server.run(run_request(name, task={"name": name})) for name in names)
         return await asyncio.gather(*runs)

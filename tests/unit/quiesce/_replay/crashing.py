@@ -61,14 +61,16 @@ class Crashes:
         counts = {}  # of a tool that outlives the crash
         saved = None
         expect = {}
+        is_unsaved = tools == {"codec": None}
+        agent = {
+            "keep_replies": True,
+            "replay_effects": self._replay_effects,
+            "unsaved_tools": frozenset({"tools"} if is_unsaved else ()),
+        }
         for life, limit_s in enumerate([*after_s, None]):
             model = Sampler(self.prompts)
-            world = GymHarness(root, functools.partial(self._loop, life), model, **tools)
-            world.agent._keeps_replies = True
-            world.agent._replays_effects = self._replay_effects
-            if world.resource.mode == "restart_only":
-                world.resource._part.agents_rerun = True
-                world.agent._router.unsaved = frozenset({"tools"})
+            loop = functools.partial(self._loop, life)
+            world = GymHarness(root, loop, model, agent=agent, agents_rerun=is_unsaved, **tools)
             world.counter.counts = counts if tools else {}
             world.sink.rows = self._rows
             if saved:

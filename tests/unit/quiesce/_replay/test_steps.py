@@ -63,8 +63,7 @@ async def test_clocks_and_randomness_are_real_outside_a_run_or_with_sources_off(
     async def loop(task, http):
         return [time.time(), random.random(), str(uuid.uuid4())]
 
-    world = GymHarness(tmp_path, loop)
-    world.agent._sources = False
+    world = GymHarness(tmp_path, loop, agent={"sources": False})
     before = time.time()
     at = (await world.run()).result[0]
     assert before <= at <= time.time()

@@ -76,23 +76,26 @@ class World(GymHarness):
         prompts="abc",
         raises=False,
         mode="stateless",
+        waits_for_start=False,
     ):
         provider = Provider(error_for)
-        mode = "restart_only" if host == "unsaved" else mode
-        super().__init__(root, self._loop, provider, {"tokens": "given"}, codec=None, mode=mode)
-        if host == "unsaved":  # as for a job's Tool(url=...)
-            host = "tools"
-            self.agent._router.unsaved = frozenset({host})
-            self.resource._part.agents_rerun = True
-        self.host = host
+        is_unsaved = host == "unsaved"  # as for a job's Tool(url=...)
+        mode = "restart_only" if is_unsaved else mode
+        agent = {
+            "call_retries": True,
+            "waits_for_start": waits_for_start,
+            "keep_replies": True,
+            "unsaved_tools": frozenset({"tools"} if is_unsaved else ()),
+        }
+        tools = {"codec": None, "mode": mode, "agents_rerun": is_unsaved}
+        super().__init__(root, self._loop, provider, {"tokens": "given"}, agent, **tools)
+        self.host = "tools" if is_unsaved else host
         self.runs = itertools.count()
         self.paths = paths
         self.prompts = prompts
         self.raises = raises
         for path in (CHAT, "/search"):
             self.counter.app.router.routes.append(Route(path, provider.answer, methods=["POST"]))
-        self.agent._router.retries = retries.Retries(waits_for_start=False)
-        self.agent._keeps_replies = True
         self.agent.gate.stateless = frozenset({"tools"} if mode == "stateless" else ())
 
     def start(self, *_, **changes):
@@ -280,8 +283,7 @@ def test_only_a_job_waits_for_a_server_that_has_never_answered(tmp_path, waits_f
             if now_s() < ready_s:
                 raise httpx.ConnectError("refused")
 
-        world = World(tmp_path, "elsewhere", refuse)
-        world.agent._router.retries = retries.Retries(waits_for_start=waits_for_start)
+        world = World(tmp_path, "elsewhere", refuse, waits_for_start=waits_for_start)
         assert (await world.start()).status_code == (200 if waits_for_start else 409)
 
     virtual_time.run(main())
@@ -304,8 +306,7 @@ async def test_a_client_whose_socket_is_closed_after_a_reply_gets_probes(tmp_pat
         return [await asyncio.to_thread(ask, prompt) for prompt in "aab"]
 
     async with serving(judge.app, 0) as url:
-        world = GymHarness(tmp_path, loop)
-        world.agent._router.retries = retries.Retries(waits_for_start=False)
+        world = GymHarness(tmp_path, loop, agent={"call_retries": True, "waits_for_start": False})
         assert (await world.run()).result == [503, 200, 403]
     assert judge.prompts == ["a", "a", "b", PROBE]
 
@@ -619,8 +620,11 @@ async def test_a_judge_that_refuses_a_blocking_client_is_not_scored(
     with socket.socket() as unused:
         unused.bind(("127.0.0.1", 0))
         async with serving(Upstream().app, 0) as url:
-            world = GymHarness(tmp_path, lambda *_: asyncio.to_thread(ask))
-            world.agent._router.retries = retries.Retries(waits_for_start=False)
+            world = GymHarness(
+                tmp_path,
+                lambda *_: asyncio.to_thread(ask),
+                agent={"call_retries": True, "waits_for_start": False},
+            )
             error = (await world.start()).json()["error"]
             assert (error and error["code"]) == kind
 
@@ -647,8 +651,7 @@ async def test_a_judges_certificate_stops_a_blocking_client_that_has_no_fallback
             await http.post(f"http://policy{CHAT}", json=body)
 
     with socket.create_server(("127.0.0.1", 0)) as listener:
-        world = GymHarness(tmp_path, loop)
-        world.agent._router.retries = retries.Retries()
+        world = GymHarness(tmp_path, loop, agent={"call_retries": True})
         monkeypatch.setattr(ssl.SSLSocket, "do_handshake", refuse)
         error = (await world.start()).json()["error"]
     assert (error and error["code"]) == (None if falls_back else wire.NEEDS_REPAIR)

@@ -8,6 +8,7 @@ from typing import Any
 import pytest
 
 from quiesce._servers.hold.gate import ServerGate
+from quiesce._servers.hold.settings import ServerSettings
 from quiesce.fsm.ports.outcome import Refused
 from quiesce.fsm.tables import hold
 from quiesce.participants.gym.protocol import wire
@@ -20,7 +21,9 @@ class GateHarness:
         self.root, self.part = root, ScriptedPart()
         self.part.records = {"rows": [{"a": 1}]}
         self.part.report = wire.Report("", counts={"rows": 1})
-        self.gate = ServerGate(self.part, root)
+        self.gate = ServerGate(
+            self.part, ServerSettings(name=self.part.name, root=root, token=None)
+        )
 
     def pass_time(self, seconds: float) -> None:
         """Advance the event loop's clock without waiting."""

@@ -9,7 +9,6 @@ import httpx
 import pytest
 
 from quiesce._servers.program import attempt, gateway, saver
-from quiesce._servers.runs.retries import Retries
 from quiesce.fsm.ports.outcome import Refused
 from quiesce.fsm.ports.pause_block import enclosing_pause
 from quiesce.participants.gym.protocol.weights import pause_id
@@ -234,8 +233,9 @@ async def test_in_a_job_a_program_gets_only_the_errors_of_its_request(root, stat
     async def program(box):
         statuses.append((await box.http.post(CHAT, json={"messages": PROMPT})).status_code)
 
-    async with ProgramServerHarness(root, DictSandbox(program), turns=0) as world:
-        world.server._router.retries = Retries(waits_for_start=True)
+    async with ProgramServerHarness(
+        root, DictSandbox(program), turns=0, call_retries=True
+    ) as world:
         world.model.instead = {1: httpx.Response(status, text=text)}
         running = world.run()
         if status == 503:

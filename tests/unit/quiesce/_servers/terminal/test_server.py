@@ -7,7 +7,7 @@ import msgspec
 
 from quiesce._servers.http.asgi import CallingRun
 from quiesce._servers.terminal.client import TerminalRequest, TerminalResponse
-from quiesce._servers.terminal.server import TerminalServer
+from quiesce._servers.terminal.server import TerminalServer, TerminalSettings
 from quiesce._servers.terminal.session import TerminalCall
 from quiesce.participants.gym.protocol import wire
 from quiesce.sandbox import ExecRequest, ExecResult, State
@@ -16,7 +16,15 @@ from quiesce.sandbox import ExecRequest, ExecResult, State
 async def test_a_rollout_behind_its_save_point_continues_from_the_archive(tmp_path):
     sandbox = mock.AsyncMock(saves_processes=False)
     sandbox.exec.return_value, sandbox.save.side_effect = ExecResult(0), map(State, range(1, 9))
-    server = TerminalServer("terminal", sandbox, tmp_path, "t" * 32, archive=tmp_path / "archive")
+    server = TerminalServer(
+        TerminalSettings(
+            name="terminal",
+            sandbox=sandbox,
+            root=tmp_path,
+            token="t" * 32,
+            archive=tmp_path / "archive",
+        )
+    )
     terminal = server._terminal_of(CallingRun("p0_g0", wire.RunId(0, 0), 0))
 
     async def run(word, position, after):
@@ -36,7 +44,10 @@ async def test_a_rollout_behind_its_save_point_continues_from_the_archive(tmp_pa
 
 
 async def test_a_commit_does_not_wait_for_a_save_point_that_hangs(tmp_path):
-    server, ends = TerminalServer("terminal", mock.AsyncMock(), tmp_path, "t" * 32), asyncio.Event()
+    server = TerminalServer(
+        TerminalSettings(name="terminal", sandbox=mock.AsyncMock(), root=tmp_path, token="t" * 32)
+    )
+    ends = asyncio.Event()
     terminal = server._terminal_of(CallingRun("p0_g0", wire.RunId(0, 0), 0))
     terminal.session, server.gate = mock.AsyncMock(save=ends.wait), mock.AsyncMock()
     terminal.session.log.point = None

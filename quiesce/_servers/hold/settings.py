@@ -1,0 +1,26 @@
+"""The settings that every server has. Each kind of server adds its own in a subclass."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+from attrs import frozen
+
+
+@frozen(kw_only=True, repr=False)  # Tokens, URLs and variables may be secret.
+class ServerSettings:
+    """All that a server is built from. The defaults are those of a server outside a job.
+
+    Attributes:
+        name: The server's name in the trainer's list.
+        root: The snapshot root.
+        token: The bearer token of the control routes.
+        has_private_root: Whether the trainer cannot see `root`, so that files are copied to it.
+        saves_often: Let snapshots share even small records, so a save writes only changes (F8.9).
+    """
+
+    name: str
+    root: Path | str
+    token: str | None
+    has_private_root: bool = False
+    saves_often: bool = False
