@@ -197,7 +197,7 @@ async def simulate(
     ):
         store = FolderStore(root)
         store.reported_parts = frozenset({ClusterGym.name})
-        parts = [ClusterGym([gym]), LogPart(plane), Controller(rl), nodes]
+        parts = [ClusterGym(gym), LogPart(plane), Controller(rl), nodes]
         engine = Engine(config_of(None), store, parts, barrier=barrier)
         while await rl.draw():
             pass

@@ -12,6 +12,7 @@ import contextlib
 import math
 from collections.abc import (
     AsyncIterator,
+    Awaitable,
     Callable,
     Coroutine,
     Iterable,
@@ -112,7 +113,6 @@ class Gym(Participant):
         self._refused: Fence | None = None  # a restore that ended before any server was fenced
         self._versions = VersionHistory()
         self._weights = WeightsLog()
-        self._warns_after_restore = True
         self._updating: Fence | None = None  # the pause whose block has been allowed to run
         self._cache_problems: set[str] = set()  # the problems that the last update reported
         self._root: Path | None = None  # known from a restore, if saves may carry parts (L17)
@@ -249,7 +249,7 @@ class Gym(Participant):
         assert previous is not None
         assert self._root is not None
         try:
-            await self._call_actors(lambda actor: actor._fetch_saved(previous, files))
+            await self._fetch_saved(previous, files)
             await attempt.in_thread(
                 partial(carry_files, self._root, previous, attempt.folder, files)
             )
@@ -261,6 +261,9 @@ class Gym(Participant):
                 "The next save waits for all servers.",
             ) from error
         return {}
+
+    async def _fetch_saved(self, snapshot: str, files: Sequence[FileEntry]) -> None:
+        """Bring these files of a snapshot into the trainer's root. A shared one has them (C7)."""
 
     async def _merge(
         self, _: Attempt, reports: merge.Reports, outlooks: Sequence[Outlook], /
@@ -633,8 +636,7 @@ class Gym(Participant):
                 lambda at: at.if_diverged(attempt.if_diverged), offers="if_diverged"
             )
             self._versions = await self._weights.after_restore(attempt)
-            if self._warns_after_restore:
-                self._versions.warn_if_unknown()
+            self._check_restored_version()
             await self._announce(attempt, paused=False)
         elif isinstance(attempt, Pause):
             await self._end_pause(attempt)
@@ -654,6 +656,9 @@ class Gym(Participant):
             )
         elif not isinstance(attempt, Pause):
             await self._report_wait(attempt)
+
+    def _check_restored_version(self) -> None:
+        self._versions.warn_if_unknown()
 
     async def _report_wait(self, attempt: Attempt) -> None:
         """Report how long the save made the average rollout wait, if all servers measured it."""
@@ -778,6 +783,33 @@ class Gym(Participant):
             )
             detail = "; ".join(error.detail for error in failed.values())
             raise NotReleased(frozenset[str]().union(*silent), detail)
+
+
+class JobGym(Gym):
+    """The Gym participant of a `Job`.
+
+    Args:
+        fetch_saved: Copies files of a published snapshot to the trainer, if the root is not shared.
+    """
+
+    def __init__(
+        self,
+        coordinator: GymCoordinator,
+        fetch_saved: Callable[[str, Sequence[FileEntry]], Awaitable[None]] | None = None,
+    ) -> None:
+        super().__init__([coordinator])
+        self._fetch = fetch_saved
+
+    def before_rollouts(self) -> None:
+        """Warn if the version of the weights is still unknown."""
+        super()._check_restored_version()
+
+    def _check_restored_version(self) -> None:
+        """Leave this to `before_rollouts`, as a job restores before the weights are loaded."""
+
+    async def _fetch_saved(self, snapshot: str, files: Sequence[FileEntry]) -> None:
+        if self._fetch is not None:
+            await self._fetch(snapshot, files)
 
 
 @contextlib.asynccontextmanager

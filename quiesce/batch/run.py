@@ -281,7 +281,7 @@ class BatchRun:
             self.summary,
             total=lambda: scan.total,
             turns=lambda: collector.costs.to_record().turns,
-            waiting_calls=self._runtime.gym._count_waiting_calls,
+            waiting_calls=self._runtime.gym.count_waiting_calls,
         )
         async with self._runtime.running(engine, default_notices()), asyncio.TaskGroup() as group:
             scanned = group.create_task(finish_scan())

@@ -105,8 +105,9 @@ class SimulatedTrainer:
             prepare_timeout_s=40, lease_s=lease_s, renew_every_s=lease_s / 3, restore_timeout_s=40,
             drain=setup.drain, release_at=setup.release_at, keep_latest=3,
         )  # fmt: skip
-        gym, rows = (ClusterGym, DeferredRows) if setup.has_relays else (Gym, DataPlanePart)
-        parts = [gym([self.actor]), rows(self.plane), Controller(self.rl)]
+        gym = ClusterGym(self.actor) if setup.has_relays else Gym([self.actor])
+        rows = DeferredRows if setup.has_relays else DataPlanePart
+        parts = [gym, rows(self.plane), Controller(self.rl)]
         self.engine = Engine(
             config, store, [*parts, *witnesses(self)], barrier=barrier, anchor=lambda: self.anchor
         )

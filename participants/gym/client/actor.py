@@ -9,10 +9,9 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections import Counter, defaultdict
+from collections import defaultdict
 from collections.abc import Callable, Coroutine, Iterable, Iterator, Mapping, Sequence
 from functools import partial
-from itertools import cycle
 from typing import Any, TypeVar
 
 import httpx
@@ -21,7 +20,7 @@ from attrs import evolve
 from quiesce.fsm.ports.outcome import NotReleased, Refused, Unavailable
 from quiesce.fsm.ports.participant import IfDiverged
 from quiesce.fsm.ports.secrets import bearer
-from quiesce.fsm.ports.store import Fence, FileEntry
+from quiesce.fsm.ports.store import Fence
 from quiesce.participants.gym.client import topology
 from quiesce.participants.gym.client.attendance import LATE_TIMEOUT_S, Attendance, Occasion
 from quiesce.participants.gym.client.client import (
@@ -59,9 +58,6 @@ POLL_UP_S, UP_PAUSE_S = 5.0, 0.2  # the timeout and the delay for polling a serv
 POLL_PAUSE_S = 0.02  # between polls, to avoid a busy loop if a server responds at once
 # These codes mean that the hold has ended or never began, so a release has succeeded (H1, H3).
 ALREADY_RELEASED = frozenset({wire.STALE_FENCE, wire.LEASE_EXPIRED, wire.FOREIGN_ROOT})
-COMPARE_TIMEOUT_S = 0.5
-BACKLOG_TIMEOUT_S = 20.0
-POLICY_TRIES = 20
 OFFER_TIMEOUT_S = 60.0
 RELAY_WAIT_S = 2.0  # how long a stuck relay may delay a step of a pause
 UNPAUSED = frozenset({"precopy", "sync"})  # These may take long, and no rollout waits for them.
@@ -142,7 +138,6 @@ class GymCoordinator:
         self._attendance = Attendance(client, self._liveness)
         self._releasing: dict[str, tuple[Fence, asyncio.Task[None]]] = {}  # by server
         self._goes_back = False
-        self._last_changed = ""
         self._shutdowns = ShutdownWatcher(client, self._liveness)
         self._held_servers = _HeldServers()
         # The fence of the last precopy, and `Liveness.without_state` at that time.
@@ -156,14 +151,8 @@ class GymCoordinator:
         self._draft = ""  # the unpublished folder of the last commit
         self._receivers = defaultdict[str, DeltaReceiver](DeltaReceiver)
         policies = [policy.name for policy in client.of("policy")]
-        self._policies = cycle(policies)
-        self._quick_policy = ""
         self._indexed: object = None  # what the index was last built from
         self._index = PolicyIndex(policies, by_home=fan_out is not None)
-
-    def _trust_placement(self) -> None:
-        """Tell each policy server only of its own rollouts, as all agents are quiesce's (C6)."""
-        self._index = PolicyIndex((at.name for at in self._client.of("policy")), by_home=True)
 
     async def discover_checkpoint_capabilities(
         self, timeout_s: float, held: Fence | None = None
@@ -227,49 +216,6 @@ class GymCoordinator:
     async def _allow_absence(self, fence: Fence, occasion: Occasion, limit_s: float) -> None:
         """Let this save or pause continue without agent and resource servers that are late."""
         await self._attendance.begin(fence, occasion, limit_s)
-
-    async def _is_unchanged(self, saved: Fence) -> bool:
-        """Return whether every server promptly confirms that it is as this save found it (S7)."""
-        names = list(self._liveness.present())
-        if self._failover.writers.keys() != {*names} or any(
-            map(self._attendance.is_blocked, names)
-        ):
-            return False
-        message = wire.Control(fence=saved, label="status", timeout_s=COMPARE_TIMEOUT_S)
-        # A busy job needs only one request, to the server that had changed the last time.
-        names.sort(key=self._last_changed.__ne__)
-        for wave in names[:1], names[1:]:
-            try:
-                reports = await self._operate_all("status", wave, message)
-            except Refused:
-                return False
-            for name, report in reports.items():
-                if not report.counts.get(wire.UNCHANGED):
-                    self._last_changed = name
-                    return False
-        return True
-
-    async def _count_waiting_calls(self) -> Counter[str]:
-        """Add up the status counts of the agent servers that respond promptly."""
-        totals = Counter[str]()
-        message = wire.Control(
-            fence=Fence("none", 0, 0), label="status", timeout_s=COMPARE_TIMEOUT_S
-        )
-
-        async def add_counts(server: GymServer) -> None:
-            route = f"{wire.CHECKPOINT}/status"
-            report = await self._client.post(server, route, message, wire.Report, message.timeout_s)
-            totals.update(report.counts)
-
-        await gather_refusals(
-            {agent.name: add_counts(agent) for agent in self._liveness.of("agent")}
-        )
-        return totals
-
-    async def _fetch_saved(self, snapshot: str, files: Sequence[FileEntry]) -> None:
-        """Ensure that these files of a published snapshot are in the trainer's root (C7)."""
-        if fetch := getattr(self._client.transfer, "fetch_saved", None):
-            await fetch(snapshot, files)
 
     async def precopy(self, message: wire.Precopy) -> Reports:
         """Have the servers write their changed state early, so that a save pauses less (H11)."""
@@ -883,25 +829,6 @@ class GymCoordinator:
         if not (agents := self._client.of("agent")):
             raise Refused("unknown_server", "The list of servers has no agent server. Add one.")
         return tuple(agent.name for agent in agents)
-
-    async def _until_responsive(self, agent: str) -> None:
-        """Wait a limited time for a response from this agent server and from a policy server.
-
-        Policy servers share the load evenly, so any one will do. One that hangs is passed over.
-        """
-        await self._responds(agent, BACKLOG_TIMEOUT_S)
-        for _ in range(POLICY_TRIES):
-            if await self._responds(self._quick_policy, BACKLOG_TIMEOUT_S / POLICY_TRIES):
-                return
-            self._quick_policy = next(self._policies, "")
-
-    async def _responds(self, name: str, timeout_s: float) -> bool:
-        server = self._client.servers.get(name)
-        if server and name not in self._liveness.lost:
-            with contextlib.suppress(Refused):
-                await self._client.capabilities(server, timeout_s)
-                return True
-        return False
 
     async def run_rollout(self, server_name: str, request: wire.RunRequest) -> wire.RunReply:
         """Run one rollout on an agent server, without a time limit, and return its reply."""

@@ -48,11 +48,11 @@ from quiesce.jobs.launching.servers import (
 from quiesce.participants.data_plane.log_plane import LogDataPlane
 from quiesce.participants.data_plane.plane import CaptureSink
 from quiesce.participants.error_log import ThrottledLog
-from quiesce.participants.gym.client.actor import GymCoordinator
 from quiesce.participants.gym.client.client import GymServer, cancel_all
 from quiesce.participants.gym.client.fan_out import FanOut
+from quiesce.participants.gym.client.job_coordinator import CoordinatorSettings, JobCoordinator
 from quiesce.participants.gym.client.ray_handle import RemoteActor
-from quiesce.participants.gym.participant import Gym
+from quiesce.participants.gym.participant import Gym, JobGym
 from quiesce.participants.gym.protocol.merge import join_names
 from quiesce.storage.folder.store import FolderStore
 from quiesce.storage.parts.transfer import CACHES, FileCache
@@ -130,12 +130,15 @@ class RayLauncher(Launcher):
         self.transfer = None if shared_root else RelayTransfer(self._connection_to, root, store)
         if isinstance(store, FolderStore):
             store.reported_parts = frozenset({Gym.name})
-        self.gym = GymCoordinator(
-            map(_gym_server, specs), token, run_token=token,
+        settings = CoordinatorSettings(
+            servers=[_gym_server(spec) for spec in specs],
+            token=token,
+            is_busy=lambda name: self._connection_to(name).relay.is_busy(name),
             transport=self._network.transport(server_at),
-            transfer=self.transfer, fan_out=FanOut(self._relay_of, RelayDirectory().forward),
-        )  # fmt: skip
-        self.gym._liveness.is_busy = lambda name: self._connection_to(name).relay.is_busy(name)
+            transfer=self.transfer,
+            fan_out=FanOut(self._relay_of, RelayDirectory().forward),
+        )
+        self.gym = JobCoordinator(settings)
 
     @contextlib.asynccontextmanager
     async def connected(self, sink: CaptureSink) -> AsyncIterator[Self]:
@@ -178,9 +181,10 @@ class RayLauncher(Launcher):
             advice = "The nodes must accept each other's connections on all TCP ports."
             raise JobError(f"{error.detail}. {advice}") from error
 
-    def participant(self) -> Gym:
+    def participant(self) -> JobGym:
         # Other planes than the log are read in the pause, and need the checked reports by then.
-        return Gym([self.gym]) if self._writer is None else ClusterGym([self.gym])
+        kind = JobGym if self._writer is None else ClusterGym
+        return kind(self.gym, None if self.transfer is None else self.transfer.fetch_saved)
 
     async def notices(self) -> list[Notice]:
         return [await to_daemon(ray_drain)]

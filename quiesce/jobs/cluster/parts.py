@@ -11,12 +11,12 @@ from collections.abc import Sequence
 from functools import partial
 
 from quiesce.fsm.ports.participant import Attempt, Facts
-from quiesce.participants.gym.participant import Gym
+from quiesce.participants.gym.participant import JobGym
 from quiesce.participants.gym.protocol import merge
 from quiesce.participants.gym.protocol.recovery import Outlook
 
 
-class ClusterGym(Gym):
+class ClusterGym(JobGym):
     """Checks the servers' reports against each other after the release."""
 
     async def _merge(

@@ -11,8 +11,8 @@ from typing import Self, TypeVar
 from quiesce._engine.engine import Engine
 from quiesce._engine.preemption import Notice
 from quiesce.participants.data_plane.plane import CaptureSink
-from quiesce.participants.gym.client.actor import GymCoordinator
-from quiesce.participants.gym.participant import Gym
+from quiesce.participants.gym.client.job_coordinator import JobCoordinator
+from quiesce.participants.gym.participant import JobGym
 
 T = TypeVar("T")
 
@@ -32,7 +32,7 @@ class Launcher(ABC):
     """
 
     root: Path
-    gym: GymCoordinator
+    gym: JobCoordinator
 
     @abstractmethod
     def connected(self, sink: CaptureSink) -> contextlib.AbstractAsyncContextManager[Self]:
@@ -46,9 +46,9 @@ class Launcher(ABC):
             JobError: A server cannot start.
         """
 
-    def participant(self) -> Gym:
+    def participant(self) -> JobGym:
         """Return the participant that saves and restores the servers."""
-        return Gym([self.gym])
+        return JobGym(self.gym)
 
     async def notices(self) -> list[Notice]:
         """Return the platform's own notices that the trainer is about to be stopped."""

@@ -43,9 +43,9 @@ from quiesce.jobs.launching.servers import (
 )
 from quiesce.jobs.workers import worker_monitor
 from quiesce.participants.data_plane.plane import CaptureSink
-from quiesce.participants.gym.client.actor import GymCoordinator
 from quiesce.participants.gym.client.client import GymServer
 from quiesce.participants.gym.client.connections import ConnectionPool
+from quiesce.participants.gym.client.job_coordinator import CoordinatorSettings, JobCoordinator
 
 log = logger("quiesce.job")
 
@@ -134,13 +134,16 @@ class LocalLauncher(Launcher):
                 )
                 for spec in self._specs
             ]
-            self.gym = GymCoordinator(servers, token, run_token=token)
-            self.gym._trust_placement()
-            self.gym._liveness.is_busy = partial(to_daemon, worker_monitor.is_busy, sockets.folder)
-            if self._is_interactive:  # A server that is silent has stopped at a breakpoint.
-                self.gym._liveness.is_busy = lambda _: asyncio.sleep(0, result=True)
+            is_busy = partial(self._is_busy, sockets.folder)
+            settings = CoordinatorSettings(servers=servers, token=token, is_busy=is_busy)
+            self.gym = JobCoordinator(settings)
             stack.push_async_callback(self.gym.close)
             yield self
+
+    async def _is_busy(self, folder: Path, server: str) -> bool:
+        if self._is_interactive:  # A server that is silent has stopped at a breakpoint.
+            return True
+        return await to_daemon(worker_monitor.is_busy, folder, server)
 
     async def start(self) -> None:
         await self._supervisor.start(partial(self.gym.until_up, START_TIMEOUT_S))

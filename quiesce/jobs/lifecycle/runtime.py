@@ -161,7 +161,6 @@ class Runtime:
         checkpoint, and `kept_anchors` the training steps whose snapshots must be retained.
         """
         self._gym_part = self.launcher.participant()
-        self._gym_part._warns_after_restore = False
         ours = [self._gym_part, self._plane_part, Controller(rl)]
         engine = JobEngine(
             self._config,
@@ -197,7 +196,7 @@ class Runtime:
 
     def warn_if_version_is_unknown(self) -> None:
         """Call this before rollouts start. A restore comes before the weights are loaded."""
-        self._gym_part._versions.warn_if_unknown()
+        self._gym_part.before_rollouts()
 
     @contextlib.asynccontextmanager
     async def running(self, engine: Engine, notices: Sequence[Notice]) -> AsyncIterator[None]:

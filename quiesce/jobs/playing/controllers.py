@@ -44,7 +44,7 @@ from quiesce.participants.data_plane.log_plane import LogDataPlane
 from quiesce.participants.data_plane.packed import PackedRow, get_packed
 from quiesce.participants.data_plane.plane import CAPTURE, TRAIN, Row
 from quiesce.participants.data_plane.row_index import RowsDamaged
-from quiesce.participants.gym.client.actor import GymCoordinator
+from quiesce.participants.gym.client.job_coordinator import JobCoordinator
 from quiesce.participants.gym.protocol import ends, wire
 from quiesce.participants.gym.protocol.merge import join_names
 from quiesce.participants.gym.protocol.wire import RunReply, RunRequest, describe_reason, error_in
@@ -148,8 +148,8 @@ class JobController(RlController):
 
         async def until_absorbed() -> None:
             await gate.wait_open()
-            if isinstance(self.gym, GymCoordinator) and gate.allows(entry.server):
-                await self.gym._until_responsive(entry.server)
+            if isinstance(self.gym, JobCoordinator) and gate.allows(entry.server):
+                await self.gym.until_responsive(entry.server)
 
         if entry.expect != "recovery":  # Saves wait until those have a server again (L13).
             await self._pacers[entry.server, gate].admit(until_absorbed)
@@ -268,7 +268,7 @@ class JobController(RlController):
         return evolve(cut, records={**cut.records, "side_batches": batches})
 
     async def _servers_are_unchanged(self, saved: Fence) -> bool:
-        return isinstance(self.gym, GymCoordinator) and await self.gym._is_unchanged(saved)
+        return isinstance(self.gym, JobCoordinator) and await self.gym.is_unchanged(saved)
 
     def _note_sending(self, entry: LedgerEntry) -> bool:
         if self.durations is not None and entry.starts_fresh and not entry.is_side:

@@ -15,13 +15,14 @@ from unittest import mock
 
 import httpx
 
-from quiesce.gym import GymCoordinator, GymServer
+from quiesce.gym import GymServer
 from quiesce.jobs.launching.launcher import START_TIMEOUT_S, Launcher
 from quiesce.jobs.launching.servers import TRAINER, ServerContext, redirected, sink_factory_of
 from quiesce.jobs.lifecycle.runtime import BACKEND
 from quiesce.participants.data_plane.log_participant import LogPart
 from quiesce.participants.data_plane.log_plane import LogDataPlane
 from quiesce.participants.gym.client.connections import ConnectionPool
+from quiesce.participants.gym.client.job_coordinator import CoordinatorSettings, JobCoordinator
 from tests.harness.network import Host, url_of
 from tests.harness.processes import OWN, Process, ProcessLoop
 from tests.simulation.cases import Case
@@ -180,8 +181,8 @@ class SimulatedLauncher(Launcher):
         machine.trainer.at_death += [self._store._root.release, self._supervisor.kill]
         self._sink_factory = sink_factory_of(sink)
         servers = [GymServer(spec.kind, spec.name, url_of(spec.name)) for spec in self._specs]
-        self.gym = GymCoordinator(servers, TOKEN, run_token=TOKEN, transport=machine.wire)
-        self.gym._trust_placement()
+        settings = CoordinatorSettings(servers=servers, token=TOKEN, transport=machine.wire)
+        self.gym = JobCoordinator(settings)
         try:
             yield self
         finally:
