@@ -106,6 +106,7 @@ class ForkPoint:
         record = evolve(
             record,
             entries=tuple(entries),
+            suspects="",
             addresses=tuple(address._replace(attempt_index=0) for address in record.addresses),
             forks=(*(earlier for earlier in record.forks if earlier.event <= delivered), fork),
         )

@@ -357,6 +357,7 @@ class Record(IncrementalHistory[Entry]):
         resumptions: The resumptions, oldest first.
         earlier: For a part, the entries before it, whose replies it may quote.
         unrecorded: What the rollout did outside the journal.
+        suspects: The evidence that its calls have caused an outage, as its server encodes it (W93).
     """
 
     addresses: tuple[Address, ...] = ()
@@ -367,6 +368,7 @@ class Record(IncrementalHistory[Entry]):
     kind: Kind = "loop"
     handovers: tuple[Handover, ...] = ()
     unrecorded: tuple[Unrecorded, ...] = ()
+    suspects: str = ""
 
     def since(self, before: Self) -> Self | None:
         """Return the part added since `before`, or None if `before` is a different history."""
@@ -389,6 +391,7 @@ class Record(IncrementalHistory[Entry]):
             resumptions=part.resumptions,
             handovers=self.handovers + part.handovers,
             unrecorded=part.unrecorded,
+            suspects=part.suspects,
         )
 
 
@@ -419,6 +422,7 @@ class Journal:
         self.resumptions, self.kind = record.resumptions, record.kind
         self.handovers = list(record.handovers)
         self.unrecorded = list(record.unrecorded)
+        self.suspects = record.suspects
         self.delivered = 0  # events delivered to this run so far
         # The number of entries before the first model call in flight, and the turns among them.
         # They are cached so that each turn does not scan all earlier ones.
@@ -684,6 +688,10 @@ class Journal:
         self.version = next(_VERSIONS)
         return True
 
+    def note_suspects(self, suspects: str) -> None:
+        self.suspects = suspects
+        self.version = next(_VERSIONS)
+
     def note_resumption(self, kind: str, turns: int | None = None) -> None:
         """Record how the rollout resumes, such as "restored". By default it has all its turns."""
         self.resumptions += (Resumption(kind, len(self.committed()) if turns is None else turns),)
@@ -762,6 +770,7 @@ class Journal:
             kind=self.kind,
             handovers=tuple(self.handovers),
             unrecorded=tuple(self.unrecorded),
+            suspects=self.suspects,
         )
 
     def committed(self) -> list[Entry]:

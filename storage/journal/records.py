@@ -64,6 +64,7 @@ def encode_journal(record: Record, *, binary: bool = False) -> dict[str, Any]:
         **({"resumptions": list(map(tuple, record.resumptions))} if record.resumptions else {}),
         **({"handovers": list(map(tuple, record.handovers))} if record.handovers else {}),
         **({"unrecorded": list(map(tuple, record.unrecorded))} if record.unrecorded else {}),
+        **({"suspects": record.suspects} if record.suspects else {}),
     }
 
 
@@ -170,6 +171,7 @@ def decode_journal(
             saved.kind or ("loop" if seed else "program"),
             saved.handovers,
             saved.unrecorded,
+            saved.suspects,
         )
     except (msgspec.ValidationError, ValueError) as problem:
         raise ValueError(f"a journal is damaged: {problem}") from None
@@ -315,4 +317,5 @@ class _Journal(Struct, gc=False):
     kind: Kind | None = None
     handovers: tuple[Handover, ...] = ()
     unrecorded: tuple[Unrecorded, ...] = ()
+    suspects: str = ""
     readings: dict[str, str] = msgspec.field(default_factory=dict)

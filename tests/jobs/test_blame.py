@@ -5,6 +5,7 @@ import itertools
 import json
 import uuid
 from collections import Counter
+from functools import partial
 
 import pytest
 from starlette.requests import Request
@@ -154,6 +155,37 @@ async def test_a_sample_that_brings_down_a_session_with_varying_output_counts(
     else:
         assert (rollout.reward, samples_in(rollout)) == (0, b"oxo")
         assert (rollout.server_error, model.calls.total(), state["crashes"]) == (True, 3, 3)
+
+
+@pytest.mark.parametrize("is_innocent", [False, True])
+async def test_a_restart_is_no_second_chance_for_such_a_sample(
+    tmp_path, model, monkeypatch, is_innocent
+):
+    sample_once(monkeypatch, "t0 1")
+    state = Counter()
+
+    async def answer(request):
+        if request.method != "POST":
+            return Response(status_code=502 if state.pop("down", 0) else 200)
+        code = (await request.json())["code"]
+        state[code] += 1
+        while (code, state[code]) == ("o", 2) and not await request.is_disconnected():  # noqa: ASYNC110
+            await asyncio.sleep(0.05)  # The job stops while it repeats the sample's actions.
+        if code == "x" and not (is_innocent and state[code] > 1):
+            state["down"] = 1
+            return Response(status_code=502)
+        return JSONResponse(uuid.uuid4().hex)
+
+    with served(http_app(answer)) as url:
+        tasks = tasks_for(model, 1, tool=url)
+        start = partial(play, tmp_path, model, "runs_its_replies", tasks, tools={"code": url})
+        first = asyncio.create_task(start())
+        await asyncio.to_thread(wait_until, lambda: state["o"] == 2)
+        first.cancel()
+        await asyncio.wait([first])
+        [rollout] = await start()
+    expected = (1, b"ooo", 2) if is_innocent else (0, b"oxo", 3)
+    assert (rollout.reward, samples_in(rollout), state["x"]) == expected
 
 
 @pytest.mark.parametrize("mode", ["replay", "restart_only"])

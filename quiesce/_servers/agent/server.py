@@ -54,7 +54,7 @@ from quiesce._servers.http.asgi import (
     error_response,
     log_raised,
 )
-from quiesce._servers.runs import outages
+from quiesce._servers.runs import outages, suspects
 from quiesce._servers.runs.rollout_states import (
     RESOURCE,
     STATELESS,
@@ -492,12 +492,16 @@ class AgentServerCore(RunServer[LoopRun]):
     def _state_for(
         self, request: wire.RunRequest, state: RolloutState | None, logged: SavedRun | None
     ) -> SavedRun | RetainedResult | None:
-        setback = self._router.retries.setback_of(request.rollout_id)
+        found = super()._state_for(request, state, logged)
+        retries = self._router.retries
+        setback = retries.setback_of(request.rollout_id)
         if request.expect != "recovery":  # They were about another sample.
             setback.failed = setback.suspicion = None
-        elif setback.suspicion is not None and setback.suspicion.is_confirmed:
+        is_unknown = request.rollout_id not in retries.setbacks
+        if is_unknown and isinstance(found, SavedRun) and found.journal.suspects:
+            setback = retries.setbacks[request.rollout_id] = suspects.load(found.journal)
+        if setback.suspicion is not None and setback.suspicion.is_confirmed:
             return RetainedResult(setback.suspicion.result, request.incarnation)
-        found = super()._state_for(request, state, logged)
         if self._trials is None or isinstance(found, RetainedResult):
             return found
         return self._trials.result_of(request, found) or found

@@ -11,7 +11,7 @@ from functools import partial
 from attrs import evolve
 
 from quiesce._servers.agent.runs import LoopRun
-from quiesce._servers.runs import call_errors, outages, retries
+from quiesce._servers.runs import call_errors, outages, retries, suspects
 from quiesce._servers.runs.outages import Obstacle
 from quiesce._servers.runs.rollout_states import (
     Ending,
@@ -78,7 +78,7 @@ async def withhold(
     `ending` is the result and the error of its agent, if that has ended.
     """
     entry, error = obstacle
-    suspend = partial(run.suspend, rewind=partial(_before, run, router, entry))
+    suspend = partial(_suspend, run, router, entry)
     message = run.journal.keys.mask_error(error.message)
     setback = router.retries.setbacks.setdefault(run.rollout_id, retries.Setback())
     if setback.suspicion is not None and setback.suspicion.is_confirmed:
@@ -103,6 +103,7 @@ async def withhold(
         setback.suspicion = _suspicion(run, suspect, ending) if suspect and ending else None
     for tries in setback.suspects.values():
         tries.verdict = None
+    suspects.store(setback, run.journal)
     if entry is not None and entry.number in run.messages and _can_wait(router, entry):
         wait_s = setback.patience_s = max(FIRST_PATIENCE_S, 2 * setback.patience_s)
     else:  # Such a call cannot wait long by itself.
@@ -123,7 +124,7 @@ async def withhold(
 def _suspicion(run: LoopRun, suspect: retries.Tries, ending: Ending) -> retries.Suspicion | None:
     """Return the run's result as the suspect's fault, unless another outage has shaped it."""
     record = run.record()
-    server = run.journal.entry(suspect.number).server
+    _, server, _ = suspect.position
     outage = call_errors.OUTAGE
     failed = {
         entry.number: entry.outcome
@@ -156,7 +157,7 @@ async def reproduce_crash(
     setback = router.retries.setbacks.setdefault(run.rollout_id, retries.Setback())
     suspect.verdict = None
     setback.suspicion = _suspicion(run, suspect, (None, error))
-    return await run.suspend(wire.WITHHELD, error.message, partial(_before, run, router, None))
+    return await _suspend(run, router, None, wire.WITHHELD, error.message)
 
 
 async def end_reproduction(run: LoopRun, router: ServiceRouter) -> Refused:
@@ -175,10 +176,17 @@ async def end_reproduction(run: LoopRun, router: ServiceRouter) -> Refused:
             suspicion.tries.is_culprit = True
         setback.suspicion = suspicion if suspicion.is_confirmed else None
     detail = "It has only repeated its actions, to see whether they bring a server down."
-    return await run.suspend(wire.WITHHELD, detail, partial(_before, run, router, None))
+    return await _suspend(run, router, None, wire.WITHHELD, detail)
 
 
 # -- the journal to go back to ---------------------------------------------------------------------
+
+
+async def _suspend(
+    run: LoopRun, router: ServiceRouter, failed: Entry | None, code: str, detail: str
+) -> Refused:
+    suspects.store(router.retries.setback_of(run.rollout_id), run.journal)
+    return await run.suspend(code, detail, partial(_before, run, router, failed))
 
 
 def _before(run: LoopRun, router: ServiceRouter, failed: Entry | None, record: Record) -> Record:

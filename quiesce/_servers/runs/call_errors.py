@@ -23,6 +23,7 @@ Outcome = Reply | Failure
 Kind = Literal["policy", "judge", "query", "tool"]
 
 SHOWN_CHARS = 300
+Position = tuple[int, str, int | str | None]  # a lineage, a server, and a revision or a digest
 CANCELLED = Failure("Cancelled", "The agent has stopped waiting.")  # No agent receives it (W94).
 
 # This header says whose fault an error is. It is journaled with the reply (W83).
@@ -71,6 +72,7 @@ class OutgoingCall:
         clock_s: Returns a time that leaves out pauses.
         mask: Removes keys from a message.
         was_sampled: Returns whether a turn of the rollout contains this text.
+        store_suspects: Copies the evidence against the rollout's calls to its journal.
     """
 
     rollout_id: str
@@ -79,7 +81,7 @@ class OutgoingCall:
     kind: Kind
     path: str
     body: bytes = field(repr=False)
-    position: object
+    position: Position
     number: int
     session_used_s: float
     is_repeatable: bool
@@ -94,6 +96,7 @@ class OutgoingCall:
     clock_s: Callable[[], float]
     mask: Callable[[str], str]
     was_sampled: Callable[[bytes], bool]
+    store_suspects: Callable[[], None]
 
     @property
     def model(self) -> bytes:

@@ -18,7 +18,7 @@ from quiesce._replay import other_hosts
 from quiesce._replay.work_time import OpenCall, Work
 from quiesce._servers.hold.gate import GateView
 from quiesce._servers.http import correction
-from quiesce._servers.runs import call_errors, retries
+from quiesce._servers.runs import call_errors, retries, suspects
 from quiesce._servers.runs.rollout_states import GATE, MODEL, RETRY, ServerRun
 from quiesce._servers.runs.service_router import ServiceRouter
 from quiesce.fsm.running.timing import now_s
@@ -109,6 +109,7 @@ class CallSender:
             return await send()
         server = entry.server if entry else router.policy
         run = self._run
+        digest = entry.digest if entry else None
         call = call_errors.OutgoingCall(
             rollout_id=run.rollout_id,
             server=router.server_for(server, run.rollout_id)
@@ -122,7 +123,7 @@ class CallSender:
             position=(
                 run.lineage,
                 server,
-                entry and entry.digest if is_repeatable else run.journal.revisions.get(server, 0),
+                digest if is_repeatable else run.journal.revisions.get(server, 0),
             ),
             number=entry.number if entry else 0,
             session_used_s=self._session_used_s.get(server, math.inf),
@@ -134,6 +135,7 @@ class CallSender:
             take_lease=partial(router.take_trial_lease, run.rollout_id),
             return_lease=partial(router.return_trial_lease, run.rollout_id),
             was_sampled=self._was_sampled,
+            store_suspects=self._store_suspects,
             waiting=partial(self._waiting, entry),
             until_open=partial(self._gate.until, lambda: not self._gate.closed),
             clock_s=self._run.clock.holds.open.read_s,
@@ -183,6 +185,10 @@ class CallSender:
         record = self._run.journal.record()
         has_state = any(entry.revision or is_user_step(entry) for entry in record.entries)
         return bool(self._run.journal.committed()) and (has_state or bool(record.unrecorded))
+
+    def _store_suspects(self) -> None:
+        if self.can_go_back:
+            suspects.store(self._router.retries.setback_of(self._run.rollout_id), self._run.journal)
 
     def _was_sampled(self, text: bytes) -> bool:
         turns = (entry.outcome for entry in self._run.journal.committed())

@@ -30,6 +30,7 @@ from quiesce._servers.runs.call_errors import (
     FailedCall,
     Outcome,
     OutgoingCall,
+    Position,
     call_error_of,
     retry_after_s,
     suggests_no_route,
@@ -78,11 +79,11 @@ class Tries:
         met_outage: Whether the server had just failed a probe when the last try was sent.
         is_alone: Returns whether no other call has been in flight beside the last try.
         is_culprit: Whether it has been shown to cause its server's failures.
-        number: Its number in the journal of this run.
         verdict: The one with which it has ended in this run, or None until then.
         status: The status with which it has ended.
     """
 
+    position: Position
     error: CallError | None = None
     sent_s: float = 0.0
     ended_s: float = 0.0
@@ -94,7 +95,6 @@ class Tries:
     met_outage: bool = False
     is_alone: Callable[[], bool] = bool
     is_culprit: bool = False
-    number: int = 0
     verdict: str | None = None
     status: int = 0
 
@@ -146,7 +146,7 @@ class Setback:
     patience_s: float = 0.0
     turns: int = 0
     failed: FailedCall | None = None
-    suspects: dict[object, Tries] = field(factory=dict)
+    suspects: dict[Position, Tries] = field(factory=dict)
     suspicion: Suspicion | None = None
 
 
@@ -234,9 +234,9 @@ class JudgedCall:
         route = () if call.kind == "tool" else (call.path, call.model)
         self._service = retries.health_of(call.server, *route)
         suspects = retries.setback_of(call.rollout_id).suspects
-        self.tries = suspects.pop(call.position, Tries())
+        self._is_suspect = call.position in suspects
+        self.tries = suspects.pop(call.position, Tries(call.position))
         self.tries.verdict = None
-        self.tries.number = call.number
         self._has_lease = False
         self._sending_since_s: float | None = None  # on the call's clock
 
@@ -310,6 +310,9 @@ class JudgedCall:
         if verdict == OUTAGE and (self.tries.crashes or self.call.kind == "tool"):
             setback = self._retries.setbacks.setdefault(self.call.rollout_id, Setback())
             setback.suspects[self.call.position] = self.tries
+            self._is_suspect = True
+        if self._is_suspect:
+            self.call.store_suspects()
 
     def _end_trial(self) -> None:
         if self._service.on_trial is self.tries:

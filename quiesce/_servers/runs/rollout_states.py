@@ -9,7 +9,7 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any
 
-from attrs import define, field, frozen
+from attrs import define, evolve, field, frozen
 
 from quiesce._replay.work_time import WorkClock
 from quiesce._servers.hold.chunked_records import SavedIncrements
@@ -258,7 +258,7 @@ def build_run_reply(run: ServerRun, result: Any, failure: RunError | None) -> wi
 def journal_to_send(record: Record, *, is_wanted: bool) -> dict[str, Any] | None:
     """Encode a journal for the reply to /run, if the trainer wants it or needs its images."""
     is_needed = is_wanted or any(entry.holds_images for entry in record.entries)
-    return encode_journal(record) if is_needed else None
+    return encode_journal(evolve(record, suspects="")) if is_needed else None
 
 
 def continuation_of(state: ServerRun | SavedRun) -> wire.Continuation:

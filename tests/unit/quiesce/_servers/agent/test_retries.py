@@ -24,6 +24,7 @@ from quiesce._servers.runs.calls import CallSender
 from quiesce._servers.runs.probes import ServiceHealth
 from quiesce._testing import virtual_time
 from quiesce.fsm.running.timing import now_s
+from quiesce.gym import AgentServer
 from quiesce.participants.gym.protocol import blame, wire
 from tests.gym_world import GymHarness, Upstream, code, fence
 
@@ -379,10 +380,20 @@ def test_a_rollout_goes_back_to_a_tools_outage_although_it_has_moved_on(tmp_path
     assert (reply.result, prompts.count("turn a"), prompts.count("turn b")) == ([200, 200], 1, 1)
 
 
+@pytest.mark.parametrize("is_restarted", [False, True])
 @pytest.mark.parametrize("crashes", [1, 2, 3])
 def test_a_sample_is_tried_again_although_its_session_answers_differently(
-    tmp_path, monkeypatch, crashes
+    tmp_path, monkeypatch, crashes, is_restarted
 ):
+    run = AgentServer.run
+
+    def run_with_only_the_journal(server, request):
+        server._router.retries.setbacks.clear()
+        return run(server, request)
+
+    if is_restarted:
+        monkeypatch.setattr(AgentServer, "run", run_with_only_the_journal)
+
     async def loop(_, http):
         output = (await send(http, "http://tools/search", "time")).text
         await send(http, f"http://policy{CHAT}", f"turn {output}")
