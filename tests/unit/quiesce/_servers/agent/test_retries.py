@@ -22,9 +22,9 @@ from quiesce._servers.http.listening import serving
 from quiesce._servers.runs import retries
 from quiesce._servers.runs.calls import CallSender
 from quiesce._servers.runs.probes import ServiceHealth
+from quiesce._servers.runs.server import RunServer
 from quiesce._testing import virtual_time
 from quiesce.fsm.running.timing import now_s
-from quiesce.gym import AgentServer
 from quiesce.participants.gym.protocol import blame, wire
 from tests.gym_world import GymHarness, Upstream, code, fence
 
@@ -385,14 +385,14 @@ def test_a_rollout_goes_back_to_a_tools_outage_although_it_has_moved_on(tmp_path
 def test_a_sample_is_tried_again_although_its_session_answers_differently(
     tmp_path, monkeypatch, crashes, is_restarted
 ):
-    run = AgentServer.run
+    run = RunServer.run
 
     def run_with_only_the_journal(server, request):
         server._router.retries.setbacks.clear()
         return run(server, request)
 
     if is_restarted:
-        monkeypatch.setattr(AgentServer, "run", run_with_only_the_journal)
+        monkeypatch.setattr(RunServer, "run", run_with_only_the_journal)
 
     async def loop(_, http):
         output = (await send(http, "http://tools/search", "time")).text
