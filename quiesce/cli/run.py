@@ -268,10 +268,15 @@ def _fork(args: argparse.Namespace) -> int:
             "turns": child.turns,
             "reward": child.row.get("reward"),
             "result": child.result,
+            "doubtful": child.doubtful,
         }
         for child in forks
     ]
-    lines = [f"{child.id}  {child.turns} turns  {json.dumps(child.result):.100}" for child in forks]
+    lines = [
+        f"{child.id}  {child.turns} turns  {json.dumps(child.result):.100}"
+        + ("  (doubtful)" if child.doubtful else "")
+        for child in forks
+    ]
     reading = shlex.join(["quiesce", "rollout", args.run, forks[0].id])
     print_result(args, facts, [*lines, f"Read one with: {reading}"])
     return OK

@@ -60,6 +60,7 @@ def test_a_run_writes_results_and_a_summary_and_can_be_read_and_forked(folder, m
     given, sampled = json.loads(out)
     said = expected(tasks[4], 1)["said"]
     assert (given["result"]["said"][:6], sampled["result"]["said"]) == ([*said[:5], "0"], said)
+    assert (given["doubtful"], sampled["doubtful"]) == (False, False)
     assert given["id"] in folder.quiesce("rollouts", "out")[1]
     assert "st4/1" in folder.quiesce("rollout", "out", "p4_g1")[1]
     assert folder.quiesce("status", "out")[0] == 0
