@@ -4,13 +4,13 @@ and the snapshot folder are real, but there are no sockets."""
 from __future__ import annotations
 
 import asyncio
+import math
 from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
 import httpx
 from starlette.requests import Request
-from starlette.responses import JSONResponse
 
 from quiesce import Anchor, Config, Engine, FolderStore
 from quiesce._servers.agent.server import AgentServer
@@ -23,8 +23,9 @@ from quiesce.participants.controller.pumps import RolloutPump
 from quiesce.participants.data_plane.barrier import AsyncBarrier
 from quiesce.participants.data_plane.memory import MemoryDataPlane
 from quiesce.participants.gym.protocol import wire
-from tests.gym_world import TOKEN, Counter, Upstream, play
+from tests.gym_world import TOKEN, Counter, play
 from tests.harness.job import agent_server, all_participants, coordinator
+from tests.harness.model import MockModel
 from tests.harness.network import url_of
 
 Names = dict[str, wire.Kind]  # Maps each server's name to its kind.
@@ -44,29 +45,6 @@ def replicas(agents: int, resources: int, policies: int = 1) -> Names:
     return {f"{name}/{n}": kind for name, (kind, count) in counts.items() for n in range(count)}
 
 
-class Model(Upstream):
-    """A model that answers `answers` calls, then blocks further calls until `go_on` is called."""
-
-    def __init__(self, answers: int | None) -> None:
-        super().__init__()
-        self.left, self.waiting = answers, 0
-        self.stands_still, self._gone_on = asyncio.Event(), asyncio.Event()
-
-    def go_on(self) -> None:
-        self.left = None
-        self._gone_on.set()
-
-    async def answer(self, request: Request) -> JSONResponse:
-        if self.left == 0:
-            self.waiting += 1
-            if self.waiting == len(ROLLOUTS):
-                self.stands_still.set()
-            await self._gone_on.wait()
-        elif self.left is not None:
-            self.left -= 1
-        return await super().answer(request)
-
-
 async def rollout(task: dict[str, Any], http: httpx.AsyncClient) -> Any:
     return {"reward": 1.0, "history": await play(task, http)}
 
@@ -75,7 +53,7 @@ class JobAttempt:
     """One attempt of the trainer and all Gym servers. Only `root` outlives it.
 
     Args:
-        answers: The number of calls that the model answers before it blocks.
+        answers: The number of calls that the model answers before it waits for `unblocked`.
         lives_on: Servers that survive from an earlier attempt.
         changes: Arguments for the newly created servers, by service.
     """
@@ -90,7 +68,12 @@ class JobAttempt:
         **changes: dict[str, Any],
     ) -> None:
         self.root, self.kinds, self.changes = root, kinds, changes
-        self.plane, self.model, self.network = MemoryDataPlane(), Model(answers), ByHost({})
+        self.plane = MemoryDataPlane()
+        self.network = ByHost({})
+        self.model = MockModel(before=self._limit_answers)
+        self._answers_left = math.inf if answers is None else answers
+        self._all_blocked = asyncio.Event()
+        self.unblocked = asyncio.Event()
         self.tools: dict[str, Counter] = {}
         self.servers: dict[str, Server] = dict(lives_on or {})
         for name in kinds.keys() - self.servers.keys():
@@ -112,6 +95,13 @@ class JobAttempt:
             anchor=lambda: ANCHOR,
         )
 
+    async def _limit_answers(self, _: Request) -> None:
+        self._answers_left -= 1
+        if self._answers_left < 0 and not self.unblocked.is_set():
+            if self._answers_left == -len(ROLLOUTS):
+                self._all_blocked.set()
+            await self.unblocked.wait()
+
     def _server(self, kind: wire.Kind, name: str) -> Server:
         changes = self.changes.get(name.partition("/")[0], {})
         if kind == "agent":
@@ -126,8 +116,8 @@ class JobAttempt:
     async def play(self) -> None:
         """Run until every rollout has finished or is blocked on the model."""
         pumping = asyncio.create_task(self.pump.run())
-        stands_still = asyncio.create_task(self.model.stands_still.wait())
-        await asyncio.wait({pumping, stands_still}, return_when=asyncio.FIRST_COMPLETED)
+        blocked = asyncio.create_task(self._all_blocked.wait())
+        await asyncio.wait({pumping, blocked}, return_when=asyncio.FIRST_COMPLETED)
         if pumping.done():
             await pumping
 

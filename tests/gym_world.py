@@ -32,6 +32,7 @@ from tests.gym_protocol import (
     send,
     stage,
 )
+from tests.harness.model import MockModel
 from tests.waiting import settle, until
 
 __all__ = [
@@ -53,28 +54,6 @@ __all__ = [
 ]
 
 KINDS = ("policy", "agent", "resource")
-
-
-class Upstream:
-    """A model that echoes its prompt. It waits while `open` is clear, and `fail` makes it fail."""
-
-    def __init__(self) -> None:
-        self.asked: list[dict[str, Any]] = []
-        self.open = asyncio.Event()
-        self.open.set()
-        self.fail: list[int] = []  # The error statuses for the next calls.
-        self.app = Starlette(routes=[Route("/v1/chat/completions", self.answer, methods=["POST"])])
-
-    async def answer(self, request: Request) -> JSONResponse:
-        body = await request.json()
-        self.asked.append(body)
-        await self.open.wait()
-        if self.fail:
-            return JSONResponse({"error": "as told"}, self.fail.pop(0))
-        said = f"reply to {body['messages'][-1]['content']}"
-        tokens = [{"token": "token_id:7", "logprob": -0.5}]
-        choice = {"message": {"content": said}, "logprobs": {"content": tokens}}
-        return JSONResponse({"choices": [choice]})
 
 
 class Counter:
@@ -158,7 +137,7 @@ class GymHarness(InProcessServers, Protocol):
         **tools: Any,
     ) -> None:
         self.counter, self.sink = Counter(), Rows()
-        self.upstream = upstream or Upstream()
+        self.upstream = upstream or MockModel()
         super().__init__(
             root,
             loop,

@@ -22,7 +22,8 @@ from quiesce.participants.gym.client.client import GymServer
 from quiesce.participants.gym.participant import Gym
 from quiesce.participants.gym.protocol import wire
 from quiesce.testing import Conformance
-from tests.gym_world import TOKEN, Counter, Upstream, play, run_request
+from tests.gym_world import TOKEN, Counter, play, run_request
+from tests.harness.model import MockModel
 from tests.integration.http_support import Ports, served
 
 Names = dict[str, wire.Kind]  # Maps each server's name to its kind.
@@ -69,7 +70,9 @@ class ServedGym(Gym):
 
     async def start(self) -> None:
         apps = {name: server.app for name, server in self.servers.items()}
-        await self._up.enter_async_context(served({**apps, "upstream": Upstream().app}, self.ports))
+        await self._up.enter_async_context(
+            served({**apps, "upstream": MockModel().app}, self.ports)
+        )
         self._up.push_async_callback(self.network.aclose)
         self._up.push_async_callback(self.actor.close)
 

@@ -20,7 +20,6 @@ from attrs import evolve, frozen
 from quiesce.cli import main
 from quiesce.fsm.ports.outcome import Saved
 from quiesce.storage.parts.log import SMALL_BYTES
-from tests.gym_world import Upstream
 from tests.harness.job import (
     CONFIG,
     GROUP,
@@ -30,6 +29,7 @@ from tests.harness.job import (
     InProcessTrainer,
     result_of,
 )
+from tests.harness.model import MockModel
 from tests.harness.processes import run
 from tests.http_faults import scenarios
 
@@ -43,7 +43,7 @@ class ThreeSpeeds(InProcessJob):
     small_bytes = 0
 
     def _app(self, name: str) -> Any:
-        return _at_its_speed(Upstream().app) if name == MODEL else super()._app(name)
+        return _at_its_speed(MockModel().app) if name == MODEL else super()._app(name)
 
     def _server(self, *of: Any) -> Any:
         server = super()._server(*of)

@@ -9,31 +9,16 @@ from typing import Any
 
 import pytest
 from starlette.requests import Request
-from starlette.responses import JSONResponse
 
 from quiesce.participants.gym.protocol import wire
 from quiesce.storage.disk import durable
-from tests.gym_world import TIMED, GymHarness, Upstream, fence, until
+from tests.gym_world import TIMED, GymHarness, fence, until
+from tests.harness.model import MockModel
 
 TURN_BYTES = 20_000
 SAVES = 10  # Average over this many saves, because some of them rewrite a segment.
 SHORT, LONG = 20, 200
 REPLAYED = {"codec": None, "mode": "replay"}
-
-
-class Model(Upstream):
-    """A model that replies once for each release of its `turns` semaphore."""
-
-    def __init__(self, said: str) -> None:
-        super().__init__()
-        self.said, self.turns = said, asyncio.Semaphore(0)
-
-    async def answer(self, request: Request) -> JSONResponse:
-        self.asked.append(await request.json())
-        await self.turns.acquire()
-        # A journal stores repeated text only once.
-        said = Random(len(self.asked)).randbytes(len(self.said) // 2).hex()
-        return JSONResponse({"choices": [{"message": {"content": said}}]})
 
 
 async def talk(task: dict[str, Any], http: Any) -> Any:
@@ -53,16 +38,28 @@ class GrowingRollout:
     """One rollout that is saved as it runs, by servers that do not rewrite even small parts."""
 
     def __init__(self, root: Path, said: str, **tools: Any) -> None:
-        self.model, self.saved = Model(said), 0
-        self.world = GymHarness(root, talk, upstream=self.model, **tools)
+        self.saved = 0
+        self.calls = 0
+        self.turns = asyncio.Semaphore(0)  # The model replies once for each release.
+
+        async def wait_for_turn(_: Request) -> None:
+            self.calls += 1
+            await self.turns.acquire()
+
+        def reply(_: object) -> dict[str, object]:
+            # A journal stores repeated text only once.
+            return {"message": {"content": Random(self.calls).randbytes(len(said) // 2).hex()}}
+
+        model = MockModel(reply, wait_for_turn)
+        self.world = GymHarness(root, talk, upstream=model, **tools)
         for server in self.world.servers.values():
             server.gate._writer._small_bytes = 0
 
     async def play_to(self, turn: int) -> None:
         """Run the rollout until it waits in the model call after `turn`."""
-        for _ in range(turn + 1 - len(self.model.asked)):
-            self.model.turns.release()
-        await until(lambda: len(self.model.asked) > turn)
+        for _ in range(turn + 1 - self.calls):
+            self.turns.release()
+        await until(lambda: self.calls > turn)
 
     async def save(self) -> tuple[str, dict[str, wire.Report]]:
         self.saved += 1
@@ -124,14 +121,14 @@ async def test_a_rollout_saved_in_increments_resumes_with_the_same_result(tmp_pa
     logs = (tmp_path / snapshot).glob("gym/agent/*/*.log")
     assert any('"part"' in log.read_text() for log in logs)
     for _ in range(SHORT):
-        job.model.turns.release()
+        job.turns.release()
     result = (await whole).json()["result"]
 
     again, by = GrowingRollout(tmp_path, said, **tools), fence(1, incarnation=2)
     await again.world.stage(by, snapshot, reports)
     await again.world.release(by)
     for _ in range(SHORT):
-        again.model.turns.release()
+        again.turns.release()
     [line] = reports["agent"].continuations
     reply = await again.world.run(
         task=task,
@@ -141,4 +138,4 @@ async def test_a_rollout_saved_in_increments_resumes_with_the_same_result(tmp_pa
         expect_call=line.last_committed_model_call_id,
     )
     assert (reply.result, reply.error) == (result, None)
-    assert len(again.model.asked) < 4  # The other replies came from the journal.
+    assert again.calls < 4  # The other replies came from the journal.

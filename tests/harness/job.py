@@ -31,7 +31,8 @@ from quiesce.participants.gym.client.actor import GymCoordinator
 from quiesce.participants.gym.client.client import GymServer
 from quiesce.participants.gym.participant import Gym
 from quiesce.participants.gym.protocol import wire
-from tests.gym_world import TOKEN, Counter, Upstream
+from tests.gym_world import TOKEN, Counter
+from tests.harness.model import MockModel
 from tests.harness.network import Host, Network, url_of
 from tests.harness.processes import Process
 
@@ -123,7 +124,7 @@ class InProcessJob:
 
     def _app(self, name: str) -> Any:
         if name == MODEL:
-            return _slow(Upstream().app)
+            return _slow(MockModel().app)
         neighbours = next(servers for servers in self.actors if name in servers)
         self.servers[name] = self._server(neighbours[name], name, neighbours)
         return self.servers[name].app

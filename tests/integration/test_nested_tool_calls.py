@@ -34,7 +34,8 @@ from quiesce.participants.gym.client.client import GymServer
 from quiesce.participants.gym.participant import Gym
 from quiesce.storage.folder.store import FolderStore
 from tests.gym_support import run
-from tests.gym_world import TOKEN, Upstream, run_request
+from tests.gym_world import TOKEN, run_request
+from tests.harness.model import MockModel
 from tests.integration.http_support import Ports, served
 
 CHAT = "/v1/chat/completions"
@@ -122,7 +123,7 @@ WAYS = {
 def test_a_tool_can_call_another_server_while_a_save_drains(tmp_path: Path, way: str) -> None:
     async def main() -> None:
         root, network = tmp_path / "root", httpx.AsyncHTTPTransport()
-        upstream = Upstream()
+        upstream = MockModel()
         kinds = {"agent": "agent", "policy": "policy", "tools": "resource", "notes": "resource"}
         ports = Ports(dict.fromkeys([*kinds, "upstream"]))
         asked, ask = WAYS[way]

@@ -37,8 +37,9 @@ from quiesce.participants.gym.client.client import GymServer
 from quiesce.participants.gym.client.ray_handle import as_local_actor
 from quiesce.participants.gym.participant import Gym
 from quiesce.participants.gym.protocol import wire
-from tests.gym_world import Counter, Upstream
+from tests.gym_world import Counter
 from tests.harness.job import play
+from tests.harness.model import MockModel
 from tests.kills.places import Early, Late, Places
 
 TOKEN = "secret"
@@ -130,7 +131,7 @@ def server(job: JobFolder, name: str) -> Any:
 async def model(scope: Any, receive: Any, send: Any) -> None:
     if scope["type"] == "http":
         await asyncio.sleep(MODEL_S)
-    await Upstream().app(scope, receive, send)
+    await MockModel().app(scope, receive, send)
 
 
 # -- the trainer -----------------------------------------------------------------------------------

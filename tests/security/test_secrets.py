@@ -47,7 +47,8 @@ from quiesce.gym import (
 from quiesce.object_store import BucketStore
 from quiesce.participants.gym.client.client import GymClient
 from quiesce.storage.folder.key import load_key
-from tests.gym_world import Rows, Upstream, play
+from tests.gym_world import Rows, play
+from tests.harness.model import MockModel
 from tests.integration.http_support import serving
 
 SECRET = "s3cr3t-of-somebody"
@@ -177,7 +178,7 @@ def test_a_url_password_is_sent_to_the_model_server_but_not_logged(tmp_path, cap
     """The URL's user name and password are sent as basic auth, as other HTTP clients do."""
     caplog.set_level(logging.DEBUG)
     seen = list[Any]()
-    upstream = Upstream()
+    upstream = MockModel()
 
     async def app(scope: Any, receive: Any, send: Any) -> None:
         seen.append(dict(scope["headers"]).get(b"authorization"))

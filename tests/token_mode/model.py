@@ -14,12 +14,10 @@ from quiesce._servers.policy.tokens.interface import (
     WrittenReply,
 )
 from quiesce._servers.policy.tokens.routes import json_reply, post
-from quiesce.participants.gym.protocol import wire
 from quiesce.storage.journal.model_apis import sse
 from quiesce.storage.journal.model_apis.api import VersionSpan
 from quiesce.storage.journal.reply import Reply, as_unparsable
 
-CALLER = {wire.ROLLOUT: "p1_g0", wire.RUN: "1.0", wire.LINEAGE: "0", wire.CALL: "call-1"}
 LENGTH = 20  # A reply has this many tokens, generated at one per second.
 
 

@@ -14,11 +14,11 @@ from quiesce._servers.policy.model_servers import ModelServer
 from quiesce._servers.policy.tokens.generation import DETECT_EVERY_S
 from quiesce._testing.virtual_time import VirtualTimeLoop
 from quiesce.fsm.running.timing import now_s
-from quiesce.gym import PolicyServer
 from quiesce.participants.gym.protocol import wire
 from quiesce.storage.journal.reply import UNPARSABLE, Reply
-from tests.gym_world import TOKEN, Rows, code, commit, control, fence, prepare, send
-from tests.token_mode.model import CALLER, LENGTH, Models
+from tests.gym_world import code, commit, fence, prepare, send
+from tests.harness.policy import CALLER, PolicyHarness
+from tests.token_mode.model import LENGTH, Models
 
 CHAT = "/v1/chat/completions"
 
@@ -28,28 +28,15 @@ def anyio_backend():
     return "asyncio", {"loop_factory": VirtualTimeLoop}
 
 
-class TokenPolicy:
+class TokenPolicy(PolicyHarness):
     def __init__(self, root, upstream="http://a", **options):
-        self.models, self.sink = Models(), Rows()
-        self.server = PolicyServer(
-            "policy", upstream, self.sink, root, TOKEN,
-            token_mode="auto", inner=self.models, **options,
-        )  # fmt: skip
-        self.http = control(self.server)
-
-    async def call(self, headers=(), **body):
-        return await self.http.post(CHAT, headers=CALLER | dict(headers), json=body)
+        super().__init__(root, Models(), upstream, token_mode="auto", **options)
 
     async def interrupted(self):
         """Make a call that is aborted after tokens 0 to 9, which the server retains."""
         self.models.faults = {9: "abort"}
         assert code(await self.call()) == (503, wire.GENERATION_ABORTED)
         return self
-
-    @property
-    def row(self):
-        [row] = self.sink.rows.values()
-        return row
 
     def records(self):
         """Return the files of a snapshot in which the agent waits for its first reply."""

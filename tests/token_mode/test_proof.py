@@ -4,6 +4,7 @@ import asyncio
 import itertools
 import json
 import logging
+from functools import partial
 
 import httpx
 import pytest
@@ -11,11 +12,11 @@ import pytest
 from quiesce._servers.policy.tokens import detection, generation
 from quiesce._servers.policy.tokens.routes import CHAT
 from quiesce._testing.virtual_time import VirtualTimeLoop
-from quiesce.gym import PolicyServer
 from quiesce.participants.gym.protocol import wire
 from quiesce.storage.journal.model_apis import sse
-from tests.gym_world import TOKEN, Rows, code, control
-from tests.token_mode.model import CALLER, paused_stream
+from tests.gym_world import code
+from tests.harness.policy import PolicyHarness
+from tests.token_mode.model import paused_stream
 
 GENERATE = "/inference/v1/generate"
 REQUEST = {"messages": [{"role": "user", "content": "Hi"}], "max_tokens": 9}
@@ -118,23 +119,17 @@ class Vllm(httpx.AsyncBaseTransport):
         return stream_of({"choices": [choice]})
 
 
-class Policy:
-    def __init__(self, root, vllm):
-        self.sink = Rows()
-        server = PolicyServer(
-            "policy", "http://a", self.sink, root, TOKEN, token_mode="auto", inner=vllm
-        )
-        self.counts = server._capture.counts
-        self._http = control(server)
+def policy_of(root, vllm):
+    return PolicyHarness(root, vllm, token_mode="auto")
 
-    async def call(self, rollout=0):
-        headers = CALLER | {wire.ROLLOUT: f"p{rollout}_g0"}
-        return await self._http.post(CHAT, headers=headers, json=REQUEST)
+
+async def call(policy, rollout=0):
+    return await policy.call({wire.ROLLOUT: f"p{rollout}_g0"}, **REQUEST)
 
 
 async def test_the_proof_needs_no_equal_generations_and_leaves_no_rows(tmp_path):
-    policy = Policy(tmp_path, Vllm())
-    text = (await policy.call()).json()["choices"][0]["message"]["content"]
+    policy = policy_of(tmp_path, Vllm())
+    text = (await call(policy)).json()["choices"][0]["message"]["content"]
     [row] = policy.sink.rows.values()
     assert "".join(map(chr, row["token_ids"])) == text
     assert policy.counts["token_mode_calls"] == 1
@@ -152,9 +147,9 @@ async def test_the_proof_needs_no_equal_generations_and_leaves_no_rows(tmp_path)
     ],
 )
 async def test_a_difference_is_logged_and_calls_are_forwarded(tmp_path, caplog, fault, logged):
-    policy = Policy(tmp_path, Vllm(fault))
+    policy = policy_of(tmp_path, Vllm(fault))
     for rollout in range(3):
-        assert (await policy.call(rollout)).is_success
+        assert (await call(policy, rollout)).is_success
         await asyncio.sleep(generation.DETECT_EVERY_S)
     assert [len(row["token_ids"]) for row in policy.sink.rows.values()] == [9] * 3
     assert not policy.counts["token_mode_calls"]
@@ -165,30 +160,30 @@ async def test_a_difference_is_logged_and_calls_are_forwarded(tmp_path, caplog, 
 @pytest.mark.parametrize("fault", ["paused", "pausing"])
 async def test_a_pause_postpones_the_proof_and_its_call(tmp_path, fault):
     vllm = Vllm(fault)
-    policy = Policy(tmp_path, vllm)
-    assert code(await policy.call()) == (503, wire.GENERATION_ABORTED)
+    policy = policy_of(tmp_path, vllm)
+    assert code(await call(policy)) == (503, wire.GENERATION_ABORTED)
     vllm.fault = ""
-    assert (await policy.call()).is_success
+    assert (await call(policy)).is_success
     assert policy.counts["token_mode_calls"] == 1
 
 
 async def test_calls_share_one_proof_after_an_outage(tmp_path):
     alone, vllm = Vllm(), Vllm()
-    await Policy(tmp_path, alone).call()
-    policy = Policy(tmp_path, vllm)
+    await call(policy_of(tmp_path, alone))
+    policy = policy_of(tmp_path, vllm)
     vllm.is_down = True
-    assert (await policy.call()).is_error
+    assert (await call(policy)).is_error
     vllm.is_down = False
-    await asyncio.gather(*map(policy.call, range(9)))
+    await asyncio.gather(*map(partial(call, policy), range(9)))
     assert (policy.counts["token_mode_calls"], vllm.generations) == (9, alone.generations + 8)
 
 
 async def test_a_call_is_forwarded_if_only_the_token_route_turns_it_away(tmp_path):
     vllm = Vllm()
-    policy = Policy(tmp_path, vllm)
-    await policy.call()
+    policy = policy_of(tmp_path, vllm)
+    await call(policy)
     vllm.fault = "no backend"
-    reply = await policy.call(1)
+    reply = await call(policy, 1)
     assert reply.is_success
     assert wire.SAMPLED_AGAIN not in reply.headers
     assert (policy.counts["token_mode_calls"], policy.counts["token_mode_fallbacks"]) == (1, 1)
@@ -201,13 +196,13 @@ async def test_calls_with_tokens_repeat_only_a_proof_that_met_an_outage(
     tmp_path, monkeypatch, fault, is_checked_again
 ):
     vllm = Vllm(fault)
-    policy = Policy(tmp_path, vllm)
-    await policy.call()
+    policy = policy_of(tmp_path, vllm)
+    await call(policy)
     vllm.fault = "stop reason"
     before = vllm.generations
     one_proof = Vllm("stop reason")
-    await Policy(tmp_path, one_proof).call()
+    await call(policy_of(tmp_path, one_proof))
     monkeypatch.setattr(generation.CallAttempt, "has_prefix", True)
-    replies = await asyncio.gather(*map(policy.call, range(1, 6)))
+    replies = await asyncio.gather(*map(partial(call, policy), range(1, 6)))
     assert all(reply.is_success for reply in replies)
     assert vllm.generations - before == 5 + is_checked_again * (one_proof.generations - 1)

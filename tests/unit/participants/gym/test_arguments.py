@@ -23,7 +23,8 @@ from quiesce.gym import (
 )
 from quiesce.object_store import BucketStore
 from quiesce.participants.gym.protocol import wire
-from tests.gym_world import TOKEN, Rows, Upstream
+from tests.gym_world import TOKEN, Rows
+from tests.harness.model import MockModel
 
 URL = "http://127.0.0.1:8000"
 
@@ -93,7 +94,7 @@ def test_a_url_may_end_with_a_slash(url):
 @pytest.mark.parametrize("upstream", [f"{URL}/v1", f"{URL}/v1/"])
 @pytest.mark.parametrize("route", ["/v1/chat/completions", "/chat/completions"])
 async def test_an_upstream_may_end_with_v1(upstream, route):
-    server = policy(upstream, inner=httpx.ASGITransport(Upstream().app))
+    server = policy(upstream, inner=httpx.ASGITransport(MockModel().app))
     async with httpx.AsyncClient(transport=httpx.ASGITransport(server.app)) as http:
         reply = await http.post(URL + route, json={"messages": [{"content": "hi"}]})
     assert "reply to hi" in reply.text

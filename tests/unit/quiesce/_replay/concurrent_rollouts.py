@@ -7,20 +7,18 @@ import zlib
 from collections import Counter
 
 from tests.gym_protocol import reply_of
-from tests.gym_world import GymHarness, Upstream, fence
+from tests.gym_world import GymHarness, fence
+from tests.harness.model import MockModel
 
 CHAT = "http://policy/v1/chat/completions"
 ROLLOUTS = [f"p{number}_g0" for number in range(4)]
 
 
-class SlowModel(Upstream):
-    def __init__(self, unit_s):
-        super().__init__()
-        self.unit_s = unit_s
+def slow_model(unit_s):
+    async def delay(request):
+        await asyncio.sleep(unit_s * (1 + zlib.crc32(await request.body()) % 100 / 100))
 
-    async def answer(self, request):
-        await asyncio.sleep(self.unit_s * (1 + zlib.crc32(await request.body()) % 100 / 100))
-        return await super().answer(request)
+    return MockModel(before=delay)
 
 
 def body(text):
@@ -33,7 +31,7 @@ async def play(root, new_loop, crashes, unit_s=1.0):
     asked, saved = Counter(), None
     expect = {name: {} for name in ROLLOUTS}
     for life, replies in enumerate([*crashes, None]):
-        world = GymHarness(root, new_loop(), SlowModel(unit_s))
+        world = GymHarness(root, new_loop(), slow_model(unit_s))
         if saved:
             await world.stage(fence(1, life + 1), *saved)
             await world.release(fence(1, life + 1))

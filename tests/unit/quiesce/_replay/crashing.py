@@ -5,32 +5,25 @@ from __future__ import annotations
 import asyncio
 import functools
 
-from starlette.responses import JSONResponse
-
 from quiesce._replay.context import current_run
 from quiesce._testing import virtual_time
 from quiesce.storage.journal.unrecorded import CONNECTION, EVENT, PROCESS
 from tests.gym_protocol import reply_of
-from tests.gym_world import GymHarness, Upstream, fence
+from tests.gym_world import GymHarness, fence
+from tests.harness.model import MockModel, choice
 
 MODEL_S = 10
 
 
-class Sampler(Upstream):
-    """A slow model whose every reply is a new number, which is also its token."""
+def numbering_model(prompts):
+    """Return a slow model whose every reply is a new number, which is also its token."""
 
-    def __init__(self, prompts):
-        super().__init__()
-        self.prompts = prompts
+    def reply(body):
+        number = len(prompts)
+        prompts.append(body["messages"][0]["content"])
+        return choice(str(number), number)
 
-    async def answer(self, request):
-        prompt = (await request.json())["messages"][0]["content"]
-        await asyncio.sleep(MODEL_S)
-        number = len(self.prompts)
-        self.prompts.append(prompt)
-        tokens = [{"token": f"token_id:{number}", "logprob": -0.5}]
-        choice = {"message": {"content": str(number)}, "logprobs": {"content": tokens}}
-        return JSONResponse({"choices": [choice]})
+    return MockModel(reply, before=lambda _: asyncio.sleep(MODEL_S))
 
 
 async def chat(http, prompt):
@@ -68,7 +61,7 @@ class Crashes:
             "unsaved_tools": frozenset({"tools"} if is_unsaved else ()),
         }
         for life, limit_s in enumerate([*after_s, None]):
-            model = Sampler(self.prompts)
+            model = numbering_model(self.prompts)
             loop = functools.partial(self._loop, life)
             world = GymHarness(root, loop, model, agent=agent, agents_rerun=is_unsaved, **tools)
             world.counter.counts = counts if tools else {}
@@ -81,7 +74,7 @@ class Crashes:
             await asyncio.wait([run], timeout=limit_s and limit_s + 0.01)
             if run.done():
                 break
-            model.prompts = []  # It may still finish the calls in flight.
+            self.prompts = list(self.prompts)  # The model may still finish the calls in flight.
             saved = await world.save(fence(2, life + 1), drain="none")
             [line] = saved[1]["agent"].continuations
             expect = {"expect": "continuation", "expect_call": line.last_committed_model_call_id}

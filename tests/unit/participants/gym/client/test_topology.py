@@ -109,7 +109,7 @@ def test_a_surviving_server_gets_its_share_of_the_sessions(tmp_path: Path) -> No
         cluster = JobAttempt(tmp_path, replicas(1, 3), lives_on=tools)
         must_have_continued(await cluster.engine.restore())
         assert 0 < tools["tools/0"].live_runs() < len(ROLLOUTS)
-        old.model.go_on()
+        old.unblocked.set()
         await until(lambda: not any(old.servers[name].live_runs() for name in old.agents))
         await cluster.play()
         assert Counter(old.applied() + cluster.applied()) == dict.fromkeys(ROLLOUTS, TURNS)

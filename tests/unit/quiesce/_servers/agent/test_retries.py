@@ -26,7 +26,8 @@ from quiesce._servers.runs.server import RunServer
 from quiesce._testing import virtual_time
 from quiesce.fsm.running.timing import now_s
 from quiesce.participants.gym.protocol import blame, wire
-from tests.gym_world import GymHarness, Upstream, code, fence
+from tests.gym_world import GymHarness, code, fence
+from tests.harness.model import MockModel
 
 CHAT = "/v1/chat/completions"
 KEY = "sk-0123456789abcdefghij"
@@ -35,7 +36,7 @@ PROBE = "Say OK."
 HOSTS = ["policy", "tools", "elsewhere", "episode", "unsaved"]
 
 
-class Provider(Upstream):
+class Provider(MockModel):
     """Fails a prompt with the status and message that `error_for` returns for it."""
 
     def __init__(self, error_for):
@@ -630,7 +631,7 @@ async def test_a_judge_that_refuses_a_blocking_client_is_not_scored(
 
     with socket.socket() as unused:
         unused.bind(("127.0.0.1", 0))
-        async with serving(Upstream().app, 0) as url:
+        async with serving(MockModel().app, 0) as url:
             world = GymHarness(
                 tmp_path,
                 lambda *_: asyncio.to_thread(ask),

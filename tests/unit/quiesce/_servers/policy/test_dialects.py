@@ -10,13 +10,10 @@ import json
 import httpx
 import pytest
 
-from quiesce._servers.policy.server import PolicyServer
-from quiesce._testing.in_process import InProcess
-from quiesce.participants.gym.protocol import wire
 from quiesce.storage.journal.model_apis import api_of
 from quiesce.storage.journal.model_apis.api import DONE
 from quiesce.storage.journal.model_apis.sse import event_of
-from tests.gym_world import TOKEN, Rows
+from tests.harness.policy import PolicyHarness
 from tests.replies import CHAT, RESPONSES, TEXT
 
 STREAM, LITELLM = {"stream": True}, {"x-litellm-call-id": "1"}
@@ -40,16 +37,11 @@ def row_of(tmp_path):
     """
 
     async def row(model, request, path=CHAT):
-        sink, inner = (
-            Rows(),
-            httpx.MockTransport(lambda got: answer(model(json.loads(got.content)))),
-        )
-        server = PolicyServer("policy", "http://up", sink, tmp_path, TOKEN, inner=inner)
-        marks = {wire.ROLLOUT: "p7", wire.RUN: "1.0", wire.LINEAGE: "0", wire.CALL: "call-1"}
-        async with httpx.AsyncClient(transport=InProcess(server.app)) as http:
-            heard = await http.post(f"http://policy{path}", json=request, headers=marks)
+        models = httpx.MockTransport(lambda got: answer(model(json.loads(got.content))))
+        policy = PolicyHarness(tmp_path, models)
+        heard = await policy.call(path=path, **request)
         assert heard.content == answer(model(request)).content
-        return sink.rows.get("p7/call-1")
+        return policy.sink.rows.get("p1_g0/call-1")
 
     return row
 

@@ -5,10 +5,8 @@ import json
 import httpx
 import pytest
 
-from quiesce.gym import PolicyServer
 from quiesce.participants.gym.protocol import wire
-from tests.gym_world import TOKEN, Rows, control
-from tests.token_mode.model import CALLER
+from tests.harness.policy import PolicyHarness
 
 MESSAGES, RESPONSES = "/v1/messages", "/v1/responses"
 PIECES = ["Hi", " you", "<|im_end|>", "\N{REPLACEMENT CHARACTER}"]
@@ -26,17 +24,14 @@ def message(stop_reason):
     return {"content": [{"type": "text", "text": "Hi"}], "stop_reason": stop_reason}
 
 
-class Policy:
+class Policy(PolicyHarness):
     """A policy server whose model server always gives `reply`. `states` answer /is_paused."""
 
     def __init__(self, root, reply, states, **options):
         self.paths = []
         self._reply = reply
         self._states = iter(states)
-        inner = httpx.MockTransport(self._respond)
-        self._http = control(
-            PolicyServer("policy", "http://a", Rows(), root, TOKEN, inner=inner, **options)
-        )
+        super().__init__(root, httpx.MockTransport(self._respond), **options)
 
     def _respond(self, request):
         self.paths.append(request.url.path)
@@ -50,8 +45,8 @@ class Policy:
 
     async def keeps_reply(self):
         path = MESSAGES if "content" in self._reply else RESPONSES
-        headers = CALLER | {wire.ROLLOUT: f"p{len(self.paths)}_g0"}
-        response = await self._http.post(path, headers=headers, json={"model": "policy"})
+        headers = {wire.ROLLOUT: f"p{len(self.paths)}_g0"}
+        response = await self.call(headers, path=path, model="policy")
         assert response.is_success or wire.GENERATION_ABORTED in response.text
         return response.is_success
 
