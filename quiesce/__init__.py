@@ -12,12 +12,6 @@ import importlib
 from typing import TYPE_CHECKING
 
 from quiesce import _moved
-from quiesce._engine.blocking import BlockingEngine, BlockingPause
-from quiesce._engine.engine import Engine
-from quiesce._engine.estimate import Estimate
-from quiesce._engine.failures import TooManyFailures
-from quiesce._engine.preemption import Preemption, Signal, ray_drain
-from quiesce._testing.memory import Fault, MemoryParticipant
 from quiesce.fsm.ports.config import EngineConfig as Config
 from quiesce.fsm.ports.importing import missing_extra
 from quiesce.fsm.ports.outcome import (
@@ -47,13 +41,8 @@ from quiesce.fsm.ports.outcome import (
 from quiesce.fsm.ports.participant import Attempt, Elsewhere, Participant, Pause, Restore
 from quiesce.fsm.ports.store import SavedPart
 from quiesce.fsm.ports.token import RestoreToken
-from quiesce.fsm.running.pause_steps import ActivePause
 from quiesce.jobs.cluster.settings import RayCluster
 from quiesce.jobs.errors import JobError, Preempted, RolloutsFailed, SetupError
-from quiesce.jobs.lifecycle.archiving import Archive
-from quiesce.participants.data_plane.barrier import AsyncBarrier
-from quiesce.storage.folder.store import FolderStore
-from quiesce.storage.memory.store import MemoryStore
 
 _moved.install()
 
@@ -128,7 +117,25 @@ _LAZY_MODULES = (
     "controller", "gym", "harbor", "local", "metrics", "object_store", "rollouts", "sandbox",
     "spans", "testing", "transfer_queue",
 )  # fmt: skip
-_LAZY_NAMES = {  # a name, and the module that defines it
+_CORE_NAMES = {  # a name, and the module that defines it
+    "ActivePause": "quiesce.fsm.running.pause_steps",
+    "Archive": "quiesce.jobs.lifecycle.archiving",
+    "AsyncBarrier": "quiesce.participants.data_plane.barrier",
+    "BlockingEngine": "quiesce._engine.blocking",
+    "BlockingPause": "quiesce._engine.blocking",
+    "Engine": "quiesce._engine.engine",
+    "Estimate": "quiesce._engine.estimate",
+    "Fault": "quiesce._testing.memory",
+    "FolderStore": "quiesce.storage.folder.store",
+    "MemoryParticipant": "quiesce._testing.memory",
+    "MemoryStore": "quiesce.storage.memory.store",
+    "Preemption": "quiesce._engine.preemption",
+    "Signal": "quiesce._engine.preemption",
+    "TooManyFailures": "quiesce._engine.failures",
+    "ray_drain": "quiesce._engine.preemption",
+}
+_LAZY_NAMES = {
+    **_CORE_NAMES,
     "AgentOptions": "quiesce.jobs.options",
     "BlockingJob": "quiesce.jobs.blocking",
     "CommandAgent": "quiesce.jobs.agents",
@@ -157,15 +164,26 @@ if TYPE_CHECKING:
     from quiesce import spans as spans
     from quiesce import testing as testing
     from quiesce import transfer_queue as transfer_queue
+    from quiesce._engine.blocking import BlockingEngine, BlockingPause
+    from quiesce._engine.engine import Engine
+    from quiesce._engine.estimate import Estimate
+    from quiesce._engine.failures import TooManyFailures
+    from quiesce._engine.preemption import Preemption, Signal, ray_drain
     from quiesce._servers.terminal.client import CommandResult, Terminal
+    from quiesce._testing.memory import Fault, MemoryParticipant
+    from quiesce.fsm.running.pause_steps import ActivePause
     from quiesce.jobs.agents import CommandAgent, TerminalAgent
     from quiesce.jobs.blocking import BlockingJob
     from quiesce.jobs.job import Job
+    from quiesce.jobs.lifecycle.archiving import Archive
     from quiesce.jobs.options import AgentOptions, ConfigOptions, PolicyOptions
     from quiesce.jobs.results import Rollout
     from quiesce.jobs.tools import Tool
     from quiesce.jobs.verifiers_agent import VerifiersAgent
+    from quiesce.participants.data_plane.barrier import AsyncBarrier
+    from quiesce.storage.folder.store import FolderStore
     from quiesce.storage.journal.sampling import Sampling
+    from quiesce.storage.memory.store import MemoryStore
 else:
 
     def __getattr__(name: str) -> object:
@@ -177,3 +195,7 @@ else:
             except ModuleNotFoundError as error:
                 raise missing_extra(name, "server", error) from error
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+
+    def __dir__() -> list[str]:
+        # `help` gets every listed name, which must work without an extra.
+        return sorted({*globals(), *_CORE_NAMES})

@@ -24,6 +24,7 @@ from quiesce.cli.status import STATUS
 from quiesce.cli.trace import TRACE
 from quiesce.cli.verify import VERIFY
 from quiesce.fsm.ports.outcome import SnapshotRejected
+from quiesce.fsm.running import gc_control
 
 # The subcommands, in the order in which `quiesce --help` lists them.
 COMMANDS: tuple[Command, ...] = (
@@ -56,6 +57,9 @@ def main(arguments: list[str] | None = None) -> int:
     Raises:
         SystemExit: For --help, --version and arguments that cannot be parsed, as in argparse.
     """
+    if arguments is None:
+        # The process is ours. Without this, collections and the exit would scan all our modules.
+        gc_control.freeze()
     args = parse(COMMANDS, sys.argv[1:] if arguments is None else arguments)
     command: Command = args.command
     try:

@@ -22,8 +22,12 @@ import traceback
 from pathlib import Path
 from typing import NoReturn
 
+if __name__ == "__main__":
+    gc.disable()  # The imports leave hardly any garbage. `main` enables it again.
+
 from attrs import define, evolve
 
+from quiesce._servers.http import header_limits  # noqa: F401  imports uvicorn once for all servers
 from quiesce._servers.serve import serve
 from quiesce.fsm.ports import strict
 from quiesce.fsm.ports.logs import logger
@@ -255,6 +259,7 @@ def main() -> None:
             # Each server would otherwise do this in its first restore and its first pause.
             strict.prepare(*wire.OPERATIONS.values(), wire.Report, wire.Capabilities)
             gc_control.freeze()
+            gc.enable()
             ServerSupervisor(channel, specs, context, interpreter).run(trainer_pid)
 
 
