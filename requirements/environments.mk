@@ -27,9 +27,10 @@ $(sort .venv/bin/uv $(FULL)/bin/uv): %/bin/uv:
 
 # uv compiles no bytecode. Importing the demo's modules compiles just those, which is much faster
 # than --compile-bytecode.
-.venv/test: requirements/test.txt pyproject.toml .venv/bin/uv
+.venv/test: requirements/test.txt pyproject.toml tests/quick_start.py .venv/bin/uv
 	$(INSTALL) -r $<
 	$(BIN)/python -c 'import quiesce.cli, quiesce.demo.supervisor, quiesce.demo.trainer, uvicorn'
+	$(BIN)/python -m tests.quick_start
 	touch $@
 
 # pip installs torch, because it finds a local CPU build where there is one.

@@ -15,7 +15,9 @@ from starlette.routing import Route
 
 TOOL = "http://localhost:9"  # Nothing listens at this address.
 totals = {}
-client, blocking_client = httpx.AsyncClient(timeout=None), httpx.Client(timeout=None)
+# They use no TLS, and loading the certificates would slow down every process that imports this.
+client = httpx.AsyncClient(timeout=None, verify=False)
+blocking_client = httpx.Client(timeout=None, verify=False)
 
 
 async def _add(request):
