@@ -80,7 +80,6 @@ class ScriptedPart:
         self.records: dict[str, Iterable[Any]] = {}
         self.report = wire.Report("")
         self.did: list[Any] = []
-        self._staged: dict[str, Any] = {}
         self._books: dict[str, TrackedDict[Any]] = defaultdict(TrackedDict)
 
     def begin(self) -> None:
@@ -118,8 +117,9 @@ class ScriptedPart:
         self.did.append(("stage", checked))
         return self.report
 
-    def activate(self, incarnation: int) -> None:
+    def activate(self, incarnation: int) -> dict[str, Any]:
         self.did.append(("activate", incarnation))
+        return {}
 
     def drop(self) -> None:
         self.did.append("drop")

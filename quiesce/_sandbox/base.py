@@ -394,11 +394,6 @@ class ToolSandbox(BaseSandbox[SandboxConnection, _Program]):
             await program.note_inits(keepalives)
         return program
 
-    def _sidecars(self, name: str) -> Mapping[str, Callable[[ExecRequest], Awaitable[ExecResult]]]:
-        """Return the `sidecars` of the named sandbox, or raise SandboxError if it does not run."""
-        self._program(name)
-        return self._started[name].opening.result().sidecars
-
     async def split(self, name: str, contents: Contents) -> tuple[State, State] | None:
         """Split the last saved state into the program's folders and the task's folders (P20).
 

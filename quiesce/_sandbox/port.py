@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import json
+from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Callable, Mapping, Sequence
-from typing import Any, Protocol, TypeVar, runtime_checkable
+from typing import Any, Protocol, TypeVar, cast, runtime_checkable
 
 import msgspec
 from attrs import evolve, field, frozen
@@ -196,11 +197,24 @@ def saves_processes(sandbox: Sandbox) -> bool:
     return bool(getattr(sandbox, "saves_processes", False))
 
 
+class TaskSandbox(ABC):
+    """A sandbox whose containers each task defines.
+
+    Unlike a protocol, it does not match a wrapper that forwards attributes, so none is bypassed.
+    """
+
+    @abstractmethod
+    def for_task(self, task: Mapping[str, Any]) -> CommandSandbox:
+        """Return this sandbox, or another if this one cannot run the task."""
+
+    @abstractmethod
+    def sidecars(self, name: str) -> Mapping[str, Callable[[ExecRequest], Awaitable[ExecResult]]]:
+        """Return a function that runs commands in each sidecar of the named sandbox, by service."""
+
+
 def sandbox_of(sandbox: S, task: Mapping[str, Any]) -> S:
     """Return the sandbox that runs a task. One that cannot run all tasks may name another."""
-    # A wrapper that forwards attributes must not be bypassed.
-    choose = getattr(sandbox, "__dict__", {}).get("_for_task")
-    return sandbox if choose is None else choose(task)
+    return cast("S", sandbox.for_task(task)) if isinstance(sandbox, TaskSandbox) else sandbox
 
 
 @frozen

@@ -31,6 +31,7 @@ from quiesce._sandbox.port import (
 )
 from quiesce._servers.agent.server import Loop
 from quiesce._servers.program.command_line import Command, arguments_of, filled
+from quiesce._servers.program.server import SandboxReward
 from quiesce._servers.terminal.client import BlockingTerminal, Terminal, TerminalConnection
 from quiesce._servers.terminal.commands import (
     CopyFailed,
@@ -163,28 +164,31 @@ def _check_scoring(agent: CommandAgent | TerminalAgent, *, has_verifier: bool) -
 
 
 @frozen
-class _Verifier:
+class _Verifier(SandboxReward):
     """A reward function that runs a Harbor task's verifier."""
 
     agent: CommandAgent
     sandbox: CommandSandbox
 
-    async def __call__(self, finished: Finished) -> dict[str, Any]:
+    async def score(self, finished: Finished, name: str, env: Mapping[str, str]) -> dict[str, Any]:
         folders = clean_copy_folders(self.agent.clean_copy)
         sandbox = sandbox_of(self.sandbox, finished.task)
-        verified = await verify(sandbox, finished._name, finished.task, folders, finished._env)
+        verified = await verify(sandbox, name, finished.task, folders, env)
         return _scoring(self.agent).scored(verified)
 
-    def _after_crash(self, task: Mapping[str, Any], why: str) -> dict[str, Any]:
-        """Return the result of a rollout whose tests destroy its sandbox."""
+    def after_crash(self, task: Mapping[str, Any], why: str, /) -> dict[str, Any]:
         return _scoring(self.agent).scored(failure(task, why))
 
 
 def _grading(
-    sandbox: CommandSandbox, clean_copy: Sequence[str], finished: Finished
+    sandbox: CommandSandbox,
+    clean_copy: Sequence[str],
+    finished: Finished,
+    name: str,
+    env: Mapping[str, str],
 ) -> AbstractAsyncContextManager[Exec]:
     sandbox = sandbox_of(sandbox, finished.task)
-    return grading(sandbox, finished._name, finished.task, clean_copy, finished._env)
+    return grading(sandbox, name, finished.task, clean_copy, env)
 
 
 def _installations(program: str) -> list[Path]:
@@ -200,34 +204,36 @@ def _installations(program: str) -> list[Path]:
 
 
 @frozen
-class _Check:
+class _Check(SandboxReward):
     """A reward function that runs a shell command in the sandbox, and gives 1 if it succeeds."""
 
     command: str
     timeout_s: float
-    clean_copy: Callable[[Finished], AbstractAsyncContextManager[Exec]] | None
+    clean_copy: (
+        Callable[[Finished, str, Mapping[str, str]], AbstractAsyncContextManager[Exec]] | None
+    )
     sandbox: Sandbox
 
-    async def _run(self, finished: Finished, line: str) -> Exit:
+    async def _run(self, finished: Finished, name: str, env: Mapping[str, str], line: str) -> Exit:
         if self.clean_copy is None:
             return await finished.run(["timeout", "-k", "5", str(self.timeout_s), "sh", "-c", line])
         try:
-            async with self.clean_copy(finished) as run:
+            async with self.clean_copy(finished, name, env) as run:
                 ended = await run(ExecRequest(script(line), timeout_s=self.timeout_s))
         except CopyFailed as error:
             return Exit(NOT_STARTED[0], str(error))
         return Exit(ended.code, (ended.stdout + ended.stderr).decode(errors="replace"))
 
-    async def __call__(self, finished: Finished) -> dict[str, Any]:
+    async def score(self, finished: Finished, name: str, env: Mapping[str, str]) -> dict[str, Any]:
         """Run the check command in the agent's sandbox, and return the reward and both outputs."""
         line = filled(self.command, finished.task, quote=shlex.quote)
         try:
-            check = await self._run(finished, line)
+            check = await self._run(finished, name, env, line)
         except SandboxError as error:
             sandbox = sandbox_of(self.sandbox, finished.task)
             if not (
                 isinstance(sandbox, CommandSandbox)
-                and await has_lost_tools(sandbox, finished._name, finished.task, finished._env)
+                and await has_lost_tools(sandbox, name, finished.task, env)
             ):
                 raise
             check = Exit(NOT_STARTED[1], str(error))
@@ -326,7 +332,7 @@ def _terminal_loop(agent: TerminalAgent, timeout_s: float | None) -> Loop:
         limit_s = timeout_s or harbor.get("timeout_s")
         async with connection.time_limit(limit_s) as limit, executing.enforcing(limit, limit_s):
             result = _with_reward(to_builtins(await _call(function, task, tool)))
-        terminal._is_closed = True
+        connection.has_agent_ended = True
         if not isinstance(result, Mapping):
             result = {} if result is None else {"answer": result}
         if harbor:

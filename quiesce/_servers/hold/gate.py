@@ -403,9 +403,8 @@ class ServerGate:
         async def resume(message: wire.Release) -> wire.Report:
             """Activate the restored state, if there is one, and reopen the gate."""
             if self.phase == hold.STAGED:
-                staged = self.part._staged
-                self.part.activate(message.fence.incarnation)
-                self._writer.continue_from(self._staged_lines, staged)
+                activated = self.part.activate(message.fence.incarnation)
+                self._writer.continue_from(self._staged_lines, activated)
             return await self._release(hold.RESUME)
 
         return await self._once("activate" if message.activate else "resume", message, resume)

@@ -156,10 +156,13 @@ class Part(Protocol[T]):
         self._staged, report = checked
         return report
 
-    def activate(self, incarnation: int) -> None:
+    def activate(self, incarnation: int) -> Mapping[str, T]:
         """End the runs of earlier trainers, and replace the live state with the restored one.
 
         `incarnation` is the new trainer's start number, which rises with each start or restore.
+
+        Returns:
+            The state that was staged, for `share`.
         """
 
     def share(self, file: str, restored: Mapping[str, T]) -> Mapping[str, Any]:  # noqa: ARG002

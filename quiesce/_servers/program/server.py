@@ -7,6 +7,7 @@ import contextlib
 import inspect
 import math
 import os
+from abc import ABC, abstractmethod
 from collections import Counter
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from functools import partial
@@ -140,6 +141,21 @@ class Finished:
         """
         words = ["sh", "-c", command] if isinstance(command, str) else arguments_of(command)
         return await self._program.run(words)
+
+
+class SandboxReward(ABC):
+    """A built-in reward function, which needs more of the sandbox than `Finished.run` offers."""
+
+    async def __call__(self, finished: Finished) -> dict[str, Any]:
+        return await self.score(finished, finished._name, finished._env)
+
+    @abstractmethod
+    async def score(self, finished: Finished, name: str, env: Mapping[str, str]) -> dict[str, Any]:
+        """Return the result, given the sandbox's name and the variables of its commands."""
+
+    def after_crash(self, _task: Mapping[str, Any], _why: str, /) -> dict[str, Any] | None:
+        """Return the result of a rollout whose tests destroy its sandbox, or None if it fails."""
+        return None
 
 
 @frozen(kw_only=True, repr=False)
@@ -319,8 +335,10 @@ class ProgramServerCore(RunServer[ProgramRun]):
             return None, RunError(AGENT_ERROR, str(error))
         except SandboxCrashed as error:
             # A Harbor task's verifier gives a reward even then, so that breaking it gains nothing.
-            if run.exit and (after_crash := getattr(type(self._reward), "_after_crash", None)):
-                return after_crash(self._reward, untagged(run.task), str(error)), None
+            if run.exit and isinstance(self._reward, SandboxReward):
+                scored = self._reward.after_crash(untagged(run.task), str(error))
+                if scored is not None:
+                    return scored, None
             return None, RunError(CRASH, str(error))
         except UnusableImage as error:
             return None, RunError(TASK_ERROR, str(error))
@@ -634,12 +652,13 @@ class ProgramServerCore(RunServer[ProgramRun]):
         """Read and validate this server's snapshot files, and return rollouts and a report."""
         return saved.read_part(read, self._new_contents)
 
-    def activate(self, incarnation: int) -> None:
+    def activate(self, incarnation: int) -> Mapping[str, SavedRun | RetainedResult]:
         """Replace the live rollouts with the restored ones, and track their sandbox states."""
-        super().activate(incarnation)
+        activated = super().activate(incarnation)
         for state in self._states():
             with contextlib.suppress(OSError, SandboxError):  # the state's creator has a note too
                 self._note_state(state, made_here=False)
+        return activated
 
     def _note_state(self, state: State, *, made_here: bool = True) -> None:
         """Have an external state deleted once no snapshot needs it, unless forks may need it."""

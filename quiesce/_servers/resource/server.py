@@ -927,7 +927,7 @@ class ResourceServerCore(Part[ResourceSession]):
         """Read and validate this server's snapshot files, and return sessions and a report."""
         return saved.read_and_check(read)
 
-    def activate(self, incarnation: int) -> None:
+    def activate(self, incarnation: int) -> Mapping[str, ResourceSession]:
         """Replace the live sessions with those that a restore has loaded.
 
         `incarnation` is the trainer's start number. Calling this method again after a codec error
@@ -955,8 +955,10 @@ class ResourceServerCore(Part[ResourceSession]):
             else:
                 session.state = None
         self._sessions.replace_all(restored)
+        activated = self._staged
         self._staged = {}
         self._calls.end_runs()
+        return activated
 
     def share(self, _: str, restored: Mapping[str, ResourceSession]) -> Mapping[str, Any]:
         """Let the next snapshot reuse the restored sessions' lines, and return their versions."""

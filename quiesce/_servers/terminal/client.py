@@ -87,6 +87,7 @@ class TerminalConnection:
 
     Attributes:
         restores: How the sandbox was restored, for each time that it was.
+        has_agent_ended: Whether the agent's `Terminal` may send no more commands.
     """
 
     def __init__(self, http: httpx.AsyncClient, task: dict[str, Any]) -> None:
@@ -99,6 +100,7 @@ class TerminalConnection:
         self._left_s: float | None = None
         self._failure: RunFailed | None = None
         self.restores: list[str] = []
+        self.has_agent_ended = False
 
     @contextlib.asynccontextmanager
     async def time_limit(self, limit_s: float | None) -> AsyncIterator[asyncio.Timeout]:
@@ -187,7 +189,8 @@ class Terminal:
     """
 
     def __init__(self, connection: TerminalConnection, user: str | None = None) -> None:
-        self._connection, self._user, self._is_closed = connection, user, False
+        self._connection = connection
+        self._user = user
         self._shell_lock = asyncio.Lock()
 
     async def exec(
@@ -263,7 +266,8 @@ class Terminal:
         return ExecResult(ended.code, stdout, stderr, ended.timed_out, ended.truncated)
 
     async def _send(self, call: TerminalCall, *, binary: bool = False) -> CommandResult:
-        if self._is_closed:  # a thread or task that the agent left must not disturb the verifier
+        # A thread or task that the agent left must not disturb the verifier.
+        if self._connection.has_agent_ended:
             raise asyncio.CancelledError
         return await self._connection.send(call, binary=binary)
 

@@ -37,20 +37,18 @@ _USER = re.compile(rb"^[ \t]*USER[ \t]+([^\s:]+)", re.MULTILINE | re.IGNORECASE)
 
 def gvisor_or_container(**options: Any) -> CommandSandbox:
     """Return the gVisor sandbox of Harbor tasks, for which `sandbox_of` may choose a container."""
-    gvisor: Any = task_sandbox("gvisor", **options)
     container = cache(partial(task_sandbox, "container", **options))
     gaps: dict[tuple[str, str], str | None] = {}
 
-    def for_task(task: Mapping[str, Any]) -> CommandSandbox:
+    def substitute(task: Mapping[str, Any]) -> CommandSandbox | None:
         if SANDBOX_FIELD in task or FOLDER_FIELD not in task:
-            return container() if task.get(SANDBOX_FIELD) == "container" else gvisor
+            return container() if task.get(SANDBOX_FIELD) == "container" else None
         if (key := (task[FOLDER_FIELD], task.get("digest", ""))) not in gaps:
             gap = gaps[key] = known_gap(task)
             warn_once(f"{key[0]} uses a container instead of gVisor. {gap}" if gap else _UNCHECKED)
-        return container() if gaps[key] else gvisor
+        return container() if gaps[key] else None
 
-    gvisor._for_task = for_task
-    return gvisor  # type: ignore[no-any-return]
+    return task_sandbox("gvisor", substitute=substitute, **options)
 
 
 def sudo_gap(task: Mapping[str, Any]) -> str | None:

@@ -16,9 +16,9 @@ from typing import Any
 
 from attrs import evolve, field, frozen
 
-from quiesce._sandbox.base import ToolSandbox, as_list
+from quiesce._sandbox.base import as_list
 from quiesce._sandbox.failures import warn_once
-from quiesce._sandbox.port import CommandSandbox, ExecRequest
+from quiesce._sandbox.port import CommandSandbox, ExecRequest, TaskSandbox
 from quiesce._sandbox.services import MAIN
 from quiesce._servers.terminal import commands
 from quiesce._servers.terminal.commands import ROOT, CopyFailed, Exec, fresh, grading
@@ -130,8 +130,8 @@ async def _place_of_tests(
     """Run the collect hooks, and yield a function that runs commands where the tests belong."""
     config = config_of(task)
     services: dict[str, Exec] = {MAIN: functools.partial(sandbox.exec, name)}
-    if config.collected_sidecars() and isinstance(sandbox, ToolSandbox):
-        services |= sorted(sandbox._sidecars(name).items())
+    if config.collected_sidecars() and isinstance(sandbox, TaskSandbox):
+        services |= sorted(sandbox.sidecars(name).items())
     is_separate = config.verifier.is_separate
     with ArtifactStore(config.copied_artifacts() if is_separate else ()) as artifacts:
         # Without folders, `grading` only decides whether a failed copy is the host's or the image's

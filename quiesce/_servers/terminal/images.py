@@ -17,6 +17,7 @@ from typing import Any, Literal
 
 from attrs import evolve
 
+from quiesce._sandbox.base import ToolSandbox
 from quiesce._sandbox.container import ContainerSandbox
 from quiesce._sandbox.contents import Contents
 from quiesce._sandbox.engines import (
@@ -38,10 +39,12 @@ from quiesce._sandbox.port import (
     Program,
     SandboxError,
     State,
+    TaskSandbox,
     with_variables,
 )
 from quiesce._sandbox.scratch import LockedFolder, Scratch
 from quiesce._servers.terminal import compose
+from quiesce._servers.terminal.commands import Exec
 from quiesce._servers.terminal.compose import Project, ServiceBuild
 from quiesce._servers.terminal.harbor_tasks import (
     EnvironmentConfig,
@@ -71,14 +74,38 @@ Describe = Callable[[Mapping[str, Any]], tuple[Path, EnvironmentConfig]]
 
 
 def task_sandbox(
-    kind: SandboxKind, describe: Describe = environment_of, **options: Any
+    kind: SandboxKind,
+    describe: Describe = environment_of,
+    *,
+    substitute: Callable[[Mapping[str, Any]], CommandSandbox | None] = lambda _: None,
+    **options: Any,
 ) -> CommandSandbox:
-    """Return a sandbox that builds each task's image when it is first needed."""
+    """Return a sandbox that builds each task's image when it is first needed.
+
+    Args:
+        substitute: Returns another sandbox for a task that this one cannot run.
+    """
     builds, images = defaultdict[str, asyncio.Lock](asyncio.Lock), dict[str, str]()
     created_s = time.time()
 
-    class TaskSandbox(SANDBOXES[kind]):  # type: ignore[misc, valid-type]
+    class BuildingSandbox(SANDBOXES[kind], TaskSandbox):  # type: ignore[misc, valid-type]
         _public_folders = ("/logs/agent", "/logs/verifier", "/logs/artifacts")  # as in Harbor
+
+        def __init__(self) -> None:
+            # gVisor needs a scratch folder on a disk if any task can have a memory limit.
+            super().__init__(
+                itemgetter("image"), memory_bytes=itemgetter("memory_bytes"), **options
+            )
+            self._settings = itemgetter("settings")
+
+        def for_task(self, task: Mapping[str, Any]) -> CommandSandbox:
+            return substitute(task) or self
+
+        def sidecars(self, name: str) -> Mapping[str, Exec]:
+            if not isinstance(self, ToolSandbox):  # gVisor has none.
+                return {}
+            self._program(name)  # This raises SandboxError if the sandbox does not run.
+            return dict(self._started[name].opening.result().sidecars)
 
         async def start(self, launch: Launch, state: State | None, contents: Contents) -> Program:
             folder, config = describe(launch.task)
@@ -112,10 +139,7 @@ def task_sandbox(
                     images[key] = await _image(folder, config, created_s, self._engine.path, build)
             return images[key]
 
-    # gVisor needs a scratch folder on a disk if any task can have a memory limit.
-    sandbox = TaskSandbox(itemgetter("image"), memory_bytes=itemgetter("memory_bytes"), **options)
-    sandbox._settings = itemgetter("settings")
-    return sandbox
+    return BuildingSandbox()
 
 
 async def _image(

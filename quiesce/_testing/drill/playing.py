@@ -108,7 +108,7 @@ class Drill:
         runtime = Runtime(FolderStore(self._root), specs, config_of(None))
         await self._stack.enter_async_context(runtime)
         assert isinstance(runtime.launcher, LocalLauncher)
-        self._supervisor = runtime.launcher._supervisor
+        self._supervisor = runtime.launcher.supervisor
         self._rl = _DrillController(runtime, self._tasks)
         self._engine = await runtime.open(self._rl)
         await runtime.launcher.start()

@@ -126,8 +126,8 @@ class LocalLauncher(Launcher):
             if context.sink_factory is None:
                 listener = serving(receiver(sink, token), 0, UNIX + sockets.path_of(TRAINER))
                 await stack.enter_async_context(listener)
-            self._supervisor = SupervisorProcess(self._specs, context, self._interpreter)
-            stack.push_async_callback(self._supervisor.stop)
+            self.supervisor = SupervisorProcess(self._specs, context, self._interpreter)
+            stack.push_async_callback(self.supervisor.stop)
             servers = [
                 GymServer(
                     spec.kind, spec.name, placeholder_url(spec.name), sockets.path_of(spec.name)
@@ -146,7 +146,7 @@ class LocalLauncher(Launcher):
         return await to_daemon(worker_monitor.is_busy, folder, server)
 
     async def start(self) -> None:
-        await self._supervisor.start(partial(self.gym.until_up, START_TIMEOUT_S))
+        await self.supervisor.start(partial(self.gym.until_up, START_TIMEOUT_S))
 
 
 class SupervisorProcess:

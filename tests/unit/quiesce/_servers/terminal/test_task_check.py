@@ -1,6 +1,5 @@
 """Which output suggests a failed download, and which files suggest a gap of gVisor."""
 
-from types import SimpleNamespace
 from unittest import mock
 
 import pytest
@@ -14,6 +13,7 @@ from quiesce._servers.terminal.downloads import (
     check_downloads,
     failed_download,
 )
+from quiesce._servers.terminal.images import SANDBOXES
 from tests.terminal.tasks import write_task
 
 APT = "W: Failed to fetch http://mirror.invalid/InRelease  Temporary failure resolving 'mirror'\n"
@@ -93,7 +93,9 @@ async def test_only_a_control_that_fails_alike_removes_the_reward(tmp_path):
 
 
 def test_a_finding_goes_before_a_known_gap(tmp_path, monkeypatch):
-    monkeypatch.setattr(fallback, "task_sandbox", lambda kind: SimpleNamespace(kind=kind))
+    for name in SANDBOXES:
+        stub = type("Stub", (), {"kind": name, "__init__": lambda *_, **__: None})
+        monkeypatch.setitem(SANDBOXES, name, stub)
     sandbox = fallback.gvisor_or_container()
     plain = task_with(tmp_path / "plain", {})
     prompt = task_with(tmp_path / "prompt", {"tests/test.sh": "read word < /dev/tty"})
