@@ -13,7 +13,8 @@ from quiesce._servers.policy.loop_request import read_request
 from quiesce._servers.policy.prompt_ids import PromptParser
 from quiesce._servers.policy.tokens import generation
 from quiesce._servers.policy.tokens.detection import detect
-from quiesce._servers.policy.tokens.interface import PreviousTurn, TokenChunk
+from quiesce._servers.policy.tokens.interface import TokenChunk
+from quiesce._servers.policy.tokens.progress import PreviousTurn
 from quiesce._servers.policy.tokens.proof import proven
 from quiesce.storage.journal.model_apis import api_of, sse
 from quiesce.storage.journal.model_apis.api import DONE

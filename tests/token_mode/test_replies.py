@@ -13,12 +13,8 @@ from quiesce._servers.policy.loop_request import read_request
 from quiesce._servers.policy.prompt_ids import PromptParser
 from quiesce._servers.policy.tokens.append_only import find_turn_ends, next_prompt
 from quiesce._servers.policy.tokens.detection import detect
-from quiesce._servers.policy.tokens.interface import (
-    PreviousTurn,
-    RouteFailed,
-    TokenChunk,
-    Unsupported,
-)
+from quiesce._servers.policy.tokens.interface import RouteFailed, TokenChunk, Unsupported
+from quiesce._servers.policy.tokens.progress import PreviousTurn
 from quiesce._servers.policy.tokens.routes import CHAT
 from quiesce._servers.policy.tokens.sglang import SglangApi, SglangCall
 from quiesce._servers.policy.tokens.stop_strings import first_stop

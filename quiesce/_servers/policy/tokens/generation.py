@@ -33,7 +33,6 @@ from quiesce._servers.policy.reply_stream import ReplyStream
 from quiesce._servers.policy.response_parser import ABORTED, LINGER_S
 from quiesce._servers.policy.tokens.detection import detect
 from quiesce._servers.policy.tokens.interface import (
-    PreviousTurn,
     RenderedCall,
     RouteFailed,
     TokenApi,
@@ -42,7 +41,7 @@ from quiesce._servers.policy.tokens.interface import (
     Unsupported,
     WrittenReply,
 )
-from quiesce._servers.policy.tokens.progress import CallProgress, RolloutTokens
+from quiesce._servers.policy.tokens.progress import CallProgress, PreviousTurn, RolloutTokens
 from quiesce._servers.policy.tokens.proof import Differs, proven, serves_chats
 from quiesce._servers.policy.upstream import Upstream, content_of
 from quiesce.fsm.ports.logs import logger
@@ -370,7 +369,7 @@ async def _generate_rest(call: CallAttempt, rendered: RenderedCall, progress: Ca
     async with aclosing(response), aclosing(_chunks(call, rendered, response)) as chunks:
         async for chunk in chunks:
             await call.until_unfrozen()
-            progress.extend(chunk)
+            progress.extend(chunk.ids, chunk.logprobs, chunk.details)
             progress.worked_s = call.timer.read_s()
             length, reported = len(progress.ids) - start, chunk.versions or reported
             if chunk.versions and (latest := parse_unsigned(chunk.versions[-1][0])) is not None:

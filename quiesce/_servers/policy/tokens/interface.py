@@ -10,6 +10,7 @@ import httpx
 from attrs import frozen
 
 from quiesce._servers.policy.loop_request import LoopRequest
+from quiesce._servers.policy.tokens.progress import PreviousTurn
 from quiesce.storage.journal.model_apis.api import VersionSpan
 from quiesce.storage.journal.reply import Reply
 
@@ -62,19 +63,6 @@ class TokenChunk:
     versions: tuple[VersionSpan, ...] = ()
     routed_experts: Any = None
     details: Mapping[str, Any] = {}
-
-
-@frozen
-class PreviousTurn:
-    """A rollout's last finished call, which an append-only prompt extends.
-
-    Attributes:
-        ids: Its prompt, followed by its generated tokens. It must not be mutated.
-        memo: Its `WrittenReply.memo`.
-    """
-
-    ids: array[int]
-    memo: str
 
 
 @frozen

@@ -4,14 +4,27 @@ from __future__ import annotations
 
 import math
 from array import array
+from collections.abc import Mapping, Sequence
 from typing import Any
 
-from attrs import define, field
+from attrs import define, field, frozen
 
-from quiesce._servers.policy.tokens.interface import PreviousTurn, TokenChunk
 from quiesce.participants.data_plane.tokens import TOKEN_TYPE
 
 MAX_TURNS = 3  # A snapshot or a recovered run may be a few calls behind the latest one.
+
+
+@frozen
+class PreviousTurn:
+    """A rollout's last finished call, which an append-only prompt extends.
+
+    Attributes:
+        ids: Its prompt, followed by its generated tokens. It must not be mutated.
+        memo: Its `WrittenReply.memo`.
+    """
+
+    ids: array[int]
+    memo: str
 
 
 @define(eq=False)
@@ -40,12 +53,14 @@ class CallProgress:
     worked_s: float = 0.0
     is_regenerated: bool = False
 
-    def extend(self, chunk: TokenChunk) -> None:
+    def extend(
+        self, ids: Sequence[int], logprobs: Sequence[float | None], details: Mapping[str, Any]
+    ) -> None:
         """Append a chunk's tokens. The caller updates `spans`."""
-        logprobs = [math.nan if logprob is None else logprob for logprob in chunk.logprobs]
-        self.ids.fromlist(list(chunk.ids))
-        self.logprobs.fromlist(logprobs)
-        self.details = {**self.details, **chunk.details}
+        numbers = [math.nan if logprob is None else logprob for logprob in logprobs]
+        self.ids.fromlist(list(ids))
+        self.logprobs.fromlist(numbers)
+        self.details = {**self.details, **details}
 
     def spans_up_to(self, length: int) -> list[tuple[int, int]]:
         """Return the first `length` tokens' weights versions, as pairs of version and count."""

@@ -15,8 +15,7 @@ from typing import Any
 import msgspec
 from attrs import frozen
 
-from quiesce._servers.policy.tokens.interface import PreviousTurn
-from quiesce._servers.policy.tokens.progress import CallProgress, RolloutTokens
+from quiesce._servers.policy.tokens.progress import CallProgress, PreviousTurn, RolloutTokens
 from quiesce.participants.data_plane.tokens import TOKEN_TYPE
 from quiesce.participants.gym.protocol.deltas import TrackedDict
 

@@ -23,13 +23,13 @@ from quiesce._servers.policy.tokens.append_only import (
 )
 from quiesce._servers.policy.tokens.interface import (
     STREAM_INTERVAL,
-    PreviousTurn,
     RouteFailed,
     Send,
     TokenChunk,
     Unsupported,
     WrittenReply,
 )
+from quiesce._servers.policy.tokens.progress import PreviousTurn
 from quiesce._servers.policy.tokens.proof import CHAT_PROBES, compare, run_trials
 from quiesce._servers.policy.tokens.routes import (
     CHAT,

@@ -24,13 +24,13 @@ from quiesce._servers.policy.tokens.append_only import (
 )
 from quiesce._servers.policy.tokens.interface import (
     STREAM_INTERVAL,
-    PreviousTurn,
     RouteFailed,
     Send,
     TokenChunk,
     Unsupported,
     WrittenReply,
 )
+from quiesce._servers.policy.tokens.progress import PreviousTurn
 from quiesce._servers.policy.tokens.proof import Differs, Trial, compare, run_trials
 from quiesce._servers.policy.tokens.routes import (
     CHAT,
