@@ -74,6 +74,9 @@ MOVED = {
     f"{_POLICY}.formats": "storage.journal.model_apis",
     f"{_POLICY}.formats.reply_format": "storage.journal.model_apis.api",
     f"{_POLICY}.freezing": "_servers.policy.model_servers",
+    f"{_POLICY}.tokens.progress": "participants.gym.saved.token_progress",
+    f"{_POLICY}.tokens.saved": "participants.gym.saved.token_records",
+    "participants.gym.servers.hold.chunked_records": "participants.gym.saved.chunked_records",
     "participants.transfer_queue.sink": "participants.transfer_queue.cluster",
 }
 _PRESENT_NAMES = {f"quiesce.{old}": f"quiesce.{new}" for old, new in MOVED.items()}

@@ -12,10 +12,10 @@ import pytest
 from quiesce import Config, Saved
 from quiesce._query.inspection import verify
 from quiesce._replay.scheduler import Scheduler
-from quiesce._servers.hold import chunked_records
 from quiesce._servers.resource.server import ResourceServer
 from quiesce.fsm.running.timing import now_s
 from quiesce.participants.gym.protocol import wire
+from quiesce.participants.gym.saved import chunked_records
 from quiesce.storage.parts import log
 from tests.gym_world import TOKEN, Counter
 from tests.harness.job import MODEL_S, InProcessJob

@@ -14,8 +14,8 @@ from quiesce._servers.policy.prompt_ids import PromptParser
 from quiesce._servers.policy.tokens import generation
 from quiesce._servers.policy.tokens.detection import detect
 from quiesce._servers.policy.tokens.interface import TokenChunk
-from quiesce._servers.policy.tokens.progress import PreviousTurn
 from quiesce._servers.policy.tokens.proof import proven
+from quiesce.participants.gym.saved.token_progress import PreviousTurn
 from quiesce.storage.journal.model_apis import api_of, sse
 from quiesce.storage.journal.model_apis.api import DONE
 from tests.model_servers.calls import COMMON

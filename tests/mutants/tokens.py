@@ -85,7 +85,7 @@ ROWS = (
     Safeguard(f"{POLICY}/server.py", "if wire.RESENT in request.headers:", "if False:",
               "T5: a forwarded reply that a crash lost is marked",
               f"{OF_JOBS}::test_only_a_reply_that_was_sampled_again_is_marked"),
-    Safeguard(f"{POLICY}/tokens/saved.py", " is_regenerated=saved.is_regenerated,", "",
+    Safeguard("participants/gym/saved/token_records.py", " is_regenerated=saved.is_regenerated,", "",
               "T5: a second sample stays marked when it is continued",
               f"{OF_JOBS}::test_the_mark_survives_a_crash_that_loses_nothing"),
 )

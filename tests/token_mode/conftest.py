@@ -1,10 +1,11 @@
 import pytest
 
-from quiesce._servers.policy.tokens import generation, saved
+from quiesce._servers.policy.tokens import generation
+from quiesce.participants.gym.saved import token_records
 from tests.token_mode import model
 
 
 @pytest.fixture(autouse=True)
 def _token_api(monkeypatch):
     monkeypatch.setattr(generation, "detect", model.detect)
-    monkeypatch.setattr(saved, "BLOCK_ITEMS", 4)
+    monkeypatch.setattr(token_records, "BLOCK_ITEMS", 4)

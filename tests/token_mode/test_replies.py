@@ -14,12 +14,12 @@ from quiesce._servers.policy.prompt_ids import PromptParser
 from quiesce._servers.policy.tokens.append_only import find_turn_ends, next_prompt
 from quiesce._servers.policy.tokens.detection import detect
 from quiesce._servers.policy.tokens.interface import RouteFailed, TokenChunk, Unsupported
-from quiesce._servers.policy.tokens.progress import PreviousTurn
 from quiesce._servers.policy.tokens.routes import CHAT
 from quiesce._servers.policy.tokens.sglang import SglangApi, SglangCall
 from quiesce._servers.policy.tokens.stop_strings import first_stop
 from quiesce._servers.policy.tokens.vllm import MESSAGES, WRITERS, VllmCall
 from quiesce._servers.policy.tokens.vllm_parser import VllmParser
+from quiesce.participants.gym.saved.token_progress import PreviousTurn
 from quiesce.storage.journal.model_apis import api_of, sse
 from quiesce.storage.journal.model_apis.content import message
 from quiesce.storage.journal.reply import UNPARSABLE

@@ -19,13 +19,13 @@ from typing import Any, Protocol, TypeVar
 
 from attrs import asdict, field, frozen
 
-from quiesce._servers.hold.chunked_records import key_of
 from quiesce.fsm.ports.daemons import to_daemon
 from quiesce.fsm.ports.outcome import Refused, SnapshotRejected
 from quiesce.fsm.ports.store import Fence, Location
 from quiesce.fsm.running import gc_control
 from quiesce.participants.gym.protocol import placement, wire
 from quiesce.participants.gym.protocol.deltas import TrackedDict, TrackedDicts
+from quiesce.participants.gym.saved.chunked_records import key_of
 from quiesce.storage.disk import durable
 from quiesce.storage.folder.root import incarnation_name, read_identity
 from quiesce.storage.parts.part import SavedFolder

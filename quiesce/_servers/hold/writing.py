@@ -17,7 +17,6 @@ from typing import Any
 
 from attrs import evolve, frozen
 
-from quiesce._servers.hold.chunked_records import rollout_of
 from quiesce._servers.hold.part import (
     IsIdle,
     KeyedRecords,
@@ -34,6 +33,7 @@ from quiesce.fsm.running import gc_control
 from quiesce.fsm.running.timing import now_s
 from quiesce.participants.gym.protocol import wire
 from quiesce.participants.gym.protocol.deltas import Changes, DeltaSender, with_lists
+from quiesce.participants.gym.saved.chunked_records import rollout_of
 from quiesce.storage.disk import durable
 from quiesce.storage.disk.tree import remove_tree
 from quiesce.storage.format import names

@@ -11,13 +11,6 @@ from typing import Any
 
 from attrs import define, field, frozen
 
-from quiesce._servers.hold.chunked_records import (
-    GrowingRecords,
-    SavedIncrements,
-    increment_key,
-    join_increments,
-    parse_increment,
-)
 from quiesce._servers.hold.part import (
     ExportCache,
     KeyedRecords,
@@ -28,8 +21,6 @@ from quiesce._servers.hold.part import (
 from quiesce._servers.policy.model_time import CallTimer
 from quiesce._servers.policy.prompt_ids import PromptParser
 from quiesce._servers.policy.reply_stream import ReplyStream
-from quiesce._servers.policy.tokens.progress import RolloutTokens
-from quiesce._servers.policy.tokens.saved import TokenRecords, read_tokens
 from quiesce.fsm.ports import strict
 from quiesce.participants.data_plane.log_lines import LineEncoder
 from quiesce.participants.data_plane.log_sink import LogSink
@@ -44,6 +35,15 @@ from quiesce.participants.data_plane.plane import CaptureSink
 from quiesce.participants.data_plane.tokens import TOKEN_BYTES, TOKEN_TYPE, shared_bytes
 from quiesce.participants.gym.protocol import wire, work
 from quiesce.participants.gym.protocol.deltas import TrackedDict
+from quiesce.participants.gym.saved.chunked_records import (
+    GrowingRecords,
+    SavedIncrements,
+    increment_key,
+    join_increments,
+    parse_increment,
+)
+from quiesce.participants.gym.saved.token_progress import RolloutTokens
+from quiesce.participants.gym.saved.token_records import TokenRecords, read_tokens
 from quiesce.storage.journal.deltas import GrowingList
 from quiesce.storage.journal.images import ImageIds
 from quiesce.storage.journal.reply import Reply, call_id, call_number

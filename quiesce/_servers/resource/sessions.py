@@ -16,13 +16,6 @@ from typing import Any, Literal, Protocol
 import msgspec
 from attrs import define, evolve, field, frozen
 
-from quiesce._servers.hold.chunked_records import (
-    GrowingRecords,
-    SavedIncrements,
-    increment_key,
-    join_increments,
-    parse_increment,
-)
 from quiesce._servers.hold.part import (
     ExportCache,
     IsIdle,
@@ -44,6 +37,13 @@ from quiesce.fsm.ports.outcome import Refused
 from quiesce.fsm.running.timing import now_s
 from quiesce.participants.gym.protocol import recovery, wire
 from quiesce.participants.gym.protocol.deltas import TrackedDict
+from quiesce.participants.gym.saved.chunked_records import (
+    GrowingRecords,
+    SavedIncrements,
+    increment_key,
+    join_increments,
+    parse_increment,
+)
 from quiesce.storage.journal.reply import Reply
 
 log = logger("quiesce.gym.resource")

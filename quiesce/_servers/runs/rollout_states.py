@@ -12,10 +12,10 @@ from typing import Any
 from attrs import define, evolve, field, frozen
 
 from quiesce._replay.work_time import WorkClock
-from quiesce._servers.hold.chunked_records import SavedIncrements
 from quiesce.fsm.ports.outcome import BadValue, Refused
 from quiesce.participants.gym.protocol import wire
 from quiesce.participants.gym.protocol.ends import BAD_RESULT, RunError
+from quiesce.participants.gym.saved.chunked_records import SavedIncrements
 from quiesce.storage.format.jsontext import canonical
 from quiesce.storage.journal.journal import Journal, Record, other_models
 from quiesce.storage.journal.records import encode_journal

@@ -14,12 +14,6 @@ from typing import Any
 
 from attrs import frozen
 
-from quiesce._servers.hold.chunked_records import (
-    GrowingRecords,
-    increment_key,
-    join_increments,
-    parse_increment,
-)
 from quiesce._servers.hold.part import (
     ExportCache,
     KeyedRecords,
@@ -39,6 +33,12 @@ from quiesce.participants.gym.protocol import wire
 from quiesce.participants.gym.protocol.branching import ALIGNING
 from quiesce.participants.gym.protocol.deltas import TrackedDict
 from quiesce.participants.gym.protocol.forecast import UnrecordedCounts
+from quiesce.participants.gym.saved.chunked_records import (
+    GrowingRecords,
+    increment_key,
+    join_increments,
+    parse_increment,
+)
 from quiesce.storage.journal.journal import Entry, Journal, Record
 from quiesce.storage.journal.records import (
     OLDER_FORM,

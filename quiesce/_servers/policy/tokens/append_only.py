@@ -18,8 +18,8 @@ from typing import Any, NamedTuple
 from attrs import frozen
 
 from quiesce._servers.policy.tokens.interface import Unsupported
-from quiesce._servers.policy.tokens.progress import PreviousTurn
 from quiesce.fsm.ports.logs import logger
+from quiesce.participants.gym.saved.token_progress import PreviousTurn
 from quiesce.storage.journal.model_apis.chat import tool_call
 from quiesce.storage.journal.model_apis.content import (
     ASSISTANT,

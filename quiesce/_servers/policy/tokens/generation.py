@@ -41,7 +41,6 @@ from quiesce._servers.policy.tokens.interface import (
     Unsupported,
     WrittenReply,
 )
-from quiesce._servers.policy.tokens.progress import CallProgress, PreviousTurn, RolloutTokens
 from quiesce._servers.policy.tokens.proof import Differs, proven, serves_chats
 from quiesce._servers.policy.upstream import Upstream, content_of
 from quiesce.fsm.ports.logs import logger
@@ -50,6 +49,7 @@ from quiesce.fsm.running.timing import now_s
 from quiesce.participants.gym.protocol import wire
 from quiesce.participants.gym.protocol.blame import is_turned_away
 from quiesce.participants.gym.protocol.model_routes import generates
+from quiesce.participants.gym.saved.token_progress import CallProgress, PreviousTurn, RolloutTokens
 from quiesce.storage.journal.model_apis import sse
 from quiesce.storage.journal.model_apis.api import ABORT, DONE, ERROR, Output, VersionSpan
 from quiesce.storage.journal.reply import IDENTITY_FIELDS, Reply, parse_unsigned

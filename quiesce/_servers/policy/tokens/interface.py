@@ -10,7 +10,7 @@ import httpx
 from attrs import frozen
 
 from quiesce._servers.policy.loop_request import LoopRequest
-from quiesce._servers.policy.tokens.progress import PreviousTurn
+from quiesce.participants.gym.saved.token_progress import PreviousTurn
 from quiesce.storage.journal.model_apis.api import VersionSpan
 from quiesce.storage.journal.reply import Reply
 

@@ -29,7 +29,6 @@ from quiesce._servers.policy.tokens.interface import (
     Unsupported,
     WrittenReply,
 )
-from quiesce._servers.policy.tokens.progress import PreviousTurn
 from quiesce._servers.policy.tokens.proof import CHAT_PROBES, compare, run_trials
 from quiesce._servers.policy.tokens.routes import (
     CHAT,
@@ -41,6 +40,7 @@ from quiesce._servers.policy.tokens.routes import (
     without_nulls,
 )
 from quiesce.participants.data_plane.tokens import TOKEN_TYPE
+from quiesce.participants.gym.saved.token_progress import PreviousTurn
 from quiesce.storage.journal.images import images_in
 from quiesce.storage.journal.json_values import json_of, mapping, mappings
 from quiesce.storage.journal.model_apis import chat, fields

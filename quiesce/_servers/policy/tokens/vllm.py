@@ -30,7 +30,6 @@ from quiesce._servers.policy.tokens.interface import (
     Unsupported,
     WrittenReply,
 )
-from quiesce._servers.policy.tokens.progress import PreviousTurn
 from quiesce._servers.policy.tokens.proof import Differs, Trial, compare, run_trials
 from quiesce._servers.policy.tokens.routes import (
     CHAT,
@@ -51,6 +50,7 @@ from quiesce._servers.policy.tokens.vllm_parser import (
     decode,
 )
 from quiesce.participants.data_plane.tokens import TOKEN_TYPE
+from quiesce.participants.gym.saved.token_progress import PreviousTurn
 from quiesce.storage.journal.images import images_in
 from quiesce.storage.journal.json_values import json_of, mapping, mappings
 from quiesce.storage.journal.model_apis import api_of

@@ -15,9 +15,9 @@ from obstore.store import LocalStore
 from quiesce import FolderStore, SnapshotRejected
 from quiesce._query import search
 from quiesce._query.search import Search, read
-from quiesce._servers.hold import chunked_records
 from quiesce._servers.resource import sessions
 from quiesce._testing import virtual_time
+from quiesce.participants.gym.saved import chunked_records
 from quiesce.participants.histories.archive import RolloutArchive
 from quiesce.participants.histories.found import StoredHistory
 from quiesce.storage.bucket.store import BucketStore

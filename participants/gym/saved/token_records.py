@@ -15,9 +15,9 @@ from typing import Any
 import msgspec
 from attrs import frozen
 
-from quiesce._servers.policy.tokens.progress import CallProgress, PreviousTurn, RolloutTokens
 from quiesce.participants.data_plane.tokens import TOKEN_TYPE
 from quiesce.participants.gym.protocol.deltas import TrackedDict
+from quiesce.participants.gym.saved.token_progress import CallProgress, PreviousTurn, RolloutTokens
 
 INDEX = "index"
 BLOCK_ITEMS = 2048

@@ -8,8 +8,8 @@ from typing import Any
 
 import pytest
 
-from quiesce._servers.hold import chunked_records
-from quiesce._servers.hold.chunked_records import (
+from quiesce.participants.gym.saved import chunked_records
+from quiesce.participants.gym.saved.chunked_records import (
     GrowingRecords,
     increment_key,
     join_increments,

@@ -1,0 +1,1 @@
+"""The formats of the servers' parts of a snapshot, and the readers that check them."""
