@@ -26,11 +26,6 @@ from typing import Any, TypeVar
 
 from attrs import asdict, evolve
 
-from quiesce._servers.hold.part import Read
-from quiesce._servers.policy import ledger
-from quiesce._servers.program import saved as programs
-from quiesce._servers.resource import sessions
-from quiesce._servers.runs.saved import read_part as checked_agent
 from quiesce.fsm.ports.logs import logger
 from quiesce.fsm.ports.outcome import (
     NotReleased,
@@ -56,6 +51,8 @@ from quiesce.participants.gym.client.ray_handle import as_local_actor
 from quiesce.participants.gym.protocol import merge, placement, weights, wire
 from quiesce.participants.gym.protocol.offload import offload_if_long
 from quiesce.participants.gym.protocol.recovery import Outlook, Recall
+from quiesce.participants.gym.saved import agents, policies, programs, resources
+from quiesce.participants.gym.saved.chunked_records import Read
 from quiesce.participants.gym.shutdowns import ServerShutdowns
 from quiesce.participants.gym.versions import VersionHistory, WeightsLog
 from quiesce.storage.parts.part import carry_files, has_records
@@ -74,9 +71,9 @@ FENCED = frozenset({hold.FENCING, hold.FENCED, hold.STAGED})
 
 # For each kind of server: the file that marks a part as ours, and the function that checks it.
 _PART_READERS: Mapping[str, tuple[str, Callable[[Read], tuple[Any, wire.Report]]]] = {
-    "agent": ("journals", checked_agent),
-    "policy": ("ledger", ledger.read_and_check),
-    "resource": ("sessions", sessions.read_and_check),
+    "agent": ("journals", agents.read_part),
+    "policy": ("ledger", partial(policies.read_part, new_call=policies.FinishedCall)),
+    "resource": ("sessions", resources.read_part),
 }
 
 

@@ -17,14 +17,6 @@ from attrs import evolve, frozen
 from quiesce._query import inspection
 from quiesce._query.archive_files import Warn
 from quiesce._query.inspection import predict_restore
-from quiesce._servers.program.saved import SAVE_POINTS
-from quiesce._servers.resource.request_log import (
-    EMPTY_LOG,
-    LoggedRequests,
-    SavedLog,
-)
-from quiesce._servers.runs import saved as agents
-from quiesce._servers.runs.rollout_states import RetainedResult
 from quiesce.fsm.ports import strict
 from quiesce.fsm.ports.outcome import SnapshotRejected
 from quiesce.fsm.ports.store import SavedPart
@@ -35,7 +27,11 @@ from quiesce.participants.data_plane.plane import CAPTURE, TRAIN, Row
 from quiesce.participants.data_plane.records import RowRecord, SavedRows, parse_content
 from quiesce.participants.gym.protocol import placement, wire
 from quiesce.participants.gym.protocol.ends import OUTAGES, Outage
+from quiesce.participants.gym.saved import agents
+from quiesce.participants.gym.saved.agents import RetainedResult
 from quiesce.participants.gym.saved.chunked_records import join_increments, parse_increment
+from quiesce.participants.gym.saved.programs import SAVE_POINTS
+from quiesce.participants.gym.saved.resources import EMPTY_LOG, LoggedRequests, SavedLog
 from quiesce.participants.histories.forking import ForkPoint
 from quiesce.participants.histories.found import StoredHistory, generated
 from quiesce.participants.histories.history import History, turns_of

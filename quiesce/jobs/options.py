@@ -10,11 +10,11 @@ from typing import Any, TypedDict
 from quiesce._servers.policy.model_servers import Known, PauseRoutes
 from quiesce._servers.policy.server import Tokens
 from quiesce._servers.policy.tokens.generation import TokenMode
-from quiesce._servers.program.recorded_history import ResumeMethod
 from quiesce._servers.runs.server import Mode
 from quiesce.fsm.ports.config import Drain, Duration, ReleaseAt, Straggler
 from quiesce.fsm.ports.parsing import suggestion
 from quiesce.participants.gym.protocol.wire import Isolation
+from quiesce.participants.gym.saved.programs import ResumeMethod
 
 
 class ConfigOptions(TypedDict, total=False):

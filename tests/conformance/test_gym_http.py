@@ -13,7 +13,6 @@ import pytest
 from quiesce._servers.agent.server import AgentServer
 from quiesce._servers.policy.server import PolicyServer
 from quiesce._servers.resource.server import ResourceServer
-from quiesce._servers.runs.rollout_states import RetainedResult
 from quiesce._testing.conformance.plugin import ConformanceBase
 from quiesce.fsm.ports.participant import Attempt, Restore
 from quiesce.participants.data_plane.memory import MemoryDataPlane
@@ -21,6 +20,7 @@ from quiesce.participants.gym.client.actor import GymCoordinator
 from quiesce.participants.gym.client.client import GymServer
 from quiesce.participants.gym.participant import Gym
 from quiesce.participants.gym.protocol import wire
+from quiesce.participants.gym.saved.agents import RetainedResult
 from quiesce.testing import Conformance
 from tests.gym_world import TOKEN, Counter, play, run_request
 from tests.harness.model import MockModel

@@ -255,11 +255,11 @@ ROWS = (
     Safeguard(LEDGER, "or calls[last].waiting_for", "",
               "H4: a call that is not recorded is in no snapshot",
               f"{OF_PARTS}::test_a_turn_whose_call_is_still_in_flight_is_not_saved"),
-    Safeguard(LEDGER, "index != {name", "False and index != {name",
+    Safeguard("participants/gym/saved/policies.py", "index != {name", "False and index != {name",
               "H10: rows and ledger of a saved part agree",
               f"{OF_PARTS}::test_parts_that_contradict_themselves_are_refused[policy]"),
 
-    Safeguard(AGENT_PART, "if line != continuation_of(run):", "if False:",
+    Safeguard("participants/gym/saved/agents.py", "if line != continuation_of(run):", "if False:",
               "H10: an index and its journals agree",
               f"{OF_PARTS}::test_parts_that_contradict_themselves_are_refused[agent]"),
 

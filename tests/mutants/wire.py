@@ -30,7 +30,7 @@ ROWS = (
     Safeguard(PART, "names.check_draft(folder)", "folder",
               "W2: a server takes a folder id, never a path",
               f"{OF_PART}::test_only_ids_and_plain_names_are_opened"),
-    Safeguard(KNOWN, " if last is None else last.attempt_index", "",
+    Safeguard("participants/gym/saved/agents.py", " if last is None else last.attempt_index", "",
               "W8: the capture key belongs to the run that made the last call",
               f"{OF_AGENT}::test_an_unclaimed_continuation_is_in_the_next_snapshot"),
     Safeguard("quiesce/_servers/policy/response_parser.py", "if not self.ended:", "if True:",

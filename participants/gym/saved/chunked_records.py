@@ -18,6 +18,8 @@ from quiesce.participants.gym.protocol.deltas import TrackedDict
 LONG_BYTES = 1 << 9  # a line above this size is closed instead of being rewritten
 BULKY_BYTES = 1 << 15  # a line above this size is written once more when it is closed, if trimmed
 
+Read = Callable[[str], Iterator[Any]]  # yields the records of a file, given its name without .jsonl
+
 
 class Growable(Protocol):
     """A rollout's history as append-only lists, or a piece that continues such a history.

@@ -47,7 +47,6 @@ from quiesce._servers.agent.withholding import (
     withhold,
 )
 from quiesce._servers.hold.model_users import ModelUsers
-from quiesce._servers.hold.part import Read
 from quiesce._servers.hold.routes import Route
 from quiesce._servers.http.asgi import (
     App,
@@ -60,13 +59,11 @@ from quiesce._servers.runs.rollout_states import (
     STATELESS,
     STEP,
     Ending,
-    RetainedResult,
     RolloutState,
-    SavedRun,
     ServerRun,
     build_run_reply,
 )
-from quiesce._servers.runs.saved import AgentPart, read_part
+from quiesce._servers.runs.saved import AgentPart
 from quiesce._servers.runs.server import NO_RUN_TOKEN, Mode, RunServer, RunSettings
 from quiesce._servers.runs.service_router import ServiceRouter
 from quiesce._servers.runs.write_ahead import WriteAhead
@@ -82,6 +79,8 @@ from quiesce.participants.gym.protocol.ends import (
     RunError,
     RunFailed,
 )
+from quiesce.participants.gym.saved.agents import RetainedResult, SavedRun, read_part
+from quiesce.participants.gym.saved.chunked_records import Read
 from quiesce.storage.journal.journal import Record, ReplayMismatch
 from quiesce.storage.journal.records import decode_journal
 from quiesce.storage.journal.resume import ResumePlan

@@ -25,7 +25,7 @@ from quiesce.fsm.ports.store import Fence, Location
 from quiesce.fsm.running import gc_control
 from quiesce.participants.gym.protocol import placement, wire
 from quiesce.participants.gym.protocol.deltas import TrackedDict, TrackedDicts
-from quiesce.participants.gym.saved.chunked_records import key_of
+from quiesce.participants.gym.saved.chunked_records import Read, key_of
 from quiesce.storage.disk import durable
 from quiesce.storage.folder.root import incarnation_name, read_identity
 from quiesce.storage.parts.part import SavedFolder
@@ -35,7 +35,6 @@ T = TypeVar("T")
 OTHER_ROOT = "check that this server has the job's snapshot folder, and that its volume is mounted"
 AUDITED = 64  # the rollouts that each save checks for changes that were never marked
 _FIELDS = partial(asdict, recurse=False)
-Read = Callable[[str], Iterator[Any]]  # yields the records of a file, given its name without .jsonl
 
 IsIdle = Callable[[str], bool]  # returns whether a rollout is idle at this instant
 

@@ -5,23 +5,16 @@ from __future__ import annotations
 import asyncio
 import itertools
 from array import array
-from collections import defaultdict
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Mapping
+from functools import partial
 from typing import Any
 
-from attrs import define, field, frozen
+from attrs import define, field
 
-from quiesce._servers.hold.part import (
-    ExportCache,
-    KeyedRecords,
-    PartExport,
-    Read,
-    trusted_json_line,
-)
+from quiesce._servers.hold.part import ExportCache, KeyedRecords, PartExport, trusted_json_line
 from quiesce._servers.policy.model_time import CallTimer
 from quiesce._servers.policy.prompt_ids import PromptParser
 from quiesce._servers.policy.reply_stream import ReplyStream
-from quiesce.fsm.ports import strict
 from quiesce.participants.data_plane.log_lines import LineEncoder
 from quiesce.participants.data_plane.log_sink import LogSink
 from quiesce.participants.data_plane.packed import (
@@ -37,13 +30,13 @@ from quiesce.participants.gym.protocol import wire, work
 from quiesce.participants.gym.protocol.deltas import TrackedDict
 from quiesce.participants.gym.saved.chunked_records import (
     GrowingRecords,
+    Read,
     SavedIncrements,
     increment_key,
-    join_increments,
-    parse_increment,
 )
+from quiesce.participants.gym.saved.policies import read_part, report_of
 from quiesce.participants.gym.saved.token_progress import RolloutTokens
-from quiesce.participants.gym.saved.token_records import TokenRecords, read_tokens
+from quiesce.participants.gym.saved.token_records import TokenRecords
 from quiesce.storage.journal.deltas import GrowingList
 from quiesce.storage.journal.images import ImageIds
 from quiesce.storage.journal.reply import Reply, call_id, call_number
@@ -201,27 +194,6 @@ class CallLedger:
                 call.task.cancel()
 
 
-@frozen
-class _SavedCall:
-    call: str
-    digest: str
-    row: str
-
-
-@frozen
-class _SavedLedger:
-    rollout_id: str
-    attempt_index: int
-    lineage: int
-    calls: tuple[_SavedCall, ...]
-
-
-@frozen
-class _SavedRows:
-    rollout_id: str
-    rows: tuple[str, ...]
-
-
 _Numbered = tuple[int, LedgerCall]
 
 
@@ -336,7 +308,7 @@ class LedgerPart(ExportCache):
             "ledger": KeyedRecords(self._lines.versions, self._ledger_line),
             "rows": KeyedRecords(self._index_lines.versions, self._index_lines.line),
         }
-        counts = {**_report(self._rows.entries).counts, **self._counts}
+        counts = {**report_of(self._rows.entries).counts, **self._counts}
         report = wire.Report("", counts=counts, restarts=tuple(self._restarts.values()))
         return PartExport(records, report, {"rows": self._rows}, without=self.without)
 
@@ -386,56 +358,15 @@ def read_and_check(read: Read) -> tuple[dict[str, CallLedger], wire.Report]:
 
     `read(name)` yields the records of one file. Raises ValueError if they are invalid.
     """
-    ledgers, rows = dict(_ledgers(read("ledger"))), dict(_rows(read("rows")))
-    index = {name: saved.complete.items for name, saved in rows.items()}
-    if index != {name: ledger.rows() for name, ledger in ledgers.items()}:
-        raise ValueError("rows.jsonl and ledger.jsonl list different model calls")
-    for name, ledger in ledgers.items():
-        ledger.lines["rows"] = rows[name]
-    return ledgers, _report(index)
-
-
-def _report(rows: Mapping[str, tuple[str, ...]]) -> wire.Report:
-    """Return a report with these row keys by rollout, and counts of rollouts and calls."""
-    counts = {"rollouts": len(rows), "calls": sum(map(len, rows.values()))}
-    return wire.Report(phase="", counts=counts, rows=dict(rows))
-
-
-def _ledgers(records: Iterable[Any]) -> Iterator[tuple[str, CallLedger]]:
-    """Parse the records of ledger.jsonl, and yield each rollout's id and ledger."""
-    token_records = defaultdict[str, dict[str, Any]](dict)
-
-    def lines() -> Iterator[tuple[str, int, _SavedLedger, GrowingList[_Numbered]]]:
-        """Yield each line's rollout id, part number, parsed record and calls."""
-        for number, record in enumerate(records, start=1):
-            match record:
-                case {"rollout_id": str(rollout_id), "tokens": str(name), "data": data}:
-                    token_records[rollout_id][name] = data
-                    continue
-            line, part, (kept,) = parse_increment(record, 1)
-            saved = strict.read(_SavedLedger, line, f"ledger.jsonl:{number}")
-            calls = [
-                (call_number(entry.call), LedgerCall(entry.digest, entry.row, ""))
-                for entry in saved.calls
-            ]
-            yield saved.rollout_id, part, saved, GrowingList(tuple(calls), (kept,))
-
-    for saved, parts in join_increments(lines()):
-        run, calls = wire.RunId(0, saved.attempt_index), dict(parts.complete.items)
-        ledger = CallLedger(run, saved.lineage, calls, lines={"ledger": parts})
-        if saved.rollout_id in token_records:
-            ledger.tokens = read_tokens(saved.rollout_id, token_records[saved.rollout_id])
-        yield saved.rollout_id, ledger
-
-
-def _rows(records: Iterable[Any]) -> Iterator[tuple[str, SavedIncrements[GrowingList[str]]]]:
-    """Parse the records of rows.jsonl, and yield each rollout's id and token row keys."""
-
-    def lines() -> Iterator[tuple[str, int, str, GrowingList[str]]]:
-        """Yield each line's rollout id and part number, the id again, and its row keys."""
-        for number, record in enumerate(records, start=1):
-            line, part, (kept,) = parse_increment(record, 1)
-            saved = strict.read(_SavedRows, line, f"rows.jsonl:{number}")
-            yield saved.rollout_id, part, saved.rollout_id, GrowingList(saved.rows, (kept,))
-
-    return join_increments(lines())
+    found, report = read_part(read, partial(LedgerCall, waiting_for=""))
+    ledgers = {
+        name: CallLedger(
+            wire.RunId(0, saved.attempt_index),
+            saved.lineage,
+            saved.calls,
+            lines=saved.lines,
+            tokens=saved.tokens,
+        )
+        for name, saved in found.items()
+    }
+    return ledgers, report

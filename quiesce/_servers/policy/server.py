@@ -25,7 +25,7 @@ from starlette.requests import Request
 from starlette.responses import Response
 
 from quiesce._servers.hold.gate import GateView, ServerGate
-from quiesce._servers.hold.part import Part, PartExport, Read
+from quiesce._servers.hold.part import Part, PartExport
 from quiesce._servers.hold.recovery_cache import RecoveryCache
 from quiesce._servers.hold.routes import ControlPlane, Route, inventory_route
 from quiesce._servers.hold.settings import ServerSettings
@@ -80,6 +80,7 @@ from quiesce.participants.gym.protocol import work as work_reports
 from quiesce.participants.gym.protocol.deltas import DeltaReceiver, TrackedDict
 from quiesce.participants.gym.protocol.model_routes import generates, suits_any_replica
 from quiesce.participants.gym.protocol.offload import offload_if
+from quiesce.participants.gym.saved.chunked_records import Read
 from quiesce.storage.journal.json_values import mapping
 from quiesce.storage.journal.model_apis.api import ModelApi
 from quiesce.storage.journal.reply import Reply, body_digest, call_id, reply_headers

@@ -15,13 +15,14 @@ from quiesce._sandbox.port import Program, State
 from quiesce._servers.program.budget import OwnLimits
 from quiesce._servers.program.commands import ShellCommands
 from quiesce._servers.program.history_guard import HistoryGuard
-from quiesce._servers.program.recorded_history import RecordedHistory, ResumeMethod
+from quiesce._servers.program.recorded_history import RecordedHistory
 from quiesce._servers.program.runs import ProgramRun, log
 from quiesce._servers.program.saver import ProgramContext, Saver
 from quiesce._servers.runs.calls import CallSender, Outcome
 from quiesce._servers.runs.outages import describe_failure, is_unsupported
 from quiesce._servers.runs.rollout_states import GATE
 from quiesce.fsm.running.timing import now_s
+from quiesce.participants.gym.saved.programs import ResumeMethod
 from quiesce.storage.journal.journal import Entry, ReplayMismatch
 from quiesce.storage.journal.model_apis.requests import Request
 from quiesce.storage.journal.reply import Reply

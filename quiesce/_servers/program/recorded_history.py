@@ -10,7 +10,7 @@ from __future__ import annotations
 import re
 from collections import defaultdict, deque
 from collections.abc import Collection, Sequence
-from typing import Any, Literal
+from typing import Any
 
 from quiesce.storage.journal.journal import Entry, ReplayMismatch
 from quiesce.storage.journal.json_values import mapping
@@ -25,8 +25,6 @@ from quiesce.storage.journal.program_journal import SHELL, ProgramJournal
 from quiesce.storage.journal.reply import Reply
 
 _SYSTEM = ("system", "developer")
-
-ResumeMethod = Literal["replay", "handoff", "memory"]
 
 
 class MainConversation:

@@ -10,9 +10,10 @@ from attrs import evolve
 from quiesce._replay.work_time import HoldTimes, WorkClock
 from quiesce._sandbox.port import Exit, State
 from quiesce._servers.program.saved import SavedProgram, SavePoint
-from quiesce._servers.runs.rollout_states import SavedRun, ServerRun
+from quiesce._servers.runs.rollout_states import ServerRun
 from quiesce.fsm.ports.logs import logger
 from quiesce.participants.gym.protocol import wire
+from quiesce.participants.gym.saved.agents import SavedRun
 from quiesce.storage.journal.journal import Journal, Record, new_record
 from quiesce.storage.journal.program_journal import ProgramJournal
 from quiesce.storage.journal.resume import ResumePlan

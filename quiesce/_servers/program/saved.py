@@ -1,45 +1,39 @@
-"""A program server's part of a snapshot: the files of an agent server, and three more.
-
-save_points.jsonl   each program's save point, with its sandbox's state
-contents.jsonl      the file contents that those states need, by rollout and digest
-external.jsonl      the states that are stored outside the snapshot, for garbage collection
-"""
+"""Programs' save points, and their conversion to and from the lines of `gym/saved/programs.py`."""
 
 from __future__ import annotations
 
 import base64
-import hashlib
 import json
 from collections import defaultdict
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from typing import Any, Protocol, runtime_checkable
 
 from attrs import asdict, define, evolve, field, frozen
 
 from quiesce._sandbox.contents import Contents
 from quiesce._sandbox.port import State
-from quiesce._servers.hold.part import (
-    KeyedRecords,
-    PartExport,
-    Read,
-    trusted_json_line,
-)
-from quiesce._servers.program.recorded_history import ResumeMethod
+from quiesce._servers.hold.part import KeyedRecords, PartExport, trusted_json_line
 from quiesce._servers.runs import saved as of_runs
-from quiesce._servers.runs.rollout_states import (
-    RetainedResult,
-    RolloutState,
-    SavedRun,
-    ServerRun,
-)
+from quiesce._servers.runs.rollout_states import RolloutState, ServerRun
 from quiesce.fsm.ports import strict
 from quiesce.participants.gym.protocol import wire
 from quiesce.participants.gym.protocol.deltas import TrackedDict
-from quiesce.storage.journal.program_journal import ProgramJournal
+from quiesce.participants.gym.saved.agents import RetainedResult, SavedRun
+from quiesce.participants.gym.saved.chunked_records import Read
+from quiesce.participants.gym.saved.programs import (
+    CONTENTS,
+    EXTERNAL,
+    SAVE_POINTS,
+    ContentLine,
+    Fallback,
+    ResumeMethod,
+    SavePointLine,
+    StoredSavePoint,
+    StoredTurnFiles,
+    read_part,
+)
 
 MAX_BYTES = 1 << 26  # limit on the replaced versions of one rollout's files
-
-SAVE_POINTS, CONTENTS, EXTERNAL = "save_points", "contents", "external"
 
 # -- the files of earlier turns, for a program's built-in tools in a replay (P20) ------------------
 
@@ -144,51 +138,6 @@ class SavedProgram(SavedRun):
     died_at_turn: int = 0
 
 
-@frozen
-class _StoredTurnFiles:
-    home: Any
-    states: tuple[tuple[int, str], ...]
-    replaced_bytes: int
-
-
-@frozen(kw_only=True)
-class _StoredSavePoint:
-    """The fields that save_points.jsonl stores for a save point and for each of its fallbacks."""
-
-    state: Any
-    external: bool
-    open_calls: tuple[int, ...]
-    ways: tuple[ResumeMethod, ...]
-    entries: int = 0
-    active_s: float = 0.0
-    steps: _StoredTurnFiles | None = None
-
-
-@frozen
-class _Fallback:
-    """A stored fallback, whose state has the newest one's digests plus `more`, minus `fewer`."""
-
-    place: _StoredSavePoint
-    more: tuple[str, ...]
-    fewer: tuple[str, ...]
-
-
-@frozen(kw_only=True)
-class _SavePointLine(_StoredSavePoint):
-    """A line of save_points.jsonl. `contents` is the number of its records in contents.jsonl."""
-
-    rollout_id: str
-    contents: int
-    fallbacks: tuple[_Fallback, ...] = ()
-
-
-@frozen
-class _ContentLine:
-    rollout_id: str
-    digest: str
-    data: str
-
-
 class ProgramPart(of_runs.AgentPart):
     """Builds what a program server saves: journals, results and sandbox files."""
 
@@ -244,9 +193,9 @@ class ProgramPart(of_runs.AgentPart):
         for earlier in point.with_fallbacks()[1:]:
             more, fewer = earlier.state.contents - newest, newest - earlier.state.contents
             fallbacks.append(
-                _Fallback(_to_stored(earlier), tuple(sorted(more)), tuple(sorted(fewer)))
+                Fallback(_to_stored(earlier), tuple(sorted(more)), tuple(sorted(fewer)))
             )
-        line = _SavePointLine(
+        line = SavePointLine(
             rollout_id=name, contents=len(point.needed()), fallbacks=tuple(fallbacks),
             **asdict(_to_stored(point), recurse=False),
         )  # fmt: skip
@@ -259,7 +208,7 @@ class ProgramPart(of_runs.AgentPart):
         """
         name, _, digest = key.partition("/")
         data = base64.b64encode(self.points.entries[name].contents.get(digest))
-        return None, trusted_json_line(_ContentLine(name, digest, data.decode()))
+        return None, trusted_json_line(ContentLine(name, digest, data.decode()))
 
     def export(self) -> PartExport:
         """Return the journals, results, save points and sandbox files for a snapshot."""
@@ -277,14 +226,14 @@ class ProgramPart(of_runs.AgentPart):
         return evolve(export, records={**export.records, **records})
 
 
-def _to_stored(point: SavePoint) -> _StoredSavePoint:
+def _to_stored(point: SavePoint) -> StoredSavePoint:
     """Convert a save point to the fields that save_points.jsonl stores."""
     steps = None
     if (turn_files := point.steps) is not None:
-        steps = _StoredTurnFiles(
+        steps = StoredTurnFiles(
             turn_files.home.value, tuple(turn_files.states.items()), turn_files.replaced_bytes
         )
-    return _StoredSavePoint(
+    return StoredSavePoint(
         state=point.state.value, external=point.state.external, open_calls=point.open_calls,
         ways=point.ways, entries=point.entries, active_s=point.active_s, steps=steps,
     )  # fmt: skip
@@ -297,80 +246,41 @@ def encode_point(point: SavePoint) -> bytes:
 
 def decode_point(record: bytes, digests: frozenset[str], contents: Contents) -> SavePoint:
     """Reverse `encode_point`. Raises ValueError."""
-    stored = strict.read(_StoredSavePoint, json.loads(record), "a retained save point")
+    stored = strict.read(StoredSavePoint, json.loads(record), "a retained save point")
     return _save_point(stored, digests, contents)
 
 
-def read_part(
-    read: Read, new_contents: Callable[[], Contents] | None = None
+def read_and_check(
+    read: Read, new_contents: Callable[[], Contents]
 ) -> tuple[dict[str, SavedRun | RetainedResult], wire.Report]:
     """Load a program server's snapshot files, and return its rollouts and a report.
 
-    `read(name)` yields the records of one file. `new_contents` creates a store for sandbox files;
-    without it they are only verified. Raises ValueError if the files are invalid.
+    `read(name)` yields the records of one file, and `new_contents` creates a store for sandbox
+    files. Raises ValueError if the files are invalid.
     """
-    rollouts, report = of_runs.read_part(read)
-    points = dict(_read_save_points(read, new_contents))
+    contents = defaultdict[str, Contents](new_contents)
+    part, report = read_part(read, lambda name, data: contents[name].add(data))
+    rollouts = part.rollouts
     for name, saved in rollouts.items():
         if isinstance(saved, SavedRun):
-            point = points.pop(name, None)
-            _check_save_point(saved, point)
+            point = None
+            if name in part.points:
+                point = _with_fallbacks(part.points[name], part.digests[name], contents[name])
             rollouts[name] = SavedProgram(**asdict(saved, recurse=False), point=point)
-    if points:
-        raise ValueError(f"Rollout {next(iter(points))} has a save point but no journal.")
     return rollouts, report
 
 
-def _check_save_point(saved: SavedRun, point: SavePoint | None) -> None:
-    """Raise ValueError unless the saved journal is valid and fits the save point."""
-    record = saved.record()
-    ProgramJournal(record)
-    calls = {entry.number for entry in record.entries if entry.call is not None}
-    if point is None and record.entries:
-        raise ValueError(f"Rollout {saved.rollout_id} has a journal but no save point.")
-    for candidate in point.with_fallbacks() if point else ():
-        is_complete = (
-            candidate is point or max(candidate.open_calls, default=0) <= candidate.entries
-        )
-        if not (candidate.open_calls and calls.issuperset(candidate.open_calls) and is_complete):
-            raise ValueError(
-                f"The save point of {saved.rollout_id} does not match the model calls in its "
-                "journal."
-            )
+def _with_fallbacks(line: SavePointLine, digests: frozenset[str], contents: Contents) -> SavePoint:
+    """Build a save point and its fallbacks, which together need the files `digests`."""
+    newest = digests.difference(*(earlier.more for earlier in line.fallbacks))
+    fallback = None
+    for earlier in reversed(line.fallbacks):
+        own = newest.difference(earlier.fewer).union(earlier.more)
+        fallback = evolve(_save_point(earlier.place, own, contents), fallback=fallback)
+    return evolve(_save_point(line, newest, contents), fallback=fallback)
 
 
-def _read_save_points(
-    read: Read, new_contents: Callable[[], Contents] | None
-) -> Iterator[tuple[str, SavePoint]]:
-    """Read and verify the saved points and files, and yield each rollout's id and save point.
-
-    `read(name)` yields the records of one snapshot file. `new_contents` creates a store for sandbox
-    files; without it they are only verified.
-    """
-    contents = defaultdict[str, Contents](new_contents or Contents)
-    digests = defaultdict[str, set[str]](set)
-    for number, record in enumerate(read(CONTENTS), start=1):
-        line = strict.read(_ContentLine, record, f"{CONTENTS}.jsonl:{number}")
-        data = base64.b64decode(line.data, validate=True)
-        stored_digest = contents[line.rollout_id].add(data) if new_contents else None
-        if (stored_digest or hashlib.sha256(data).hexdigest()) != line.digest:
-            raise ValueError(f"The data at {CONTENTS}.jsonl:{number} does not match its digest.")
-        digests[line.rollout_id].add(line.digest)
-    for number, record in enumerate(read(SAVE_POINTS), start=1):
-        point = strict.read(_SavePointLine, record, f"{SAVE_POINTS}.jsonl:{number}")
-        name, present = point.rollout_id, frozenset(digests.pop(point.rollout_id, ()))
-        if len(present) != point.contents:
-            raise ValueError(
-                f"The snapshot has {len(present)} of {point.contents} sandbox files of {name}."
-            )
-        newest, fallback = present.difference(*(earlier.more for earlier in point.fallbacks)), None
-        for earlier in reversed(point.fallbacks):
-            own = newest.difference(earlier.fewer).union(earlier.more)
-            fallback = evolve(_save_point(earlier.place, own, contents[name]), fallback=fallback)
-        yield name, evolve(_save_point(point, newest, contents[name]), fallback=fallback)
-
-
-def _save_point(place: _StoredSavePoint, digests: frozenset[str], contents: Contents) -> SavePoint:
+def _save_point(place: StoredSavePoint, digests: frozenset[str], contents: Contents) -> SavePoint:
     """Build a save point from its snapshot record `place` and its sandbox files' contents.
 
     `digests` are the hashes of those files. Snapshots do not record which turn needs which file, so

@@ -22,11 +22,12 @@ from quiesce._servers.program import saved
 from quiesce._servers.program.budget import Budget, Limits
 from quiesce._servers.program.command_line import CommandPatterns
 from quiesce._servers.program.forks import SavePointArchive
-from quiesce._servers.program.recorded_history import MainConversation, ResumeMethod
+from quiesce._servers.program.recorded_history import MainConversation
 from quiesce._servers.program.runs import ProgramRun
 from quiesce._servers.program.saved import SavePoint
 from quiesce._servers.runs.service_router import ServiceRouter
 from quiesce.fsm.ports.daemons import to_daemon
+from quiesce.participants.gym.saved.programs import ResumeMethod
 from quiesce.storage.journal.json_values import as_json
 from quiesce.storage.journal.model_apis import replies
 from quiesce.storage.journal.model_apis.requests import Request

@@ -40,7 +40,6 @@ from quiesce._sandbox.port import (
     sandbox_of,
     saves_processes,
 )
-from quiesce._servers.hold.part import Read
 from quiesce._servers.hold.routes import Route
 from quiesce._servers.http.asgi import LOOPBACK, address_of, log_raised
 from quiesce._servers.http.limits import LISTS_BYTES
@@ -57,13 +56,12 @@ from quiesce._servers.program.command_line import (
 from quiesce._servers.program.forks import SavePointArchive
 from quiesce._servers.program.gateway import SandboxGateway
 from quiesce._servers.program.probe import CrashProbe
-from quiesce._servers.program.recorded_history import ResumeMethod
 from quiesce._servers.program.runs import ProgramRun, log
 from quiesce._servers.program.saver import ProgramContext
 from quiesce._servers.program.state_gc import StateCollector
 from quiesce._servers.runs import outages
 from quiesce._servers.runs.resume import plan_for
-from quiesce._servers.runs.rollout_states import GATE, RetainedResult, SavedRun
+from quiesce._servers.runs.rollout_states import GATE
 from quiesce._servers.runs.server import RunServer, RunSettings
 from quiesce.fsm.ports.daemons import to_daemon
 from quiesce.fsm.ports.outcome import Refused
@@ -83,6 +81,9 @@ from quiesce.participants.gym.protocol.ends import (
     RunFailed,
 )
 from quiesce.participants.gym.protocol.weights import pause_id
+from quiesce.participants.gym.saved.agents import RetainedResult, SavedRun
+from quiesce.participants.gym.saved.chunked_records import Read
+from quiesce.participants.gym.saved.programs import ResumeMethod
 from quiesce.storage.disk.paths import resolve_user_path
 from quiesce.storage.folder.location import root_path
 from quiesce.storage.journal.credentials import add_known_keys
@@ -650,7 +651,7 @@ class ProgramServerCore(RunServer[ProgramRun]):
 
     def check(self, read: Read) -> tuple[dict[str, SavedRun | RetainedResult], wire.Report]:
         """Read and validate this server's snapshot files, and return rollouts and a report."""
-        return saved.read_part(read, self._new_contents)
+        return saved.read_and_check(read, self._new_contents)
 
     def activate(self, incarnation: int) -> Mapping[str, SavedRun | RetainedResult]:
         """Replace the live rollouts with the restored ones, and track their sandbox states."""

@@ -14,9 +14,9 @@ from uuid import uuid4
 
 from quiesce._sandbox.port import Sandbox, State
 from quiesce._sandbox.scratch import LockedFolder, Scratch
-from quiesce._servers.program.saved import EXTERNAL
 from quiesce.fsm.ports.daemons import to_daemon
 from quiesce.fsm.ports.logs import logger
+from quiesce.participants.gym.saved.programs import EXTERNAL
 from quiesce.storage.format import names
 from quiesce.storage.journal.model_apis.requests import digest
 

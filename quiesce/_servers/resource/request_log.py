@@ -13,29 +13,32 @@ import hashlib
 import time
 from collections.abc import Callable, Mapping, MutableMapping
 from time import monotonic_ns  # the real one: patches leave this package alone
-from typing import TYPE_CHECKING, Any
+from typing import Any
 from urllib.parse import quote
 
-from attrs import evolve, field, frozen
+from attrs import evolve
 
 from quiesce._replay.clock_and_random import ClockAndRandom
 from quiesce._replay.context import SESSION
 from quiesce._replay.patches import clocks
 from quiesce._replay.thread_clock import ReadingCount, ThreadClock
+from quiesce._servers.http.asgi import App, call_buffered
 from quiesce.fsm.ports.logs import logger
 from quiesce.fsm.ports.outcome import Refused
 from quiesce.participants.gym.protocol import recovery, wire
+from quiesce.participants.gym.saved.resources import (
+    LoggedRequest,
+    LoggedRequests,
+    SavedLog,
+)
 from quiesce.storage.journal.credentials import (
     is_credential,
     with_credentials,
     without_credentials,
 )
-from quiesce.storage.journal.journal import NO_READS, Beginning, IncrementalHistory, Reads
+from quiesce.storage.journal.journal import Beginning, Reads
 from quiesce.storage.journal.model_apis import sse
 from quiesce.storage.journal.reply import Reply
-
-if TYPE_CHECKING:
-    from quiesce._servers.http.asgi import App
 
 # These headers are not logged, and a replay takes them from the live call that triggers it. The
 # same goes for the values of other credentials, whose names are logged. Cookies, queries and bodies
@@ -62,63 +65,6 @@ class RequestLogDiverged(Exception):
     def __init__(self, why: str, body: bytes) -> None:
         super().__init__(why)
         self.body = body
-
-
-@frozen
-class LoggedRequest:
-    """One request of a session.
-
-    Attributes:
-        body: The body, decoded with `surrogateescape`.
-        at_us: The session's monotonic clock when the request arrived.
-        wall_us: The session's wall clock at that moment.
-        answer: The digest of the app's response.
-    """
-
-    method: str
-    path: str
-    query: str
-    headers: tuple[tuple[str, str], ...]
-    body: str
-    at_us: int
-    wall_us: int
-    answer: str = ""
-
-
-@frozen
-class SavedLog:
-    """The form in which a snapshot stores a `RequestLog`."""
-
-    beginning: Beginning
-    asked: tuple[LoggedRequest, ...] = ()
-    reads: Reads = field(factory=Reads)
-
-
-EMPTY_LOG = SavedLog(Beginning("", 0, 0))
-
-
-@frozen
-class LoggedRequests(IncrementalHistory[LoggedRequest]):
-    """An immutable copy of a request log, or of the part that was added since an earlier copy."""
-
-    @classmethod
-    def of(cls, log: SavedLog, kept: tuple[int, int] = (0, 0)) -> LoggedRequests:
-        """Build a session's request log from the form that a snapshot stores.
-
-        A long log is stored in pieces. `kept` gives the lengths of the log's lists before the piece
-        `log`.
-        """
-        reads = {} if log.reads == NO_READS else {"": log.reads}
-        return cls(log.beginning, log.asked, reads=reads, kept=kept)
-
-    def saved(self) -> SavedLog:
-        """Convert the requests to the form that a snapshot stores."""
-        return SavedLog(self.beginning, self.entries, self.reads.get("", Reads()))
-
-    def record(self) -> dict[str, Any]:
-        """Return the session's starting values, requests and clock reads as a snapshot's fields."""
-        reads = self.reads.get("", NO_READS)
-        return {"beginning": self.beginning, "asked": self.entries, "reads": reads}
 
 
 class RequestLog:
@@ -251,10 +197,6 @@ class RequestLog:
             self._sources.clock.begin_span(request.at_us, request.wall_us)
         token = SESSION.set(self)
         self._open_requests += 1
-        from quiesce._servers.http.asgi import (
-            call_buffered,  # imported here, because `verify` runs without a server
-        )
-
         try:
             body = request.body.encode(errors="surrogateescape")
             reply, succeeded = await call_buffered(app, scope, body)

@@ -23,7 +23,7 @@ from quiesce._replay.other_hosts import is_model_call
 from quiesce._replay.thread_clock import ClockKind
 from quiesce._servers.hold.gate import GateView, ServerGate
 from quiesce._servers.hold.model_users import ModelUsers
-from quiesce._servers.hold.part import Part, PartExport, Read
+from quiesce._servers.hold.part import Part, PartExport
 from quiesce._servers.hold.recovery_cache import RecoveryCache
 from quiesce._servers.hold.routes import ControlPlane, Route, inventory_route
 from quiesce._servers.hold.settings import ServerSettings
@@ -63,7 +63,6 @@ from quiesce._servers.resource.request_log import (
 from quiesce._servers.resource.sessions import (
     CodecAdapter,
     Mode,
-    RecordedResponse,
     ResourceSession,
     SessionCodec,
     chained,
@@ -78,6 +77,8 @@ from quiesce.fsm.tables import hold
 from quiesce.participants.gym.protocol import blame, branching, ends, recovery, wire
 from quiesce.participants.gym.protocol.deltas import TrackedDict
 from quiesce.participants.gym.protocol.weights import pause_id
+from quiesce.participants.gym.saved.chunked_records import Read
+from quiesce.participants.gym.saved.resources import RecordedResponse
 from quiesce.storage.journal.model_apis.sse import subscribes
 from quiesce.storage.journal.reply import Reply
 

@@ -9,7 +9,7 @@ import itertools
 import json
 import math
 from collections import OrderedDict
-from collections.abc import Iterable, Iterator, Mapping, Sized
+from collections.abc import Iterator, Mapping
 from functools import partial
 from typing import Any, Literal, Protocol
 
@@ -21,16 +21,10 @@ from quiesce._servers.hold.part import (
     IsIdle,
     KeyedRecords,
     PartExport,
-    Read,
     trusted_json_line,
 )
 from quiesce._servers.resource.overlap import CallGroup
-from quiesce._servers.resource.request_log import (
-    EMPTY_LOG,
-    LoggedRequests,
-    RequestLog,
-    SavedLog,
-)
+from quiesce._servers.resource.request_log import RequestLog
 from quiesce.fsm.ports import strict
 from quiesce.fsm.ports.logs import logger
 from quiesce.fsm.ports.outcome import Refused
@@ -39,10 +33,16 @@ from quiesce.participants.gym.protocol import recovery, wire
 from quiesce.participants.gym.protocol.deltas import TrackedDict
 from quiesce.participants.gym.saved.chunked_records import (
     GrowingRecords,
+    Read,
     SavedIncrements,
     increment_key,
-    join_increments,
-    parse_increment,
+)
+from quiesce.participants.gym.saved.resources import (
+    LoggedRequests,
+    RecordedResponse,
+    SavedSession,
+    part_counts,
+    read_part,
 )
 from quiesce.storage.journal.reply import Reply
 
@@ -78,15 +78,6 @@ class SessionCodec(Protocol):
 
         It is also called before a session begins, because files may hold leftover state.
         """
-
-
-@frozen
-class RecordedResponse:
-    """The recorded response to a request id, so that a repeat has no second effect (H2)."""
-
-    digest: str
-    revision: int
-    reply: Reply
 
 
 @frozen
@@ -203,27 +194,6 @@ class ResourceSession:
         this process, because a dropped session may have had the same rollout and seed.
         """
         self.rewind = next(_REWINDS)
-
-
-@frozen
-class _SavedAnswer:
-    request_id: str
-    digest: str
-    revision: int
-    status: int
-    headers: tuple[tuple[str, str], ...]
-    body_base64: str
-
-
-@frozen
-class _SavedSession:
-    rollout_id: str
-    attempt_index: int
-    lineage: int
-    revision: int
-    answers: tuple[_SavedAnswer, ...]
-    state: Any
-    requests: SavedLog | None = None
 
 
 class SessionsPart(ExportCache):
@@ -382,7 +352,7 @@ class SessionsPart(ExportCache):
 
     def export(self) -> PartExport:
         """Return the sessions' records and revisions for a snapshot."""
-        counts = _counts(self._revisions.entries, self._restarts)
+        counts = part_counts(self._revisions.entries, self._restarts)
         report = wire.Report("", counts=counts, restarts=tuple(self._restarts.values()))
         may_drift = self._mode == "export"
         records = {"sessions": KeyedRecords(self._lines.versions, self._lines.line, may_drift)}
@@ -462,52 +432,24 @@ def _encode_response(request_id: str, response: RecordedResponse) -> dict[str, A
     }
 
 
-def _counts(sessions: Sized, restarts: Sized) -> dict[str, int]:
-    """Return the numbers of saved sessions and of rollouts that start over, for a report."""
-    return {"sessions": len(sessions), "restarts": len(restarts)}
-
-
 def read_and_check(read: Read) -> tuple[dict[str, ResourceSession], wire.Report]:
     """Load a resource server's snapshot files, and return sessions by rollout and a report.
 
     `read(name)` yields the records of one file. Raises ValueError if they are invalid.
     """
-    sessions = dict(_sessions(read("sessions")))
-    revisions = {name: session.revision for name, session in sessions.items()}
-    return sessions, wire.Report("", counts=_counts(sessions, ()), revisions=revisions)
+    found, report = read_part(read)
+    return {name: _restored(saved) for name, saved in found.items()}, report
 
 
-def _sessions(records: Iterable[Any]) -> Iterator[tuple[str, ResourceSession]]:
-    """Parse the records of sessions.jsonl, and yield each rollout's id and session."""
-
-    def lines() -> Iterator[tuple[str, int, _SavedSession, LoggedRequests]]:
-        """Yield each line's rollout id, part number, parsed record and logged requests."""
-        for number, record in enumerate(records, start=1):
-            line, part, (request_count, events) = parse_increment(record, 2)
-            saved = strict.read(_SavedSession, line, f"sessions.jsonl:{number}")
-            requests = saved.requests or EMPTY_LOG
-            yield (
-                saved.rollout_id,
-                part,
-                saved,
-                LoggedRequests.of(requests, (request_count, events)),
-            )
-
-    for saved, parts in join_increments(lines()):
-        run = wire.RunId(0, saved.attempt_index)
-        log = RequestLog(parts.complete.saved())
-        session = ResourceSession(
-            run, saved.lineage, saved.revision, log=log, state=saved.state, lines=parts
-        )
-        for response in saved.answers:
-            session.record(response.request_id, _decode_response(response))
-        yield saved.rollout_id, session
-
-
-def _decode_response(saved: _SavedAnswer) -> RecordedResponse:
-    """Decode a recorded response from the form that a snapshot stores."""
-    body = msgspec.convert(saved.body_base64, bytes)  # three times as fast as `base64`
-    return RecordedResponse(saved.digest, saved.revision, Reply(saved.status, saved.headers, body))
+def _restored(saved: SavedSession) -> ResourceSession:
+    run = wire.RunId(0, saved.attempt_index)
+    log = RequestLog(saved.lines.complete.saved())
+    session = ResourceSession(
+        run, saved.lineage, saved.revision, log=log, state=saved.state, lines=saved.lines
+    )
+    for request_id, response in saved.answers:
+        session.record(request_id, response)
+    return session
 
 
 # -- dropping and importing sessions ---------------------------------------------------------------

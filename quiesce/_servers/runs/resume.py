@@ -4,15 +4,10 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
-from quiesce._servers.runs.rollout_states import (
-    RetainedResult,
-    RolloutState,
-    SavedRun,
-    ServerRun,
-    digest_of,
-)
+from quiesce._servers.runs.rollout_states import RolloutState, ServerRun, digest_of
 from quiesce.fsm.ports.outcome import Refused
 from quiesce.participants.gym.protocol import ends, wire
+from quiesce.participants.gym.saved.agents import RetainedResult, SavedRun
 from quiesce.storage.journal.journal import STEP, Journal, rewound
 from quiesce.storage.journal.json_values import mapping
 from quiesce.storage.journal.records import decode_journal

@@ -9,13 +9,13 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any
 
-from attrs import define, evolve, field, frozen
+from attrs import evolve
 
 from quiesce._replay.work_time import WorkClock
 from quiesce.fsm.ports.outcome import BadValue, Refused
 from quiesce.participants.gym.protocol import wire
 from quiesce.participants.gym.protocol.ends import BAD_RESULT, RunError
-from quiesce.participants.gym.saved.chunked_records import SavedIncrements
+from quiesce.participants.gym.saved.agents import RetainedResult, SavedRun
 from quiesce.storage.format.jsontext import canonical
 from quiesce.storage.journal.journal import Journal, Record, other_models
 from quiesce.storage.journal.records import encode_journal
@@ -162,59 +162,6 @@ class ServerRun:
         return self.journal.record()
 
 
-@define(eq=False)
-class SavedRun:
-    """A saved run that no request has continued yet.
-
-    Attributes:
-        run: The run as which it will continue.
-        lines: Its journal's lines in the snapshot, if the next snapshot may reuse them.
-    """
-
-    rollout_id: str
-    run: wire.RunId
-    lineage: int
-    task_digest: str
-    journal: Journal
-    lines: SavedIncrements[Record] | None = field(default=None, kw_only=True, repr=False)
-
-    def state_to_save(self) -> SavedRun:
-        """Return what a snapshot saves, which is this object itself."""
-        return self
-
-    def record(self) -> Record:
-        """Return an immutable copy of the journal's contents."""
-        return self.journal.record()
-
-
-@frozen
-class RetainedResult:
-    """A result that is retained until it is acknowledged.
-
-    Attributes:
-        incarnation: The incarnation of the run in `reply`.
-        restored: Whether it comes from a snapshot, and has not been requested since.
-    """
-
-    reply: wire.RunReply
-    incarnation: int
-    restored: bool = field(default=False)
-
-    @property
-    def rollout_id(self) -> str:
-        return self.reply.rollout_id
-
-    @property
-    def run(self) -> wire.RunId:
-        """The id of the run that the result is reported under."""
-        return wire.RunId(self.incarnation, self.reply.attempt_index)
-
-    def finished(self) -> wire.ResultRef:
-        """Return the rollout id, run number and digest that identify this result in reports."""
-        reply = self.reply
-        return wire.ResultRef(reply.rollout_id, reply.attempt_index, reply.result_digest)
-
-
 RolloutState = ServerRun | SavedRun | RetainedResult
 
 
@@ -259,18 +206,3 @@ def journal_to_send(record: Record, *, is_wanted: bool) -> dict[str, Any] | None
     """Encode a journal for the reply to /run, if the trainer wants it or needs its images."""
     is_needed = is_wanted or any(entry.holds_images for entry in record.entries)
     return encode_journal(evolve(record, suspects="")) if is_needed else None
-
-
-def continuation_of(state: ServerRun | SavedRun) -> wire.Continuation:
-    """Summarize where a run stopped: its last model call and each tool session's change count."""
-    last = state.journal.last_call()
-    # The tokens are stored under the key of the run that made the last call.
-    made_by = state.run.attempt_index if last is None else last.attempt_index
-    return wire.Continuation(
-        schema_version=wire.SCHEMA_VERSION,
-        rollout_id=state.rollout_id,
-        attempt_index=state.run.attempt_index,
-        capture_key=wire.capture_key(state.rollout_id, made_by),
-        last_committed_model_call_id=None if last is None else last.call,
-        resource_state_revisions=dict(state.journal.revisions),
-    )

@@ -1,63 +1,32 @@
-"""Writes and reads an agent server's part of a snapshot.
-
-continuations.jsonl   exactly one `wire.Continuation` per line, for other components to read
-journals.jsonl        the journal of each continuation
-finished.jsonl        the results that have not been acknowledged yet
-"""
+"""Writes an agent server's part of a snapshot. `gym/saved/agents.py` describes and reads it."""
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Mapping, Sized
+from collections.abc import Iterable, Mapping
 from itertools import compress
 from operator import attrgetter, ne
 from typing import Any
 
-from attrs import frozen
-
-from quiesce._servers.hold.part import (
-    ExportCache,
-    KeyedRecords,
-    PartExport,
-    Read,
-    trusted_json_line,
-)
-from quiesce._servers.runs.rollout_states import (
-    RetainedResult,
-    RolloutState,
-    SavedRun,
-    ServerRun,
-    continuation_of,
-)
-from quiesce.fsm.ports import strict
+from quiesce._servers.hold.part import ExportCache, KeyedRecords, PartExport, trusted_json_line
+from quiesce._servers.runs.rollout_states import RolloutState, ServerRun
 from quiesce.participants.gym.protocol import wire
 from quiesce.participants.gym.protocol.branching import ALIGNING
 from quiesce.participants.gym.protocol.deltas import TrackedDict
 from quiesce.participants.gym.protocol.forecast import UnrecordedCounts
+from quiesce.participants.gym.saved.agents import (
+    RetainedResult,
+    SavedRun,
+    continuation_of,
+    part_counts,
+)
 from quiesce.participants.gym.saved.chunked_records import (
     GrowingRecords,
     increment_key,
-    join_increments,
-    parse_increment,
 )
-from quiesce.storage.journal.journal import Entry, Journal, Record
+from quiesce.storage.journal.journal import Record
 from quiesce.storage.journal.records import (
-    OLDER_FORM,
-    VERSION,
-    decode_journal,
     encode_journal,
 )
-
-
-@frozen
-class _SavedJournal:
-    rollout_id: str
-    attempt_index: int
-    lineage: int
-    task_digest: str
-    journal: dict[str, Any]
-
-
-_Line = tuple[int, _SavedJournal, tuple[int, int]]  # the line's number, its data, `Record.kept`
 
 
 class AgentPart(ExportCache):
@@ -174,20 +143,11 @@ class AgentPart(ExportCache):
                 lambda name: (results[name], result_line(results[name])),
             ),
         }
-        counts = _counts(runs, results, self._restarts)
+        counts = part_counts(runs, results, self._restarts)
         counts |= {ALIGNING: len(self._aligning)} if self._aligning else {}
         counts |= self._unrecorded.counts()
         report = wire.Report("", counts=counts, restarts=tuple(self._restarts.values()))
         return PartExport(records, report, self._lists, without=self.without)
-
-
-def _counts(runs: Sized, results: Sized, restarts: Sized) -> dict[str, int]:
-    """Return the numbers of saved runs, results and rollouts that start over, for a report."""
-    return {
-        "continuations": len(runs),
-        "finished": len(results),
-        "restarts": len(restarts),
-    }
 
 
 def _version(run: ServerRun | SavedRun) -> Any:
@@ -215,124 +175,3 @@ def journal_line(run: ServerRun | SavedRun, journal: Record, number: int) -> byt
 def result_line(reply: wire.RunReply) -> bytes:
     """Serialize a result as a line of finished.jsonl, or as the response to /run."""
     return trusted_json_line(wire.to_json_data(reply))  # Its result was checked when it ended.
-
-
-def read_part(read: Read) -> tuple[dict[str, SavedRun | RetainedResult], wire.Report]:
-    """Load an agent server's snapshot files, and return its rollouts by id and a report.
-
-    `read(name)` yields the records of one file. Raises ValueError if they are invalid.
-    """
-    lines, runs = list[wire.Continuation](), list[SavedRun]()
-    for line, run in _read_continuations(read):
-        lines.append(line)
-        runs.append(run)
-    retained = list(_parse_results(read("finished")))
-    found: list[SavedRun | RetainedResult] = [*runs, *retained]
-    rollouts = {saved.rollout_id: saved for saved in found}
-    if len(rollouts) != len(found):
-        raise ValueError("The snapshot lists a rollout twice.")
-    rows = {run.rollout_id: run.journal.rows() for run in runs}
-    return rollouts, wire.Report(
-        phase="",
-        counts=_counts(runs, retained, ()),
-        continuations=tuple(lines),
-        rows={**rows, **{result.rollout_id: result.reply.rows for result in retained}},
-        finished=tuple(result.finished() for result in retained),
-    )
-
-
-def read_runs(read: Read) -> dict[str, SavedRun]:
-    """Read the saved runs from journals.jsonl. Raises ValueError."""
-    lines = list(_decode_journals(read))
-    # Lines of earlier releases may hold credentials and whole prompts, so they are written again.
-    outdated = {name for name, _, saved, _ in lines if saved.journal["version"] != VERSION}
-    return {
-        saved.rollout_id: SavedRun(
-            rollout_id=saved.rollout_id,
-            run=wire.RunId(0, saved.attempt_index),
-            lineage=saved.lineage,
-            task_digest=saved.task_digest,
-            journal=Journal(parts.complete),
-            lines=None if saved.rollout_id in outdated else parts,
-        )
-        for saved, parts in join_increments(lines)
-    }
-
-
-def _read_continuations(read: Read) -> Iterator[tuple[wire.Continuation, SavedRun]]:
-    """Yield each unfinished rollout in a snapshot, as a summary of where it stopped and its run.
-
-    `read(name)` yields the records of one file. Raises ValueError if the two disagree.
-    """
-    runs = read_runs(read)
-    for number, record in enumerate(read("continuations"), start=1):
-        line = strict.read(wire.Continuation, record, f"continuations.jsonl:{number}")
-        run = runs.pop(line.rollout_id, None)
-        if run is None:
-            raise ValueError(
-                f"Rollout {line.rollout_id} is in continuations.jsonl, but missing from "
-                "journals.jsonl."
-            )
-        if line != continuation_of(run):
-            raise ValueError(
-                f"The line of {line.rollout_id} in continuations.jsonl does not match its journal."
-            )
-        last = run.journal.last_call()
-        if last is not None and last.attempt_index > line.attempt_index:
-            raise ValueError(
-                f"The journal of {line.rollout_id} has call {last.call} from a later run than the "
-                "saved one."
-            )
-        yield line, run
-    if runs:
-        raise ValueError(
-            f"Rollout {next(iter(runs))} is in journals.jsonl, but missing from "
-            "continuations.jsonl."
-        )
-
-
-def _decode_journals(read: Read) -> Iterator[tuple[str, int, _SavedJournal, Record]]:
-    """Yield the rollout id, number, record and contents of each piece in journals.jsonl.
-
-    A journal's pieces are decoded in order, because each may quote replies from earlier ones.
-    """
-    latest: dict[str, tuple[Entry, ...]] = {}
-    for number, saved, kept in _in_order(_journal_lines(read)):
-        part = decode_journal(saved.journal, kept, latest.get(saved.rollout_id, ()))
-        latest[saved.rollout_id] = part.earlier + part.entries
-        yield saved.rollout_id, number, saved, part
-
-
-def _in_order(lines: Iterable[_Line]) -> Iterator[_Line]:
-    """Yield the pieces of saved journals so that each journal's come in ascending order.
-
-    First pieces are yielded at once, so that most lines are not held in memory.
-    """
-    later = list[_Line]()
-    for line in lines:
-        if line[0]:
-            later.append(line)
-        else:
-            yield line
-    yield from sorted(later, key=lambda line: line[0])
-
-
-def _journal_lines(read: Read) -> Iterator[_Line]:
-    """Parse journals.jsonl, in which a long journal is split over several lines.
-
-    For each line, yield its index among that journal's lines, its parsed record, and the numbers of
-    calls and events in the journal's earlier lines.
-    """
-    for number, record in enumerate(read("journals"), start=1):
-        where = f"journals.jsonl:{number}"
-        if not isinstance(record, dict) or "journal" not in record:
-            raise ValueError(f"{where}: {OLDER_FORM}")
-        line, part, (entries, events) = parse_increment(record, 2)
-        yield part, strict.read(_SavedJournal, line, where), (entries, events)
-
-
-def _parse_results(records: Iterable[Any]) -> Iterator[RetainedResult]:
-    """Parse the records of finished.jsonl into results that await acknowledgement."""
-    for number, record in enumerate(records, start=1):
-        reply = strict.read(wire.RunReply, record, f"finished.jsonl:{number}")
-        yield RetainedResult(reply, incarnation=0, restored=True)

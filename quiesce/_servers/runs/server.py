@@ -38,9 +38,7 @@ from quiesce._servers.runs.rollout_states import (
     GATE,
     RESULT,
     Ending,
-    RetainedResult,
     RolloutState,
-    SavedRun,
     ServerRun,
     build_run_reply,
 )
@@ -52,6 +50,7 @@ from quiesce.fsm.ports.outcome import Refused
 from quiesce.participants.gym.protocol import branching, recovery, wire
 from quiesce.participants.gym.protocol.deltas import TrackedDict
 from quiesce.participants.gym.protocol.ends import AGENT_ERROR, RunError
+from quiesce.participants.gym.saved.agents import RetainedResult, SavedRun
 from quiesce.storage.journal.records import encode_journal
 from quiesce.storage.journal.resume import ResumePlan
 

@@ -19,13 +19,14 @@ from weakref import WeakKeyDictionary
 
 from attrs import define
 
-from quiesce._servers.runs.rollout_states import SavedRun, ServerRun
-from quiesce._servers.runs.saved import journal_line, read_runs
+from quiesce._servers.runs.rollout_states import ServerRun
+from quiesce._servers.runs.saved import journal_line
 from quiesce.fsm.ports.daemons import to_daemon
 from quiesce.fsm.ports.logs import logger
 from quiesce.participants.error_log import ThrottledLog
 from quiesce.participants.gym.protocol import wire
 from quiesce.participants.gym.protocol.wire import RunId
+from quiesce.participants.gym.saved.agents import SavedRun, read_runs
 from quiesce.storage.disk import durable, tree
 from quiesce.storage.journal.journal import Record
 

@@ -33,13 +33,12 @@ from quiesce._sandbox.port import (
     State,
 )
 from quiesce._servers.hold.gate import ServerGate
-from quiesce._servers.hold.part import KeyedRecords, Part, PartExport, Read
+from quiesce._servers.hold.part import KeyedRecords, Part, PartExport
 from quiesce._servers.hold.recovery_cache import RecoveryCache
 from quiesce._servers.hold.routes import ControlPlane, Route, inventory_route
 from quiesce._servers.hold.settings import ServerSettings
 from quiesce._servers.http import asgi, limits
 from quiesce._servers.http.asgi import CallingRun
-from quiesce._servers.program.saved import CONTENTS, EXTERNAL
 from quiesce._servers.program.state_gc import StateCollector
 from quiesce._servers.terminal.client import (
     ERROR_KIND,
@@ -61,6 +60,8 @@ from quiesce.fsm.ports.outcome import Refused
 from quiesce.fsm.ports.store import Fence
 from quiesce.participants.gym.protocol import branching, ends, forecast, recovery, wire, work
 from quiesce.participants.gym.protocol.deltas import TrackedDict
+from quiesce.participants.gym.saved.chunked_records import Read
+from quiesce.participants.gym.saved.programs import CONTENTS, EXTERNAL
 from quiesce.storage.journal.reply import body_digest
 
 T = TypeVar("T")

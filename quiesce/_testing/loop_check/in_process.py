@@ -29,7 +29,6 @@ from quiesce._servers.agent.server import AgentServerCore, AgentSettings, Loop
 from quiesce._servers.agent.transport import JournalTransport
 from quiesce._servers.http.asgi import App
 from quiesce._servers.resource.request_log import is_replaying
-from quiesce._servers.runs.rollout_states import SavedRun
 from quiesce._servers.runs.service_router import ServiceRouter
 from quiesce._testing.differences import difference, first_difference
 from quiesce._testing.in_process import read_body, started
@@ -55,6 +54,7 @@ from quiesce._testing.reruns import describe_loss, result_difference, why_run_ag
 from quiesce.fsm.ports.outcome import Refused
 from quiesce.participants.data_plane.memory import MemoryDataPlane
 from quiesce.participants.gym.protocol import wire
+from quiesce.participants.gym.saved.agents import SavedRun
 from quiesce.participants.histories.history import History
 from quiesce.storage.journal.journal import JOB_EVENT, STEP, Beginning, Entry, Failure, Record
 from quiesce.storage.journal.reply import Reply

@@ -17,7 +17,6 @@ from attrs import evolve
 from quiesce._replay.work_time import HoldTimes
 from quiesce._sandbox.port import SandboxError, State
 from quiesce._servers.program.attempt import ProgramAttempt
-from quiesce._servers.program.recorded_history import ResumeMethod
 from quiesce._servers.program.runs import ProgramRun
 from quiesce._servers.program.saved import SavedProgram, SavePoint
 from quiesce._servers.program.server import ProgramServerCore, ProgramSettings
@@ -31,6 +30,7 @@ from quiesce._testing.replay_check.verdict import (
     verdict_at,
 )
 from quiesce.participants.gym.protocol import wire
+from quiesce.participants.gym.saved.programs import ResumeMethod
 from quiesce.participants.histories.history import History
 from quiesce.storage.journal.journal import Journal, Record, ReplayMismatch
 from quiesce.storage.journal.resume import ResumePlan

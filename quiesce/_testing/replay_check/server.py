@@ -18,7 +18,7 @@ from quiesce._servers.agent.runs import LoopRun
 from quiesce._servers.agent.server import AgentServerCore, AgentSettings, Loop
 from quiesce._servers.agent.transport import JournalTransport
 from quiesce._servers.hold.gate import ServerGate
-from quiesce._servers.runs.rollout_states import SavedRun, digest_of
+from quiesce._servers.runs.rollout_states import digest_of
 from quiesce._servers.runs.service_router import ServiceRouter
 from quiesce._testing.replay_check.containment import (
     DryJobs,
@@ -39,6 +39,7 @@ from quiesce._testing.replay_check.verdict import (
 )
 from quiesce.fsm.ports.outcome import Refused
 from quiesce.participants.gym.protocol import wire
+from quiesce.participants.gym.saved.agents import SavedRun
 from quiesce.participants.histories.history import History
 from quiesce.storage.journal.credentials import recorded_body, recorded_route
 from quiesce.storage.journal.journal import (

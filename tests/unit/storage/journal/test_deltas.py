@@ -12,9 +12,9 @@ from attrs import evolve
 from hypothesis import given
 from hypothesis import strategies as st
 
-from quiesce._servers.runs.rollout_states import SavedRun
-from quiesce._servers.runs.saved import journal_line, read_runs
+from quiesce._servers.runs.saved import journal_line
 from quiesce.participants.gym.protocol import wire
+from quiesce.participants.gym.saved.agents import SavedRun, read_runs
 from quiesce.participants.histories.history import requests_of
 from quiesce.storage.journal import deltas
 from quiesce.storage.journal.deltas import PatchedReply, Patcher, find_repeats

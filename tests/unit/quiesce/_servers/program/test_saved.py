@@ -10,9 +10,9 @@ import pytest
 
 from quiesce import FolderStore
 from quiesce._sandbox import contents
-from quiesce._servers.program import saved
 from quiesce.cli import main
 from quiesce.object_store import BucketStore
+from quiesce.participants.gym.saved.programs import read_part
 from tests.program_world import DictSandbox, ProgramServerHarness, saved_at
 
 BIG = 1 << 18
@@ -114,10 +114,10 @@ async def test_an_inconsistent_part_is_refused(root, said):
         path.stem: [json.loads(line) for line in path.read_bytes().splitlines()]
         for path in root.glob("snapshot_*/gym/agent/agent/*.jsonl")
     }
-    assert saved.read_part(lambda name: iter(records[name]))[1].counts["continuations"] == 1
+    assert read_part(lambda name: iter(records[name]))[1].counts["continuations"] == 1
     DAMAGE[said](records)
     with pytest.raises(ValueError, match=said):
-        saved.read_part(lambda name: iter(records[name]))
+        read_part(lambda name: iter(records[name]))
 
 
 # -- states that a service keeps -------------------------------------------------------------------
