@@ -111,15 +111,14 @@ class ScriptedPart:
         return evolve(self.export(message), records={})
 
     def check(self, read: Any) -> Any:
-        return [record for name in self.records for record in read(name)]
+        return [record for name in self.records for record in read(name)], self.report
 
     def stage(self, checked: Any) -> wire.Report:
-        self.did.append(("stage", checked))
+        self.did.append(("stage", checked[0]))
         return self.report
 
-    def activate(self, incarnation: int) -> dict[str, Any]:
+    def activate(self, incarnation: int) -> None:
         self.did.append(("activate", incarnation))
-        return {}
 
     def drop(self) -> None:
         self.did.append("drop")

@@ -151,6 +151,7 @@ class ServerGate:
         )
         self._syncing: dict[Fence, Syncing] = {}  # the background write of the last capture
         self._baseline = CommitBaseline(self._writer)
+        self._staged_state: Mapping[str, Any] = {}  # The part removes what it discards.
         self._staged_lines: dict[str, SavedLines] = {}
         self._writing: asyncio.Task[wire.Report] | None = None
 
@@ -403,8 +404,8 @@ class ServerGate:
         async def resume(message: wire.Release) -> wire.Report:
             """Activate the restored state, if there is one, and reopen the gate."""
             if self.phase == hold.STAGED:
-                activated = self.part.activate(message.fence.incarnation)
-                self._writer.continue_from(self._staged_lines, activated)
+                self.part.activate(message.fence.incarnation)
+                self._writer.continue_from(self._staged_lines, self._staged_state)
             return await self._release(hold.RESUME)
 
         return await self._once("activate" if message.activate else "resume", message, resume)
@@ -536,6 +537,7 @@ class ServerGate:
             self.part.drop()
         self._machine.fire(event)
         self._hold_ended.set()
+        self._staged_state = {}
         gc_control.resume_collections(self)
         if wakes:
             self._notify_waiters()
@@ -635,7 +637,9 @@ class ServerGate:
             read_part, self.root, message, self.part.kind, self.part.name, self.part.check
         )
         self._check_still_held(message)
-        report, self._staged_lines = self.part.stage(checked), lines
+        report = self.part.stage(checked)
+        self._staged_state, _ = checked
+        self._staged_lines = lines
         self._machine.fire(hold.STAGE)
         return self._report(report)
 

@@ -155,13 +155,10 @@ class Part(Protocol[T]):
         self._staged, report = checked
         return report
 
-    def activate(self, incarnation: int) -> Mapping[str, T]:
+    def activate(self, incarnation: int) -> None:
         """End the runs of earlier trainers, and replace the live state with the restored one.
 
         `incarnation` is the new trainer's start number, which rises with each start or restore.
-
-        Returns:
-            The state that was staged, for `share`.
         """
 
     def share(self, file: str, restored: Mapping[str, T]) -> Mapping[str, Any]:  # noqa: ARG002
@@ -176,7 +173,7 @@ class Part(Protocol[T]):
 
     def drop(self) -> None:
         """Discard all state that was read for a restore but not activated."""
-        self._staged = {}
+        self._staged.clear()
 
     def discard(self, rollouts: tuple[str, ...]) -> None:
         """Remove these rollouts from the state that was read for a restore."""

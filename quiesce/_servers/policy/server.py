@@ -902,7 +902,7 @@ class PolicyServerCore(Part[CallLedger]):
         """Load and validate the snapshot files; return each rollout's model calls and a report."""
         return ledgers.read_and_check(read)
 
-    def activate(self, incarnation: int) -> Mapping[str, CallLedger]:
+    def activate(self, incarnation: int) -> None:
         """Cancel all calls, and replace the recorded model calls with the restored ones."""
         for ledger in self._ledgers.entries.values():
             ledger.close()
@@ -911,9 +911,7 @@ class PolicyServerCore(Part[CallLedger]):
         for ledger in self._staged.values():
             ledger.run = wire.RunId(incarnation, ledger.run.attempt_index + 1)
         self._ledgers.replace_all(self._staged)
-        activated = self._staged
         self._staged = {}
-        return activated
 
     def share(self, file: str, restored: Mapping[str, CallLedger]) -> Mapping[str, Any]:
         """Let the next snapshot reuse a restored file's lines, and return their versions."""

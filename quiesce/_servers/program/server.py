@@ -653,13 +653,12 @@ class ProgramServerCore(RunServer[ProgramRun]):
         """Read and validate this server's snapshot files, and return rollouts and a report."""
         return saved.read_and_check(read, self._new_contents)
 
-    def activate(self, incarnation: int) -> Mapping[str, SavedRun | RetainedResult]:
+    def activate(self, incarnation: int) -> None:
         """Replace the live rollouts with the restored ones, and track their sandbox states."""
-        activated = super().activate(incarnation)
+        super().activate(incarnation)
         for state in self._states():
             with contextlib.suppress(OSError, SandboxError):  # the state's creator has a note too
                 self._note_state(state, made_here=False)
-        return activated
 
     def _note_state(self, state: State, *, made_here: bool = True) -> None:
         """Have an external state deleted once no snapshot needs it, unless forks may need it."""

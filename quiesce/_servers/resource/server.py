@@ -824,7 +824,7 @@ class ResourceServerCore(Part[ResourceSession]):
     def _on_recall(self, message: recovery.Recall) -> None:
         """Drop all sessions if the trainer says that this server was declared lost (L7)."""
         if message.forget:
-            self._staged = {}
+            self.drop()
             self.activate(self._oldest_incarnation)
 
     def _forget(self, rollout_id: str) -> None:
@@ -928,7 +928,7 @@ class ResourceServerCore(Part[ResourceSession]):
         """Read and validate this server's snapshot files, and return sessions and a report."""
         return saved.read_and_check(read)
 
-    def activate(self, incarnation: int) -> Mapping[str, ResourceSession]:
+    def activate(self, incarnation: int) -> None:
         """Replace the live sessions with those that a restore has loaded.
 
         `incarnation` is the trainer's start number. Calling this method again after a codec error
@@ -956,10 +956,8 @@ class ResourceServerCore(Part[ResourceSession]):
             else:
                 session.state = None
         self._sessions.replace_all(restored)
-        activated = self._staged
         self._staged = {}
         self._calls.end_runs()
-        return activated
 
     def share(self, _: str, restored: Mapping[str, ResourceSession]) -> Mapping[str, Any]:
         """Let the next snapshot reuse the restored sessions' lines, and return their versions."""

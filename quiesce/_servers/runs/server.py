@@ -567,7 +567,7 @@ class RunServer(Part[SavedRun | RetainedResult], Generic[R]):
         """Stop making the save wait for calls, and hold back their replies instead."""
         self.gate.hold_replies()
 
-    def activate(self, incarnation: int) -> Mapping[str, SavedRun | RetainedResult]:
+    def activate(self, incarnation: int) -> None:
         """Cancel all runs, and replace the live rollouts with the restored ones."""
         for run in self._runs():
             run.cancel(wire.STALE_ATTEMPT, "a snapshot was restored")
@@ -584,9 +584,7 @@ class RunServer(Part[SavedRun | RetainedResult], Generic[R]):
         self._rollouts.replace_all(
             {name: _next_run(staged, incarnation) for name, staged in self._staged.items()}
         )
-        activated = self._staged
         self._staged = {}
-        return activated
 
     def share(self, file: str, restored: Mapping[str, RolloutState]) -> Mapping[str, Any]:
         """Let the next snapshot reuse a restored file's lines, and return their versions."""

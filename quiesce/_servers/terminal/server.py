@@ -440,17 +440,15 @@ class TerminalServer(Part[SavedTerminal]):
         counts = {TERMINALS: len(terminals), **self._forecast(terminals.values())}
         return terminals, wire.Report("", counts=counts)
 
-    def activate(self, incarnation: int) -> Mapping[str, SavedTerminal]:
+    def activate(self, incarnation: int) -> None:
         for name in list(self._open):
             self._close(name)
         for name, saved in self._staged.items():
             lineage = _last_request_id(saved.log)[0]
             self._add(CallingRun(name, wire.RunId(incarnation, 0), lineage), saved)
-        activated = self._staged
         self._staged = {}
         self._incarnation = incarnation
         self._recalled.clear()
-        return activated
 
     def _on_recall(self, message: recovery.Recall) -> None:
         for name in list(self._open) if message.forget else ():
