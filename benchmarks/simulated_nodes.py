@@ -154,7 +154,7 @@ class Nodes(Participant):
 
     def _respond(self, server: str, operation: str, body: bytes) -> bytes:
         request = msgspec.json.decode(body, type=wire.Precopy)
-        fields: dict[str, Any] = {"counts": {wire.CAPTURES: 1, wire.LEDGERS: 1}}
+        fields: dict[str, Any] = {"can_capture": True, "has_ledger": True}
         if operation in ("precopy", "capture"):
             rows = {name: self._rows[name] for name in self._unreported.pop(server, ())}
             fields["delta"] = wire.Delta(request.known, f"{request.known}+")
@@ -174,7 +174,8 @@ class Nodes(Participant):
             digest = hashlib.sha256().hexdigest()
             fields["files"] = tuple(FileEntry(f"{folder}/{n}.jsonl", 0, digest) for n in "abc")
         phase = PHASES.get(operation, hold.OPEN)
-        return msgspec.json.encode(wire.Report(phase, request.fence, instance="1", **fields))
+        report = wire.Report(phase, request.fence, instance="1", **fields)
+        return msgspec.json.encode(report.to_wire())
 
 
 async def simulate(

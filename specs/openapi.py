@@ -41,14 +41,15 @@ class Error:
 
 
 def text() -> str:
-    return json.dumps(document(), indent=1) + "\n"
+    # The published name of the schema is Report.
+    return json.dumps(document(), indent=1).replace("WireReport", "Report") + "\n"
 
 
 def document() -> dict[str, Any]:
     routes = [route for server in _servers() for route in server.app.routes.values()]
     messages = {message for route in routes for message in (route.message, route.response_type)}
     types = [*messages, wire.Capabilities, wire.RunRequest, wire.RunReply, Error]
-    types.sort(key=lambda message: message.__name__)
+    types.sort(key=lambda message: message.__name__.removeprefix("Wire"))
     _, schemas = msgspec.json.schema_components(types, ref_template=REF)
     for schema in schemas.values():
         schema["additionalProperties"] = False  # an unknown key is refused by name

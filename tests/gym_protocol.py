@@ -111,7 +111,8 @@ async def send(client: httpx.AsyncClient, operation: str, message: Any) -> httpx
 
 def report(response: httpx.Response) -> wire.Report:
     assert response.status_code == 200, response.text
-    return strict.read(wire.Report, response.json(), "report")
+    sent = strict.read(wire.WireReport, response.json(), "report")
+    return wire.Report.from_wire(sent)
 
 
 def reply_of(response: httpx.Response) -> wire.RunReply:

@@ -311,7 +311,7 @@ class Gym(Participant):
         The message says whether stateless tools, which may use the model, are still running. That
         is read from `drained`, the reports that the servers sent once they had paused.
         """
-        tools_work = any(report.counts.get(weights.STATELESS_CALLS) for report in drained.values())
+        tools_work = any(report.runs_in_tools for report in drained.values())
         message = weights.BeforeUpdate(**_control(pause), wait_for_tools=tools_work)
         async with self._watching(pause):
             await self._call_actors(

@@ -257,7 +257,7 @@ def main() -> None:
         if size and len(message) == size:
             sys.path[:], sys.argv[:], specs, context, interpreter = pickle.loads(message)
             # Each server would otherwise do this in its first restore and its first pause.
-            strict.prepare(*wire.OPERATIONS.values(), wire.Report, wire.Capabilities)
+            strict.prepare(*wire.OPERATIONS.values(), wire.WireReport, wire.Capabilities)
             gc_control.freeze()
             gc.enable()
             ServerSupervisor(channel, specs, context, interpreter).run(trainer_pid)

@@ -9,6 +9,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from attrs import evolve
 
 from quiesce import Aborted, AbortReason, Attempt, Config, Refused, Saved
 from quiesce._query.inspection import verify
@@ -60,13 +61,11 @@ def test_a_slow_disk_holds_no_rollout(tmp_path: Path, monkeypatch, offered):
         if not offered:
             prepare = job.servers["tools"].gate.prepare
 
-            async def without_counts(message: wire.Prepare) -> wire.Report:
-                report = await prepare(message)
-                report.counts.clear()
-                return report
+            async def without_capture(message: wire.Prepare) -> wire.Report:
+                return evolve(await prepare(message), can_capture=False)
 
             routes, path = job.servers["tools"].app.routes, f"{wire.CHECKPOINT}/prepare"
-            routes[path] = type(routes[path])(wire.Prepare, without_counts)
+            routes[path] = type(routes[path])(wire.Prepare, without_capture)
         await asyncio.sleep(MODEL_S)
         saved = await job.save()
         assert saved.pause_s == pytest.approx(0 if offered else DISK_S, abs=0.5)

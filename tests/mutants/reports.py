@@ -61,7 +61,7 @@ ROWS = (
     Safeguard(f"{CONTROLLER}/participant.py", "unchanged and not attempt.independent", "unchanged",
               "S7: an idle controller does not skip the save of independent participants",
               f"{ANCHORS}::test_an_idle_controller_does_not_skip_the_save_of_an_independent_participant"),
-    Safeguard("participants/gym/client/job_coordinator.py", "if not report.counts.get(wire.UNCHANGED):", "if False:",
+    Safeguard("participants/gym/client/job_coordinator.py", "if not report.is_unchanged:", "if False:",
               "S7: a job saves as soon as a waiting rollout has moved",
               "tests/jobs/test_idle.py::test_periodic_saves_are_skipped_only_while_all_rollouts_wait"),
     Safeguard("quiesce/_servers/runs/saved.py", "counts |= self._unrecorded.counts()", "pass",

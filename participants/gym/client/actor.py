@@ -245,9 +245,7 @@ class GymCoordinator:
         self._attendance.after_prepare(message)
         if self._attendance.absent(message.fence):
             self._failover.watch()
-        self._captures = {
-            name for name, report in reports.items() if report.counts.get(wire.CAPTURES)
-        }
+        self._captures = {name for name, report in reports.items() if report.can_capture}
         # A server that blocks again at its release could not finish writing in the background.
         self._captures -= {*filter(self._attendance.is_suspect, reports)}
         fence, emptied = self._settled
@@ -339,9 +337,7 @@ class GymCoordinator:
         """Return the reports, once the files that they list are in the trainer's root."""
         if self._client.transfer is not None:
             files = {
-                name: report.files
-                for name, report in reports.items()
-                if wire.CARRIED_MS not in report.counts
+                name: report.files for name, report in reports.items() if report.carried_ms is None
             }
             await self._client.transfer.fetch(self._draft, files)
         return reports
@@ -1049,7 +1045,7 @@ class GymCoordinator:
         await gather_or_cancel(
             {
                 server.name: self._post_if_served(
-                    server, branching.OFFER, item, wire.Report, timeout_s
+                    server, branching.OFFER, item, wire.WireReport, timeout_s
                 )
                 for server, item in offers.items()
             }

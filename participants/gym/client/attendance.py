@@ -340,8 +340,8 @@ class Attendance:
         reports = {}
         for name in sorted(self._parts.keys() & names):
             part = self._parts[name]
-            age = {wire.CARRIED_MS: round(1000 * (now_s() - part.written_at_s))}
-            reports[name] = evolve(part.report, counts=part.report.counts | age)
+            age_ms = round(1000 * (now_s() - part.written_at_s))
+            reports[name] = evolve(part.report, carried_ms=age_ms)
         return reports
 
     async def excuse_restarted(self, fence: Fence) -> None:
@@ -359,7 +359,7 @@ class Attendance:
         """Note the parts of the snapshot that is being saved or restored."""
         self._next_parts = {
             name: evolve(self._parts[name], carries=self._parts[name].carries + 1)
-            if wire.CARRIED_MS in report.counts
+            if report.carried_ms is not None
             else _SavedPart(report, now_s())
             for name, report in reports.items()
             if self._client.servers[name].kind != "policy"

@@ -283,7 +283,8 @@ class GymClient:
         for name, (status, body) in responses.items():
             with suppress(ValueError, msgspec.DecodeError):
                 if status == httpx.codes.OK:
-                    reports[name] = msgspec.json.decode(body, type=wire.Report)
+                    sent = msgspec.json.decode(body, type=wire.WireReport)
+                    reports[name] = wire.Report.from_wire(sent)
                     self.on_response(name, reports[name].instance)
                     continue
                 refusal = _refusal(status, loads(body), self.servers[name], route)
@@ -295,7 +296,8 @@ class GymClient:
         self, server: GymServer, route: str, message: Any, timeout_s: float
     ) -> wire.Report:
         """POST a control message, and return the server's report."""
-        report = await self.post(server, route, message, wire.Report, timeout_s)
+        sent = await self.post(server, route, message, wire.WireReport, timeout_s)
+        report = wire.Report.from_wire(sent)
         self.on_response(server.name, report.instance)
         return report
 

@@ -80,7 +80,7 @@ class JobCoordinator(GymCoordinator):
             except Refused:
                 return False
             for name, report in reports.items():
-                if not report.counts.get(wire.UNCHANGED):
+                if not report.is_unchanged:
                     self._last_changed = name
                     return False
         return True
@@ -94,7 +94,9 @@ class JobCoordinator(GymCoordinator):
 
         async def add_counts(server: GymServer) -> None:
             route = f"{wire.CHECKPOINT}/status"
-            report = await self._client.post(server, route, message, wire.Report, message.timeout_s)
+            report = await self._client.post(
+                server, route, message, wire.WireReport, message.timeout_s
+            )
             totals.update(report.counts)
 
         await gather_refusals(

@@ -48,7 +48,7 @@ class ShutdownWatcher:
 
     def note(self, name: str, resumed: wire.Report) -> None:
         """Record from a server's response to a resume whether it can be watched."""
-        if resumed.counts.get(shutdown.SUPPORTED):
+        if resumed.delays_shutdown:
             self._supported.add(name)
             self._start(name)
 

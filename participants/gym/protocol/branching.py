@@ -17,9 +17,6 @@ BRANCH = "x-quiesce-branch"
 ANEW = "anew"  # as its value: the agent has new ids, as if its rollout had started over (W88)
 FORK = "x-quiesce-fork"  # the caller is a fork, and may send its parent's ids and cookies
 
-# In an agent's counts, unless it is 0: saved branches whose sessions do not match their journals
-# yet.
-ALIGNING = "aligning"
 NOT_FORKABLE, UNKNOWN_ROLLOUT = "not_forkable", "unknown_rollout"
 
 

@@ -16,7 +16,7 @@ from attrs import evolve, field, frozen
 from quiesce.fsm.ports import strict
 from quiesce.fsm.ports.outcome import left_out
 from quiesce.fsm.ports.store import Fence, FileEntry
-from quiesce.participants.gym.protocol import branching, deltas, forecast, placement, wire
+from quiesce.participants.gym.protocol import deltas, forecast, placement, wire
 from quiesce.participants.gym.protocol.recovery import Outlook
 
 _NAME = attrgetter("rollout_id")
@@ -164,7 +164,7 @@ def revision_mismatches(reports: Reports, out: Mapping[str, str]) -> dict[str, s
 
 def _is_aligning(reports: Reports) -> bool:
     """Return whether a server has saved a rollout whose sessions have yet to be rebuilt."""
-    return any(report.counts.get(branching.ALIGNING) for report in reports.values())
+    return any(report.runs_aligning for report in reports.values())
 
 
 def lost_calls(reports: Reports, out: Mapping[str, str]) -> dict[str, str]:
@@ -251,7 +251,7 @@ def commit_facts(reports: Reports, outlooks: Sequence[Outlook] = ()) -> dict[str
 
 def _has_ledgers(reports: Reports) -> bool:
     ledgers = placement.has_ledger(file for report in reports.values() for file in report.files)
-    return ledgers or any(report.counts.get(wire.LEDGERS) for report in reports.values())
+    return ledgers or any(report.has_ledger for report in reports.values())
 
 
 def _totals(reports: Reports, out: Mapping[str, str]) -> dict[str, int]:
@@ -316,9 +316,9 @@ def facts_for_controller(reports: Reports, outlooks: Sequence[Outlook]) -> dict[
 def carried(reports: Reports) -> dict[str, float]:
     """Return the age in seconds of each part that comes from an earlier snapshot (L17)."""
     return {
-        name: report.counts[wire.CARRIED_MS] / 1000
+        name: report.carried_ms / 1000
         for name, report in reports.items()
-        if wire.CARRIED_MS in report.counts
+        if report.carried_ms is not None
     }
 
 

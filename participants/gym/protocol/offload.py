@@ -32,7 +32,7 @@ def _is_long(message: Any) -> bool:
         return any(map(_is_long, message.values()))
     if isinstance(message, bytes):
         return len(message) > LONG_BYTES
-    if isinstance(message, wire.Report):
+    if isinstance(message, wire.WireReport):
         lists = message.continuations, message.revisions, message.rows, message.finished
         return sum(map(len, lists)) > LONG_LISTS
     return isinstance(message, wire.Precopy) and len(message.continuations) > LONG_LISTS

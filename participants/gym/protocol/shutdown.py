@@ -9,8 +9,6 @@ from attrs import frozen
 from quiesce.participants.gym.protocol.wire import PREFIX
 
 ROUTE = f"{PREFIX}/shutdown"  # optional: without it, a server exits without a save
-# In the counts of a resume: the server has the route. Older trainers refuse unknown capabilities.
-SUPPORTED = "delays_shutdown"
 
 ShutdownAction = Literal["watch", "stay", "release"]
 

@@ -16,7 +16,6 @@ POLICY_VERSION = f"{wire.PREFIX}/policy_version"  # a route of policy servers (U
 BEFORE_UPDATE, AFTER_UPDATE = f"{wire.PREFIX}/before_update", f"{wire.PREFIX}/after_update"
 HEADER = "x-quiesce-weights"  # its value is an encoded `WeightsState`
 UNKNOWN_VERSION = -1
-STATELESS_CALLS = "stateless_calls"  # in the counts of an agent server's drain
 CANNOT_FREEZE = "cannot_freeze"  # the model server has no known way to pause, or refused to
 CACHE_NOT_RESET = "cache_not_reset"  # a prefix cache may still hold what older weights computed
 

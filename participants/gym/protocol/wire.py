@@ -58,17 +58,12 @@ ABANDON = "/x-quiesce/abandon"
 TRIAL = "/x-quiesce/trial"  # at a policy server: lets one suspect call of a job be sent at a time
 IMAGES = "/x-quiesce/images"  # at a policy server: the images that a rollout's rows omit
 
-# Counts that let a server write its part after the release (H23).
-CAPTURES = "captures"  # in the response to prepare: the server supports `capture` and `sync`
-LEDGERS = "ledgers"  # in the response to capture: its files will include a ledger
-CARRIED_MS = "carried_ms"  # added by the coordinator to the report of a carried part: its age (L17)
 # What policy servers have counted in token mode since they started.
 TOKEN_COUNTS = (
     "token_mode_calls", "token_mode_fallbacks", "calls_continued", "tokens_continued",
     "calls_regenerated", "tokens_regenerated",
 )  # fmt: skip
 
-UNCHANGED = "unchanged"  # a count in the response to status: the save of its fence is current (S7)
 # In an agent server's response to status: how many calls wait to be sent again, and why (W82).
 RATE_LIMITED_CALLS = "rate_limited_calls"
 RETRIED_CALLS = "retried_calls"
@@ -430,7 +425,7 @@ class ResultRef:
 
 
 @frozen
-class Report:
+class WireReport:
     """The response to every control operation. Each operation fills in the fields that apply.
 
     The fields from `files` to `restarts` are set by drain, commit and restore.
@@ -463,6 +458,60 @@ class Report:
     restarts: tuple[Restart, ...] = ()
     delta: Delta = Delta()
     instance: str = ""
+
+
+# Released trainers refuse unknown keys in a report, so these fields travel as counts. For each:
+# the count's name, the field's type, and the value that a missing count stands for.
+_SENT_AS_COUNTS: Mapping[str, tuple[str, type, object]] = {
+    "is_unchanged": ("unchanged", bool, False),
+    "can_capture": ("captures", bool, False),
+    "has_ledger": ("ledgers", bool, None),
+    "delays_shutdown": ("delays_shutdown", bool, False),
+    "runs_aligning": ("aligning", int, 0),
+    "runs_in_tools": ("stateless_calls", int, 0),
+}
+
+
+@frozen
+class Report(WireReport):
+    """A report as servers and coordinators use it. Only its `WireReport` is sent.
+
+    Attributes:
+        is_unchanged: After status, whether the save of the message's fence is current (S7).
+        can_capture: After prepare, whether the server supports `capture` and `sync` (H23).
+        has_ledger: After capture, whether its files will include a ledger.
+        delays_shutdown: After resume, whether the server can wait for a save after SIGTERM (S21).
+        runs_aligning: The saved branches whose sessions do not match their journals yet (B3).
+        runs_in_tools: After the drain of a weight update, the runs that are still calling a tool.
+        carried_ms: The age of a part that comes from an earlier snapshot. The coordinator sets it,
+            and it is never sent (L17).
+    """
+
+    is_unchanged: bool = False
+    can_capture: bool = False
+    has_ledger: bool | None = None
+    delays_shutdown: bool = False
+    runs_aligning: int = 0
+    runs_in_tools: int = 0
+    carried_ms: int | None = None
+
+    @classmethod
+    def from_wire(cls, sent: WireReport) -> Report:
+        values = asdict(sent, recurse=False)
+        counts = values["counts"] = dict(sent.counts)
+        for name, (key, kind, _) in _SENT_AS_COUNTS.items():
+            if key in counts:
+                values[name] = kind(counts.pop(key))
+        return cls(**values)
+
+    def to_wire(self) -> WireReport:
+        values = asdict(self, recurse=False)
+        del values["carried_ms"]
+        counts = values["counts"] = dict(self.counts)
+        for name, (key, _, missing) in _SENT_AS_COUNTS.items():
+            if (value := values.pop(name)) != missing:
+                counts[key] = int(value)
+        return WireReport(**values)
 
 
 def _task(value: Mapping[str, Any]) -> dict[str, Any]:

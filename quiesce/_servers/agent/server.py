@@ -555,7 +555,7 @@ class AgentServerCore(RunServer[LoopRun]):
         calls = sum(
             not {STATELESS, RESOURCE}.isdisjoint(run.in_flight.values()) for run in self._runs()
         )
-        return evolve(report, counts={weights.STATELESS_CALLS: calls}) if calls else report
+        return evolve(report, runs_in_tools=calls)
 
     def check(self, read: Read) -> tuple[dict[str, SavedRun | RetainedResult], wire.Report]:
         """Read and validate this server's snapshot files, and return rollouts and a report."""

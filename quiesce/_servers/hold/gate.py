@@ -310,7 +310,7 @@ class ServerGate:
         report = self.status()
         is_at_rest = self.fence == message.fence and not (self.closed or self._writer.is_writing)
         if is_at_rest and self._baseline.matches(self.part, message):
-            return evolve(report, counts={wire.UNCHANGED: 1})
+            return evolve(report, is_unchanged=True)
         return report
 
     # -- messages that are meant to be repeated ------------------------------------------------
@@ -351,7 +351,7 @@ class ServerGate:
             self._straggler_deadline_s = now_s() + give_up_s if starts_over else math.inf
             self.drain_mode = message.drain
             self._close(hold.PREPARE, message.lease_s)
-            return evolve(self._report(), counts={wire.CAPTURES: 1})
+            return evolve(self._report(), can_capture=True)
 
         return await self._once("prepare", message, close)
 
@@ -616,9 +616,7 @@ class ServerGate:
         """Serialize the state in `export` and return a report, while files are still written."""
         report, syncing = await self._writer.capture(message, export, stop)
         self._syncing = {message.fence: syncing}
-        return evolve(
-            report, counts=report.counts | {wire.LEDGERS: int("ledger" in export.records)}
-        )
+        return evolve(report, has_ledger="ledger" in export.records)
 
     async def _commit(self, write: _Write, message: wire.Commit) -> wire.Report:
         """Export the server's state, save it with `write`, and mark the save as committed."""

@@ -48,7 +48,7 @@ class Route:
     message: type
     work: Callable[..., Awaitable[Any]]
     limit_bytes: int = limits.MESSAGE_BYTES
-    response_type: type = wire.Report
+    response_type: type = wire.WireReport
     takes_request: bool = False  # whether `work` gets the HTTP request after the message
 
 
@@ -141,7 +141,8 @@ class ControlPlane:
 
 def _json_response(report: Any) -> Response:
     """Return the report as a JSON response."""
-    return Response(trusted_json_line(strict.write(report)), media_type="application/json")
+    sent = report.to_wire() if isinstance(report, wire.Report) else report
+    return Response(trusted_json_line(strict.write(sent)), media_type="application/json")
 
 
 def _is_control(path: str) -> bool:

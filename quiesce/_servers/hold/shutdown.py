@@ -17,7 +17,7 @@ from quiesce._servers.http.asgi import App
 from quiesce.fsm.ports.logs import logger
 from quiesce.fsm.ports.outcome import Refused
 from quiesce.participants.gym.protocol import wire
-from quiesce.participants.gym.protocol.shutdown import SUPPORTED, DelayShutdown, GraceLeft
+from quiesce.participants.gym.protocol.shutdown import DelayShutdown, GraceLeft
 
 log = logger("quiesce.gym")
 
@@ -119,4 +119,4 @@ def with_shutdown_support(report: wire.Report, request: Request) -> wire.Report:
     """Return the report, marked if this server can delay its shutdown."""
     if _SCOPE_KEY not in request.scope:
         return report
-    return evolve(report, counts={**report.counts, SUPPORTED: 1})
+    return evolve(report, delays_shutdown=True)

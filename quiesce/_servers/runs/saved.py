@@ -10,7 +10,6 @@ from typing import Any
 from quiesce._servers.hold.part import ExportCache, KeyedRecords, PartExport, trusted_json_line
 from quiesce._servers.runs.rollout_states import RolloutState, ServerRun
 from quiesce.participants.gym.protocol import wire
-from quiesce.participants.gym.protocol.branching import ALIGNING
 from quiesce.participants.gym.protocol.deltas import TrackedDict
 from quiesce.participants.gym.protocol.forecast import UnrecordedCounts
 from quiesce.participants.gym.saved.agents import (
@@ -144,9 +143,13 @@ class AgentPart(ExportCache):
             ),
         }
         counts = part_counts(runs, results, self._restarts)
-        counts |= {ALIGNING: len(self._aligning)} if self._aligning else {}
         counts |= self._unrecorded.counts()
-        report = wire.Report("", counts=counts, restarts=tuple(self._restarts.values()))
+        report = wire.Report(
+            "",
+            counts=counts,
+            restarts=tuple(self._restarts.values()),
+            runs_aligning=len(self._aligning),
+        )
         return PartExport(records, report, self._lists, without=self.without)
 
 

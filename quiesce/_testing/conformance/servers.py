@@ -185,7 +185,8 @@ class Served:
         """Send an operation that must succeed, and return its report."""
         response = self.ask(operation, **changes)
         assert response.status_code == httpx.codes.OK, f"{operation}: {response.text}"
-        return strict.read(wire.Report, response.json(), f"the answer to {operation}")
+        sent = strict.read(wire.WireReport, response.json(), f"the answer to {operation}")
+        return wire.Report.from_wire(sent)
 
     def reach(self, phase: str) -> None:
         """Begin a new save or restore, and send the messages that put the server in this phase."""

@@ -20,7 +20,7 @@ from quiesce.participants.gym.protocol import wire
 from quiesce.storage.format.jsontext import loads
 from tests.unit.fsm.ports.strategies import VALUES
 
-REPORT = wire.Report(
+REPORT = wire.WireReport(
     phase="staged",
     fence=Fence("root", 2, 0),
     blockers=("p0_g0",),

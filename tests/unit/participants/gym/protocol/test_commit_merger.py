@@ -29,7 +29,7 @@ def reports_of(states):
     return {
         "agent/0": agent(having("running", "twice", "no_rows", "old_session"), having("finished")),
         "agent/1": agent(having("twice"), {}),
-        "policy": wire.Report("", rows=calls, counts={wire.LEDGERS: 1}),
+        "policy": wire.Report("", rows=calls, has_ledger=True),
         "tools": wire.Report("", revisions=having("running", "no_rows"), restarts=lost),
     }
 

@@ -226,6 +226,6 @@ async def test_no_save_is_skipped_after_a_precopy_that_no_commit_has_followed(tm
     await job.save(1)
     gate = job.world.servers["resource"].gate
     status = wire.Control(fence=fence(1), **TIMED)
-    assert (await gate.compare(status)).counts.get(wire.UNCHANGED)
+    assert (await gate.compare(status)).is_unchanged
     await job.precopy()
-    assert not (await gate.compare(status)).counts.get(wire.UNCHANGED)
+    assert not (await gate.compare(status)).is_unchanged
