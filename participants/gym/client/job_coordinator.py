@@ -8,7 +8,7 @@ from collections.abc import Awaitable, Callable, Sequence
 from itertools import cycle
 
 import httpx
-from attrs import frozen
+from attrs import field, frozen
 
 from quiesce.fsm.ports.outcome import Refused
 from quiesce.fsm.ports.store import Fence
@@ -27,7 +27,7 @@ BACKLOG_TIMEOUT_S = 20.0
 POLICY_TRIES = 20
 
 
-@frozen(kw_only=True, repr=False)
+@frozen(kw_only=True)
 class CoordinatorSettings:
     """How a job reaches its servers. `GymCoordinator` describes the other fields.
 
@@ -37,7 +37,7 @@ class CoordinatorSettings:
     """
 
     servers: Sequence[GymServer]
-    token: str
+    token: str = field(repr=False)
     is_busy: Callable[[str], Awaitable[bool]] | None = None
     transport: httpx.AsyncBaseTransport | None = None
     transfer: FileTransfer | None = None

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from attrs import frozen
+from attrs import field, frozen
 
 
 @frozen(kw_only=True, repr=False)  # Tokens, URLs and variables may be secret.
@@ -21,6 +21,6 @@ class ServerSettings:
 
     name: str
     root: Path | str
-    token: str | None
+    token: str | None = field(repr=False)
     has_private_root: bool = False
     saves_often: bool = False

@@ -87,7 +87,7 @@ class RunSettings(ServerSettings):
     """
 
     servers: Mapping[str, str]
-    run_token: str | None = None
+    run_token: str | None = field(default=None, repr=False)
     policy: str = "policy"
     inner: httpx.AsyncBaseTransport | Mapping[str, httpx.AsyncBaseTransport] | None = None
 
