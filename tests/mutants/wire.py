@@ -7,7 +7,6 @@ from tests.mutants.safeguard import Safeguard
 ASGI = "quiesce/_servers/http/asgi.py"
 PART = "storage/parts/part.py"
 RUNS = "quiesce/_servers/agent/runs.py"
-KNOWN = "quiesce/_servers/runs/rollout_states.py"
 UPSTREAM = "quiesce/_servers/policy/upstream.py"
 MCP = "quiesce/_servers/resource/mcp.py"
 STEPS = "quiesce/_replay/steps.py"
