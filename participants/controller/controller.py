@@ -350,7 +350,7 @@ class RlController:
 
     def _any_without_server(self) -> bool:
         """Return whether any unfinished rollout has lost contact with its agent server."""
-        return any(map(self._is_unfinished, self.adrift))
+        return any(map(self.ledger.is_unfinished, self.adrift))
 
     async def unsaved(
         self,
@@ -369,7 +369,7 @@ class RlController:
             after_loss: Whether a server may have lost runs.
         """
         reasons, fresh = {}, []
-        for entry in self.ledger._started_except(runs):
+        for entry in self.ledger.started_except(runs):
             if entry.server in _carried:
                 continue  # It is saved as of that part, even if it had not started then (L17).
             if entry.rollout_id in runs:
@@ -402,7 +402,7 @@ class RlController:
         before = self._missed
         self._missed = {
             (entry.rollout_id, entry.attempt_index)
-            for entry in self.ledger._unfinished_entries()
+            for entry in self.ledger.unfinished_entries()
             if entry.rollout_id not in runs
             if entry.rollout_id in self._unsaved or entry.rollout_id in self.adrift
         }
@@ -411,10 +411,6 @@ class RlController:
                 f"the rollouts {names} are being recovered, and have not reached an agent server "
                 "yet"
             )
-
-    def _is_unfinished(self, rollout_id: str) -> bool:
-        """Return whether the rollout is known, and is running or waiting to be sent."""
-        return (entry := self.ledger.get(rollout_id)) is not None and entry.unfinished
 
     def sent(self, rollout_id: str) -> RunRequest | None:
         """Return the request of the rollout's run in flight, or None if there is none.
@@ -905,8 +901,8 @@ class RlController:
         return RlCut(
             {**saved.records(), "loader": self._loader_records()},
             counts,
-            settled=self.ledger._finished(),
-            train=tuple(self.ledger._row_keys.values()),
+            settled=self.ledger.finished(),
+            train=self.ledger.needed_rows(),
         )
 
     async def load(self, state: Records | None, found: Found | None) -> Loaded:
@@ -951,7 +947,7 @@ class RlController:
     def changes(self) -> object:
         """Return a value that changes when there is something new to save, or None if unknown."""
         if self._turns is None:
-            return None if self.ledger.sent() or self.ledger._side else self.barrier.mutations
+            return None if self.ledger.may_be_playing() else self.barrier.mutations
         return self.barrier.mutations, self._turns()
 
     async def _servers_are_unchanged(self, saved: Fence) -> bool:  # noqa: ARG002
@@ -994,7 +990,7 @@ class RlController:
         if ledger is self.ledger and not self.gate.closed:
             self._seen_progress = seen
             own = self._without_shared_rows(keys) if self.forks.count else keys
-            turns = live_turns(own, ledger._unfinished_entries())
+            turns = live_turns(own, ledger.unfinished_entries())
             self.costs.record_progress(turns, tokens / (len(sample) or 1))
             self.recoveries.record_turns(keys, ledger)
 

@@ -171,7 +171,7 @@ class RolloutDriver:
                 return await self._resubmit(run, refusal.code)
             return self._refused(run, refusal)
         if outcome is None:
-            return MOVED if self._rl._is_unfinished(run.name) else WITHDRAWN
+            return MOVED if self._rl.ledger.is_unfinished(run.name) else WITHDRAWN
         if isinstance(outcome, str):
             run.reason, run.is_excused = self.delivery.recovery.excuse(entry, outcome)
             if run.request.after_repair and outcome in (wire.RESTART_ONLY, wire.REPLAY_MISMATCH):
@@ -437,7 +437,7 @@ class RolloutDriver:
             elif run.reply:
                 async with rl.mutation("recover") as permit:
                     if rl.in_flight(run.request) is not None:
-                        rl.ledger._await_repair(permit, run.name, run.reply.result_digest)
+                        rl.ledger.await_repair(permit, run.name, run.reply.result_digest)
         finally:
             self.stopping.discard(run.name)
         return OK

@@ -226,6 +226,13 @@ class RolloutLedger:
         """Return the record of this rollout, or None if it is unknown or has been removed."""
         return self._entries.get(rollout_id)
 
+    def __contains__(self, rollout_id: object) -> bool:
+        return rollout_id in self._entries
+
+    def is_unfinished(self, rollout_id: str) -> bool:
+        """Return whether the rollout is known, and is running or waiting to be sent."""
+        return (entry := self.get(rollout_id)) is not None and entry.unfinished
+
     def entries(self) -> tuple[LedgerEntry, ...]:
         """Return the record of every rollout that is still tracked."""
         return tuple(self._entries.values())
@@ -249,13 +256,25 @@ class RolloutLedger:
         ids.update(self._expected | self._fresh | self._side)
         return ids
 
-    def _finished(self) -> tuple[str, ...]:
+    def may_be_playing(self) -> bool:
+        """Return whether a run is in flight, or an evaluation or fork is unfinished."""
+        return bool(self._sent or self._side)
+
+    def unclaimed(self) -> Iterator[LedgerEntry]:
+        """Iterate over the rollouts that a step may still take, oldest first."""
+        return map(self._entries.__getitem__, self._unclaimed)
+
+    def needed_rows(self) -> tuple[str, ...]:
+        """Return the keys of the training rows that must be in the data plane."""
+        return tuple(self._row_keys.values())
+
+    def finished(self) -> tuple[str, ...]:
         return tuple(filterfalse(self.unfinished().__contains__, self._entries))
 
-    def _unfinished_entries(self) -> Iterator[LedgerEntry]:
+    def unfinished_entries(self) -> Iterator[LedgerEntry]:
         return map(self._entries.__getitem__, self.unfinished())
 
-    def _started_except(self, runs: Mapping[str, object]) -> list[LedgerEntry]:
+    def started_except(self, runs: Mapping[str, object]) -> list[LedgerEntry]:
         """Return the started rollouts, except those in flight with a server and run in `runs`."""
         others = compress(self._sent, map(ne, self._sent.values(), map(runs.get, self._sent)))
         entries = map(self._entries.__getitem__, chain(others, self._expected, self._side))
@@ -346,7 +365,7 @@ class RolloutLedger:
                 )
             )
 
-    def _reserve_side(self, permit: MutationPermit, name: str, index: int, server: str) -> None:
+    def reserve_side(self, permit: MutationPermit, name: str, index: int, server: str) -> None:
         """Add a rollout that belongs to no training step."""
         permit.check("draw")
         self._put(
@@ -369,7 +388,7 @@ class RolloutLedger:
         entry = self._entries[rollout_id]
         self._put(evolve(entry, reason=reason, discarded=entry.discarded + 1))
 
-    def _await_repair(self, permit: MutationPermit, rollout_id: str, result: str) -> None:
+    def await_repair(self, permit: MutationPermit, rollout_id: str, result: str) -> None:
         """Record that the run's failure was not its own, so that its next run replays it (O4)."""
         permit.check("recover")
         entry = self._entries[rollout_id]
@@ -423,19 +442,19 @@ class RolloutLedger:
             evolve(self._entries[rollout_id].restarted(reason, counted=counted), rows=rows),
         )
 
-    def _unclaim(self, permit: MutationPermit, group: str) -> None:
+    def unclaim(self, permit: MutationPermit, group: str) -> None:
         """Take a group back from a step whose rows could not be read."""
         permit.check("start_over")
         for entry in self.group(group):
             self._change(table.UNCLAIM, entry)
 
-    def _unseal(self, permit: MutationPermit, rollout_id: str, reason: str) -> None:
+    def unseal(self, permit: MutationPermit, rollout_id: str, reason: str) -> None:
         """Start a finished rollout over, without counting that, because its row is lost."""
         permit.check("start_over")
         entry = self._entries[rollout_id]
         self._change(table.DISCARD, evolve(entry.restarted(reason, counted=False), rows=entry.rows))
 
-    def _restart_member(
+    def restart_member(
         self, permit: MutationPermit, rollout_id: str, reason: str, rows: tuple[str, ...]
     ) -> None:
         """Start a rollout over along with its group, however far it is, without counting that."""

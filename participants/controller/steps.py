@@ -319,8 +319,8 @@ class StepRollouts:
         """Return, by prompt, the groups that this step has claimed or that no step has yet."""
         ledger = self.rl.ledger
         claimed = map(ledger.group, self.rl.replay.claimed_by(step) or ())
-        entries = chain(*claimed, map(ledger.get, ledger._unclaimed))
-        return {entry.prompt: entry.group for entry in entries if entry}
+        entries = chain(*claimed, ledger.unclaimed())
+        return {entry.prompt: entry.group for entry in entries}
 
     async def _drop(self, step: int, numbers: set[int] | None) -> None:
         """Drop the groups of these replaced prompts, and of steps that the trainer skipped."""

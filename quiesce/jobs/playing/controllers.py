@@ -204,7 +204,8 @@ class JobController(RlController):
     async def _partners(self, entry: LedgerEntry, *, of_all: bool) -> tuple[wire.Partner, ...]:
         """Return the rollouts of its group, or of all groups, that have finished on its server."""
         members = {member.rollout_id: member for member in self._members(entry)}
-        others = (*self.ledger._unclaimed, *self.side_tasks) if of_all else ()
+        unclaimed = (other.rollout_id for other in self.ledger.unclaimed())
+        others = (*unclaimed, *self.side_tasks) if of_all else ()
         finished = [
             other
             for other in map(self.ledger.get, dict.fromkeys((*members, *reversed(others))))
@@ -218,7 +219,7 @@ class JobController(RlController):
                     finished.remove(other)
         journals = {}
         if finished and self.finished_journals is not None:
-            journals = await to_daemon(self.finished_journals.read, finished, self.ledger._entries)
+            journals = await to_daemon(self.finished_journals.read, finished, self.ledger)
         return tuple(
             wire.Partner(
                 other.rollout_id,
@@ -245,7 +246,7 @@ class JobController(RlController):
             ]
             rows = keys_by_rollout(keys, [other.rollout_id for other in others])
             for name in rows:
-                self.ledger._restart_member(permit, name, wire.STUCK, rows[name])
+                self.ledger.restart_member(permit, name, wire.STUCK, rows[name])
             await self.plane.clear(TRAIN, [other.row_key for other in others if other.row_key])
             for other in others:
                 lost = self._without_shared_rows(rows[other.rollout_id], [other]) - {*other.rows}
@@ -366,10 +367,10 @@ class JobController(RlController):
                 if any(entry.group in groups for entry in lost):
                     self.replay.buffered = self.replay.claims.pop(step) + self.replay.buffered
                     for group in groups:
-                        self.ledger._unclaim(permit, group)
+                        self.ledger.unclaim(permit, group)
             for entry in lost:
                 self.replay.remove(entry.group)
-                self.ledger._unseal(permit, entry.rollout_id, ROWS_DAMAGED)
+                self.ledger.unseal(permit, entry.rollout_id, ROWS_DAMAGED)
                 self.costs.count("start_overs", ROWS_DAMAGED)
         if lost:
             log.warning(
@@ -410,8 +411,7 @@ class JobController(RlController):
 
     def waiting_groups(self) -> list[str]:
         """Return the groups that no training step has taken yet, oldest first."""
-        entries = map(self.ledger.get, self.ledger._unclaimed)
-        return list(dict.fromkeys(entry.group for entry in entries if entry))
+        return list(dict.fromkeys(entry.group for entry in self.ledger.unclaimed()))
 
     def groups_of_other_size(self) -> list[str]:
         """Return the restored groups that were drawn with another `group_size`."""

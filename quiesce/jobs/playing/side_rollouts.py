@@ -335,8 +335,10 @@ class SideRollouts:
         async with rl.mutation("draw") as permit:
             for index, rollout_id in enumerate(ids):
                 if rl.ledger.get(rollout_id) is None:
-                    rl.ledger._reserve_side(permit, rollout_id, index, home(rollout_id, servers))
-                if (point := rl.side_tasks[rollout_id].point) and rl._is_unfinished(rollout_id):
+                    rl.ledger.reserve_side(permit, rollout_id, index, home(rollout_id, servers))
+                if (point := rl.side_tasks[rollout_id].point) and rl.ledger.is_unfinished(
+                    rollout_id
+                ):
                     rl.forks.points[rollout_id] = point
                     copies |= point.copies(rollout_id, shared)
             if copies:
@@ -444,11 +446,11 @@ class _SidePump(JobPump):
         super()._on_hold(rollout_id)
 
     def _free_slot(self, rollout_id: str) -> None:
-        if not self.rl._is_unfinished(rollout_id):
+        if not self.rl.ledger.is_unfinished(rollout_id):
             del self._remaining[rollout_id]
         elif (entry := self.rl.ledger.get(rollout_id)) and entry.reason == STUCK:
             siblings = self._tasks[rollout_id].siblings
-            self._remaining.update(dict.fromkeys(filter(self.rl._is_unfinished, siblings)))
+            self._remaining.update(dict.fromkeys(filter(self.rl.ledger.is_unfinished, siblings)))
         self._release_shared_slot(rollout_id)
         super()._free_slot(rollout_id)
 
