@@ -29,14 +29,12 @@ from collections.abc import (
 from contextlib import asynccontextmanager
 from itertools import chain
 from pathlib import Path
-from typing import Any, cast
+from typing import Any, NamedTuple, cast
 
 from attrs import evolve
 
 from quiesce.fsm.ports.logs import logger
 from quiesce.fsm.ports.outcome import Anchor, InvariantError, Refused, Unavailable
-from quiesce.fsm.ports.store import Fence
-from quiesce.fsm.tables.rollout import OWN_FAILURES, ErrorPolicy
 from quiesce.participants.cancellation import CallCanceller
 from quiesce.participants.controller import restoring
 from quiesce.participants.controller.arrays import with_arrays
@@ -65,7 +63,7 @@ from quiesce.participants.controller.ledger import (
     MutationPermit,
     RolloutLedger,
 )
-from quiesce.participants.controller.loader import Loader, switches_data_set
+from quiesce.participants.controller.loader import Loader, StepLoader, switches_data_set
 from quiesce.participants.controller.losses import RestoreLosses, discarded_work
 from quiesce.participants.controller.recoveries import Recoveries, Waiting
 from quiesce.participants.controller.restoring import (
@@ -129,6 +127,14 @@ RETIRE_TIMEOUT_S = 30.0
 # A run is briefly not `adrift` during each retry, so several polls in a row must find none.
 POLL_S, CALM_POLLS = 0.1, 3
 SAMPLE_ROWS = 16  # rows sampled to estimate the tokens per turn
+
+
+class NewGroup(NamedTuple):
+    """The name of a drawn prompt's group, its rollouts' indexes, and their first run's number."""
+
+    name: str
+    generations: Sequence[int]
+    first_run: int = 0
 
 
 class RlController:
@@ -202,7 +208,6 @@ class RlController:
         self._anchors = AnchorCheck()
         self.adrift = set[str]()  # rollouts that may currently be on no agent server
         self.backoffs = CallCanceller()  # the retry delays of those rollouts, by agent server
-        self._holds = CallCanceller()  # the waits of failures for evidence (O3)
         self._losses_seen = 0
         self.incarnation = 0
         self._replaced: int | None = None  # the incarnation before the restore in progress
@@ -220,8 +225,6 @@ class RlController:
         self.avoided = frozenset[str]()  # servers that were declared lost
         self.max_masked, self.max_outages = max_masked, max_outages
         self.rollbacks: Rollbacks = ()  # the restores that lost weights (U13)
-        self._describe_prompt: Callable[[int], str] = "prompt {}".format
-        self._loader_records: Callable[[], Sequence[Any]] = lambda: [self.loader.state_dict()]
         self._seen_progress: object = None
         self._masking = asyncio.Lock()  # Siblings can fail at the same time.
 
@@ -238,25 +241,13 @@ class RlController:
             if permit is None or prompt is None:
                 return None
             first = number * self.group_size
-            generations = self._generations(prompt)
+            group, generations, first_run = self._new_group(number, prompt)
             in_turn = [servers[(first + index) % len(servers)] for index in generations]
-            group = self._group_name(number, prompt)
-            self.ledger.reserve(
-                permit, group, prompt, in_turn, generations, first_run=self._first_run(group)
-            )
+            self.ledger.reserve(permit, group, prompt, in_turn, generations, first_run=first_run)
             return group
 
-    def _first_run(self, group: str) -> int:  # noqa: ARG002
-        """Return the number from which the runs of a new group's rollouts count."""
-        return 0
-
-    def _generations(self, prompt: int) -> Sequence[int]:  # noqa: ARG002
-        """Return the indexes in a prompt's group for which rollouts are to be played."""
-        return range(self.group_size)
-
-    def _group_name(self, number: int, prompt: int) -> str:  # noqa: ARG002
-        """Return a group's name, given its position in the draw order and its prompt."""
-        return f"p{number}"
+    def _new_group(self, number: int, prompt: int) -> NewGroup:  # noqa: ARG002
+        return NewGroup(f"p{number}", range(self.group_size))
 
     async def send(self, rollout_id: str) -> RunRequest | None:
         """Wait until sending is allowed, then mark the run as sent and return its request.
@@ -283,21 +274,7 @@ class RlController:
             return request
 
     async def _wait_for_server(self, entry: LedgerEntry) -> str:
-        return await self._gate_of(entry.rollout_id).wait_for_server(*await self.candidates(entry))
-
-    def _run_rollout(self, server: str, request: RunRequest) -> Awaitable[RunReply]:
-        return self.gym.run_rollout(server, request)
-
-    def _gate_of(self, rollout_id: str) -> DispatchGate:  # noqa: ARG002
-        """Return the gate at which the runs of this rollout wait."""
-        return self.gate
-
-    def _error_policy(self) -> ErrorPolicy:
-        return ErrorPolicy(OWN_FAILURES if self.keeps_errors else frozenset())
-
-    def _describe_task(self, entry: LedgerEntry) -> str:
-        """Name a rollout's task for a message, which must not quote the prompt (W29)."""
-        return self._describe_prompt(entry.prompt)
+        return await self.gate.wait_for_server(*await self.candidates(entry))
 
     def _note_sending(self, entry: LedgerEntry) -> bool:  # noqa: ARG002
         """Return whether an earlier process had sent this rollout, which a subclass may record."""
@@ -334,7 +311,7 @@ class RlController:
                 health = await call_gym(gym.outlook())
                 if health.loss_count != self._losses_seen:
                     self._losses_seen = health.loss_count
-                    self._holds.interrupt_all()  # They have no request that would show the loss.
+                    self.recoveries.holds.interrupt_all()  # No request would show them the loss.
                 if health.loss_count == self._losses_settled and not self._any_without_server():
                     return True
                 if health.silent or (health := await call_gym(gym.recover())).silent:
@@ -801,6 +778,11 @@ class RlController:
             ValueError: An argument is invalid.
             Refused: The parent cannot be forked. The code is `not_forkable`.
         """
+        if isinstance(self.loader, StepLoader):  # A step has exactly one group for each task.
+            raise Refused(
+                NOT_FORKABLE,
+                "StepRollouts cannot add a forked group to a step. Fork with a Runner instead.",
+            )
         actions = actions_for(self.group_size if n is None and actions is None else n, actions)
         if len(actions) <= self.max_masked:
             raise ValueError(
@@ -898,8 +880,10 @@ class RlController:
         saved = ControllerState(
             self.ledger, self.replay, None, self.costs.saved(), self.forks, late_steps
         )
+        loader = self.loader
+        position = loader.records() if isinstance(loader, StepLoader) else [loader.state_dict()]
         return RlCut(
-            {**saved.records(), "loader": self._loader_records()},
+            {**saved.records(), "loader": position},
             counts,
             settled=self.ledger.finished(),
             train=self.ledger.needed_rows(),
@@ -949,10 +933,6 @@ class RlController:
         if self._turns is None:
             return None if self.ledger.may_be_playing() else self.barrier.mutations
         return self.barrier.mutations, self._turns()
-
-    async def _servers_are_unchanged(self, saved: Fence) -> bool:  # noqa: ARG002
-        """Return whether all servers are known to be as this save found them."""
-        return False
 
     # -- ChecksAnchors ---------------------------------------------------------------------------
 

@@ -13,7 +13,7 @@ from quiesce.fsm.running.machine import Machine
 from quiesce.fsm.tables.recover import AWAY, RECOVER
 from quiesce.fsm.tables.save import OK
 from quiesce.participants.controller.controller import RlController
-from quiesce.participants.controller.dispatch import NO_ANSWER, call_gym
+from quiesce.participants.controller.dispatch import NO_ANSWER, DispatchGate, call_gym
 from quiesce.participants.controller.recovery_steps import SURELY_LOST, RecoverySteps, event_of
 from quiesce.participants.controller.results import ROWS_MISSING
 from quiesce.participants.error_log import ServerErrorLog
@@ -45,10 +45,24 @@ class Backoff:
 
 
 class RunDelivery:
-    """Gets the replies to the runs of one pump."""
+    """Gets the replies to the runs of one pump.
 
-    def __init__(self, rl: RlController, backoff: Backoff) -> None:
-        self.recovery = RecoverySteps(rl)
+    Args:
+        run_rollout: Sends a run in place of the coordinator's method of that name.
+        pause_gate: Replaces the controller's gate, for runs that play during a pause.
+    """
+
+    def __init__(
+        self,
+        rl: RlController,
+        backoff: Backoff,
+        run_rollout: Callable[[str, wire.RunRequest], Awaitable[wire.RunReply]] | None = None,
+        pause_gate: DispatchGate | None = None,
+    ) -> None:
+        # A health check would make a run wait for the end of the pause.
+        self.recovery = RecoverySteps(rl, checks_health=pause_gate is None)
+        self._run_rollout = run_rollout
+        self._pause_gate = pause_gate
         self.server_errors = ServerErrorLog(_log)
         self._rl = rl
         self._backoff = backoff
@@ -141,14 +155,15 @@ class RunDelivery:
     async def _send_once(self, server: str, request: wire.RunRequest) -> wire.RunReply | str:
         """Send the request once, and return its reply or the reason why there is none."""
         rl = self._rl
-        gate = rl._gate_of(request.rollout_id)
+        gate = self._pause_gate or rl.gate
         await gate.wait_open()
         if not gate.allows(server):
             rl.adrift.add(request.rollout_id)
             return UNRELEASED
         rl.adrift.discard(request.rollout_id)
+        run_rollout = self._run_rollout or rl.gym.run_rollout
         try:
-            reply = await call_gym(rl._run_rollout(server, request))
+            reply = await call_gym(run_rollout(server, request))
         except Refused as refusal:
             if refusal.code in FINAL:
                 raise

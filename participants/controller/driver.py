@@ -93,12 +93,20 @@ class RolloutDriver:
         bad_tasks: How many tasks in a row could not be sent.
     """
 
-    def __init__(self, rl: RlController, backoff: Backoff, on_hold: Callable[[str], None]) -> None:
-        self.delivery = RunDelivery(rl, backoff)
+    def __init__(
+        self,
+        rl: RlController,
+        delivery: RunDelivery,
+        backoff: Backoff,
+        on_hold: Callable[[str], None],
+        describe_task: Callable[[LedgerEntry], str],
+    ) -> None:
+        self.delivery = delivery
         self.evidence = FailureEvidence(on_hold)
         self.stopping: set[str] = set()
         self._rl = rl
         self._backoff = backoff
+        self._describe_task = describe_task
         self._plane_errors = ThrottledLog(_log)
         self._logged_frames: set[str] = set()
         self._outages: dict[str, _Outages] = {}
@@ -215,7 +223,7 @@ class RolloutDriver:
             return None
         suspect = Suspect(
             run.name,
-            task=self._rl._describe_task(run.entry),
+            task=self._describe_task(run.entry),
             signature=FIRST_CALL_REFUSED,
             description=f"the first model call of {self._describe(run)} was refused. {refusal}",
             is_repeat=run.entry.reason == ends.SETUP_ERROR,
@@ -224,7 +232,7 @@ class RolloutDriver:
 
     async def _hold(self, run: _Run, suspect: Suspect) -> str | None:
         """Return why the set-up is to blame, if it is. Raises TimeoutError if a server is lost."""
-        async with self._rl._holds.calling(run.entry.server):
+        async with self._rl.recoveries.holds.calling(run.entry.server):
             return await self.evidence.blames_setup(suspect)
 
     async def _recover_held(self, run: _Run) -> str:
@@ -323,7 +331,7 @@ class RolloutDriver:
         will_retry = self.policy.decide(error.kind, may_retry=True) == RETRY
         suspect = Suspect(
             run.name,
-            task=self._rl._describe_task(run.entry),
+            task=self._describe_task(run.entry),
             signature=(error.kind, error.frames),
             description=f"{self._describe(run)} failed with {_with_frames(error)}",
             retries_left=run.retries_left if will_retry else 0,
@@ -415,7 +423,7 @@ class RolloutDriver:
         tries = f"it started over too often, and {run.name} failed again with " * bool(
             entry.start_overs
         )
-        dropped = f"{entry.group} ({self._rl._describe_task(entry)}) is dropped: {tries}"
+        dropped = f"{entry.group} ({self._describe_task(entry)}) is dropped: {tries}"
         _log.warning("%s%s", dropped, run.error.message)
         self.last_drop = dropped + _with_frames(run.error)
         self.bad_tasks += run.reason == BAD_TASK
@@ -443,7 +451,7 @@ class RolloutDriver:
         return OK
 
     def _describe(self, run: _Run) -> str:
-        return f"{run.name} ({self._rl._describe_task(run.entry)})"
+        return f"{run.name} ({self._describe_task(run.entry)})"
 
     async def _wait_if_dropping(self, entry: LedgerEntry) -> bool:
         """If the rollout's group is being dropped, wait for the drop and return True.

@@ -7,16 +7,19 @@ from __future__ import annotations
 
 import json
 from collections import defaultdict
-from collections.abc import Mapping, Sequence
+from collections.abc import Container, Mapping, Sequence
+from itertools import count
 from typing import Any, Literal, Protocol, get_args
 
 from attrs import evolve, field, fields_dict, frozen
 
 from quiesce.fsm.ports import strict
 from quiesce.fsm.ports.logs import logger
+from quiesce.participants.controller.bookkeeping import SplitRecord
 from quiesce.participants.controller.training_rows import digest
 from quiesce.participants.gym.protocol.merge import join_names
 from quiesce.storage.journal.json_values import to_builtins
+from quiesce.storage.journal.tagged_values import task_as_json
 
 _log = logger("quiesce.controller")
 
@@ -283,3 +286,164 @@ def switches_data_set(loader: Loader, state: Mapping[str, Any] | None) -> bool:
     # A subclass may have added keys.
     ours = {key: state[key] for key in fields_dict(ListPosition) if key in state}
     return bool(loader._difference(ListPosition.read(ours)))
+
+
+@frozen
+class StepPrompts:
+    """The prompts that the trainer submitted for one step.
+
+    Attributes:
+        first: The number of the first prompt.
+        digests: A digest of each prompt.
+        renumbered: The number of each prompt, if the step has kept some from an earlier batch.
+    """
+
+    first: int
+    digests: tuple[str, ...]
+    renumbered: tuple[int, ...] = ()
+
+    @property
+    def numbers(self) -> Sequence[int]:
+        return self.renumbered or range(self.first, self.first + len(self.digests))
+
+    def replaced_by(self, digests: tuple[str, ...], first: int) -> StepPrompts:
+        """Return another batch for this step, in which the same tasks have the same numbers."""
+        if digests == self.digests:
+            return self
+        known = defaultdict[str, list[int]](list)
+        for key, number in zip(self.digests, self.numbers, strict=True):
+            known[key].append(number)
+        if known.keys().isdisjoint(digests):
+            return StepPrompts(first, digests)
+        new = count(first)
+        numbers = (known[key].pop(0) if known[key] else next(new) for key in digests)
+        return StepPrompts(first, digests, tuple(numbers))
+
+
+@frozen
+class StepPosition:
+    """The saved state of a `StepLoader`.
+
+    Attributes:
+        steps: The steps that no trainer checkpoint contains yet, keyed by the step as a decimal
+            string.
+    """
+
+    drawn: int = 0
+    steps: dict[str, StepPrompts] = field(factory=dict)
+
+
+def _task_digests(tasks: Sequence[Mapping[str, Any]]) -> tuple[str, ...]:
+    """Return a digest of each task's content."""
+    return tuple(map(_task_digest, tasks))
+
+
+def _task_digest(task: Mapping[str, Any]) -> str:
+    try:
+        return digest(task)
+    except (TypeError, ValueError):
+        return digest(task_as_json(task))
+
+
+class StepLoader:
+    """A `Loader` for a trainer that chooses its own prompts. It numbers them as they arrive.
+
+    After a restore, the trainer repeats the same steps, normally with the same prompts. A prompt
+    whose group was dropped is drawn again.
+    """
+
+    def __init__(self) -> None:
+        self._position = StepPosition()
+        self._tasks: dict[
+            int, Mapping[str, Any]
+        ] = {}  # of the trainer's current step, by prompt number
+        self._to_draw: list[int] = []
+
+    def outdated(self, step: int, tasks: Sequence[Mapping[str, Any]]) -> set[int] | None:
+        """Return the prompt numbers that become obsolete if `step` is rerun with `tasks`.
+
+        The result is None if the step is new, or if its tasks have not changed.
+        """
+        recorded = self._position.steps.get(str(step))
+        if recorded is None or recorded.digests == (digests := _task_digests(tasks)):
+            return None
+        return set(recorded.numbers) - set(recorded.replaced_by(digests, self.drawn).numbers)
+
+    def set_tasks(
+        self, step: int, tasks: Sequence[Mapping[str, Any]], drawn: Container[int]
+    ) -> Sequence[int]:
+        """Set a step's tasks, and return their numbers. Unchanged tasks keep their numbers.
+
+        `drawn` holds the prompts that already have a group. The others are queued for `draw`.
+        """
+        recorded = self._position.steps.get(str(step), StepPrompts(self.drawn, ()))
+        prompts = recorded.replaced_by(_task_digests(tasks), self.drawn)
+        self._position.steps[str(step)] = prompts
+        numbers = prompts.numbers
+        # Copy them, because the trainer may edit its tasks before the last sibling has started.
+        self._tasks = {n: task_as_json(task) for n, task in zip(numbers, tasks, strict=True)}
+        self._to_draw = [number for number in numbers if number not in drawn]
+        return numbers
+
+    def has(self, number: int) -> bool:
+        """Return whether prompt `number` is in a step that the trainer has yet to checkpoint."""
+        steps = self._position.steps.values()
+        return any(number in prompts.numbers for prompts in steps)
+
+    def describe(self, number: int) -> str:
+        """Name a prompt by its position in the list that the trainer has passed."""
+        for step, prompts in self._position.steps.items():
+            if number in prompts.numbers:
+                return f"task {prompts.numbers.index(number)} of step {step}"
+        return f"prompt {number}"
+
+    def forget(self, step: int) -> None:
+        """Forget the prompts of all steps through `step`, which the trainer has checkpointed."""
+        steps = {
+            name: prompts for name, prompts in self._position.steps.items() if int(name) > step
+        }
+        self._position = StepPosition(self.drawn, steps)
+
+    # -- Loader --------------------------------------------------------------------------------
+
+    @property
+    def drawn(self) -> int:
+        """How many prompts have been drawn, over all steps."""
+        return self._position.drawn
+
+    @property
+    def exhausted(self) -> bool:
+        """Whether all prompts of the current step have been drawn."""
+        return not self._to_draw
+
+    def draw(self) -> int | None:
+        """Return the number of the current step's next prompt, or None if none is left."""
+        if self.exhausted:
+            return None
+        self._position = StepPosition(self.drawn + 1, self._position.steps)
+        return self._to_draw.pop(0)
+
+    def put_back(self, index: int) -> None:
+        """Raise ValueError, because only the trainer decides which prompts are repeated."""
+        raise ValueError(
+            f"Cannot return prompt {index} to the loader, because the trainer chooses each step's "
+            "prompts. Pass it to play() again in a later step."
+        )
+
+    def task(self, index: int) -> dict[str, Any]:
+        """Return a copy of the current step's task with this prompt number."""
+        return dict(self._tasks[index])
+
+    def state_dict(self) -> dict[str, Any]:
+        """Return the loader's position as JSON data."""
+        state: dict[str, Any] = strict.write(self._position)
+        return state
+
+    def records(self) -> SplitRecord:
+        """Return `[state_dict()]` in the form in which a save writes only the new steps."""
+        return SplitRecord({"drawn": self.drawn}, "steps", self._position.steps)
+
+    def load_state_dict(self, state: Mapping[str, Any]) -> None:
+        """Restore the position from `state_dict`. The tasks must then be set again."""
+        self._position = strict.read(StepPosition, state, "the loader's position")
+        self._tasks, self._to_draw = {}, []

@@ -31,6 +31,7 @@ from quiesce.participants.controller.state import (
     Records,
     RlState,
     Watched,
+    WatchesServers,
 )
 from quiesce.participants.data_plane.participant import INSPECTED
 from quiesce.participants.data_plane.plane import owner_of
@@ -96,7 +97,8 @@ class Controller(Participant):
             attempt.last_saved is not None
             and self._saved == (attempt.last_saved, None, attempt.anchor)
             and self._saved_mutations == rl.barrier.mutations
-            and await rl._servers_are_unchanged(attempt.last_saved)
+            and isinstance(rl, WatchesServers)
+            and await rl.servers_are_unchanged(attempt.last_saved)
         )
 
     async def precopy(self, attempt: Attempt) -> None:

@@ -8,10 +8,12 @@ from collections.abc import Awaitable, Callable, Collection, Iterable, Iterator
 from itertools import chain
 
 from quiesce.fsm.ports.outcome import BadValue, Refused
-from quiesce.fsm.tables.rollout import ErrorPolicy
+from quiesce.fsm.tables.rollout import OWN_FAILURES, ErrorPolicy
 from quiesce.participants.controller.controller import RlController
-from quiesce.participants.controller.delivery import Backoff
+from quiesce.participants.controller.delivery import Backoff, RunDelivery
 from quiesce.participants.controller.driver import BAD_TASK, RolloutDriver
+from quiesce.participants.controller.ledger import LedgerEntry
+from quiesce.participants.controller.loader import StepLoader
 from quiesce.participants.controller.restoring import GAVE_UP
 
 ADMIT_EVERY_S = 5.0
@@ -38,6 +40,7 @@ class RolloutPump:
     """
 
     _stop_error: type[Refused] = Refused
+    _task_noun = "prompt"
 
     def __init__(
         self,
@@ -56,7 +59,9 @@ class RolloutPump:
             )
         self.rl, self.concurrency, self.max_open_groups = rl, concurrency, max_open_groups
         self._backoff = Backoff(send_attempts, retry_delay_s, sleep)
-        self._driver = RolloutDriver(rl, self._backoff, self._on_hold)
+        self._driver = RolloutDriver(
+            rl, self._new_delivery(), self._backoff, self._on_hold, self._describe_task
+        )
         self._running: dict[str, asyncio.Task[None]] = {}
         self._changes = rl.bell
         self._samples = rl.group_size
@@ -135,7 +140,16 @@ class RolloutPump:
             task.cancel()
 
     def _error_policy(self) -> ErrorPolicy:
-        return self.rl._error_policy()
+        return ErrorPolicy(OWN_FAILURES if self.rl.keeps_errors else frozenset())
+
+    def _new_delivery(self) -> RunDelivery:
+        return RunDelivery(self.rl, self._backoff)
+
+    def _describe_task(self, entry: LedgerEntry) -> str:
+        """Name a rollout's task for a message, which must not quote the prompt (W29)."""
+        if isinstance(self.rl.loader, StepLoader):
+            return self.rl.loader.describe(entry.prompt)
+        return f"{self._task_noun} {entry.prompt}"
 
     def _on_hold(self, rollout_id: str) -> None:  # noqa: ARG002
         self._changes.notify()

@@ -6,6 +6,7 @@ from collections.abc import Collection, Iterable
 
 from attrs import frozen
 
+from quiesce.participants.cancellation import CallCanceller
 from quiesce.participants.controller.costs import Costs
 from quiesce.participants.controller.ledger import RolloutLedger
 from quiesce.participants.gym.protocol.wire import RunReply, capture_key
@@ -38,6 +39,7 @@ class Recoveries:
         self._costs = costs
         self._pending: dict[str, list[tuple[int, str]]] = {}  # by rollout: run numbers and causes
         self.unreachable = frozenset[str]()
+        self.holds = CallCanceller()  # the waits of failures for evidence, which a loss ends (O3)
 
     def resubmitted(self, rollout_id: str, run: int, cause: str) -> None:
         """Record that the rollout was sent again, as run number `run`, because of `cause`."""

@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import json
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from functools import partial
 from typing import Any
 
@@ -13,20 +14,29 @@ from attrs import evolve
 from quiesce.batch.provenance import models_of, sampling_of
 from quiesce.batch.results_file import ResultsFile
 from quiesce.batch.rollout_result import DERIVED_MARKS, MARKS, RolloutResult
+from quiesce.batch.settings import BatchSettings
 from quiesce.batch.task_log import TaskLog
 from quiesce.fsm.ports.logs import counted, logger
 from quiesce.fsm.tables.rollout import POLICIES
 from quiesce.jobs.checks.model_check import describe_mismatch
 from quiesce.jobs.errors import JobError
 from quiesce.jobs.lifecycle.runtime import Runtime
-from quiesce.jobs.playing.controllers import JobController, JobPump
+from quiesce.jobs.playing.controllers import (
+    ControllerSettings,
+    JobController,
+    JobPump,
+    ResultSink,
+    SourceKind,
+    TaskSource,
+)
 from quiesce.jobs.results import assemble, has_reward
 from quiesce.participants.controller import training_rows
+from quiesce.participants.controller.controller import NewGroup
 from quiesce.participants.controller.evidence import MIN_TASKS_ONCE_WORKING
 from quiesce.participants.controller.ledger import LedgerEntry
 from quiesce.participants.controller.marks import count_replies, marks_of
 from quiesce.participants.controller.restoring import GymPart
-from quiesce.participants.controller.state import Found, Loaded, Records
+from quiesce.participants.controller.state import Found, Records
 from quiesce.participants.data_plane.packed import get_packed
 from quiesce.participants.data_plane.plane import CAPTURE, TRAIN, Row
 from quiesce.participants.data_plane.row_index import RowsDamaged
@@ -53,7 +63,38 @@ MAX_FALSE_STARTS = 8
 CLEANUP_EVERY_S = 0.05
 
 
-class ResultCollector(JobController):
+class _FileTasks(TaskSource):
+    """Names each group after its task's index, and gives it the samples that the task lacks."""
+
+    loader: TaskLog
+
+    def __init__(self, tasks: TaskLog, samples_to_play: Callable[[int], Sequence[int]]) -> None:
+        super().__init__(tasks, SourceKind.TASK_FILE)
+        self._samples_to_play = samples_to_play
+        self._unused_runs: dict[str, int] = {}  # the first such number of each restored group
+
+    def group_for(self, prompt: int, usual: NewGroup) -> NewGroup:  # noqa: ARG002
+        name = f"p{prompt}"
+        # Servers refuse the run numbers of a restored group that had the same name.
+        return NewGroup(name, self._samples_to_play(prompt), self._unused_runs.get(name, 0))
+
+    def position_of(self, number: int) -> int:
+        return self.loader.position(number)
+
+    async def flush(self) -> None:
+        await self.loader.flush()
+
+    @contextlib.contextmanager
+    def loading(self, rl: JobController, saved: Records, found: Found | None) -> Iterator[None]:  # noqa: ARG002
+        yield
+        gym = GymPart.read(found.gym if found else {})
+        runs = [(entry.attempt_index, entry.rollout_id) for entry in rl.ledger.entries()]
+        for name, part in {**gym.continuations, **gym.finished}.items():
+            runs.append((part["attempt_index"] + 1, name))  # A restore renumbers it (R3).
+        self._unused_runs = {name.rpartition("_g")[0]: run + 1 for run, name in sorted(runs)}
+
+
+class ResultCollector(ResultSink):
     """Sends out the tasks of `quiesce run`, and writes each finished one to the results file.
 
     An agent's error counts as a result, because retrying until it works would flatter the agent.
@@ -64,128 +105,124 @@ class ResultCollector(JobController):
     """
 
     def __init__(
-        self, runtime: Runtime, tasks: TaskLog, samples: int, *, agent_digest: str, keep_going: bool
+        self,
+        runtime: Runtime,
+        tasks: TaskLog,
+        settings: BatchSettings,
+        on_reply: Callable[[RunReply], None],
+        *,
+        keep_going: bool,
     ) -> None:
-        super().__init__(
+        result_row = partial(_result_row, settings.agent_digest())
+        super().__init__(training_rows.takes_packed_rows(result_row))
+        policy = evolve(
+            POLICIES["return"], stops=not keep_going, waits_for_start=False, trusts_samples=False
+        )
+        self.rl = JobController(
             runtime.plane,
             runtime.barrier,
             runtime.gym,
-            tasks,
-            group_size=samples,
-            assemble=training_rows.takes_packed_rows(partial(_result_row, agent_digest)),
-            keep_rollouts=runtime.root / archive.FOLDER,
-            policy=evolve(
-                POLICIES["return"],
-                stops=not keep_going,
-                waits_for_start=False,
-                trusts_samples=False,
+            source=_FileTasks(tasks, self._samples_to_play),
+            sink=self,
+            settings=ControllerSettings(
+                group_size=settings.samples,
+                policy=policy,
+                archive=runtime.root / archive.FOLDER,
+                trained=settings.trained(),
             ),
         )
         self._tasks = tasks
-        self._has_worked, self._false_starts = False, 0
-        self.renames_model = False
-        self.on_reply: Callable[[RunReply], None] = lambda _: None
+        self._has_worked = False
+        self._false_starts = 0
+        self._renames_model = settings.model_name is not None
+        self._on_reply = on_reply
         self._withheld: dict[str, str] = {}  # the cause of each group's false start
         self._restored: set[str] = set()  # rollouts that continue, and have not ended yet
-        self._unused_runs: dict[str, int] = {}  # the first such number of each restored group
-
-    async def load(self, state: Records | None, found: Found | None) -> Loaded:
-        loaded = await super().load(state, found)
-        gym = GymPart.read(found.gym if found else {})
-        runs = [(entry.attempt_index, entry.rollout_id) for entry in self.ledger.entries()]
-        for name, saved in {**gym.continuations, **gym.finished}.items():
-            runs.append((saved["attempt_index"] + 1, name))  # A restore renumbers it (R3).
-        self._unused_runs = {name.rpartition("_g")[0]: run + 1 for run, name in sorted(runs)}
-        return loaded
 
     async def collect(self, results: ResultsFile, concurrency: int) -> None:
         """Play all tasks that have no results. Call it after the restore."""
         self._results = results
         await self._drop_stale_groups()
-        self._tasks.mark_in_progress(entry.prompt for entry in self.ledger.entries())
+        self._tasks.mark_in_progress(entry.prompt for entry in self.rl.ledger.entries())
         self._restored = set(self.continuing(results))
         open_groups = 2 * concurrency + MIN_TASKS_ONCE_WORKING
-        pump = JobPump(self, concurrency=concurrency, max_open_groups=open_groups)
+        pump = JobPump(self.rl, concurrency=concurrency, max_open_groups=open_groups)
         await self._play_all(pump)
-        while self.ledger.unfinished():  # Their rows were found damaged after the pump had ended.
+        while (
+            self.rl.ledger.unfinished()
+        ):  # Their rows were found damaged after the pump had ended.
             await self._play_all(pump)
-        self.model_check.warn_of_unused()
-        await self.tend()
+        self.rl.model_check.warn_of_unused()
+        await self.rl.tend()
 
     async def _play_all(self, pump: JobPump) -> None:
         async with asyncio.TaskGroup() as tasks:
             pumping = tasks.create_task(pump.run())
-            pumping.add_done_callback(lambda _: self.bell.notify())
+            pumping.add_done_callback(lambda _: self.rl.bell.notify())
             while not pumping.done():
                 if groups := [
-                    group for group in self.replay.buffered if group not in self._withheld
+                    group for group in self.rl.replay.buffered if group not in self._withheld
                 ]:
                     await self._write_finished(groups)
                 else:
-                    await self.bell.next_event().wait()
+                    await self.rl.bell.next_event().wait()
         if self._withheld and not self._has_worked and not self._results.finished:
             raise JobError(next(iter(self._withheld.values())))
-        if self.replay.buffered:
-            await self._write_finished(self.replay.buffered)
-
-    async def _wait_for_server(self, entry: LedgerEntry) -> str:
-        await self._tasks.flush()
-        return await super()._wait_for_server(entry)
+        if self.rl.replay.buffered:
+            await self._write_finished(self.rl.replay.buffered)
 
     def continuing(self, results: ResultsFile) -> list[str]:
         """Return the rollouts that a restore has brought back, and that are still needed."""
         return [
             entry.rollout_id
-            for entry in self.ledger.entries()
+            for entry in self.rl.ledger.entries()
             if entry.unfinished
             and not entry.starts_fresh
             and entry.prompt not in results.finished
             and not self._tasks.misread.has_wrong_rollouts(entry.prompt)
         ]
 
-    async def keep(self, request: RunRequest, reply: RunReply) -> None:
+    async def accept(self, request: RunRequest, reply: RunReply) -> bool:
         """Record a finished rollout's reply. Raises JobError if the models' names seem wrong."""
         # A restored rollout may have made its calls before the names were corrected.
         may_be_stale = reply.rollout_id in self._restored and _is_false_start(reply)
         renamed = await self._wrongly_renamed(reply)
         self._restored.discard(reply.rollout_id)
         if may_be_stale or renamed:
-            await self.start_over(request, FALSE_START, counted=False)
-            if renamed and self.renames_model and not self.model_check.trained.names:
+            await self.rl.start_over(request, FALSE_START, counted=False)
+            if renamed and self._renames_model and not self.rl.settings.trained.names:
                 raise JobError(
                     f"The agent calls several models, {sorted(renamed)}, and --model-name has "
                     "replaced them all, so the model may have judged itself. That rollout is not "
                     "scored. Name the one to replace with --trained-model, or pass "
                     "--trained-model '*' for all."
                 )
-            return
-        self.on_reply(reply)
-        await super().keep(request, reply)
-        self._check_names(reply)
+            return False
+        self._on_reply(reply)
+        return True
 
     async def _wrongly_renamed(self, reply: RunReply) -> set[str]:
         """Return the model names that --model-name has replaced, if one may be a judge's."""
-        if reply.is_outage or not (self.renames_model or reply.rollout_id in self._restored):
+        if reply.is_outage or not (self._renames_model or reply.rollout_id in self._restored):
             return set()
         try:
-            calls = await get_packed(self.plane, CAPTURE, reply.rows)
+            calls = await get_packed(self.rl.plane, CAPTURE, reply.rows)
         except KeyError:  # The rollout starts over when its row is built.
             return set()
         names = {str(call["model"]) for call in calls.values() if SENT_MODEL in call}
-        trained = self.model_check.trained
+        trained = self.rl.settings.trained
         are_right = all(map(trained.includes, names)) if trained.names else len(names) < 2
         return set() if are_right else names
 
-    async def drop(self, group: str, reason: str, *, put_back: bool = False) -> None:
-        """Give up on one task's rollouts, and write their results, with unfinished ones as failed.
-
-        `reason` explains a failure that has no error of its own. `put_back` queues the task again.
-        """
-        members = [entry for entry in self.ledger.group(group) if not entry.is_closed]
+    async def before_drop(self, group: str, reason: str) -> None:
+        """Write the results of a task that is given up, with its unfinished rollouts as failed."""
+        if reason in (ALREADY_FINISHED, FALSE_START, MISREAD):
+            return
+        members = [entry for entry in self.rl.ledger.group(group) if not entry.is_closed]
         try:
-            sealed = await self._training_rows(e.row_key for e in members if e.needs_row)
+            sealed = await self.rl.read_rows(e.row_key for e in members if e.needs_row)
         except RowsDamaged:
-            await self.drop(group, reason, put_back=put_back)
+            await self.before_drop(group, reason)
             return
         if members:
             rows = []
@@ -196,12 +233,11 @@ class ResultCollector(JobController):
                 )
             self._write(group, rows)
             await self._results.flush()
-        await super().drop(group, reason, put_back=put_back)
 
     async def _drop_stale_groups(self) -> None:
         """Discard the restored groups that have results, a false start or a misread task."""
-        entries = [entry for entry in self.ledger.entries() if not entry.is_closed]
-        rows = await self.plane.get_rows(
+        entries = [entry for entry in self.rl.ledger.entries() if not entry.is_closed]
+        rows = await self.rl.plane.get_rows(
             TRAIN, [entry.row_key for entry in entries if entry.needs_row]
         )
         stale = {e.group: FALSE_START for e in entries if FALSE_START in rows.get(e.rollout_id, ())}
@@ -210,61 +246,53 @@ class ResultCollector(JobController):
         if count := len(misread - stale.keys()):
             log.warning("Starting over %s that an earlier release misread.", counted(count, "task"))
         for group, reason in (dict.fromkeys(misread, MISREAD) | stale).items():
-            await super().drop(group, reason)
+            await self.rl.drop(group, reason)
         # A task that is played again gets the same group name, so its old group must be gone.
-        await self.tend()
-        while any(entry.is_closed for entry in self.ledger.entries()):
+        await self.rl.tend()
+        while any(entry.is_closed for entry in self.rl.ledger.entries()):
             await asyncio.sleep(CLEANUP_EVERY_S)
-            await self.tend()
+            await self.rl.tend()
 
     def _is_needed(self, entry: LedgerEntry) -> bool:
         """Return whether a restored rollout's group has the samples that its task lacks."""
-        samples = [member.generation for member in self.ledger.group(entry.group)]
+        samples = [member.generation for member in self.rl.ledger.group(entry.group)]
         return self._results.accepts(entry.prompt, samples)
 
-    def _check_names(self, reply: RunReply) -> None:
+    def after_archive(self, reply: RunReply) -> None:
         """Withhold a false start's task, and raise JobError if there are only false starts."""
         if not _is_false_start(reply):
             self._has_worked |= bool(reply.turns) or reply.error is None
             if self._has_worked and self._withheld:
                 self._withheld.clear()
-                self.bell.notify()
+                self.rl.bell.notify()
         elif not (self._has_worked or self._results.finished):
             self._false_starts += 1
-            message = describe_mismatch(self.model_check.trained.names, reply.other_models)
+            message = describe_mismatch(self.rl.settings.trained.names, reply.other_models)
             if self._false_starts >= MAX_FALSE_STARTS:
                 raise JobError(message)
-            if entry := self.ledger.get(reply.rollout_id):
+            if entry := self.rl.ledger.get(reply.rollout_id):
                 self._withheld[entry.group] = message
 
-    def _group_name(self, number: int, prompt: int) -> str:  # noqa: ARG002
-        """Name a task's group of rollouts after the task's index `prompt`, such as `p7`."""
-        return f"p{prompt}"
-
-    def _first_run(self, group: str) -> int:
-        # Servers refuse the run numbers of a restored group that had the same name.
-        return self._unused_runs.get(group, 0)
-
-    def _generations(self, prompt: int) -> Sequence[int]:
+    def _samples_to_play(self, prompt: int) -> Sequence[int]:
         return self._results.samples_to_play(prompt)
 
     async def _write_finished(self, groups: Sequence[str]) -> None:
         """Write these groups' results to disk, then release their rows from the data plane."""
-        step = self.step + 1
-        await self.claim(step, groups)
+        step = self.rl.step + 1
+        await self.rl.claim(step, groups)
         try:
-            rows = await self.rows(step)
+            rows = await self.rl.rows(step)
         except RowsDamaged:
             return
-        self.model_check.add(rows.values())
+        self.rl.model_check.add(rows.values())
         for group in groups:
-            self._write(group, [rows[entry.rollout_id] for entry in self.ledger.group(group)])
+            self._write(group, [rows[entry.rollout_id] for entry in self.rl.ledger.group(group)])
         await self._results.flush()
-        await self.commit(step, partial(asyncio.sleep, 0))
+        await self.rl.commit(step, partial(asyncio.sleep, 0))
 
     def _write(self, group: str, rows: Sequence[Row]) -> None:
         """Append one task's result rows to the results file, unless it has them already."""
-        members = self.ledger.group(group)
+        members = self.rl.ledger.group(group)
         index = members[0].prompt
         if index in self._results.finished:
             return

@@ -12,26 +12,27 @@ from typing import Any
 from attrs import evolve
 
 from quiesce.batch.agent_errors import AgentErrors
+from quiesce.batch.fork import scratch_controller
 from quiesce.batch.settings import BatchSettings
 from quiesce.jobs.launching.local_launcher import LocalLauncher
-from quiesce.jobs.playing.controllers import JobController
+from quiesce.jobs.playing.controllers import (
+    ControllerSettings,
+    ResultSink,
+)
 from quiesce.jobs.playing.side_rollouts import SideRollouts
 from quiesce.jobs.results import Rollout
-from quiesce.participants.controller.steps import StepLoader
-from quiesce.participants.data_plane.barrier import AsyncBarrier
 from quiesce.participants.data_plane.memory import MemoryDataPlane
-from quiesce.participants.gym.protocol.wire import RunReply, RunRequest
+from quiesce.participants.gym.protocol.wire import RunReply
 
 STDIN = 0
 NO_TIME_LIMIT_S = 365 * 86_400.0  # None would leave a Harbor task its own limit.
 
 
-class _Controller(JobController):
-    last_reply: RunReply | None = None
+class _LastReply(ResultSink):
+    reply: RunReply | None = None
 
-    async def keep(self, request: RunRequest, reply: RunReply) -> None:
-        self.last_reply = reply
-        await super().keep(request, reply)
+    def after_archive(self, reply: RunReply) -> None:
+        self.reply = reply
 
 
 async def play_in_foreground(name: str, task: dict[str, Any], settings: BatchSettings) -> Rollout:
@@ -45,17 +46,17 @@ async def play_in_foreground(name: str, task: dict[str, Any], settings: BatchSet
     if settings.agent is not None:
         settings = evolve(settings, timeout_s=NO_TIME_LIMIT_S)
     plane = MemoryDataPlane()
+    sink = _LastReply()
     with tempfile.TemporaryDirectory(prefix="quiesce-run-") as root, _restoring_terminal():
         launcher = LocalLauncher(settings.specs(1), Path(root), is_interactive=True)
         async with launcher.connected(plane):
             await launcher.start()
-            parts = plane, AsyncBarrier(), launcher.gym, StepLoader()
             # A rollout that started over would pay again, and stop at each breakpoint again.
-            rl = _Controller(*parts, group_size=1, max_start_overs=0, max_outages=0)
-            rl.open_dispatch(frozenset())
+            limits = ControllerSettings(max_start_overs=0, max_outages=0)
+            rl = scratch_controller(plane, launcher, sink, limits)
             [[rollout]] = await SideRollouts(rl, 1).evaluate([task], 1, {}, raises=False)
-    if rl.last_reply is not None:
-        AgentErrors().add(evolve(rl.last_reply, rollout_id=name))
+    if sink.reply is not None:
+        AgentErrors().add(evolve(sink.reply, rollout_id=name))
     return rollout
 
 

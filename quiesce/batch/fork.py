@@ -11,11 +11,16 @@ from quiesce._query.bucket_archive import BucketArchive
 from quiesce.batch.settings import BatchSettings
 from quiesce.jobs.launching.local_launcher import LocalLauncher
 from quiesce.jobs.launching.servers import ServerSpec
-from quiesce.jobs.playing.controllers import JobController
+from quiesce.jobs.playing.controllers import (
+    ControllerSettings,
+    JobController,
+    ResultSink,
+    TaskSource,
+)
 from quiesce.jobs.playing.side_rollouts import SideRollouts, saved_history
 from quiesce.jobs.results import Group
 from quiesce.jobs.sandboxes import SAVE_POINTS
-from quiesce.participants.controller.steps import StepLoader
+from quiesce.participants.controller.loader import StepLoader
 from quiesce.participants.data_plane.barrier import AsyncBarrier
 from quiesce.participants.data_plane.memory import MemoryDataPlane
 from quiesce.participants.histories.archive import FOLDER
@@ -46,11 +51,22 @@ async def fork(
     parent, plane = await saved_history(folder, rollout_id, bucket), MemoryDataPlane()
     ForkPoint.of(parent, turn, actions)  # raises before any server starts
     async with scratch_servers(folder, settings.specs(1), plane) as servers:
-        parts = plane, AsyncBarrier(), servers.gym, StepLoader()
-        rl = JobController(*parts, group_size=1, keep_rollouts=folder / FOLDER)
-        rl.open_dispatch(frozenset())
-        side_rollouts = SideRollouts(rl, len(actions))
-        return await side_rollouts.fork(parent, turn, None, actions, raises=True)
+        rl = scratch_controller(
+            plane, servers, ResultSink(), ControllerSettings(archive=folder / FOLDER)
+        )
+        return await SideRollouts(rl, len(actions)).fork(parent, turn, None, actions, raises=True)
+
+
+def scratch_controller(
+    plane: MemoryDataPlane, servers: LocalLauncher, sink: ResultSink, settings: ControllerSettings
+) -> JobController:
+    """Return a controller that is never saved, for evaluations and forks."""
+    source = TaskSource(StepLoader())
+    rl = JobController(
+        plane, AsyncBarrier(), servers.gym, source=source, sink=sink, settings=settings
+    )
+    rl.open_dispatch(frozenset())
+    return rl
 
 
 @contextlib.asynccontextmanager

@@ -30,7 +30,6 @@ from quiesce.batch.task_log import TaskLog
 from quiesce.fsm.ports.daemons import to_daemon
 from quiesce.fsm.ports.logs import counted, logger
 from quiesce.fsm.ports.outcome import DAMAGED, Restored, SnapshotRejected
-from quiesce.jobs.checks.model_check import ModelCheck
 from quiesce.jobs.checks.replica_check import check_replicas
 from quiesce.jobs.cluster.settings import RayCluster
 from quiesce.jobs.errors import JobError
@@ -207,17 +206,9 @@ class BatchRun:
         tasks = TaskLog(self._tasks, self.folder)
         self._misread = tasks.misread
         collector = ResultCollector(
-            self._runtime,
-            tasks,
-            self._settings.samples,
-            agent_digest=self._settings.agent_digest(),
-            keep_going=self._keep_going,
+            self._runtime, tasks, self._settings, self._errors.add, keep_going=self._keep_going
         )
-        collector.renames_model = self._settings.model_name is not None
-        collector.on_reply = self._errors.add
-        collector.sent_mark.position_of = tasks.position
-        collector.model_check = ModelCheck(self._settings.trained())
-        engine = await self._runtime.open(collector)
+        engine = await self._runtime.open(collector.rl)
         self._settings.write(self.folder)
         await self._runtime.launcher.start()
         self._show(scan.describe())
@@ -230,7 +221,7 @@ class BatchRun:
         )
         self.has_opened_results = True
         with contextlib.closing(results), contextlib.closing(tasks):
-            begun = {entry.prompt for entry in collector.ledger.entries() if not entry.is_closed}
+            begun = {entry.prompt for entry in collector.rl.ledger.entries() if not entry.is_closed}
             begun.update(results.being_retried)
             await to_daemon(tasks.open, results.finished, begun, scan.chosen)
             if scan.chosen is not None:
@@ -243,7 +234,7 @@ class BatchRun:
                 self._capacity.check(left * self._settings.samples)
             self._report_start(len(collector.continuing(results)), restored)
             with self._write_summary_on_exit(collector):
-                async with self._retention.running(collector.archive):
+                async with self._retention.running(collector.rl.archive):
                     await self._collect(engine, collector, results, scan, scanning)
             await to_daemon(results.move_a_reward_to_the_start)
         if tasks.error is not None:
@@ -280,7 +271,7 @@ class BatchRun:
         progress = StatusLine(
             self.summary,
             total=lambda: scan.total,
-            turns=lambda: collector.costs.to_record().turns,
+            turns=lambda: collector.rl.costs.to_record().turns,
             waiting_calls=self._runtime.gym.count_waiting_calls,
         )
         async with self._runtime.running(engine, default_notices()), asyncio.TaskGroup() as group:
@@ -296,7 +287,7 @@ class BatchRun:
         try:
             yield
         finally:
-            self.costs = collector.costs.totals()
+            self.costs = collector.rl.costs.totals()
             with contextlib.suppress(OSError):  # a failure here must not hide the original error
                 self.summary.write(self.folder, self.costs)
 

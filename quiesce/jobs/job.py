@@ -9,7 +9,6 @@ import os
 from collections import deque
 from collections.abc import AsyncIterator, Callable, Iterable, Sequence
 from functools import partial
-from pathlib import Path
 from types import TracebackType
 from typing import Any, Literal, Self, cast
 
@@ -32,7 +31,6 @@ from quiesce.fsm.tables.job import JOB, JOB_STEP
 from quiesce.fsm.tables.rollout import POLICIES
 from quiesce.jobs.agents import Agent
 from quiesce.jobs.checks.capacity import Capacity
-from quiesce.jobs.checks.model_check import ModelCheck
 from quiesce.jobs.checks.replica_check import check_replicas
 from quiesce.jobs.cluster.settings import RayCluster, cluster_of
 from quiesce.jobs.launching.servers import server_specs
@@ -42,18 +40,25 @@ from quiesce.jobs.lifecycle.growth import CheckpointWarning
 from quiesce.jobs.lifecycle.runtime import Runtime, config_of, default_notices
 from quiesce.jobs.lifecycle.weights import paused_for_weights, set_policy_version
 from quiesce.jobs.options import AgentOptions, ConfigOptions, PolicyOptions
-from quiesce.jobs.playing.controllers import Steps
+from quiesce.jobs.playing.controllers import (
+    ControllerSettings,
+    JobController,
+    SourceKind,
+    TaskSource,
+    TrainingSink,
+)
 from quiesce.jobs.playing.group_filter import Keep
-from quiesce.jobs.playing.iterable_tasks import IterableController, IterableLoader
+from quiesce.jobs.playing.iterable_tasks import IterableLoader, IterableTasks
 from quiesce.jobs.playing.side_rollouts import SideRollouts, saved_history
+from quiesce.jobs.playing.steps import Steps
 from quiesce.jobs.playing.stream import Stream
-from quiesce.jobs.playing.stream_controller import StreamController, StreamLoader, VersionedLoader
+from quiesce.jobs.playing.stream_tasks import StreamSink, StreamTasks, VersionedLoader
 from quiesce.jobs.playing.task_reader import is_list, task_list
 from quiesce.jobs.reporting.step_log import DroppedGroups, StepLog
 from quiesce.jobs.reporting.step_metrics import Durations, group_metrics, timing_metrics
 from quiesce.jobs.results import Group, Rollout
 from quiesce.jobs.tools import Tools
-from quiesce.participants.controller.loader import IfOther
+from quiesce.participants.controller.loader import IfOther, StepLoader
 from quiesce.participants.controller.steps import Task
 from quiesce.participants.data_plane.participant import DataPlanePart
 from quiesce.participants.data_plane.plane import DataPlane
@@ -182,9 +187,9 @@ class Job:
         self._store: Store = (
             FolderStore(os.fspath(folder)) if isinstance(folder, str | os.PathLike) else folder
         )
-        self._group_size = _at_least(1, "group_size", group_size)
+        group_size = _at_least(1, "group_size", group_size)
         self._concurrency = _at_least(1, "concurrency", concurrency)
-        self._loaded_step = None if step is None else _at_least(0, "step", step)
+        step = None if step is None else _at_least(0, "step", step)
         check_choice("on_error", on_error, OnError)
         self._on_error = on_error
         if finite(to_builtins(failed_reward)) is None:
@@ -192,14 +197,14 @@ class Job:
         self._failed_reward = float(failed_reward)
         if timeout_s is not None and (finite(to_builtins(timeout_s)) or 0) <= 0:
             raise ValueError(f"timeout_s must be a positive number, not {timeout_s!r:.80}.")
-        self._trained = TrainedModels.of(trained_models)
-        self._sampling = checked_sampling(sampling)
+        trained = TrainedModels.of(trained_models)
+        parameters = checked_sampling(sampling)
         specs = server_specs(
             max_masked=max_masked,
             agent=agent, model=model, tools={} if tools is None else tools, api_key=api_key,
-            workers=_at_least(1, "workers", workers), trained_models=self._trained.names,
+            workers=_at_least(1, "workers", workers), trained_models=trained.names,
             agent_options=agent_options, policy_options=policy_options, timeout_s=timeout_s,
-            sampling=self._sampling, clock=clock,
+            sampling=parameters, clock=clock,
         )  # fmt: skip
         self._check_replicas = partial(check_replicas, model, api_key)
         cluster = cluster_of(cluster)
@@ -209,14 +214,23 @@ class Job:
                 "cluster=RayCluster(shared_folder=True)."
             )
         self._runtime = Runtime(self._store, specs, config_of(config), cluster, data_plane)
-        self._loader = None if tasks is None else _loader_of(tasks, epochs, if_other)
+        self._tasks = None if tasks is None else _stream_tasks(tasks, epochs, if_other)
         self._capacity = Capacity(agent, self._concurrency, workers, is_local=not cluster)
-        self._limits = {"max_start_overs": max_start_overs, "max_masked": max_masked}
+        self._settings = ControllerSettings(
+            group_size=group_size,
+            policy=POLICIES[on_error],
+            max_start_overs=max_start_overs,
+            max_masked=max_masked,
+            archive=self._runtime.root / FOLDER if keep_rollouts else None,
+            trained=trained,
+            sampling=parameters,
+            checkpoint_step=step,
+        )
         self._keep_rollouts, self._if_diverged = keep_rollouts, if_diverged
         self._retention = ArchiveRetention(keep_rollouts, self._store)
         self._checkpoint_warning = CheckpointWarning()
         self._participants, self._notices = list(participants), notices
-        self._step = self._loaded_step or 0
+        self._step = step or 0
         self._checkpoints = deque([self._step], maxlen=RETAINED_CHECKPOINTS)
         self._version = self._step  # the weights version that rollouts are labelled with
         self._play_task: asyncio.Task[Any] | None = None  # the task that called `play` last
@@ -296,7 +310,7 @@ class Job:
                 f"The next step is {self._step + 1}, not {step}. Loop from job.step + 1. If you "
                 "have loaded another checkpoint, pass its step to Job(step=...)."
             )
-        self._capacity.check(len(tasks) * self._group_size)
+        self._capacity.check(len(tasks) * self._settings.group_size)
         self._runtime.warn_if_version_is_unknown()
         self._play_task = asyncio.current_task()
         self._training.fire("play")
@@ -304,7 +318,7 @@ class Job:
         self._running.engine.requested_step = step
         try:
             groups = await source.groups(step, tasks)
-            dropped = source.rl.dropped_groups(step)
+            dropped = source.dropped_groups(step)
             # Save now, because the trainer may next block the event loop and so the periodic saves.
             await self._running.engine.save_step()
             await self._log_step(step, groups, dropped)
@@ -348,7 +362,7 @@ class Job:
             began_s = now_s()
             self._running.engine.requested_step = step
             groups = await source.groups(step, count, max_staleness, keep)
-            dropped = source.rl.dropped_groups(step)
+            dropped = source.dropped_groups(step)
             if groups or dropped:
                 await self._log_step(step, groups or [], dropped)
             if groups is None:
@@ -529,7 +543,7 @@ class Job:
             running.engine, lambda root: saved_history(root, name, self._retention.bucket)
         )
         self._runtime.warn_if_version_is_unknown()
-        n = self._group_size if n is None and actions is None else n
+        n = self._settings.group_size if n is None and actions is None else n
         raises = self._on_error != "return"
         return await running.side_rollouts.fork(parent, turn, n, actions, raises=raises)
 
@@ -555,11 +569,7 @@ class Job:
         await self._check_replicas()
         async with self._runtime as runtime, contextlib.AsyncExitStack() as stack:
             stack.callback(self._lifecycle.fire, "exit")
-            archive = runtime.root / FOLDER if self._keep_rollouts else None
-            source = self._source(archive)
-            source.rl.model_check = ModelCheck(self._trained)
-            source.rl.sampling = self._sampling
-            source.rl.durations = self._durations
+            source = self._source()
             engine = await runtime.open(
                 source.rl,
                 participants=self._participants,
@@ -633,26 +643,21 @@ class Job:
     def _is_running(self) -> bool:
         return self._lifecycle.state in ("running", "updating")
 
-    def _source(self, archive: Path | None) -> Steps | Stream:
-        """Build the object that plays the job's rollouts: `Stream` with a data set, else `Steps`.
-
-        Finished rollouts are written to the folder `archive`, if there is one.
-        """
+    def _source(self) -> Steps | Stream:
+        """Build what plays the job's rollouts: `Stream` with a data set, else `Steps`."""
         parts = self._runtime.plane, self._runtime.barrier, self._runtime.gym
-        options: dict[str, Any] = {
-            "group_size": self._group_size,
-            "keep_rollouts": archive,
-            "policy": POLICIES[self._on_error],
-            **self._limits,
-        }
-        if self._loader is None:
-            return Steps(*parts, concurrency=self._concurrency, **options)
-        kind = IterableController if isinstance(self._loader, IterableLoader) else StreamController
-        return Stream(kind(*parts, self._loader, **options), concurrency=self._concurrency)
+        controller = partial(JobController, *parts, settings=self._settings)
+        if (tasks := self._tasks) is not None:
+            rl = controller(source=tasks, sink=StreamSink(self._durations, tasks))
+            return Stream(rl, tasks, concurrency=self._concurrency)
+        loader = StepLoader()
+        source = TaskSource(loader, SourceKind.STEPS)
+        rl = controller(source=source, sink=TrainingSink(self._durations))
+        return Steps(rl, loader, concurrency=self._concurrency)
 
     async def _restore(self, runtime: Runtime, engine: Engine, source: Steps | Stream) -> None:
         """Restore the snapshot for the trainer's checkpoint, if any, and continue from its step."""
-        step = source.rl.checkpoint_step = self._loaded_step
+        step = self._settings.checkpoint_step
         chooses = step is not None and getattr(self._store, "unrestored", None)
 
         def up_to_step(anchor: Anchor) -> bool:
@@ -712,7 +717,7 @@ class Job:
         # If only the checkpoint survives a crash, a snapshot must know which groups it used.
         saves_first = isinstance(source, Stream)
         if isinstance(source, Stream):
-            await source.rl.prepare_checkpoint(trained)
+            await source.tasks.prepare_checkpoint(source.rl, trained)
 
         async def commit() -> None:
             if trained > self._checkpoints[-1]:
@@ -769,12 +774,11 @@ def _at_least(least: int, name: str, argument: object) -> int:
     return value
 
 
-def _loader_of(tasks: Iterable[Task], epochs: int | None, if_other: IfOther) -> StreamLoader:
+def _stream_tasks(tasks: Iterable[Task], epochs: int | None, if_other: IfOther) -> StreamTasks:
     if is_list(tasks):
-        return VersionedLoader(cast("Sequence[Task]", tasks), epochs, if_other)
-    return IterableLoader(
-        tasks, None if epochs is None else _at_least(1, "epochs", epochs), if_other
-    )
+        return StreamTasks(VersionedLoader(cast("Sequence[Task]", tasks), epochs, if_other))
+    epochs = None if epochs is None else _at_least(1, "epochs", epochs)
+    return IterableTasks(IterableLoader(tasks, epochs, if_other))
 
 
 def _check_not_paused(method: str) -> None:

@@ -24,7 +24,7 @@ ROWS = (
     Safeguard("participants/controller/evidence.py", "del self.held[suspect]", "pass",
               "O3: a stop for a bug does not sample a refused first call again",
               f"{OF_BLAME}::test_a_refused_first_call_stands_after_a_stop_for_another_cause"),
-    Safeguard("participants/controller/controller.py", "self._holds.interrupt_all()", "pass",
+    Safeguard("participants/controller/controller.py", "self.recoveries.holds.interrupt_all()", "pass",
               "O3: a held failure stays in the snapshots after its worker is lost",
               "tests/simulation/test_blame.py::test_a_held_failure_survives_the_loss_of_its_worker_and_then_a_crash"),
     Safeguard("quiesce/_servers/runs/resume.py", "if request.after_repair and", "if False and",

@@ -28,7 +28,7 @@ ROWS = (
     Safeguard(PUMPS, "if len(sent) > len(self._running):", "if False:",
               "W30: a restarted pump continues the rollouts in flight",
               f"{TESTS}/test_pumps.py::test_a_restarted_pump_continues_the_runs_in_flight"),
-    Safeguard("participants/controller/steps.py",
+    Safeguard("participants/controller/loader.py",
               "if number not in drawn]", "if number >= self.drawn]",
               "W30: an abandoned step restarts when it is requested again",
               f"{TESTS}/test_steps.py::test_a_dropped_group_is_restarted_when_the_step_is_played_again"),

@@ -27,7 +27,7 @@ ROWS = (
     Safeguard("participants/controller/training_queue.py", "if step < committed:", "if False:",
               "R12: a snapshot that cannot be restored causes a warning",
               f"{ANCHORS}::test_every_snapshot_that_cannot_be_restored_is_warned_about"),
-    Safeguard(f"{CONTROLLER}/steps.py", "self.rl.losses.step_requested(step)", "pass",
+    Safeguard(f"{CONTROLLER}/steps.py", "self._rl.losses.step_requested(step)", "pass",
               "R13: a discarded step is counted before it is played again",
               f"{ANCHORS}::test_a_discarded_step_counts_as_redone_if_the_trainer_plays_it_again"),
     Safeguard("participants/controller/restoring.py", "    if entry.starts_fresh:", "    if False:",

@@ -59,9 +59,7 @@ JOB_BUGS = {
         (ServiceHealth.status, "await probe()", "await probe() if self.failed_status else 500")
     ],
     "wrong result: model status 500": [(ServiceHealth.status, "await probe()", "200")],
-    "slow job": [
-        (Job._source, "Steps(*parts, concurrency=self._concurrency", "Steps(*parts, concurrency=1")
-    ],
+    "slow job": [(Job._source, "loader, concurrency=self._concurrency", "loader, concurrency=1")],
 }
 
 

@@ -11,8 +11,6 @@ from collections.abc import AsyncIterator, Coroutine, Iterable, Sequence
 from pathlib import Path
 from typing import Any, TypeVar
 
-from attrs import evolve
-
 from quiesce._query.search import read
 from quiesce._testing.drill.report import Crash
 from quiesce._testing.drill.servers import POLL_S, DrillServers
@@ -23,13 +21,18 @@ from quiesce.jobs.errors import JobError
 from quiesce.jobs.launching.local_launcher import LocalLauncher
 from quiesce.jobs.launching.servers import ServerSpec
 from quiesce.jobs.lifecycle.runtime import Runtime, config_of
-from quiesce.jobs.playing.controllers import JobController, JobPump
-from quiesce.participants.controller.ledger import LedgerEntry
+from quiesce.jobs.playing.controllers import (
+    ControllerSettings,
+    JobController,
+    JobPump,
+    ResultSink,
+    TaskSource,
+)
 from quiesce.participants.controller.loader import ListLoader
 from quiesce.participants.controller.steps import Task
 from quiesce.participants.controller.training_rows import keys_by_rollout
 from quiesce.participants.data_plane.plane import CAPTURE, Row
-from quiesce.participants.gym.protocol.wire import RunReply, RunRequest
+from quiesce.participants.gym.protocol.wire import RunReply
 from quiesce.participants.histories.history import History
 from quiesce.storage.folder.store import FolderStore
 from quiesce.storage.journal.reply import call_number
@@ -42,32 +45,31 @@ MAX_OUTAGES = 2  # of one rollout
 PATIENCE_S = 10.0
 
 
-class _DrillController(JobController):
+class _DrillRollouts(ResultSink):
     """Keeps the reply of each rollout, with its journal, in place of a training row."""
 
+    needs_journals = True
+
     def __init__(self, runtime: Runtime, tasks: Sequence[Task]) -> None:
-        parts = (runtime.plane, runtime.barrier, runtime.gym, ListLoader(tasks))
-        super().__init__(
-            *parts,
-            group_size=1,
-            max_start_overs=2,
-            assemble=self._keep_reply,
-            policy=ErrorPolicy(OWN_FAILURES),
-        )
+        super().__init__(self._keep_reply)
+        parts = runtime.plane, runtime.barrier, runtime.gym
+        source = TaskSource(ListLoader(tasks))
+        settings = ControllerSettings(max_start_overs=2, policy=ErrorPolicy(OWN_FAILURES))
+        self.rl = JobController(*parts, source=source, sink=self, settings=settings)
         self._replies: dict[str, RunReply] = {}
         self.captured: dict[str, dict[str, Row]] = {}
         self._outages = Counter[str]()
 
     async def add(self, index: int) -> str:
         """Add a rollout of the task at this index, and return its id."""
-        self.loader.put_back(index)
-        group = await self.draw()
+        self.rl.loader.put_back(index)
+        group = await self.rl.draw()
         assert group is not None
-        return self.ledger.group(group)[0].rollout_id
+        return self.rl.ledger.group(group)[0].rollout_id
 
     async def play(self, rollout_id: str) -> RunReply:
         """Play a rollout to its end. Raises JobError if it is given up."""
-        pump = JobPump(self, concurrency=1, max_open_groups=1)
+        pump = JobPump(self.rl, concurrency=1, max_open_groups=1)
         try:
             await pump.run([rollout_id.partition("_")[0]])
         except ExceptionGroup as group:
@@ -76,14 +78,11 @@ class _DrillController(JobController):
             raise JobError(pump.last_refusal or f"{rollout_id} kept starting over. See the log.")
         return self._replies[rollout_id]
 
-    async def keep(self, request: RunRequest, reply: RunReply) -> None:
+    def after_archive(self, reply: RunReply) -> None:
         """Raise JobError in an outage, which a job would wait out."""
-        self._outages[request.rollout_id] += reply.is_outage
-        if self._outages[request.rollout_id] >= MAX_OUTAGES:
+        self._outages[reply.rollout_id] += reply.is_outage
+        if self._outages[reply.rollout_id] >= MAX_OUTAGES:
             raise JobError(f"The drill cannot play a rollout, because {reply.error}")
-
-    def _request(self, entry: LedgerEntry) -> RunRequest:
-        return evolve(super()._request(entry), with_journal=True)
 
     def _keep_reply(self, calls: Sequence[Row], reply: RunReply) -> dict[str, Any]:
         self._replies[reply.rollout_id] = reply
@@ -109,7 +108,8 @@ class Drill:
         await self._stack.enter_async_context(runtime)
         assert isinstance(runtime.launcher, LocalLauncher)
         self._supervisor = runtime.launcher.supervisor
-        self._rl = _DrillController(runtime, self._tasks)
+        self._rollouts = _DrillRollouts(runtime, self._tasks)
+        self._rl = self._rollouts.rl
         self._engine = await runtime.open(self._rl)
         await runtime.launcher.start()
         await self._engine.restore(if_none="start")
@@ -119,8 +119,8 @@ class Drill:
 
     async def play(self, index: int) -> History:
         """Play the task at this index without a crash."""
-        reply = await self._rl.play(await self._rl.add(index))
-        return History.of_reply(reply, rows=self._rl.captured[reply.rollout_id])
+        reply = await self._rollouts.play(await self._rollouts.add(index))
+        return History.of_reply(reply, rows=self._rollouts.captured[reply.rollout_id])
 
     async def crash_at(self, call: int) -> list[Crash]:
         """Play each task up to this model call, kill the servers, restore, and play to the end.
@@ -136,7 +136,7 @@ class Drill:
         histories = await to_daemon(lambda: list(read(self._root)))
         saved = {history.rollout_id: history for history in histories}
         await self.start()
-        async with _running(map(self._rl.play, live)) as playing:
+        async with _running(map(self._rollouts.play, live)) as playing:
             replies = await asyncio.gather(*playing)
         crashes = []
         for reply in replies:
@@ -190,9 +190,9 @@ class Drill:
         """Play a task until it waits at a model call forever, or else return why it never does."""
         while True:
             async with drawing:
-                name = await self._rl.add(index)
+                name = await self._rollouts.add(index)
             self._servers.stop_at(name, call)
-            history = History.of_reply(await self._rl.play(name))
+            history = History.of_reply(await self._rollouts.play(name))
             if history.error is not None and not self._servers.has_stopped(name):
                 raise JobError(f"Task {index} fails even without a crash: {history.error}")
             if not (made := model_calls(history)):

@@ -173,10 +173,9 @@ class Runtime:
         )
         self._stack.push_async_callback(engine.close)
         await engine.open()
-        if isinstance(self._store, FolderStore) and self._store._root.key:
-            rl.finished_journals = None  # A journal can run code, and the archive is not signed.
-        rl.sent_mark.open(self.root, modes_for(getattr(self._store, "access", "private")).file)
-        self._stack.callback(rl.sent_mark.close)
+        is_signed = isinstance(self._store, FolderStore) and bool(self._store._root.key)
+        mode = modes_for(getattr(self._store, "access", "private")).file
+        self._stack.enter_context(rl.using_root(self.root, mode, is_signed=is_signed))
         return engine
 
     async def restore(self, engine: Engine, **options: Any) -> Restored:

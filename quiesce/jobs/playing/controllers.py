@@ -1,15 +1,16 @@
-"""The controller of a job, and the rollouts of a synchronous trainer."""
+"""The controller of a job, and what each entry point gives it: a source, a sink and settings."""
 
+# ruff: noqa: ARG002  The default methods of a source and a sink ignore their arguments.
 from __future__ import annotations
 
 import asyncio
 import contextlib
+import enum
 import json
 from collections import Counter, defaultdict
-from collections.abc import Collection, Iterable, Mapping, Sequence
-from functools import partial
+from collections.abc import AsyncIterator, Collection, Iterable, Iterator, Mapping, Sequence
 from pathlib import Path
-from typing import Any
+from typing import Any, final
 
 from attrs import evolve, field, frozen
 
@@ -25,24 +26,25 @@ from quiesce.jobs.playing.finished_journals import FinishedJournals
 from quiesce.jobs.playing.pacing import Pacer
 from quiesce.jobs.playing.sent_mark import SentMark
 from quiesce.jobs.reporting.discards import Discards
-from quiesce.jobs.reporting.step_log import DISCARDED_REASONS, DroppedGroups, LoggedRollout
+from quiesce.jobs.reporting.step_log import DISCARDED_REASONS, LoggedRollout
 from quiesce.jobs.reporting.step_metrics import Durations
-from quiesce.jobs.results import Group, Rollout, as_played, assemble, groups_of
+from quiesce.jobs.results import Rollout, assemble
 from quiesce.participants.controller.bookkeeping import LazyRecords
-from quiesce.participants.controller.controller import RlController
+from quiesce.participants.controller.controller import NewGroup, RlController
 from quiesce.participants.controller.costs import capture_keys, count_tokens
-from quiesce.participants.controller.dispatch import DispatchGate
+from quiesce.participants.controller.delivery import RunDelivery
+from quiesce.participants.controller.dispatch import DispatchGate, GymCalls
 from quiesce.participants.controller.ledger import BAD_RESULT, MASKED, LedgerEntry
-from quiesce.participants.controller.loader import OtherDataSet
+from quiesce.participants.controller.loader import Loader, OtherDataSet
 from quiesce.participants.controller.pumps import RolloutPump
-from quiesce.participants.controller.restoring import GAVE_UP, OTHER_PROMPTS, ROWS_DAMAGED
-from quiesce.participants.controller.results import end_columns
+from quiesce.participants.controller.restoring import GAVE_UP, ROWS_DAMAGED
+from quiesce.participants.controller.results import Assemble, end_columns
 from quiesce.participants.controller.state import Found, Loaded, Records, RlCut
-from quiesce.participants.controller.steps import StepRollouts, Task
+from quiesce.participants.controller.steps import Task
 from quiesce.participants.controller.training_rows import keys_by_rollout
 from quiesce.participants.data_plane.log_plane import LogDataPlane
 from quiesce.participants.data_plane.packed import PackedRow, get_packed
-from quiesce.participants.data_plane.plane import CAPTURE, TRAIN, Row
+from quiesce.participants.data_plane.plane import CAPTURE, TRAIN, Barrier, DataPlane, Row
 from quiesce.participants.data_plane.row_index import RowsDamaged
 from quiesce.participants.gym.client.job_coordinator import JobCoordinator
 from quiesce.participants.gym.protocol import ends, wire
@@ -61,13 +63,139 @@ _BIAS = (
     " The failed sample counts in job.metrics(), but training never penalizes it. Pass "
     'on_error="return" to the Job to receive such rollouts.'
 )
-# Each kind of job has its own key in the state of its loader.
-_KINDS = {
-    "steps": "job.play()",
-    "items_read": "job.stream() with an iterable of tasks",
-    "versions": "job.stream()",
-    "task_file_drawn": "`quiesce run`",
-}
+
+
+@frozen(kw_only=True)
+class ControllerSettings:
+    """The settings of a `JobController`. `RlController` describes the limits.
+
+    Attributes:
+        archive: The folder for the histories of finished runs, if they are retained.
+        sampling: The job's sampling parameters. Snapshots record them, to notice a change.
+        checkpoint_step: The step of the trainer's checkpoint, if the trainer has said so. It is
+            ahead of the snapshot after a crash between the two.
+    """
+
+    group_size: int = 1
+    policy: ErrorPolicy = POLICIES["return"]
+    max_start_overs: int = 8
+    max_masked: int = 0
+    max_outages: int = 64
+    archive: Path | None = None
+    trained: TrainedModels = field(factory=TrainedModels)
+    sampling: Parameters = field(factory=dict)
+    checkpoint_step: int | None = None
+
+
+class SourceKind(enum.Enum):
+    """The API through which a job gets its tasks. Only the same one can continue its snapshots."""
+
+    STEPS = "job.play()"
+    ITERABLE = "job.stream() with an iterable of tasks"
+    LIST = "job.stream()"
+    TASK_FILE = "`quiesce run`"
+    OTHER = "another trainer"
+
+    @classmethod
+    def decode(cls, saved_loader: Mapping[str, Any]) -> SourceKind:
+        """Recognize a saved loader by its keys, because the stored format does not name it."""
+        kinds = {
+            "steps": cls.STEPS,
+            "items_read": cls.ITERABLE,
+            "versions": cls.LIST,
+            "task_file_drawn": cls.TASK_FILE,
+        }
+        return next((kind for key, kind in kinds.items() if key in saved_loader), cls.OTHER)
+
+
+class TaskSource:
+    """Where a controller's tasks come from. By default, it plays whatever its loader draws."""
+
+    def __init__(self, loader: Loader, kind: SourceKind = SourceKind.OTHER) -> None:
+        self.loader = loader
+        self.kind = kind
+
+    def reading(self) -> contextlib.AbstractContextManager[None]:
+        """Enclose each draw. If it suppresses an error, no group is drawn."""
+        return contextlib.nullcontext()
+
+    def group_for(self, prompt: int, usual: NewGroup) -> NewGroup:
+        return usual
+
+    def position_of(self, number: int) -> int:
+        """Return the place of the group `p<number>` in the order in which groups are first sent."""
+        return number
+
+    async def flush(self) -> None:
+        """Make the drawn tasks durable. It is called before a run is sent."""
+
+    def task_of(self, entry: LedgerEntry) -> Task:
+        return self.loader.task(entry.prompt)
+
+    def columns(self, entry: LedgerEntry) -> Row:
+        """Return the columns to add to a rollout's training row."""
+        return {}
+
+    async def to_play_again(self, rl: JobController, damaged: Collection[str]) -> Collection[str]:
+        """Return the rollouts that must start over, given those whose rows are damaged."""
+        return damaged
+
+    def records(self, rl: JobController) -> Records:
+        """Return what a snapshot saves besides the loader's position."""
+        return {}
+
+    @contextlib.contextmanager
+    def loading(self, rl: JobController, saved: Records, found: Found | None) -> Iterator[None]:
+        """Parse `saved` before the controller loads, and adopt it only if that has succeeded."""
+        yield
+
+
+class ResultSink:
+    """What an entry point does with results. By default, they wait as rows until they are claimed.
+
+    Attributes:
+        assemble: Builds a rollout's row.
+        needs_journals: Whether replies must have their journals even without an archive.
+    """
+
+    needs_journals = False
+
+    def __init__(self, assemble: Assemble = assemble) -> None:
+        self.assemble = assemble
+
+    def on_send(self, entry: LedgerEntry) -> None:
+        """Note that a rollout's run is being sent."""
+
+    async def accept(self, request: RunRequest, reply: RunReply) -> bool:
+        """Examine a run that has ended, and return whether to archive it."""
+        return True
+
+    def after_archive(self, reply: RunReply) -> None:
+        """Examine an accepted run, which an error can no longer keep out of the archive."""
+
+    def on_finish(self, rollout_id: str) -> None:
+        """Note that a rollout's row is about to be stored."""
+
+    async def before_drop(self, group: str, reason: str) -> None:
+        """Take what is needed from a group while it still has its rows."""
+
+    def on_drop(self, prompt: int, reason: str) -> None:
+        """Note a dropped group, before any snapshot can include the drop."""
+
+
+class TrainingSink(ResultSink):
+    """Times the rollouts of training steps."""
+
+    def __init__(self, durations: Durations) -> None:
+        super().__init__()
+        self._durations = durations
+
+    def on_send(self, entry: LedgerEntry) -> None:
+        if entry.starts_fresh and not entry.is_side:
+            self._durations.begin(entry.rollout_id)
+
+    def on_finish(self, rollout_id: str) -> None:
+        self._durations.end(rollout_id)
 
 
 @frozen
@@ -100,51 +228,81 @@ class SideTask:
 
 
 class JobPump(RolloutPump):
+    rl: JobController
     _stop_error = SetupError
+    _task_noun = "task"
+
+    def _error_policy(self) -> ErrorPolicy:
+        return self.rl.settings.policy
+
+    def _new_delivery(self) -> RunDelivery:
+        return RunDelivery(self.rl, self._backoff, self.rl.run_rollout)
 
 
+@final
 class JobController(RlController):
-    """The controller of a job.
-
-    Attributes:
-        checkpoint_step: The step of the trainer's checkpoint, if the trainer has said so. It is
-            ahead of the snapshot after a crash between the two.
-        sampling: The job's sampling parameters. Snapshots record them, to notice a change.
-        finished_journals: Where the journals of finished rollouts are found, if anywhere.
-    """
-
-    checkpoint_step: int | None = None
+    """The controller of every job. It adds evaluations, pacing and repairs to the public one."""
 
     def __init__(
         self,
-        *parts: Any,
-        policy: ErrorPolicy = POLICIES["return"],
-        keep_rollouts: Path | None = None,
-        **options: Any,
+        plane: DataPlane,
+        barrier: Barrier,
+        gym: GymCalls,
+        *,
+        source: TaskSource,
+        sink: ResultSink,
+        settings: ControllerSettings,
     ) -> None:
-        super().__init__(*parts, **{"assemble": assemble, **options})
-        self.model_check = ModelCheck(TrainedModels())
-        self.sampling: Parameters = {}
-        self._saved_sampling: Parameters = {}
-        self.sent_mark = SentMark()
+        super().__init__(
+            plane,
+            barrier,
+            gym,
+            source.loader,
+            assemble=sink.assemble,
+            group_size=settings.group_size,
+            max_start_overs=settings.max_start_overs,
+            max_masked=settings.max_masked,
+            max_outages=settings.max_outages,
+        )
+        self.settings = settings
+        self.model_check = ModelCheck(settings.trained)
         self.discards = Discards({})
-        if keep_rollouts is not None:
-            self._archive = RolloutArchive(keep_rollouts, waits=True)
+        if settings.archive is not None:
+            self._archive = RolloutArchive(settings.archive, waits=True)
         self.archive = self._archive
-        self.finished_journals = FinishedJournals(self.archive.folder) if self.archive else None
-        self.durations: Durations | None = None
         self.side_batches: dict[str, SideBatch] = {}
         self.side_tasks: dict[str, SideTask] = {}  # by rollout id
-        self._policy = policy
+        self._source = source
+        self._sink = sink
+        self._saved_sampling: Parameters = {}
+        self._sent_mark = SentMark(source.position_of)
+        self._finished_journals = FinishedJournals(self.archive.folder) if self.archive else None
         self._start_overs = Counter[str]()
         self._starting_over = asyncio.Lock()  # The members of a group get stuck together.
-        self._describe_prompt = "task {}".format
         self._pacers = defaultdict[tuple[str, DispatchGate], Pacer](Pacer)
         self._open_gate = DispatchGate()
         self._open_gate.open()
 
+    @contextlib.contextmanager
+    def using_root(self, root: Path, mode: int, *, is_signed: bool) -> Iterator[None]:
+        """Use the job's folder, whose lock the caller must hold."""
+        if is_signed:  # A journal can run code, and the archive is not signed.
+            self._finished_journals = None
+        self._sent_mark.open(root, mode)
+        with contextlib.closing(self._sent_mark):
+            yield
+
+    async def draw(self) -> str | None:
+        with self._source.reading():
+            return await super().draw()
+        return None
+
+    def _new_group(self, number: int, prompt: int) -> NewGroup:
+        return self._source.group_for(prompt, super()._new_group(number, prompt))
+
     async def _wait_for_server(self, entry: LedgerEntry) -> str:
-        gate = self._gate_of(entry.rollout_id)
+        await self._source.flush()
+        gate = self.gate_of(entry.rollout_id)
 
         async def until_absorbed() -> None:
             await gate.wait_open()
@@ -153,24 +311,22 @@ class JobController(RlController):
 
         if entry.expect != "recovery":  # Saves wait until those have a server again (L13).
             await self._pacers[entry.server, gate].admit(until_absorbed)
-        return await super()._wait_for_server(entry)
+        return await gate.wait_for_server(*await self.candidates(entry))
 
-    def _error_policy(self) -> ErrorPolicy:
-        return self._policy
-
-    def _gate_of(self, rollout_id: str) -> DispatchGate:
+    def gate_of(self, rollout_id: str) -> DispatchGate:
+        """Return the gate at which the runs of this rollout wait."""
         side = self.side_tasks.get(rollout_id)
         return self._open_gate if side and side.during_pause else self.gate
 
-    def _describe_task(self, entry: LedgerEntry) -> str:
-        side = self.side_tasks.get(entry.rollout_id)
-        return side.description if side else super()._describe_task(entry)
-
     def _task_of(self, entry: LedgerEntry) -> dict[str, Any]:
-        return self.side_tasks[entry.rollout_id].task if entry.is_side else super()._task_of(entry)
+        if entry.is_side:
+            return self.side_tasks[entry.rollout_id].task
+        return with_generation(self._source.task_of(entry), entry.generation)
 
     def _request(self, entry: LedgerEntry) -> RunRequest:
         request = super()._request(entry)
+        if self._sink.needs_journals:
+            request = evolve(request, with_journal=True)
         members = self._members(entry)
         if any(member.attempt_index for member in members):
             finished = (it.rollout_id for it in members if _has_finished_beside(it, entry))
@@ -187,7 +343,7 @@ class JobController(RlController):
             return self.ledger.group(entry.group)
         return list(filter(None, map(self.ledger.get, side.siblings)))
 
-    async def _run_rollout(self, server: str, request: RunRequest) -> RunReply:
+    async def run_rollout(self, server: str, request: RunRequest) -> RunReply:
         """Send a run, and the finished rollouts that its server requests for it (H41)."""
         while True:
             try:
@@ -214,12 +370,12 @@ class JobController(RlController):
         tasks = {other.rollout_id: self._request(other).task for other in finished}
         for other in list(finished):
             with contextlib.suppress(KeyError, OSError):
-                [row] = await self._text_columns(TRAIN, [other.row_key], "end")
+                [row] = await self.text_columns(TRAIN, [other.row_key], "end")
                 if row.get("end") in (ends.TIMEOUT, ends.CRASH):  # Its code must not run again.
                     finished.remove(other)
         journals = {}
-        if finished and self.finished_journals is not None:
-            journals = await to_daemon(self.finished_journals.read, finished, self.ledger)
+        if finished and self._finished_journals is not None:
+            journals = await to_daemon(self._finished_journals.read, finished, self.ledger)
         return tuple(
             wire.Partner(
                 other.rollout_id,
@@ -256,29 +412,26 @@ class JobController(RlController):
         columns = {**super()._extra_columns(entry, reply), **end_columns(reply, entry)}
         if reasons := self.discards.finish_reasons(entry):
             columns[DISCARDED_REASONS] = json.dumps(reasons)
-        return columns
+        return {**columns, **self._source.columns(entry)}
 
     def state(self) -> RlCut:
         cut = super().state()
-        cut = evolve(cut, records={**cut.records, **self.discards.records(self.ledger)})
-        if self.sampling:
-            cut = evolve(cut, records={**cut.records, "sampling": [self.sampling]})
-        if not self.side_batches:
-            return cut
-        batches = LazyRecords(self.side_batches)
-        return evolve(cut, records={**cut.records, "side_batches": batches})
+        records = {**cut.records, **self.discards.records(self.ledger)}
+        if self.settings.sampling:
+            records["sampling"] = [self.settings.sampling]
+        if self.side_batches:
+            records["side_batches"] = LazyRecords(self.side_batches)
+        return evolve(cut, records={**records, **self._source.records(self)})
 
-    async def _servers_are_unchanged(self, saved: Fence) -> bool:
+    async def servers_are_unchanged(self, saved: Fence) -> bool:
         return isinstance(self.gym, JobCoordinator) and await self.gym.is_unchanged(saved)
 
     def _note_sending(self, entry: LedgerEntry) -> bool:
-        if self.durations is not None and entry.starts_fresh and not entry.is_side:
-            self.durations.begin(entry.rollout_id)
-        return self.sent_mark.advance(entry)
+        self._sink.on_send(entry)
+        return self._sent_mark.advance(entry)
 
     async def finish(self, request: RunRequest, reply: RunReply) -> bool:
-        if self.durations is not None:
-            self.durations.end(request.rollout_id)
+        self._sink.on_finish(request.rollout_id)
         try:
             return await super().finish(request, reply)
         except ValueError:
@@ -286,22 +439,32 @@ class JobController(RlController):
             raise
 
     async def keep(self, request: RunRequest, reply: RunReply) -> None:
+        if not await self._sink.accept(request, reply):
+            return
         await super().keep(request, reply)
         if (error := error_in(reply)) and error.kind in OWN_FAILURES:
             await self._note_failure(request, reply, error.kind)
+        self._sink.after_archive(reply)
 
     async def _note_failure(self, request: RunRequest, reply: RunReply, end: str) -> None:
         """Retain the figures of a failed attempt that may be discarded."""
-        if end in self._policy.reported:
+        if end in self.settings.policy.reported:
             return
         calls: Iterable[Row] = ()
         with contextlib.suppress(KeyError, OSError):  # The failure counts even without its replies.
-            calls = await self._text_columns(CAPTURE, reply.rows, "finish_reason")
+            calls = await self.text_columns(CAPTURE, reply.rows, "finish_reason")
         if entry := self.in_flight(request):
             self.discards.add_failure(entry, end, [call.get("finish_reason", "") for call in calls])
 
+    async def drop(self, group: str, reason: str, *, put_back: bool = False) -> None:
+        await self._sink.before_drop(group, reason)
+        await super().drop(group, reason, put_back=put_back)
+
+    def _note_drop(self, prompt: int, reason: str) -> None:
+        self._sink.on_drop(prompt, reason)
+
     async def _drop(self, group: str, reason: str, *, put_back: bool) -> None:
-        if reason == GAVE_UP and self._policy.last_resort == GIVE_UP:
+        if reason == GAVE_UP and self.settings.policy.last_resort == GIVE_UP:
             await self.gate.wait_open()  # Siblings may finish during a save.
             await self._note_giving_up(group)
         await super()._drop(group, reason, put_back=put_back)
@@ -313,16 +476,12 @@ class JobController(RlController):
             logged = self.discards.failures_of(entry)
             if entry.needs_row and entry.reason != MASKED:
                 with contextlib.suppress(KeyError):  # A damaged row is an outage.
-                    [row] = (await super()._training_rows([entry.row_key])).values()
+                    [row] = (await self._training_rows([entry.row_key])).values()
                     logged = LoggedRollout.of(Rollout.of(row, {}))
             if logged is not None:
                 rollouts.append(logged)
         if rollouts:
             self.discards.add_group(group, GAVE_UP, rollouts, self.replay)
-
-    def dropped_groups(self, step: int) -> DroppedGroups:
-        """Return the groups that were sampled for this step in vain. Call it after the claim."""
-        return self.discards.claim(step, self.ledger, later=())
 
     async def start_over(self, request: RunRequest, reason: str, *, counted: bool = True) -> None:
         """Start a rollout over, and warn of the 1st, 10th, 100th and so on for each reason."""
@@ -345,18 +504,28 @@ class JobController(RlController):
                 _BIAS if after.resampled > before.resampled else "",
             )
 
-    async def _training_rows(self, keys: Iterable[str]) -> dict[str, PackedRow]:
-        """Read rows. If it raises `RowsDamaged`, those rollouts are unfinished again (F12.5)."""
+    async def packed_rows(self, step: int) -> dict[str, PackedRow]:
+        async with self._repairing():
+            return await super().packed_rows(step)
+
+    async def read_rows(self, keys: Iterable[str]) -> dict[str, PackedRow]:
+        """Return training rows that no step has claimed."""
+        async with self._repairing():
+            return await self._training_rows(keys)
+
+    @contextlib.asynccontextmanager
+    async def _repairing(self) -> AsyncIterator[None]:
+        """If the block raises `RowsDamaged`, make those rollouts unfinished again (F12.5)."""
         incarnation = self.incarnation
         try:
-            return await super()._training_rows(keys)
+            yield
         except RowsDamaged as error:
             async with self.change("start_over", incarnation) as permit:
                 if permit is not None:
-                    await self._play_again(error.keys)
+                    await self.play_again(await self._source.to_play_again(self, error.keys))
             raise
 
-    async def _play_again(self, rollout_ids: Collection[str]) -> None:
+    async def play_again(self, rollout_ids: Collection[str]) -> None:
         """Start finished rollouts over. A step that has claimed one returns all its groups."""
         async with self.mutation("start_over") as permit:
             await self.plane.clear(TRAIN, rollout_ids)
@@ -380,30 +549,24 @@ class JobController(RlController):
             )
 
     async def load(self, state: Records | None, found: Found | None) -> Loaded:
-        """Restore the controller from `state`, its records in a snapshot.
-
-        `found` describes what the job's other components restored from that snapshot.
-
-        Raises `OtherDataSet` if the snapshot was saved through another API than this job uses. The
-        APIs are `play()`, `stream()` and `quiesce run`.
-        """
-        if found is not None and self.checkpoint_step is not None:
-            found = evolve(found, anchor_step=self.checkpoint_step)
-        if state is not None and state.get("loader"):
-            saved, ours = (
-                _kind_of(loader_state)
-                for loader_state in (state["loader"][0], self.loader.state_dict())
+        """Load a snapshot's records. Raises `OtherDataSet` if another kind of job saved them."""
+        saved = state or {}
+        ours = self._source.kind
+        if saved.get("loader") and (kind := SourceKind.decode(saved["loader"][0])) != ours:
+            raise OtherDataSet(
+                f"it was saved by {kind.value}, and cannot be continued by {ours.value}"
             )
-            if saved != ours:
-                raise OtherDataSet(f"it was saved by {saved}, and cannot be continued by {ours}")
-        records = (state or {}).get("side_batches", ())
+        records = saved.get("side_batches", ())
         batches = [strict.read(SideBatch, record, "an evaluation or fork") for record in records]
-        [record] = (state or {}).get("sampling", [{}])
+        [record] = saved.get("sampling", [{}])
         sampling = checked_sampling(record)
-        discards = Discards(state or {})
-        loaded = await super().load(state, found)
+        discards = Discards(saved)
+        with self._source.loading(self, saved, found):
+            if found is not None and self.settings.checkpoint_step is not None:
+                found = evolve(found, anchor_step=self.settings.checkpoint_step)
+            loaded = await super().load(state, found)
         self.discards = discards
-        if sampling != self.sampling:
+        if sampling != self.settings.sampling:
             discards.forget_groups()
         self._saved_sampling = sampling
         self.side_batches = {batch.name: batch for batch in batches}
@@ -413,98 +576,35 @@ class JobController(RlController):
         """Return the groups that no training step has taken yet, oldest first."""
         return list(dict.fromkeys(entry.group for entry in self.ledger.unclaimed()))
 
-    def groups_of_other_size(self) -> list[str]:
-        """Return the restored groups that were drawn with another `group_size`."""
+    async def outdated_groups(self) -> AsyncIterator[tuple[list[str], str]]:
+        """Yield the restored groups that were played with other settings, and what has changed."""
         groups = self.waiting_groups()
-        return [group for group in groups if len(self.ledger.group(group)) != self.group_size]
+        resized = [group for group in groups if len(self.ledger.group(group)) != self.group_size]
+        yield resized, "group_size has changed"
+        if await self._has_other_models():
+            yield self.waiting_groups(), "trained_models has changed"
+        if self._saved_sampling != self.settings.sampling:
+            yield self.waiting_groups(), "sampling has changed"
 
-    def groups_of_other_sampling(self) -> list[str]:
-        """Return the restored groups, if they were played with another `sampling`."""
-        return [] if self._saved_sampling == self.sampling else self.waiting_groups()
-
-    async def groups_of_other_models(self) -> list[str]:
-        """Return the restored groups, if they were played with other `trained_models`."""
+    async def _has_other_models(self) -> bool:
         keys = [entry.row_key for entry in self.ledger.entries() if entry.state == "sealed"]
-        rows = await self._text_columns(TRAIN, keys, "model", "other_models")
+        rows = await self.text_columns(TRAIN, keys, "model", "other_models")
         is_changed = any(map(self.model_check.is_outdated, rows))
         if (trained := self.model_check.trained).names:
-            calls = await self._text_columns(CAPTURE, await self.plane.keys(CAPTURE), "model")
+            calls = await self.text_columns(CAPTURE, await self.plane.keys(CAPTURE), "model")
             is_changed |= not all(map(trained.includes, set(map(model_of, calls))))
-        return self.waiting_groups() if is_changed else []
+        return is_changed
 
-    async def _text_columns(
-        self, partition: str, keys: Iterable[str], *names: str
-    ) -> Iterable[Row]:
+    async def text_columns(self, partition: str, keys: Iterable[str], *names: str) -> Iterable[Row]:
         if isinstance(self.plane, LogDataPlane):  # Its rows may not fit into memory.
             return await self.plane.get_texts(partition, keys, *names)
         return (await get_packed(self.plane, partition, keys)).values()
-
-    def _task(self, prompt: int, generation: object) -> dict[str, Any]:
-        """Return the task of a prompt, with the rollout's position in its group added."""
-        return with_generation(self.loader.task(prompt), generation)
 
 
 def _has_finished_beside(other: LedgerEntry, entry: LedgerEntry) -> bool:
     return other.state == "sealed" and other.server == entry.server
 
 
-def _kind_of(loader_state: Mapping[str, Any]) -> str:
-    """Return which API saved this loader state, such as "job.play()", for error messages."""
-    return next((kind for key, kind in _KINDS.items() if key in loader_state), "another trainer")
-
-
 def with_generation(task: Task, generation: object) -> dict[str, Any]:
     """Copy the task, adding `generation` (the rollout's index in its group) unless present."""
     return {**task, "generation": task.get("generation", generation)}
-
-
-class Steps(StepRollouts):
-    """Rollouts for a synchronous trainer."""
-
-    _pump_class = JobPump
-    rl: JobController
-
-    def __init__(self, *parts: Any, policy: ErrorPolicy, **options: Any) -> None:
-        self._controller_class = partial(JobController, policy=policy)
-        super().__init__(*parts, **options)
-
-    async def groups(self, step: int, tasks: Sequence[Task]) -> list[Group]:
-        """Play one step's tasks, and return a group of finished rollouts for each."""
-        while True:
-            names = await self._play(step, tasks)
-            with contextlib.suppress(RowsDamaged):
-                rows = list(map((await self.rl.packed_rows(step)).__getitem__, names))
-                break
-        self.rl.model_check.check_step(rows)
-        prompts = {row["group"]: row["prompt"] for row in rows}
-        played = map(as_played, tasks, map(self._loader.task, prompts.values()))
-        return groups_of(rows, dict(zip(prompts, played, strict=True)))
-
-    async def start(self, step: int) -> None:
-        """Prepare to continue from the trainer's checkpoint of `step`, after a restore.
-
-        The snapshot may be older than that checkpoint, so groups that were already trained on are
-        dropped. So are groups that were started with another `group_size`.
-        """
-        self._loader.forget(step)
-        for prompt, group in self._groups(step).items():
-            if not self._loader.has(prompt):
-                await self.rl.drop(group, OTHER_PROMPTS)
-        await self.redraw(self.rl.groups_of_other_size(), "group_size has changed")
-        await self.redraw(await self.rl.groups_of_other_models(), "trained_models has changed")
-        await self.redraw(self.rl.groups_of_other_sampling(), "sampling has changed")
-
-    async def saved(self, step: int) -> None:
-        """Release the steps up to this checkpoint. A trainer that submits its groups has none."""
-        if self.rl.replay.claims:
-            await super().saved(step)
-        else:
-            async with self.rl.mutation("draw") as permit:
-                self.rl.ledger.begin(permit, step)
-
-    async def redraw(self, groups: Sequence[str], why: str) -> None:
-        """Drop these groups, so that their steps play them again, and log `why`."""
-        if groups:
-            log.warning("%d saved groups will be played again, because %s.", len(groups), why)
-        for group in groups:
-            await self.rl.drop(group, REDRAWN)

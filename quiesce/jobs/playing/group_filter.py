@@ -7,7 +7,8 @@ import inspect
 from collections.abc import Callable, Sequence
 
 from quiesce.fsm.ports.logs import logger
-from quiesce.jobs.playing.stream_controller import StreamController
+from quiesce.jobs.playing.controllers import JobController
+from quiesce.jobs.playing.stream_tasks import StreamTasks
 from quiesce.jobs.reporting.discards import FILTERED
 from quiesce.jobs.reporting.step_log import LoggedRollout
 from quiesce.jobs.results import Group
@@ -24,8 +25,9 @@ class GroupFilter:
     It runs in the background, so that a rejected group is replaced while the trainer trains.
     """
 
-    def __init__(self, rl: StreamController) -> None:
+    def __init__(self, rl: JobController, tasks: StreamTasks) -> None:
         self._rl = rl
+        self._tasks = tasks
         self._keep: Keep | None = None
         self._accepted: set[str] = set()
         self._judging: asyncio.Task[None] | None = None
@@ -69,7 +71,7 @@ class GroupFilter:
             waiting = (name for name in rl.replay.buffered if name not in self._accepted)
             if (name := next(waiting, None)) is None:
                 await changed.wait()
-            elif (group := await rl.finished_group(name)) is not None:
+            elif (group := await self._tasks.finished_group(rl, name)) is not None:
                 figures = list(map(LoggedRollout.of, group))  # `keep` may edit the list.
                 verdict = keep(group)
                 if inspect.isawaitable(verdict):

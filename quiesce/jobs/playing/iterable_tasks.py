@@ -13,23 +13,24 @@ import asyncio
 import contextlib
 import json
 from collections import Counter
-from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from itertools import chain
 from typing import Any
 
-from attrs import define, evolve, field, frozen
+from attrs import define, field, frozen
 
 from quiesce.fsm.ports import strict
 from quiesce.fsm.ports.logs import logger
 from quiesce.fsm.ports.outcome import BadValue
 from quiesce.fsm.ports.parsing import check_choice
-from quiesce.jobs.playing.stream_controller import DrawVersions, StreamController
+from quiesce.jobs.playing.controllers import JobController, SourceKind
+from quiesce.jobs.playing.stream_tasks import DrawVersions, StreamTasks
 from quiesce.jobs.playing.task_reader import END, SamplerState, TaskReader
 from quiesce.participants.controller.bookkeeping import LazyRecords
 from quiesce.participants.controller.ledger import LedgerEntry
 from quiesce.participants.controller.loader import IfOther, OtherDataSet
 from quiesce.participants.controller.pumps import MAX_BAD_TASKS
-from quiesce.participants.controller.state import Found, Loaded, Records, RlCut
+from quiesce.participants.controller.state import Found, Records
 from quiesce.participants.controller.steps import Task
 from quiesce.participants.controller.training_rows import digest
 from quiesce.storage.journal.tagged_values import task_as_json, untagged
@@ -247,16 +248,16 @@ def _digest_of(item: Any) -> str:
         return ""
 
 
-class IterableController(StreamController):
+class IterableTasks(StreamTasks):
     """Saves the tasks of an `IterableLoader`, and its sampler's state at each checkpoint."""
 
     loader: IterableLoader
 
-    def __init__(self, *parts: Any, **options: Any) -> None:
-        super().__init__(*parts, **options)
+    def __init__(self, loader: IterableLoader) -> None:
+        super().__init__(loader, SourceKind.ITERABLE)
         self._bookmarks: dict[str, Bookmark] = {}  # by step, of checkpoints
 
-    async def start(self, step: int) -> None:
+    async def start(self, rl: JobController, step: int) -> None:
         loader = self.loader
         usable = [mark for mark in self._bookmarks.values() if mark.step <= step]
         self._bookmarks = {}
@@ -266,75 +267,68 @@ class IterableController(StreamController):
             self._bookmarks[str(bookmark.step)] = bookmark
         else:
             await loader.read_again()
-            await self.prepare_checkpoint(step)
+            await self.prepare_checkpoint(rl, step)
 
     def look_ahead(self) -> None:
         if self.error is None:
-            with self._reading():
+            with self.reading():
                 self.loader.look_ahead()
 
-    async def draw(self) -> str | None:
-        with self._reading():
-            return await super().draw()
-        return None
-
     @contextlib.contextmanager
-    def _reading(self) -> Iterator[None]:
+    def reading(self) -> Iterator[None]:
         """Keep an error for good, because a generator that has raised would seem to have ended."""
         try:
             yield
         except Exception as error:  # noqa: BLE001  The stream raises it.
             self.error = error
 
-    async def prepare_checkpoint(self, step: int) -> None:
+    async def prepare_checkpoint(self, rl: JobController, step: int) -> None:
         if self.loader.reader.has_state:
             bookmark = self.loader.bookmark(step)
-            async with self.mutation("draw"):
+            async with rl.mutation("draw"):
                 self._bookmarks[str(step)] = bookmark
 
-    async def commit(self, step: int, write_anchor: Callable[[], Awaitable[object]]) -> None:
-        await super().commit(step, write_anchor)
+    def forget_before(self, step: int) -> None:
         self._bookmarks = {at: mark for at, mark in self._bookmarks.items() if mark.step >= step}
         loader = self.loader
         oldest = min((mark.prompts for mark in self._bookmarks.values()), default=0)
         loader.digests = {key: one for key, one in loader.digests.items() if one.prompt >= oldest}
 
-    async def redraw(self, group: str) -> None:
-        members = self.ledger.group(group)
+    async def redraw(self, rl: JobController, group: str) -> None:
+        members = rl.ledger.group(group)
         if members and str(members[0].prompt) not in self.loader.tasks:
             # In a snapshot of 0.3.0, only the rows of a claimed group have its task.
-            await self._recover_task(group)
-        await super().redraw(group)
+            await self._recover_task(rl, group)
+        await super().redraw(rl, group)
 
     def _hold_task(self, member: LedgerEntry, text: str) -> None:
         super()._hold_task(member, text)
         self.loader.hold(member.prompt, text)
 
-    def state(self) -> RlCut:
+    def records(self, rl: JobController) -> Records:
         loader = self.loader
         # A claimed group needs its task too, in case its rows get damaged.
-        groups = chain(self.waiting_groups(), *self.replay.claims.values())
-        untrained = (self.ledger.group(group)[0].prompt for group in groups)
+        groups = chain(rl.waiting_groups(), *rl.replay.claims.values())
+        untrained = (rl.ledger.group(group)[0].prompt for group in groups)
         needed = {*untrained, *loader.position.spare, *self.failed}
         loader.tasks = {key: task for key, task in loader.tasks.items() if task.prompt in needed}
-        cut = super().state()
-        ours = {
+        return {
+            **super().records(rl),
             "drawn_tasks": LazyRecords(loader.tasks),
             "task_digests": LazyRecords(loader.digests),
             "sampler": LazyRecords(self._bookmarks),
         }
-        return evolve(cut, records={**cut.records, **ours})
 
-    async def load(self, state: Records | None, found: Found | None) -> Loaded:
-        records = state or {}
-        tasks = _by_prompt(records.get("drawn_tasks", ()))
-        digests = _by_prompt(records.get("task_digests", ()))
-        marks = [strict.read(Bookmark, one, "a sampler") for one in records.get("sampler", ())]
-        loaded = await super().load(state, found)
+    @contextlib.contextmanager
+    def loading(self, rl: JobController, saved: Records, found: Found | None) -> Iterator[None]:
+        tasks = _by_prompt(saved.get("drawn_tasks", ()))
+        digests = _by_prompt(saved.get("task_digests", ()))
+        marks = [strict.read(Bookmark, one, "a sampler") for one in saved.get("sampler", ())]
+        with super().loading(rl, saved, found):
+            yield
         self.loader.tasks = tasks
         self.loader.digests = digests
         self._bookmarks = {str(mark.step): mark for mark in marks}
-        return loaded
 
 
 def _by_prompt(records: Iterable[Any]) -> dict[str, _OfPrompt]:

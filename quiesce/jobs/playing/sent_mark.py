@@ -20,12 +20,12 @@ class SentMark:
 
     The file is never synced, and its errors are ignored, because no rollout should wait for it.
 
-    Attributes:
+    Args:
         position_of: Returns the place in that order of the group that has a number.
     """
 
-    def __init__(self) -> None:
-        self.position_of: Callable[[int], int] = lambda number: number
+    def __init__(self, position_of: Callable[[int], int]) -> None:
+        self._position_of = position_of
         self._fd: int | None = None
         self._inherited = (-1, -1)
         self._latest = self._inherited
@@ -51,7 +51,7 @@ class SentMark:
         number = entry.group.removeprefix("p")
         if self._fd is None or not number.isdecimal():  # Forks have no place in the order.
             return False
-        position = (self.position_of(int(number)), entry.generation)
+        position = (self._position_of(int(number)), entry.generation)
         if position > self._latest:
             self._latest = position
             with contextlib.suppress(OSError):

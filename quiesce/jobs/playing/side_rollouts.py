@@ -44,8 +44,9 @@ from quiesce.jobs.results import Group, Rollout, as_played
 from quiesce.participants.controller.cleanup import SEND_TIMEOUT_S
 from quiesce.participants.controller.controller import RETIRE_TIMEOUT_S
 from quiesce.participants.controller.costs import capture_keys
+from quiesce.participants.controller.delivery import RunDelivery
 from quiesce.participants.controller.dispatch import ChangeNotifier, DispatchGate, call_gym
-from quiesce.participants.controller.recovery_steps import RecoverySteps
+from quiesce.participants.controller.ledger import LedgerEntry
 from quiesce.participants.controller.steps import Task
 from quiesce.participants.controller.training_rows import digest, keys_by_rollout
 from quiesce.participants.data_plane.packed import put_packed, with_packed_lists
@@ -263,7 +264,7 @@ class SideRollouts:
         """
         rl = self._rl
         # Without parameters, a call keeps the name under which earlier releases saved it.
-        if sampling := {**rl.sampling, **members[0].sampling}:
+        if sampling := {**rl.settings.sampling, **members[0].sampling}:
             arguments = [arguments, sampling]
         if self.recipe:
             arguments = [arguments, self.recipe]
@@ -276,7 +277,7 @@ class SideRollouts:
         try:
             yield await self._play_batch(new, members, new_id, shared, raises=raises)
             if batch := rl.side_batches.get(name):
-                await self._retire(batch.rollouts, rl._gate_of(batch.rollouts[0]))
+                await self._retire(batch.rollouts, rl.gate_of(batch.rollouts[0]))
             await self._drop(name)
         except SetupError:
             self._calls[call] -= 1  # The next equal call continues these rollouts.
@@ -320,7 +321,7 @@ class SideRollouts:
                 raise refusal
             if not all(map(self._is_open, batch.rollouts)):
                 raise JobError(pump.last_refusal or "The job was restored. Repeat the call.")
-            rows = await rl._training_rows(batch.rollouts)
+            rows = await rl.read_rows(batch.rollouts)
             return [_without_group(rows[key]) for key in batch.rollouts]
         except RowsDamaged:
             pass  # Those rollouts are unfinished again.
@@ -380,7 +381,7 @@ class SideRollouts:
             if not ids:
                 return (), rl.gate
             rows = keys_by_rollout(keys, ids)
-            gate = rl._gate_of(ids[0])
+            gate = rl.gate_of(ids[0])
             for rollout_id in ids:
                 rl.side_tasks.pop(rollout_id, None)
                 rl.forks.points.pop(rollout_id, None)
@@ -411,27 +412,32 @@ class _SidePump(JobPump):
         concurrency: int,
         slots: asyncio.Semaphore,
     ) -> None:
-        super().__init__(rl, concurrency=concurrency, max_open_groups=1)
         members = [rl.side_tasks[rollout_id] for rollout_id in ids]
-        self._samples = sum(member.description == members[0].description for member in members)
         self._is_paused = bool(members[0].during_pause)
-        self._gate = rl._gate_of(ids[0])
+        self._gate = rl.gate_of(ids[0])
+        super().__init__(rl, concurrency=concurrency, max_open_groups=1)
+        self._samples = sum(member.description == members[0].description for member in members)
         self._changes = ChangeNotifier()
         self._remaining = dict.fromkeys(
             name for name in ids if (entry := rl.ledger.get(name)) is None or entry.unfinished
         )
-        self._tasks = rl.side_tasks
         self._slots = slots
         self._slot_owners: set[str] = set()
-        if self._is_paused:  # A health check would make the run wait for the end of the pause.
-            self._driver.delivery.recovery = RecoverySteps(rl, checks_health=False)
 
     @property
     def refusal(self) -> Refused | None:
         return self._driver.refusal
 
     def _error_policy(self) -> ErrorPolicy:
-        return evolve(POLICIES["return"], trusts_samples=self.rl._error_policy().trusts_samples)
+        return evolve(POLICIES["return"], trusts_samples=self.rl.settings.policy.trusts_samples)
+
+    def _new_delivery(self) -> RunDelivery:
+        pause_gate = self._gate if self._is_paused else None
+        return RunDelivery(self.rl, self._backoff, self.rl.run_rollout, pause_gate)
+
+    def _describe_task(self, entry: LedgerEntry) -> str:
+        side = self.rl.side_tasks.get(entry.rollout_id)
+        return side.description if side else super()._describe_task(entry)
 
     def _waiting(self, groups: Collection[str] | None) -> Iterator[str]:  # noqa: ARG002
         return (name for name in self._remaining if name not in self._running)
@@ -449,7 +455,7 @@ class _SidePump(JobPump):
         if not self.rl.ledger.is_unfinished(rollout_id):
             del self._remaining[rollout_id]
         elif (entry := self.rl.ledger.get(rollout_id)) and entry.reason == STUCK:
-            siblings = self._tasks[rollout_id].siblings
+            siblings = self.rl.side_tasks[rollout_id].siblings
             self._remaining.update(dict.fromkeys(filter(self.rl.ledger.is_unfinished, siblings)))
         self._release_shared_slot(rollout_id)
         super()._free_slot(rollout_id)

@@ -9,9 +9,10 @@ from typing import NoReturn
 
 from quiesce.fsm.ports.logs import logger
 from quiesce.jobs.errors import JobError, SetupError
-from quiesce.jobs.playing.controllers import JobPump
+from quiesce.jobs.playing.controllers import JobController, JobPump
 from quiesce.jobs.playing.group_filter import GroupFilter, Keep
-from quiesce.jobs.playing.stream_controller import StreamController
+from quiesce.jobs.playing.stream_tasks import StreamTasks
+from quiesce.jobs.reporting.step_log import DroppedGroups
 from quiesce.jobs.results import Group
 from quiesce.participants.data_plane.row_index import RowsDamaged
 
@@ -28,12 +29,14 @@ class Stream:
     late groups instead would waste their work, and bias training towards short rollouts.
     """
 
-    def __init__(self, rl: StreamController, *, concurrency: int) -> None:
-        self.rl, self._loader = rl, rl.loader
+    def __init__(self, rl: JobController, tasks: StreamTasks, *, concurrency: int) -> None:
+        self.rl = rl
+        self.tasks = tasks
+        self._loader = tasks.loader
         self._pump = _AdmittingPump(self, concurrency)
         self._pumping: asyncio.Task[None] | None = None
         self._step = self._version = self._groups_per_step = self._max_staleness = 0
-        self._filter = GroupFilter(rl)
+        self._filter = GroupFilter(rl, tasks)
         self._warned = False
 
     async def start(self, step: int) -> None:
@@ -44,17 +47,16 @@ class Stream:
             one for one in self._loader.versions.skipped if one <= step
         }
         self.set_version(step)
-        await self.rl.start(step)
-        await self.rl.recover_tasks()
-        if self.rl.lacks_claims:
+        await self.tasks.start(self.rl, step)
+        await self.tasks.recover_tasks(self.rl)
+        if self.tasks.lacks_claims:
             log.warning(
                 "No snapshot records which groups the checkpoint of step %d was trained on. Some "
                 "tasks may be trained on a second time, with new rollouts.", step,
             )  # fmt: skip
             await self.redraw(self.rl.waiting_groups(), "they may have been trained on")
-        await self.redraw(self.rl.groups_of_other_size(), "group_size has changed")
-        await self.redraw(await self.rl.groups_of_other_models(), "trained_models has changed")
-        await self.redraw(self.rl.groups_of_other_sampling(), "sampling has changed")
+        async for groups, why in self.rl.outdated_groups():
+            await self.redraw(groups, why)
 
     def set_version(self, version: int) -> None:
         """Record that the model servers now have the weights of this step."""
@@ -72,10 +74,10 @@ class Stream:
     ) -> list[Group] | None:
         """Wait for the groups of this step. Return None if the tasks have run out."""
         self._groups_per_step, self._max_staleness = count, max_staleness
-        self.rl.is_failing = False
+        self.tasks.is_failing = False
         lacks_weights = step > self._last_step_for(self._version)
         if lacks_weights:
-            self.rl.look_ahead()
+            self.tasks.look_ahead()
         if lacks_weights and not self._loader.exhausted:
             log.warning(
                 "Step %d waits for job.new_weights(). The model servers have the weights of step "
@@ -93,10 +95,10 @@ class Stream:
             self._filter.keep_running(keep, count)
             if (batch := self._batch(step)) is not None:
                 break
-            if self.rl.is_failing:
+            if self.tasks.is_failing:
                 await self._give_up(step)
-            if self.rl.error is not None:
-                raise self.rl.error
+            if self.tasks.error is not None:
+                raise self.tasks.error
             await changed.wait()
         if not batch:
             self._filter.note_end()
@@ -104,14 +106,22 @@ class Stream:
         await self.rl.claim(step, batch)
         self._step = step
         try:
-            return await self.rl.played_groups(step)
+            return await self.tasks.played_groups(self.rl, step)
         except RowsDamaged:
             self._step = step - 1
         return await self.groups(step, count, max_staleness, keep)
 
+    def dropped_groups(self, step: int) -> DroppedGroups:
+        """Return those that ended before the step's last group, or all if no step follows."""
+        rl = self.rl
+        is_last = self._loader.exhausted and not rl.waiting_groups()
+        later = () if is_last else (rl.replay.claimed_by(step) or ())[-1:] + rl.replay.buffered
+        return rl.discards.claim(step, rl.ledger, later)
+
     async def saved(self, step: int) -> None:
         """Release the rows of the steps that the trainer's checkpoint now contains."""
         await self.rl.commit(step, partial(asyncio.sleep, 0))
+        self.tasks.forget_before(step)
         entries = self.rl.ledger.entries()
         numbers = (_number_of(entry.group) for entry in entries if not entry.is_side)
         self._loader.versions.forget_before(min(numbers, default=self._loader.drawn))
@@ -148,7 +158,7 @@ class Stream:
         steps_ahead = self._last_step_for(self._version) - self._step
         claimed = sum(len(groups) for step, groups in self._claims() if step <= self._step)
         has_room = self.rl.open_groups - claimed < steps_ahead * self._groups_per_step
-        return has_room and not self.rl.is_failing and self.rl.error is None
+        return has_room and not self.tasks.is_failing and self.tasks.error is None
 
     def may_play(self, group: str) -> bool:
         """Return whether the loaded weights are at least as new as those the group started with.
@@ -166,7 +176,7 @@ class Stream:
         if groups:
             log.warning("%d groups are played again, because %s.", len(groups), why)
         for group in groups:
-            await self.rl.redraw(group)
+            await self.tasks.redraw(self.rl, group)
 
     async def _give_up(self, step: int) -> NoReturn:
         """Requeue the tasks of unfinished groups, and raise JobError for repeated failures."""
@@ -217,8 +227,9 @@ class Stream:
         """Return the groups that this step can claim, or None if it has to wait for more."""
         rl, per_step = self.rl, self._groups_per_step
         due = {group: self._due_step(group) for group in rl.waiting_groups()}
-        if rl.failed and not due and self._loader.exhausted and step == 1:
-            rl.stop_drawing()  # every task has failed
+        if self.tasks.failed and not due and self._loader.exhausted and step == 1:
+            self.tasks.stop_drawing()  # every task has failed
+            rl.bell.notify()
         size = min(per_step, len(due)) if self._loader.exhausted else per_step
         ready = list(filter(self.may_play, self._filter.accepted()))
         # The order of finishing comes first, because a restore keeps it: a step that is trained

@@ -189,7 +189,9 @@ async def test_every_step_gets_its_rows_however_often_it_is_retried(seed: int) -
     job, steps = opened(max_start_overs=0)
     answer_oddly(job.gym, chance)
     while step <= 3:
-        steps._pump = RolloutPump(steps.rl, concurrency=64, max_open_groups=1, retry_delay_s=0.0)
+        steps._player._pump = RolloutPump(
+            steps.rl, concurrency=64, max_open_groups=1, retry_delay_s=0.0
+        )
         playing = asyncio.create_task(steps.play(step, tasks(step)))
         await settle(chance.choice([50, 10_000]))
         playing.cancel()

@@ -5,23 +5,28 @@ from __future__ import annotations
 import bisect
 import contextlib
 import json
-from collections.abc import Collection, Iterable, Mapping, Sequence
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from typing import Any, Protocol
 
-from attrs import evolve, frozen
+from attrs import frozen
 
 from quiesce.fsm.ports import strict
-from quiesce.jobs.playing.controllers import REDRAWN, JobController, with_generation
-from quiesce.jobs.reporting.step_log import DroppedGroups
+from quiesce.jobs.playing.controllers import (
+    REDRAWN,
+    JobController,
+    SourceKind,
+    TaskSource,
+    TrainingSink,
+)
+from quiesce.jobs.reporting.step_metrics import Durations
 from quiesce.jobs.results import Group, as_played, groups_of
 from quiesce.participants.controller.bookkeeping import LazyRecords
 from quiesce.participants.controller.ledger import LedgerEntry
 from quiesce.participants.controller.loader import IfOther, ListLoader, Loader
 from quiesce.participants.controller.restoring import GAVE_UP, ROWS_DAMAGED, ControllerState
-from quiesce.participants.controller.state import Found, Loaded, Records, RlCut
+from quiesce.participants.controller.state import Found, Records
 from quiesce.participants.controller.steps import Task
 from quiesce.participants.data_plane.plane import TRAIN, Row
-from quiesce.participants.gym.protocol.wire import RunReply, RunRequest
 from quiesce.storage.journal.tagged_values import task_as_json
 
 MAX_FAILED_GROUPS = 16  # this many failures in a row point to the agent, not to a task
@@ -110,10 +115,8 @@ class _GroupTask:
     task: str
 
 
-class StreamController(JobController):
-    """Notices when groups keep failing, so that a broken agent does not use up the data set.
-
-    It reads each group's task once and saves it, because a data set may give another row each time.
+class StreamTasks(TaskSource):
+    """Reads each group's task once and saves it, because a data set may give another row each time.
 
     Attributes:
         is_failing: While true, no group is drawn, and the tasks of failed groups are put back.
@@ -125,47 +128,51 @@ class StreamController(JobController):
     loader: StreamLoader
     error: Exception | None = None
 
-    def __init__(self, *parts: Any, **options: Any) -> None:
-        super().__init__(*parts, **options)
+    def __init__(self, loader: StreamLoader, kind: SourceKind = SourceKind.LIST) -> None:
+        super().__init__(loader, kind)
         self.failed: list[int] = []  # prompts that failed since a rollout last finished
-        self.is_failing = self.lacks_claims = False
+        self.is_failing = False
+        self.lacks_claims = False
         self._sent_tasks: dict[str, _GroupTask] = {}  # by group
         self._given_tasks: dict[str, Task] = {}  # the same, as this process read them
 
-    async def start(self, step: int) -> None:
+    async def start(self, rl: JobController, step: int) -> None:
         """Prepare the data set to continue from the checkpoint of `step`."""
 
     def look_ahead(self) -> None:
         """Find out whether the data set has ended, although no group may be drawn now."""
 
-    async def prepare_checkpoint(self, step: int) -> None:
+    async def prepare_checkpoint(self, rl: JobController, step: int) -> None:
         """Add to the state what a restart from the checkpoint of `step` will need."""
 
-    async def redraw(self, group: str) -> None:
-        """Drop a group, and queue its task to be played again."""
-        await self.drop(group, REDRAWN, put_back=True)
+    def forget_before(self, step: int) -> None:
+        """Discard what only a restart from an earlier checkpoint would need."""
 
-    async def recover_tasks(self) -> None:
+    async def redraw(self, rl: JobController, group: str) -> None:
+        """Drop a group, and queue its task to be played again."""
+        await rl.drop(group, REDRAWN, put_back=True)
+
+    async def recover_tasks(self, rl: JobController) -> None:
         """Find the tasks of finished groups in which damage has started a rollout over.
 
         A group plays one task. So if no row has it any more, all its rollouts start over.
         """
-        entries = map(self.ledger.get, self.ledger.unsent())
+        entries = map(rl.ledger.get, rl.ledger.unsent())
         groups = {entry.group for entry in entries if entry and entry.reason == ROWS_DAMAGED}
         for group in groups:
-            await super()._play_again(await self._recover_task(group))
+            await rl.play_again(await self._recover_task(rl, group))
 
-    async def _play_again(self, rollout_ids: Collection[str]) -> None:
-        lost = set(rollout_ids)
-        for group in {entry.group for entry in map(self.ledger.get, lost) if entry}:
-            lost.update(await self._recover_task(group))
-        await super()._play_again(sorted(lost))
+    async def to_play_again(self, rl: JobController, damaged: Collection[str]) -> Collection[str]:
+        lost = set(damaged)
+        for group in {entry.group for entry in map(rl.ledger.get, lost) if entry}:
+            lost.update(await self._recover_task(rl, group))
+        return sorted(lost)
 
-    async def _recover_task(self, group: str) -> list[str]:
+    async def _recover_task(self, rl: JobController, group: str) -> list[str]:
         """Read a group's task from its rows. If none has it, return the keys of those rows."""
-        members = [entry for entry in self.ledger.group(group) if entry.needs_row]
+        members = [entry for entry in rl.ledger.group(group) if entry.needs_row]
         keys = [entry.row_key for entry in members]
-        for row in await self._text_columns(TRAIN, keys, TASK_COLUMN):
+        for row in await rl.text_columns(TRAIN, keys, TASK_COLUMN):
             if TASK_COLUMN in row:
                 self._hold_task(members[0], row[TASK_COLUMN])
         return [] if group in self._sent_tasks else keys
@@ -173,60 +180,49 @@ class StreamController(JobController):
     def _hold_task(self, member: LedgerEntry, text: str) -> None:
         self._sent_tasks[member.group] = _GroupTask(member.group, text)
 
-    async def played_groups(self, step: int) -> list[Group]:
+    async def played_groups(self, rl: JobController, step: int) -> list[Group]:
         """Return the groups that a step has claimed, with the tasks that they played."""
-        rows = (await self.packed_rows(step)).values()
-        self.model_check.check_step(rows)
-        groups = self._groups_of(rows)
-        for name in self.replay.claimed_by(step) or ():
+        rows = (await rl.packed_rows(step)).values()
+        rl.model_check.check_step(rows)
+        groups = self._groups_of(rl, rows)
+        for name in rl.replay.claimed_by(step) or ():
             self._given_tasks.pop(name, None)
         return groups
 
-    def dropped_groups(self, step: int) -> DroppedGroups:
-        """Return those that ended before the step's last group, or all if no step follows."""
-        if self.loader.exhausted and not self.waiting_groups():
-            return super().dropped_groups(step)
-        last = (self.replay.claimed_by(step) or ())[-1:]
-        return self.discards.claim(step, self.ledger, later=last + self.replay.buffered)
-
-    async def finished_group(self, name: str) -> Group | None:
+    async def finished_group(self, rl: JobController, name: str) -> Group | None:
         """Return a complete group that no step has claimed, or None if it was dropped meanwhile."""
         try:
-            rows = await self._training_rows(entry.row_key for entry in self.ledger.group(name))
+            rows = await rl.read_rows(entry.row_key for entry in rl.ledger.group(name))
         except KeyError:
-            if name in self.replay.buffered:
+            if name in rl.replay.buffered:
                 raise
             return None
-        return self._groups_of(rows.values())[0] if name in self.replay.buffered else None
+        return self._groups_of(rl, rows.values())[0] if name in rl.replay.buffered else None
 
-    def _groups_of(self, stored: Iterable[Row]) -> list[Group]:
+    def _groups_of(self, rl: JobController, stored: Iterable[Row]) -> list[Group]:
         rows = list(map(dict, stored))
         texts = {row["group"]: row.pop(TASK_COLUMN) for row in rows if TASK_COLUMN in row}
         names = dict.fromkeys(row["group"] for row in rows)
-        return groups_of(rows, {name: self._played_task(name, texts.get(name)) for name in names})
+        return groups_of(
+            rows, {name: self._played_task(rl, name, texts.get(name)) for name in names}
+        )
 
-    def _played_task(self, group: str, text: str | None) -> Task:
-        entry = self.ledger.group(group)[0]
+    def _played_task(self, rl: JobController, group: str, text: str | None) -> Task:
+        entry = rl.ledger.group(group)[0]
         # The rows of older snapshots have no task.
-        sent = self._read_once(entry) if text is None else json.loads(text)
+        sent = self.task_of(entry) if text is None else json.loads(text)
         if group not in self._given_tasks:
             # After a restore, the data set only supplies the types of the values.
             with contextlib.suppress(Exception):
                 self._given_tasks[group] = self.loader.task(entry.prompt)
         return as_played(self._given_tasks.get(group, {}), sent)
 
-    def _extra_columns(self, entry: LedgerEntry, reply: RunReply) -> Mapping[str, Any]:
-        columns = super()._extra_columns(entry, reply)
+    def columns(self, entry: LedgerEntry) -> Row:
         if entry.generation < TASK_COPIES and entry.group in self._sent_tasks:
-            return {**columns, TASK_COLUMN: self._sent_tasks[entry.group].task}
-        return columns
+            return {TASK_COLUMN: self._sent_tasks[entry.group].task}
+        return {}
 
-    def _task_of(self, entry: LedgerEntry) -> dict[str, Any]:
-        if entry.is_side:
-            return super()._task_of(entry)
-        return with_generation(self._read_once(entry), entry.generation)
-
-    def _read_once(self, entry: LedgerEntry) -> Task:
+    def task_of(self, entry: LedgerEntry) -> Task:
         """Return a copy of the group's task, which the first call reads from the data set."""
         if entry.group not in self._sent_tasks:
             given = self.loader.task(entry.prompt)
@@ -236,49 +232,47 @@ class StreamController(JobController):
         task: Task = json.loads(self._sent_tasks[entry.group].task)
         return task
 
-    def state(self) -> RlCut:
+    def records(self, rl: JobController) -> Records:
         """Return the state for a snapshot, and forget the tasks that are no longer needed."""
         for group in list(self._sent_tasks):
-            if not any(entry.unfinished for entry in self.ledger.group(group)):
+            if not any(entry.unfinished for entry in rl.ledger.group(group)):
                 del self._sent_tasks[group]
         for group in list(self._given_tasks):
-            if all(entry.is_closed for entry in self.ledger.group(group)):
+            if all(entry.is_closed for entry in rl.ledger.group(group)):
                 del self._given_tasks[group]
-        cut = super().state()
-        tasks = LazyRecords(self._sent_tasks)
-        return evolve(cut, records={**cut.records, "tasks": tasks})
+        return {"tasks": LazyRecords(self._sent_tasks)}
 
-    async def load(self, state: Records | None, found: Found | None) -> Loaded:
-        """Restore the controller's saved state, and check it against the trainer's checkpoint.
-
-        Sets `lacks_claims` if the checkpoint includes a step for which the snapshot does not say
-        which groups were trained on.
-        """
-        if state is not None and found is not None and self.checkpoint_step is not None:
-            ahead = range((found.anchor_step or 0) + 1, self.checkpoint_step + 1)
-            self.lacks_claims = None in map(ControllerState.read(state).queue.claimed_by, ahead)
-        records = (state or {}).get("tasks", ())  # Older snapshots have no tasks.
+    @contextlib.contextmanager
+    def loading(self, rl: JobController, saved: Records, found: Found | None) -> Iterator[None]:
+        if saved and found is not None and (step := rl.settings.checkpoint_step) is not None:
+            ahead = range((found.anchor_step or 0) + 1, step + 1)
+            self.lacks_claims = None in map(ControllerState.read(saved).queue.claimed_by, ahead)
+        records = saved.get("tasks", ())  # Older snapshots have no tasks.
         tasks = [strict.read(_GroupTask, record, "a group's task") for record in records]
-        loaded = await super().load(state, found)
+        yield
         self._sent_tasks = {task.group: task for task in tasks}
         self._given_tasks = {}
-        return loaded
-
-    async def finish(self, request: RunRequest, reply: RunReply) -> bool:
-        """Record the agent's `reply` to a rollout `request`, which ends any run of failures."""
-        self.failed.clear()
-        return await super().finish(request, reply)
-
-    def _note_drop(self, prompt: int, reason: str) -> None:
-        """Count a group dropped for repeated failures, and stop drawing after too many."""
-        if reason == GAVE_UP:
-            self.failed.append(prompt)
-            if self.is_failing or len(self.failed) >= MAX_FAILED_GROUPS:
-                self.stop_drawing()
 
     def stop_drawing(self) -> None:
         """Stop starting new groups, and put the failed groups' tasks back in the loader."""
         self.is_failing = True
         while self.failed:
             self.loader.put_back(self.failed.pop(0))
-        self.bell.notify()
+
+
+class StreamSink(TrainingSink):
+    """Notices when groups keep failing, so that a broken agent does not use up the data set."""
+
+    def __init__(self, durations: Durations, tasks: StreamTasks) -> None:
+        super().__init__(durations)
+        self._tasks = tasks
+
+    def on_finish(self, rollout_id: str) -> None:
+        super().on_finish(rollout_id)
+        self._tasks.failed.clear()
+
+    def on_drop(self, prompt: int, reason: str) -> None:
+        if reason == GAVE_UP:
+            self._tasks.failed.append(prompt)
+            if self._tasks.is_failing or len(self._tasks.failed) >= MAX_FAILED_GROUPS:
+                self._tasks.stop_drawing()
