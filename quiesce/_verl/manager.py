@@ -22,12 +22,11 @@ from verl.trainer.ppo.v1.agent_loop_tq import AgentLoopWorkerTQ
 from verl.utils.checkpoint.checkpoint_manager import find_latest_ckpt_path
 
 from quiesce._verl.failures import FailureStreak
+from quiesce._verl.job import BlockingSubmittingJob
 from quiesce._verl.rows import UNCUT, Output, outputs_of
 from quiesce._verl.settings import GREEDY, Settings
 from quiesce.fsm.ports.logs import logger
-from quiesce.jobs.blocking import BlockingJob
 from quiesce.jobs.errors import SetupError
-from quiesce.jobs.playing.side_rollouts import SideRollouts
 from quiesce.jobs.results import Group
 from quiesce.participants.controller.restoring import GAVE_UP
 from quiesce.participants.controller.steps import Task
@@ -85,7 +84,7 @@ class JobManager(AgentLoopManagerTQ):  # type: ignore[misc]
         is_separate = settings.mode == "separate_async"
         servers = trainer.standalone_server_manager if is_separate else trainer.llm_server_manager
         urls = [f"http://{address}/v1" for address in servers.get_addresses()]
-        job = BlockingJob(model=urls, step=trainer.global_steps, **settings.job_options)
+        job = BlockingSubmittingJob(model=urls, step=trainer.global_steps, **settings.job_options)
         with job, contextlib.ExitStack() as hold:
             self._training = _Training(trainer, job, hold, settings, self.agent_loop_workers)
             try:
@@ -121,7 +120,7 @@ class _Training:
     def __init__(
         self,
         trainer: Any,
-        job: BlockingJob,
+        job: BlockingSubmittingJob,
         hold: contextlib.ExitStack,
         settings: Settings,
         writers: Sequence[Any],
@@ -144,14 +143,14 @@ class _Training:
         self._failures = FailureStreak()
         self._validations = 0  # in flight
         self._stalled_polls = 0
-        self._groups = self._move_to(trainer.global_steps)
-        self._groups.recipe = settings.recipe
 
         is_fresh = settings.fresh_rollouts
-        if is_fresh is None:  # The later checkpoints may have been deleted.
-            is_fresh = _goes_back(trainer) or job._job._has_gone_back
-        if is_fresh:
-            job.call(lambda: self._groups.forget(up_to_step=None, keep=()))
+        # The job checks too, because the later checkpoints may have been deleted.
+        if is_fresh is None and _goes_back(trainer):
+            is_fresh = True
+        self._groups = job.call(
+            lambda: job.in_thread.begin(trainer.global_steps, settings.recipe, is_fresh=is_fresh)
+        )
         with job.new_weights():  # verl has loaded them already
             pass
         _wrap(trainer, "on_sample_end", self._sample_end)
@@ -160,10 +159,10 @@ class _Training:
         # verl calls this while it waits for groups, which it would otherwise do for ever.
         _wrap(trainer.replay_buffer, "_sync_metadata_from_transfer_queue", self._raising)
         sync_metrics = trainer._consume_sync_metrics
-        trainer._consume_sync_metrics = lambda: sync_metrics() | job._read(self._take_metrics)
+        trainer._consume_sync_metrics = lambda: sync_metrics() | job.call(self._take_metrics)
 
-    def _move_to(self, step: int) -> SideRollouts:
-        return self._job._read(lambda: self._job._job._submitted_groups(step))
+    def _move_to(self, step: int) -> None:
+        self._job.call(lambda: self._job.in_thread.move_to(step))
 
     def submit(self, prompts: Sequence[Prompt]) -> None:
         """Start or continue a training group for each prompt."""
@@ -202,24 +201,25 @@ class _Training:
             size = prompt.get("__rollout_n__", self._settings.validation_group_size)
             by_size[int(size)].append(prompt)
         plays = [partial(self._evaluate, some, size) for size, some in by_size.items()]
-        self._job._read(lambda: self._count_validations(len(plays)))
+        self._job.call(lambda: self._count_validations(len(plays)))
         self._start(plays)
 
-    def _count_validations(self, change: int) -> None:
+    async def _count_validations(self, change: int) -> None:
         self._validations += change
 
     def finish(self) -> None:
         """Discard what no checkpoint needs, or the next run in this folder would train on it."""
 
         async def discard() -> None:
+            if self._job.in_thread.is_at_checkpoint():
+                return
             for task in self._tasks:
                 task.cancel()
             await asyncio.gather(*self._tasks, return_exceptions=True)
             await self._groups.forget(up_to_step=None, keep=())
 
         self._hold.close()
-        if not self._job._job._checkpoints[-1] == self._job.step > 0:
-            self._job.call(discard)
+        self._job.call(discard)
 
     def _start(self, plays: Sequence[Callable[[], Awaitable[None]]]) -> None:
         """Run these functions in the job's thread, without waiting for them."""
@@ -239,9 +239,8 @@ class _Training:
         self._job.call(start)
 
     async def _play(self, prompt: Prompt, name: str, size: int, sampling: dict[str, int]) -> None:
-        self._job._job._capacity.check(len(self._in_flight) * size)
         # verl resets the age of a prompt that it sends again, but this one keeps its tokens.
-        step = self._groups.first_step(name)
+        step = self._job.in_thread.admit(name, len(self._in_flight) * size)
         tag = {"status": "running", "global_steps": step}
         await tq.async_kv_put(key=prompt["uid"], partition_id="train", tag=tag)
         group = await self._groups.submit(name, _task_of(prompt), size, sampling)
@@ -251,14 +250,14 @@ class _Training:
     async def _evaluate(self, prompts: Sequence[Prompt], size: int) -> None:
         tasks = [_task_of(prompt) for prompt in prompts]
         sampling: Any = self._settings.validation_sampling
-        groups = await self._job._job.evaluate(tasks, samples=size, sampling=sampling)
+        groups = await self._job.in_thread.evaluate(tasks, samples=size, sampling=sampling)
         await asyncio.gather(
             *(
                 self._deliver(prompt, group, "val", prompt["global_steps"])
                 for prompt, group in zip(prompts, groups, strict=True)
             )
         )
-        self._count_validations(-1)
+        await self._count_validations(-1)
 
     async def _deliver(self, prompt: Prompt, group: Group, partition: str, version: int) -> None:
         is_training = partition == "train"
@@ -308,9 +307,9 @@ class _Training:
             log.warning("A saved group is played again, because this step now needs more groups.")
             await self._groups.discard(names[0])
 
-    def _take_metrics(self) -> dict[str, float]:
+    async def _take_metrics(self) -> dict[str, float]:
         metrics: dict[str, float] = {name: self._counts.pop(name, 0) for name in _COUNTS}
-        metrics |= {f"costs/{name}": cost for name, cost in self._job._job.costs.items()}
+        metrics |= {f"costs/{name}": cost for name, cost in self._job.in_thread.costs.items()}
         return {f"quiesce/{name}": value for name, value in metrics.items()}
 
     # Each hook runs in the trainer's thread, around the method of verl that it wraps.

@@ -45,7 +45,8 @@ class BlockingJob:
         polled = [
             _Polled(source) if isinstance(source, Signal) else source for source in all_notices
         ]
-        self._job = Job(*folder, notices=polled, **options)
+        self._job = self._new_job(*folder, notices=polled, **options)
+        self._is_running = False
         self._stack = contextlib.ExitStack()
         self._task = Future[asyncio.Task[Any]]()  # holds the job open, in the job's thread
         self._ready, self._ended = Future[None](), Future[None]()
@@ -164,7 +165,7 @@ class BlockingJob:
         try:
             _wait_for_one(future, self._ended)
             succeeded = future.done() and not future.cancelled() and future.exception() is None
-            if succeeded or self._job._is_running:
+            if succeeded or self._is_running:
                 return future.result()
         finally:
             future.cancel()
@@ -192,6 +193,9 @@ class BlockingJob:
     ) -> None:
         self._stack.__exit__(kind, error, traceback)
 
+    def _new_job(self, *folder: Any, **options: Any) -> Job:
+        return Job(*folder, **options)
+
     def _run(self) -> None:
         """Run the job's event loop in this thread, and record how it ended."""
         try:
@@ -207,13 +211,17 @@ class BlockingJob:
         assert task is not None
         self._task.set_result(task)
         async with self._job:
+            self._is_running = True
             self._ready.set_result(None)
-            await asyncio.Future()
+            try:
+                await asyncio.Future()
+            finally:
+                self._is_running = False
 
     def _stop(self) -> None:
         """Stop the job, wait for it, and raise any error that ended it."""
         task = self._task.result()
-        if self._job._is_running or not self._ready.done():
+        if self._is_running or not self._ready.done():
             with contextlib.suppress(RuntimeError):  # the event loop is closed
                 task.get_loop().call_soon_threadsafe(task.cancel)
         self._join()

@@ -631,18 +631,6 @@ class Job:
                 step, groups, incarnation, is_evaluation=is_evaluation, dropped=dropped
             )
 
-    def _submitted_groups(self, step: int) -> SideRollouts:
-        """Move on to `step`, for a trainer that submits its groups instead of playing steps."""
-        side_rollouts = self._check_running().side_rollouts
-        self._step = step
-        self._checkpoint_warning.check(step - self._checkpoints[-1])
-        side_rollouts.advance(step, None)
-        return side_rollouts
-
-    @property
-    def _is_running(self) -> bool:
-        return self._lifecycle.state in ("running", "updating")
-
     def _source(self) -> Steps | Stream:
         """Build what plays the job's rollouts: `Stream` with a data set, else `Steps`."""
         parts = self._runtime.plane, self._runtime.barrier, self._runtime.gym
@@ -759,7 +747,7 @@ class Job:
 
     def _check_running(self) -> _Running:
         """Return the running job's components, or raise ValueError if it is not running."""
-        if not self._is_running:
+        if self._lifecycle.state not in ("running", "updating"):
             raise ValueError("The job is not running. Use it inside `async with Job(...) as job:`.")
         return self._running
 

@@ -7,8 +7,9 @@ import sys
 import pytest
 
 import quiesce.verl
-from quiesce import Job, JobError
+from quiesce import JobError
 from quiesce._verl.failures import FailureStreak
+from quiesce._verl.job import BlockingSubmittingJob, SubmittingJob
 from quiesce._verl.rows import UNCUT, outputs_of
 from quiesce._verl.settings import MODEL, ROLLOUT, VLLM, Settings
 from quiesce.jobs.results import Rollout
@@ -240,7 +241,8 @@ async def test_submitted_groups_stay_until_forgotten_and_wait_for_their_weights(
 ):
     async def submit(job, step, name):
         task = {"name": name, "not JSON": b"\xff"}
-        group = await job._submitted_groups(step).submit(name, task, 2, {})
+        groups = await job.begin(step, "", is_fresh=False)
+        group = await groups.submit(name, task, 2, {})
         assert [one.result for one in group] == [expected(task, n) for n in range(2)]
         return [one.id for one in group]
 
@@ -248,15 +250,16 @@ async def test_submitted_groups_stay_until_forgotten_and_wait_for_their_weights(
         async with job.new_weights():
             pass
 
-    async with Job(tmp_path, **options(model.url)) as job:
+    async with SubmittingJob(tmp_path, **options(model.url)) as job:
         played = {}
         for step, name in enumerate(["trained", "next", "later"], 1):
             played[name] = await submit(job, step, name)
             if step == 1:
                 await job.checkpoint()
-                await job._submitted_groups(step).forget(step, keep=())
+                groups = await job.begin(step, "", is_fresh=False)
+                await groups.forget(step, keep=())
             await update(job)
-    async with Job(tmp_path, step=1, **options(model.url)) as job:
+    async with SubmittingJob(tmp_path, step=1, **options(model.url)) as job:
         await update(job)
         later = asyncio.create_task(submit(job, 2, "later"))
         assert await submit(job, 2, "next") == played["next"]
@@ -275,3 +278,20 @@ def test_only_a_folder_within_verls_own_is_created(tmp_path, monkeypatch, folder
     monkeypatch.setenv("HOME", str(tmp_path))
     settings(folder=folder).create_verl_folder({"trainer": {"default_local_dir": "~/a/b"}})
     assert [path.name for path in tmp_path.rglob("*")] == created
+
+
+def test_a_job_that_goes_back_forgets_its_submitted_groups(model, tmp_path):
+    def submit(job, step):
+        groups = job.call(lambda: job.in_thread.begin(step, "", is_fresh=None))
+        assert job.in_thread.admit("a", 1) == step
+        return job.call(lambda: groups.submit("a", {"name": "a"}, 1, {}))[0].id
+
+    with BlockingSubmittingJob(tmp_path, **options(model.url)) as job:
+        first = submit(job, 1)
+        job.checkpoint()
+        job.call(lambda: job.in_thread.move_to(2))
+        assert not job.in_thread.is_at_checkpoint()
+        job.checkpoint()
+        assert job.in_thread.is_at_checkpoint()
+    with BlockingSubmittingJob(tmp_path, step=1, **options(model.url)) as job:
+        assert submit(job, 1) != first
