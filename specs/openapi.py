@@ -27,10 +27,11 @@ KINDS = "x-servers"  # which kinds of server have the route
 
 @frozen
 class Explained:
-    """code: what went wrong, for programs. detail: for people."""
+    """code: what went wrong, for programs. detail: for people. cause: what needs a repair."""
 
     code: str
     detail: str
+    cause: str = ""
 
 
 @frozen

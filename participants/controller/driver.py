@@ -243,8 +243,8 @@ class RolloutDriver:
 
     def _refused(self, run: _Run, refusal: Refused) -> str:
         if refusal.code == wire.NEEDS_REPAIR:
-            words = refusal.detail.split(f"{run.name} run {run.request.run}: ", 1)[-1]
-            run.error = RunError(ends.SETUP_ERROR, f"{self._describe(run)} has stopped. {words}")
+            cause = refusal.cause if isinstance(refusal, wire.NeedsRepair) else refusal.detail
+            run.error = RunError(ends.SETUP_ERROR, f"{self._describe(run)} has stopped. {cause}")
             return BROKEN
         if refusal.code not in _REFUSALS:
             raise refusal

@@ -469,7 +469,10 @@ def _refusal(status: int, body: Any, server: GymServer, route: str) -> Refused:
     """Return the exception that corresponds to a server's error response."""
     error = body.get("error") if isinstance(body, dict) else None
     if isinstance(error, dict) and isinstance(error.get("code"), str):
-        return Refused(error["code"], f"{server}, {route}: {error.get('detail', '')}")
+        detail = f"{server}, {route}: {error.get('detail', '')}"
+        if error["code"] == wire.NEEDS_REPAIR and "cause" in error:
+            return wire.NeedsRepair(detail, str(error["cause"]))
+        return Refused(error["code"], detail)
     if status == httpx.codes.NOT_FOUND:
         return Refused(
             "no_route",

@@ -12,6 +12,7 @@ from typing import Any, Literal
 
 from attrs import asdict, field, frozen
 
+from quiesce.fsm.ports.outcome import Refused
 from quiesce.fsm.ports.store import Fence, FileEntry
 from quiesce.fsm.tables import hold
 from quiesce.participants.gym.protocol.ends import (
@@ -661,6 +662,14 @@ class RunReply:
     def is_outage(self) -> bool:
         """Whether a sandbox or a server failed, and not the agent."""
         return self.end in OUTAGES
+
+
+class NeedsRepair(Refused):
+    """A run is suspended. `cause` is its `detail` without the names of the server and the run."""
+
+    def __init__(self, detail: str, cause: str) -> None:
+        super().__init__(NEEDS_REPAIR, detail)
+        self.cause = cause
 
 
 def error_in(reply: RunReply) -> RunError | None:

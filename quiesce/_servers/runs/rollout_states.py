@@ -90,7 +90,9 @@ class ServerRun:
 
         Its task is cancelled, and its calls are refused from now on.
         """
-        refusal = Refused(code, f"{self.rollout_id} run {self.run}: {detail}")
+        text = f"{self.rollout_id} run {self.run}: {detail}"
+        needs_repair = code == wire.NEEDS_REPAIR
+        refusal = wire.NeedsRepair(text, detail) if needs_repair else Refused(code, text)
         if not self.over:
             self.refusal = refusal
             self.reply.set_exception(refusal)

@@ -223,7 +223,7 @@ def test_a_broken_set_up_suspends_the_run_until_it_is_repaired(tmp_path, monkeyp
         world = World(tmp_path, host, lambda _: error if world.upstream.asked else None)
         response = await world.start()
         assert code(response) == (409, wire.NEEDS_REPAIR)
-        assert "Your" in response.text
+        assert "Your" in response.json()["error"]["cause"]
         assert KEY not in response.text
         world.upstream.error_for = lambda _: None
         reply = await world.run(attempt_index=1, expect="recovery")
