@@ -21,7 +21,7 @@ ROWS = (
     Safeguard("quiesce/_servers/terminal/downloads.py", "    if confirmed:", "    if True:",
               "P45: an agent that breaks its network keeps its reward",
               "tests/unit/quiesce/_servers/terminal/test_task_check.py::test_only_a_control_that_fails_alike_removes_the_reward"),
-    Safeguard("quiesce/_servers/terminal/fallback.py", "container() if gaps[key] else None\n\n    return task_sandbox(\"gvisor", "gvisor",
+    Safeguard("quiesce/_servers/terminal/fallback.py", "container() if gaps[key] else None", "None",
               "P46: a task with a known gap leaves gVisor",
               "tests/unit/quiesce/_servers/terminal/test_task_check.py::test_a_finding_goes_before_a_known_gap"),
     Safeguard(SESSION, "if difference and not has_died:", "if difference:",
