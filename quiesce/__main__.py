@@ -2,7 +2,10 @@
 
 import sys
 
-from quiesce.cli import main
+from quiesce.fsm.running.gc_control import bulk_allocation
+
+with bulk_allocation():
+    from quiesce.cli import main
 
 if __name__ == "__main__":
     sys.exit(main())

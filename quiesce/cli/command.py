@@ -259,8 +259,9 @@ def parsers(commands: Sequence[Command]) -> tuple[Parser, Mapping[str, Parser]]:
 
 def parse(commands: Sequence[Command], words: Sequence[str]) -> argparse.Namespace:
     """Parse the arguments, or print help, the version or a usage error and raise SystemExit."""
-    main, by_name = parsers(commands)
     name, *rest = _command_first(words) or [""]
+    named = [command for command in commands if name in (command.name, *command.aliases)]
+    main, by_name = parsers(named or commands)
     if name in HELP:
         main.print_help()
         main.exit()
