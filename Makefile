@@ -89,13 +89,14 @@ clean: ## Remove environments, builds and caches
 NO_OTHER_SUITE := not slow and not frameworks and not crashes and not install and not programs and not hosts
 NO_OTHER_SUITE += and not cluster and not launchers and not terminal and not report
 
+# With worksteal, neighbouring tests run in one worker, and share its fixtures and caches.
 test: $(TEST_ENV)/test ## Run the fast tests, which are those in tests/unit; ARGS="-n 0" in one process
-	$(TEST_ENV)/bin/pytest -n auto --maxprocesses 4 --dist loadgroup --tmpfs \
+	$(TEST_ENV)/bin/pytest -n auto --maxprocesses 4 --dist worksteal --tmpfs \
 		-o testpaths=tests/unit -m "$(NO_OTHER_SUITE)" $(ARGS) $(if $(VERSIONS),$(END))
 
-# These tests often wait, so three workers keep two cores busy.
+# These tests often wait, so four workers keep two cores busy.
 test-integration: $(TEST_ENV)/test ## Run the other folders, which start processes and play whole jobs
-	$(TEST_ENV)/bin/pytest -n 3 --dist loadgroup --ignore tests/unit \
+	$(TEST_ENV)/bin/pytest -n 4 --dist loadgroup --ignore tests/unit \
 		-m "$(NO_OTHER_SUITE)" $(ARGS) $(if $(VERSIONS),$(END))
 
 test-lowest test-newest: test-%: ## Run both with the lowest or the newest versions, not the locked

@@ -1,7 +1,9 @@
-"""Speeds up the suites: collection runs without the GC, and `tmp_path` can be in memory."""
+"""Keeps down what each test costs apart from its own work."""
 
 from __future__ import annotations
 
+import asyncio
+import contextlib
 import gc
 import os
 import shutil
@@ -26,6 +28,22 @@ def pytest_collection() -> Iterator[None]:
         return (yield)
     finally:
         gc.enable()
+
+
+def pytest_configure() -> None:
+    # Importing NumPy would start a thread for each core, and they spin while they wait.
+    os.environ.setdefault("OPENBLAS_NUM_THREADS", "1")
+
+
+def pytest_runtest_logfinish() -> None:
+    """Unregister finished tasks. Thousands await a full collection, and closing any event loop
+    scans them all."""
+    for registry in ("_all_tasks", "_scheduled_tasks"):  # Python 3.12 renamed it.
+        tasks = getattr(asyncio.tasks, registry, ())
+        with contextlib.suppress(RuntimeError):  # Another thread has added a task.
+            for task in list(tasks):
+                if task.done():
+                    tasks.discard(task)
 
 
 @pytest.fixture(scope="session")

@@ -44,7 +44,7 @@ class Counter:
 
 async def local(task, *, model, bonus=0):
     async def generate(messages):
-        async with httpx.AsyncClient(timeout=None) as http:
+        async with httpx.AsyncClient(timeout=None, verify=False) as http:
             return (
                 await http.post(f"{model}/chat/completions", json={"messages": messages})
             ).json()

@@ -52,7 +52,7 @@ gate = Starlette(routes=[Route("/", _wait, methods=["POST"])])
 
 async def agent(task, *, url, api):
     history = []
-    async with httpx.AsyncClient(base_url=url, timeout=None) as http:
+    async with httpx.AsyncClient(base_url=url, timeout=None, verify=False) as http:
         for turn in range(TURNS):
             if turn == KILL_TURN:
                 (await http.post("http://gate/")).raise_for_status()

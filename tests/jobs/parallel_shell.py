@@ -18,7 +18,7 @@ from starlette.routing import Route
 
 import quiesce
 
-client = httpx.AsyncClient(timeout=600)
+client = httpx.AsyncClient(timeout=600, verify=False)
 histories = defaultdict(list)
 inputs = defaultdict(asyncio.Queue)
 

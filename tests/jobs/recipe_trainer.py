@@ -55,7 +55,7 @@ class Curriculum:
 async def agent(task):
     number = task["data"][1]
     assert task["day"].day == 1 + number
-    async with httpx.AsyncClient(timeout=None) as client:
+    async with httpx.AsyncClient(timeout=None, verify=False) as client:
         message = {"role": "user", "content": f"{task['name']}/{task['generation']}"}
         await client.post(f"{URL}/v1/chat/completions", json={"messages": [message]})
     return {"reward": float(number % 3 and task["generation"]), "entropy": float("nan")}

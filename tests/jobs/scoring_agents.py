@@ -13,7 +13,7 @@ from starlette.routing import Route
 
 from quiesce.gym import step
 
-client = httpx.AsyncClient(timeout=None)
+client = httpx.AsyncClient(timeout=None, verify=False)
 TOTALS = {}
 
 
@@ -150,7 +150,7 @@ async def has_its_own_limit(task):
         if task["way"] == "aiohttp":
             await _ask_with_aiohttp(url, task["name"])
         elif task["way"] == "wait_for":
-            async with httpx.AsyncClient(timeout=None) as own:
+            async with httpx.AsyncClient(timeout=None, verify=False) as own:
                 body = {"model": "m", "messages": [{"role": "user", "content": task["name"]}]}
                 await asyncio.wait_for(own.post(f"{url}/v1/chat/completions", json=body), 2)
         else:

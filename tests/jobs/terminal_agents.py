@@ -15,7 +15,7 @@ CHAT = "http://policy/v1/chat/completions"
 async def follow(task, terminal):
     """Run one line of the instruction after each model reply, which is in $REPLY."""
     messages, seen = [{"role": "user", "content": task["name"]}], []
-    async with httpx.AsyncClient(timeout=None) as http:
+    async with httpx.AsyncClient(timeout=None, verify=False) as http:
         for line in task["instruction"].splitlines():
             reply = (await http.post(CHAT, json={"messages": messages})).json()
             messages.append(reply["choices"][0]["message"])

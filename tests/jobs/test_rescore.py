@@ -41,7 +41,7 @@ def post(url, **body):
     return httpx.post(url, json=body, timeout=None).raise_for_status().json()
 
 async def apost(url, **body):
-    async with httpx.AsyncClient(timeout=None) as http:
+    async with httpx.AsyncClient(timeout=None, verify=False) as http:
         return (await http.post(url, json=body)).raise_for_status().json()
 
 async def ask(text, url=URL, model="m"):

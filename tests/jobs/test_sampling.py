@@ -24,7 +24,7 @@ OWN = {"temperature": 0.2, "presence_penalty": 1}
 
 
 async def judged(task):
-    async with httpx.AsyncClient(base_url=task["url"], timeout=None) as client:
+    async with httpx.AsyncClient(base_url=task["url"], timeout=None, verify=False) as client:
         for name in ("policy", "judge"):
             body = {"model": name, "messages": MESSAGES, **OWN}
             (await client.post("/v1/chat/completions", json=body)).raise_for_status()

@@ -21,7 +21,7 @@ from tests.jobs.support import finish, python
 async def agent(task):
     script = task["scripts"][task["generation"]]
     body = {"messages": [{"content": f"{task['n']}/{task['generation']} {script}"}]}
-    async with httpx.AsyncClient(timeout=None) as client:
+    async with httpx.AsyncClient(timeout=None, verify=False) as client:
         reply = await client.post(f"{task['url']}/v1/chat/completions", json=body)
     text = reply.json()["choices"][0]["message"]["content"]
     return {"reward": None if text == "?" else float(text)}

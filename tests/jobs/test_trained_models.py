@@ -20,7 +20,9 @@ def request_for(name):
 
 
 async def judged(task):
-    async with httpx.AsyncClient(base_url=task.get("url", "http://policy"), timeout=None) as client:
+    async with httpx.AsyncClient(
+        base_url=task.get("url", "http://policy"), timeout=None, verify=False
+    ) as client:
         for name in ("red-1", "judgé", "blue"):
             response = await client.post("/v1/chat/completions", json=request_for(name))
             response.raise_for_status()

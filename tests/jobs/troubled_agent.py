@@ -8,7 +8,7 @@ import threading
 
 import httpx
 
-client = httpx.AsyncClient(timeout=None)
+client = httpx.AsyncClient(timeout=None, verify=False)
 
 
 async def _ask(url, task, turn):

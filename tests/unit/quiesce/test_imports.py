@@ -45,6 +45,16 @@ def test_public_submodules_are_imported_on_first_use() -> None:
     subprocess.run([sys.executable, "-c", code], check=True)
 
 
+def test_the_supervisor_does_not_import_the_trainers_side() -> None:
+    code = (
+        "import gc, sys, quiesce.jobs.supervisor\n"
+        "assert gc.isenabled() and 'Engine' in dir(quiesce)\n"
+        "assert 'quiesce._engine.engine' not in sys.modules\n"
+        "assert 'quiesce.participants.controller.controller' not in sys.modules"
+    )
+    subprocess.run([sys.executable, "-c", code], check=True)
+
+
 def test_a_lazy_name_comes_from_its_module(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(quiesce._LAZY_NAMES, "LocalJob", "quiesce.local")
     assert quiesce.LocalJob is quiesce.local.LocalJob
