@@ -46,6 +46,14 @@ def pytest_runtest_logfinish() -> None:
                     tasks.discard(task)
 
 
+def pytest_unconfigure() -> None:
+    """Collect the last garbage, whose warnings pytest reports. Then hide what is alive from the
+    many collections that pytest and Python run at exit."""
+    if gc.collect():
+        gc.collect()  # Finalizers may have released more.
+    gc.freeze()
+
+
 @pytest.fixture(scope="session")
 def tmpfs_folder(pytestconfig: pytest.Config) -> Iterator[str | None]:
     """Yield a folder in memory, or None. A container's /dev/shm is often small and noexec."""
