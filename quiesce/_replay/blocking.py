@@ -113,7 +113,7 @@ class BlockingWait:
         self.held: dict[Any, list[asyncio.Handle]] = {}
         self._run = scope.run
         self._loop = scope.run.loop
-        self._callbacks = self._loop._ready
+        self._ready_handles = self._loop._ready
         self._own: list[asyncio.Handle] = []
         self._has_ended = False
 
@@ -132,7 +132,7 @@ class BlockingWait:
     def _wait(self) -> None:
         _warn()
         loop = self._loop
-        ready = self._callbacks
+        ready = self._ready_handles
         # The interrupted iteration of the event loop will still take up to this many callbacks.
         owed = len(ready)
         # Within the delivery of an event, the run's idle check is scheduled only afterwards.
@@ -175,9 +175,9 @@ class BlockingWait:
             for run in [run for run in self.held if run.cancelled or self._is_needed(run)]:
                 self._release(run)
             # Other threads append to this queue, so it is changed only at its front.
-            handles = [self._callbacks.popleft() for _ in range(len(self._callbacks))]
+            handles = [self._ready_handles.popleft() for _ in range(len(self._ready_handles))]
             free = [each for each in handles if not (each.cancelled() or hold_back(each))]
-            self._callbacks.extendleft(reversed(free))
+            self._ready_handles.extendleft(reversed(free))
             loop._run_once()
 
     def _is_own_check(self, handle: Any) -> bool:
@@ -224,7 +224,7 @@ class BlockingWait:
         return pause == self.scope.during_pause or not other.server.gate.is_held_by(pause)
 
     def _release(self, run: Any) -> None:
-        self._callbacks.extendleft(reversed(self.held.pop(run)))
+        self._ready_handles.extendleft(reversed(self.held.pop(run)))
         if run.over or run.replayed.is_set():
             run.clock.start()
 

@@ -123,7 +123,7 @@ class FolderStore(BaseStore[FolderDraft]):
     _drafts = FolderDraft
     _root: Root
     reported_parts = frozenset[str]()  # A job on a cluster sets this for its drafts.
-    _saves_often = False  # A job sets this, so that its snapshots share all they can (F8.9).
+    saves_often = False  # A job sets this, so that its snapshots share all they can (F8.9).
 
     def __init__(
         self,
@@ -146,6 +146,11 @@ class FolderStore(BaseStore[FolderDraft]):
     def access(self) -> Access:
         """Who may use the files in the root."""
         return self._root.access
+
+    @property
+    def is_signed(self) -> bool:
+        """Whether the store has a key, and so loads only snapshots that it has signed."""
+        return bool(self._root.key)
 
     @property
     def root(self) -> Path:
@@ -197,7 +202,7 @@ class FolderStore(BaseStore[FolderDraft]):
             raise FileExistsError(
                 errno.EEXIST, names.foreign_ids_message([draft.id]), str(self.root)
             )
-        draft.small_bytes = 0 if self._saves_often else SMALL_BYTES
+        draft.small_bytes = 0 if self.saves_often else SMALL_BYTES
         spare, self._spare = self._spare, None
         if spare is not None and durable.exists(spare[0]):
             durable.rename_noreplace(spare[0], draft.path)
@@ -213,7 +218,7 @@ class FolderStore(BaseStore[FolderDraft]):
         draft.spare.trim(draft.path, paths)
         super()._seal(draft, body)
         # Only a plain folder on one host is reused. Buckets and relays fill theirs in other ways.
-        if self._saves_often and type(self._root) is Root and not self.reported_parts:
+        if self.saves_often and type(self._root) is Root and not self.reported_parts:
             recent = list(self._reusable.items())[-_MAX_REUSABLE:]
             self._reusable = dict([*recent, (draft.id, set(filter(names.is_append_only, paths)))])
         unused = self._logs.keys() - draft.used_logs

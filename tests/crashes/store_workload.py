@@ -63,7 +63,7 @@ class StoreWorkload:
     async def open(self) -> None:
         await self.store.close()
         self.store = FolderStore(self.root, keep_latest=1)
-        self.store._saves_often = True
+        self.store.saves_often = True
         await self.store.open()
 
     async def restore(self) -> None:

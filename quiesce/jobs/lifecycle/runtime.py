@@ -115,7 +115,7 @@ class Runtime:
             )
         self.root = root
         if isinstance(store, FolderStore):
-            store._saves_often = True
+            store.saves_often = True
         self.launcher, self._plane_part = BACKEND.get()(store, root, specs, cluster)
         self._has_queue = data_plane is not None
         if self._has_queue:
@@ -173,7 +173,7 @@ class Runtime:
         )
         self._stack.push_async_callback(engine.close)
         await engine.open()
-        is_signed = isinstance(self._store, FolderStore) and bool(self._store._root.key)
+        is_signed = isinstance(self._store, FolderStore) and self._store.is_signed
         mode = modes_for(getattr(self._store, "access", "private")).file
         self._stack.enter_context(rl.using_root(self.root, mode, is_signed=is_signed))
         return engine

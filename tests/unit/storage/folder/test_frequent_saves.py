@@ -22,7 +22,7 @@ class Saver:
     def __init__(self, root):
         self.root = root
         self.store = FolderStore(root)
-        self.store._saves_often = True
+        self.store.saves_often = True
         self.expected = {}
         self.restored = {}
 
@@ -187,7 +187,7 @@ async def test_snapshots_hold_what_was_saved_and_space_is_reclaimed(
         return {key: key * chance.choice([20] * 9 + [1]) for key in most_of("abcdefgh")}
 
     async with saving(tmp_path) as saver:
-        saver.store._saves_often = not small_bytes
+        saver.store.saves_often = not small_bytes
         await saver.save({})
         for _ in range(100):
             parts = {part: {n: records() for n in most_of("xyz")} for part in most_of(["a/b", "c"])}
