@@ -380,6 +380,7 @@ NO_SECRETS = {
 
 def fields_like_secrets() -> Iterator[tuple[str, Any]]:
     """Yield the fields named like secrets in all attrs classes and dataclasses of the package."""
+    importlib.import_module("aiohttp")  # After any rollout, this imports its patches in turn.
     for found in pkgutil.walk_packages(quiesce.__path__, "quiesce."):
         try:
             module = importlib.import_module(found.name)
