@@ -144,7 +144,8 @@ def test_rollouts_that_share_slots_continue_after_each_crash(tmp_path, way, agen
             del asked["too slow"], calls["too slow"]
             assert asked == calls
 
-    virtual_time.run(main())
+    # A stuck replay polls forever, and a task may swallow the error of pytest's timeout.
+    virtual_time.run(asyncio.wait_for(main(), 3600))
 
 
 def test_subagents_that_make_equal_tool_calls_get_their_own_replies(tmp_path):
