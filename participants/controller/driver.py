@@ -243,7 +243,7 @@ class RolloutDriver:
 
     def _refused(self, run: _Run, refusal: Refused) -> str:
         if refusal.code == wire.NEEDS_REPAIR:
-            cause = refusal.cause if isinstance(refusal, wire.NeedsRepair) else refusal.detail
+            cause = refusal.cause if isinstance(refusal, wire.RepairRefusal) else refusal.detail
             run.error = RunError(ends.SETUP_ERROR, f"{self._describe(run)} has stopped. {cause}")
             return BROKEN
         if refusal.code not in _REFUSALS:

@@ -471,7 +471,7 @@ def _refusal(status: int, body: Any, server: GymServer, route: str) -> Refused:
     if isinstance(error, dict) and isinstance(error.get("code"), str):
         detail = f"{server}, {route}: {error.get('detail', '')}"
         if error["code"] == wire.NEEDS_REPAIR and "cause" in error:
-            return wire.NeedsRepair(detail, str(error["cause"]))
+            return wire.RepairRefusal(detail, str(error["cause"]))
         return Refused(error["code"], detail)
     if status == httpx.codes.NOT_FOUND:
         return Refused(

@@ -664,7 +664,7 @@ class RunReply:
         return self.end in OUTAGES
 
 
-class NeedsRepair(Refused):
+class RepairRefusal(Refused):
     """A run is suspended. `cause` is its `detail` without the names of the server and the run."""
 
     def __init__(self, detail: str, cause: str) -> None:

@@ -68,7 +68,7 @@ def json_response(value: Any, status: int = 200) -> Response:
 def error_response(refusal: Refused) -> Response:
     """Return `{"error": {"code", "detail"}}`, with the code's status in STATUS or else 409."""
     body = {"error": {"code": refusal.code, "detail": refusal.detail}}
-    if isinstance(refusal, wire.NeedsRepair):
+    if isinstance(refusal, wire.RepairRefusal):
         body["error"]["cause"] = refusal.cause
     return json_response(body, STATUS.get(refusal.code, 409))
 

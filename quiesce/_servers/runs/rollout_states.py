@@ -92,7 +92,7 @@ class ServerRun:
         """
         text = f"{self.rollout_id} run {self.run}: {detail}"
         needs_repair = code == wire.NEEDS_REPAIR
-        refusal = wire.NeedsRepair(text, detail) if needs_repair else Refused(code, text)
+        refusal = wire.RepairRefusal(text, detail) if needs_repair else Refused(code, text)
         if not self.over:
             self.refusal = refusal
             self.reply.set_exception(refusal)
