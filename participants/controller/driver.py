@@ -59,6 +59,7 @@ class _Run:
         reason: The code under which the ledger and the costs record its start-over or drop.
         retries_left: How many more start-overs that count the rollout may have.
         is_excused: Whether its start-over does not count.
+        keeps_slot: Whether its next run is sent at once, because no server has it until then.
     """
 
     entry: LedgerEntry
@@ -69,6 +70,7 @@ class _Run:
     reply: wire.RunReply | None = None
     reason: str = LOOP_FAILED
     is_excused: bool = False
+    keeps_slot: bool = False
 
     @property
     def name(self) -> str:
@@ -136,7 +138,7 @@ class RolloutDriver:
                     break
             if event != MOVED:
                 rl.adrift.discard(rollout_id)
-            if rollout_id != self.evidence.canary:  # The canary keeps its slot.
+            if rollout_id != self.evidence.canary and not run.keeps_slot:  # The canary does too.
                 break
         if machine.state != ROLLOUT.initial:
             self.delivery.recovery.forget(rollout_id)
@@ -238,6 +240,7 @@ class RolloutDriver:
     async def _recover_held(self, run: _Run) -> str:
         """Have a server load a held failure again, since snapshots get it only from there (O3)."""
         self._rl.adrift.add(run.name)
+        run.keeps_slot = True
         await self.delivery.recover(run.request)
         return MOVED
 
