@@ -12,7 +12,7 @@ LEFT = "tests/recovery/test_leftovers.py"
 ROWS = (
     Safeguard("participants/gym/participant.py", "step.reschedule(0.0)", "pass",
               "L15: an unresponsive server ends the step that waits for it",
-              f"{BAD}::test_a_server_that_stops_responding_aborts_the_save_early[agent/0-prepare]"),
+              f"{BAD}::test_a_server_that_stops_responding_aborts_the_save_early[policy/0-prepare]"),
     Safeguard(f"{CLIENT}/actor.py", "release_one if is_restore else", "release_one if True else",
               "L15: a release does not wait for an unresponsive server",
               f"{BAD}::test_a_release_does_not_wait_for_an_unresponsive_server"),
