@@ -19,6 +19,8 @@ from tests.jobs.support import finish, python
 
 AGENTS = scoring_agents.__name__
 PROBE = "Say OK."
+# For a tool that is down for one probe, since a probe that fails during a save is repeated.
+RARE_SAVES = {"snapshot_attempt_interval_s": 3600}
 
 
 @pytest.fixture
@@ -149,7 +151,9 @@ async def test_a_sample_that_brings_down_a_session_with_varying_output_counts(
 
     with served(http_app(answer)) as url:
         tasks = tasks_for(model, 1, tool=url, limit_s=2 if cause == "blocks" else None)
-        [rollout] = await play(tmp_path, model, "runs_its_replies", tasks, tools={"code": url})
+        [rollout] = await play(
+            tmp_path, model, "runs_its_replies", tasks, tools={"code": url}, config=RARE_SAVES
+        )
     if cause == "is innocent":  # Its replies fit only the outputs of the session that is lost.
         assert (rollout.reward, samples_in(rollout), state["crashes"]) == (1, b"ooo", 1)
     else:
@@ -157,9 +161,9 @@ async def test_a_sample_that_brings_down_a_session_with_varying_output_counts(
         assert (rollout.server_error, model.calls.total(), state["crashes"]) == (True, 3, 3)
 
 
-@pytest.mark.parametrize("is_innocent", [False, True])
+@pytest.mark.parametrize(("is_innocent", "runs"), [(False, 3), (True, 2)])
 async def test_a_restart_is_no_second_chance_for_such_a_sample(
-    tmp_path, model, monkeypatch, is_innocent
+    tmp_path, model, monkeypatch, is_innocent, runs
 ):
     sample_once(monkeypatch, "t0 1")
     state = Counter()
@@ -169,7 +173,7 @@ async def test_a_restart_is_no_second_chance_for_such_a_sample(
             return Response(status_code=502 if state.pop("down", 0) else 200)
         code = (await request.json())["code"]
         state[code] += 1
-        while (code, state[code]) == ("o", 2) and not await request.is_disconnected():  # noqa: ASYNC110
+        while (code, state[code]) == ("o", runs) and not await request.is_disconnected():  # noqa: ASYNC110
             await asyncio.sleep(0.05)  # The job stops while it repeats the sample's actions.
         if code == "x" and not (is_innocent and state[code] > 1):
             state["down"] = 1
@@ -178,9 +182,11 @@ async def test_a_restart_is_no_second_chance_for_such_a_sample(
 
     with served(http_app(answer)) as url:
         tasks = tasks_for(model, 1, tool=url)
-        start = partial(play, tmp_path, model, "runs_its_replies", tasks, tools={"code": url})
+        start = partial(
+            play, tmp_path, model, "runs_its_replies", tasks, tools={"code": url}, config=RARE_SAVES
+        )
         first = asyncio.create_task(start())
-        await asyncio.to_thread(wait_until, lambda: state["o"] == 2)
+        await asyncio.to_thread(wait_until, lambda: state["o"] == runs)
         first.cancel()
         await asyncio.wait([first])
         [rollout] = await start()

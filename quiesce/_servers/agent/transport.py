@@ -391,7 +391,8 @@ class JournalTransport(httpx.AsyncBaseTransport):
         if may_have_moved and other_hosts.SENDER in request.extensions:
             server = other_hosts.saved_server(journal, server, request.method, path, digest)
         saved_calls = self._run.saved_calls
-        if model and saved_calls and self.calls.awaits_suspect:
+        # A difference would discard turns, whose tokens the withheld result needs (W93).
+        if model and saved_calls and (self.calls.awaits_suspect or saved_calls.has_stood_in):
             digest = saved_calls.stand_in(server, path, digest)
         kind = server, request.method, path, digest
         is_tool = not model and other_hosts.SENDER not in request.extensions
