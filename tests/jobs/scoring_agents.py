@@ -134,6 +134,13 @@ async def runs_its_replies(task):
     return reward
 
 
+async def fails_or_continues(task):
+    if task["name"] == "t0":
+        raise ValueError(f"A failure in process {os.getpid()}")
+    await ask(task["model"], f"{task['name']} slow")
+    return 1
+
+
 async def _ask_with_aiohttp(url, prompt):
     import aiohttp  # late, as in a grader that is seldom needed
 

@@ -3,6 +3,8 @@
 import asyncio
 import itertools
 import json
+import os
+import signal
 import uuid
 from collections import Counter
 from functools import partial
@@ -12,9 +14,10 @@ from starlette.requests import Request
 from starlette.responses import JSONResponse, Response
 
 from quiesce import Job, SetupError, Tool
+from quiesce.rollouts import read
 from tests.jobs import model as model_module
 from tests.jobs import scoring_agents
-from tests.jobs.model import Model, served, wait_until
+from tests.jobs.model import Model, served, until, wait_until
 from tests.jobs.support import finish, python
 
 AGENTS = scoring_agents.__name__
@@ -186,12 +189,30 @@ async def test_a_restart_is_no_second_chance_for_such_a_sample(
             play, tmp_path, model, "runs_its_replies", tasks, tools={"code": url}, config=RARE_SAVES
         )
         first = asyncio.create_task(start())
-        await asyncio.to_thread(wait_until, lambda: state["o"] == runs)
+        await until(lambda: state["o"] == runs)
         first.cancel()
         await asyncio.wait([first])
         [rollout] = await start()
     expected = (1, b"ooo", 2) if is_innocent else (0, b"oxo", 3)
     assert (rollout.reward, samples_in(rollout), state["x"]) == expected
+
+
+async def test_a_held_failure_is_recovered_although_all_slots_are_taken(tmp_path, model):
+    model.holds = lambda prompt, _: prompt.endswith("slow")
+    agent = f"{AGENTS}:fails_or_continues"
+    async with Job(
+        tmp_path, agent=agent, model=model.url, workers=2, concurrency=1, on_error="return"
+    ) as job:
+        playing = asyncio.create_task(job.play(1, tasks_for(model, 2)))
+        await until(lambda: model.held)
+        await job.save()
+        [error] = {history.error for history in read(tmp_path) if history.error}
+        os.kill(int(error.split()[-1]), signal.SIGKILL)
+        ledger = job._running.source.rl.ledger
+        await until(lambda: (it := ledger.get("p0_g0")).attempt_index and it.state == "dispatched")
+        assert ledger.get("p0_g0").lineage == 0
+        model.release()
+        await playing
 
 
 @pytest.mark.parametrize("mode", ["replay", "restart_only"])
