@@ -277,6 +277,17 @@ async def test_a_loop_with_calls_in_parallel_is_forked_at_each_turn(root, turn):
 
 
 @simulated
+async def test_a_fork_is_refused_if_its_only_saved_session_is_another_rollouts(root):
+    job = job_with(Stamping, root)
+    await job.until_turn(2)
+    rl, does = job.trainer.rl, job.trainer.does
+    parent = await does(rl.history(PARENT))
+    sibling = await does(rl.history("p0_g1"))
+    with pytest.raises(Refused, match="not_forkable"):
+        await does(job.runner().fork(evolve(parent, sessions=sibling.sessions)))
+
+
+@simulated
 async def test_a_session_of_another_rollout_is_not_mistaken_for_the_parents(root):
     job = ForkableJob(root)
     await job.until_turn(2)

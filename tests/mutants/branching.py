@@ -38,7 +38,7 @@ ROWS = (
     Safeguard(f"{SERVERS}/agent/rebuilding.py",
               'if chains.get(revision, "") in ("", chain_of(outcome)):', "if True:",
               "B3: a session from another history is not reused",
-              f"{FORKS}::test_a_session_of_another_rollout_is_not_mistaken_for_the_parents"),
+              f"{FORKS}::test_a_fork_is_refused_if_its_only_saved_session_is_another_rollouts"),
     Safeguard(f"{SERVERS}/resource/server.py", "if seed and not session.revision:", "if False:",
               "B3: a session without a codec keeps its seed",
               f"{BACK}::test_a_session_without_a_codec_goes_back_with_the_same_random_numbers"),
