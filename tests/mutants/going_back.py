@@ -19,7 +19,7 @@ ASKED_BEFORE = "test_an_operation_requested_before_a_restore_has_no_effect_after
 
 # fmt: off
 ROWS = (
-    Safeguard("quiesce/_replay/context.py", "scheduler.cancelled", "False",
+    Safeguard("quiesce/_replay/callers.py", "(run.cancelled or not run.over)", "not run.over",
               "R4: a cancelled loop cannot change a restored session",
               "tests/unit/quiesce/_replay/patches/test_cancelled_runs.py"
               "::test_a_cancelled_run_reaches_no_server"),
