@@ -28,9 +28,10 @@ EXEMPT = {
     ),
     "steps, checkpoints, pauses and training rows": (
         "quiesce/_engine/failures.py:_WITH_CHECKPOINTS",
-        "quiesce/jobs/playing/controllers.py:_kind_of",
+        "quiesce/jobs/playing/controllers.py:SourceKind.OTHER",
         "quiesce/jobs/playing/side_rollouts.py:SideRollouts.submit",
         "participants/controller/controller.py:RlController.mask",
+        "participants/controller/loader.py:StepLoader.put_back",
         "participants/controller/losses.py:RestoreLosses.report",
         "participants/controller/losses.py:RestoreLosses.step_requested",
         "participants/controller/restoring.py:_align_with_checkpoint",
