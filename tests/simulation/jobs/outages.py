@@ -58,7 +58,8 @@ class SecondProbes:
 
     def without_caller(self, request: httpx.Request) -> httpx.Request:
         """Remove the rollout's name from such a probe. Return any other request unchanged."""
-        if _messages(request) not in self._answered:
+        # A rollout that starts over repeats a request too, but only a turn asks for token ids.
+        if _messages(request) not in self._answered or b"return_token_ids" in request.content:
             return request
         if now_s() > self._refused_s[_model_of(request)] + SECOND_PROBE_S:
             return request
