@@ -28,6 +28,7 @@ from quiesce.participants.controller.controller import RlController
 from quiesce.participants.controller.delivery import Backoff, RunDelivery
 from quiesce.participants.controller.evidence import (
     FIRST_CALL_REFUSED,
+    MIN_REFUSED_TASKS,
     MIN_TASKS,
     FailureEvidence,
     Suspect,
@@ -123,6 +124,11 @@ class RolloutDriver:
         self.bad_tasks = 0
         totals = self._rl.costs.totals()
         self.evidence.inherit(totals.get("ends/result", 0), totals.get("ends/agent_error", 0))
+        # Until a job's first turn, these are the numbers of the first runs that this start sends.
+        has_had_turn = self._rl.costs.to_record().turns or totals["turns_redone"]
+        entries = () if has_had_turn else self._rl.ledger.unfinished_entries()
+        self._first_runs = {entry.rollout_id: entry.attempt_index for entry in entries}
+        self._refused_earlier = set[str]()  # the tasks that the model has refused before those
 
     async def drive(self, rollout_id: str) -> None:
         """Take a rollout to an end, or back to the queue for its next run."""
@@ -193,11 +199,16 @@ class RolloutDriver:
             return LOST
         if entry.reason == wire.NEEDS_REPAIR and entry.result_digest == outcome.result_digest:
             return await self._resubmit(run, wire.NEEDS_REPAIR)
+        first_run = self._first_runs.get(run.name, 0)
+        if was_refused_earlier := outcome.refused_in is not None and outcome.refused_in < first_run:
+            self._refused_earlier.add(self._describe_task(entry))
         try:
             why = await self._blames_setup_for(run, outcome.refusal) if outcome.refusal else None
         except TimeoutError:
             return await self._recover_held(run)
-        is_setup = why or outcome.error_kind == ends.SETUP_ERROR
+        # A success after a repair says nothing about a model that had refused every call before.
+        were_all_refused = was_refused_earlier and len(self._refused_earlier) >= MIN_REFUSED_TASKS
+        is_setup = why or were_all_refused or outcome.error_kind == ends.SETUP_ERROR
         is_new = run.request.expect == "fresh" or outcome.refused_in == run.request.attempt_index
         if is_setup and (is_old or not is_new):
             run.reason = OLD_ERROR

@@ -419,9 +419,7 @@ async def test_refusals_of_every_task_are_not_scored_after_an_interruption(
         playing.cancel()
         await asyncio.wait([playing])
     model.holds = lambda *_: False
-    if is_repaired:
-        tasks.pop()
-    else:
+    if not is_repaired:
         refuse(model, 400, "Not with that context size.", lambda *_: True)
         with pytest.raises(SetupError):
             await play(tmp_path, model, "scores_refusals", tasks)
