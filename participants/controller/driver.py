@@ -199,9 +199,13 @@ class RolloutDriver:
             return LOST
         if entry.reason == wire.NEEDS_REPAIR and entry.result_digest == outcome.result_digest:
             return await self._resubmit(run, wire.NEEDS_REPAIR)
+        return await self._check_setup(run, outcome, is_old=is_old)
+
+    async def _check_setup(self, run: _Run, outcome: wire.RunReply, *, is_old: bool) -> str:
+        """Accept a reply, unless the set-up has caused its error, now or before a repair (O3)."""
         first_run = self._first_runs.get(run.name, 0)
         if was_refused_earlier := outcome.refused_in is not None and outcome.refused_in < first_run:
-            self._refused_earlier.add(self._describe_task(entry))
+            self._refused_earlier.add(self._describe_task(run.entry))
         try:
             why = await self._blames_setup_for(run, outcome.refusal) if outcome.refusal else None
         except TimeoutError:

@@ -139,6 +139,9 @@ def _unreplayable_io(name: str, what: str, kind: UnrecordedKind = CONNECTION) ->
         result = await getattr(super(RunAwareMixin, self), name)(*args, **kwargs)
         if scheduler is not None and kind == PROCESS:
             _count_as_work(result[0], scheduler)
+        elif scheduler is not None:
+            scheduler.clock.has_own_connection = True
+            scheduler.clock.watch(scheduler)
         return result
 
     return method
@@ -147,6 +150,7 @@ def _unreplayable_io(name: str, what: str, kind: UnrecordedKind = CONNECTION) ->
 def _count_as_work(process: Any, run: Scheduler) -> None:
     """Deliver the exit of a process as an event, after the time that it has really taken (H39)."""
     starter = run.subtasks.executing()
+    run.clock.note_new_work()
     offset_ns = run.clock.main.peek_ns() - run.clock.source()
     lead_ns = run.clock.main.peek_ns() - round(run.clock.peek_s() * 1e9)
 

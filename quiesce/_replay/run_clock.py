@@ -13,11 +13,12 @@ from typing import Any, Protocol
 from msgspec import Struct
 
 from quiesce._replay import subtasks
-from quiesce._replay.thread_clock import Source, ThreadClock
+from quiesce._replay.thread_clock import RealClock, Source, ThreadClock
 from quiesce._replay.thread_jobs import ThreadJobs, run_now
 from quiesce._replay.thread_time import ThreadTime
 from quiesce._replay.work_time import (
     EPSILON_S,
+    LONG_HOLD_S,
     POLL_S,
     HoldTimes,
     OpenCall,
@@ -92,13 +93,24 @@ class Timer(asyncio.TimerHandle):
         self.delay_s = delay_s
         self.earliest_s = scheduler.clock.event_us / 1e6 + delay_s
         self.real_deadline_s: float = scheduler.loop.real_time() + delay_s
+        self._untimed_before_s = scheduler.clock.untimed_s
         self.number = scheduler.clock.add(self)
         if scheduler.clock.on_timer is not None:
             scheduler.clock.on_timer(self)
 
     def cancel(self) -> None:
-        self._scheduler.clock.timers.pop(self.number, None)
+        clock = self._scheduler.clock
+        if clock.untimed_s and self.number in clock.timers:
+            clock.is_uncertain |= self.may_be_overdue
+        clock.timers.pop(self.number, None)
         super().cancel()
+
+    @property
+    def may_be_overdue(self) -> bool:
+        """Whether it would be due if the untimed waits since its start had counted."""
+        clock = self._scheduler.clock
+        untimed_s = clock.untimed_s - self._untimed_before_s
+        return untimed_s > 0 and clock.peek_s() + untimed_s >= self.when()
 
     @property
     def is_time_limit(self) -> bool:
@@ -150,11 +162,16 @@ class RunClock(WorkClock):
         main: The clock of the run's code on the event loop, which the scheduler provides.
         event_us: The time of the last event.
         ahead_us: How far `main` is ahead.
-        has_overslept: Whether a hold has prolonged a sleep while the run's own work went on.
+        untimed_s: The time that it has left out, although the run's work may have gone on.
+        is_uncertain: Whether a measured time, or the outcome of a time limit, may be wrong.
+        has_own_connection: Whether the run has opened a connection on the event loop.
     """
 
     main: ThreadClock
-    has_overslept = False
+    untimed_s = 0.0
+    is_uncertain = False
+    has_own_connection = False
+    _held_before_work_s = 0.0
 
     def __init__(self, loop: Any, begin: Beginning, holds: HoldTimes) -> None:
         super().__init__(holds, begin.at_us / 1e6)
@@ -191,6 +208,9 @@ class RunClock(WorkClock):
         self._spared_s = 0.0
         self.has_slept = timer is not None
         at_us = max(self.elapsed_us(), self.event_us)
+        jump_s = sent_ns / 1e9 - (at_us + self.ahead_us) / 1e6
+        if jump_s >= LONG_HOLD_S and self._has_held_task(jump_s):
+            self._doubt_readings()  # That task shares the clock, and so sees this jump too.
         self._get_ahead(max(sent_ns, self.main.last_ns), at_us)
         return *self._with_wall_time(at_us), self.ahead_us
 
@@ -270,7 +290,11 @@ class RunClock(WorkClock):
 
     def close_call(self, number: int, *, is_delivered: bool) -> None:
         self._is_delivering |= is_delivered and number in self.calls and not self._is_over
+        call = self.calls.get(number)
         super().close_call(number, is_delivered=is_delivered)
+        if is_delivered and call is not None and call.last_try.untimed_s:
+            self.is_uncertain |= call.may_have_timed_out
+            self._leave_untimed(call.last_try.untimed_s)
 
     def mark_delivered(self) -> None:
         """Note that the loop has reacted to all timers and replies that were released."""
@@ -376,7 +400,10 @@ class RunClock(WorkClock):
         """Return when some work has ended, without its part beside an earlier held wait."""
         if (release := self.last_release) is None:
             return ended_ns
-        return min(ended_ns, release.at_ns + round((self.holds.real_s() - release.real_s) * 1e9))
+        latest_ns = release.at_ns + round((self.holds.real_s() - release.real_s) * 1e9)
+        if ended_ns - latest_ns >= LONG_HOLD_S * 1e9:
+            self._doubt_readings()
+        return min(ended_ns, latest_ns)
 
     def expire_limits(
         self, may_wait: Callable[[subtasks.Subtask], bool], ended_ns: int, lead_ns: int
@@ -408,6 +435,40 @@ class RunClock(WorkClock):
         super().take_back(stall_s)
         self.main.resume_at(self.shown_ns())
 
+    # -- times that cannot be known (H39) ------------------------------------------------------
+
+    def on_long_hold(self, held_s: float) -> None:
+        run = self._watched
+        if run is None or not self._watch.is_running:
+            return
+        if self.has_own_connection and not self.calls:
+            self._leave_untimed(held_s)
+        # It may poll for its work until a deadline, which the work has passed unseen.
+        has_process = any(action.kind == PROCESS for action in run.journal.unrecorded)
+        if self.has_slept and not self.calls and (has_process or run.jobs.working_jobs()):
+            self.is_uncertain |= self._is_sleeping()
+
+    def _leave_untimed(self, untimed_s: float) -> None:
+        self.untimed_s += untimed_s
+        self.is_uncertain |= any(timer.may_be_overdue for timer in self.timers.values())
+        self._doubt_readings()
+
+    def _doubt_readings(self) -> None:
+        """Note that a duration which spans this moment may be wrong, if the user measures any."""
+        self.is_uncertain |= self.main.count.by_user and not isinstance(self.main, RealClock)
+
+    def note_new_work(self) -> None:
+        """Note that the run starts a thread job or a process."""
+        self._held_before_work_s = self.holds.read_held_s()
+
+    def _has_held_task(self, held_s: float) -> bool:
+        """Return whether a task may have waited for the holds through which some work went on."""
+        missed_s = held_s - (self.holds.read_held_s() - self._held_before_work_s)
+        return bool(self.calls) or self._is_sleeping() or missed_s >= LONG_HOLD_S
+
+    def _is_sleeping(self) -> bool:
+        return not all(timer.is_time_limit for timer in self.timers.values())
+
     # -- runs that poll for another run, or wait for it in a thread ----------------------------
 
     def watch(self, scheduler: TimerScheduler) -> None:
@@ -432,15 +493,6 @@ class RunClock(WorkClock):
     def locked_threads(self, frames: Mapping[int, FrameType]) -> list[ThreadTime]:
         jobs = () if self._watched is None else self._watched.jobs.at_builtin_locks(frames)
         return [job.time for job in jobs]
-
-    def on_long_hold(self) -> None:
-        run = self._watched
-        if run is None or self.calls or not (self.has_slept and self._watch.is_running):
-            return
-        # It may poll for that work until a deadline, which the work has passed unseen.
-        has_process = any(action.kind == PROCESS for action in run.journal.unrecorded)
-        if has_process or run.jobs.working_jobs():
-            self.has_overslept |= not all(timer.is_time_limit for timer in self.timers.values())
 
     def on_peers_delayed(self, frames: Mapping[int, FrameType]) -> None:
         if self._watched is None or self.calls or not self._watched.jobs.working_jobs():

@@ -258,7 +258,6 @@ class Scheduler(RunState):
         self._clocks_and_random: dict[str, ClockAndRandom] = {}
         self.has_real_clock = clock == "real"
         self.readings = ReadingCount()
-        self.has_reread_clock = False  # whether the user's code has read it during the replay
         self._main = self.new_clock_and_random(MAIN)
         self.clock.main = self._main.clock
         self.subtasks = Subtasks()
@@ -315,6 +314,11 @@ class Scheduler(RunState):
             return self.clock.elapsed_us() / 1e6
         main = self.clock.main
         return (self.clock.event_us + main.last_ns // 1000 - main.span_us) / 1e6
+
+    @property
+    def has_read_real_clock(self) -> bool:
+        """Whether the user's code has made a reading that no replay repeats."""
+        return self.has_real_clock and self.readings.by_user
 
     def read_loop_time(self, reader: FrameType) -> float:
         """Return `loop.time()` to the code in this frame."""
@@ -677,7 +681,7 @@ class Scheduler(RunState):
                 return
         self.fire(CATCH_UP)
         self._leave_saved_readings()
-        self.has_reread_clock = bool(self.readings.by_user and self.journal.delivered)
+        self.clock.is_uncertain |= self.has_read_real_clock and bool(self.journal.delivered)
         self.clock.go_live(self.time())
         self.replay_tasks = ()
         self.replayed.set()

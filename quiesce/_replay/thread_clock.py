@@ -11,6 +11,7 @@ from __future__ import annotations
 import sys
 import zlib
 from collections.abc import Callable
+from functools import partial
 from itertools import islice
 from time import time_ns  # the real one: patches leave this package alone
 from types import FrameType
@@ -34,6 +35,7 @@ MAX_READINGS = 50_000
 READINGS_PER_CALL = 2_000
 _OWN_PACKAGE = __name__.partition(".")[0]
 _PLACES: dict[object, str] = {}
+_AGENT_PACKAGES = set[str]()
 
 
 class ReadingCount(Struct, gc=False):
@@ -41,15 +43,20 @@ class ReadingCount(Struct, gc=False):
 
     Attributes:
         made: How many readings count against the limit.
-        by_user: With real clocks, how many came from code outside installed packages.
+        by_user: Whether any came from the user's code.
+        has_true_time: Whether that code has also read the true time, in a step or a plain thread.
     """
 
     made: int = 0
-    by_user: int = 0
+    by_user: bool = False
+    has_true_time: bool = False
 
     @property
     def is_over_limit(self) -> bool:
         return self.made > MAX_READINGS
+
+    def note_true_time(self, reader: FrameType) -> None:
+        self.has_true_time = self.has_true_time or _is_users(reader)
 
     def note_call(self) -> None:
         if not self.is_over_limit:
@@ -118,6 +125,8 @@ class ThreadClock:
         """Return the monotonic time to the code in this frame."""
         if (old := self._old) is not None and old.reads < self._record.looks:
             return self._show(old.read())
+        if not self.count.by_user:
+            self.count.by_user = _is_users(reader)
         place = "" if self.count.made > MAX_READINGS else _place_of(reader)
         if place and self._due and (saved_ns := self._take_saved(place)) is not None:
             return self._set(saved_ns)
@@ -197,11 +206,11 @@ class RealClock(ThreadClock):
     """Gives the true time, also to a replay, which may share a rate limiter with live runs."""
 
     def read_ns(self, reader: FrameType) -> int:
-        self.count.by_user += _is_users(reader)
+        self.count.by_user |= _is_users(reader)
         return self._source()
 
     def read_wall_ns(self, reader: FrameType) -> int:
-        self.count.by_user += _is_users(reader)
+        self.count.by_user |= _is_users(reader)
         return time_ns()
 
     read_loop_ns = read_ns
@@ -275,8 +284,14 @@ def _package_of(frame: FrameType) -> str:
     return str(frame.f_globals.get("__name__")).partition(".")[0]
 
 
+def count_as_users(agent: object) -> None:
+    """Take the package that defines an agent for the user's code, even if it is installed."""
+    function = agent.func if isinstance(agent, partial) else agent
+    _AGENT_PACKAGES.add(str(getattr(function, "__module__", "")).partition(".")[0])
+
+
 def _is_users(frame: FrameType) -> bool:
     package = _package_of(frame)
     if package == _OWN_PACKAGE or (package in sys.stdlib_module_names and package != "__main__"):
         return False
-    return "-packages/" not in str(frame.f_globals.get("__file__"))
+    return package in _AGENT_PACKAGES or "-packages/" not in str(frame.f_globals.get("__file__"))

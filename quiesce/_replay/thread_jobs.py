@@ -323,6 +323,7 @@ class ThreadJobs:
         starter = parent.time.clock if parent else self._run.clock.main
         time = ThreadTime(sources.clock, self._run.clock, starter)
         job = ThreadJob(name, number, sources, subtask, time)
+        self._run.clock.note_new_work()
         self._jobs[number] = self._open[number] = job
         if parent is not None:
             parent.children.append(job)

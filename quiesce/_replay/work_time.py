@@ -33,10 +33,15 @@ def real_time_s(loop: asyncio.AbstractEventLoop) -> float:
 
 
 class Work(NamedTuple):
-    """For how long a server has worked on a call, and for how much of that it has sent nothing."""
+    """For how long a server has worked on a call, and for how much of that it has sent nothing.
+
+    Attributes:
+        untimed_s: For how much longer it may have worked, while quiesce could not tell.
+    """
 
     worked_s: float
     silent_s: float
+    untimed_s: float = 0.0
 
 
 class Stopwatch:
@@ -78,7 +83,7 @@ class Waiter(Protocol):
     def locked_threads(self, frames: Mapping[int, FrameType]) -> list[ThreadTime]:
         """Return the clocks of its threads that seem to wait for a built-in lock."""
 
-    def on_long_hold(self) -> None:
+    def on_long_hold(self, held_s: float) -> None:
         """React to the end of a hold that has lasted `LONG_HOLD_S` or more."""
 
 
@@ -120,8 +125,9 @@ class HoldTimes:
         if not (closed or self.open.is_running):
             self.released_s = self.real_s()
             self._stop_probing()
-            for waiter in self.waiters if self.released_s - self._closed_s >= LONG_HOLD_S else ():
-                waiter.on_long_hold()
+            held_s = self.released_s - self._closed_s
+            for waiter in self.waiters if held_s >= LONG_HOLD_S else ():
+                waiter.on_long_hold(held_s)
         elif closed and self.open.is_running:
             self._closed_s = self.real_s()
             self._probe_soon()
@@ -213,6 +219,10 @@ class HoldTimes:
             if call in self.calls:
                 self.note_delay(call)
 
+    def read_held_s(self) -> float:
+        """Read a clock that advances only during holds."""
+        return self.real_s() - self.open.read_s()
+
     def held_s(self) -> float:
         """Return for how long the current hold has held replies, or 0 if there is none."""
         return 0.0 if self.delivering.is_running else self.real_s() - self._held_since_s
@@ -230,6 +240,7 @@ class OpenCall:
         self.opened_s = holds.open.read_s()  # plus the delays that `holds` has noted
         self.is_finished = False
         self.has_reports = False
+        self.may_have_timed_out = False
         self.last_try = Work(0.0, 0.0)
         self._holds = holds
         self._on_change = on_change
@@ -298,11 +309,7 @@ class OpenCall:
         """Stop counting. The try's time is charged only if `finish` follows."""
         if not self._watch.is_running:
             return
-        # A call that ends during a hold has not waited for that hold.
-        held_s = min(self._holds.held_s(), self._holds.real_s() - self._sent_s)
-        worked_s, silent_s = self.estimate
-        silent_s += 0.0 if self._received_s else held_s
-        self.last_try = reported or Work(worked_s + held_s, silent_s)
+        self.last_try = reported or self._final_estimate()
         self._watch.run_if(False)
         self._adopt(Work(0.0, 0.0))
         self._query = None
@@ -310,12 +317,23 @@ class OpenCall:
             self._querying.cancel()
             self._querying = None
 
+    def _final_estimate(self) -> Work:
+        took_s = self._holds.real_s() - self._sent_s
+        # A call that ends during a hold has not waited for that hold. A longer one may have.
+        held_s = min(self._holds.held_s(), took_s)
+        worked_s, silent_s, _ = self.estimate
+        silent_s += 0.0 if self._received_s else held_s
+        untimed_s = took_s - worked_s - held_s
+        return Work(worked_s + held_s, silent_s, untimed_s if untimed_s >= LONG_HOLD_S else 0.0)
+
     def finish(self, took_s: float | None = None) -> None:
         """Fix the call's duration, which by default is that of its last try. Safe to repeat."""
         if not self.is_finished:
             self.end_try()
             self.is_finished = True
-            self._watch.set(self.last_try.worked_s if took_s is None else took_s)
+            if took_s is not None:
+                self.last_try = Work(took_s, self.last_try.silent_s)
+            self._watch.set(self.last_try.worked_s)
 
     def confirm(self) -> asyncio.Task[None]:
         """Request the server's report in the background, unless a request is in flight."""

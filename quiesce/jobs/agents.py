@@ -20,6 +20,7 @@ import httpx
 from attrs import field, frozen
 
 from quiesce._replay import executing
+from quiesce._replay.thread_clock import count_as_users
 from quiesce._sandbox import bubblewrap
 from quiesce._sandbox.port import (
     CommandSandbox,
@@ -364,6 +365,7 @@ Agent = Callable[..., Any] | str | CommandAgent | TerminalAgent
 
 async def _call(function: Callable[..., Any], *arguments: Any) -> Any:
     """Call an agent's function, in a thread if it is not async."""
+    count_as_users(function)
     if inspect.iscoroutinefunction(function):
         return await function(*arguments)
     result = await asyncio.to_thread(function, *arguments)

@@ -7,9 +7,9 @@ import pytest
 
 from quiesce import Job
 from tests.jobs import timed_agents
-from tests.jobs.model import until
+from tests.jobs.model import served, until
 from tests.jobs.run_folder import Folder
-from tests.jobs.timed_agents import AWAITED, BLOCKING, CALLERS, LIMIT_S
+from tests.jobs.timed_agents import AWAITED, BLOCKING, CALLERS, LIMIT_S, UNTIMED
 
 PAUSE_S = 2 * LIMIT_S
 
@@ -70,6 +70,37 @@ async def test_programs_that_end_in_one_pause_keep_their_own_times(model, tmp_pa
         assert one.reward > LIMIT_S / 2
         assert not one.uncertain_times
     assert polled.uncertain_times
+
+
+async def test_a_time_that_a_pause_obscures_is_marked_if_the_agent_depends_on_it(model, tmp_path):
+    async def slow_app(scope, receive, send):
+        if scope["type"] == "http":
+            (tmp_path / f"began-{scope['client'][1]}").touch()
+            await until((tmp_path / "last").exists)
+        await timed_agents.date_tool(scope, receive, send)
+
+    model.holds = lambda prompt, turn: prompt == "held"
+    with served(slow_app) as url:
+        tasks = [
+            {"way": way, "reads": reads, "limit_s": 3600, "folder": str(tmp_path), "url": url}
+            for way in UNTIMED
+            for reads in (False, True)
+        ]
+        async with Job(tmp_path / "job", agent=timed_agents.untimed, model=model.url) as job:
+            playing = asyncio.create_task(job.play(1, tasks))
+            await until_begun(tmp_path, 10)
+            await until(lambda: len(model.requests) >= len(tasks) + 6)
+            async with job.engine.paused("weights", generations="abort"):
+                (tmp_path / "half").touch()
+                await asyncio.sleep(2 * PAUSE_S)
+            model.release()
+            await until_begun(tmp_path, 12)
+            for name in ("end", "last"):
+                await asyncio.sleep(LIMIT_S)
+                (tmp_path / name).touch()
+            groups = await playing
+    marked = [(one.task["way"], one.task["reads"]) for [one] in groups if one.uncertain_times]
+    assert marked == [(way, True) for way in UNTIMED]
 
 
 @pytest.mark.parametrize("clock", ["active", "real"])

@@ -10,8 +10,10 @@ from multiprocessing import get_context
 from pathlib import Path
 
 import anyio.to_thread
+import httpx
 
 from quiesce._replay.context import current_run
+from quiesce.gym import step
 from tests.jobs.agents import blocking_client, client
 from tests.jobs.drilled_agents import _request
 
@@ -106,6 +108,44 @@ async def two_programs(task):
     await client.send(_request("go"))
     first_s, second_s = await asyncio.gather(end_of(program(task, "half")), end_of(program(task)))
     return second_s - first_s
+
+
+async def _beside(other, task):
+    await asyncio.gather(AWAITED["to_thread"](program(task)), other)
+
+
+async def _two_pieces(task):
+    await AWAITED["to_thread"](program(task, "half"))
+    await AWAITED["to_thread"](program(task, "last"))
+
+
+async def _reads_true_time(run):
+    await client.send(_request("held"))
+    await asyncio.to_thread(run, lambda: int(time.time()))
+
+
+async def _post(url):
+    async with httpx.AsyncClient(timeout=None) as own:
+        await own.post(url, json={})
+
+
+UNTIMED = {
+    "work beside a held call": lambda task: _beside(client.send(_request("held")), task),
+    "two pieces beside work": lambda task: _beside(_two_pieces(task), task),
+    "a thread's clock": lambda _: _reads_true_time(in_thread),
+    "a step's clock": lambda _: _reads_true_time(lambda read: step(read)()),
+    "a judge": lambda task: _post(task["url"] + "/v1/chat/completions"),
+    "its own connection": lambda task: _post(task["url"]),
+}
+
+
+async def untimed(task):
+    """Do something whose time a pause obscures, and measure or limit it if the task says so."""
+    await client.send(_request("go"))
+    began_s = time.time() if task["reads"] else 0
+    async with asyncio.timeout(task["limit_s"]):
+        await UNTIMED[task["way"]](task)
+    return time.time() - began_s if task["reads"] else 0
 
 
 def converse(task):

@@ -5,22 +5,24 @@ from __future__ import annotations
 import re
 
 # On a call, it requests a report. On a response, it is the report: the seconds worked, and the
-# longest stretch of them in which the response was silent.
+# longest stretch of them in which the response was silent. A third number, if any, is the time that
+# the server has left out without knowing whether the work went on.
 HEADER = "x-quiesce-work"
 # Of policy and terminal servers: GET reports on the call whose id is in HEADER.
 ROUTE = "/x-quiesce/work"
-_REPORT = re.compile(r"(\d{1,12}\.\d+) (\d{1,12}\.\d+)")
+_REPORT = re.compile(r"(\d{1,12}\.\d+) (\d{1,12}\.\d+)(?: (\d{1,12}\.\d+))?")
 _TRAILER = f"\n\n: {HEADER} ".encode()
-_TRAILER_BYTES = 80
+_TRAILER_BYTES = 100
 
 
-def encode(worked_s: float, silent_s: float) -> str:
-    return f"{max(0.0, worked_s):.7f} {max(0.0, silent_s):.7f}"
+def encode(worked_s: float, silent_s: float, untimed_s: float = 0.0) -> str:
+    report = f"{max(0.0, worked_s):.7f} {max(0.0, silent_s):.7f}"
+    return f"{report} {untimed_s:.7f}" if untimed_s > 0 else report
 
 
-def decode(report: str) -> tuple[float, float] | None:
+def decode(report: str) -> tuple[float, float, float] | None:
     found = _REPORT.fullmatch(report)
-    return (float(found[1]), float(found[2])) if found else None
+    return (float(found[1]), float(found[2]), float(found[3] or 0)) if found else None
 
 
 def trailer(report: str) -> bytes:

@@ -28,7 +28,7 @@ from functools import partial
 from typing import Any
 
 from quiesce._replay.clock_and_random import ClockAndRandom
-from quiesce._replay.context import CURRENT, SESSION, STEP_GENERATORS
+from quiesce._replay.context import CURRENT, SESSION, STEP_GENERATORS, STEP_OF, THIS_THREAD
 from quiesce._replay.patches.late_imports import PatchingFinder
 from quiesce._replay.patches.replacing import Wrap, replace
 from quiesce._replay.seeding import Library
@@ -156,7 +156,10 @@ def _patch_with(inside: Callable[..., Any]) -> Wrap:
         def function(*args: Any, **kwargs: Any) -> Any:
             """Call `inside` with the run's clock and randomness, or `real` outside a run."""
             sources = current_sources()
-            return real(*args, **kwargs) if sources is None else inside(sources, *args, **kwargs)
+            if sources is not None:
+                return inside(sources, *args, **kwargs)
+            _note_true_time()
+            return real(*args, **kwargs)
 
         return function
 
@@ -170,12 +173,22 @@ def _clock(real: Any, *, is_wall: bool, is_ns: bool) -> Any:
     def read() -> Any:
         sources = current_sources()
         if sources is None:
+            if THIS_THREAD.job or STEP_OF.get():
+                _note_true_time()
             return real()
         reader = sys._getframe(1)
         at_ns = sources.clock.read_wall_ns(reader) if is_wall else sources.clock.read_ns(reader)
         return at_ns if is_ns else at_ns / NS
 
     return read
+
+
+def _note_true_time() -> None:
+    """Note that the caller of a patched function gets the true time, if it works for a run."""
+    run = STEP_OF.get()
+    job = THIS_THREAD.job
+    if (run or job) and (reader := sys._getframe(1).f_back):
+        (run.readings if run else job.time.clock.count).note_true_time(reader)
 
 
 def _wall_us(sources: ClockAndRandom) -> int:

@@ -173,8 +173,9 @@ async def _times_out(call: OpenCall, sending: asyncio.Future[Any], limit_s: floa
             await asyncio.wait([sending, call.confirm()], return_when=asyncio.FIRST_COMPLETED)
     if call.is_finished:  # The loop has abandoned it.
         return False
-    worked_s, silent_s = call.last_try if sending.done() else call.estimate
+    worked_s, silent_s, untimed_s = call.last_try if sending.done() else call.estimate
     is_late = not sending.done() or silent_s > limit_s
+    call.may_have_timed_out = not is_late and silent_s + untimed_s > limit_s
     if is_late:
         call.end_try()
         call.last_try = Work(worked_s - silent_s + limit_s, limit_s)

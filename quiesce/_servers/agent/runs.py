@@ -43,6 +43,7 @@ from quiesce.storage.journal.unrecorded import CONNECTION, DIVERGED, side_effect
 
 log = logger("quiesce.gym.agent")
 
+MIN_LAG_S = 0.25  # A busy machine delays a thread by as much.
 LONG_LAG_S = 60
 ALIGNING = -1  # a pseudo call number, in flight until a branch's sessions match its journal
 _AFTER_A_CRASH = ("restored", "recovered")
@@ -289,15 +290,25 @@ class LoopRun(ServerRun):
         """Note how far the loop's date lags, and whether it may have timed something wrongly."""
         scheduler = self.scheduler
         skips_calls = self.saved_calls is not None or not scheduler.replayed.is_set()
-        has_reread = scheduler.has_reread_clock or (skips_calls and scheduler.readings.by_user)
-        if has_reread or scheduler.clock.has_overslept:
-            self.note_doubt(wire.UNCERTAIN_TIMES)
+        scheduler.clock.is_uncertain |= skips_calls and scheduler.has_read_real_clock
+        self._note_uncertain_times()
         sources = scheduler.current_clock_and_random()
         if sources is not None and not scheduler.has_real_clock:
             date_ns = sources.clock.peek_ns() + sources.clock.epoch_ns
             self.clock_lag_s = max(0, (wall_us() - date_ns // 1000) // 1_000_000)
             if self.clock_lag_s >= LONG_LAG_S and self.plan.cause not in ("forked", "rescored"):
                 _warn_of_lag()
+
+    def _note_uncertain_times(self) -> None:
+        scheduler = self.scheduler
+        clock = scheduler.clock
+        readings = scheduler.readings
+        # Code that has read two clocks may have compared them, as for a deadline.
+        if readings.by_user and readings.has_true_time and not scheduler.has_real_clock:
+            lag_us = wall_us() - (clock.shown_ns() + clock.main.epoch_ns) // 1000
+            clock.is_uncertain |= lag_us >= MIN_LAG_S * 1e6
+        if clock.is_uncertain:
+            self.note_doubt(wire.UNCERTAIN_TIMES)
 
     def _stop(self) -> None:
         """End the scheduler and cancel the loop's task."""
@@ -330,8 +341,7 @@ class LoopRun(ServerRun):
     def record(self) -> Record:
         """Return the journal's contents, with the loop's latest clock and random reads."""
         self.scheduler.save_reads()
-        if self.scheduler.clock.has_overslept:  # A replay would not find that out again.
-            self.note_doubt(wire.UNCERTAIN_TIMES)
+        self._note_uncertain_times()  # A replay would not find that out again.
         return super().record()
 
     def is_draining(self, since_s: float) -> bool:

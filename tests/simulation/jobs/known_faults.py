@@ -56,14 +56,4 @@ KNOWN_FAULTS = [
         ["slow job"],
         _case(has_slow_tools=True, habits=("parallel_tools",)),
     ),
-    KnownFault(
-        "a reply is not charged for the time in which the policy server is blocked",
-        ["block_server", "flaw=model_timeout"],
-        ["wrong result: model output", "wrong result: a hidden failure"],
-        _case(
-            Event(at_s=3.0, kind="block_server", for_s=5),
-            habits=("catches", "limits_model"),
-            flaw="model_timeout",
-        ),
-    ),
 ]

@@ -40,6 +40,11 @@ def check(job: Execution, reference: Callable[[Record], Execution]) -> None:
     expected = _by_name(plain.record.final())
     latest = _by_name(received)
     wrong = []
+    failures = []
+    # A blocked policy server cannot tell when a slow reply came, so it has to mark the row.
+    case = job.machine.case
+    is_blocked = any(event.kind == "block_server" for event in case.events)
+    may_miss_limit = is_blocked and case.setup.flaw == "model_timeout"
     for count, sample in enumerate(received, 1):
         right = expected
         if sample.result != latest[sample.name].result:  # A crash has undone it.
@@ -48,8 +53,10 @@ def check(job: Execution, reference: Callable[[Record], Execution]) -> None:
             )
         # A fork inherits whatever is wrong with its parent, which has been checked before it.
         if not (wrong and sample.name.startswith("fork")):
-            wrong += _result(sample, right[sample.name])
-    failures = list(wrong)
+            differences = list(_result(sample, right[sample.name]))
+            wrong += differences
+            if not (may_miss_limit and sample.uncertain_times):
+                failures += differences
     for sample in received:
         failures += [*_tokens(sample, job), *_errors(sample, job)]
     names = sorted(sample.name for sample in job.record.final())
