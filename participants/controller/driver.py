@@ -28,7 +28,6 @@ from quiesce.participants.controller.controller import RlController
 from quiesce.participants.controller.delivery import Backoff, RunDelivery
 from quiesce.participants.controller.evidence import (
     FIRST_CALL_REFUSED,
-    MIN_REFUSED_TASKS,
     MIN_TASKS,
     FailureEvidence,
     Suspect,
@@ -128,7 +127,6 @@ class RolloutDriver:
         has_had_turn = self._rl.costs.to_record().turns or totals["turns_redone"]
         entries = () if has_had_turn else self._rl.ledger.unfinished_entries()
         self._first_runs = {entry.rollout_id: entry.attempt_index for entry in entries}
-        self._refused_earlier = set[str]()  # the tasks that the model has refused before those
 
     async def drive(self, rollout_id: str) -> None:
         """Take a rollout to an end, or back to the queue for its next run."""
@@ -203,15 +201,14 @@ class RolloutDriver:
 
     async def _check_setup(self, run: _Run, outcome: wire.RunReply, *, is_old: bool) -> str:
         """Accept a reply, unless the set-up has caused its error, now or before a repair (O3)."""
-        first_run = self._first_runs.get(run.name, 0)
-        if was_refused_earlier := outcome.refused_in is not None and outcome.refused_in < first_run:
-            self._refused_earlier.add(self._describe_task(run.entry))
         try:
             why = await self._blames_setup_for(run, outcome.refusal) if outcome.refusal else None
         except TimeoutError:
             return await self._recover_held(run)
         # A success after a repair says nothing about a model that had refused every call before.
-        were_all_refused = was_refused_earlier and len(self._refused_earlier) >= MIN_REFUSED_TASKS
+        were_all_refused = outcome.refusal and outcome.refused_in < self._first_runs.get(
+            run.name, 0
+        )
         is_setup = why or were_all_refused or outcome.error_kind == ends.SETUP_ERROR
         is_new = run.request.expect == "fresh" or outcome.refused_in == run.request.attempt_index
         if is_setup and (is_old or not is_new):

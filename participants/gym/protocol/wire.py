@@ -626,7 +626,7 @@ class RunReply:
             worker, so that `journal` is incomplete.
         refusal: The error of its first model call. It is sent only if the run has no turn, and
             the model had answered no agent yet (O3).
-        refused_in: The number of the run that got that error. It is sent only with `refusal`.
+        refused_in: The number of the run that got that error. It is not sent if 0.
     """
 
     rollout_id: str
@@ -646,7 +646,7 @@ class RunReply:
     frames: str = field(default="", repr=False)
     images: dict[str, Any] = field(factory=dict, repr=False)
     refusal: str = ""
-    refused_in: int | None = None
+    refused_in: int = 0
 
     @property
     def end(self) -> End:
