@@ -1,6 +1,7 @@
 """Code that runs measures real time in a pause, and code that the pause holds does not (H39)."""
 
 import asyncio
+import shutil
 import time
 
 import pytest
@@ -157,6 +158,23 @@ def test_a_rescoring_repeats_a_reading_or_marks_its_row(model, tmp_path, flags):
     [again] = folder.results()
     assert (again["reward"] > first["reward"]) == bool(flags)
     assert again["marks"] == ("uncertain_times" if flags else "")
+
+
+async def test_the_readings_of_an_installed_agent_count(model, tmp_path, monkeypatch):
+    packages = tmp_path / "site-packages"
+    packages.mkdir()
+    shutil.copy(timed_agents.__file__, packages / "installed.py")
+    monkeypatch.syspath_prepend(packages)
+    model.holds = lambda prompt, turn: prompt == "held"
+    task = {"way": "a step's clock", "reads": True, "limit_s": None}
+    async with Job(tmp_path / "job", agent="installed:untimed", model=model.url) as job:
+        playing = asyncio.create_task(job.play(1, [task]))
+        await until(lambda: model.held)
+        async with job.engine.paused("weights", generations="abort"):
+            await asyncio.sleep(LIMIT_S)
+        model.release()
+        [[rollout]] = await playing
+    assert rollout.uncertain_times
 
 
 @pytest.mark.parametrize("options", [{"clock": "wall"}, {"agent_options": {"clock": "real"}}])
