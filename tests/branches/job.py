@@ -6,21 +6,27 @@ import asyncio
 import json
 from typing import Any
 
-from quiesce.rollouts import Runner
 from tests.harness.job import MODEL_S, ask
 from tests.recovery import job as recovery
 from tests.recovery.job import generate
 
 PARENT = "p0_g0"
+SAVED_TURNS = 4
 
 
 class ForkableJob(recovery.Sampling):
     """A job whose model never repeats a reply, and whose tool returns all its session's inputs."""
 
     turns, concurrency = 6, 100
+    changed_from = None  # From this turn on, the loop sends other prompts.
 
     def __init__(self, root, *names, forkable=True, **options):
         super().__init__(root, *names, forkable=forkable, **options)
+
+    def prompt(self, turn, answers):
+        prompt = super().prompt(turn, answers)
+        is_changed = self.changed_from is not None and turn >= self.changed_from
+        return ("changed", prompt) if is_changed else prompt
 
     async def loop(self, task, http):
         tokens, answers = [], []
@@ -37,18 +43,24 @@ class ForkableJob(recovery.Sampling):
     async def fork(self, *arguments: Any, **options: Any) -> str:
         return await self.trainer.does(self.trainer.rl.fork(*arguments, **options))
 
-    def runner(self, **options: Any) -> Runner:
-        rl = self.trainer.rl
-        return Runner(rl.gym, rl.plane, incarnation=rl.incarnation, **options)
-
     async def restart(self, **choices: Any) -> None:
-        """Crash and restart like `crash`, passing `choices` to the restore."""
-        self.trainer.process.kill()
-        for name in self.network.hosts:
-            self.replace(name)
-        trainer = self.start_trainer()
-        restored = await trainer.does(trainer.engine.restore(**choices))
-        trainer.working = trainer.process.start(trainer.work(restored))
+        """Like `crash`, but there must be a snapshot."""
+        assert (await self.crash(**choices)).snapshot
+
+    async def saved(self, turns=SAVED_TURNS) -> dict[str, list[int]]:
+        """Run the job, save a snapshot, and return the tokens of each rollout in it."""
+        await self.until_turn(turns - 1)
+        await self.save()
+        rl = self.trainer.rl
+        names = [entry.rollout_id for entry in rl.ledger.entries()]
+        found = [await self.trainer.does(rl.history(name)) for name in names]
+        return {h.rollout_id: [row["token_ids"][0] for row in h.rows.values()] for h in found}
+
+    async def kept_turns(self, saved) -> set[int]:
+        rows = await self.trained()
+        assert all(row["token_ids"] == row["tokens"] for row in rows.values())
+        assert rows.keys() == saved.keys()
+        return {len(set(saved[name]) & set(row["tokens"])) for name, row in rows.items()}
 
     async def trained(self) -> dict[str, dict[str, Any]]:
         """Wait for the job to end and return its training rows, each with its result's `tokens`.

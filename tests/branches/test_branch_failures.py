@@ -12,27 +12,26 @@ import pytest
 
 from quiesce.participants.data_plane.plane import CAPTURE
 from tests.branches.job import PARENT, ForkableJob
-from tests.branches.support import REPLAYED, TASK, Drawing, Fixed, job_with, members
+from tests.branches.support import REPLAYED, TASK, Drawing, members
 from tests.harness.job import MODEL_S, ask
 from tests.recovery.job import Transcript, generate, simulated
 
 
-class Budget(ForkableJob):
-    async def loop(self, task, http):
-        turns = 0
-        try:
-            async with asyncio.timeout(4.5 * MODEL_S):
-                while True:
-                    await generate(http, turns)
-                    turns += 1
-        except TimeoutError:
-            await ask(http, "http://tools/add", {"n": 1})
-            return {"reward": 1.0, "turns": turns}
+async def play_until_timeout(task, http):
+    turns = 0
+    try:
+        async with asyncio.timeout(4.5 * MODEL_S):
+            while True:
+                await generate(http, turns)
+                turns += 1
+    except TimeoutError:
+        await ask(http, "http://tools/add", {"n": 1})
+        return {"reward": 1.0, "turns": turns}
 
 
 @simulated
 async def test_a_group_survives_losing_the_tool_server_while_its_forks_align_sessions(root):
-    job = job_with(Drawing, root, **REPLAYED)
+    job = ForkableJob(root, environment=Drawing, **REPLAYED)
     await job.until_turn(4)
     await job.save()
     group = await job.fork(PARENT, 3)
@@ -45,9 +44,9 @@ async def test_a_group_survives_losing_the_tool_server_while_its_forks_align_ses
 @simulated
 async def test_a_recovered_fork_never_rewinds_past_its_fork_point(root, kind):
     if kind == "replay":
-        job = job_with(Drawing, root, **REPLAYED)
+        job = ForkableJob(root, environment=Drawing, **REPLAYED)
     else:  # Each tool server process returns different responses.
-        job = type("Marked", (ForkableJob,), {"marked": True})(root)
+        job = ForkableJob(root, marked=True)
     await job.until_turn(4)
     await job.save()
     group = await job.fork(PARENT, 2, actions=["1001", "1002"])
@@ -97,20 +96,17 @@ async def test_a_fork_has_the_effect_of_its_parents_timed_out_tool_call(root):
                 await asyncio.sleep(15)
             return await super().add(request)
 
-    class Impatient(ForkableJob):
-        environment = Slow
+    async def loop(task, http):
+        with contextlib.suppress(TimeoutError):
+            await asyncio.wait_for(ask(http, "http://tools/add", {"n": 0}), 1)
+        for turn in range(3):
+            await generate(http, turn)
+        return {
+            "reward": 1.0,
+            "heard": (await ask(http, "http://tools/add", {"n": 1}))["count"],
+        }
 
-        async def loop(self, task, http):
-            with contextlib.suppress(TimeoutError):
-                await asyncio.wait_for(ask(http, "http://tools/add", {"n": 0}), 1)
-            for turn in range(3):
-                await generate(http, turn)
-            return {
-                "reward": 1.0,
-                "heard": (await ask(http, "http://tools/add", {"n": 1}))["count"],
-            }
-
-    job = Impatient(root)
+    job = ForkableJob(root, loop=loop, environment=Slow)
     await job.until_turn(1)
     (fork,) = await job.trainer.does(job.runner().fork(PARENT))
     assert fork.result["heard"] == ["0@0", "1@0"]
@@ -120,17 +116,16 @@ async def test_a_fork_has_the_effect_of_its_parents_timed_out_tool_call(root):
 async def test_a_fork_after_a_timed_out_model_call_has_the_right_tokens(root):
     """The loop times out and retries. The fork point is the call that got a response."""
 
-    class Retries(ForkableJob):
-        async def loop(self, task, http):
-            tokens = []
-            for turn in range(3):
-                try:
-                    await asyncio.wait_for(generate(http, turn), 2)
-                except TimeoutError:
-                    tokens.append(int(await generate(http, turn)))
-            return {"reward": 1.0, "tokens": tokens}
+    async def loop(task, http):
+        tokens = []
+        for turn in range(3):
+            try:
+                await asyncio.wait_for(generate(http, turn), 2)
+            except TimeoutError:
+                tokens.append(int(await generate(http, turn)))
+        return {"reward": 1.0, "tokens": tokens}
 
-    job = Retries(root)
+    job = ForkableJob(root, loop=loop)
     await job.until_turn(2)
     group = await job.fork(PARENT, 1)
     await asyncio.sleep(MODEL_S + 3)
@@ -146,7 +141,7 @@ async def test_a_fork_after_a_timed_out_model_call_has_the_right_tokens(root):
 
 @simulated
 async def test_a_fork_has_the_deadline_of_its_parent_at_that_turn(root):
-    job = Budget(root)
+    job = ForkableJob(root, loop=play_until_timeout)
     await job.until_turn(0)
     parent = await job.trainer.does(job.runner().run(TASK))
     for turn in (2, 4):
@@ -158,14 +153,13 @@ async def test_a_fork_has_the_deadline_of_its_parent_at_that_turn(root):
 async def test_going_back_keeps_the_random_numbers_and_clock_of_a_restored_run(root):
     """A loop that uses threads and clocks goes back, continues and restores without a mismatch."""
 
-    class Looks(Fixed):
-        async def loop(self, task, http):
-            for turn in range(6):
-                at = await asyncio.to_thread(lambda: (time.time(), random.random()))
-                await generate(http, (self.prompt(turn, []), at, time.monotonic()))
-            return {"reward": 1.0}
+    async def loop(task, http):
+        for turn in range(6):
+            at = await asyncio.to_thread(lambda: (time.time(), random.random()))
+            await generate(http, (job.prompt(turn, []), at, time.monotonic()))
+        return {"reward": 1.0}
 
-    job = Looks(root)
+    job = ForkableJob(root, loop=loop)
     await job.until_turn(4)
     await job.save()
     job.changed_from = 2
@@ -182,7 +176,7 @@ async def test_going_back_keeps_the_random_numbers_and_clock_of_a_restored_run(r
 
 @simulated
 async def test_a_restore_does_not_renew_a_timeout(root):
-    job = Budget(root)
+    job = ForkableJob(root, loop=play_until_timeout)
     await job.until_turn(2)
     await job.save()
     await job.restart()
@@ -196,7 +190,7 @@ async def test_a_restore_does_not_renew_a_timeout(root):
 async def test_a_branch_saved_while_aligning_sessions_keeps_its_turns_and_action(
     root, kind, after_s
 ):
-    job = type("Special", (Fixed,), {"environment": Drawing})(root, **REPLAYED)
+    job = ForkableJob(root, environment=Drawing, **REPLAYED)
     if kind == "back":
         saved = await job.saved()
         job.changed_from = 3

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import itertools
 import json
 import random
 import uuid
@@ -15,7 +16,7 @@ from quiesce._query import inspection
 from quiesce.controller import StepRollouts
 from quiesce.participants.gym.protocol import wire
 from tests.branches.job import PARENT, ForkableJob
-from tests.branches.support import REPLAYED, TASK, Drawing, Fixed, job_with, members
+from tests.branches.support import REPLAYED, TASK, Drawing, members
 from tests.harness.job import MODEL_S, ask
 from tests.recovery.job import Transcript, generate, simulated
 
@@ -33,21 +34,18 @@ class ById(Transcript):
         return JSONResponse({"count": self.counts[said["id"]]})
 
 
-class ThinksFirst(ForkableJob):
-    environment = ById
-
-    async def loop(self, task, http):
-        name, tokens = uuid.uuid4().hex, []
-        await generate(http, "plan")
-        for turn in range(3):
-            tokens.append(token := int(await generate(http, turn)))
-            heard = (await ask(http, "http://tools/add", {"id": name, "n": token}))["count"]
-        return {"reward": 1.0, "tokens": tokens, "heard": heard}
+async def think_first(task, http):
+    name, tokens = uuid.uuid4().hex, []
+    await generate(http, "plan")
+    for turn in range(3):
+        tokens.append(token := int(await generate(http, turn)))
+        heard = (await ask(http, "http://tools/add", {"id": name, "n": token}))["count"]
+    return {"reward": 1.0, "tokens": tokens, "heard": heard}
 
 
 @simulated
 async def test_a_fork_before_the_first_mutation_leaves_an_unforkable_parents_session_alone(root):
-    job = ThinksFirst(root, forkable=False, **REPLAYED)
+    job = ForkableJob(root, forkable=False, loop=think_first, environment=ById, **REPLAYED)
     await job.start_trainer().restore()
     await asyncio.sleep(1.5 * MODEL_S)
     await job.fork(PARENT, 1)
@@ -59,38 +57,40 @@ async def test_a_fork_before_the_first_mutation_leaves_an_unforkable_parents_ses
 
 @simulated
 async def test_a_fork_whose_shared_turns_only_read_is_saved(root):
-    class Reads(ForkableJob):
-        async def loop(self, task, http):
-            await ask(http, "http://tools/look", {})
-            for turn in range(6):
-                await generate(http, turn)
-            return {"reward": 1.0}
+    async def loop(task, http):
+        await ask(http, "http://tools/look", {})
+        for turn in range(6):
+            await generate(http, turn)
+        return {"reward": 1.0}
 
-    job = Reads(root)
+    job = ForkableJob(root, loop=loop)
     await job.until_turn(1)
     await job.fork(PARENT, 1)
     await asyncio.sleep(2.5 * MODEL_S)
     assert restarts(root, await job.save()) == {}
 
 
-class Uneven(ForkableJob):
-    """A job whose loop makes two concurrent model calls, of which the first takes longer."""
+def uneven_job(root):
+    """Return a job whose loop makes two concurrent model calls, of which the first takes longer."""
 
-    async def _model(self, scope, receive, send):
-        if b"slow" in (await receive())["body"]:
+    async def delay(request):
+        if b"slow" in await request.body():
             await asyncio.sleep(MODEL_S)
-        await super()._model(scope, receive, send)
 
-    async def loop(self, task, http):
+    async def loop(task, http):
         tokens = [*await asyncio.gather(generate(http, "slow"), generate(http, "quick"))]
         await asyncio.sleep(30)
         tokens.append(await generate(http, tokens))
         return {"reward": 1.0, "tokens": list(map(int, tokens))}
 
+    job = ForkableJob(root, loop=loop)
+    job.model.before = delay
+    return job
+
 
 @simulated
 async def test_a_row_marks_the_shared_calls_even_if_an_unshared_call_comes_first(root):
-    job = Uneven(root)
+    job = uneven_job(root)
     await job.start_trainer().restore()
     await asyncio.sleep(1.5 * MODEL_S)
     group = await job.fork(PARENT)
@@ -103,7 +103,7 @@ async def test_a_row_marks_the_shared_calls_even_if_an_unshared_call_comes_first
 
 @simulated
 async def test_a_fork_with_an_unshared_turn_before_a_shared_one_survives_a_restore(root):
-    job = Uneven(root)
+    job = uneven_job(root)
     await job.start_trainer().restore()
     await asyncio.sleep(1.5 * MODEL_S)
     await job.fork(PARENT)
@@ -129,45 +129,38 @@ async def test_a_snapshot_taken_while_a_runner_forks_can_be_restored(root):
 
 @simulated
 async def test_a_fork_that_starts_over_does_not_reuse_its_old_session_in_the_app(root):
-    class Once(ForkableJob):
-        environment, lives = Drawing, 0
+    attempts = itertools.count(1)
 
-        async def loop(self, task, http):
-            self.lives = life = self.lives + 1
-            result = await super().loop(task, http)
-            assert life != self.group_size + 1
-            return result
+    async def loop(task, http):
+        attempt = next(attempts)
+        result = await ForkableJob.loop(job, task, http)
+        assert attempt != job.group_size + 1
+        return result
 
-    job = Once(root, **REPLAYED)
+    job = ForkableJob(root, loop=loop, environment=Drawing, **REPLAYED)
     await job.until_turn(3)
     group = await job.fork(PARENT, 2, n=1)
     assert [sum(row["shared"]) for row in members(await job.trained(), group)] == [2]
     assert job.start_overs() == ["loop_failed"]
 
 
-class Flaky(ForkableJob):
-    broken = False
-
-    async def _model(self, scope, receive, send):
-        if self.broken:
-            await JSONResponse({"error": "overloaded"}, 503)(scope, receive, send)
-        else:
-            await super()._model(scope, receive, send)
+async def overloaded(_):
+    return JSONResponse({"error": "overloaded"}, 503)
 
 
 @pytest.mark.parametrize("actions", [None, ["1001"]])
 @simulated
 async def test_a_rollout_whose_last_model_call_failed_is_forked_at_its_last_turn(root, actions):
-    job = Flaky(root)
+    job = ForkableJob(root)
     await job.until_turn(0)
     await job.ended()
     runner, does = job.runner(), job.trainer.does
     playing = job.trainer.process.start(runner.run(TASK))
     await asyncio.sleep(2.5 * MODEL_S)
-    job.broken = True
+    job.model.before = overloaded
     parent = await does(playing)
     assert (parent.turns, bool(parent.error)) == (3, True)
-    job.broken = False
+    job.model.before = None
     (fork,) = await does(runner.fork(parent, actions=actions))
     assert fork.error is None
 
@@ -175,16 +168,15 @@ async def test_a_rollout_whose_last_model_call_failed_is_forked_at_its_last_turn
 @pytest.mark.parametrize("between", ["sleep", "thread"])
 @simulated
 async def test_forks_draw_their_own_seed_for_their_first_call(root, between):
-    class Seeds(ForkableJob):
-        async def loop(self, task, http):
-            seeds = []
-            for _ in range(3):
-                seeds.append(random.randrange(2**31))
-                await (asyncio.sleep(0.1) if between == "sleep" else asyncio.to_thread(int))
-                await generate(http, seeds[-1])
-            return {"reward": 1.0, "seeds": seeds}
+    async def loop(task, http):
+        seeds = []
+        for _ in range(3):
+            seeds.append(random.randrange(2**31))
+            await (asyncio.sleep(0.1) if between == "sleep" else asyncio.to_thread(int))
+            await generate(http, seeds[-1])
+        return {"reward": 1.0, "seeds": seeds}
 
-    job = Seeds(root)
+    job = ForkableJob(root, loop=loop)
     await job.until_turn(0)
     runner, does = job.runner(), job.trainer.does
     parent = await does(runner.run(TASK))
@@ -195,7 +187,7 @@ async def test_forks_draw_their_own_seed_for_their_first_call(root, between):
 @pytest.mark.parametrize(("choice", "shared"), [("go_back", [2, 2]), ("start_over", [])])
 @simulated
 async def test_a_queued_fork_goes_back_or_is_dropped_after_a_changed_loop(root, choice, shared):
-    job = Fixed(root)
+    job = ForkableJob(root)
     job.concurrency = 2
     await job.until_turn(3)
     group = await job.fork(PARENT, 3)
@@ -211,7 +203,7 @@ async def test_a_runner_returns_a_rollout_whose_codec_cannot_export(root):
         def export_session(self, rollout_id):
             raise RuntimeError("not now")
 
-    job = job_with(Bad, root)
+    job = ForkableJob(root, environment=Bad)
     await job.until_turn(0)
     assert (await job.trainer.does(job.runner().run(TASK))).finished
 
@@ -224,7 +216,7 @@ async def test_a_parent_in_a_long_tool_call_can_be_forked(root):
                 await asyncio.sleep(300)
             return await super().add(request)
 
-    job = job_with(Slow, root)
+    job = ForkableJob(root, environment=Slow)
     await job.until_turn(3)
     assert await job.fork(PARENT, 1)
 
@@ -242,24 +234,24 @@ async def test_dropping_a_fork_does_not_requeue_a_prompt(root):
 
 @simulated
 async def test_a_fork_that_starts_over_keeps_its_shared_rows(root):
-    class Once(ForkableJob):
-        failed = False
+    failed = False
 
-        async def loop(self, task, http):
-            result = await super().loop(task, http)
-            if task["generation"] == 0 and result["tokens"][-1] > 12 and not self.failed:
-                self.failed = True
-                raise RuntimeError
-            return result
+    async def loop(task, http):
+        nonlocal failed
+        result = await ForkableJob.loop(job, task, http)
+        if task["generation"] == 0 and result["tokens"][-1] > 12 and not failed:
+            failed = True
+            raise RuntimeError
+        return result
 
-    job = Once(root)
+    job = ForkableJob(root, loop=loop)
     await job.until_turn(3)
     group = await job.fork(PARENT, 2)
     await asyncio.sleep(6 * MODEL_S)
     await job.save()
     await job.restart()
     await job.ended()
-    assert job.failed
+    assert failed
     rows = await job.trained()
     assert [sum(r["shared"]) for r in members(rows, group)] == [2, 2]
 

@@ -14,7 +14,7 @@ from quiesce._query import inspection
 from quiesce.participants.data_plane.plane import CAPTURE
 from quiesce.participants.gym.protocol import wire
 from tests.branches.job import PARENT, ForkableJob, consistent
-from tests.branches.support import REPLAYED, TASK, Drawing, Stamping, job_with, members
+from tests.branches.support import REPLAYED, TASK, Drawing, Stamping, members
 from tests.harness.job import MODEL_S
 from tests.recovery.job import REPLICAS, SINGLE, Sampling, generate, simulated
 
@@ -60,7 +60,7 @@ async def test_a_fork_can_be_given_its_next_action_and_has_no_tokens_for_it(root
 @pytest.mark.parametrize("names", [SINGLE, REPLICAS], ids=["single", "replicas"])
 @simulated
 async def test_a_codec_copies_a_session_that_replay_cannot_rebuild(root, names):
-    job = job_with(Stamping, root, names)
+    job = ForkableJob(root, names, environment=Stamping)
     await job.until_turn(3)
     group = await job.fork(PARENT, n=4)
     assert_forked(await job.trained(), group, 3, n=4)
@@ -68,7 +68,7 @@ async def test_a_codec_copies_a_session_that_replay_cannot_rebuild(root, names):
 
 @simulated
 async def test_forking_an_unreplayable_session_at_an_earlier_turn_fails_before_generating(root):
-    job = job_with(Stamping, root)
+    job = ForkableJob(root, environment=Stamping)
     await job.until_turn(3)
     asked = []
     job.intercept(lambda name, request: asked.append((name, request.headers.get(wire.ROLLOUT, ""))))
@@ -83,7 +83,7 @@ async def test_forking_an_unreplayable_session_at_an_earlier_turn_fails_before_g
 @pytest.mark.parametrize("turn", [1, 3])
 @simulated
 async def test_a_session_without_a_codec_is_rebuilt_with_the_same_random_numbers(root, turn):
-    job = job_with(Drawing, root, **REPLAYED)
+    job = ForkableJob(root, environment=Drawing, **REPLAYED)
     await job.until_turn(3)
     group = await job.fork(PARENT, turn)
     assert_forked(await job.trained(), group, turn)
@@ -186,7 +186,7 @@ async def test_forks_survive_a_lost_server(root, lost, after_s):
 
 @simulated
 async def test_a_saved_rollout_is_forked_with_its_saved_session(root):
-    job = job_with(Stamping, root)
+    job = ForkableJob(root, environment=Stamping)
     await job.until_turn(2)
     await job.save()
     await job.ended()
@@ -236,15 +236,14 @@ async def test_a_runner_can_fork_a_fork_and_leaves_nothing_behind(root):
 
 @simulated
 async def test_forks_draw_the_parents_random_numbers_up_to_their_turn_and_their_own_after(root):
-    class Random(ForkableJob):
-        async def loop(self, task, http):
-            drawn = []
-            for _ in range(self.turns):
-                drawn.append(random.random())
-                await generate(http, drawn)
-            return {"reward": 1.0, "drawn": drawn}
+    async def loop(task, http):
+        drawn = []
+        for _ in range(job.turns):
+            drawn.append(random.random())
+            await generate(http, drawn)
+        return {"reward": 1.0, "drawn": drawn}
 
-    job = Random(root)
+    job = ForkableJob(root, loop=loop)
     await job.until_turn(3)
     group = await job.fork(PARENT, 2)
     await asyncio.sleep(1.5 * MODEL_S)
@@ -261,11 +260,9 @@ async def test_forks_draw_the_parents_random_numbers_up_to_their_turn_and_their_
 @pytest.mark.parametrize("turn", range(7))
 @simulated
 async def test_a_loop_with_calls_in_parallel_is_forked_at_each_turn(root, turn):
-    class Parallel(ForkableJob):
-        turns, width = 2, 3
-        loop = Sampling.loop
-
-    job = Parallel(root)
+    job = ForkableJob(
+        root, turns=2, width=3, loop=lambda task, http: Sampling.loop(job, task, http)
+    )
     await job.until_turn(0)
     parent = await job.trainer.does(job.runner().run(TASK))
     (fork,) = await job.trainer.does(job.runner().fork(parent, turn))
@@ -278,7 +275,7 @@ async def test_a_loop_with_calls_in_parallel_is_forked_at_each_turn(root, turn):
 
 @simulated
 async def test_a_fork_is_refused_if_its_only_saved_session_is_another_rollouts(root):
-    job = job_with(Stamping, root)
+    job = ForkableJob(root, environment=Stamping)
     await job.until_turn(2)
     rl, does = job.trainer.rl, job.trainer.does
     parent = await does(rl.history(PARENT))

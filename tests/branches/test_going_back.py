@@ -10,7 +10,8 @@ import pytest
 from quiesce._query import inspection
 from quiesce.gym import step
 from quiesce.participants.gym.protocol import wire
-from tests.branches.support import REPLAYED, SAVED_TURNS, Drawing, Fixed, Stamping
+from tests.branches.job import SAVED_TURNS, ForkableJob
+from tests.branches.support import REPLAYED, Drawing, Stamping
 from tests.harness.job import MODEL_S
 from tests.recovery.job import REPLICAS, SINGLE, simulated
 
@@ -20,7 +21,7 @@ from tests.recovery.job import REPLICAS, SINGLE, simulated
 @pytest.mark.parametrize("turn", range(SAVED_TURNS + 1))
 @simulated
 async def test_going_back_keeps_the_turns_that_still_match(root, names, turn):
-    job = Fixed(root, names)
+    job = ForkableJob(root, names)
     saved = await job.saved()
     job.changed_from = turn
     await job.restart(if_diverged="go_back")
@@ -30,7 +31,7 @@ async def test_going_back_keeps_the_turns_that_still_match(root, names, turn):
 
 @simulated
 async def test_by_default_a_rollout_that_diverges_starts_over(root):
-    job = Fixed(root)
+    job = ForkableJob(root)
     saved = await job.saved()
     job.changed_from = 2
     await job.restart()
@@ -40,7 +41,7 @@ async def test_by_default_a_rollout_that_diverges_starts_over(root):
 
 @simulated
 async def test_a_loop_changed_to_end_sooner_keeps_the_turns_up_to_its_new_end(root):
-    job = Fixed(root)
+    job = ForkableJob(root)
     saved = await job.saved()
     job.turns = 2
     await job.restart(if_diverged="go_back")
@@ -49,7 +50,7 @@ async def test_a_loop_changed_to_end_sooner_keeps_the_turns_up_to_its_new_end(ro
 
 @simulated
 async def test_a_loop_that_only_waits_at_another_point_keeps_its_turns(root):
-    job = Fixed(root)
+    job = ForkableJob(root)
     saved = await job.saved()
     loop = job.loop
 
@@ -73,7 +74,7 @@ async def test_a_loop_that_only_waits_at_another_point_keeps_its_turns(root):
 @pytest.mark.parametrize("after_s", [0.0, 0.5, 1.5, MODEL_S, 2 * MODEL_S])
 @simulated
 async def test_a_snapshot_at_any_time_after_going_back_has_the_shorter_history(root, after_s):
-    job = Fixed(root)
+    job = ForkableJob(root)
     saved = await job.saved()
     job.changed_from = 2
     await job.restart(if_diverged="go_back")
@@ -86,7 +87,7 @@ async def test_a_snapshot_at_any_time_after_going_back_has_the_shorter_history(r
 
 @simulated
 async def test_a_session_without_a_codec_goes_back_with_the_same_random_numbers(root):
-    job = type("Special", (Fixed,), {"environment": Drawing})(root, **REPLAYED)
+    job = ForkableJob(root, environment=Drawing, **REPLAYED)
     saved = await job.saved()
     job.changed_from = 2
     await job.restart(if_diverged="go_back")
@@ -95,7 +96,7 @@ async def test_a_session_without_a_codec_goes_back_with_the_same_random_numbers(
 
 @simulated
 async def test_a_session_that_cannot_go_back_starts_its_rollout_over(root):
-    job = type("Special", (Fixed,), {"environment": Stamping})(root)
+    job = ForkableJob(root, environment=Stamping)
     saved = await job.saved()
     job.changed_from = 2
     await job.restart(if_diverged="go_back")
@@ -105,7 +106,7 @@ async def test_a_session_that_cannot_go_back_starts_its_rollout_over(root):
 
 @simulated
 async def test_a_loop_that_keeps_diverging_eventually_starts_over(root):
-    job = Fixed(root)
+    job = ForkableJob(root)
     saved = await job.saved()
     begun, loop = {}, job.loop
 
@@ -122,7 +123,7 @@ async def test_a_loop_that_keeps_diverging_eventually_starts_over(root):
 
 @simulated
 async def test_restore_validates_if_diverged(root):
-    job = Fixed(root)
+    job = ForkableJob(root)
     engine = job.start_trainer().engine
     with pytest.raises(ValueError, match=r"if_diverged.*go_back"):
         await engine.restore(if_diverged="goback")
@@ -133,7 +134,7 @@ async def test_restore_validates_if_diverged(root):
 @pytest.mark.parametrize("after_s", [0, 5])
 @simulated
 async def test_a_save_does_not_wait_for_a_long_rewind_and_loses_nothing(root, after_s):
-    job = Fixed(root)
+    job = ForkableJob(root)
     job.turns = job.changed_from = 24
     saved = await job.saved(22)
     job.changed_from = 21
@@ -146,7 +147,7 @@ async def test_a_save_does_not_wait_for_a_long_rewind_and_loses_nothing(root, af
 
 @simulated
 async def test_the_run_that_diverged_does_not_clean_up_what_its_successor_needs(root):
-    job = Fixed(root)
+    job = ForkableJob(root)
     loop, cleaned = job.loop, []
 
     @step

@@ -67,16 +67,13 @@ def test_a_recorded_body_has_no_credentials(body, kept):
     assert recorded_body(body) == kept
 
 
-class Talking(ForkableJob):
-    keeps = True
-
-    def prompt(self, turn, answers):
-        return " ".join(str(number) for number in range(1000 * (turn + 1)))
+def long_prompt(turn, answers):
+    return " ".join(str(number) for number in range(1000 * (turn + 1)))
 
 
 @simulated
 async def test_a_conversation_is_stored_once_and_read_in_full_across_a_restore(root):
-    job = Talking(root)
+    job = ForkableJob(root, keeps=True, prompt=long_prompt)
     await job.until_turn(2)
     await job.save()
     await job.restart()
@@ -91,7 +88,7 @@ async def test_a_conversation_is_stored_once_and_read_in_full_across_a_restore(r
 
 @simulated
 async def test_without_recording_a_snapshot_has_neither_task_nor_prompt_and_restores(root):
-    job = Talking(root, agent={"record_requests": False})
+    job = ForkableJob(root, agent={"record_requests": False}, keeps=True, prompt=long_prompt)
     await job.until_turn(2)
     saved = await job.save()
     files = [path for path in (root / saved.snapshot / "gym").rglob("*") if path.is_file()]

@@ -16,6 +16,7 @@ from typing import Any
 from unittest import mock
 
 from attrs import evolve, frozen
+from starlette.requests import Request
 
 from quiesce.cli import main
 from quiesce.fsm.ports.outcome import Saved
@@ -23,7 +24,6 @@ from quiesce.storage.parts.log import SMALL_BYTES
 from tests.harness.job import (
     CONFIG,
     GROUP,
-    MODEL,
     TRAINER,
     InProcessJob,
     InProcessTrainer,
@@ -42,32 +42,13 @@ class ThreeSpeeds(InProcessJob):
     tasks: Sequence[dict[str, Any]] = [{"say": say.decode()} for say in SPEEDS_S]
     small_bytes = 0
 
-    def _app(self, name: str) -> Any:
-        return _at_its_speed(MockModel().app) if name == MODEL else super()._app(name)
-
-    def _server(self, *of: Any) -> Any:
-        server = super()._server(*of)
-        server.gate._writer._small_bytes = self.small_bytes
-        return server
+    def __init__(self, root: Path, **settings: Any) -> None:
+        super().__init__(root, model=MockModel(before=_at_its_speed), **settings)
 
 
-class PlainFiles(ThreeSpeeds):
-    """Saves each collection as a file of its own, which a test can edit."""
-
-    small_bytes = SMALL_BYTES
-
-
-def _at_its_speed(model: Any) -> Any:
-    async def app(scope: Any, receive: Any, send: Any) -> None:
-        message = await receive()
-
-        async def again() -> Any:
-            return message
-
-        await asyncio.sleep(next(s for say, s in SPEEDS_S.items() if say in message["body"]))
-        await model(scope, again, send)
-
-    return app
+async def _at_its_speed(request: Request) -> None:
+    body = await request.body()
+    await asyncio.sleep(next(s for say, s in SPEEDS_S.items() if say in body))
 
 
 @frozen
@@ -98,14 +79,22 @@ class SavedJob:
 
 
 def with_saved_job(
-    root: Path, test: Callable[[SavedJob], Awaitable[None]], kind: type[ThreeSpeeds] = ThreeSpeeds
+    root: Path,
+    test: Callable[[SavedJob], Awaitable[None]],
+    kind: type[ThreeSpeeds] = ThreeSpeeds,
+    *,
+    plain_files: bool = False,
 ) -> None:
-    """Run a test on a freshly saved snapshot."""
+    """Run a test on a freshly saved snapshot.
+
+    With `plain_files`, each collection is a file of its own, which the test can edit.
+    """
+    small_bytes = SMALL_BYTES if plain_files else 0
 
     async def on_it() -> None:
-        await test(await _saved(kind(root)))
+        await test(await _saved(kind(root, small_bytes=small_bytes)))
 
-    simulated(on_it, kind.small_bytes)
+    simulated(on_it, small_bytes)
 
 
 def simulated(test: Callable[[], Coroutine[Any, Any, None]], small_bytes: int = 0) -> None:

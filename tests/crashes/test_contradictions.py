@@ -18,7 +18,7 @@ from quiesce._query import inspection
 from quiesce.fsm.ports.outcome import SnapshotRejected
 from quiesce.storage.format.names import MANIFEST
 from tests.crashes.forging import places, put, rewrite
-from tests.crashes.saved_job import PlainFiles, SavedJob, ThreeSpeeds, with_saved_job
+from tests.crashes.saved_job import SavedJob, ThreeSpeeds, with_saved_job
 from tests.harness.job import InProcessTrainer
 from tests.http_faults.scenarios import finish
 
@@ -95,7 +95,7 @@ def test_each_contradiction_is_reported_with_its_own_message(
         trainer.process.kill()
         await finish(whole.job)
 
-    with_saved_job(tmp_path / "root", walk, PlainFiles)
+    with_saved_job(tmp_path / "root", walk, plain_files=True)
 
 
 @pytest.mark.tries("contradictions: a value changed, digests right")
@@ -122,7 +122,7 @@ def test_verify_and_restore_agree_on_a_changed_value(
             whole.put_back()
             tried()
 
-    with_saved_job(tmp_path / "root", walk, PlainFiles)
+    with_saved_job(tmp_path / "root", walk, plain_files=True)
 
 
 def _is_of_loader(whole: SavedJob, place: Any) -> bool:

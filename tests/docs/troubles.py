@@ -59,7 +59,7 @@ class Night(jobs.InProcessJob):
         """Start the job, save two snapshots, and keep saving in the background."""
         await busy(self)
         for _ in range(2):
-            assert isinstance(await self._save(), Saved)
+            await self.save()
         self._go_on_saving()
 
     async def says(self, where: str, line: str, within_s: int) -> None:
@@ -75,7 +75,7 @@ class Night(jobs.InProcessJob):
         """Check that saves work again and that every rollout finishes."""
         self._saving.cancel()
         for _ in range(ATTEMPTS):
-            outcome = await self._save()
+            outcome = await self.try_save()
             if isinstance(outcome, Saved) or outcome == Skipped(SkipReason.NOTHING_CHANGED):
                 break
             await asyncio.sleep(1.0)
@@ -83,9 +83,6 @@ class Night(jobs.InProcessJob):
             raise AssertionError(f"no snapshot: {outcome}")
         await self.trainer.does(self.trainer.working)
         assert (await self.trainer.rows()).keys() == RESULTS.keys()
-
-    async def _save(self) -> Any:
-        return await self.trainer.does(self.trainer.engine.save())
 
     def _go_on_saving(self) -> None:
         async def attempts() -> None:
@@ -146,13 +143,12 @@ PLACES: dict[str, Callable[[Night], str]] = {
 
 
 async def kill(name: str, night: Night) -> None:
-    night.network.hosts[name].process.kill()
+    night.kill(name)
 
 
 async def start(name: str, night: Night) -> None:
     """Restart the server, whether or not it is still running."""
-    await kill(name, night)
-    night.start_server(name)
+    night.replace(name)
 
 
 async def start_in_the_second_turn(name: str, night: Night) -> None:

@@ -6,14 +6,15 @@ Its processes and network are simulated, so it runs on virtual time (`processes.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from pathlib import Path
 from typing import Any
 
 import httpx
+from attrs import evolve
 
-from quiesce import Anchor, Config, Engine, FolderStore, Restored
+from quiesce import Anchor, Config, Engine, FolderStore, Restored, Saved, SaveOutcome
 from quiesce._servers.agent.server import AgentServerCore, AgentSettings
 from quiesce._servers.policy.server import PolicyServer
 from quiesce._servers.resource.server import ResourceServer
@@ -31,6 +32,8 @@ from quiesce.participants.gym.client.actor import GymCoordinator
 from quiesce.participants.gym.client.client import GymServer
 from quiesce.participants.gym.participant import Gym
 from quiesce.participants.gym.protocol import wire
+from quiesce.participants.gym.protocol.placement import service_of
+from quiesce.rollouts import Runner
 from tests.gym_world import TOKEN, Counter
 from tests.harness.model import MockModel
 from tests.harness.network import Host, Network, url_of
@@ -91,23 +94,43 @@ async def ask(http: httpx.AsyncClient, url: str, body: Any) -> Any:
 
 
 class InProcessJob:
-    """Everything that outlives a process: the network and the disk. A subclass changes the
-    attributes, or overrides `loop`, `_app`, `_server` or `_trainer`.
+    """Everything that outlives a process: the network and the disk.
+
+    Configure it instead of subclassing it. A keyword replaces the class attribute of that name,
+    and any other goes to the resource servers. A later assignment affects only new processes.
 
     Attributes:
         trainer: The trainer that was started last.
-        ahead: How many groups are drawn before an earlier one is trained.
-        concurrency: How many rollouts run at once. None means all of the open groups.
-        keeps: Whether the controller retains finished rollouts, in `root / "rollouts"`.
-        step: The step of the trainer's anchor.
+        effects: The tool calls that were applied, by any process.
+        captured: The number of turns whose tokens reached any trainer.
     """
 
-    config, group_size, ahead, loop = CONFIG, GROUP, PROMPTS, staticmethod(play)
-    concurrency, keeps, step = None, False, 0
+    config = CONFIG
     tasks: Sequence[dict[str, Any]] = [{"say": f"prompt {number}"} for number in range(PROMPTS)]
+    group_size = GROUP
+    ahead = PROMPTS  # How many groups are drawn before an earlier one is trained.
+    concurrency = None  # How many rollouts run at once. None means all of the open groups.
+    keeps = False  # Whether the controller retains finished rollouts, in `root / "rollouts"`.
+    recovers = True  # Whether the controller can use its coordinator to recover rollouts.
+    step = 0  # The step of the trainer's anchor.
+    loop = staticmethod(play)
+    model: Any = None  # Anything with an `app`. The default echoes the prompt after MODEL_S.
+    environment: Any = Counter  # Creates a resource server's codec, which has its `app`.
+    agent: Mapping[str, Any] = {}  # Options for the agent servers.
+    policy: Mapping[str, Any] = {}  # Options for the policy servers.
+    small_bytes = None  # Servers share files above this size between snapshots.
+    private_roots = ()  # The kinds of servers that cannot rely on their predecessors' files.
 
-    def __init__(self, root: Path, actors: Sequence[Servers] = ONE_ACTOR) -> None:
-        self.root, self.actors, self.network = root, actors, Network()
+    def __init__(self, root: Path, actors: Sequence[Servers] = ONE_ACTOR, **settings: Any) -> None:
+        for name in settings.keys() & dir(self):
+            setattr(self, name, settings.pop(name))
+        self._tools = settings
+        self.root = root
+        self.actors = actors
+        self.network = Network()
+        self.model = self.model or MockModel(delay_s=MODEL_S)
+        self.effects: list[str] = []
+        self.captured = 0
         self.servers: dict[str, Any] = {}
         self.trainer: InProcessTrainer
         self.start_servers()
@@ -124,23 +147,32 @@ class InProcessJob:
 
     def _app(self, name: str) -> Any:
         if name == MODEL:
-            return _slow(MockModel().app)
+            return self.model.app
         neighbours = next(servers for servers in self.actors if name in servers)
         self.servers[name] = self._server(neighbours[name], name, neighbours)
         return self.servers[name].app
 
     def _server(self, kind: wire.Kind, name: str, neighbours: Servers) -> Any:
-        root, network = self.root, self.network
         if kind == "policy":
-            return PolicyServer(name, f"http://{MODEL}", self, root, TOKEN, inner=network)
-        if kind == "resource":
-            counter = Counter()
-            return ResourceServer(name, counter.app, codec=counter, root=root, token=TOKEN)
-        called = {its: server for server, its in neighbours.items() if its != "agent"}
-        policy, tools = called["policy"], called["resource"]
-        loop = partial(self.loop, policy=policy, tools=tools)
-        targets = {server: neighbours[server] for server in (policy, tools)}
-        return agent_server(name, loop, targets, root, network, policy=policy)
+            options = {"upstream": f"http://{MODEL}", "inner": self.network, **self.policy}
+            server = PolicyServer(name, sink=self, root=self.root, token=TOKEN, **options)
+        elif kind == "resource":
+            tool = self.environment()
+            tool.applied = self.effects
+            options = {"codec": tool, **self._tools}
+            server = ResourceServer(name, tool.app, root=self.root, token=TOKEN, **options)
+        else:
+            called = {its: service_of(server) for server, its in neighbours.items()}
+            loop = self.loop
+            if self.actors[1:]:  # Each coordinator's servers have their own names.
+                loop = partial(loop, policy=called["policy"], tools=called["resource"])
+            options = {"policy": called["policy"], **self.agent}
+            server = agent_server(name, loop, neighbours, self.root, self.network, **options)
+        if self.small_bytes is not None:
+            server.gate._writer._small_bytes = self.small_bytes
+        if kind in self.private_roots:
+            server.gate.has_private_root = True
+        return server
 
     async def put(self, key: str, row: Any) -> None:
         """Act as the capture sink, sending rows to the current trainer."""
@@ -149,6 +181,7 @@ class InProcessJob:
         if self.trainer.process.state == "dead":
             raise OSError("the data plane is away")
         await self.trainer.plane.put(key, row)
+        self.captured += 1
 
     def start_trainer(self, root: Path | None = None) -> InProcessTrainer:
         """Start a trainer. Pass `root` to give it a different root from the servers'."""
@@ -158,6 +191,63 @@ class InProcessJob:
 
     def _trainer(self, process: Process, root: Path) -> InProcessTrainer:
         return InProcessTrainer(self, process, root)
+
+    async def begin(self, *, save_after: int | None = 2, then: float = 1) -> None:
+        """Play `save_after` turns, save, and continue for about `then` more generations.
+
+        With `save_after=None`, no snapshot is taken.
+        """
+        await self.start_trainer().restore()
+        await asyncio.sleep(((save_after or 1) - 0.5) * MODEL_S)
+        if save_after is not None:
+            await self.save()
+        await asyncio.sleep((then + 0.5) * MODEL_S if save_after else then * MODEL_S)
+
+    async def try_save(self) -> SaveOutcome | None:
+        return await self.trainer.does(self.trainer.engine.save())
+
+    async def save(self) -> Saved:
+        outcome = await self.try_save()
+        assert isinstance(outcome, Saved), outcome
+        return outcome
+
+    def configured(self, **keys: Any) -> Any:
+        return evolve(self.config, **keys)
+
+    async def crash(self, *, servers_too: bool = True, **choices: Any) -> Restored | None:
+        """Kill and restart the processes, then restore with these choices."""
+        self.trainer.process.kill()
+        if servers_too:
+            for name in self.network.hosts:
+                self.replace(name)
+        return await self.start_trainer().restore(**choices)
+
+    def kill(self, name: str) -> None:
+        self.network.hosts[name].process.kill()
+
+    def replace(self, name: str) -> None:
+        self.kill(name)
+        self.start_server(name)
+
+    def intercept(self, look: Callable[[str, httpx.Request], object]) -> None:
+        """Call `look(server_name, request)` before each later request. It may raise."""
+        deliver = self.network._deliver
+
+        async def seen(caller: str, name: str, request: httpx.Request, body: bytes) -> Any:
+            look(name, request)
+            return await deliver(caller, name, request, body)
+
+        self.network._deliver = seen  # type: ignore[method-assign]
+
+    async def ended(self) -> None:
+        await asyncio.wait_for(asyncio.shield(self.trainer.working), 3600)
+
+    def start_overs(self) -> list[str]:
+        return [entry.reason for entry in self.trainer.rl.ledger.entries() if entry.lineage]
+
+    def runner(self, **options: Any) -> Runner:
+        rl = self.trainer.rl
+        return Runner(rl.gym, rl.plane, incarnation=rl.incarnation, **options)
 
     def phase(self, name: str) -> str:
         """Return the phase of a Gym server's hold, or "" for any other process."""
@@ -179,7 +269,8 @@ class InProcessTrainer:
         self.job, self.process, self.plane = job, process, MemoryDataPlane()
         barrier = AsyncBarrier()
         actors = [coordinator(servers, job.network) for servers in job.actors]
-        self.rl = self._controller(job, barrier, Actors(actors) if actors[1:] else actors[0])
+        gym = actors[0] if job.recovers and len(actors) == 1 else Actors(actors)
+        self.rl = self._controller(job, barrier, gym)
         self.store = FolderStore(root)
         process.at_death.append(self.store._root.release)  # The kernel would release the lock.
         participants = all_participants(actors, self.plane, self.rl)
@@ -209,9 +300,9 @@ class InProcessTrainer:
         await asyncio.wait({task, died}, return_when=asyncio.FIRST_COMPLETED)
         return task.result() if task.done() else None
 
-    async def restore(self) -> Restored | None:
+    async def restore(self, **choices: Any) -> Restored | None:
         """Restore and start working. Return None if the trainer dies. Engine errors propagate."""
-        restored = await self.does(self.engine.restore(if_none="start"))
+        restored = await self.does(self.engine.restore(if_none="start", **choices))
         if restored is not None:
             self.working = self.process.start(self.work(restored))
         return restored
@@ -274,11 +365,3 @@ def all_participants(
     actors: Sequence[GymCoordinator], plane: MemoryDataPlane, rl: RlController
 ) -> list[Participant]:
     return [Gym(actors), DataPlanePart(plane), Controller(rl)]
-
-
-def _slow(app: Any) -> Any:
-    async def slow(scope: Any, receive: Any, send: Any) -> None:
-        await asyncio.sleep(MODEL_S)
-        await app(scope, receive, send)
-
-    return slow

@@ -22,20 +22,15 @@ from tests.harness.processes import OWN, run
 from tests.http_faults import scenarios
 
 DISK_S = 2 * MODEL_S  # This is long enough for rollouts to play turns meanwhile.
+CONFIG = Config(drain="none", release_at="cut")
 
 
-class ReleasingJob(InProcessJob):
-    config = Config(drain="none", release_at="cut")
-
-    async def save(self) -> Any:
-        return await self.trainer.does(self.trainer.engine.save())
-
-    async def finish_from(self, saved: Any) -> None:
-        assert isinstance(saved, Saved)
-        assert not saved.left_out
-        verify(self.root / saved.snapshot)
-        self.trainer.process.kill()
-        await scenarios.finish(self)
+async def finish_from(job: InProcessJob, saved: Any) -> None:
+    assert isinstance(saved, Saved)
+    assert not saved.left_out
+    verify(job.root / saved.snapshot)
+    job.trainer.process.kill()
+    await scenarios.finish(job)
 
 
 def before_writing(monkeypatch: pytest.MonkeyPatch, fault: Callable[[], Awaitable[None]]) -> None:
@@ -54,7 +49,7 @@ def test_a_slow_disk_holds_no_rollout(tmp_path: Path, monkeypatch, offered):
     finish, held = FolderPart.finish, list[str]()
 
     async def main() -> None:
-        job = ReleasingJob(tmp_path / "root")
+        job = InProcessJob(tmp_path / "root", config=CONFIG)
         monkeypatch.setattr(FolderPart, "finish", lambda it: held.extend(job.held()) or finish(it))
         before_writing(monkeypatch, lambda: asyncio.sleep(DISK_S))
         await scenarios.busy(job)
@@ -70,7 +65,7 @@ def test_a_slow_disk_holds_no_rollout(tmp_path: Path, monkeypatch, offered):
         saved = await job.save()
         assert saved.pause_s == pytest.approx(0 if offered else DISK_S, abs=0.5)
         assert not held
-        await job.finish_from(saved)
+        await finish_from(job, saved)
 
     run(main(), seed=1)
 
@@ -81,7 +76,7 @@ def test_a_failure_before_the_seal_loses_only_that_snapshot(tmp_path: Path, monk
         raise OSError(errno.ENOSPC, "No space left on device")
 
     async def main() -> None:
-        job = ReleasingJob(tmp_path / "root")
+        job = InProcessJob(tmp_path / "root", config=CONFIG)
         await scenarios.busy(job)
         before = await job.save()
         await asyncio.sleep(MODEL_S)
@@ -104,13 +99,13 @@ def test_a_failure_before_the_seal_loses_only_that_snapshot(tmp_path: Path, monk
             if fault == "cut":
                 patched.setattr(DataPlanePart, "cut", refuse)
             test = OWN.get().context()
-            aborted = await job.save()
+            aborted = await job.try_save()
         assert isinstance(aborted, Aborted)
         assert aborted.cause.step == ("cut" if fault == "cut" else "seal")
         assert (aborted.reason is AbortReason.IO_ERROR) == fault.endswith("disk")
         assert not job.held()
         if fault == "server's death":
             job.start_server("tools")
-        await job.finish_from(before if fault == "server's death" else await job.save())
+        await finish_from(job, before if fault == "server's death" else await job.save())
 
     run(main(), seed=1)

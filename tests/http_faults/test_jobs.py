@@ -55,29 +55,19 @@ def test_the_job_finishes_when_an_agent_server_restarts_in_the_second_turn(tmp_p
         killed = scenarios.Hit(
             "server killed", Call(0, "trainer", "agent.0", "/run"), job.phase("agent.0")
         )
-        job.network.hosts["agent.0"].process.kill()
-        job.start_server("agent.0")
+        job.replace("agent.0")
         await scenarios.finish(job, killed)
 
     run(main(), seed=1)
 
 
-class Talking(InProcessJob):
-    """A job with four rollouts. Those of prompt 0 use the tool once and then only call the model.
-    The others never use the tool."""
-
-    tasks, ahead = ({"say": "0", "tool": True}, {"say": "1"}), 2
-
-    @staticmethod
-    async def loop(
-        task: dict[str, Any], http: httpx.AsyncClient, policy: str, tools: str
-    ) -> dict[str, Any]:
-        for turn in range(TURNS):
-            asked = {"messages": [{"role": "user", "content": f"{task['say']} {turn}"}]}
-            await ask(http, f"http://{policy}/v1/chat/completions", asked)
-            if "tool" in task and not turn:
-                await ask(http, f"http://{tools}/add", {"n": 1})
-        return {"reward": 1.0}
+async def use_tool_at_most_once(task: dict[str, Any], http: httpx.AsyncClient) -> dict[str, Any]:
+    for turn in range(TURNS):
+        asked = {"messages": [{"role": "user", "content": f"{task['say']} {turn}"}]}
+        await ask(http, "http://policy/v1/chat/completions", asked)
+        if "tool" in task and not turn:
+            await ask(http, "http://tools/add", {"n": 1})
+    return {"reward": 1.0}
 
 
 @pytest.mark.parametrize("server", ["tools", "policy"])
@@ -87,11 +77,11 @@ def test_a_restarted_server_leaves_no_rollout_out_of_the_snapshot(
     """The rollouts' sessions are gone, and the rollouts might never use them again (L13)."""
 
     async def main() -> None:
-        job = Talking(tmp_path / "root")
+        tasks = {"say": "0", "tool": True}, {"say": "1"}
+        job = InProcessJob(tmp_path / "root", loop=use_tool_at_most_once, tasks=tasks, ahead=2)
         first = await scenarios.busy(job)
         await asyncio.sleep(3.0)  # The first turn is over, and the second is in flight.
-        job.network.hosts[server].process.kill()
-        job.start_server(server)
+        job.replace(server)
         outcome = await first.does(first.engine.save())
         assert isinstance(outcome, Saved), outcome
         lacking = {"p0_g0", "p0_g1"} if server == "tools" else set()  # Ledgers are back by now.
@@ -149,8 +139,7 @@ def test_the_log_names_the_server_that_restarted(
         job = InProcessJob(tmp_path / "root")
         await scenarios.busy(job)
         await asyncio.sleep(MODEL_S)
-        job.network.hosts[server].process.kill()
-        job.start_server(server)
+        job.replace(server)
         await asyncio.sleep(MODEL_S)
 
     caplog.set_level("INFO", "quiesce")

@@ -23,10 +23,6 @@ NOTICE_S = 30.0
 HANGS = "p0_g0"
 
 
-class DefaultTimeoutsJob(InProcessJob):
-    config = Config()
-
-
 @pytest.fixture
 def tool_hangs(monkeypatch: pytest.MonkeyPatch) -> None:
     """Make the first tool call of one rollout hang forever."""
@@ -56,11 +52,7 @@ async def last_save(trainer: InProcessTrainer) -> SaveOutcome:
 
 async def finish_elsewhere(job: InProcessJob, snapshot: str) -> None:
     """Kill every process, then restore and finish the job, with each effect applied once."""
-    job.trainer.process.kill()
-    for host in job.network.hosts.values():
-        host.process.kill()
-    job.start_servers()
-    restored = await job.start_trainer().restore()
+    restored = await job.crash()
     assert restored is not None
     assert restored.snapshot == snapshot
     anew = [entry.rollout_id for entry in job.trainer.rl.ledger.entries() if entry.start_overs]
@@ -72,7 +64,7 @@ async def finish_elsewhere(job: InProcessJob, snapshot: str) -> None:
 @pytest.mark.parametrize("periodic", [False, True], ids=["alone", "behind a periodic save"])
 def test_a_hanging_tool_call_leaves_out_no_rollout(tmp_path: Path, periodic: bool) -> None:
     async def main() -> None:
-        job = DefaultTimeoutsJob(tmp_path / "root")
+        job = InProcessJob(tmp_path / "root", config=Config())
         trainer = await in_second_turn(job)
         if periodic:
             stuck = trainer.process.start(trainer.engine.save())
@@ -91,7 +83,7 @@ def test_a_hanging_tool_call_leaves_out_no_rollout(tmp_path: Path, periodic: boo
 
 def test_a_long_generation_leaves_out_no_rollout(tmp_path: Path) -> None:
     async def main() -> None:
-        job = DefaultTimeoutsJob(tmp_path / "root")
+        job = InProcessJob(tmp_path / "root", config=Config())
         trainer = await in_second_turn(job)
         job.network.hosts[MODEL].process.stop()
         saved = await last_save(trainer)
@@ -107,7 +99,7 @@ def test_an_unresponsive_server_without_a_replica_is_reported_in_time(
     tmp_path: Path, periodic: bool
 ) -> None:
     async def main() -> None:
-        job = DefaultTimeoutsJob(tmp_path / "root")
+        job = InProcessJob(tmp_path / "root", config=Config())
         trainer = await in_second_turn(job)
         before = await trainer.does(trainer.engine.save())
         await asyncio.sleep(1)

@@ -12,50 +12,30 @@ import pytest
 from quiesce import Config, Saved
 from quiesce._query.inspection import verify
 from quiesce._replay.scheduler import Scheduler
-from quiesce._servers.resource.server import ResourceServer
 from quiesce.fsm.running.timing import now_s
-from quiesce.participants.gym.protocol import wire
 from quiesce.participants.gym.saved import chunked_records
 from quiesce.storage.parts import log
-from tests.gym_world import TOKEN, Counter
+from tests.branches.support import REPLAYED
 from tests.harness.job import MODEL_S, InProcessJob
 from tests.harness.processes import run
 from tests.http_faults import scenarios
 
+CONFIG = Config(drain="none")
 
-class SharingJob(InProcessJob):
-    """A job whose servers share even the smallest files between snapshots."""
 
-    config, replays_sessions = Config(drain="none"), False
+async def save(job: InProcessJob, *, precopy: bool = True) -> Saved:
+    engine = job.trainer.engine
+    saved = await job.trainer.does(engine.save() if precopy else engine.save_before(30))
+    assert isinstance(saved, Saved)
+    assert not saved.left_out
+    verify(job.root / saved.snapshot)
+    return saved
 
-    def _server(self, kind: wire.Kind, name: str, neighbours: Any) -> Any:
-        if kind == "resource" and self.replays_sessions:
-            server = ResourceServer(name, Counter().app, root=self.root, token=TOKEN, mode="replay")
-        else:
-            server = super()._server(kind, name, neighbours)
-        server.gate._writer._small_bytes = 0
-        return server
 
-    async def save(self, *, precopy: bool = True) -> Saved:
-        engine = self.trainer.engine
-        saved = await self.trainer.does(engine.save() if precopy else engine.save_before(30))
-        assert isinstance(saved, Saved)
-        assert not saved.left_out
-        verify(self.root / saved.snapshot)
-        return saved
-
-    async def crash(self, *, servers_too: bool = True) -> None:
-        self.trainer.process.kill()
-        if servers_too:
-            for host in self.network.hosts.values():
-                host.process.kill()
-            self.start_servers()
-        await self.start_trainer().restore()
-
-    def gym_files(self, saved: Saved) -> dict[int, Path]:
-        """Return the snapshot's record files, by inode."""
-        paths = (self.root / saved.snapshot).glob("gym/*/*/*.log")
-        return {path.stat().st_ino: path for path in paths}
+def gym_files(job: InProcessJob, saved: Saved) -> dict[int, Path]:
+    """Return the snapshot's record files, by inode."""
+    paths = (job.root / saved.snapshot).glob("gym/*/*/*.log")
+    return {path.stat().st_ino: path for path in paths}
 
 
 @pytest.mark.parametrize("precopy", [True, False])
@@ -65,13 +45,13 @@ def test_the_first_save_after_a_restore_does_not_rewrite_saved_calls(
     monkeypatch.setattr(log, "SMALL_BYTES", 0)
 
     async def main() -> None:
-        job = SharingJob(tmp_path / "root")
+        job = InProcessJob(tmp_path / "root", config=CONFIG, small_bytes=0)
         await scenarios.busy(job)
         await asyncio.sleep(2 * MODEL_S)
-        before = job.gym_files(await job.save())
+        before = gym_files(job, await save(job))
         await job.crash()
         await asyncio.sleep(1)
-        after = job.gym_files(await job.save(precopy=precopy))
+        after = gym_files(job, await save(job, precopy=precopy))
         assert before.keys() <= after.keys()
         new = [after[inode].read_bytes() for inode in after.keys() - before.keys()]
         assert not [
@@ -89,21 +69,21 @@ def test_any_series_of_saves_and_restores_gives_the_same_rows(tmp_path, monkeypa
     chance = random.Random(seed)
     monkeypatch.setattr(log, "SMALL_BYTES", 0)
     monkeypatch.setattr(chunked_records, "LONG_BYTES", chance.choice([0, 150, 1500]))
-    monkeypatch.setattr(SharingJob, "replays_sessions", seed % 2)
+    tools = REPLAYED if seed % 2 else {}
     release_at = chance.choice(["cut", "publish"])
-    monkeypatch.setattr(SharingJob, "config", Config(drain="none", release_at=release_at))
+    config = Config(drain="none", release_at=release_at)
 
     async def main() -> None:
-        job = SharingJob(tmp_path / "root")
+        job = InProcessJob(tmp_path / "root", config=config, small_bytes=0, **tools)
         await scenarios.busy(job)
-        await job.save()
+        await save(job)
         for _ in range(8):
             if chance.random() < 0.5:
                 await job.crash(servers_too=chance.random() < 0.5)
             await asyncio.sleep(chance.choice([0, 0.01, 1, MODEL_S + 1]))
             if job.trainer.working.done():
                 break
-            await job.save(precopy=chance.random() < 0.7)
+            await save(job, precopy=chance.random() < 0.7)
         await job.crash()
         await scenarios.finish(job)
 
@@ -117,14 +97,14 @@ def test_the_precopy_waits_for_replays_so_that_the_pause_need_not(tmp_path, monk
         waiting.append((self, event))
 
     async def main() -> None:
-        job = SharingJob(tmp_path / "root")
+        job = InProcessJob(tmp_path / "root", config=CONFIG, small_bytes=0)
         await scenarios.busy(job)
         await asyncio.sleep(MODEL_S)
-        await job.save()
+        await save(job)
         monkeypatch.setattr(Scheduler, "_deliver_saved", slowly)
         await job.crash()
         await asyncio.sleep(1)
-        saving, begun_s = asyncio.create_task(job.save()), now_s()
+        saving, begun_s = asyncio.create_task(save(job)), now_s()
         await asyncio.sleep(5)
         assert not job.held()
         monkeypatch.setattr(Scheduler, "_deliver_saved", hand_over)

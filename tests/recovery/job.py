@@ -8,7 +8,6 @@ import functools
 import inspect
 import itertools
 import json
-from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
@@ -16,13 +15,12 @@ import httpx
 from attrs import evolve
 from starlette.responses import JSONResponse
 
-from quiesce._servers.resource.server import ResourceServer
-from quiesce.fsm.ports.outcome import Saved
 from quiesce.participants.gym.protocol import wire
 from quiesce.participants.gym.protocol.placement import service_of
-from tests.gym_world import TOKEN, Counter
+from tests.gym_world import Counter
 from tests.harness import job as base
-from tests.harness.job import MODEL, MODEL_S, agent_server, ask
+from tests.harness.job import MODEL_S, ask
+from tests.harness.model import MockModel, choice
 from tests.harness.processes import disk, run
 
 TURNS, PROMPTS, GROUP = 5, 3, 2
@@ -60,94 +58,20 @@ async def play(task: dict[str, Any], http: httpx.AsyncClient) -> dict[str, Any]:
 
 
 class RecoveryJob(base.InProcessJob):
-    """A job that records its work, so that tests can tell how much was redone.
-
-    effects: The tool calls that were applied, by any process.
-    generations: How often the model received each prompt.
-    """
+    """Six rollouts of five turns, on the servers in `names`. It counts the work that is redone."""
 
     group_size, ahead, loop = GROUP, PROMPTS, staticmethod(play)
     tasks = tuple({"say": f"prompt {number}"} for number in range(PROMPTS))
     config = evolve(base.CONFIG, keep_latest=1)
-    environment: type[Counter] = Counter
 
-    def __init__(
-        self, root: Path, names: tuple[str, ...] = SINGLE, *, agent: Any = None, **tools: Any
-    ) -> None:
-        self.effects: list[str] = []
-        self.generations = collections.Counter[str]()
-        self._agent, self._tools = agent or {}, tools
-        super().__init__(root, ({name: KINDS.get(service_of(name), "agent") for name in names},))
+    def __init__(self, root: Path, names: tuple[str, ...] = SINGLE, **settings: Any) -> None:
+        servers = {name: KINDS.get(service_of(name), "agent") for name in names}
+        super().__init__(root, (servers,), **{"reads": ["/look"]} | settings)
 
-    def _app(self, name: str) -> Any:
-        app = super()._app(name)
-
-        async def counted(scope: Any, receive: Any, send: Any) -> None:
-            message = await receive()
-            self.generations[json.loads(message["body"])["messages"][0]["content"]] += 1
-
-            async def again() -> Any:
-                return message
-
-            await app(scope, again, send)
-
-        return counted if name == MODEL else app
-
-    def _server(self, kind: wire.Kind, name: str, neighbours: base.Servers) -> Any:
-        if kind == "policy":
-            return super()._server(kind, name, neighbours)
-        if kind == "resource":
-            counter = self.environment()
-            counter.applied = self.effects
-            options = {"codec": counter, "reads": ["/look"], **self._tools}
-            return ResourceServer(name, counter.app, root=self.root, token=TOKEN, **options)
-        return agent_server(name, self.loop, neighbours, self.root, self.network, **self._agent)
-
-    async def begin(self, *, save_after: int | None = 2, then: float = 1) -> None:
-        """Play `save_after` turns, save, and continue for about `then` more generations.
-
-        With `save_after=None`, no snapshot is taken.
-        """
-        await self.start_trainer().restore()
-        await asyncio.sleep(((save_after or 1) - 0.5) * MODEL_S)
-        if save_after is not None:
-            await self.save()
-        await asyncio.sleep((then + 0.5) * MODEL_S if save_after else then * MODEL_S)
-
-    async def save(self) -> Saved:
-        outcome = await self.trainer.does(self.trainer.engine.save())
-        assert isinstance(outcome, Saved), outcome
-        return outcome
-
-    def configured(self, **keys: Any) -> Any:
-        return evolve(self.config, **keys)
-
-    async def crash(self) -> Any:
-        """Kill and restart all processes, then restore."""
-        self.trainer.process.kill()
-        for name in self.network.hosts:
-            self.replace(name)
-        return await self.start_trainer().restore()
-
-    def kill(self, name: str) -> None:
-        self.network.hosts[name].process.kill()
-
-    def replace(self, name: str) -> None:
-        self.kill(name)
-        self.start_server(name)
-
-    def intercept(self, look: Callable[[str, httpx.Request], object]) -> None:
-        """Call `look(server_name, request)` before each later request. It may raise."""
-        deliver = self.network._deliver
-
-        async def seen(caller: str, name: str, request: httpx.Request, body: bytes) -> Any:
-            look(name, request)
-            return await deliver(caller, name, request, body)
-
-        self.network._deliver = seen  # type: ignore[method-assign]
-
-    async def ended(self) -> None:
-        await asyncio.wait_for(asyncio.shield(self.trainer.working), 3600)
+    @property
+    def generations(self) -> collections.Counter[str]:
+        """How often the model has received each prompt."""
+        return collections.Counter(self.model.prompts)
 
     async def results(self) -> list[Any]:
         """Wait for the job to end, check for one training row per rollout, and return the results.
@@ -165,9 +89,6 @@ class RecoveryJob(base.InProcessJob):
         counts = [(turn + 1) * (turn + 2) // 2 for turn in range(TURNS)]
         assert [result["counts"] for result in await self.results()] == [counts] * ROLLOUTS
         assert self.start_overs() == []
-
-    def start_overs(self) -> list[str]:
-        return [entry.reason for entry in self.trainer.rl.ledger.entries() if entry.lineage]
 
     @property
     def redone(self) -> tuple[int, int]:
@@ -194,7 +115,8 @@ class Long(RecoveryJob):
 
     async def finish(self) -> None:
         await self.ended()
-        assert (len(await self.trainer.rows()), self.start_overs()) == (self.group_size, [])
+        rollouts = len(self.tasks) * self.group_size
+        assert (len(await self.trainer.rows()), self.start_overs()) == (rollouts, [])
 
 
 class Transcript(Counter):
@@ -223,7 +145,8 @@ class Sampling(Long):
 
     def __init__(self, *arguments: Any, **options: Any) -> None:
         self._numbers = itertools.count(1)
-        super().__init__(*arguments, **options)
+        model = MockModel(self._sample, delay_s=MODEL_S)
+        super().__init__(*arguments, **{"model": model} | options)
 
     def environment(self) -> Transcript:
         tools = Transcript()
@@ -233,15 +156,9 @@ class Sampling(Long):
     def prompt(self, turn: object, answers: list[Any]) -> object:
         return turn, answers[-1:]
 
-    def _app(self, name: str) -> Any:
-        return self._model if name == MODEL else super()._app(name)
-
-    async def _model(self, scope: Any, receive: Any, send: Any) -> None:
+    def _sample(self, _: Any) -> dict[str, Any]:
         token = next(self._numbers)
-        await asyncio.sleep(MODEL_S)
-        logprobs = {"content": [{"token": f"token_id:{token}", "logprob": -0.5}]}
-        choice = {"message": {"content": str(token)}, "logprobs": logprobs}
-        await JSONResponse({"choices": [choice]})(scope, receive, send)
+        return choice(str(token), token)
 
     async def loop(self, task: dict[str, Any], http: httpx.AsyncClient) -> dict[str, Any]:
         tokens, answers = [], []

@@ -12,29 +12,24 @@ from tests.harness.processes import this_loop
 from tests.recovery.job import REPLICAS, Long, simulated
 
 ALLOWED_DELAY_S = 10.0
+PATIENT = {"config": Config(drain="none"), "tasks": Long.tasks * 3, "ahead": 3}
 
 
-class Patient(Long):
-    config, tasks, ahead = Config(drain="none"), Long.tasks * 3, 3
+def freeze_at(job, server, route, for_s=None):
+    process = job.network.hosts[server].process
 
-    async def finish(self):
-        await self.ended()
-        assert (len(await self.trainer.rows()), self.start_overs()) == (6, [])
+    def look(name, request):
+        if name == server and request.url.path.endswith(route):
+            process.stop()
+            if for_s is not None:
+                this_loop().call_later(for_s, process.go_on)
 
-    def freeze_at(self, server, route, for_s=None):
-        process = self.network.hosts[server].process
+    job.intercept(look)
 
-        def look(name, request):
-            if name == server and request.url.path.endswith(route):
-                process.stop()
-                if for_s is not None:
-                    this_loop().call_later(for_s, process.go_on)
 
-        self.intercept(look)
-
-    async def timed(self, work):
-        began_s = this_loop().time()
-        return await self.trainer.does(work), this_loop().time() - began_s
+async def timed(job, work):
+    began_s = this_loop().time()
+    return await job.trainer.does(work), this_loop().time() - began_s
 
 
 @pytest.mark.parametrize(
@@ -49,9 +44,9 @@ class Patient(Long):
 )
 @simulated
 async def test_a_server_that_stops_responding_aborts_the_save_early(root, server, route):
-    await (job := Patient(root, REPLICAS)).begin()
-    job.freeze_at(server, route)
-    outcome, took_s = await job.timed(job.trainer.engine.save())
+    await (job := Long(root, REPLICAS, **PATIENT)).begin()
+    freeze_at(job, server, route)
+    outcome, took_s = await timed(job, job.trainer.engine.save())
     assert isinstance(outcome, Aborted)
     assert (outcome.cause.code, server in outcome.cause.detail) == (Unresponsive.CODE, True)
     assert outcome.pause_s < ALLOWED_DELAY_S
@@ -62,9 +57,9 @@ async def test_a_server_that_stops_responding_aborts_the_save_early(root, server
 
 @simulated
 async def test_a_release_does_not_wait_for_an_unresponsive_server(root):
-    await (job := Patient(root, REPLICAS)).begin()
-    job.freeze_at("tools/0", "resume")
-    outcome, took_s = await job.timed(job.trainer.engine.save())
+    await (job := Long(root, REPLICAS, **PATIENT)).begin()
+    freeze_at(job, "tools/0", "resume")
+    outcome, took_s = await timed(job, job.trainer.engine.save())
     assert isinstance(outcome, Saved)
     assert took_s < ALLOWED_DELAY_S
 
@@ -72,7 +67,7 @@ async def test_a_release_does_not_wait_for_an_unresponsive_server(root):
 @pytest.mark.parametrize("service", ["tools", "policy"])
 @simulated
 async def test_a_broken_link_is_logged_and_its_rollouts_move(root, service, caplog):
-    await (job := Patient(root, REPLICAS)).begin()
+    await (job := Long(root, REPLICAS, **PATIENT)).begin()
     for number in range(2):
         job.network.part(f"{service}/{number}", "agent/0")
     await job.finish()
@@ -81,25 +76,23 @@ async def test_a_broken_link_is_logged_and_its_rollouts_move(root, service, capl
 
 @simulated
 async def test_rollouts_wait_for_an_unreachable_data_plane(root, caplog):
-    class CutOff(Patient):
-        heals_at_s = 0.0
+    async def put_once_healed(key, row):
+        if this_loop().time() < heals_at_s:
+            await asyncio.sleep(10)
+            raise TimeoutError
+        await Long.put(job, key, row)
 
-        async def put(self, key, row):
-            if this_loop().time() < self.heals_at_s:
-                await asyncio.sleep(10)
-                raise TimeoutError
-            await super().put(key, row)
-
-    await (job := CutOff(root)).begin()
-    job.heals_at_s = this_loop().time() + 200
+    heals_at_s = 0.0
+    await (job := Long(root, put=put_once_healed, **PATIENT)).begin()
+    heals_at_s = this_loop().time() + 200
     await job.finish()
     assert "policy cannot reach the data plane" in caplog.text
 
 
 @simulated
 async def test_saves_eventually_wait_for_a_server_that_is_always_slow(root):
-    await (job := Patient(root)).begin()
-    job.freeze_at("tools", "commit", for_s=8.0)
+    await (job := Long(root, **PATIENT)).begin()
+    freeze_at(job, "tools", "commit", for_s=8.0)
     outcomes = []
     for _ in range(5):
         outcomes.append(type(await job.trainer.does(job.trainer.engine.save())))
@@ -109,10 +102,10 @@ async def test_saves_eventually_wait_for_a_server_that_is_always_slow(root):
 
 @simulated
 async def test_a_pause_lets_other_servers_run_until_a_hung_one_is_declared_lost(root):
-    job = Patient(root, REPLICAS)
+    job = Long(root, REPLICAS, **PATIENT)
     job.config = Config()
     await job.begin()
-    job.freeze_at("agent/0", "prepare")
+    freeze_at(job, "agent/0", "prepare")
     before = job.generations.total()
 
     async def update():
@@ -126,8 +119,8 @@ async def test_a_pause_lets_other_servers_run_until_a_hung_one_is_declared_lost(
 @pytest.mark.parametrize("route", ["prepare", "commit"])
 @simulated
 async def test_a_last_save_succeeds_even_if_a_replica_hangs_during_it(root, route):
-    await (job := Patient(root, REPLICAS)).begin()
-    job.freeze_at("agent/0", route)
+    await (job := Long(root, REPLICAS, **PATIENT)).begin()
+    freeze_at(job, "agent/0", route)
     saved = await job.trainer.does(job.trainer.engine.save_before(30.0, "stay_paused"))
     assert (list(saved.facts["gym"]["carried"]), saved.left_out) == (["agent/0"], {})
     await job.crash()

@@ -23,15 +23,6 @@ from tests.recovery.job import REPLICAS, SINGLE, RecoveryJob, Sampling, Transcri
 CONFIG = config_of({"keep_latest": 1})
 
 
-class Counting(RecoveryJob):
-    config = CONFIG
-
-
-class Unrepeatable(Sampling):
-    config = CONFIG
-    marked = True
-
-
 def process_of(job, server):
     return job.network.hosts[server].process
 
@@ -67,7 +58,7 @@ def block_at(job, server, operation):
 
 @simulated
 async def test_a_blocked_worker_costs_the_others_neither_time_nor_turns(root):
-    job = Counting(root, REPLICAS)
+    job = RecoveryJob(root, REPLICAS, config=CONFIG)
     await job.begin(then=-0.4)
     process_of(job, "agent/0").stop()
     saves = await save_periodically(job, 2 * MODEL_S)
@@ -84,7 +75,7 @@ async def test_a_blocked_worker_costs_the_others_neither_time_nor_turns(root):
 @pytest.mark.parametrize("operation", ["precopy", "prepare", "drain"])
 @simulated
 async def test_late_messages_leave_no_server_held(root, server, operation):
-    job = Counting(root, REPLICAS)
+    job = RecoveryJob(root, REPLICAS, config=CONFIG)
     await job.begin(then=0)
     block_at(job, server, operation)
     saved, *_ = await save_periodically(job, 7)
@@ -101,7 +92,7 @@ async def test_late_messages_leave_no_server_held(root, server, operation):
 @pytest.mark.parametrize("save_after", [None, 3])
 @simulated
 async def test_journals_and_sessions_of_different_ages_give_right_samples(root, server, save_after):
-    job = Unrepeatable(root)
+    job = Sampling(root, config=CONFIG, marked=True)
     await job.begin(save_after=save_after, then=2)
     for _ in range(2):  # The second save carries the part that was restored.
         process_of(job, server).stop()
@@ -121,16 +112,19 @@ class OneTranscript(Transcript):
         return await super().add(SimpleNamespace(headers={wire.ROLLOUT: ""}, json=request.json))
 
 
-class WithOwnSession(Unrepeatable):
-    group_size = 1
-    environment = OneTranscript
-
-
 @pytest.mark.parametrize("turns_ahead", [1, 2])
 @pytest.mark.parametrize("restores", [1, 2])
 @simulated
 async def test_calls_that_a_carried_journal_lacks_are_not_replayed(root, turns_ahead, restores):
-    job = WithOwnSession(root, codec=None, mode="replay")
+    job = Sampling(
+        root,
+        codec=None,
+        mode="replay",
+        group_size=1,
+        environment=OneTranscript,
+        config=CONFIG,
+        marked=True,
+    )
     await job.begin(save_after=3, then=turns_ahead - 0.5)
     process_of(job, "agent").stop()
     assert list(carried(await job.save())) == ["agent"]
@@ -142,22 +136,19 @@ async def test_calls_that_a_carried_journal_lacks_are_not_replayed(root, turns_a
     await job.finish()
 
 
-class Timed(Unrepeatable):
-    """A job whose rollouts fail unless they take exactly as long as their calls."""
-
-    async def loop(self, task, http):
-        work_s = self.turns * (MODEL_S + 1)
-        began_s = time.monotonic()
-        async with asyncio.timeout(work_s + 1):
-            result = await super().loop(task, http)
-        assert time.monotonic() - began_s > work_s - 1
-        return result
-
-
 @pytest.mark.parametrize("server", ["agent", "tools"])
 @simulated
 async def test_restores_of_carried_parts_neither_use_up_nor_extend_a_time_limit(root, server):
-    job = Timed(root)
+    async def loop(task, http):
+        """Fail unless the rollout takes exactly as long as its calls."""
+        work_s = job.turns * (MODEL_S + 1)
+        began_s = time.monotonic()
+        async with asyncio.timeout(work_s + 1):
+            result = await Sampling.loop(job, task, http)
+        assert time.monotonic() - began_s > work_s - 1
+        return result
+
+    job = Sampling(root, loop=loop, config=CONFIG, marked=True)
     await job.begin(save_after=3, then=2)
     for _ in range(2):
         job.kill(server)
@@ -170,7 +161,7 @@ async def test_restores_of_carried_parts_neither_use_up_nor_extend_a_time_limit(
 
 @simulated
 async def test_rollouts_that_finished_after_the_carried_part_stay_finished(root):
-    job = Counting(root)
+    job = RecoveryJob(root, config=CONFIG)
     await job.begin()
     await job.ended()
     process_of(job, "agent").stop()
@@ -186,7 +177,7 @@ async def test_rollouts_that_finished_after_the_carried_part_stay_finished(root)
 @pytest.mark.parametrize("operation", ["capabilities", "commit"])
 @simulated
 async def test_the_last_save_keeps_the_rollouts_of_a_lost_server(root, server, fault, operation):
-    job = Counting(root, SINGLE if server in SINGLE else REPLICAS)
+    job = RecoveryJob(root, SINGLE if server in SINGLE else REPLICAS, config=CONFIG)
     await job.begin()
     faults = [getattr(job, fault)]
 
@@ -206,7 +197,7 @@ async def test_the_last_save_keeps_the_rollouts_of_a_lost_server(root, server, f
 @pytest.mark.parametrize("server", ["agent", "tools"])
 @simulated
 async def test_a_server_that_is_nearly_always_blocked_is_saved_regularly(root, server):
-    job = Counting(root)
+    job = RecoveryJob(root, config=CONFIG)
     await job.begin(save_after=1, then=0)
 
     async def block_unless_held():
@@ -229,7 +220,7 @@ async def test_a_server_that_is_nearly_always_blocked_is_saved_regularly(root, s
 @pytest.mark.parametrize("server", ["agent/0", "tools/0"])
 @simulated
 async def test_a_weight_update_does_not_wait_for_a_blocked_server(root, server):
-    job = Counting(root, REPLICAS)
+    job = RecoveryJob(root, REPLICAS, config=CONFIG)
     await job.begin()
     process_of(job, server).stop()
 
@@ -255,7 +246,7 @@ async def test_a_weight_update_does_not_wait_for_a_blocked_server(root, server):
 
 @simulated
 async def test_nothing_is_carried_beside_shared_state(root):
-    job = Counting(root, isolation="shared")
+    job = RecoveryJob(root, isolation="shared", config=CONFIG)
     await job.begin()
     process_of(job, "agent").stop()
     assert isinstance(await job.trainer.does(job.trainer.engine.save()), Aborted)
@@ -263,7 +254,7 @@ async def test_nothing_is_carried_beside_shared_state(root):
 
 @simulated
 async def test_a_save_aborts_if_the_part_to_carry_is_gone(root):
-    job = Counting(root)
+    job = RecoveryJob(root, config=CONFIG)
     await job.begin()
     next(root.glob("*/gym/agent/agent/journals.jsonl")).unlink()
     process_of(job, "agent").stop()
@@ -278,7 +269,7 @@ async def test_a_save_aborts_if_the_part_to_carry_is_gone(root):
 async def test_a_signed_snapshot_in_a_bucket_has_its_carried_part(root, monkeypatch):
     store = partial(BucketStore, MemoryStore(), key=b"k" * 32)
     monkeypatch.setattr("tests.harness.job.FolderStore", store)
-    job = Counting(root)
+    job = RecoveryJob(root, config=CONFIG)
     await job.begin()
     for _ in range(2):
         process_of(job, "agent").stop()
@@ -290,7 +281,7 @@ async def test_a_signed_snapshot_in_a_bucket_has_its_carried_part(root, monkeypa
 
 @simulated
 async def test_a_part_that_lacks_the_rollouts_handed_to_its_server_is_not_carried(root):
-    job = Counting(root, REPLICAS)
+    job = RecoveryJob(root, REPLICAS, config=CONFIG)
     await job.begin()
     await job.trainer.does(job.trainer.engine.hand_over("agent/0"))
     await asyncio.sleep(2)

@@ -4,14 +4,14 @@ from __future__ import annotations
 
 import asyncio
 import json
+from types import SimpleNamespace
 
 import pytest
 
 from quiesce._servers.agent.runs import LoopRun
 from quiesce._servers.resource import websockets
-from quiesce.gym import ResourceServer
 from quiesce.participants.gym.protocol import wire
-from tests.gym_world import TOKEN
+from tests.branches.support import REPLAYED
 from tests.harness.job import MODEL_S, ask
 from tests.recovery.job import ROLLOUTS, RecoveryJob, generate, simulated
 from tests.recovery.room import Room
@@ -20,34 +20,30 @@ URL = "http://tools/ws/.websocket"
 TURNS = 2
 
 
-class Crowded(RecoveryJob):
-    def __init__(self, root, refusal, places=2):
-        self.room = refusal, places
-        super().__init__(root)
+async def loop(task, http):
+    """Play two episodes, each within a limit that leaves no time to wait."""
+    for number in range(2):
+        async with asyncio.timeout((TURNS + 0.9) * MODEL_S):
+            assert (await ask(http, URL, {"action": "open"})).get("connection", 0) == number
+            for turn in range(1, TURNS + 1):
+                message = {"action": "send", "connection": number, "frame": {"text": "+"}}
+                assert json.dumps(await ask(http, URL, message)).count("+") == turn
+                await generate(http, (task, number, turn))
+            await ask(http, URL, {"action": "close", "connection": number, "closure": {}})
+    return {"reward": 1.0}
 
-    def _server(self, kind, name, neighbours):
-        if kind != "resource":
-            return super()._server(kind, name, neighbours)
-        return ResourceServer(name, Room(*self.room), mode="replay", root=self.root, token=TOKEN)
 
-    async def loop(self, task, http):
-        """Play two episodes, each within a limit that leaves no time to wait."""
-        for number in range(2):
-            async with asyncio.timeout((TURNS + 0.9) * MODEL_S):
-                assert (await ask(http, URL, {"action": "open"})).get("connection", 0) == number
-                for turn in range(1, TURNS + 1):
-                    message = {"action": "send", "connection": number, "frame": {"text": "+"}}
-                    assert json.dumps(await ask(http, URL, message)).count("+") == turn
-                    await generate(http, (task, number, turn))
-                await ask(http, URL, {"action": "close", "connection": number, "closure": {}})
-        return {"reward": 1.0}
+def job_in(root, new_room):
+    return RecoveryJob(
+        root, loop=loop, environment=lambda: SimpleNamespace(app=new_room()), **REPLAYED
+    )
 
 
 @pytest.mark.parametrize("refusal", ["CAPACITY_REACHED", "handshake", "late"])
 @simulated
 async def test_rollouts_wait_for_a_place_and_keep_their_turns(root, monkeypatch, refusal):
     monkeypatch.setattr(websockets, "MAX_REFUSALS", 20)
-    job = Crowded(root, refusal)
+    job = job_in(root, lambda: Room(refusal, 2))
     await job.begin(save_after=8, then=0)
     await job.save()
     await job.crash()
@@ -73,17 +69,16 @@ async def test_an_environment_that_admits_nobody_needs_a_repair(root, monkeypatc
         return suspend(run, code, detail)
 
     monkeypatch.setattr(LoopRun, "suspend", noting)
-    job = Crowded(root, refusal, places=0)
+    job = job_in(root, lambda: Room(refusal, 0))
     await job.start_trainer().restore()
     assert await asyncio.wait_for(suspensions.get(), 30) == (wire.NEEDS_REPAIR, True)
     assert not await job.trainer.rows()
 
 
 @simulated
-async def test_a_session_that_is_saved_between_two_refusals_continues(root, monkeypatch):
+async def test_a_session_that_is_saved_between_two_refusals_continues(root):
     room = Room("handshake", ROLLOUTS)
-    monkeypatch.setitem(globals(), "Room", lambda *_: room)
-    job = Crowded(root, "handshake")
+    job = job_in(root, lambda: room)
     await job.begin(save_after=None, then=0)
     room.places = -2 * ROLLOUTS  # No second episode gets a place.
     await asyncio.sleep(2 * TURNS * MODEL_S)

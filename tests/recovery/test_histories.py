@@ -47,13 +47,8 @@ async def test_late_rows_of_a_policy_server_that_has_moved_overwrite_no_token(ro
 async def test_a_journal_does_not_continue_with_the_session_of_another_history(root, revision):
     """The session is rebuilt with different responses, then the agent reloads its saved journal."""
 
-    class Marked(Sampling):
-        group_size, marked = 1, True
-
-        def prompt(self, turn, answers):
-            return turn  # Both histories then make the same calls.
-
-    job = Marked(root)
+    # With these prompts, both histories make the same calls.
+    job = Sampling(root, group_size=1, marked=True, prompt=lambda turn, _: turn)
     await job.begin(save_after=3, then=0)
     for file in root.glob("*/gym/resource/tools/*"):
         file.write_text("damaged")
@@ -68,10 +63,7 @@ async def test_a_journal_does_not_continue_with_the_session_of_another_history(r
 
 @simulated
 async def test_concurrent_calls_keep_their_order_from_one_recovery_to_the_next(root):
-    class Wide(Sampling):
-        group_size, width = 1, 2
-
-    job = Wide(root)
+    job = Sampling(root, group_size=1, width=2)
     await job.start_trainer().restore()
     for _ in range(3):
         await asyncio.sleep(1.8 * MODEL_S)
@@ -86,17 +78,14 @@ async def test_rebuilding_a_session_does_not_count_against_the_loops_timeout(roo
             await asyncio.sleep(5.0)
             return await super().add(request)
 
-    class Impatient(RecoveryJob):
-        environment = Slow
+    async def loop(task, http):
+        for turn in range(5):
+            await generate(http, turn)
+            async with asyncio.timeout(12.0):
+                added = await ask(http, "http://tools/add", {"n": 1})
+        return {"reward": 1.0, **added}
 
-        async def loop(self, task, http):
-            for turn in range(5):
-                await generate(http, turn)
-                async with asyncio.timeout(12.0):
-                    added = await ask(http, "http://tools/add", {"n": 1})
-            return {"reward": 1.0, **added}
-
-    job = Impatient(root)
+    job = RecoveryJob(root, loop=loop, environment=Slow)
     await job.begin(save_after=None, then=6.5)
     job.replace("tools")
     assert await job.results() == [{"reward": 1.0, "count": 5}] * ROLLOUTS

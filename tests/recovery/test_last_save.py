@@ -13,10 +13,6 @@ from tests.recovery.job import REPLICAS, RecoveryJob, simulated
 NOTICE_S = 30.0
 
 
-class DefaultTimeoutsRecoveryJob(RecoveryJob):
-    config = Config()
-
-
 async def notice(job, server, periodic):
     """Freeze `server`, run the last save, and return its outcome and duration."""
     await job.begin()
@@ -36,7 +32,7 @@ async def notice(job, server, periodic):
 async def test_an_unresponsive_replica_is_left_out_once_its_rollouts_have_moved(
     root, server, periodic
 ):
-    job = DefaultTimeoutsRecoveryJob(root, REPLICAS)
+    job = RecoveryJob(root, REPLICAS, config=Config())
     saved, took_s = await notice(job, server, periodic)
     assert isinstance(saved, Saved)
     assert (saved.silent, took_s < NOTICE_S) == ((server,), True)
@@ -46,7 +42,7 @@ async def test_an_unresponsive_replica_is_left_out_once_its_rollouts_have_moved(
 
 @simulated
 async def test_the_last_save_is_skipped_early_if_the_hung_server_has_no_replica(root):
-    outcome, took_s = await notice(DefaultTimeoutsRecoveryJob(root), "tools", periodic=False)
+    outcome, took_s = await notice(RecoveryJob(root, config=Config()), "tools", periodic=False)
     assert isinstance(outcome, Skipped)
     assert "server 'tools'" in outcome.detail
     assert took_s < NOTICE_S / 3

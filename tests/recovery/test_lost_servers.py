@@ -166,17 +166,15 @@ async def test_the_job_survives_a_server_that_dies_during_a_save(root, server, p
 # -- what is asked or answered otherwise the second time -------------------------------------------
 
 
-class Asks(RecoveryJob):
-    @staticmethod
-    async def loop(task, http):
-        """Add clock readings, which only the journal can reproduce."""
-        added = []
-        for _ in range(TURNS):
-            said = {"messages": [{"content": f"{task} {added}"}]}
-            await ask(http, "http://policy/v1/chat/completions", said)
-            added.append(step(time.monotonic_ns)())  # The simulated clock would repeat by itself.
-            assert (await ask(http, "http://tools/add", {"n": added[-1]}))["count"] == sum(added)
-        return {"reward": 1.0}
+async def add_clock_readings(task, http):
+    """Add clock readings, which only the journal can reproduce."""
+    added = []
+    for _ in range(TURNS):
+        said = {"messages": [{"content": f"{task} {added}"}]}
+        await ask(http, "http://policy/v1/chat/completions", said)
+        added.append(step(time.monotonic_ns)())  # The simulated clock would repeat by itself.
+        assert (await ask(http, "http://tools/add", {"n": added[-1]}))["count"] == sum(added)
+    return {"reward": 1.0}
 
 
 @pytest.mark.parametrize(
@@ -184,7 +182,7 @@ class Asks(RecoveryJob):
 )
 @simulated
 async def test_a_loop_that_diverges_has_its_session_rewound(root, mode):
-    job = Asks(root, **mode)
+    job = RecoveryJob(root, loop=add_clock_readings, **mode)
     await job.begin()
     job.replace("agent")
     await job.results()
@@ -194,7 +192,7 @@ async def test_a_loop_that_diverges_has_its_session_rewound(root, mode):
 
 @simulated
 async def test_nothing_is_redone_with_a_write_ahead_journal(root):
-    job = Asks(root, REPLICAS, agent={"write_ahead": True})
+    job = RecoveryJob(root, REPLICAS, agent={"write_ahead": True}, loop=add_clock_readings)
     await job.begin(save_after=None, then=2.5)
     assert len(list(root.glob("journals/*/*/*.jsonl"))) == ROLLOUTS
     for file in root.glob("journals/*/*/*.jsonl"):
@@ -239,10 +237,7 @@ class Dice(Counter):
 
 @simulated
 async def test_a_different_tool_response_rewinds_the_rollout_to_that_call(root):
-    class Gambles(RecoveryJob):
-        environment = Dice
-
-    job = Gambles(root)
+    job = RecoveryJob(root, environment=Dice)
     await job.begin()
     before = {run.rollout_id: run.record() for run in job.servers["agent"]._runs()}
     job.replace("tools")
@@ -314,10 +309,7 @@ async def test_a_returning_server_drops_the_rollouts_that_continued_elsewhere(ro
 
 @simulated
 async def test_new_rollouts_go_straight_to_the_remaining_replicas(root):
-    class OneAtATime(RecoveryJob):
-        ahead = 1
-
-    job = OneAtATime(root, REPLICAS)
+    job = RecoveryJob(root, REPLICAS, ahead=1)
     trainer = job.start_trainer()
     trainer.pump.max_open_groups = 3
     await trainer.restore()
@@ -367,10 +359,7 @@ async def test_a_rollout_that_keeps_killing_its_tool_server_is_dropped(root, mon
                 job.kill("tools")
             return await super().add(request)
 
-    class Poisoned(RecoveryJob):
-        environment, tasks, group_size = Deadly, RecoveryJob.tasks[:1], 1
-
-    job = Poisoned(root)
+    job = RecoveryJob(root, environment=Deadly, tasks=RecoveryJob.tasks[:1], group_size=1)
     replace_soon = functools.partial(job.start_server, "tools")
     trainer = job.start_trainer()
     trainer.rl.max_start_overs = 0
@@ -399,7 +388,7 @@ async def test_a_trainer_from_before_a_restore_cannot_clear_a_servers_state(root
 @pytest.mark.parametrize("servers", [("agent/0",), ("tools/0",), ("policy/0",), REPLICAS[::2]])
 @simulated
 async def test_killing_a_server_after_its_hand_over_redoes_nothing(root, servers):
-    job = Asks(root, REPLICAS)
+    job = RecoveryJob(root, REPLICAS, loop=add_clock_readings)
     await job.begin(save_after=1)
     assert isinstance(await job.trainer.does(job.trainer.engine.hand_over(*servers)), Saved)
     await asyncio.sleep(1.5 * MODEL_S)

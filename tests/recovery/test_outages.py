@@ -9,15 +9,10 @@ import httpx
 from quiesce.participants.controller import recovery_steps
 from quiesce.participants.gym.protocol import recovery, wire
 from tests.gym_world import Counter
-from tests.harness import job as base
 from tests.harness.processes import OWN, this_loop
 from tests.recovery.job import REPLICAS, Long, RecoveryJob, generate, simulated
 
 LOST_AFTER_S = 60.0
-
-
-class Lone(RecoveryJob):
-    tasks, group_size = RecoveryJob.tasks[:1], 1
 
 
 async def unreachable(job, server, error, for_s):
@@ -77,10 +72,7 @@ async def test_a_tool_server_that_dies_in_the_very_first_call_to_it_is_waited_fo
         async def add(self, request):
             await asyncio.Event().wait()
 
-    class Early(RecoveryJob):
-        environment = Stuck
-
-    job = Early(root)
+    job = RecoveryJob(root, environment=Stuck)
     await job.begin(save_after=None, then=1.5)
     job.kill("tools")
     await asyncio.sleep(90.0)
@@ -91,18 +83,8 @@ async def test_a_tool_server_that_dies_in_the_very_first_call_to_it_is_waited_fo
 
 @simulated
 async def test_without_recovery_a_lost_replicas_rollouts_restart_on_another_replica(root):
-    class Wrapping(base.InProcessTrainer):
-        def _controller(self, job, barrier, gym):
-            return super()._controller(job, barrier, base.Actors([gym]))
-
-    class Wrapped(Long):
-        # Later groups are sent after the replica is declared lost.
-        tasks, turns, ahead = RecoveryJob.tasks, 8, 1
-
-        def _trainer(self, process, root):
-            return Wrapping(self, process, root)
-
-    job = Wrapped(root, REPLICAS)
+    # Later groups are sent after the replica is declared lost.
+    job = Long(root, REPLICAS, tasks=RecoveryJob.tasks, turns=8, ahead=1, recovers=False)
     trainer = job.start_trainer()
     trainer.pump.max_open_groups = len(job.tasks)
     await trainer.restore()
@@ -134,15 +116,14 @@ async def test_a_rollout_that_kills_one_replica_after_another_is_dropped(root, m
     monkeypatch.setattr(recovery_steps, "MAX_RECOVERIES", 2)
     victims = asyncio.Queue()
 
-    class Poisoned(Lone):
-        async def loop(self, task, http):
-            await generate(http, task)
-            await asyncio.sleep(0.1)
-            victims.put_nowait(OWN.get().name)
-            await generate(http, task)
-            return {"reward": 1.0}
+    async def loop(task, http):
+        await generate(http, task)
+        await asyncio.sleep(0.1)
+        victims.put_nowait(OWN.get().name)
+        await generate(http, task)
+        return {"reward": 1.0}
 
-    job = Poisoned(root, REPLICAS)
+    job = RecoveryJob(root, REPLICAS, loop=loop, tasks=RecoveryJob.tasks[:1], group_size=1)
     trainer = job.start_trainer()
     trainer.rl.max_start_overs = 0
     await trainer.restore()
@@ -163,7 +144,7 @@ async def test_a_call_that_always_fails_on_healthy_servers_is_recovered_only_twi
             runs.add(request.headers[wire.RUN])
             raise httpx.RemoteProtocolError("")
 
-    job = Lone(root)
+    job = RecoveryJob(root, tasks=RecoveryJob.tasks[:1], group_size=1)
     job.intercept(break_off)
     trainer = job.start_trainer()
     trainer.rl.max_start_overs = 0

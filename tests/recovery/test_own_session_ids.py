@@ -36,28 +36,21 @@ class Notebooks:
         await JSONResponse(reply)(scope, receive, send)
 
 
-class Writing(RecoveryJob):
-    """A job whose requests and replies both differ when another process repeats them."""
-
-    environment = Notebooks
-    id_from = "tool"
-
-    async def loop(self, task, http):
+@pytest.mark.parametrize("id_from", ["tool", "agent"])
+@pytest.mark.parametrize("lost", ["agent", "tools"])
+@simulated
+async def test_a_session_has_each_call_once(root, lost, id_from):
+    async def loop(task, http):
+        """Its requests and replies both differ when another process repeats them."""
         session = {"id": uuid.uuid4().hex}
-        if self.id_from == "tool":
+        if id_from == "tool":
             session = await ask(http, "http://tools/open", {})
         for turn in range(TURNS):
             await generate(http, turn)
             await ask(http, "http://tools/write", session | {"turn": turn, "at": time.monotonic()})
         return {"reward": 1.0} | await ask(http, "http://tools/read", session)
 
-
-@pytest.mark.parametrize("id_from", ["tool", "agent"])
-@pytest.mark.parametrize("lost", ["agent", "tools"])
-@simulated
-async def test_a_session_has_each_call_once(root, lost, id_from):
-    job = Writing(root, codec=None, mode="replay")
-    job.id_from = id_from
+    job = RecoveryJob(root, codec=None, mode="replay", loop=loop, environment=Notebooks)
     await job.begin()
     job.replace(lost)
     assert [result["notes"] for result in await job.results()] == [list(range(TURNS))] * ROLLOUTS

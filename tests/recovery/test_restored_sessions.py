@@ -7,13 +7,10 @@ import asyncio
 import pytest
 from attrs import evolve
 
-from tests.branches.support import REPLAYED, Fixed
+from tests.branches.job import ForkableJob
+from tests.branches.support import REPLAYED
 from tests.harness.job import MODEL_S
 from tests.recovery.job import RecoveryJob, simulated
-
-
-class Undrained(Fixed):
-    config = evolve(Fixed.config, drain="none")
 
 
 @simulated
@@ -31,7 +28,7 @@ async def test_sessions_are_rebuilt_while_the_model_generates(root):
 @pytest.mark.parametrize("turn", [0, 2])
 @simulated
 async def test_going_back_undoes_a_call_that_only_the_session_has_recorded(root, turn):
-    job = Undrained(root)
+    job = ForkableJob(root, config=evolve(ForkableJob.config, drain="none"))
     await job.until_turn(turn)
     deliver = job.network._deliver
 

@@ -8,29 +8,27 @@ from quiesce import Aborted
 from quiesce._servers.resource.shared_calls import MIN_LIMIT_S
 from quiesce.jobs.lifecycle.runtime import config_of
 from quiesce.participants.gym.protocol import wire
-from tests.gym_world import Counter
 from tests.harness.job import MODEL_S
 from tests.recovery.job import RecoveryJob, simulated
 
+CONFIG = config_of({"keep_latest": 1})
 
-class Shared(RecoveryJob):
-    config = config_of({"keep_latest": 1})
 
-    def environment(self):
-        self.tool = Counter()
-        return self.tool
+def tool_of(job):
+    return job.servers["tools"]._codec
 
-    async def stall_next_calls(self, for_s):
-        self.tool.open.clear()
-        await asyncio.sleep(MODEL_S + 1)
-        asyncio.get_running_loop().call_later(for_s, self.tool.open.set)
+
+async def stall_next_calls(job, for_s):
+    tool_of(job).open.clear()
+    await asyncio.sleep(MODEL_S + 1)
+    asyncio.get_running_loop().call_later(for_s, tool_of(job).open.set)
 
 
 @simulated
 async def test_a_hung_call_holds_the_rollouts_only_once(root):
-    job = Shared(root, isolation="shared")
+    job = RecoveryJob(root, isolation="shared", config=CONFIG)
     await job.begin(then=0)
-    await job.stall_next_calls(10 * MIN_LIMIT_S)
+    await stall_next_calls(job, 10 * MIN_LIMIT_S)
     for most_s in (MIN_LIMIT_S + 2, 1):
         outcome = await job.trainer.does(job.trainer.engine.save())
         assert isinstance(outcome, Aborted)
@@ -42,11 +40,11 @@ async def test_a_hung_call_holds_the_rollouts_only_once(root):
 
 @simulated
 async def test_a_save_waits_for_calls_that_are_as_slow_as_earlier_ones(root):
-    job = Shared(root, isolation="shared")
+    job = RecoveryJob(root, isolation="shared", config=CONFIG)
     await job.begin(then=0)
-    await job.stall_next_calls(2 * MIN_LIMIT_S)
-    await job.tool.open.wait()
-    await job.stall_next_calls(2 * MIN_LIMIT_S)
+    await stall_next_calls(job, 2 * MIN_LIMIT_S)
+    await tool_of(job).open.wait()
+    await stall_next_calls(job, 2 * MIN_LIMIT_S)
     assert (await job.save()).pause_s > MIN_LIMIT_S
     await job.crash()
     await job.finish()

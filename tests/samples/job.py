@@ -11,10 +11,8 @@ from starlette.requests import Request
 from starlette.responses import JSONResponse, Response
 
 from quiesce.controller import trajectories
-from quiesce.gym import PolicyServer
 from tests.branches import job as branches
-from tests.gym_world import TOKEN
-from tests.harness.job import MODEL, ask
+from tests.harness.job import ask
 from tests.harness.network import Host
 from tests.harness.processes import Process
 
@@ -96,23 +94,13 @@ def spans_of(versions):
 
 
 class VersionedJob(branches.ForkableJob):
-    """A job with one rollout of TURNS turns. `policy` holds options for the policy server."""
+    """A job with one rollout of TURNS turns."""
 
     config = evolve(branches.ForkableJob.config, prepare_timeout_s=60, drain="none")
     group_size, url = 1, CHAT
 
-    def __init__(self, root, *names, policy=None, **tools):
-        self.model, self.policy = ModelServer(), policy or {}
-        super().__init__(root, *names, **tools)
-
-    def _app(self, name):
-        return self.model.app if name == MODEL else super()._app(name)
-
-    def _server(self, kind, name, neighbours):
-        if kind != "policy":
-            return super()._server(kind, name, neighbours)
-        options = {"inner": self.network, **self.policy}
-        return PolicyServer(name, f"http://{MODEL}", self, self.root, TOKEN, **options)
+    def __init__(self, root, *names, **settings):
+        super().__init__(root, *names, **{"model": ModelServer()} | settings)
 
     def serve(self, name, app):
         self.network.hosts[name] = Host(Process(name), app)

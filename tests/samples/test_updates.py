@@ -3,6 +3,7 @@
 import asyncio
 import contextlib
 import itertools
+from types import SimpleNamespace
 
 import httpx
 import pytest
@@ -96,45 +97,39 @@ async def test_a_cache_that_cannot_be_reset_is_reported_once(root, missing, poli
 # -- routers ---------------------------------------------------------------------------------------
 
 
-class Routed(VersionedJob):
-    """A job whose model server is a router that alternates between two workers."""
+def routed_job(root, lists_workers=False, **settings):
+    """Return a job whose model server is a router that alternates between two workers."""
+    workers = [ModelServer(), ModelServer()]
+    turns = itertools.cycle(workers)
 
-    lists_workers = False
+    async def router(scope, *channel):
+        listing = JSONResponse({"workers": [{}, {}]} if lists_workers else {})
+        await (listing if scope["path"] == "/workers" else next(turns).app)(scope, *channel)
 
-    def _app(self, name):
-        if name != "model":
-            return super()._app(name)
-        self.workers = [ModelServer(), ModelServer()]
-        for number, worker in enumerate(self.workers):
-            self.serve(f"worker{number}", worker.app)
-        turns = itertools.cycle(self.workers)
+    job = VersionedJob(root, model=SimpleNamespace(app=router, workers=workers), **settings)
+    for number, worker in enumerate(workers):
+        job.serve(f"worker{number}", worker.app)
+    return job
 
-        async def router(scope, *channel):
-            listing = JSONResponse({"workers": [{}, {}]} if self.lists_workers else {})
-            await (listing if scope["path"] == "/workers" else next(turns).app)(scope, *channel)
 
-        return router
-
-    def running(self):
-        return [worker.running.is_set() for worker in self.workers]
+def running(job):
+    return [worker.running.is_set() for worker in job.model.workers]
 
 
 @pytest.mark.parametrize("lists_workers", [False, True])
 @simulated
 async def test_a_router_alone_cannot_be_frozen(root, lists_workers):
-    job = Routed(root, policy=FREEZES)
-    job.lists_workers = lists_workers
+    job = routed_job(root, policy=FREEZES, lists_workers=lists_workers)
     await job.until_turn(1)
     with pytest.raises(PauseFailed, match="model_servers"):
         await job.update(1, generations="freeze")
-    assert job.running() == [True, True]
+    assert running(job) == [True, True]
     await job.row()
 
 
 @simulated
 async def test_a_cache_behind_a_router_is_not_assumed_to_be_reset(root, caplog):
-    job = Routed(root)
-    job.lists_workers = True
+    job = routed_job(root, lists_workers=True)
     await job.until_turn(1)
     await job.update(0)
     assert len(warnings(caplog, "model_servers")) == 1
@@ -142,53 +137,48 @@ async def test_a_cache_behind_a_router_is_not_assumed_to_be_reset(root, caplog):
 
 @simulated
 async def test_each_listed_model_server_is_frozen_and_reset(root):
-    job = Routed(root, policy=FREEZES | {"model_servers": ["http://worker0", "http://worker1/v1"]})
+    job = routed_job(
+        root, policy=FREEZES | {"model_servers": ["http://worker0", "http://worker1/v1"]}
+    )
     await job.until_turn(2)
     async with job.paused(generations="freeze") as held:
-        assert job.running() == [False, False]
-        for worker in job.workers:
+        assert running(job) == [False, False]
+        for worker in job.model.workers:
             worker.weights = 1
         await job.trainer.does(held.set_policy_version(1))
-    assert job.running() == [True, True]
-    assert not any(worker.stale for worker in job.workers)
+    assert running(job) == [True, True]
+    assert not any(worker.stale for worker in job.model.workers)
     await job.row()
 
 
 # -- a new policy server ---------------------------------------------------------------------------
 
 
-class Unshared(VersionedJob):
-    """A job whose policy servers cannot rely on their predecessors' files, as on a cluster."""
-
-    def _server(self, kind, name, neighbours):
-        server = super()._server(kind, name, neighbours)
-        server.gate.has_private_root = kind == "policy"
-        return server
-
-
-ROOTS = pytest.mark.parametrize("job_type", [VersionedJob, Unshared])
+ROOTS = pytest.mark.parametrize("private_roots", [[], ["policy"]], ids=["shared", "private"])
 
 
 @ROOTS
 @MODES
 @simulated
 async def test_a_new_policy_server_leaves_the_trainers_pause_alone(
-    root, job_type, generations, caplog
+    root, private_roots, generations, caplog
 ):
-    job = job_type(root, policy=FREEZES)
+    job = VersionedJob(root, policy=FREEZES, private_roots=private_roots)
     await job.until_turn(0)
     await job.update(1, generations=generations)
     job.model.running.clear()
     job.replace("policy")
     await asyncio.sleep(100)
     assert not job.model.running.is_set()
-    assert bool(warnings(caplog, "resume it yourself")) == (job_type is Unshared)
+    assert bool(warnings(caplog, "resume it yourself")) == bool(private_roots)
 
 
 @pytest.mark.parametrize("delay_s", [1, 300])
 @simulated
 async def test_a_successor_that_starts_after_the_update_ends_the_freeze(root, delay_s):
-    job = Unshared(root, ("agent", "tools", "policy/0", "policy/1"), policy=FREEZES)
+    job = VersionedJob(
+        root, ("agent", "tools", "policy/0", "policy/1"), policy=FREEZES, private_roots=["policy"]
+    )
     await job.until_turn(1)
     async with job.paused(generations="freeze"):
         job.kill("policy/1")
@@ -205,9 +195,9 @@ async def test_a_successor_that_starts_after_the_update_ends_the_freeze(root, de
 @pytest.mark.parametrize("trainer_dies", [False, True])
 @simulated
 async def test_a_new_policy_server_ends_its_predecessors_freeze_after_the_update(
-    root, job_type, trainer_dies
+    root, private_roots, trainer_dies
 ):
-    job = job_type(root, policy=FREEZES)
+    job = VersionedJob(root, policy=FREEZES, private_roots=private_roots)
     await job.until_turn(1)
     await job.update(0)
     async with job.paused(generations="freeze"):
@@ -405,17 +395,16 @@ def refuses_tool_calls(app):
 @pytest.mark.parametrize("server", ["model", "tools"])
 @simulated
 async def test_retries_after_a_failure_cause_no_timeout(root, server):
-    class Impatient(VersionedJob):
-        async def loop(self, task, http):
-            with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(TURN_S + 2):
-                    await http.post("http://tools/add", json={"n": 1})
-                    await http.post(self.url, json={"messages": [{"content": [1]}]})
-                    await http.post("http://tools/add", json={"n": 1})
-                    return {"reward": 1.0}
-            return {"reward": 0.0}
+    async def loop(task, http):
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(TURN_S + 2):
+                await http.post("http://tools/add", json={"n": 1})
+                await http.post(job.url, json={"messages": [{"content": [1]}]})
+                await http.post("http://tools/add", json={"n": 1})
+                return {"reward": 1.0}
+        return {"reward": 0.0}
 
-    job = Impatient(root)
+    job = VersionedJob(root, loop=loop)
     await job.start_trainer().restore()
     playing = job.trainer.process.start(job.runner().run({}))
     await asyncio.sleep(TOKENS - 1)

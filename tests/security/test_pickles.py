@@ -23,7 +23,7 @@ from quiesce.fsm.ports.outcome import SnapshotRejected
 from quiesce.storage.folder import key
 from quiesce.storage.folder.store import FolderStore
 from tests.crashes.forging import rewrite
-from tests.crashes.saved_job import PlainFiles, SavedJob, ThreeSpeeds, run_cli, with_saved_job
+from tests.crashes.saved_job import SavedJob, ThreeSpeeds, run_cli, with_saved_job
 from tests.gym_world import Counter
 from tests.harness import job as jobs
 
@@ -53,7 +53,7 @@ class Evil:
 
 @pytest.fixture
 def sentinel(tmp_path: Path) -> Iterator[Path]:
-    with mock.patch.object(jobs, "Counter", Pickling):
+    with mock.patch.object(jobs.InProcessJob, "environment", Pickling):
         yield tmp_path / "loaded"
 
 
@@ -99,7 +99,7 @@ def test_with_a_key_no_planted_pickle_is_loaded(
         assert run_cli(["verify", str(whole.snapshot)])[0] == 0
 
     monkeypatch.setenv(key.KEY, KEY)
-    with_saved_job(tmp_path / "root", attack, PlainFiles)
+    with_saved_job(tmp_path / "root", attack, plain_files=True)
 
 
 @pytest.mark.tries("evil pickles, looked at without a key")
@@ -124,7 +124,7 @@ def test_without_a_key_only_a_restore_loads_planted_pickles(
         assert isinstance(await trainer.does(trainer.engine.restore()), Restored)
         assert loaded(sentinel)
 
-    with_saved_job(tmp_path / "root", attack, PlainFiles)
+    with_saved_job(tmp_path / "root", attack, plain_files=True)
 
 
 @pytest.mark.tries("evil pickles, for a plugin's inspect")
@@ -147,7 +147,7 @@ def test_an_inspect_plugin_reads_only_verified_files(
         assert f"{file}: its SHA-256" in said
         tried()
 
-    with_saved_job(tmp_path / "root", attack, PlainFiles)
+    with_saved_job(tmp_path / "root", attack, plain_files=True)
 
 
 def test_a_key_comes_from_a_private_file_or_the_environment(

@@ -12,9 +12,7 @@ from attrs import evolve
 
 from quiesce._servers.runs import calls
 from quiesce.controller import trajectories
-from quiesce.gym import PolicyServer
 from quiesce.rollouts import Runner
-from tests.gym_world import TOKEN
 from tests.harness.job import ask
 from tests.recovery.job import RecoveryJob, simulated
 from tests.token_mode.model import LENGTH, Models
@@ -27,16 +25,12 @@ class TokenJob(RecoveryJob):
     tasks, group_size = ({},), ROLLOUTS
     config = evolve(RecoveryJob.config, drain="none")
 
-    def __init__(self, root, names=ONE, *, request=None, hosts="a", **options):
-        self.models, self.request, self.hosts = Models(), request or {}, hosts
-        self.options = {"token_mode": "auto", "pause_routes": "vllm"} | options
-        super().__init__(root, names)
-
-    def _server(self, kind, name, neighbours):
-        if kind != "policy":
-            return super()._server(kind, name, neighbours)
-        urls = [f"http://{host}" for host in self.hosts]
-        return PolicyServer(name, urls, self, self.root, TOKEN, inner=self.models, **self.options)
+    def __init__(self, root, names=ONE, *, request=None, hosts="a", loop=None, **options):
+        self.models = Models()
+        self.request = request or {}
+        policy = {"upstream": [f"http://{host}" for host in hosts], "inner": self.models}
+        policy |= {"token_mode": "auto", "pause_routes": "vllm"} | options
+        super().__init__(root, names, loop=loop or self.loop, policy=policy)
 
     async def loop(self, task, http):
         return {"reward": 1.0, "replies": [await self.call(http) for _ in range(TURNS)]}
@@ -65,6 +59,23 @@ class TokenJob(RecoveryJob):
                 assert len(self.models.sampled) == before
 
         await self.trainer.does(update())
+
+    async def at_version(self, version):
+        """Finish the training rollouts, so that a test can run further ones."""
+        await self.play(0)
+        await self.ended()
+        if version is not None:
+            await self.update("finish", version)
+        return self
+
+    async def origins(self):
+        """Run a rollout, and return the (host, policy version label) pairs of its tokens."""
+        history = await self.trainer.does(self.runner().run({}))
+        return {
+            (self.models.sampled[token].host, row["policy_version"])
+            for row in history.rows.values()
+            for token in row["token_ids"]
+        }
 
     @property
     def counts(self):
@@ -134,12 +145,12 @@ async def test_restored_tokens_are_saved_again_before_they_are_used(root):
 
 @simulated
 async def test_parallel_calls_with_one_request_keep_their_own_tokens(root):
-    class Parallel(TokenJob):
-        async def loop(self, task, http):
-            calls = [self.call(http) for _ in range(TURNS)]
-            return {"reward": 1.0, "replies": await asyncio.gather(*calls)}
+    async def loop(task, http):
+        calls = [job.call(http) for _ in range(TURNS)]
+        return {"reward": 1.0, "replies": await asyncio.gather(*calls)}
 
-    job = await Parallel(root).play(10)
+    job = TokenJob(root, loop=loop)
+    await job.play(10)
     await job.save()
     await job.crash()
     assert await job.audit() == 0
@@ -162,7 +173,7 @@ async def test_a_call_that_cannot_continue_is_generated_again_and_counted(root, 
     await job.save()
     job.models.template = [8] if change == "template" else job.models.template
     job.models.has_token_routes = change != "routes"
-    job.options |= {"token_mode": "off"} if change == "mode" else {}
+    job.policy |= {"token_mode": "off"} if change == "mode" else {}
     await job.crash()
     assert await job.audit() == job.counts["tokens_regenerated"] == 5 * ROLLOUTS
     assert (job.counts["calls_regenerated"], job.counts["calls_continued"]) == (ROLLOUTS, 0)
@@ -178,13 +189,13 @@ async def test_a_request_that_token_mode_cannot_serve_is_forwarded(root):
 @pytest.mark.parametrize("status", [400, 500])
 @simulated
 async def test_an_unparsable_reply_is_a_turn_whose_error_reaches_the_agent(root, status):
-    class Malformed(TokenJob):
-        async def call(self, http):
-            response = await http.post("http://policy/v1/chat/completions", json={})
-            assert response.status_code == status
-            return response.json()["ids"]
+    async def call(http):
+        response = await http.post("http://policy/v1/chat/completions", json={})
+        assert response.status_code == status
+        return response.json()["ids"]
 
-    job = Malformed(root)
+    job = TokenJob(root)
+    job.call = call
     tokens = range(ROLLOUTS * TURNS * LENGTH)
     job.models.unparsable = {token: status for token in tokens if token // ROLLOUTS % LENGTH == 9}
     await job.play(LENGTH + 5)
@@ -231,12 +242,10 @@ async def test_a_rollout_moves_once_when_its_model_server_is_lost(root, monkeypa
 @pytest.mark.parametrize("stream", [False, True])
 @simulated
 async def test_an_aborting_update_labels_each_token_with_its_own_weights(root, stream):
-    class Impatient(TokenJob):
-        async def call(self, http):
-            return await asyncio.wait_for(super().call(http), 2 * LENGTH)
-
     options = {"pause_routes": None, "versioned_fields": {"model": "adapter-{version}"}}
-    job = await Impatient(root, request={"stream": stream}, **options).play(5)
+    job = TokenJob(root, request={"stream": stream}, **options)
+    job.call = lambda http: asyncio.wait_for(TokenJob.call(job, http), 2 * LENGTH)
+    await job.play(5)
     await job.update("abort", 1)
     await job.until_sampled(12)
     await job.update("abort", 2)
@@ -363,32 +372,10 @@ async def test_a_call_that_never_reached_the_model_is_not_marked(root, mode):
 MODES = pytest.mark.parametrize("mode", ["auto", "off"])
 
 
-class IdleJob(TokenJob):
-    """A job whose training rollouts have finished, so that a test can run further rollouts."""
-
-    async def at_version(self, version):
-        await self.play(0)
-        await self.ended()
-        if version is not None:
-            await self.update("finish", version)
-        return self
-
-    async def origins(self):
-        """Run a rollout, and return the (host, policy version label) pairs of its tokens."""
-        rl = self.trainer.rl
-        runner = Runner(rl.gym, rl.plane, incarnation=rl.incarnation)
-        history = await self.trainer.does(runner.run({}))
-        return {
-            (self.models.sampled[token].host, row["policy_version"])
-            for row in history.rows.values()
-            for token in row["token_ids"]
-        }
-
-
 @MODES
 @simulated
 async def test_policy_servers_that_share_a_frozen_model_server_serve_an_evaluation(root, mode):
-    job = await IdleJob(root, TWO, token_mode=mode).at_version(1)
+    job = await TokenJob(root, TWO, token_mode=mode).at_version(1)
     rl = job.trainer.rl
 
     async def run_after(delay_s):
@@ -411,7 +398,7 @@ async def test_policy_servers_that_share_a_frozen_model_server_serve_an_evaluati
 @pytest.mark.parametrize("updates_again", [False, True])
 @simulated
 async def test_a_replica_that_comes_back_waits_for_the_next_update(root, mode, updates_again):
-    job = await IdleJob(root, hosts="ab", token_mode=mode).at_version(1)
+    job = await TokenJob(root, hosts="ab", token_mode=mode).at_version(1)
     job.models.down = {"a"}
     assert await job.origins() == {("b", -1)}  # The replica could have restarted unnoticed.
     await job.update("finish", 2)
@@ -428,7 +415,7 @@ async def test_a_replica_that_comes_back_waits_for_the_next_update(root, mode, u
 @pytest.mark.parametrize(("before", "after"), [("a", ""), ("", "a")])
 @simulated
 async def test_an_idle_replica_that_misses_part_of_an_update_is_avoided(root, before, after):
-    job = await IdleJob(root, hosts="ab").at_version(1)
+    job = await TokenJob(root, hosts="ab").at_version(1)
     job.models.down = set(before)
     asyncio.get_running_loop().call_later(50, setattr, job.models, "down", set(after))
     await job.update("finish", 2)
@@ -453,7 +440,7 @@ async def test_the_last_replica_is_used_without_a_version_after_a_restart(root, 
 
 @simulated
 async def test_a_job_without_updates_returns_to_a_replica(root):
-    job = await IdleJob(root, hosts="ab").at_version(None)
+    job = await TokenJob(root, hosts="ab").at_version(None)
     job.models.down = {"a"}
     assert await job.origins() == {("b", 0)}
     job.models.down = set()
@@ -462,7 +449,7 @@ async def test_a_job_without_updates_returns_to_a_replica(root):
 
 @simulated
 async def test_a_single_model_server_keeps_its_version_with_a_warning(root, caplog):
-    job = await IdleJob(root).at_version(1)
+    job = await TokenJob(root).at_version(1)
     job.models.down = {"a"}
     asyncio.get_running_loop().call_later(10, job.models.down.clear)
     assert await job.origins() == {("a", 1)}

@@ -15,7 +15,7 @@ from quiesce.participants.gym.protocol import wire
 from quiesce.participants.gym.protocol.placement import service_of
 from tests.crashes.parity.played import Models, play, tools
 from tests.gym_world import TOKEN
-from tests.harness.job import CONFIG, MODEL, InProcessJob, InProcessTrainer, Servers, agent_server
+from tests.harness.job import CONFIG, InProcessJob, InProcessTrainer, Servers, agent_server
 from tests.harness.processes import Process
 from tests.provenance import without_provenance
 
@@ -81,10 +81,7 @@ class LearningJob(InProcessJob):
         self.plan, self.ahead, self.config = plan, plan.ahead, config
         self.checkpoints, self.models = folder / "checkpoints", Models()
         self.trained: dict[str, dict[str, Any]] = {}
-        super().__init__(folder / "root", HERE)
-
-    def _app(self, name: str) -> Any:
-        return self.models.app if name == MODEL else super()._app(name)
+        super().__init__(folder / "root", HERE, model=self.models)
 
     def _server(self, kind: wire.Kind, name: str, neighbours: Servers) -> Any:
         _, _, at = service_of(name).partition(".")

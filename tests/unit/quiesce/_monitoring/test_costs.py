@@ -25,62 +25,43 @@ from tests.controller_support import (
     send_all,
     world,
 )
-from tests.harness.job import GROUP, MODEL, MODEL_S, TURNS, InProcessJob, InProcessTrainer
+from tests.harness.job import GROUP, MODEL, MODEL_S, TURNS, InProcessJob
 from tests.harness.job import play as whole_loop
 from tests.harness.processes import run
 
 
-class Counted(InProcessJob):
-    """A job whose loop swallows errors. `generated` counts one-token turns across all attempts."""
-
-    generated = 0
-
-    @staticmethod
-    async def loop(task: Any, http: Any, **names: str) -> Any:
-        with contextlib.suppress(Exception):
-            return await whole_loop(task, http, **names)
-        return {"reward": 0.0}
-
-    async def put(self, key: str, row: Any) -> None:
-        await super().put(key, row)
-        self.generated += 1
-
-    async def begin(self) -> InProcessTrainer:
-        await self.start_trainer().restore()
-        return self.trainer
-
-    async def crash(self) -> InProcessTrainer:
-        self.trainer.process.kill()
-        for host in self.network.hosts.values():
-            host.process.kill()
-        self.start_servers()
-        return await self.begin()
-
-    @property
-    def costs(self) -> Any:
-        return self.trainer.engine.status()["costs"]
+async def swallow_errors(task: Any, http: Any) -> Any:
+    with contextlib.suppress(Exception):
+        return await whole_loop(task, http)
+    return {"reward": 0.0}
 
 
-async def save(trainer: InProcessTrainer) -> Any:
-    return await trainer.does(trainer.engine.save())
+async def started(root: Path) -> InProcessJob:
+    job = InProcessJob(root, loop=swallow_errors)
+    await job.start_trainer().restore()
+    return job
+
+
+def costs_of(job: InProcessJob) -> Any:
+    return job.trainer.engine.status()["costs"]
 
 
 @pytest.mark.parametrize("saved", [True, False])
 def test_each_crash_costs_the_turns_since_the_snapshot(tmp_path: Path, saved: bool) -> None:
     async def main() -> None:
-        job = Counted(tmp_path)
-        trainer = await job.begin()
+        job = await started(tmp_path)
         if saved:
             await asyncio.sleep(MODEL_S / 2)
-            await save(trainer)
+            await job.save()
         await asyncio.sleep(1.5 * MODEL_S)
-        trainer = await job.crash()
-        await trainer.working
+        await job.crash()
+        await job.ended()
         await asyncio.sleep(MODEL_S)
         await job.crash()
-        await (await job.crash()).working
-        redone = job.generated - GROUP * TURNS
-        assert job.costs["turns_redone/restore"] == job.costs["tokens_redone"] == redone > 0
+        await job.crash()
+        await job.ended()
+        redone = job.captured - GROUP * TURNS
+        assert costs_of(job)["turns_redone/restore"] == costs_of(job)["tokens_redone"] == redone > 0
 
     run(main(), seed=1)
 
@@ -89,7 +70,7 @@ def test_each_crash_costs_the_turns_since_the_snapshot(tmp_path: Path, saved: bo
 def test_costs_outlive_a_crash(tmp_path: Path, status: str | None) -> None:
     """If the status file is unusable, the costs in the snapshot are used."""
 
-    async def outage(job: Counted) -> None:
+    async def outage(job: InProcessJob) -> None:
         host = job.network.hosts[MODEL]
         served, host.app = host.app, Response(status_code=503)
         await asyncio.sleep(MODEL_S)
@@ -97,22 +78,21 @@ def test_costs_outlive_a_crash(tmp_path: Path, status: str | None) -> None:
         await asyncio.sleep(MODEL_S / 2)
 
     async def main() -> None:
-        job = Counted(tmp_path)
-        trainer = await job.begin()
+        job = await started(tmp_path)
         await asyncio.sleep(MODEL_S / 2)
         await outage(job)
-        await save(trainer)
-        at_the_save = job.costs
+        await job.save()
+        at_the_save = costs_of(job)
         await outage(job)
-        assert job.costs["ends/model_server"] > at_the_save["ends/model_server"] > 0
+        assert costs_of(job)["ends/model_server"] > at_the_save["ends/model_server"] > 0
         assert at_the_save["turns_redone/model_server"] == at_the_save["tokens_redone"] == GROUP
-        expected = job.costs if status is None else at_the_save
+        expected = costs_of(job) if status is None else at_the_save
         if status is not None:
             (tmp_path / "status.json").write_text(status)
-        trainer = await job.crash()
-        await trainer.working
-        assert job.costs["start_overs/model_server"] == expected["start_overs/model_server"]
-        assert [row["reward"] for row in (await trainer.rows()).values()] == [1.0] * GROUP
+        await job.crash()
+        await job.ended()
+        assert costs_of(job)["start_overs/model_server"] == expected["start_overs/model_server"]
+        assert [row["reward"] for row in (await job.trainer.rows()).values()] == [1.0] * GROUP
 
     run(main(), seed=1)
 
@@ -238,14 +218,14 @@ def test_a_scrape_does_not_need_the_engines_thread(tmp_path: Path) -> None:
 
 def test_work_is_at_risk_until_it_has_finished_and_been_saved(tmp_path: Path) -> None:
     async def main() -> None:
-        trainer = await Counted(tmp_path).begin()
-        unsaved_work = trainer.engine.observer.accounts.unsaved_work
+        job = await started(tmp_path)
+        unsaved_work = job.trainer.engine.observer.accounts.unsaved_work
         await asyncio.sleep(MODEL_S / 2)
-        await save(trainer)
+        await job.save()
         assert unsaved_work().startswith(f"{GROUP} running")
-        await trainer.working
+        await job.ended()
         assert unsaved_work().startswith(f"{GROUP * TURNS} finished")
-        await save(trainer)
+        await job.save()
         assert not unsaved_work()
 
     run(main(), seed=1)

@@ -18,7 +18,7 @@ from quiesce._testing.replay_check.verdict import Act
 from quiesce.cli import main
 from quiesce.cli.replay import side_by_side
 from quiesce.participants.histories.archive import RolloutArchive
-from tests.branches import job as branches
+from tests.branches.job import PARENT, ForkableJob
 from tests.harness.processes import disk, run
 from tests.recovery.job import ROLLOUTS, RecoveryJob
 from tests.unit.quiesce._testing.replay_check import loops
@@ -53,11 +53,7 @@ async def hanging(task, http):
 """
 
 
-class Keeping(branches.ForkableJob):
-    keeps = True
-
-
-KEEPING_LOOP = Keeping.__new__(Keeping).loop
+FORKABLE_LOOP = ForkableJob.__new__(ForkableJob).loop
 
 
 @pytest.fixture(scope="module")
@@ -177,21 +173,21 @@ def test_a_rollout_that_ended_after_the_snapshot_is_replayed_as_saved_and_as_kep
     """So is a fork, which is replayed with the action that it was given."""
 
     async def play(root: Path) -> None:
-        job = Keeping(root)
+        job = ForkableJob(root, keeps=True)
         await job.until_turn(2)
-        await job.fork(branches.PARENT, turn=1, actions=["77", None])
+        await job.fork(PARENT, turn=1, actions=["77", None])
         await job.save()
         await job.ended()
 
     with disk() as folder:
         run(play(folder / "root"), seed=1)
         root = shutil.copytree(folder / "root", tmp_path / "root")
-    words = root, "--loop", f"{__name__}:KEEPING_LOOP", "--json"
+    words = root, "--loop", f"{__name__}:FORKABLE_LOOP", "--json"
     both, unfinished = (
         json.loads(replay(capfd, *words, *more)[1]) for more in ([], ["--unfinished"])
     )
     count = unfinished["replayed"]
-    assert count > len(Keeping.tasks) * Keeping.group_size
+    assert count > len(ForkableJob.tasks) * ForkableJob.group_size
     assert {outcome: n for outcome, n in both["counts"].items() if n} == {
         "goes_on": count,
         "same_result": count,
