@@ -8,21 +8,24 @@ from typing import Any
 import httpx
 
 from quiesce._servers.policy.tokens.routes import CHAT
+from quiesce._testing.in_process import InProcess
 from quiesce.gym import PolicyServer
 from quiesce.participants.gym.protocol import wire
 from tests.gym_world import TOKEN, Rows, control
+from tests.harness.model import MockModel
 
 CALLER = {wire.ROLLOUT: "p1_g0", wire.RUN: "1.0", wire.LINEAGE: "0", wire.CALL: "call-1"}
 
 
 class PolicyHarness:
-    """A policy server that reaches its model servers through the transport `models`."""
+    """A policy server in front of `models`, which is a `MockModel` or an httpx transport."""
 
     def __init__(self, root: Path, models: Any, upstream: Any = "http://a", **options: Any) -> None:
         self.models = models
         self.sink = Rows()
+        inner = InProcess(models.app) if isinstance(models, MockModel) else models
         self.server = PolicyServer(
-            "policy", upstream, self.sink, root, TOKEN, inner=models, **options
+            "policy", upstream, self.sink, root, TOKEN, inner=inner, **options
         )
         self.http = control(self.server)
 

@@ -34,6 +34,7 @@ from quiesce.participants.gym.participant import Gym
 from quiesce.participants.gym.protocol import wire
 from quiesce.storage.folder.store import FolderStore
 from tests.gym_support import run, until
+from tests.harness.model import MockModel
 from tests.integration.http_support import Ports, served
 from tests.scripted_gym import TOKEN
 
@@ -42,24 +43,15 @@ ROLLOUTS = ("p7_g2", "p8_g0")
 NAMES: dict[str, wire.Kind] = {"agent0": "agent", "policy": "policy", "tools": "resource"}
 
 
-class Upstream:
-    """A model that answers at once, except that second turns wait for `may_answer`."""
+def call_of(body: dict[str, Any]) -> tuple[str, int]:
+    """Return the rollout and the turn of a model call."""
+    return body["messages"][0]["content"], len(body["messages"])
 
-    def __init__(self) -> None:
-        self.calls: list[tuple[str, int]] = []
-        self.may_answer, self.all_wait = asyncio.Event(), asyncio.Event()
-        self.app = Starlette(routes=[Route("/v1/chat/completions", self.answer, methods=["POST"])])
 
-    async def answer(self, request: Request) -> JSONResponse:
-        messages = (await request.json())["messages"]
-        rollout, turn = messages[0]["content"], len(messages)
-        self.calls.append((rollout, turn))
-        if turn == 2:
-            if len({name for name, at in self.calls if at == 2}) == len(ROLLOUTS):
-                self.all_wait.set()
-            await self.may_answer.wait()
-        message = {"role": "assistant", "content": f"{rollout} turn {turn}"}
-        return JSONResponse({"choices": [{"message": message, "token_ids": [turn]}]})
+def name_the_turn(body: dict[str, Any]) -> dict[str, Any]:
+    rollout, turn = call_of(body)
+    message = {"role": "assistant", "content": f"{rollout} turn {turn}"}
+    return {"message": message, "token_ids": [turn]}
 
 
 class Counter:
@@ -107,7 +99,11 @@ class HttpGymHarness:
     """All processes of one incarnation: Gym's servers, the model, the trainer's engine."""
 
     def __init__(self, root: Path, sink: MemoryDataPlane, **config: Any) -> None:
-        self.upstream, self.counter, self.sink = Upstream(), Counter(), sink
+        self.upstream = MockModel(name_the_turn, self._hold_second_turns)
+        self.may_answer = asyncio.Event()
+        self.all_wait = asyncio.Event()
+        self.counter = Counter()
+        self.sink = sink
         self.ports = Ports(dict.fromkeys([*NAMES, "upstream"]))
         urls = self.ports.urls
         targets = {"policy": urls["policy"], "tools": urls["tools"]}
@@ -126,13 +122,23 @@ class HttpGymHarness:
         self.root = root
         self.start_trainer(**config)
 
+    @property
+    def calls(self) -> list[tuple[str, int]]:
+        return [call_of(body) for body in self.upstream.received]
+
+    async def _hold_second_turns(self, request: Request) -> None:
+        if call_of(await request.json())[1] == 2:
+            if len({name for name, turn in self.calls if turn == 2}) == len(ROLLOUTS):
+                self.all_wait.set()
+            await self.may_answer.wait()
+
     def start_trainer(self, **config: Any) -> None:
         """Simulate a new trainer process. The servers keep running."""
         urls = self.ports.urls
         servers = [GymServer(kind, name, urls[name]) for name, kind in NAMES.items()]
         self.actor = GymCoordinator(servers, TOKEN)
         self.store = FolderStore(self.root)
-        self.controller = LastToDrain(self.upstream)
+        self.controller = LastToDrain(self.may_answer)
         participants = [Gym([self.actor]), self.controller]
         self.engine = SnapshotEngine(EngineConfig(**config), self.store, participants)
 
@@ -161,7 +167,7 @@ class HttpGymHarness:
         """Start every rollout; return when each waits for its second model call."""
         await self.engine.open()
         runs = [self.start(rollout) for rollout in ROLLOUTS]
-        await self.upstream.all_wait.wait()
+        await self.all_wait.wait()
         return runs
 
     async def saved_and_busy(self) -> asyncio.Task[wire.RunReply]:
@@ -183,15 +189,15 @@ class LastToDrain(Participant):
 
     name, calls, restore_step = "controller", frozenset({"gym"}), "load_controller"
 
-    def __init__(self, upstream: Upstream) -> None:
-        self._upstream = upstream
+    def __init__(self, may_answer: asyncio.Event) -> None:
+        self._may_answer = may_answer
         self.gym: Facts = {}
         self.discard: list[str] = []
         self.answers = True
 
     async def drain(self, attempt: Attempt) -> None:
         if self.answers:
-            self._upstream.may_answer.set()
+            self._may_answer.set()
 
     async def commit(self, attempt: Attempt) -> Facts:
         return {}
@@ -238,7 +244,7 @@ def test_restored_rollouts_continue_after_their_last_saved_turn(tmp_path: Path) 
         # Replace every process, so that only the snapshot remains.
         second = HttpGymHarness(tmp_path / "root", sink)
         second.controller.discard = ["p8_g0"]
-        second.upstream.may_answer.set()
+        second.may_answer.set()
         async with second.up():
             restored = await second.engine.restore()
             assert restored.snapshot == outcome.snapshot
@@ -255,7 +261,7 @@ def test_restored_rollouts_continue_after_their_last_saved_turn(tmp_path: Path) 
             assert reply.result == expected("p7_g2")
             assert (reply.turns, reply.replayed) == (3, 2)
             assert reply.rows == rows_of("p7_g2", 0, 0, 1)
-            assert second.upstream.calls == [("p7_g2", 3)]
+            assert second.calls == [("p7_g2", 3)]
             assert second.counter.counts == {"p7_g2": 3}
 
             # The controller discarded the other rollout, so it can only start over.
@@ -308,7 +314,7 @@ def test_an_unresponsive_model_aborts_the_save_and_the_rollouts_continue(tmp_pat
             # On a busy machine, the deadline can pass before the servers' refusals arrive. Tests
             # on virtual time check which rollouts the refusals name.
             assert outcome.reason in (AbortReason.REFUSED, AbortReason.TIMEOUT)
-            world.upstream.may_answer.set()
+            world.may_answer.set()
             replies = await asyncio.gather(*runs)
             assert [reply.result for reply in replies] == [expected(name) for name in ROLLOUTS]
 
@@ -325,20 +331,20 @@ def test_drain_none_does_not_wait_for_the_model(tmp_path: Path) -> None:
         async with first.up():
             runs = await first.until_all_wait()
             assert isinstance(await first.engine.save(), Saved)
-            first.upstream.may_answer.set()
+            first.may_answer.set()
             replies = await asyncio.gather(*runs)
             assert [reply.result for reply in replies] == [expected(name) for name in ROLLOUTS]
-            assert first.upstream.calls.count(("p7_g2", 2)) == 1
+            assert first.calls.count(("p7_g2", 2)) == 1
 
         second = HttpGymHarness(tmp_path / "root", sink)
-        second.upstream.may_answer.set()
+        second.may_answer.set()
         async with second.up():
             await second.engine.restore()
             place = second.controller.gym["_continuations"]["p7_g2"]
             assert place["last_call"] == "call-1"
             reply = await second.start("p7_g2", 1, expect="continuation", expect_call="call-1")
             assert reply.result == expected("p7_g2")
-            assert second.upstream.calls == [("p7_g2", 2), ("p7_g2", 3)]
+            assert second.calls == [("p7_g2", 2), ("p7_g2", 3)]
             assert reply.rows == rows_of("p7_g2", 0, 1, 1)
 
     run(main)
@@ -352,7 +358,7 @@ def test_a_straggler_in_a_tool_is_saved_as_before_its_call(
     async def main() -> None:
         world = HttpGymHarness(tmp_path / "root", MemoryDataPlane(), prepare_timeout_s=60.0)
         world.counter.slow = "p7_g2"
-        world.upstream.may_answer.set()
+        world.may_answer.set()
         async with world.up():
             await world.engine.open()
             runs = [world.start("p7_g2")]

@@ -7,7 +7,7 @@ import httpx
 import numpy as np
 import pytest
 from starlette.requests import Request
-from starlette.responses import JSONResponse
+from starlette.responses import JSONResponse, Response
 
 from quiesce import Job, cli
 from quiesce.participants.controller.training_rows import assemble
@@ -15,6 +15,7 @@ from quiesce.participants.data_plane.joining import with_current_columns
 from quiesce.participants.gym.protocol import wire
 from quiesce.storage.journal.sampling import checked_sampling
 from tests.gym_world import GymHarness
+from tests.harness.model import ANY_PATH, MockModel
 
 SAMPLING = {"temperature": 0.7, "top_p": 1.0, "top_k": 0, "min_p": 0.1}
 SENT = SAMPLING | {"top_k": -1}
@@ -37,23 +38,16 @@ def temperatures(model):
 
 async def one_call(root, path, body, **policy):
     """Return the request as the model server got it, the run's reply and the capture row."""
-    received = []
-
-    class Upstream:
-        async def app(self, scope, receive, send):
-            if scope["method"] == "POST":
-                received.append(json.loads((await receive())["body"]))
-            await send({"type": "http.response.start", "status": 200, "headers": []})
-            await send({"type": "http.response.body", "body": b"{}"})
+    model = MockModel(lambda _: Response(b"{}"), path=ANY_PATH)
 
     async def loop(_, http):
         await http.post(f"http://policy{path}", json=body)
         return {"reward": 1.0}
 
-    world = GymHarness(root, loop, Upstream(), policy={"tokens": "given", **policy})
+    world = GymHarness(root, loop, model, policy={"tokens": "given", **policy})
     reply = await world.run()
     [row] = world.sink.rows.values()
-    return received[0], reply, row
+    return model.received[0], reply, row
 
 
 @pytest.mark.parametrize(

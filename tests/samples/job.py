@@ -4,93 +4,19 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import itertools
 
 from attrs import evolve
-from starlette.requests import Request
-from starlette.responses import JSONResponse, Response
 
 from quiesce.controller import trajectories
 from tests.branches import job as branches
 from tests.harness.job import ask
+from tests.harness.model import TOKENS, ModelServer
 from tests.harness.network import Host
 from tests.harness.processes import Process
 
 CHAT = "http://policy/v1/chat/completions"
-TOKENS, TURN_S, TURNS = 10, 11, 4
-
-
-class ModelServer:
-    """A fake model server with vLLM's routes that generates one token per second.
-
-    Each token's id is the version of the weights that generated it.
-
-    reports_versions: Whether it reports the versions of its tokens, as SGLang does.
-    stale: Whether its cache holds prefixes that other weights computed.
-    """
-
-    def __init__(self):
-        self.weights, self.reports_versions, self.models = 0, False, ["base"]
-        self.running, self._aborts, self._cached = asyncio.Event(), 0, set()
-        self.running.set()
-        self.requests, self.routes, self.missing_routes = [], [], set()
-
-    @property
-    def stale(self):
-        return bool(self._cached - {self.weights})
-
-    def abort(self):
-        self._aborts += 1
-
-    async def app(self, scope, receive, send):
-        request = Request(scope, receive)
-        path = request.url.path
-        self.routes.append(path)
-        if path in ("/v1/chat/completions", "/v1/messages"):
-            answer = await self._generate(await request.json(), path)
-        else:
-            answer = None if path in self.missing_routes else self._administer(path)
-        response = Response(status_code=404) if answer is None else JSONResponse(answer)
-        await response(scope, receive, send)
-
-    def _administer(self, path):
-        if path in ("/pause", "/resume"):
-            self.running.clear() if path == "/pause" else self.running.set()
-        elif path == "/reset_prefix_cache":
-            self._cached.clear()
-        elif path == "/is_paused":
-            return {"is_paused": not self.running.is_set()}
-        elif path == "/v1/models":
-            return {"data": [{"id": name, "owned_by": "vllm"} for name in self.models]}
-        else:
-            return None
-        return {"success": True}
-
-    async def _generate(self, request, path):
-        self.requests.append(request)
-        aborts, ids = self._aborts, []
-        while len(ids) < TOKENS and aborts == self._aborts:
-            await asyncio.sleep(1)
-            if self.running.is_set():
-                ids.append(self.weights)
-                self._cached.add(self.weights)
-        text, prompt = "x" * len(ids), request["messages"][0]["content"]
-        tokens = {"token_ids": ids, "logprobs": [-0.5] * len(ids), "prompt_token_ids": prompt}
-        if path == "/v1/messages":  # Like SGLang, do not report an abort on this route.
-            return {"content": [{"text": text}], "stop_reason": "end_turn", **tokens}
-        if self.reports_versions:
-            tokens["weight_versions"] = spans_of(ids)
-        reason = "stop" if len(ids) == TOKENS else "abort"
-        return {"choices": [{"message": {"content": text}, "finish_reason": reason, **tokens}]}
-
-
-def spans_of(versions):
-    spans, start = [], 0
-    for version, same in itertools.groupby(versions):
-        end = start + len(list(same))
-        spans.append({"version": str(version), "start": start, "end": end})
-        start = end
-    return spans
+TURN_S = TOKENS + 1
+TURNS = 4
 
 
 class VersionedJob(branches.ForkableJob):

@@ -13,8 +13,9 @@ from quiesce import BlockingEngine, Config, FolderStore, MemoryParticipant, Paus
 from quiesce.fsm.ports.pause_block import enclosing_pause
 from quiesce.participants.gym.protocol.weights import pause_id
 from quiesce.participants.gym.protocol.wire import RunRequest
+from tests.harness.model import TOKENS, ModelServer
 from tests.recovery.job import simulated
-from tests.samples.job import TOKENS, TURN_S, ModelServer, VersionedJob
+from tests.samples.job import TURN_S, VersionedJob
 
 FREEZES = {"pause_routes": "vllm"}
 MODES = pytest.mark.parametrize("generations", ["finish", "freeze"])

@@ -15,7 +15,7 @@ from quiesce.controller import check_row
 from quiesce.participants.controller.training_rows import assemble
 from quiesce.participants.data_plane.packed import unpack_row
 from quiesce.participants.gym.protocol.wire import RunReply
-from tests.samples.job import spans_of
+from tests.harness.model import spans_of
 
 GROWING = ([1, 2], [8]), ([1, 2, 8, 3], [8, 16]), ([1, 2, 8, 3, 8, 16], [24])
 IDS = st.lists(st.sampled_from([1, 2]), max_size=3)

@@ -415,11 +415,11 @@ async def test_an_update_holds_the_model_calls_of_tools_uncharged(tmp_path, call
     async with job.engine.paused("weights"):
         assert not job.model.generating
         await asyncio.sleep(LONG_S)
-        assert job.model.generations == 1
+        assert len(job.model.requests) == 1
         pause = weights.pause_id(job.agent.gate.fence)
         evaluation = job.start("p8_g0", task={}, during_pause=pause)
         assert reply_of(await evaluation).error is None
-    assert (reply_of(await run).error, job.model.generations) == (None, 4)
+    assert (reply_of(await run).error, len(job.model.requests)) == (None, 4)
 
 
 def job_with_one_judge(root: Any, caller: str) -> WeightUpdateHarness:

@@ -16,10 +16,10 @@ from quiesce.gym import PolicyServer
 from quiesce.participants.gym.protocol import weights, wire
 from tests.gym_protocol import reply_of, status
 from tests.gym_world import TIMED, TOKEN, GymHarness, code, fence, send
+from tests.harness.model import TOKENS
 from tests.unit.participants.gym.weight_updates import (
     CONFIG,
     LONG_S,
-    TOKENS,
     WeightUpdateHarness,
 )
 
@@ -53,7 +53,7 @@ async def test_a_call_is_labelled_with_its_policy_version_unless_it_spans_an_upd
     assert job.model.running.is_set()
     assert reply_of(await run).error is None
     assert list(job.labels()) == labels
-    assert (job.model.generations, job.counter.applied) == (2, ["p7_g2"] * 2)
+    assert (len(job.model.requests), job.counter.applied) == (2, ["p7_g2"] * 2)
     assert isinstance(await job.engine.save(), Saved)
 
 
@@ -69,7 +69,7 @@ async def test_a_hanging_tool_does_not_block_a_weight_update(tmp_path, generatio
     async with job.engine.paused("weights", generations=generations, timeout_s=10) as pause:
         job.counter.open.set()
         await asyncio.sleep(LONG_S)
-        assert job.model.generations == 1
+        assert len(job.model.requests) == 1
     assert pause.lost is None
     assert reply_of(await run).turns == 2
 
@@ -102,13 +102,13 @@ async def test_no_loop_times_out_while_the_model_is_frozen(tmp_path, limit: str)
         async with job.engine.paused("weights", generations="freeze"):
             await asyncio.sleep(held_s)
     reply = reply_of(await run)
-    assert (reply.result, reply.error, job.model.generations) == (200, None, 1)
+    assert (reply.result, reply.error, len(job.model.requests)) == (200, None, 1)
 
 
 @pytest.mark.parametrize("limit", ["own_s", "http_s"])
 async def test_a_model_that_hangs_times_out_however_often_it_is_frozen(tmp_path, limit) -> None:
     job = WeightUpdateHarness(tmp_path, impatient)
-    job.model._generate = asyncio.Event().wait
+    job.model._generate = lambda *_: asyncio.Event().wait()
     run = job.start(task={limit: 10})
     for _ in range(12):
         await asyncio.sleep(2)
@@ -147,7 +147,7 @@ async def test_a_newer_hold_resumes_the_model_server_before_freezing_it_again(tm
         await job.close(fence(number), drain="none")
         for _ in range(2):
             await job.ask("policy", weights.FREEZE, status(fence(number)))
-    assert [request.url.path for request in job.model.heard] == ["/pause", "/resume", "/pause"]
+    assert job.model.routes == ["/pause", "/resume", "/pause"]
     late = await send(job.clients["policy"], weights.FREEZE, status(fence(1)))
     assert code(late) == (409, wire.INVALID_PHASE)
 
@@ -190,7 +190,7 @@ async def test_custom_pause_routes_are_siblings_of_v1_and_carry_their_headers(tm
     job.network.apps["policy"] = InProcess(policy.app)
     async with job.engine.paused("weights", generations="freeze"):
         pass
-    assert [(at.url.path, at.headers["authorization"]) for at in job.model.heard] == [
+    assert [(at.url.path, at.headers["authorization"]) for at in job.model.received] == [
         ("/a/pause_generation", "Bearer admin"),
         ("/a/continue_generation", "Bearer admin"),
     ]

@@ -36,26 +36,12 @@ PROBE = "Say OK."
 HOSTS = ["policy", "tools", "elsewhere", "episode", "unsaved"]
 
 
-class Provider(MockModel):
-    """Fails a prompt with the status and message that `error_for` returns for it."""
+def failing(error_for):
+    """Return a model's hook that fails a prompt with the status and message from `error_for`."""
 
-    def __init__(self, error_for):
-        super().__init__()
-        self.error_for = error_for
-        self.prompts = []
-        self.before = None  # may delay a prompt, or return a response in the model's place
-
-    @property
-    def answered(self):
-        return [asked for asked in self.asked if PROBE not in str(asked)]
-
-    async def answer(self, request):
-        self.prompts.append((await request.json())["messages"][-1]["content"])
-        prompt = self.prompts[-1]
-        if self.before and (response := await self.before(prompt)):
-            return response
-        if (error := self.error_for(prompt)) is None:
-            return await super().answer(request)
+    async def before(request):
+        if (error := error_for(await prompt_of(request))) is None:
+            return None
         status, message = error
         body = {"error": {"message": message}}
         if status == "stream":
@@ -63,6 +49,16 @@ class Provider(MockModel):
             text = "".join(f"data: {json.dumps(event)}\n\n" for event in events)
             return Response(text, media_type="text/event-stream")
         return JSONResponse(body, status)
+
+    return before
+
+
+async def prompt_of(request):
+    return (await request.json())["messages"][-1]["content"]
+
+
+def answered(model):
+    return [asked for asked in model.asked if PROBE not in str(asked)]
 
 
 class World(GymHarness):
@@ -80,7 +76,9 @@ class World(GymHarness):
         mode="stateless",
         waits_for_start=False,
     ):
-        provider = Provider(error_for)
+        self.error_for = error_for
+        self.before = None  # may delay a prompt, or return a response in the model's place
+        provider = MockModel(before=self._before)
         is_unsaved = host == "unsaved"  # as for a job's Tool(url=...)
         mode = "restart_only" if is_unsaved else mode
         agent = {
@@ -99,6 +97,10 @@ class World(GymHarness):
         for path in (CHAT, "/search"):
             self.counter.app.router.routes.append(Route(path, provider.answer, methods=["POST"]))
         self.agent.gate.stateless = frozenset({"tools"} if mode == "stateless" else ())
+
+    async def _before(self, request):
+        response = self.before and await self.before(await prompt_of(request))
+        return response or await failing(self.error_for)(request)
 
     def start(self, *_, **changes):
         return asyncio.create_task(self._follow(changes))
@@ -206,10 +208,14 @@ def test_a_call_waits_out_an_outage_without_using_time_or_delaying_a_save(tmp_pa
         await world.save(fence(1))
         await world.release(fence(1))
         assert not running.done()
-        world.upstream.error_for = lambda _: None
+        world.error_for = lambda _: None
         reply = await running
         calls = 4 if host == "unsaved" else 3  # A new session gets the first call again.
-        assert (reply.result, reply.error, len(world.upstream.answered)) == ([200] * 3, None, calls)
+        assert (reply.result, reply.error, len(answered(world.upstream))) == (
+            [200] * 3,
+            None,
+            calls,
+        )
 
     virtual_time.run(main())
 
@@ -225,10 +231,14 @@ def test_a_broken_set_up_suspends_the_run_until_it_is_repaired(tmp_path, monkeyp
         assert code(response) == (409, wire.NEEDS_REPAIR)
         assert "Your" in response.json()["error"]["cause"]
         assert KEY not in response.text
-        world.upstream.error_for = lambda _: None
+        world.error_for = lambda _: None
         reply = await world.run(attempt_index=1, expect="recovery")
         calls = 4 if host == "unsaved" else 3  # A new session gets the first call again.
-        assert (reply.result, reply.error, len(world.upstream.answered)) == ([200] * 3, None, calls)
+        assert (reply.result, reply.error, len(answered(world.upstream))) == (
+            [200] * 3,
+            None,
+            calls,
+        )
 
     virtual_time.run(main())
 
@@ -293,7 +303,7 @@ def test_only_a_job_waits_for_a_server_that_has_never_answered(tmp_path, waits_f
 
 async def test_a_client_whose_socket_is_closed_after_a_reply_gets_probes(tmp_path):
     errors = {"a": [(503, "")], "b": [(403, "No.")] * 99}
-    judge = Provider(lambda prompt: (errors.get(prompt) or [None]).pop())
+    judge = MockModel(before=failing(lambda prompt: (errors.get(prompt) or [None]).pop()))
 
     def ask(prompt):
         body = json.dumps({"messages": [{"content": prompt}]}).encode()
@@ -327,11 +337,10 @@ def play_loop(root, loop, answer, mode, beside=None):
     async def main():
         world = World(root, "unsaved" if mode == "unsaved" else "tools", lambda _: None)
         world.agent._loop = loop
-        provider = world.upstream
-        provider.before = answer
+        world.before = answer
         if beside is not None:
             await beside(world)
-        return await world.run(), provider.prompts
+        return await world.run(), world.upstream.prompts
 
     return virtual_time.run(main())
 
@@ -466,7 +475,7 @@ def test_a_snapshot_during_a_probe_does_not_let_a_frozen_judge_be_scored(tmp_pat
     async def main():
         world = World(tmp_path, "tools", lambda _: None)
         world.agent._loop = loop
-        world.upstream.before = lambda _: asyncio.sleep(100)
+        world.before = lambda _: asyncio.sleep(100)
         running = world.start()
         await asyncio.sleep(15)
         [run] = world.agent._runs()
@@ -570,7 +579,7 @@ def test_an_old_probe_excuses_only_a_request_that_may_have_been_lost(
                 await health.status(fail)
             await asyncio.sleep(takes_s * (prompt == "b"))
 
-        world.upstream.before = answer
+        world.before = answer
         return await world.run()
 
     assert virtual_time.run(main()).result == [200, result]
@@ -607,7 +616,7 @@ def test_a_pause_does_not_count_as_waiting(tmp_path, monkeypatch):
         await asyncio.sleep(40)
         await world.release(fence(1))
         await asyncio.sleep(1)
-        world.upstream.error_for = lambda _: None
+        world.error_for = lambda _: None
         assert (await running).result == [200] * 3
 
     virtual_time.run(main())

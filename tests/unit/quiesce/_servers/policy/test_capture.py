@@ -4,10 +4,12 @@ from __future__ import annotations
 
 import asyncio
 import json
+from collections.abc import AsyncIterator
 from typing import Any
 
 import httpx
 import pytest
+from starlette.responses import StreamingResponse
 
 from quiesce._servers.policy.capture import CallVersions, build_row, is_captured
 from quiesce._servers.policy.loop_request import read_request
@@ -16,72 +18,48 @@ from quiesce._servers.policy.request_rewrite import (
     ModelRequest,
     with_capture_fields,
 )
-from quiesce._servers.policy.server import PolicyServer
-from quiesce._testing.in_process import InProcess, read_body
 from quiesce.participants.data_plane.packed import unpack_row
 from quiesce.participants.data_plane.plane import check_row
 from quiesce.participants.gym.protocol import wire
 from quiesce.storage.journal.model_apis import api_of, sse
 from tests import loop_table
-from tests.gym_world import TIMED, TOKEN, Rows, code, fence
+from tests.gym_world import TIMED, code, fence
+from tests.harness.model import ANY_PATH, MockModel
+from tests.harness.policy import PolicyHarness
 from tests.replies import ALL, IDS, LOGPROBS, PROMPT, Sample
 
 CHAT = "/v1/chat/completions"
 
 
-class Upstream:
-    """A model server that returns a fixed body.
+def policy_for(
+    root: Any, body: bytes, kind: str = "application/json", refuses: Any = (), **options: Any
+) -> PolicyHarness:
+    """Its model always sends `body`, with status 400 if a request has a field in `refuses`."""
 
-    The status is 400 if the request has one of the fields in `refuses`.
-    """
+    async def pieces() -> AsyncIterator[bytes]:
+        for at in range(0, len(body), 7):  # Split events across chunks.
+            yield body[at : at + 7]
 
-    def __init__(self, body: bytes, kind: str = "application/json", refuses: Any = ()) -> None:
-        self.body, self.kind, self.refuses = body, kind, frozenset(refuses)
-        self.asked: list[dict[str, Any]] = []
+    def reply(request: dict[str, Any]) -> StreamingResponse:
+        status = 400 if request.keys() & refuses else 200
+        return StreamingResponse(pieces(), status, {"content-type": kind})
 
-    async def __call__(self, scope: Any, receive: Any, send: Any) -> None:
-        body = await read_body(receive)
-        self.asked.append(json.loads(body))
-        known = not self.refuses & self.asked[-1].keys()
-        headers = [(b"content-type", self.kind.encode())]
-        start = {"status": 200 if known else 400, "headers": headers}
-        await send({"type": "http.response.start", **start})
-        for at in range(0, len(self.body), 7):  # Split events across chunks.
-            piece = self.body[at : at + 7]
-            await send({"type": "http.response.body", "body": piece, "more_body": True})
-        await send({"type": "http.response.body", "body": b""})
+    return PolicyHarness(root, MockModel(reply, path=ANY_PATH), **options)
 
 
-class Policy:
-    """A policy server in front of an upstream model server."""
+def send(policy: PolicyHarness, *requests: Any, path: str = CHAT) -> list[httpx.Response]:
+    async def all_of_them() -> list[httpx.Response]:
+        return [
+            await policy.call({wire.ROLLOUT: "p7", wire.CALL: f"call-{number}"}, path=path, **body)
+            for number, body in enumerate(requests, 1)
+        ]
 
-    def __init__(self, root: Any, upstream: Upstream, **options: Any) -> None:
-        self.upstream, self.sink = upstream, Rows()
-        self.server = PolicyServer(
-            "policy0", "http://up", self.sink, root, TOKEN, inner=InProcess(upstream), **options
-        )
-        self._http = httpx.AsyncClient(
-            transport=InProcess(self.server.app), base_url="http://policy"
-        )
-
-    def ask(self, *requests: dict[str, Any], path: str = CHAT) -> list[httpx.Response]:
-        async def all_of_them() -> list[httpx.Response]:
-            return [await self._ask(path, *numbered) for numbered in enumerate(requests, 1)]
-
-        return asyncio.run(all_of_them())
-
-    async def _ask(self, path: str, number: int, body: dict[str, Any]) -> httpx.Response:
-        headers = {wire.RUN: "1.0", wire.LINEAGE: "0", wire.CALL: f"call-{number}"}
-        return await self._http.post(path, json=body, headers={wire.ROLLOUT: "p7", **headers})
-
-    @property
-    def counts(self) -> dict[str, int]:
-        return dict(self.server._capture.counts)
+    return asyncio.run(all_of_them())
 
 
-def before(sample: Sample, root: Any, **options: Any) -> Policy:
+def before(sample: Sample, root: Any, **options: Any) -> PolicyHarness:
     kind = "text/event-stream" if sample.streamed else "application/json"
-    return Policy(root, Upstream(sample.body, kind), **options)
+    return policy_for(root, sample.body, kind, **options)
 
 
 def row_of_reply(reply: Any, path: str = CHAT, request: bytes = b"{}") -> Any:
@@ -101,7 +79,7 @@ def chat_of(*tokens: dict[str, Any]) -> dict[str, Any]:
 @pytest.mark.parametrize("sample", ALL, ids=lambda sample: sample.name)
 def test_every_reply_gives_a_complete_row(tmp_path, sample):
     policy = before(sample, tmp_path, tokens="required")
-    [answer] = policy.ask(sample.request, path=sample.path)
+    [answer] = send(policy, sample.request, path=sample.path)
     assert answer.status_code == 200, answer.text
     row = policy.sink.rows["p7/call-1"]
     check_row("p7/call-1", row)
@@ -118,7 +96,7 @@ def test_no_row_is_empty(tmp_path):
     rows = {}
     for sample in ALL:
         policy = before(sample, tmp_path)
-        policy.ask(sample.request, path=sample.path)
+        send(policy, sample.request, path=sample.path)
         [rows[sample.name]] = policy.sink.rows.values()
     empty = [name for name, row in rows.items() if not is_captured(row)]
     loop_table.say(f"{len(rows)} kinds of replies, empty captures: {len(empty)}")
@@ -128,9 +106,9 @@ def test_no_row_is_empty(tmp_path):
 @pytest.mark.parametrize("sample", ALL, ids=lambda sample: sample.name)
 def test_a_loop_that_requests_all_token_fields_gets_the_reply_unchanged(tmp_path, sample):
     policy, wanted = before(sample, tmp_path), sample.format.asks_for(sample.request)[0]
-    [answer] = policy.ask(sample.request | wanted, path=sample.path)
+    [answer] = send(policy, sample.request | wanted, path=sample.path)
     assert answer.content == sample.body
-    assert policy.upstream.asked == [sample.request | wanted]
+    assert policy.models.asked == [sample.request | wanted]
 
 
 @pytest.mark.parametrize("sample", ALL, ids=lambda sample: sample.name)
@@ -139,7 +117,7 @@ def test_a_loop_that_requests_no_token_fields_gets_none(tmp_path, sample):
     ordinary content of a chat reply.
     """
     policy = before(sample, tmp_path)
-    [answer] = policy.ask(sample.request, path=sample.path)
+    [answer] = send(policy, sample.request, path=sample.path)
     left = answer.text
     if "NeMo Gym" in sample.name:
         assert "generation_token_ids" in left
@@ -157,9 +135,9 @@ def test_a_loop_that_requests_no_token_fields_gets_none(tmp_path, sample):
 def test_only_fields_that_the_loop_did_not_request_are_removed(tmp_path):
     choice = {"token_ids": IDS, "logprobs": {"content": [{"logprob": -1.0}, {"logprob": -2.0}]}}
     reply = {"prompt_token_ids": PROMPT, "choices": [choice]}
-    policy = Policy(tmp_path, Upstream(json.dumps(reply).encode()))
-    wants_logprobs, wants_ids, wants_neither = policy.ask(
-        {"logprobs": True}, {"return_token_ids": True}, {"logprobs": False}
+    policy = policy_for(tmp_path, json.dumps(reply).encode())
+    wants_logprobs, wants_ids, wants_neither = send(
+        policy, {"logprobs": True}, {"return_token_ids": True}, {"logprobs": False}
     )
     assert wants_logprobs.json() == {"choices": [{"logprobs": choice["logprobs"]}]}
     assert wants_ids.json() == {
@@ -167,7 +145,7 @@ def test_only_fields_that_the_loop_did_not_request_are_removed(tmp_path):
         "choices": [{"token_ids": IDS, "logprobs": None}],
     }
     assert wants_neither.json() == {"choices": [{"logprobs": None}]}
-    assert all(asked["logprobs"] is True for asked in policy.upstream.asked)
+    assert all(asked["logprobs"] is True for asked in policy.models.asked)
     assert all(row["token_ids"] == IDS for row in policy.sink.rows.values())
 
 
@@ -185,10 +163,10 @@ def test_the_include_list_of_a_responses_request_is_extended(tmp_path):
 
 def test_a_request_is_resent_without_the_fields_that_the_upstream_rejects(tmp_path, caplog):
     reply = json.dumps(chat_of({"id": 7})).encode()
-    policy = Policy(tmp_path, Upstream(reply, refuses=["return_token_ids"]))
-    answers = policy.ask({"a": 1}, {"a": 2})
+    policy = policy_for(tmp_path, reply, refuses=["return_token_ids"])
+    answers = send(policy, {"a": 1}, {"a": 2})
     assert [answer.status_code for answer in answers] == [200, 200]
-    assert [sorted(asked) for asked in policy.upstream.asked] == [
+    assert [sorted(asked) for asked in policy.models.asked] == [
         [
             "a",
             "logprobs",
@@ -204,11 +182,11 @@ def test_a_request_is_resent_without_the_fields_that_the_upstream_rejects(tmp_pa
 
 
 def test_an_invalid_request_is_refused_in_the_form_that_the_loop_sent(tmp_path):
-    policy = Policy(tmp_path, Upstream(b"{}", refuses=["bad"]))
-    first, second = policy.ask({"bad": 1}, {"good": 1})
+    policy = policy_for(tmp_path, b"{}", refuses=["bad"])
+    first, second = send(policy, {"bad": 1}, {"good": 1})
     assert (first.status_code, second.status_code) == (400, 200)
-    assert policy.upstream.asked[-2] == {"bad": 1}
-    assert "return_token_ids" in policy.upstream.asked[-1]  # The refusal disabled no capture field.
+    assert policy.models.asked[-2] == {"bad": 1}
+    assert "return_token_ids" in policy.models.asked[-1]  # The refusal disabled no capture field.
 
 
 @pytest.mark.parametrize("body", [b"not json", b"[]", b"", b"[" * 100_000])
@@ -238,8 +216,8 @@ BARE = [
 def test_a_reply_without_tokens_is_marked_and_counted_with_one_warning(
     tmp_path, caplog, path, reply
 ):
-    policy = Policy(tmp_path, Upstream(json.dumps(reply).encode()))
-    answers = policy.ask({"a": 1}, {"a": 2}, path=path)
+    policy = policy_for(tmp_path, json.dumps(reply).encode())
+    answers = send(policy, {"a": 1}, {"a": 2}, path=path)
     assert [answer.status_code for answer in answers] == [200, 200]
     assert all(not is_captured(row) for row in policy.sink.rows.values())
     assert policy.counts == {"rows": 2, "rows_without_tokens": 2}
@@ -249,8 +227,8 @@ def test_a_reply_without_tokens_is_marked_and_counted_with_one_warning(
 
 @pytest.mark.parametrize(("path", "reply"), BARE)
 def test_a_reply_without_tokens_is_refused_if_tokens_are_required(tmp_path, path, reply):
-    policy = Policy(tmp_path, Upstream(json.dumps(reply).encode()), tokens="required")
-    [answer] = policy.ask({"a": 1}, path=path)
+    policy = policy_for(tmp_path, json.dumps(reply).encode(), tokens="required")
+    [answer] = send(policy, {"a": 1}, path=path)
     assert code(answer) == (422, "tokens_missing")
     assert api_of(path).hint in answer.json()["error"]["detail"]
     assert policy.sink.rows == {}
@@ -258,14 +236,14 @@ def test_a_reply_without_tokens_is_refused_if_tokens_are_required(tmp_path, path
 
 def test_a_stream_without_tokens_is_refused_before_any_of_it_is_forwarded(tmp_path):
     body = b'data: {"choices": [{"delta": {"content": "hi"}}]}\n\ndata: [DONE]\n\n'
-    policy = Policy(tmp_path, Upstream(body, "text/event-stream"), tokens="required")
-    [answer] = policy.ask({"stream": True})
+    policy = policy_for(tmp_path, body, "text/event-stream", tokens="required")
+    [answer] = send(policy, {"stream": True})
     assert code(answer) == (422, "tokens_missing")
 
 
 def test_status_and_commit_count_rows(tmp_path):
-    policy = Policy(tmp_path, Upstream(b"{}"))
-    policy.ask({"a": 1})
+    policy = policy_for(tmp_path, b"{}")
+    send(policy, {"a": 1})
     commit = wire.Precopy(fence=fence(1), **TIMED)
     assert policy.server.export(commit).report.counts["rows_without_tokens"] == 1
     report = asyncio.run(policy.server._status(commit))
@@ -337,8 +315,8 @@ def test_non_finite_logprobs_are_replaced_and_recorded_separately(tmp_path):
     said = '[NaN, Infinity, -Infinity, null, "-inf", -0.5, 1e999]'
     tokens = f'{{"tokens": [], "token_logprobs": {said}}}'
     body = f'{{"choices": [{{"text": "a", "token_ids": [1,2,3,4,5,6,7], "logprobs": {tokens}}}]}}'
-    policy = Policy(tmp_path, Upstream(body.encode()))
-    [answer] = policy.ask({"a": 1}, path="/v1/completions")
+    policy = policy_for(tmp_path, body.encode())
+    [answer] = send(policy, {"a": 1}, path="/v1/completions")
     assert answer.status_code == 200
     row = policy.sink.rows["p7/call-1"]
     assert row["logprobs"] == [wire.NONFINITE_LOGPROB] * 5 + [-0.5, wire.NONFINITE_LOGPROB]
