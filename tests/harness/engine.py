@@ -2,6 +2,10 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+from typing import Any
+
+from quiesce import Anchor
 from quiesce._testing.memory import MemoryParticipant
 from quiesce.fsm.ports.config import EngineConfig
 from quiesce.fsm.ports.outcome import Saved
@@ -15,20 +19,42 @@ LONG_S = 100 * CONFIG.lease_s
 
 
 class EngineHarness:
-    """A controller that calls Gym, which calls the data plane, and a disk that outlives them."""
+    """A controller that calls Gym, which calls the data plane, and a disk that outlives them.
 
-    def __init__(self, config: EngineConfig = CONFIG, disk: MemoryDisk | None = None) -> None:
-        self.controller = MemoryParticipant("controller", calls={"gym"})
-        self.gym = MemoryParticipant("gym")
-        self.data_plane = MemoryParticipant(
-            "data_plane", called_by={"gym"}, restore_step="load_data_plane"
+    Args:
+        everyone: Other participants than these three. Each becomes an attribute, by its name.
+        store: Another store than one on `disk`.
+        kind: The engine's class. `Engine` adds timers and a status.
+        anchor: The trainer's first checkpoint. Assign later ones to the attribute.
+    """
+
+    def __init__(
+        self,
+        config: EngineConfig = CONFIG,
+        disk: MemoryDisk | None = None,
+        *,
+        everyone: Sequence[Any] = (),
+        store: Any = None,
+        kind: type[SnapshotEngine] = SnapshotEngine,
+        anchor: Anchor | None = None,
+    ) -> None:
+        self.everyone = list(everyone) or [
+            MemoryParticipant("controller", calls={"gym"}),
+            MemoryParticipant("gym"),
+            MemoryParticipant("data_plane", called_by={"gym"}, restore_step="load_data_plane"),
+        ]
+        for participant in self.everyone:
+            setattr(self, participant.name, participant)
+        self.store = store or MemoryStore(disk)
+        self.anchor = anchor
+        self.engine = kind(
+            config, self.store, self.everyone, anchor=anchor and (lambda: self.anchor)
         )
-        self.store = MemoryStore(disk)
-        self.engine = SnapshotEngine(config, self.store, self.everyone)
 
-    @property
-    def everyone(self) -> list[MemoryParticipant]:
-        return [self.controller, self.gym, self.data_plane]
+    async def save(self) -> Saved:
+        outcome = await self.engine.save()
+        assert isinstance(outcome, Saved), outcome
+        return outcome
 
     def snapshots(self) -> list[str]:
         return sorted(self.store.disk.snapshots)
@@ -45,7 +71,7 @@ async def saved_world(items: dict[str, list[str]]) -> EngineHarness:
     for name, work in items.items():
         for item in work:
             getattr(world, name).work(item)
-    assert isinstance(await world.engine.save(), Saved)
+    await world.save()
     return world
 
 

@@ -23,7 +23,7 @@ from quiesce.fsm.ports.participant import Attempt, Restore
 from quiesce.fsm.running.engine import SnapshotEngine
 from quiesce.fsm.running.operation import with_hard_timeout
 from quiesce.storage.memory.store import MemoryStore
-from tests.harness.engine import CONFIG
+from tests.harness.engine import CONFIG, EngineHarness
 
 # One short release round, so that waiting longer than its slack leaves no time to release anything.
 SHORT = evolve(CONFIG, resume_attempts=1, resume_timeout_s=0.5)
@@ -44,65 +44,63 @@ class Stubborn(MemoryParticipant):
                 await self.end.wait()
 
 
-class Servers:
-    def __init__(self) -> None:
-        self.gym, self.stubborn = MemoryParticipant("gym"), Stubborn()
-        self.everyone = [self.gym, self.stubborn]
-        self.engine = SnapshotEngine(SHORT, MemoryStore(), self.everyone)
+def with_stubborn() -> EngineHarness:
+    return EngineHarness(SHORT, everyone=[MemoryParticipant("gym"), Stubborn()])
 
-    def assert_all_run(self) -> None:
-        assert "renew" in self.stubborn.hooks(), "the renewal was under way"
-        assert [participant.name for participant in self.everyone if participant.is_held] == []
 
-    async def assert_the_next_save_waits_for_the_renewal(self) -> None:
-        assert await self.engine.save() == Skipped(
-            SkipReason.PREVIOUS_CUT_RUNNING, "renew of stubborn"
-        )
-        self.stubborn.end.set()
-        await asyncio.sleep(1)
-        assert isinstance(await self.engine.save(), Saved)
+def assert_all_run(servers: EngineHarness) -> None:
+    assert "renew" in servers.stubborn.hooks(), "the renewal was under way"
+    servers.assert_all_run()
+
+
+async def assert_the_next_save_waits_for_the_renewal(servers: EngineHarness) -> None:
+    assert await servers.engine.save() == Skipped(
+        SkipReason.PREVIOUS_CUT_RUNNING, "renew of stubborn"
+    )
+    servers.stubborn.end.set()
+    await asyncio.sleep(1)
+    assert isinstance(await servers.engine.save(), Saved)
 
 
 async def test_an_abort_releases_all_participants_despite_a_stuck_renewal() -> None:
-    servers = Servers()
+    servers = with_stubborn()
     servers.gym.fault("drain", LATE)
     servers.gym.fault("commit", Fault.refuse())
     outcome = await servers.engine.save()
     assert isinstance(outcome, Aborted)
     assert outcome.unreleased == {}
-    servers.assert_all_run()
-    await servers.assert_the_next_save_waits_for_the_renewal()
+    assert_all_run(servers)
+    await assert_the_next_save_waits_for_the_renewal(servers)
 
 
 async def test_a_restore_rolls_back_all_participants_despite_a_stuck_renewal() -> None:
-    servers = Servers()
+    servers = with_stubborn()
     servers.gym.fault("fence", LATE)
     with pytest.raises(RestoreFailed, match="rolled back"):
         await servers.engine.restore(if_none="start")
-    servers.assert_all_run()
-    await servers.assert_the_next_save_waits_for_the_renewal()
+    assert_all_run(servers)
+    await assert_the_next_save_waits_for_the_renewal(servers)
 
 
 async def test_let_go_releases_all_participants_despite_a_stuck_renewal() -> None:
     """The engine can also be closed afterwards (S11)."""
-    servers = Servers()
+    servers = with_stubborn()
     servers.stubborn.end.set()
     assert isinstance(await servers.engine.save(then="stay_paused"), Saved)
     await asyncio.sleep(1)
     servers.stubborn.end.clear()
     await asyncio.sleep(SHORT.renew_every_s + 1)
     assert await servers.engine.let_go() == {}
-    servers.assert_all_run()
-    await servers.assert_the_next_save_waits_for_the_renewal()
+    assert_all_run(servers)
+    await assert_the_next_save_waits_for_the_renewal(servers)
     await servers.engine.close()
 
 
-async def staying_with_a_stubborn_renewal() -> Servers:
+async def staying_with_a_stubborn_renewal() -> EngineHarness:
     """Save with `then="stay_paused"`, and make the first renewal after the save get stuck."""
-    servers, store = Servers(), MemoryStore()
-    servers.engine = SnapshotEngine(SHORT, store, servers.everyone)
+    servers = with_stubborn()
     servers.stubborn.end.set()
-    publish = store.faults.next_publish(held=True)
+    publish = servers.store.faults.next_publish(held=True)
     save = asyncio.create_task(servers.engine.save(then="stay_paused"))
     await publish.reached.wait()
     servers.stubborn.end.clear()
@@ -118,9 +116,9 @@ async def test_an_immediate_let_go_does_not_wait_for_a_stuck_renewal(
     servers = await staying_with_a_stubborn_renewal()
     async with asyncio.timeout(SHORT.release_timeout_s):
         assert await servers.engine.let_go() == {}
-    servers.assert_all_run()
+    assert_all_run(servers)
     assert "'renew of stubborn'" in caplog.text
-    await servers.assert_the_next_save_waits_for_the_renewal()
+    await assert_the_next_save_waits_for_the_renewal(servers)
 
 
 async def test_an_immediate_close_does_not_wait_for_a_stuck_renewal() -> None:
@@ -134,25 +132,25 @@ async def test_stay_paused_ends_when_a_renewal_is_stuck() -> None:
     """The other participants are released after half a lease, even without a call to `let_go`."""
     servers = await staying_with_a_stubborn_renewal()
     await asyncio.sleep(SHORT.lease_s)
-    servers.assert_all_run()
+    assert_all_run(servers)
     await servers.engine.let_go()
-    await servers.assert_the_next_save_waits_for_the_renewal()
+    await assert_the_next_save_waits_for_the_renewal(servers)
 
 
 async def test_the_final_hold_check_does_not_wait_for_a_stuck_renewal() -> None:
     """The check after the cut names the participant that did not respond (S4)."""
-    servers = Servers()
+    servers = with_stubborn()
     outcome = await servers.engine.save()
     assert isinstance(outcome, Aborted)
     assert outcome.reason is AbortReason.HOLD_LOST
     assert outcome.cause.detail == "stubborn did not extend the pause within 15 s"
-    servers.assert_all_run()
-    await servers.assert_the_next_save_waits_for_the_renewal()
+    assert_all_run(servers)
+    await assert_the_next_save_waits_for_the_renewal(servers)
 
 
 @pytest.mark.parametrize("end", ["let_go", "close"])
 async def test_the_first_half_of_a_split_restore_ends_despite_a_stuck_renewal(end: str) -> None:
-    servers = Servers()
+    servers = with_stubborn()
     await servers.engine.restore(if_none="start", until="gym_restored")
     await asyncio.sleep(SHORT.renew_every_s + 1)
     assert "renew" in servers.stubborn.hooks()

@@ -36,58 +36,57 @@ from quiesce.storage.format.lineage import (
 )
 from quiesce.storage.memory.store import MemoryStore
 from tests import controller_support, folders, saving
+from tests.harness.engine import EngineHarness
 
 CONFIG = Config(keep_latest=5)
 
 
-class RollbackHarness:
-    """An engine with one participant, whose items show which snapshot it was restored from."""
+def new_trainer(root: Path, config: Config = CONFIG) -> EngineHarness:
+    """Its only participant has items that show which snapshot it was restored from."""
+    return EngineHarness(
+        config,
+        everyone=[MemoryParticipant("box")],
+        kind=Engine,
+        store=FolderStore(root),
+        anchor=Anchor(0, "weights 0"),
+    )
 
-    def __init__(self, root: Path, config: Config = CONFIG) -> None:
-        self.step = 0
-        self.box = MemoryParticipant("box")
-        self.store = FolderStore(root)
-        self.engine = Engine(
-            config, self.store, [self.box], anchor=lambda: Anchor(self.step, f"weights {self.step}")
-        )
 
-    async def saves(self, *steps: int) -> list[str]:
-        ids = []
-        for step in steps:
-            self.step = step
-            assert self.box.work(f"step {step}")
-            outcome = await self.engine.save()
-            assert isinstance(outcome, Saved), outcome
-            ids.append(outcome.snapshot)
-        return ids
+async def save_steps(trainer: EngineHarness, *steps: int) -> list[str]:
+    ids = []
+    for step in steps:
+        trainer.anchor = Anchor(step, f"weights {step}")
+        assert trainer.box.work(f"step {step}")
+        ids.append((await trainer.save()).snapshot)
+    return ids
 
 
 def trained(
     tmp_path: Path,
-    main: Callable[[RollbackHarness, list[str]], Awaitable[None]],
+    main: Callable[[EngineHarness, list[str]], Awaitable[None]],
     config: Config = CONFIG,
 ) -> None:
     """Run `main` on a trainer that has saved snapshots at steps 0, 1 and 2."""
 
     async def whole() -> None:
-        trainer = RollbackHarness(tmp_path / "root", config)
+        trainer = new_trainer(tmp_path / "root", config)
         await trainer.engine.restore(if_none="start")
-        await main(trainer, await trainer.saves(0, 1, 2))
+        await main(trainer, await save_steps(trainer, 0, 1, 2))
         await trainer.engine.close()
 
     asyncio.run(asyncio.wait_for(whole(), 30))
 
 
-async def next_process(trainer: RollbackHarness) -> RollbackHarness:
+async def next_process(trainer: EngineHarness) -> EngineHarness:
     await trainer.engine.close()
-    return RollbackHarness(trainer.store.root)
+    return new_trainer(trainer.store.root)
 
 
 # -- which one -------------------------------------------------------------------------------------
 
 
 def test_a_snapshot_can_be_selected_by_id_path_anchor_or_predicate(tmp_path: Path) -> None:
-    async def main(trainer: RollbackHarness, ids: list[str]) -> None:
+    async def main(trainer: EngineHarness, ids: list[str]) -> None:
         for choice, expected in (
             ({"snapshot": ids[0]}, 0),
             ({"snapshot": trainer.store.root / ids[1]}, 1),
@@ -110,7 +109,7 @@ def test_a_snapshot_can_be_selected_by_id_path_anchor_or_predicate(tmp_path: Pat
 def test_a_selector_that_matches_no_snapshot_is_rejected_with_an_explanation(
     tmp_path: Path,
 ) -> None:
-    async def main(trainer: RollbackHarness, ids: list[str]) -> None:
+    async def main(trainer: EngineHarness, ids: list[str]) -> None:
         with pytest.raises(SnapshotRejected, match=f"holds no such snapshot; there are: {ids[2]}"):
             await trainer.engine.restore(snapshot="snapshot_000009-000009", if_none="start")
         with pytest.raises(SnapshotRejected, match="'latest' is not a snapshot id"):
@@ -136,7 +135,7 @@ def test_a_selector_that_matches_no_snapshot_is_rejected_with_an_explanation(
 def test_invalid_restore_arguments_raise_value_error(
     tmp_path: Path, words: dict[str, Any], says: str
 ) -> None:
-    async def main(trainer: RollbackHarness, _: list[str]) -> None:
+    async def main(trainer: EngineHarness, _: list[str]) -> None:
         with pytest.raises(ValueError, match=says):
             await trainer.engine.restore(**words)
         assert isinstance(await trainer.engine.save(), Saved), "nobody was told anything"
@@ -164,11 +163,11 @@ def test_the_blocking_engine_can_restore_a_selected_snapshot(tmp_path: Path) -> 
 
 
 def test_the_selection_survives_a_restart_before_the_next_save(tmp_path: Path) -> None:
-    async def main(trainer: RollbackHarness, ids: list[str]) -> None:
+    async def main(trainer: EngineHarness, ids: list[str]) -> None:
         await trainer.engine.restore(snapshot=ids[0])
         trainer = await next_process(trainer)
         assert (await trainer.engine.restore()).snapshot == ids[0]
-        (new,) = await trainer.saves(1)
+        (new,) = await save_steps(trainer, 1)
         assert new > ids[2], "ids never repeat, and sort after those left behind"
         trainer = await next_process(trainer)
         assert (await trainer.engine.restore()).snapshot == new
@@ -177,9 +176,9 @@ def test_the_selection_survives_a_restart_before_the_next_save(tmp_path: Path) -
 
 
 def test_an_abandoned_snapshot_can_be_restored_by_id_but_not_by_anchor(tmp_path: Path) -> None:
-    async def main(trainer: RollbackHarness, ids: list[str]) -> None:
+    async def main(trainer: EngineHarness, ids: list[str]) -> None:
         await trainer.engine.restore(snapshot=ids[0])
-        await trainer.saves(9)
+        await save_steps(trainer, 9)
         assert (await trainer.engine.restore(snapshot=ids[2])).snapshot == ids[2]
         assert trainer.box.items == ["step 0", "step 1", "step 2"]
         trainer = await next_process(trainer)
@@ -192,11 +191,11 @@ def test_an_abandoned_snapshot_can_be_restored_by_id_but_not_by_anchor(tmp_path:
 
 
 def test_a_rolled_back_restore_withdraws_the_selection(tmp_path: Path) -> None:
-    async def main(trainer: RollbackHarness, ids: list[str]) -> None:
+    async def main(trainer: EngineHarness, ids: list[str]) -> None:
         trainer.box.fault("restore", Fault.refuse())
         with pytest.raises(RestoreFailed, match="rolled back"):
             await trainer.engine.restore(snapshot=ids[0])
-        (new,) = await trainer.saves(3)
+        (new,) = await save_steps(trainer, 3)
         manifest = trainer.store.root / new / names.MANIFEST
         assert json.loads(manifest.read_bytes())["parent"] == ids[2], (
             "it goes on from what it lived"
@@ -211,7 +210,7 @@ def test_a_rolled_back_restore_withdraws_the_selection(tmp_path: Path) -> None:
 def test_a_new_process_cannot_save_after_its_restore_was_rolled_back(
     tmp_path: Path,
 ) -> None:
-    async def main(trainer: RollbackHarness, ids: list[str]) -> None:
+    async def main(trainer: EngineHarness, ids: list[str]) -> None:
         trainer = await next_process(trainer)
         trainer.box.fault("restore", Fault.refuse())
         with pytest.raises(RestoreFailed):
@@ -287,20 +286,20 @@ def test_abandoned_snapshots_are_pruned_separately(tmp_path: Path) -> None:
     """The newest `keep_latest` abandoned snapshots are retained. Nothing is pruned until the
     current line has a durable snapshot of its own (F4.4)."""
 
-    async def main(trainer: RollbackHarness, ids: list[str]) -> None:
+    async def main(trainer: EngineHarness, ids: list[str]) -> None:
         root = trainer.store.root
         trainer.engine.config = Config(keep_latest=1)
         await trainer.engine.restore(snapshot=ids[0])
         assert folders.folders(root, "snapshot") == ids
         for step in (1, 2):
-            (new,) = await trainer.saves(step)
+            (new,) = await save_steps(trainer, step)
             assert folders.folders(root, "snapshot") == [ids[2], new]
 
     trained(tmp_path, main)
 
 
 def test_a_lineage_record_has_the_time_of_the_restore(tmp_path: Path) -> None:
-    async def main(trainer: RollbackHarness, ids: list[str]) -> None:
+    async def main(trainer: EngineHarness, ids: list[str]) -> None:
         begun_s = time.time()
         await trainer.engine.restore(snapshot=ids[0])
         left = abandoned_snapshots(trainer.store._root.snapshots(), trainer.store._root.records())
