@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import json
+from functools import cached_property
 from pathlib import Path
 from typing import Any
 
@@ -14,7 +15,9 @@ from starlette.responses import JSONResponse
 from starlette.routing import Route
 
 from quiesce._servers.resource.server import ResourceServerCore, ResourceSettings
+from quiesce._testing.in_process import ByHost
 from quiesce._testing.loop_check.servers import InProcessServers
+from quiesce.gym import GymCoordinator, GymServer
 from quiesce.participants.gym.protocol import wire
 from tests.gym_protocol import (
     TIMED,
@@ -151,6 +154,16 @@ class GymHarness(InProcessServers, Protocol):
         self.resources = {"resource": self.resource}
         self.servers = {"policy": self.policy, "agent": self.agent, "resource": self.resource}
         self.clients = {name: control(server) for name, server in self.servers.items()}
+
+    @cached_property
+    def network(self) -> ByHost:
+        return ByHost({kind: server.app for kind, server in self.servers.items()})
+
+    @cached_property
+    def actor(self) -> GymCoordinator:
+        """A real coordinator, which reaches the servers through `network`."""
+        listed = [GymServer(kind, at.name, f"http://{kind}") for kind, at in self.servers.items()]
+        return GymCoordinator(listed, TOKEN, transport=self.network)
 
     def _tools(self, root: Path, token: str, **options: Any) -> ResourceServerCore:
         options = {"codec": self.counter, **options}

@@ -10,10 +10,10 @@ from typing import Any
 import httpx
 
 from quiesce import Config, FolderStore
-from quiesce._testing.in_process import ByHost, InProcess
+from quiesce._testing.in_process import InProcess
 from quiesce.fsm.running.engine import SnapshotEngine
-from quiesce.gym import Gym, GymCoordinator, GymServer
-from tests.gym_world import TOKEN, GymHarness, play
+from quiesce.gym import Gym
+from tests.gym_world import GymHarness, play
 from tests.harness.model import ModelServer
 
 CONFIG = Config(prepare_timeout_s=100, lease_s=30, renew_every_s=5, resume_timeout_s=30)
@@ -26,9 +26,6 @@ class WeightUpdateHarness(GymHarness):
     def __init__(self, root: Path, loop: Any = play, routes: Any = "vllm", **settings: Any) -> None:
         self.model = ModelServer(3, ["/is_paused", "/v1/models", "/reset_prefix_cache"])
         super().__init__(root, loop, self.model, {"pause_routes": routes}, **settings)
-        self.network = ByHost({kind: server.app for kind, server in self.servers.items()})
-        listed = [GymServer(kind, at.name, f"http://{kind}") for kind, at in self.servers.items()]
-        self.actor = GymCoordinator(listed, TOKEN, transport=self.network)
         self.engine = SnapshotEngine(CONFIG, FolderStore(root), [Gym([self.actor])])
 
     async def in_a_generation(self, turns: int = 2) -> asyncio.Task[httpx.Response]:

@@ -18,16 +18,12 @@ import pytest
 from quiesce._servers.hold import writing
 from quiesce._servers.hold.part import KeyedRecords, PartExport
 from quiesce._servers.hold.writing import Writer
-from quiesce._testing.in_process import ByHost
 from quiesce.fsm.ports.outcome import Refused
-from quiesce.participants.gym.client.actor import GymCoordinator
-from quiesce.participants.gym.client.client import GymServer
 from quiesce.participants.gym.protocol import offload, wire
 from quiesce.participants.gym.protocol.deltas import TrackedDict
 from quiesce.storage.parts.log import RecordLog
 from tests.gym_world import (
     TIMED,
-    TOKEN,
     GymHarness,
     commit,
     fence,
@@ -40,41 +36,35 @@ from tests.gym_world import (
 ROLLOUTS = [f"p{number}_g0" for number in range(6)]
 
 
-class PrecopyHarness:
-    """Gym servers that carry even the smallest part from snapshot to snapshot.
+def carrying_servers(root: Path) -> GymHarness:
+    """Return servers that carry even the smallest part from snapshot to snapshot."""
+    job = GymHarness(root)
+    for server in job.servers.values():
+        server.gate._writer._small_bytes = 0
+    return job
 
-    A coordinator drives them as the engine would.
-    """
 
-    def __init__(self, root: Path) -> None:
-        self.world = GymHarness(root)
-        hosts = {}
-        for kind, server in self.world.servers.items():
-            server.gate._writer._small_bytes = 0
-            hosts[kind] = server.app
-        listed = [GymServer(kind, server.name, f"http://{kind}")
-                  for kind, server in self.world.servers.items()]  # fmt: skip
-        self.actor = GymCoordinator(listed, TOKEN, transport=ByHost(hosts))
+async def play_until(job: GymHarness, calls: int) -> None:
+    """Let rollouts run until the model has received `calls` requests, then block the model."""
+    job.upstream.open.set()
+    await until(lambda: len(job.upstream.asked) >= calls)
+    job.upstream.open.clear()
 
-    async def play_until(self, calls: int) -> None:
-        """Let rollouts run until the model has received `calls` requests, then block the model."""
-        self.world.upstream.open.set()
-        await until(lambda: len(self.world.upstream.asked) >= calls)
-        self.world.upstream.open.clear()
 
-    async def precopy(self) -> dict[str, wire.Report]:
-        return await self.actor.precopy(wire.Precopy(fence=fence(0), **TIMED))
+async def precopy(job: GymHarness) -> dict[str, wire.Report]:
+    return await job.actor.precopy(wire.Precopy(fence=fence(0), **TIMED))
 
-    async def save(self, sequence: int) -> tuple[str, dict[str, wire.Report]]:
-        by = fence(sequence)
-        await self.actor.prepare_checkpoint(prepare(by, drain="none"))
-        await self.actor.drain(wire.Drain(fence=by, **TIMED))
-        (self.world.root / folder_of(by)).mkdir()
-        reports = await self.actor.commit_checkpoint(commit(by))
-        snapshot = f"snapshot_000001-{sequence:06}"
-        (self.world.root / folder_of(by)).rename(self.world.root / snapshot)
-        await self.actor.resume_checkpoint(release(by))
-        return snapshot, {report.files[0].path.split("/")[1]: report for report in reports.values()}
+
+async def save(job: GymHarness, sequence: int) -> tuple[str, dict[str, wire.Report]]:
+    by = fence(sequence)
+    await job.actor.prepare_checkpoint(prepare(by, drain="none"))
+    await job.actor.drain(wire.Drain(fence=by, **TIMED))
+    (job.root / folder_of(by)).mkdir()
+    reports = await job.actor.commit_checkpoint(commit(by))
+    snapshot = f"snapshot_000001-{sequence:06}"
+    (job.root / folder_of(by)).rename(job.root / snapshot)
+    await job.actor.resume_checkpoint(release(by))
+    return snapshot, {report.files[0].path.split("/")[1]: report for report in reports.values()}
 
 
 async def _finished(root: Path, snapshot: str, saved: dict[str, wire.Report]) -> dict[str, Any]:
@@ -100,16 +90,16 @@ async def test_each_of_several_snapshots_continues_where_it_was_taken(
         monkeypatch.setattr(offload, "LONG_BYTES", 0)
         monkeypatch.setattr(offload, "LONG_LISTS", 0)
         monkeypatch.setattr(writing, "BATCH_BYTES", 1)
-    job = PrecopyHarness(tmp_path)
-    job.world.upstream.open.clear()
-    runs = [job.world.start(name) for name in ROLLOUTS]
+    job = carrying_servers(tmp_path)
+    job.upstream.open.clear()
+    runs = [job.start(name) for name in ROLLOUTS]
     snapshots = []
     for number, calls in enumerate((4, 7, 9, 12, 14), start=1):
         if ahead:
-            await job.precopy()  # Rollouts advance between the precopy and the pause.
-        await job.play_until(calls)
-        snapshots.append(await job.save(number))
-    job.world.upstream.open.set()
+            await precopy(job)  # Rollouts advance between the precopy and the pause.
+        await play_until(job, calls)
+        snapshots.append(await save(job, number))
+    job.upstream.open.set()
     whole = {run.json()["rollout_id"]: run.json()["result"] for run in await asyncio.gather(*runs)}
     for snapshot, saved in snapshots:
         assert len(saved["agent"].continuations) + len(saved["agent"].finished) == len(ROLLOUTS)
@@ -120,11 +110,11 @@ async def test_each_of_several_snapshots_continues_where_it_was_taken(
 async def test_the_pause_does_not_rewrite_records_unchanged_since_the_precopy(
     tmp_path, monkeypatch
 ):
-    job = PrecopyHarness(tmp_path)
-    job.world.upstream.open.clear()
+    job = carrying_servers(tmp_path)
+    job.upstream.open.clear()
     for name in ROLLOUTS:
-        job.world.start(name)
-    await until(lambda: len(job.world.upstream.asked) == len(ROLLOUTS))
+        job.start(name)
+    await until(lambda: len(job.upstream.asked) == len(ROLLOUTS))
     copied, append = [], RecordLog.append
 
     def noted(self, name, lines):
@@ -132,23 +122,23 @@ async def test_the_pause_does_not_rewrite_records_unchanged_since_the_precopy(
         append(self, name, lines)
 
     monkeypatch.setattr(RecordLog, "append", noted)
-    told = (await job.precopy())["agent0"]
+    told = (await precopy(job))["agent0"]
     assert {line.rollout_id for line in told.continuations} == set(copied) == set(ROLLOUTS)
     copied.clear()
-    _, saved = await job.save(1)
+    _, saved = await save(job, 1)
     assert copied == []
     assert len(saved["agent"].continuations) == len(ROLLOUTS)
 
 
 async def test_a_server_whose_precopy_fails_can_still_save(tmp_path, monkeypatch):
-    job = PrecopyHarness(tmp_path / "missing")
-    job.world.upstream.open.clear()
-    job.world.start(ROLLOUTS[0])
-    await until(lambda: job.world.upstream.asked)
+    job = carrying_servers(tmp_path / "missing")
+    job.upstream.open.clear()
+    job.start(ROLLOUTS[0])
+    await until(lambda: job.upstream.asked)
     with pytest.raises(Refused, match="No such file"):
-        await job.precopy()
+        await precopy(job)
     (tmp_path / "missing").mkdir()
-    _, saved = await job.save(1)
+    _, saved = await save(job, 1)
     assert [line.rollout_id for line in saved["agent"].continuations] == ROLLOUTS[:1]
 
 
@@ -157,17 +147,17 @@ async def test_lines_that_the_precopy_failed_to_write_are_written_by_the_save(
 ):
     """The disk write fails while the next lines are being serialized."""
     monkeypatch.setattr(writing, "BATCH_BYTES", 1)
-    job = PrecopyHarness(tmp_path)
-    job.world.upstream.open.clear()
+    job = carrying_servers(tmp_path)
+    job.upstream.open.clear()
     for name in ROLLOUTS:
-        job.world.start(name)
-    await until(lambda: len(job.world.upstream.asked) == len(ROLLOUTS))
+        job.start(name)
+    await until(lambda: len(job.upstream.asked) == len(ROLLOUTS))
     with monkeypatch.context() as patched:
         patched.setattr(RecordLog, "append", _full)
         with pytest.raises(Refused, match="No space left"):
-            await job.precopy()
-    snapshot, saved = await job.save(1)
-    job.world.upstream.open.set()
+            await precopy(job)
+    snapshot, saved = await save(job, 1)
+    job.upstream.open.set()
     assert set(await _finished(tmp_path, snapshot, saved)) == set(ROLLOUTS)
 
 
@@ -222,10 +212,10 @@ async def test_a_comparison_of_exports_ends_when_its_caller_stops_waiting(tmp_pa
 
 
 async def test_no_save_is_skipped_after_a_precopy_that_no_commit_has_followed(tmp_path):
-    job = PrecopyHarness(tmp_path)
-    await job.save(1)
-    gate = job.world.servers["resource"].gate
+    job = carrying_servers(tmp_path)
+    await save(job, 1)
+    gate = job.servers["resource"].gate
     status = wire.Control(fence=fence(1), **TIMED)
     assert (await gate.compare(status)).is_unchanged
-    await job.precopy()
+    await precopy(job)
     assert not (await gate.compare(status)).is_unchanged
