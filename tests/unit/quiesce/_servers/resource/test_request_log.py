@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import itertools
 import json
 import random
 import time
@@ -16,23 +17,14 @@ from starlette.responses import JSONResponse, Response
 from starlette.routing import Route
 
 from quiesce._servers.resource import request_log
-from quiesce._servers.resource.server import ResourceServer
 from quiesce.participants.gym.protocol import wire
 from tests.gym_world import (
-    TIMED,
-    TOKEN,
     code,
-    commit,
-    control,
-    drain,
     fence,
-    folder_of,
-    prepare,
-    release,
-    report,
-    send,
-    stage,
 )
+from tests.harness.resource import ResourceHarness
+
+REPLAY = {"mode": "replay", "codec": None}
 
 
 class Dice:
@@ -61,61 +53,26 @@ class Dice:
         return JSONResponse(self.handled)
 
 
-class Served:
-    """A resource server around an app, called without sockets. It stands for one process."""
-
-    def __init__(self, root: Path, dice: Dice, **options: Any) -> None:
-        self.dice, self.root, self.made = dice, root, 0
-        options = {"mode": "replay"} | options
-        self.client = control(ResourceServer("dice", dice.app, root=root, token=TOKEN, **options))
-
-    async def ask(self, path: str, at: int, run: str = "1.0", **headers: str) -> Any:
-        """Send a request that expects the session to be at revision `at`."""
-        self.made += 1
-        marks = {
-            wire.ROLLOUT: "p7_g2",
-            wire.RUN: run,
-            wire.LINEAGE: "0",
-            wire.REQUEST: f"{run} {self.made}",
-            wire.EXPECT_REVISION: str(at),
-        }
-        return await self.client.post(path, headers=marks | headers)
-
-    async def save(self, by: Any) -> tuple[str, wire.Report]:
-        await send(self.client, "prepare", prepare(by))
-        assert report(await send(self.client, "drain", drain(by))).quiet
-        (self.root / folder_of(by)).mkdir()
-        written = report(await send(self.client, "commit", commit(by)))
-        snapshot = f"snapshot_{by.incarnation:06}-{by.sequence:06}"
-        (self.root / folder_of(by)).rename(self.root / snapshot)
-        return snapshot, written
-
-    async def restore(self, by: Any, snapshot: str, written: wire.Report) -> None:
-        await send(self.client, "fence", wire.FenceOff(fence=by, lease_s=60, **TIMED))
-        await send(self.client, "drain", drain(by))
-        report(await send(self.client, "restore", stage(by, snapshot, written.files)))
-        report(await send(self.client, "resume", release(by)))
+async def ask(server: ResourceHarness, path: str, at: int, run: str = "1.0", **headers: str) -> Any:
+    return await server.call(f"{run} {at}", at, path, run=run, headers=headers)
 
 
 async def test_replay_in_another_process_reproduces_ids_and_random_numbers(tmp_path: Path) -> None:
-    old = Served(tmp_path, Dice())
-    begun = await old.ask("/new", 0, authorization="Bearer of-a-person")
+    old = ResourceHarness(tmp_path, Dice(), **REPLAY)
+    begun = await ask(old, "/new", 0, authorization="Bearer of-a-person")
     game = {"x-game": begun.json()["game"]}
-    await old.ask("/roll", 1, **game)
+    await ask(old, "/roll", 1, **game)
     saved = await old.save(fence(1))
-    await send(old.client, "resume", release(fence(1)))
-    expected = (await old.ask("/roll", 2, **game)).json()
+    expected = (await ask(old, "/roll", 2, **game)).json()
     assert "of-a-person" not in (tmp_path / saved[0] / saved[1].files[0].path).read_text()
 
-    new = Served(tmp_path, Dice())
+    new = ResourceHarness(tmp_path, Dice(), **REPLAY)
     await new.restore(fence(1, 2), *saved)
     again = await new.save(fence(2, 2))  # This saves before the session gets any request.
-    newest = Served(tmp_path, Dice())
+    newest = ResourceHarness(tmp_path, Dice(), **REPLAY)
     await newest.restore(fence(1, 3), *again)
     for server, run in ((new, "2.1"), (newest, "3.2")):
-        if server is new:
-            await send(new.client, "resume", release(fence(2, 2)))
-        answer = await server.ask("/roll", 2, run, authorization="Bearer of-a-person", **game)
+        answer = await ask(server, "/roll", 2, run, authorization="Bearer of-a-person", **game)
         assert answer.headers[wire.REVISION] == "3"
         assert answer.json() == expected
 
@@ -136,15 +93,15 @@ async def test_authorization_and_rollout_headers_are_not_logged() -> None:
 async def test_a_different_response_on_replay_is_logged_and_the_session_starts_over(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
-    old = Served(tmp_path, Dice())
-    assert (await old.ask("/count", 0)).json() == 1
+    old = ResourceHarness(tmp_path, Dice(), **REPLAY)
+    assert (await ask(old, "/count", 0)).json() == 1
     saved = await old.save(fence(1))
-    new = Served(tmp_path, Dice(first=1))
+    new = ResourceHarness(tmp_path, Dice(first=1), **REPLAY)
     await new.restore(fence(1, 2), *saved)
-    refused = await new.ask("/count", 1, "2.1")
+    refused = await ask(new, "/count", 1, "2.1")
     assert code(refused) == (409, wire.REVISION_MISMATCH)
     assert "POST /count, request 1 of 1, returned a different response (HTTP 200)" in caplog.text
-    over = await new.ask("/count", 0, "2.2", **{wire.LINEAGE: "2"})
+    over = await ask(new, "/count", 0, "2.2", **{wire.LINEAGE: "2"})
     assert (over.json(), over.headers[wire.REVISION]) == (3, "1")
 
 
@@ -164,8 +121,8 @@ class Episode:
 async def test_a_restored_session_has_not_aged_by_any_clock(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    old, new = (Served(tmp_path, Episode()) for _ in range(2))  # type: ignore[arg-type]
-    assert (await old.ask("/age", 0)).json() == [0, 0]
+    old, new = (ResourceHarness(tmp_path, Episode(), **REPLAY) for _ in range(2))
+    assert (await ask(old, "/age", 0)).json() == [0, 0]
     saved = await old.save(fence(1))
     shifts_s = {"_wall_us": 1e5, "_now_us": -1e9}  # Simulate another machine, a day later.
     for name, shift_s in shifts_s.items():
@@ -173,7 +130,7 @@ async def test_a_restored_session_has_not_aged_by_any_clock(
         monkeypatch.setattr(request_log, name, lambda now_us=shifted_us: now_us)
     await new.restore(fence(1, 2), *saved)
     for revision in (1, 2):
-        ages = (await new.ask("/age", revision, "2.1")).json()
+        ages = (await ask(new, "/age", revision, "2.1")).json()
         assert ages == [pytest.approx(0, abs=100)] * 2
 
 
@@ -211,14 +168,14 @@ class Handshake:
 
 async def test_with_a_codec_only_the_handshake_is_replayed(tmp_path: Path) -> None:
     marks = {wire.ROLLOUT: "p7_g2", wire.RUN: "1.0", wire.LINEAGE: "0"}
+    numbers = itertools.count(1)
 
-    async def say(server: Served, method: str, **headers: str) -> Any:
-        server.made += 1
-        headers = marks | {wire.REQUEST: f"r{server.made}"} | headers
+    async def say(server: ResourceHarness, method: str, **headers: str) -> Any:
+        headers = marks | {wire.REQUEST: f"r{next(numbers)}"} | headers
         return await server.client.post("/", json={"method": method}, headers=headers)
 
     first, second = Handshake(), Handshake()
-    old = Served(tmp_path, first, mode="export", codec=first)  # type: ignore[arg-type]
+    old = ResourceHarness(tmp_path, first)
     session = (await say(old, "initialize")).headers["mcp-session-id"]
     ids = [(await say(old, "a", **{"mcp-session-id": session})).json()[1] for _ in range(2)]
     assert ids[0] != ids[1]
@@ -226,8 +183,7 @@ async def test_with_a_codec_only_the_handshake_is_replayed(tmp_path: Path) -> No
     line = json.loads((tmp_path / saved[0] / saved[1].files[0].path).read_text())
     assert len(line["requests"]["asked"]) == 1
 
-    new = Served(tmp_path, second, mode="export", codec=second)  # type: ignore[arg-type]
-    new.made = 10
+    new = ResourceHarness(tmp_path, second)
     await new.restore(fence(1, 2), *saved)
     answer = await say(new, "b", **{"mcp-session-id": session, wire.RUN: "2.1"})
     assert answer.json()[0] == "aab"
@@ -250,14 +206,14 @@ async def test_a_failed_session_import_affects_only_its_own_rollout(
                 raise OSError("read-only")
 
     old, picky = Picky(), Picky()
-    served = Served(tmp_path, old, mode="export", codec=old)  # type: ignore[arg-type]
+    served = ResourceHarness(tmp_path, old)
     for rollout, method in (("p1", "bad"), ("p2", "good")):
         old.sessions.add("s")
         marks = {wire.ROLLOUT: rollout, wire.RUN: "1.0", wire.LINEAGE: "0", wire.REQUEST: "r"}
         headers = marks | {"mcp-session-id": "s"}
         await served.client.post("/", json={"method": method}, headers=headers)
     saved = await served.save(fence(1))
-    new = Served(tmp_path, picky, mode="export", codec=picky)  # type: ignore[arg-type]
+    new = ResourceHarness(tmp_path, picky)
     picky.broken = True
     await new.restore(fence(1, 2), *saved)
     picky.broken = False
@@ -273,4 +229,4 @@ async def test_a_failed_session_import_affects_only_its_own_rollout(
 
 def test_replay_mode_rejects_shared_isolation(tmp_path: Path) -> None:
     with pytest.raises(ValueError, match=r"'replay' .* shared"):
-        Served(tmp_path, Dice(), isolation="shared")
+        ResourceHarness(tmp_path, Dice(), isolation="shared", **REPLAY)

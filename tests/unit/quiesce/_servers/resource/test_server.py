@@ -33,43 +33,11 @@ from tests.gym_world import (
     stage,
     until,
 )
-
-
-class Tools:
-    def __init__(self, root: Any, **options: Any) -> None:
-        self.root, self.world = root, GymHarness(root, **options)
-        self.server, self.counter = self.world.resource, self.world.counter
-        self.client = self.world.clients["resource"]
-
-    async def call(
-        self, request: str, expect: int | None = None, path: str = "/add", n: int = 1, **marks: Any
-    ) -> httpx.Response:
-        headers = {
-            wire.ROLLOUT: marks.get("rollout", "p7_g2"),
-            wire.RUN: marks.get("run", "1.0"),
-            wire.LINEAGE: str(marks.get("lineage", 0)),
-            wire.REQUEST: request,
-        }
-        if expect is not None:
-            headers[wire.EXPECT_REVISION] = str(expect)
-        if "chain" in marks:
-            headers[recovery.EXPECT_CHAIN] = marks["chain"]
-        return await self.client.post(path, json={"n": n}, headers=headers)
-
-    async def control(self, operation: str, message: Any) -> wire.Report:
-        return await self.world.ask("resource", operation, message)
-
-    async def held(self, by: Any, **options: Any) -> None:
-        await self.control("prepare", prepare(by, **options))
-        assert (await self.control("drain", drain(by))).quiet
-
-    async def commit(self, by: Any) -> wire.Report:
-        (self.root / folder_of(by)).mkdir()
-        return await self.control("commit", commit(by))
+from tests.harness.resource import ResourceHarness
 
 
 def run(root: Any, main: Any, **options: Any) -> None:
-    asyncio.run(main(Tools(root, **options)))
+    asyncio.run(main(ResourceHarness(root, **options)))
 
 
 def test_a_repeated_request_is_applied_once(tmp_path):
@@ -79,21 +47,21 @@ def test_a_repeated_request_is_applied_once(tmp_path):
         assert (first.json(), first.headers[wire.REVISION]) == ({"count": 1}, "1")
         assert (again.json(), again.headers[wire.REVISION]) == ({"count": 1}, "1")
         assert code(await tools.call("r1", 0, n=5)) == (409, wire.CONFLICT)
-        assert len(tools.counter.applied) == 1
+        assert len(tools.tool.applied) == 1
 
     run(tmp_path, main)
 
 
 def test_a_repeat_of_a_request_in_flight_waits_for_its_response(tmp_path):
     async def main(tools):
-        tools.counter.open.clear()
+        tools.tool.open.clear()
         first = asyncio.create_task(tools.call("r1", 0))
         await until(lambda: tools.server.blockers() == ["p7_g2"])
         first.cancel()  # The mutation continues although its caller has disconnected.
         second = asyncio.create_task(tools.call("r1", 0))
-        tools.counter.open.set()
+        tools.tool.open.set()
         assert (await second).json() == {"count": 1}
-        assert len(tools.counter.applied) == 1
+        assert len(tools.tool.applied) == 1
         assert not tools.server._sessions.entries["p7_g2"].uncertain
 
     run(tmp_path, main)
@@ -109,7 +77,7 @@ def test_a_disconnecting_caller_does_not_interrupt_a_mutation(tmp_path):
             await go.wait()
             await Response("done")(scope, receive, send)
 
-        server = ResourceServer("tools", app, tools.counter, root=tmp_path, token=TOKEN)
+        server = ResourceServer("tools", app, tools.tool, root=tmp_path, token=TOKEN)
         tools.client = control(server)
         # Like some servers, this transport cancels the app when the caller disconnects.
         tools.client._transport = httpx.ASGITransport(server.app)
@@ -126,17 +94,17 @@ def test_a_disconnecting_caller_does_not_interrupt_a_mutation(tmp_path):
 
 def test_a_request_queued_behind_a_newer_run_is_stale(tmp_path):
     async def main(tools):
-        tools.counter.open.clear()
+        tools.tool.open.clear()
         first = asyncio.create_task(tools.call("r1", 0))
         await until(lambda: tools.server.blockers())
         newer = asyncio.create_task(tools.call("r2", 1, run="1.1"))
         await settle()
         older = asyncio.create_task(tools.call("r3"))
         await settle()
-        tools.counter.open.set()
+        tools.tool.open.set()
         assert (await first).status_code == (await newer).status_code == 200
         assert code(await older) == (409, wire.STALE_ATTEMPT)
-        assert len(tools.counter.applied) == 2
+        assert len(tools.tool.applied) == 2
 
     run(tmp_path, main)
 
@@ -151,7 +119,7 @@ def test_callers_of_older_incarnations_are_stale(tmp_path):
         await tools.control("restore", stage(by, "", ()))
         await tools.control("resume", release(by))
         assert code(await tools.call("r1", 0, run="3.0")) == (409, wire.STALE_ATTEMPT)
-        assert tools.counter.applied == []
+        assert tools.tool.applied == []
         assert (await tools.call("r1", 0, run="4.0")).status_code == 200
 
     run(tmp_path, main)
@@ -165,7 +133,7 @@ def test_a_request_that_expects_another_revision_is_refused(tmp_path):
             assert code(answer) == (409, wire.REVISION_MISMATCH)
         assert (await tools.call("r2", 1)).headers[wire.REVISION] == "2"
         assert (await tools.call("r3")).status_code == 200  # This expects no particular revision.
-        assert tools.counter.counts == {"p7_g2": 3}
+        assert tools.tool.counts == {"p7_g2": 3}
 
     run(tmp_path, main)
 
@@ -173,8 +141,13 @@ def test_a_request_that_expects_another_revision_is_refused(tmp_path):
 def test_a_request_that_expects_another_history_at_the_same_revision_is_refused(tmp_path):
     async def main(tools):
         chain = (await tools.call("r1", 0)).headers[recovery.CHAIN]
-        assert code(await tools.call("r2", 1, chain="other")) == (409, wire.REVISION_MISMATCH)
-        assert (await tools.call("r2", 1, chain=chain)).json() == {"count": 2}
+        assert code(await tools.call("r2", 1, headers={recovery.EXPECT_CHAIN: "other"})) == (
+            409,
+            wire.REVISION_MISMATCH,
+        )
+        assert (await tools.call("r2", 1, headers={recovery.EXPECT_CHAIN: chain})).json() == {
+            "count": 2
+        }
 
     run(tmp_path, main)
 
@@ -234,7 +207,7 @@ def test_a_new_session_drops_state_left_by_an_earlier_process(tmp_path):
     """A tool whose database is a file still has the changes made since the snapshot."""
 
     async def main(tools):
-        tools.counter.counts["p7_g2"] = 5
+        tools.tool.counts["p7_g2"] = 5
         assert (await tools.call("r1", 0)).json() == {"count": 1}
 
     run(tmp_path, main)
@@ -275,14 +248,14 @@ def test_with_shared_state_a_failed_mutation_makes_the_commit_fail(tmp_path):
 @pytest.mark.parametrize(("isolation", "quiet"), [("per_session", True), ("shared", False)])
 def test_with_shared_state_a_straggler_cannot_be_left_out(tmp_path, isolation, quiet):
     async def main(tools):
-        tools.counter.open.clear()
+        tools.tool.open.clear()
         call = asyncio.create_task(tools.call("r1", 0))
         await until(lambda: tools.server.blockers())
         by = fence(1)
         await tools.control("prepare", prepare(by, timeout_s=0.0, straggler="start_over"))
         report = await tools.control("drain", drain(by, timeout_s=0.0))
         assert report.quiet == quiet
-        tools.counter.open.set()
+        tools.tool.open.set()
         assert (await call).status_code == 200
         assert (await tools.control("drain", drain(by))).quiet
         assert (await tools.commit(by)).revisions == {"p7_g2": 1}
@@ -332,7 +305,7 @@ def test_a_closed_server_lets_calls_pass_until_it_freezes(tmp_path):
         late = asyncio.create_task(tools.call("r2", 1))
         await settle()
         assert not late.done()
-        assert tools.counter.counts["p7_g2"] == 1
+        assert tools.tool.counts["p7_g2"] == 1
         await tools.control("resume", release(by))
         assert (await late).json() == {"count": 2}
 
@@ -360,7 +333,7 @@ def test_a_queued_call_does_not_start_during_a_hold(tmp_path):
     """The call was queued behind another call of its rollout when the server froze (H7)."""
 
     async def main(tools):
-        tools.counter.open.clear()
+        tools.tool.open.clear()
         first = asyncio.create_task(tools.call("r1", 0))
         await until(lambda: tools.server.blockers())
         second = asyncio.create_task(tools.call("r2", 1))
@@ -368,11 +341,11 @@ def test_a_queued_call_does_not_start_during_a_hold(tmp_path):
         by = fence(1)
         await tools.control("prepare", prepare(by))
         assert not (await tools.control("drain", drain(by, timeout_s=0.0))).quiet
-        tools.counter.open.set()
+        tools.tool.open.set()
         assert (await first).status_code == 200
         assert (await tools.control("drain", drain(by))).quiet
         await settle()
-        assert (second.done(), tools.counter.counts) == (False, {"p7_g2": 1})
+        assert (second.done(), tools.tool.counts) == (False, {"p7_g2": 1})
         await tools.control("resume", release(by))
         assert (await second).json() == {"count": 2}
 
@@ -390,10 +363,10 @@ def test_retiring_a_rollout_waits_for_the_hold_to_end(tmp_path):
             send(tools.client, wire.RETIRE, wire.Retire(incarnation=1, rollouts=("p7_g2",)))
         )
         await settle()
-        assert (retiring.done(), tools.counter.counts) == (False, {"p7_g2": 1})
+        assert (retiring.done(), tools.tool.counts) == (False, {"p7_g2": 1})
         await tools.control("resume", release(by))
         assert (await retiring).status_code == 200
-        assert tools.counter.counts == {}
+        assert tools.tool.counts == {}
 
     run(tmp_path, main)
 
@@ -401,7 +374,7 @@ def test_retiring_a_rollout_waits_for_the_hold_to_end(tmp_path):
 @pytest.mark.parametrize("isolation", ["per_session", "shared"])
 def test_drain_waits_for_calls_that_may_change_what_is_saved(tmp_path, isolation):
     async def main(tools):
-        tools.counter.open.clear()
+        tools.tool.open.clear()
         call = asyncio.create_task(tools.call("r1", 0))
         stock = asyncio.create_task(tools.client.post("/add", json={"n": 1}))
         await until(lambda: tools.server._calls.in_flight and tools.server._calls_without_rollout)
@@ -410,7 +383,7 @@ def test_drain_waits_for_calls_that_may_change_what_is_saved(tmp_path, isolation
         report = await tools.control("drain", drain(by, timeout_s=0.0))
         others = ("calls without a rollout",) * (isolation == "shared")
         assert report.blockers == ("p7_g2", *others)
-        tools.counter.open.set()
+        tools.tool.open.set()
         assert (await tools.control("drain", drain(by))).quiet
         assert (await call).status_code == (await stock).status_code == 200
 
@@ -420,12 +393,12 @@ def test_drain_waits_for_calls_that_may_change_what_is_saved(tmp_path, isolation
 @pytest.mark.parametrize("mode", ["stateless", "restart_only"])
 def test_a_server_that_saves_nothing_drains_without_waiting_for_calls(tmp_path, mode):
     async def main(tools):
-        tools.counter.open.clear()
+        tools.tool.open.clear()
         call = asyncio.create_task(tools.call("r1", 0))
         await settle()
         by = fence(1)
         await tools.held(by)
-        tools.counter.open.set()
+        tools.tool.open.set()
         assert (await call).status_code == 200
         report = await tools.commit(by)
         assert (report.moved, report.revisions) == (False, {})
@@ -440,10 +413,10 @@ def test_a_session_is_saved_again_while_a_call_without_a_rollout_is_in_flight(tm
 
     async def main(tools):
         # The state must be large, because a small one is written by every save anyway.
-        counts, much = tools.counter.counts, "x" * 2 * SMALL_BYTES
-        tools.counter.export_session = lambda rollout: {"count": counts[rollout], "much": much}
+        counts, much = tools.tool.counts, "x" * 2 * SMALL_BYTES
+        tools.tool.export_session = lambda rollout: {"count": counts[rollout], "much": much}
         await tools.call("r1", 0)
-        tools.counter.open.clear()
+        tools.tool.open.clear()
         stock = asyncio.create_task(tools.client.post("/add", json={"n": 1}))
         await until(lambda: tools.server._calls_without_rollout)
         for number, count in enumerate((5, 6), start=1):
@@ -457,7 +430,7 @@ def test_a_session_is_saved_again_while_a_call_without_a_rollout_is_in_flight(tm
             )
             assert saved["state"]["count"] == count
             await tools.control("resume", release(by))
-        tools.counter.open.set()
+        tools.tool.open.set()
         await stock
 
     run(tmp_path, main)
@@ -472,16 +445,16 @@ def test_sessions_and_recorded_responses_are_restored(tmp_path):
         assert report.revisions == {"p7_g2": 1}
         (tmp_path / folder_of(by)).rename(tmp_path / "snapshot_000001-000001")
 
-        new, by = Tools(tmp_path), fence(1, 2)
+        new, by = ResourceHarness(tmp_path), fence(1, 2)
         await new.control("fence", wire.FenceOff(fence=by, lease_s=60, **TIMED))
         await new.control("drain", drain(by))
         staged = await new.control("restore", stage(by, "snapshot_000001-000001", report.files))
         assert staged.revisions == {"p7_g2": 1}
-        assert new.counter.counts == {}  # The session is only staged so far (R1).
+        assert new.tool.counts == {}  # The session is only staged so far (R1).
         await new.control("resume", release(by))
-        assert new.counter.counts == {"p7_g2": 4}
+        assert new.tool.counts == {"p7_g2": 4}
         again = await new.call("r1", 0, n=4, run="2.1")
-        assert (again.json(), new.counter.applied) == ({"count": 4}, [])
+        assert (again.json(), new.tool.applied) == ({"count": 4}, [])
         assert (await new.call("r2", 1, run="2.1")).json() == {"count": 5}
         assert code(await new.call("r2", 1, run="1.0")) == (409, wire.STALE_ATTEMPT)
 
@@ -491,7 +464,7 @@ def test_sessions_and_recorded_responses_are_restored(tmp_path):
 def test_an_export_is_a_copy(tmp_path):
     async def main(tools):
         live = {"count": [1]}
-        tools.counter.export_session = lambda rollout_id: live
+        tools.tool.export_session = lambda rollout_id: live
         await tools.call("r1", 0)
         by = fence(1)
         await tools.held(by)
@@ -507,7 +480,7 @@ def test_an_export_is_a_copy(tmp_path):
 @pytest.mark.parametrize("state", [float("nan"), {1, 2}, object(), {1: 2, "1": 3}])
 def test_a_rollout_is_left_out_if_its_exported_state_is_not_json(tmp_path, caplog, state):
     async def main(tools):
-        tools.counter.export_session = lambda rollout_id: {"boards": [state]}
+        tools.tool.export_session = lambda rollout_id: {"boards": [state]}
         await tools.call("r1", 0)
         by = fence(1)
         await tools.held(by)
@@ -524,7 +497,7 @@ def test_a_missing_or_overlong_request_id_is_rejected(tmp_path):
     async def main(tools):
         assert code(await tools.call("")) == (400, wire.BAD_REQUEST)
         assert code(await tools.call("x" * 201)) == (400, wire.BAD_REQUEST)
-        assert tools.counter.applied == []
+        assert tools.tool.applied == []
 
     run(tmp_path, main)
 
