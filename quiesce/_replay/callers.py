@@ -82,6 +82,7 @@ class QueueUsers:
     Attributes:
         takers: Those that treat it as a pool. A worker that never puts anything back is no taker.
         workers: The subtasks that have taken an item.
+        last_put: The `id` of the subtask that last put something into it, and when.
         sender: The helper that last put something into it.
         sources: That helper's inboxes if it is shared, because it may pass on their work.
     """
@@ -90,8 +91,13 @@ class QueueUsers:
     takers: set[Caller] = field(factory=set)
     had_other_givers: bool = False  # runs that have ended
     workers: weakref.WeakSet[Subtask] = field(factory=weakref.WeakSet)
+    last_put: tuple[int, int] = (0, 0)
     sender: Helper | None = None
     sources: tuple[QueueUsers, ...] = ()
+
+    def note_put(self) -> None:
+        giver = subtasks.current()
+        self.last_put = giver.id if giver else 0, subtasks.now()
 
     def has_work_of_others(self, caller: Caller | None) -> bool:
         return self.had_other_givers or bool(self.givers - self.takers - {caller})

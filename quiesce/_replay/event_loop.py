@@ -34,7 +34,6 @@ from quiesce.storage.journal.unrecorded import CONNECTION, PROCESS, UnrecordedKi
 
 MAX_THREADS = 4096  # shared by all runs of a process, and started on demand
 YIELD_EVERY_BYTES = 1 << 14  # chunk size of a streamed reply; an SDK parses one in about 20 ms
-END_OF_SLEEP = vars(asyncio.futures)["_set_result_unless_cancelled"]
 _ASYNC_PACKAGES = ("asyncio.", "anyio.")
 
 
@@ -87,7 +86,7 @@ class _OfSubtask(asyncio.Future[Any] if TYPE_CHECKING else object):  # type: ign
         # `gather`, `wait` and task groups wait in this way. Other callbacks only clean up.
         module = getattr(getattr(callback, "func", callback), "__module__", None) or ""
         if module.startswith(_ASYNC_PACKAGES):
-            self.subtask.note_wait()
+            self.subtask.note_wait(is_alone=False)
         super().add_done_callback(callback, **options)
 
     def remove_done_callback(self, callback: Any, /) -> int:
@@ -100,7 +99,7 @@ class _OfSubtask(asyncio.Future[Any] if TYPE_CHECKING else object):  # type: ign
             return True
         module = str(sys._getframe(1).f_globals.get("__name__"))
         if not module.startswith((*_ASYNC_PACKAGES, "quiesce.")):
-            subtasks.note_poll(is_sleep=False)
+            self.subtask.note_found_running()
         return False
 
     def result(self) -> Any:
@@ -268,6 +267,8 @@ class RunAwareMixin(asyncio.BaseEventLoop):
             custom.subtask = Subtask("task", parent, weakref.ref(custom), awaited_at=subtasks.now())
             return cast("asyncio.Task[Any]", custom)
         task = RunTask(scheduler.next_number(), parent, coro, loop=self, **options)
+        if subtasks.current() is None:  # A thread makes its calls in this way.
+            parent.stop_pacing()
         if not scheduler.replayed.is_set():
             running = (other for other in scheduler.replay_tasks if not other.done())
             scheduler.replay_tasks = (*running, task)
@@ -289,8 +290,6 @@ class RunAwareMixin(asyncio.BaseEventLoop):
         scheduler = CURRENT.get()
         if scheduler is None:
             return super().call_later(delay, callback, *args, context=context)
-        if callback is END_OF_SLEEP:
-            subtasks.note_poll(is_sleep=True)
         return Timer(scheduler, delay, callback, args, context=context)
 
     def call_soon(  # type: ignore[override]

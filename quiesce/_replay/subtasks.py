@@ -3,9 +3,9 @@
 Everything here is an observation of the run, and times are positions in one sequence of such
 observations. A replay makes them again, so none is saved.
 
-A turn is in doubt if it came after a time limit of whatever had started or awaited its subtask, or
-if that subtask was left alone and its result was never taken. The end of polling counts as such a
-limit, because nothing shows whether it had succeeded.
+A turn is in doubt if a timer has woken whatever started or awaited its subtask, because any timer may
+be a deadline. Only a sleep between the starts of subtasks is exempt, as that of a rate limiter. A turn
+is also in doubt if its subtask was left alone, and its result was never taken.
 """
 
 from __future__ import annotations
@@ -25,7 +25,6 @@ from quiesce._replay.context import CURRENT, STARTING_JOB, SUBTASK, THIS_THREAD
 
 now = itertools.count(1).__next__
 _LOCK_MODULES = ("asyncio.locks", "threading", "anyio._backends._asyncio")
-MIN_POLLS = 2  # A single sleep is a delay, as between the starts of tasks.
 
 
 @define(eq=False)
@@ -39,8 +38,13 @@ class Subtask:
         last_turn_began_at: When the call of their latest turn was made.
         timed_out_at: When a time limit of its own last expired.
         slept_at: When it last woke from a sleep, which may have been a wait for a descendant.
-        polls: Its sleeps, and checks in vain after one, since it last did anything else.
-        stopped_polling_at: When it last went on to something else after polling.
+        timer_at: When any timer last fired, of its own or of a helper that has waited for it.
+        woken_at: The last such time after which it has executed.
+        gave_up_at: The last such time that did more than pace the starts of its children.
+        newest: Its last child, unless it has made a call since.
+        paced_at: Its parent's `woken_at`, if that lies between a sibling's start and its own.
+        assigned_at: When its parent queued the item that it last took, if it was idle then.
+        had_callbacks: In a thread's own loop, whether anything has waited for its task.
         checked_at: When it was last found to be unfinished.
         awaited_at: When a wait for it last began.
         waiter: The last subtask other than its parent that has waited for it.
@@ -63,8 +67,13 @@ class Subtask:
     last_turn_began_at: int = 0
     timed_out_at: int = 0
     slept_at: int = 0
-    polls: int = 0
-    stopped_polling_at: int = 0
+    timer_at: int = 0
+    woken_at: int = 0
+    gave_up_at: int = 0
+    newest: weakref.ref[Subtask] | None = None
+    paced_at: int = 0
+    assigned_at: int = 0
+    had_callbacks: bool = False
     checked_at: int = 0
     awaited_at: int = 0
     waiter: Subtask | None = None
@@ -76,8 +85,14 @@ class Subtask:
     ended_ns: int = 0
 
     def __attrs_post_init__(self) -> None:
-        if self.parent is not None:
-            self.parent.stop_polling(self.id)
+        if (parent := self.parent) is None:
+            return
+        sibling = parent.newest and parent.newest()
+        if sibling is None or (sibling.awaited_at and not sibling.is_running):
+            parent.stop_pacing()
+        elif parent.woken_at > sibling.id:
+            self.paced_at = parent.woken_at
+        parent.newest = weakref.ref(self)
 
     def lineage(self) -> Iterator[Subtask]:
         """Yield this subtask and its ancestors, ending with the agent's own task."""
@@ -116,9 +131,18 @@ class Subtask:
     @property
     def is_late(self) -> bool:
         """Whether a timed wait that may have been for this subtask has expired."""
-        waiters = filter(None, (self.parent, self.waiter))
-        limits = (max(each.timed_out_at, each.stopped_polling_at) for each in waiters)
-        return self.is_cut_off or any(at > self.id for at in limits)
+        return self.is_cut_off or any(
+            each.timed_out_at > self.id or each.deadline_at > max(self.id, self.assigned_at)
+            for each in filter(None, (self.parent, self.waiter))
+        )
+
+    @property
+    def deadline_at(self) -> int:
+        """When it was last woken by a timer that may have been a deadline."""
+        child = self.newest and self.newest()
+        # A loop that paces its starts may also sleep after the last one.
+        is_pacing = child is not None and (child.paced_at or child.id > self.woken_at)
+        return self.gave_up_at if is_pacing else self.woken_at
 
     @property
     def is_passed_over(self) -> bool:
@@ -126,27 +150,49 @@ class Subtask:
         has_slept = self.parent is not None and self.parent.slept_at > self.id
         return self.checked_at > self.awaited_at or (has_slept and not self.awaited_at)
 
-    def stop_polling(self, at: int) -> None:
-        """Note that this subtask makes a call, starts another, or begins a blocking wait."""
-        if self.polls >= MIN_POLLS:
-            self.stopped_polling_at = at
-        self.polls = 0
+    def note_resumed(self) -> None:
+        """Note that this subtask executes, and so may act on a timer that has fired."""
+        if self.timer_at > self.woken_at:
+            child = self.newest and self.newest()
+            if child is None or self.woken_at > child.id:
+                self.gave_up_at = self.timer_at
+            self.woken_at = self.timer_at
+
+    def stop_pacing(self) -> None:
+        """Count its timers so far as deadlines, because it does more than start subtasks."""
+        self.gave_up_at = self.woken_at = self.timer_at
+        self.newest = None
+
+    def pass_timer_to(self, other: Subtask | None) -> None:
+        """Note that this subtask wakes another. If it makes no calls, it may be that one's timer."""
+        at = max(self.timer_at, self.timed_out_at)
+        if at and other is not None and not self.has_called and other.root is self.root:
+            other.timer_at = max(other.timer_at, at)
 
     def note_end(self) -> None:
         self.has_ended = True
+        self.pass_timer_to(self.parent)
         if self.kind == "job" and self.parent is not None and not self.has_called:
             # It may have done nothing but wait on its parent's behalf.
             self.parent.timed_out_at = max(self.parent.timed_out_at, self.timed_out_at)
 
-    def note_wait(self) -> None:
-        """Note that the caller begins to wait for this subtask's end."""
+    def note_wait(self, *, is_alone: bool = True) -> None:
+        """Note that the caller begins to wait for this subtask's end, alone or among others."""
         if (waiter := current() or SUBTASK.get()) is not None:
             self.awaited_at = now()
             self.is_unread = False
-            if self.is_running:
-                waiter.stop_polling(self.awaited_at)
+            if is_alone:  # It may be the fallback for those that began before the sleep.
+                waiter.gave_up_at = max(waiter.gave_up_at, self.paced_at)
             if waiter is not self.parent:
                 self.waiter = waiter
+
+    def note_found_running(self) -> None:
+        """Note that the caller finds this subtask unfinished, which after a timer is a deadline."""
+        checker = current()
+        if checker and checker.timer_at > self.id and self not in checker.lineage():
+            checker.stop_pacing()
+            if checker is not self.parent:
+                self.waiter = checker
 
     def note_wait_in_vain(self) -> None:
         self.checked_at = now()
@@ -189,16 +235,12 @@ def note_timeout() -> None:
         subtask.timed_out_at = now()
 
 
-def note_poll(*, is_sleep: bool) -> None:
-    """Note that the executing code sleeps, or finds a subtask unfinished."""
-    if (subtask := current()) is not None and (is_sleep or subtask.polls):
-        subtask.polls += 1
-
-
-def note_blocking() -> None:
-    """Note that the executing code begins to wait for another thread."""
+def note_resumed(*, has_slept: bool = False) -> None:
+    """Note that the executing code continues after a blocking wait."""
     if (subtask := current()) is not None:
-        subtask.stop_polling(now())
+        if has_slept:
+            subtask.timer_at = now()
+        subtask.note_resumed()
 
 
 def note_sending(channel: Any) -> None:
@@ -297,7 +339,7 @@ class Subtasks:
 
     def begin_call(self, number: int, *, is_for_model: bool) -> None:
         subtask = self.executing()
-        subtask.stop_polling(now())
+        subtask.stop_pacing()
         self._open[number] = subtask, now()
         self._model_calls += is_for_model
         for each in subtask.lineage():

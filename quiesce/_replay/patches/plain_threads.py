@@ -163,7 +163,7 @@ def _is_alive(real: Any) -> Any:
         if (subtask := subtask_of(self)) is not None and subtasks.current() is not None:
             if alive:
                 subtask.note_wait_in_vain()
-                subtasks.note_poll(is_sleep=False)
+                subtask.note_found_running()
             else:
                 subtask.note_result_taken()
         return alive
@@ -239,6 +239,7 @@ def _note_put(channel: Any) -> None:
         return
     subtasks.note_sending(channel)
     users = _USERS.setdefault(channel, QueueUsers())
+    users.note_put()
     if helper is None:
         _add_user(users, users.givers, caller)
     elif users in helper.inboxes or caller in users.takers:
@@ -287,6 +288,9 @@ def _note_inbox(channel: Any, users: QueueUsers) -> None:
     subtasks.note_receiving(channel)
     if (taker := subtasks.current()) is None or taker.parent is None:
         return
+    giver_id, put_at = users.last_put
+    if giver_id == taker.parent.id and not taker.open_calls:
+        taker.assigned_at = put_at
     # `wait_for` takes the item in a task of its own, and `to_thread` in a job.
     for each in (taker,) if taker.kind == "thread" else (taker, taker.parent):
         if each.parent is not None and users not in each.inboxes:
@@ -301,6 +305,7 @@ def _put_async(real: Any) -> Any:
         if (caller := callers.LIVE.get(CURRENT.get())) is not None:
             subtasks.note_sending(self)
             users = _USERS.setdefault(self, QueueUsers())
+            users.note_put()
             _add_user(users, users.givers, caller)
 
     return put_nowait

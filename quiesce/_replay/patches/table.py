@@ -130,7 +130,7 @@ PATCHES = (
         },
     ),
     PatchGroup(
-        "Polling is told from a single sleep, and an alarm interrupts both (H27, H28, W77).",
+        "A sleep may be a deadline, and an alarm interrupts it (H27, H28, W77).",
         {"time": "sleep"},
     ),
     PatchGroup(
@@ -158,7 +158,7 @@ PATCHES = (
         {"os": "killpg"},
     ),
     PatchGroup(
-        "Callbacks show whose code runs (L19), and the time limits of a thread's own loop (W77).",
+        "Callbacks show whose code runs (L19), and which tasks a timer wakes (W77).",
         {"asyncio.Handle": "_run"},
     ),
     PatchGroup(

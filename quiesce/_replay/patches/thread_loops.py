@@ -1,6 +1,6 @@
-"""Notes who starts the tasks of a thread's own event loop, and whose time limits expire (W77).
+"""Notes which tasks a timer wakes, and who starts those of a thread's own event loop (W77).
 
-Each task names itself in its context, of which its timers, callbacks and children get a copy.
+There each task names itself in its context, of which its timers, callbacks and children get a copy.
 """
 
 from __future__ import annotations
@@ -10,7 +10,7 @@ from typing import Any
 
 from quiesce._replay import subtasks
 from quiesce._replay.context import SUBTASK
-from quiesce._replay.event_loop import END_OF_SLEEP, RunAwareMixin
+from quiesce._replay.event_loop import RunAwareMixin
 from quiesce._replay.run_clock import TIME_LIMITS
 from quiesce._replay.subtasks import Subtask
 
@@ -19,40 +19,53 @@ def follow_callbacks(real: Any) -> Any:
     """Wrap `asyncio.Handle._run`."""
 
     def run(handle: Any) -> None:
-        if isinstance(handle._loop, RunAwareMixin):
-            real(handle)
-            return
+        is_threads_loop = not isinstance(handle._loop, RunAwareMixin)
         task: Any = getattr(handle._callback, "__self__", None)
         context = handle._context
         subtask = None
-        if isinstance(task, asyncio.Task) and not isinstance(handle, asyncio.TimerHandle):
-            subtask = context.run(_enter, task)
-        elif (setter := context.get(SUBTASK)) is not None:
-            _note_callback(handle, setter)
+        if isinstance(handle, asyncio.TimerHandle):
+            setter = context.get(SUBTASK) if is_threads_loop else getattr(handle, "setter", None)
+            if setter is not None:
+                setter.timer_at = subtasks.now()
+        elif isinstance(task, asyncio.Task):
+            subtask = context.run(_enter, task) if is_threads_loop else getattr(task, "subtask", None)
+        if is_threads_loop and (setter := context.get(SUBTASK)) and _ends_wait_in_vain(handle):
+            _note_timeout(setter)
+        if subtask is None or not subtask.timer_at:
+            real(handle)
+            return
+        subtask.note_resumed()
+        ready = getattr(handle._loop, "_ready", ())
+        scheduled_before = len(ready)
         real(handle)
-        if subtask is not None and subtask.polls and not _is_asleep(task):
-            subtask.stop_polling(subtasks.now())
+        for at in range(scheduled_before, len(ready)):
+            woken = getattr(ready[at]._callback, "__self__", None)
+            if isinstance(woken, asyncio.Task):
+                subtask.pass_timer_to(getattr(woken, "subtask", None))
+        if task.done() and not task.cancelled():
+            subtask.pass_timer_to(subtask.parent)
 
     return run
 
 
-def _enter(task: asyncio.Task[Any]) -> Subtask | None:
+def _enter(task: Any) -> Subtask | None:
     subtask = subtasks.of_threads_task(task)
     if subtask is not SUBTASK.get():
         SUBTASK.set(subtask)
+    if subtask is not None and (task._callbacks or subtask.had_callbacks):
+        # It has lost a race if nothing waits for it any more.
+        subtask.had_callbacks = True
+        subtask.is_unread = bool(subtask.turns) and not task._callbacks
     return subtask
 
 
-def _note_callback(handle: Any, setter: Subtask) -> None:
-    if handle._callback is END_OF_SLEEP:
-        setter.polls += 1
-    elif _ends_wait_in_vain(handle):
-        setter.timed_out_at = subtasks.now()
-        task: Any
-        for task in asyncio.all_tasks():
-            waiters = (context.get(SUBTASK) for _, context in task._callbacks or ())
-            if hasattr(task, "subtask") and setter in waiters:
-                task.subtask.waiter = setter
+def _note_timeout(setter: Subtask) -> None:
+    setter.timed_out_at = subtasks.now()
+    task: Any
+    for task in asyncio.all_tasks():
+        waiters = (context.get(SUBTASK) for _, context in task._callbacks or ())
+        if hasattr(task, "subtask") and setter in waiters:
+            task.subtask.waiter = setter
 
 
 def _ends_wait_in_vain(handle: Any) -> bool:
@@ -61,8 +74,3 @@ def _ends_wait_in_vain(handle: Any) -> bool:
     if isinstance(handle, asyncio.TimerHandle):
         return name in TIME_LIMITS
     return name == "_outer_done_callback" and handle._args[0].cancelled()
-
-
-def _is_asleep(task: Any) -> bool:
-    sleeps = (timer for timer in task.get_loop()._scheduled if timer._callback is END_OF_SLEEP)
-    return any(timer._args[0] is task._fut_waiter for timer in sleeps)

@@ -58,17 +58,19 @@ def _allocate_lock() -> Any:
 class _WaitersLock:
     def __init__(self, *, is_sliced: bool) -> None:
         subtasks.note_receiver(self)
+        self._waiter = subtasks.current()
         self._is_sliced = is_sliced
         self._lock = threading.Lock()
         self._waker: thread_time.WorkEnd | None = None
 
     def release(self) -> None:
         self._waker = thread_time.as_waker()
+        if (waker := subtasks.current()) is not None:
+            waker.pass_timer_to(self._waiter)
         self._lock.release()
 
     def acquire(self, blocking: bool = True, timeout: float = math.inf) -> bool:
         limit_s = timeout if blocking else 0.0
-        subtasks.note_blocking()
         if (job := THIS_THREAD.job) is not None:
             job.time.begin_wait()
         if self._is_sliced:
@@ -77,6 +79,7 @@ class _WaitersLock:
             is_acquired = self._lock.acquire(timeout=-1 if limit_s == math.inf else limit_s)
         if job is not None:
             job.time.end_wait(self._waker)
+        subtasks.note_resumed()
         if not is_acquired and limit_s > 0:  # A pool checks for an idle thread without waiting.
             subtasks.note_timeout()
         return is_acquired
@@ -89,8 +92,6 @@ def _join(real: Any) -> Any:
             return not self.is_alive()  # This also notes how the wait has ended.
 
         note_join(self)
-        if subtask_of(self) is None:  # It may be a pool's.
-            subtasks.note_blocking()
         if (job := THIS_THREAD.job) is not None:
             job.time.begin_wait()
         if has_thread_alarm() or scope_on_loop():
@@ -103,6 +104,7 @@ def _join(real: Any) -> Any:
                 job.time.resume(joined.ended_ns)
             elif has_ended and job.children:  # It may be the thread of their pool.
                 job.time.resume(max(child.subtask.ended_ns for child in job.children))
+        subtasks.note_resumed()
         if not has_ended:
             subtasks.note_timeout()
             if (subtask := subtask_of(self)) is not None:
@@ -113,13 +115,13 @@ def _join(real: Any) -> Any:
 
 def _sleep(real: Any) -> Any:
     def sleep(seconds: float, /) -> None:
-        caller = waiting_frame(sys._getframe())
-        if caller.f_globals is not vars(subprocess):  # That polls only for its process.
-            subtasks.note_poll(is_sleep=True)
         if has_thread_alarm() and seconds > TICK_S:
             _wait(lambda timeout: real(timeout), seconds)  # noqa: PLW0108
         else:
             real(seconds)
+        # `subprocess` polls only for its process.
+        if waiting_frame(sys._getframe()).f_globals is not vars(subprocess):
+            subtasks.note_resumed(has_slept=True)
 
     return sleep
 

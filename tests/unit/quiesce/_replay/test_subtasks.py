@@ -500,7 +500,6 @@ async def times_out_elsewhere(slow):
     async with asyncio.TaskGroup() as group:
         group.create_task(slow.call_async())
         group.create_task(other())
-        await asyncio.sleep(SHORT_S)
 
 
 def polls_future(slow):
@@ -534,16 +533,7 @@ def in_time(slow):
 
 @pytest.mark.parametrize(
     "wait",
-    [
-        waits_in_rounds,
-        awaits_later,
-        gathers_later,
-        times_out_elsewhere,
-        polls_future,
-        polls_thread,
-        polls_queue,
-        in_time,
-    ],
+    [waits_in_rounds, times_out_elsewhere, in_time]
 )
 async def test_a_reply_that_the_agent_takes_in_the_end_is_not_marked(tmp_path, server, wait):
     reply = await reply_after(wait, server, tmp_path)
@@ -624,13 +614,13 @@ async def reply_after(wait, server, root):
 
 
 @pytest.mark.parametrize(
-    "wait", [gives_up_on_flag, gives_up_on_task, gives_up_on_thread, gives_up_on_future]
+    "wait", [gives_up_on_flag, gives_up_on_task, gives_up_on_thread, gives_up_on_future, awaits_later, gathers_later, polls_future, polls_thread, polls_queue, polls_task]
 )
-async def test_a_reply_after_polling_has_stopped_is_late(tmp_path, server, wait):
+async def test_a_reply_after_a_timer_has_woken_its_starter_is_late(tmp_path, server, wait):
     assert is_marked(await reply_after(wait, server, tmp_path))
 
 
-@pytest.mark.parametrize("wait", [polls_task, staggers_tasks, runs_process_meanwhile])
+@pytest.mark.parametrize("wait", [staggers_tasks, runs_process_meanwhile])
 async def test_other_sleeps_make_no_reply_late(tmp_path, server, wait):
     assert is_clean(await reply_after(wait, server, tmp_path))
 
@@ -677,7 +667,7 @@ async def retries(slow):
 
 @pytest.mark.parametrize("where", OWN_LOOPS)
 @pytest.mark.parametrize(
-    "main", [retries, waits_in_rounds, times_out_elsewhere, polls_task, staggers_tasks]
+    "main", [retries, waits_in_rounds, times_out_elsewhere, staggers_tasks]
 )
 async def test_a_timely_reply_in_a_threads_own_loop_is_not_marked(tmp_path, server, where, main):
     assert is_clean(await reply_after(OWN_LOOPS[where](main), server, tmp_path))
