@@ -4,7 +4,8 @@ A plain thread gets nothing of the run that starts it, because it may outlive th
 others. It acts for the run only during a call, and only while nothing shows that it is shared.
 
 A run fails if it is known to lack a call, or if a subtask that may serve others has given it turns.
-A call of unknown origin fails the runs that have none of their own, and marks the others.
+A call of unknown origin fails the runs that have none of their own, and marks the others. A run that
+returns without any model call may have used another's through memory, so both are marked.
 """
 
 from __future__ import annotations
@@ -43,6 +44,8 @@ RAW_CONNECTION = "over a connection that quiesce cannot record"
 # A subtask that has delivered its result gets this many rounds of the event loop to end.
 GRACE_ROUNDS = 500
 GRACE_PAUSE_S = 0.002  # in each of them, for another thread
+# A result waits this long for runs that have yet to call the model, and may end without doing so.
+FOLLOWER_PAUSES_S = (0.002, 0.008, 0.04, 0.05, 0.1, 0.1, 0.2)
 _GENERATING_ROUTE = re.compile(r"/(completions|responses|messages|generate)/?$")
 
 
@@ -57,6 +60,8 @@ class Caller:
         missed: How it made a model call that is not among its turns, if it did.
         suspected: How a model call was made that may have been for it, if one was.
         is_uncertain: Whether its turns are in doubt for a reason that never fails it.
+        has_outlived_turn: Whether a run has ended that had a turn while this one made no model call.
+        was_follower: Whether it has returned without a model call, beside another run's turn.
         unreached: The models to which it could not connect and why, by `messages_key`.
         child_mark: The value of `_CHILD_MARK` when it first used a forked process.
     """
@@ -68,6 +73,8 @@ class Caller:
     missed: str | None = None
     suspected: str | None = None
     is_uncertain: bool = False
+    has_outlived_turn: bool = False
+    was_follower: bool = False
     child_mark: bytes | None = None
     # Unlike empty sets, empty dicts give the garbage collector no work (H20).
     helpers: dict[Helper, None] = field(factory=dict)
@@ -137,12 +144,13 @@ STEP = Caller(lambda: None, lambda _: False)  # all steps and tools, whose calls
 HELPER: ContextVar[Helper | None] = ContextVar("quiesce_helper", default=None)
 _IN_STEP = ContextVar("quiesce_in_unrecorded_step", default=False)
 LIVE: dict[Any, Caller] = {}  # by scheduler
+_WITHOUT_CALL: dict[Any, Caller] = {}  # the live runs that were not yet seen to call the model
 # Forked processes share this memory, and change it when they call the model.
 _CHILD_MARK = mmap.mmap(-1, 8)
 
 
 def begin(run: Any, is_model: Callable[[httpx.URL], bool]) -> None:
-    LIVE[run] = Caller(weakref.ref(run), is_model)
+    LIVE[run] = _WITHOUT_CALL[run] = Caller(weakref.ref(run), is_model)
 
 
 class Attribution(NamedTuple):
@@ -151,10 +159,12 @@ class Attribution(NamedTuple):
     Attributes:
         error: Why its rollout fails if tokens are needed, or None.
         is_uncertain: Whether it may lack a turn, or have one that it did not use.
+        followers: The live runs that may have used its turns, for `has_led`.
     """
 
     error: str | None
     is_uncertain: bool
+    followers: tuple[Caller, ...]
 
 
 async def let_subtasks_end(run: Any) -> None:
@@ -174,6 +184,10 @@ def end(run: Any, *, has_failed: bool) -> Attribution:
     caller = LIVE[run]
     _judge_subtasks(run, has_failed=has_failed)
     _look_for_services_of_peers(run)
+    _WITHOUT_CALL.pop(run, None)
+    if not (has_failed or run.subtasks.has_called_model):
+        _look_for_leaders(run)
+    followers = _possible_followers(run)
     run.subtasks.allow_retries()
     for helper in caller.helpers.copy():
         subtask = helper.subtask
@@ -193,9 +207,9 @@ def end(run: Any, *, has_failed: bool) -> Attribution:
     own = run.subtasks
     how = caller.missed or (None if own.has_called_model else caller.suspected)
     has_doubt = caller.is_uncertain or own.has_served_peer or own.has_unread_reply
-    is_uncertain = bool(has_doubt or caller.missed or caller.suspected)
+    is_uncertain = bool(has_doubt or own.has_reply_of_peer or caller.missed or caller.suspected)
     if how is None:
-        return Attribution(None, is_uncertain)
+        return Attribution(None, is_uncertain, followers)
     error = (
         f"UncapturedModelCall: The model was called {how}, so this rollout's tokens may "
         "be incomplete or another's. Call it with a Python HTTP client, from the agent's own task "
@@ -203,7 +217,47 @@ def end(run: Any, *, has_failed: bool) -> Attribution:
         "the agent returns. If the call is not to be trained on, like a health check, "
         "make it inside a `quiesce.gym.step`, or set `allow_uncaptured` in `agent_options`."
     )
-    return Attribution(error, is_uncertain)
+    return Attribution(error, is_uncertain, followers)
+
+
+def _look_for_leaders(run: Any) -> None:
+    """Mark a run that returns without a model call, and all that had a turn while it waited."""
+    if not _may_have_received(run):
+        return
+    caller = LIVE[run]
+    leaders = [it for peer, it in LIVE.copy().items() if _may_depend_on(run, peer.subtasks.root)]
+    if leaders or caller.has_outlived_turn:
+        caller.was_follower = True
+        for each in (caller, *leaders):
+            each.is_uncertain = True
+
+
+def _possible_followers(run: Any) -> tuple[Caller, ...]:
+    """Return the live runs that may have used a turn of this one instead of making their own."""
+    followers = []
+    for peer, other in _WITHOUT_CALL.copy().items():
+        if peer.subtasks.root.turns:
+            _WITHOUT_CALL.pop(peer, None)
+        elif _may_depend_on(peer, run.subtasks.root):
+            other.has_outlived_turn = True
+            if _may_have_received(peer):
+                followers.append(other)
+    return tuple(followers)
+
+
+def _may_have_received(run: Any) -> bool:
+    """Return whether a run has been woken from outside, or may poll or wait in a thread."""
+    return bool(run.wake_ups or run.subtasks.may_wait_unseen or run.unrepeatable)
+
+
+async def has_led(followers: tuple[Caller, ...]) -> bool:
+    """Return whether one of these runs soon returns without a model call of its own."""
+    for pause_s in FOLLOWER_PAUSES_S:
+        runs = (each.run() for each in followers)
+        if not any(run in LIVE and not run.subtasks.has_called_model for run in runs):
+            break
+        await asyncio.sleep(pause_s)
+    return any(each.was_follower for each in followers)
 
 
 def _possible_services(run: Any) -> list[Subtask]:

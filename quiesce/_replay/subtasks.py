@@ -290,7 +290,8 @@ def note_answer(waits: Iterable[Any], value: Any = None) -> None:
             continue
         if not (peer.has_called_model and _is_scores(value)):
             own.has_served_peer = True
-            peer.was_served_by_peer = True
+            peer.has_reply_of_peer = True
+            peer.was_served_by_peer |= not hasattr(wait, "quiesce_only_marks")
 
 
 def _is_scores(value: Any, depth: int = 4) -> bool:
@@ -309,10 +310,14 @@ class Subtasks:
         with_turns: Those that have received a turn, except the agent's own task.
         has_called_model: Whether the run has made a model call that was, or could become, a turn.
         has_served_peer: Whether it has passed another run a value that may be a model's reply.
-        was_served_by_peer: Whether it has received such a value.
+        has_reply_of_peer: Whether it has received such a value.
+        was_served_by_peer: Whether that counts as a call of unknown origin, which may fail it.
+        may_wait_unseen: Whether it has slept or used a thread, where no wake-up shows a wait.
         permits: For an evaluation in a pause, the futures of its waits for locks and semaphores.
     """
 
+    has_reply_of_peer = False
+    may_wait_unseen = False
     permits: list[asyncio.Future[Any]] | None = None
 
     def __init__(self) -> None:

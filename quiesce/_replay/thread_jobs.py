@@ -319,6 +319,7 @@ class ThreadJobs:
         name = f"{where} {self._names[where]}"
         number = _job_number(name)
         subtask = Subtask("job", self._run.subtasks.executing())
+        self._run.subtasks.may_wait_unseen = True
         sources = self._run.new_clock_and_random(name)
         starter = parent.time.clock if parent else self._run.clock.main
         time = ThreadTime(sources.clock, self._run.clock, starter)

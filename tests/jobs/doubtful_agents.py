@@ -1,8 +1,10 @@
 """Agents whose turns may be unread or another rollout's, and ordinary ones that resemble them."""
 
 import asyncio
+import queue
 import threading
 import time
+from collections import defaultdict
 from concurrent.futures import ThreadPoolExecutor
 
 from tests.jobs.sharing_agents import chat, chat_blocking
@@ -176,4 +178,53 @@ TIMELY = {
 async def wait_for_reply(task):
     main = (LATE | TIMELY)[task["way"]]
     await (asyncio.to_thread(asyncio.run, main()) if task["in_thread"] else main())
+    return 1
+
+
+class Batch:
+    """Carries a reply from the first member of a pair to the second."""
+
+    def __init__(self):
+        self.has_follower = False
+        self.replies = []
+        self.condition = asyncio.Condition()
+        self.queue = queue.SimpleQueue()
+
+    async def lead(self):
+        while not self.has_follower:
+            await poll()
+        await asyncio.sleep(0.3)
+        self.replies.append(f"reply {await chat('for both')}")
+        self.queue.put(self.replies[0])
+        async with self.condition:
+            self.condition.notify()
+
+    async def by_polling(self):
+        while not self.replies:
+            await poll()
+
+    async def by_condition(self):
+        async with self.condition:
+            await self.condition.wait_for(lambda: self.replies)
+
+    async def by_queue(self):
+        await asyncio.to_thread(self.queue.get)
+
+    async def by_nothing(self):
+        pass
+
+
+BATCHES = defaultdict(Batch)
+
+
+async def share_reply(task):
+    batch = BATCHES[task["name"]]
+    if task["generation"] == 0:
+        await (asyncio.create_task(batch.lead()) if task.get("in_worker") else batch.lead())
+        await asyncio.sleep(task.get("stays_s", 0))
+        return 1
+    batch.has_follower = True
+    await getattr(batch, f"by_{task['way']}")()
+    if task.get("calls"):
+        await chat("own")
     return 1

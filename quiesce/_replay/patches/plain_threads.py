@@ -18,6 +18,7 @@ from collections.abc import Callable, Iterator
 from concurrent.futures import Future, ProcessPoolExecutor
 from contextvars import Context
 from multiprocessing.pool import Pool, ThreadPool
+from types import SimpleNamespace
 from typing import Any
 
 import httpx
@@ -33,6 +34,7 @@ from quiesce._replay.thread_jobs import ThreadJob
 # The threads of these modules serve every run. Their items of work are followed instead.
 _POOL_MODULES = ("concurrent.futures.", "multiprocessing.", "anyio._backends.", "asyncio.unix_")
 _USERS = weakref.WeakKeyDictionary[Any, QueueUsers]()  # by queue
+_GETTERS = weakref.WeakKeyDictionary[Any, list[Any]]()  # the waits at each `SimpleQueue`
 _URL = re.compile(r"https?://[^\s'\"\\]+")
 
 
@@ -205,6 +207,8 @@ def _put(real: Any) -> Any:
         _note_put(self)
         if isinstance(self, queue.Queue):
             _note_item(self, vars(self.not_empty)["_waiters"], args)
+        else:
+            _note_item(self, _GETTERS.get(self), args[:1])
         return real(self, *args, **options)
 
     return put
@@ -255,11 +259,18 @@ def _note_put(channel: Any) -> None:
 
 def _get(real: Any) -> Any:
     def take(self: Any, *args: Any, **options: Any) -> Any:
+        is_watched = isinstance(self, queue.SimpleQueue) and CURRENT.get() is not None
+        if is_watched:
+            subtasks.note_receiver(wait := SimpleNamespace(quiesce_only_marks=True))
+            _GETTERS.setdefault(self, []).append(wait)
         try:
             item = real(self, *args, **options)
         except queue.Empty:
             subtasks.note_timeout()
             raise
+        finally:
+            if is_watched:
+                _GETTERS[self].remove(wait)
         if not sys._getframe(1).f_globals.get("__name__", "").startswith(_POOL_MODULES):
             _note_get(self)
         return item

@@ -13,6 +13,7 @@ from quiesce._replay.blocking import is_held
 from quiesce._replay.clock_and_random import wall_us
 from quiesce._replay.event_loop import make_run_aware
 from quiesce._replay.fast_forward import FastForward
+from quiesce._replay.callers import Caller
 from quiesce._replay.scheduler import Scheduler
 from quiesce._replay.thread_clock import ClockKind
 from quiesce._replay.work_time import HoldTimes
@@ -60,6 +61,7 @@ class LoopRun(ServerRun):
         messages: The `messages_key` of each call to any model, from the first that failed (W88).
         has_recorded_key: Whether a key that was refused has come from a step or a session.
         unreached: By such a key, why a call failed before it could be recorded.
+        followers: Once its loop has ended, the runs that may have used its turns (W77).
         judging: The tasks that find out whether its cancelled calls have met an outage (W94).
         may_leave_replay: Whether a replay that differs may continue as a rerun (H40).
         group: The name of its group, if that may have shared the memory of an earlier process.
@@ -94,6 +96,7 @@ class LoopRun(ServerRun):
         self.saved_calls = None
         self.has_recorded_key = False
         self.unreached: dict[int, str] = {}
+        self.followers: tuple[Caller, ...] = ()
         self.messages: dict[int, int] = {}
         if salt:
             self.saved_calls = SavedCalls(

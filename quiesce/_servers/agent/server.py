@@ -294,6 +294,7 @@ class AgentServerCore(RunServer[LoopRun]):
             has_failed = error is not None
         finally:
             verdict = callers.end(run.scheduler, has_failed=has_failed)
+        run.followers = verdict.followers
         if self._trials is not None:
             self._trials.check_replies(run)
         if verdict.error is not None and not self._settings.allow_uncaptured:
@@ -310,6 +311,8 @@ class AgentServerCore(RunServer[LoopRun]):
         """Withhold a result that a server's failure has shaped, or report an outage (W50)."""
         result, error = ending
         self._waits.review(run, error)
+        if run.followers and await callers.has_led(run.followers) and not run.over:
+            run.note_doubt(wire.UNCERTAIN_TURNS)
         if run.over:
             return ending
         if run.journal.unreplayed and error is None:
