@@ -27,6 +27,8 @@ TOOL_WORK: ContextVar[Any] = ContextVar("quiesce_tool_work", default=None)
 STEP_GENERATORS: ContextVar[Any] = ContextVar("quiesce_step_generators", default=None)
 # In a recorded step, the Scheduler of its run.
 STEP_OF: ContextVar[Any] = ContextVar("quiesce_step_of", default=None)
+# In a recorded step, a counter of its sleeps.
+STEP_SLEEPS: ContextVar[Any] = ContextVar("quiesce_step_sleeps", default=None)
 # Whether work that is submitted to a thread pool stays in that session. WebSocket handlers set it.
 SESSION_IN_POOLS: ContextVar[bool] = ContextVar("quiesce_session_in_pools", default=False)
 # In a resource server, the thread pool futures that the current call has submitted.

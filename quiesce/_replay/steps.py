@@ -12,6 +12,7 @@ import asyncio
 import functools
 import hashlib
 import inspect
+import itertools
 import json
 import threading
 from collections.abc import Awaitable, Callable
@@ -28,6 +29,7 @@ from quiesce._replay.context import (
     CURRENT,
     STEP_GENERATORS,
     STEP_OF,
+    STEP_SLEEPS,
     current_run,
 )
 from quiesce._replay.seeding import SeededGenerators
@@ -264,6 +266,7 @@ def context_of_step(seeded: SeededGenerators | None, number: int) -> Context:
     """Return the context of a step, which shares only the seeded generators with its run."""
     context = context_outside_runs()
     context.run(STEP_OF.set, CURRENT.get())
+    context.run(STEP_SLEEPS.set, itertools.count())
     if seeded is not None and not seeded.is_single_stream:
         context.run(STEP_GENERATORS.set, (seeded, f"step {number}"))
     return context

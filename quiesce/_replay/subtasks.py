@@ -21,7 +21,7 @@ from typing import Any, Literal
 
 from attrs import define, field
 
-from quiesce._replay.context import CURRENT, STARTING_JOB, SUBTASK, THIS_THREAD
+from quiesce._replay.context import CURRENT, STARTING_JOB, STEP_OF, STEP_SLEEPS, SUBTASK, THIS_THREAD
 
 now = itertools.count(1).__next__
 _LOCK_MODULES = ("asyncio.locks", "threading", "anyio._backends._asyncio")
@@ -231,8 +231,17 @@ def _of(job: Any) -> Subtask | None:
 
 def note_timeout() -> None:
     """Note that a time limit of the executing code has expired."""
+    note_timer_of_step(is_limit=True)
     if (subtask := current()) is not None:
         subtask.timed_out_at = now()
+
+
+def note_timer_of_step(*, is_limit: bool) -> None:
+    """Note if a step is executing, and may give up a wait. Its first sleep is taken to be work."""
+    if (run := STEP_OF.get()) is not None:
+        sleeps = STEP_SLEEPS.get()
+        if is_limit or (sleeps is not None and next(sleeps)):
+            run.subtasks.has_waited_in_step = True
 
 
 def note_resumed(*, has_slept: bool = False) -> None:
@@ -241,6 +250,8 @@ def note_resumed(*, has_slept: bool = False) -> None:
         if has_slept:
             subtask.timer_at = now()
         subtask.note_resumed()
+    if has_slept and (run := CURRENT.get()) is not None:
+        run.subtasks.timer_at = now()
 
 
 def note_sending(channel: Any) -> None:
@@ -313,11 +324,15 @@ class Subtasks:
         has_reply_of_peer: Whether it has received such a value.
         was_served_by_peer: Whether that counts as a call of unknown origin, which may fail it.
         may_wait_unseen: Whether it has slept or used a thread, where no wake-up shows a wait.
+        has_waited_in_step: Whether one of its steps has polled, or met a time limit (H42).
+        timer_at: When a timer or a sleep last ended in any of them.
         permits: For an evaluation in a pause, the futures of its waits for locks and semaphores.
     """
 
     has_reply_of_peer = False
     may_wait_unseen = False
+    has_waited_in_step = False
+    timer_at = 0
     permits: list[asyncio.Future[Any]] | None = None
 
     def __init__(self) -> None:

@@ -170,6 +170,38 @@ async def hand_over(task):
     return 0
 
 
+async def give_up(task):
+    """The last member waits briefly for the others' answers, beside a rollout that works."""
+    way = task["way"]
+    meeting = MEETINGS[way]
+
+    async def poll():
+        for _ in range(0 if meeting.is_full() else 40):
+            await asyncio.sleep(0.05)
+
+    async def wait():
+        await meeting.event.wait()
+
+    waits = {
+        "polling": poll,
+        "step polls": step(poll),
+        "step times out": lambda: asyncio.to_thread(step(lambda: meeting.thread_event.wait(1))),
+        "step is cancelled": lambda: asyncio.wait_for(step(wait)(), 1),
+        "step waits": step(wait),
+        "works": lambda: step(asyncio.sleep)(4),
+    }
+    if way != "step waits":
+        append(task["effects"], way)
+    meeting.answers.append(await chat(f"answer {way} {task['generation']}"))
+    if meeting.is_full():
+        meeting.event.set()
+        meeting.thread_event.set()
+    if task["generation"] == SIZE - 1:
+        with contextlib.suppress(TimeoutError):
+            await waits[way]()
+    return len(meeting.answers)
+
+
 async def hang(task):
     await chat(f"rank hang {task['generation']}")
     if task["generation"] == SIZE - 1:

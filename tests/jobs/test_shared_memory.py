@@ -214,6 +214,19 @@ async def test_a_group_that_shares_nothing_keeps_its_results(new_job, model, tmp
     assert not model.repeated
 
 
+async def test_a_wait_in_a_step_or_beside_work_is_answered_or_marked(new_job, model, tmp_path):
+    in_vain = ["polling", "step polls", "step times out", "step is cancelled"]
+    ways = [*in_vain, "step waits", "works"]
+    tasks = [{"way": way, "effects": str(tmp_path / "effects")} for way in ways]
+    agent = sharing_agents.give_up
+    hold(model, "answer")
+    await interrupt(new_job(agent=agent), model, lambda job: job.play(1, tasks), len(tasks))
+    async with new_job(agent=agent, timeout_s=20) as job:
+        groups = await job.play(1, tasks)
+    ends = [(last.reward, last.uncertain_times) for *_, last in groups]
+    assert ends == [(1, True)] * len(in_vain) + [(SIZE, False), (1, False)]
+
+
 async def test_a_member_that_hangs_again_in_a_new_group_times_out(new_job, model, tmp_path):
     tasks = [{"way": "event", "effects": str(tmp_path / "effects")}]
     agent = sharing_agents.wait_alone

@@ -9,7 +9,7 @@ import asyncio
 from typing import Any
 
 from quiesce._replay import subtasks
-from quiesce._replay.context import SUBTASK
+from quiesce._replay.context import CURRENT, STEP_OF, SUBTASK
 from quiesce._replay.event_loop import RunAwareMixin
 from quiesce._replay.run_clock import TIME_LIMITS
 from quiesce._replay.subtasks import Subtask
@@ -27,6 +27,10 @@ def follow_callbacks(real: Any) -> Any:
             setter = context.get(SUBTASK) if is_threads_loop else getattr(handle, "setter", None)
             if setter is not None:
                 setter.timer_at = subtasks.now()
+            if (scheduler := context.get(CURRENT)) is not None:
+                scheduler.subtasks.timer_at = subtasks.now()
+            elif context.get(STEP_OF) is not None:
+                context.run(subtasks.note_timer_of_step, is_limit=_ends_wait_in_vain(handle))
         elif isinstance(task, asyncio.Task):
             subtask = context.run(_enter, task) if is_threads_loop else getattr(task, "subtask", None)
         if is_threads_loop and (setter := context.get(SUBTASK)) and _ends_wait_in_vain(handle):

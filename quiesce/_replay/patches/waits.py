@@ -19,7 +19,7 @@ from typing import Any
 from quiesce._replay import subtasks, thread_time
 from quiesce._replay.alarms import TICK_S, has_thread_alarm
 from quiesce._replay.blocking import scope_on_loop, serve_threads
-from quiesce._replay.context import THIS_THREAD
+from quiesce._replay.context import STEP_OF, THIS_THREAD
 from quiesce._replay.patches.plain_threads import note_join, subtask_of
 from quiesce._replay.patches.replacing import replace
 from quiesce._replay.thread_probe import waiting_frame
@@ -46,7 +46,7 @@ def install_for_alarms() -> None:
 
 def _allocate_lock() -> Any:
     is_sliced = bool(has_thread_alarm() or scope_on_loop())
-    is_watched = is_sliced or THIS_THREAD.job is not None
+    is_watched = is_sliced or THIS_THREAD.job is not None or STEP_OF.get() is not None
     if is_watched and sys._getframe(1).f_code is threading.Condition.wait.__code__:
         # A thread starts without the event loop, and a pool holds a global lock meanwhile.
         caller = sys._getframe(2).f_back
@@ -122,6 +122,7 @@ def _sleep(real: Any) -> Any:
         # `subprocess` polls only for its process.
         if waiting_frame(sys._getframe()).f_globals is not vars(subprocess):
             subtasks.note_resumed(has_slept=True)
+            subtasks.note_timer_of_step(is_limit=False)
 
     return sleep
 

@@ -14,7 +14,7 @@ from collections.abc import Callable
 from contextvars import Context
 from functools import cache
 from time import process_time, thread_time  # the real ones: patches leave this package alone
-from typing import Any
+from typing import Any, Literal
 
 from attrs import define
 
@@ -27,6 +27,7 @@ from quiesce._servers.agent.runs import LoopRun
 from quiesce.fsm.ports.outcome import Refused
 from quiesce.participants.gym.protocol import wire
 from quiesce.participants.gym.protocol.ends import TIMEOUT, RunError
+from quiesce.storage.journal.journal import STEP
 from quiesce.storage.journal.saved_calls import has_replayed_step
 from quiesce.storage.journal.unrecorded import CONNECTION, side_effect
 
@@ -86,11 +87,13 @@ class WaitingGroup:
         finished: The members that have finished, as far as the trainer has said.
         has_met: Whether the journal of a finished member shows a wake-up by another run.
         ask_after_s: How long a wait must be for the next request. A result may be on its way.
+        in_steps_s: For how long its members have been in steps, which may hide a wait.
     """
 
     finished: tuple[str, ...] = ()
     has_met: bool = False
     ask_after_s: float = 0.0
+    in_steps_s: float = 0.0
 
 
 class MemoryWaits:
@@ -109,7 +112,7 @@ class MemoryWaits:
         self._on_stuck = on_stuck
         self._runs: dict[LoopRun, _Wait | None] = {}
         self._groups: dict[str, WaitingGroup] = {}
-        self._executed = OrderedDict[str, bool]()  # False for a partner that is incomplete
+        self._executed = OrderedDict[str, Literal["live", "incomplete", "replayed"]]()
         self._requests: dict[str, asyncio.Future[str]] = {}  # by rollout
         self._checking: asyncio.Task[None] | None = None
         self._deadlock_s = 0.0
@@ -120,7 +123,7 @@ class MemoryWaits:
         self._deadlock_s = 0.0
         if run.during_pause:
             run.scheduler.subtasks.permits = []
-        self._executed[run.rollout_id] = not isinstance(run, PartnerRun)
+        self._executed[run.rollout_id] = "incomplete" if isinstance(run, PartnerRun) else "live"
         if run.sharing is not None:
             self._groups.setdefault(run.group, WaitingGroup(run.sharing.finished))
         if len(self._executed) > MAX_REMEMBERED:
@@ -132,7 +135,7 @@ class MemoryWaits:
         self._runs.pop(run, None)
 
     def note_replayed(self, partner: PartnerRun) -> None:
-        self._executed[partner.rollout_id] = True
+        self._executed[partner.rollout_id] = "replayed"
 
     def has_executed(self, rollout_id: str) -> bool:
         return rollout_id in self._executed
@@ -162,6 +165,10 @@ class MemoryWaits:
 
     def review(self, run: LoopRun, error: RunError | None) -> None:
         """Cancel a run whose code has ended, if a wait that quiesce caused has shaped its end."""
+        # Even a member that is replayed skips its steps, and so what they had shared.
+        is_incomplete = self._finished_members(run) - {"live"}
+        if is_incomplete and not run.over and _has_waited_in_step(run, error):
+            run.note_doubt(wire.UNCERTAIN_TIMES)
         if (wait := self._runs.get(run)) is None:
             return
         self._note_expiry(run, wait)
@@ -204,6 +211,8 @@ class MemoryWaits:
             self._deadlock_s += passed_s
         asks_wider = self._deadlock_s - passed_s < ASK_WIDER_S <= self._deadlock_s
         for run, wait in waits.items():
+            if wait is None and self._lacks_member(run):
+                self._ask_for_step(run, passed_s)
             if wait is None or run.over:
                 continue
             if isinstance(run, PartnerRun):
@@ -275,6 +284,19 @@ class MemoryWaits:
                 self._start_over(run.group)
             else:  # An agent that shares nothing looks the same when it backs off.
                 run.note_doubt(wire.UNCERTAIN_TIMES)
+        elif has_gone_on and wait.waited_s and run.scheduler.subtasks.timer_at > wait.checked_at:
+            # Nothing shows whether its last poll has succeeded.
+            if self._lacks_member(run):
+                run.note_doubt(wire.UNCERTAIN_TIMES)
+
+    def _ask_for_step(self, run: LoopRun, passed_s: float) -> None:
+        """Request a group's finished members once, if a step lasts so long that it may need them."""
+        group = self.group(run.group)
+        transport = run.scheduler.transport
+        if transport and transport.has_steps_in_flight and not group.ask_after_s:
+            group.in_steps_s += passed_s
+            if group.in_steps_s >= ASK_WIDER_S and self._ask(run, wire.NEEDS_PARTNERS):
+                group.ask_after_s = ASK_WIDER_S / 2
 
     def _ask(self, run: LoopRun, code: str) -> bool:
         asking = self._requests.pop(run.rollout_id, None)
@@ -285,7 +307,12 @@ class MemoryWaits:
     # -- whose fault it is -----------------------------------------------------------------------
 
     def _lacks_member(self, run: LoopRun) -> bool:
-        return bool(run.group) and not all(map(self._executed.get, self.group(run.group).finished))
+        return "incomplete" in self._finished_members(run)
+
+    def _finished_members(self, run: LoopRun) -> set[str]:
+        """Return the ways in which this process has executed the finished members of its group."""
+        finished = self.group(run.group).finished if run.group else ()
+        return {self._executed.get(member, "incomplete") for member in finished}
 
     def _has_shared(self, run: LoopRun) -> bool:
         """Return whether a wake-up shows that a run or its finished members share memory."""
@@ -350,6 +377,14 @@ def _needs_checks(run: LoopRun) -> bool:
     return not run.over and bool(
         run.group or run.during_pause or not run.scheduler.replayed.is_set()
     )
+
+
+def _has_waited_in_step(run: LoopRun, error: RunError | None) -> bool:
+    """Return whether a step has polled, or was ended by a time limit inside or around it."""
+    steps = (entry for entry in run.journal.record().entries if entry.server == STEP)
+    is_timeout = error is not None and error.kind == TIMEOUT
+    was_cut_off = any(each.abandoned or (is_timeout and each.outcome is None) for each in steps)
+    return was_cut_off or run.scheduler.subtasks.has_waited_in_step
 
 
 def _waits_for_permit(run: Scheduler) -> bool:
