@@ -4,8 +4,8 @@ A plain thread gets nothing of the run that starts it, because it may outlive th
 others. It acts for the run only during a call, and only while nothing shows that it is shared.
 
 A run fails if it is known to lack a call, or if a subtask that may serve others has given it turns.
-A call of unknown origin fails the runs that have none of their own, and marks the others. A run that
-returns without any model call may have used another's through memory, so both are marked.
+A call of unknown origin fails the runs that have none of their own, and marks the others. A run
+that returns without any model call may have used another's through memory, so both are marked.
 """
 
 from __future__ import annotations
@@ -60,7 +60,7 @@ class Caller:
         missed: How it made a model call that is not among its turns, if it did.
         suspected: How a model call was made that may have been for it, if one was.
         is_uncertain: Whether its turns are in doubt for a reason that never fails it.
-        has_outlived_turn: Whether a run has ended that had a turn while this one made no model call.
+        has_outlived_turn: Whether a run has ended that had a turn before this one's first call.
         was_follower: Whether it has returned without a model call, beside another run's turn.
         unreached: The models to which it could not connect and why, by `messages_key`.
         child_mark: The value of `_CHILD_MARK` when it first used a forked process.

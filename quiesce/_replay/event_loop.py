@@ -87,7 +87,7 @@ class _OfSubtask(asyncio.Future[Any] if TYPE_CHECKING else object):  # type: ign
         # `gather`, `wait` and task groups wait in this way. Other callbacks only clean up.
         module = getattr(getattr(callback, "func", callback), "__module__", None) or ""
         if module.startswith(_ASYNC_PACKAGES):
-            self.subtask.note_wait(is_alone=False)
+            self.subtask.note_wait(callback)
         super().add_done_callback(callback, **options)
 
     def remove_done_callback(self, callback: Any, /) -> int:

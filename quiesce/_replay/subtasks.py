@@ -3,9 +3,9 @@
 Everything here is an observation of the run, and times are positions in one sequence of such
 observations. A replay makes them again, so none is saved.
 
-A turn is in doubt if a timer has woken whatever started or awaited its subtask, because any timer may
-be a deadline. Only a sleep between the starts of subtasks is exempt, as that of a rate limiter. A turn
-is also in doubt if its subtask was left alone, and its result was never taken.
+A turn is in doubt if a timer has woken whatever started or awaited its subtask, because any timer
+may be a deadline. Only a sleep between the starts of subtasks is exempt, as that of a rate limiter.
+A turn is also in doubt if its subtask was left alone, and its result was never taken.
 """
 
 from __future__ import annotations
@@ -21,7 +21,14 @@ from typing import Any, Literal
 
 from attrs import define, field
 
-from quiesce._replay.context import CURRENT, STARTING_JOB, STEP_OF, STEP_SLEEPS, SUBTASK, THIS_THREAD
+from quiesce._replay.context import (
+    CURRENT,
+    STARTING_JOB,
+    STEP_OF,
+    STEP_SLEEPS,
+    SUBTASK,
+    THIS_THREAD,
+)
 
 now = itertools.count(1).__next__
 _LOCK_MODULES = ("asyncio.locks", "threading", "anyio._backends._asyncio")
@@ -41,7 +48,9 @@ class Subtask:
         timer_at: When any timer last fired, of its own or of a helper that has waited for it.
         woken_at: The last such time after which it has executed.
         gave_up_at: The last such time that did more than pace the starts of its children.
-        newest: Its last child, unless it has made a call since.
+        last_child: The `id` of its last child, or 0 if it has made a call since.
+        last_awaited: The `id` of its last child that was awaited other than by a task group.
+        is_pacing: Whether its last child has a `paced_at`.
         paced_at: Its parent's `woken_at`, if that lies between a sibling's start and its own.
         assigned_at: When its parent queued the item that it last took, if it was idle then.
         had_callbacks: In a thread's own loop, whether anything has waited for its task.
@@ -70,7 +79,9 @@ class Subtask:
     timer_at: int = 0
     woken_at: int = 0
     gave_up_at: int = 0
-    newest: weakref.ref[Subtask] | None = None
+    last_child: int = 0
+    last_awaited: int = 0
+    is_pacing: bool = False
     paced_at: int = 0
     assigned_at: int = 0
     had_callbacks: bool = False
@@ -87,12 +98,12 @@ class Subtask:
     def __attrs_post_init__(self) -> None:
         if (parent := self.parent) is None:
             return
-        sibling = parent.newest and parent.newest()
-        if sibling is None or (sibling.awaited_at and not sibling.is_running):
+        if parent.last_child <= parent.last_awaited:
             parent.stop_pacing()
-        elif parent.woken_at > sibling.id:
+        elif parent.woken_at > parent.last_child:
             self.paced_at = parent.woken_at
-        parent.newest = weakref.ref(self)
+        parent.last_child = self.id
+        parent.is_pacing = bool(self.paced_at)
 
     def lineage(self) -> Iterator[Subtask]:
         """Yield this subtask and its ancestors, ending with the agent's own task."""
@@ -139,10 +150,9 @@ class Subtask:
     @property
     def deadline_at(self) -> int:
         """When it was last woken by a timer that may have been a deadline."""
-        child = self.newest and self.newest()
         # A loop that paces its starts may also sleep after the last one.
-        is_pacing = child is not None and (child.paced_at or child.id > self.woken_at)
-        return self.gave_up_at if is_pacing else self.woken_at
+        is_exempt = self.is_pacing or self.last_child > self.woken_at
+        return self.gave_up_at if is_exempt else self.woken_at
 
     @property
     def is_passed_over(self) -> bool:
@@ -153,18 +163,17 @@ class Subtask:
     def note_resumed(self) -> None:
         """Note that this subtask executes, and so may act on a timer that has fired."""
         if self.timer_at > self.woken_at:
-            child = self.newest and self.newest()
-            if child is None or self.woken_at > child.id:
+            if self.woken_at >= self.last_child:
                 self.gave_up_at = self.timer_at
             self.woken_at = self.timer_at
 
     def stop_pacing(self) -> None:
         """Count its timers so far as deadlines, because it does more than start subtasks."""
         self.gave_up_at = self.woken_at = self.timer_at
-        self.newest = None
+        self.last_child = 0
 
     def pass_timer_to(self, other: Subtask | None) -> None:
-        """Note that this subtask wakes another. If it makes no calls, it may be that one's timer."""
+        """Note that this subtask wakes another. Without calls, it may be that one's timer."""
         at = max(self.timer_at, self.timed_out_at)
         if at and other is not None and not self.has_called and other.root is self.root:
             other.timer_at = max(other.timer_at, at)
@@ -176,15 +185,21 @@ class Subtask:
             # It may have done nothing but wait on its parent's behalf.
             self.parent.timed_out_at = max(self.parent.timed_out_at, self.timed_out_at)
 
-    def note_wait(self, *, is_alone: bool = True) -> None:
-        """Note that the caller begins to wait for this subtask's end, alone or among others."""
+    def note_wait(self, callback: Any = None) -> None:
+        """Note that the caller begins to wait for this subtask's end, perhaps with a callback."""
         if (waiter := current() or SUBTASK.get()) is not None:
             self.awaited_at = now()
             self.is_unread = False
-            if is_alone:  # It may be the fallback for those that began before the sleep.
+            self.note_callback(callback)
+            if callback is None:  # It may be the fallback for those that began before the sleep.
                 waiter.gave_up_at = max(waiter.gave_up_at, self.paced_at)
             if waiter is not self.parent:
                 self.waiter = waiter
+
+    def note_callback(self, callback: Any) -> None:
+        """Note what waits for it. A task group does so from the start, without blocking."""
+        if self.parent and not getattr(callback, "__qualname__", "").startswith("TaskGroup."):
+            self.parent.last_awaited = max(self.parent.last_awaited, self.id)
 
     def note_found_running(self) -> None:
         """Note that the caller finds this subtask unfinished, which after a timer is a deadline."""

@@ -70,6 +70,12 @@ def drains_after(deadline):
     return main
 
 
+async def is_late_in_second_turn():
+    await asyncio.create_task(chat("first"))
+    await asyncio.sleep(SHORT_S)
+    await drains_after(DEADLINES["sleep"])()
+
+
 async def leaves_loser():
     async def lose():
         await chat_after(may_call)
@@ -118,9 +124,9 @@ async def limits_in_tasks():
 async def paces_starts():
     may_call = asyncio.Event()
     async with asyncio.TaskGroup() as group:
-        for _ in range(3):
+        for is_slow in (True, False, True):
             await asyncio.sleep(SHORT_S)
-            group.create_task(chat_after(may_call))
+            group.create_task(chat_after(may_call) if is_slow else asyncio.sleep(0))
         may_call.set()
 
 
@@ -164,6 +170,7 @@ async def sleeps_beside_call():
 
 
 LATE = {name: drains_after(deadline) for name, deadline in DEADLINES.items()} | {
+    "second turn": is_late_in_second_turn,
     "loser": leaves_loser,
     "time.sleep": joins_after(lambda _: time.sleep(SHORT_S)),
     "Timer": joins_after(by_timer_thread),

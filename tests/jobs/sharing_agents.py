@@ -184,6 +184,7 @@ async def give_up(task):
 
     waits = {
         "polling": poll,
+        "thread polls": lambda: asyncio.to_thread(lambda: [time.sleep(0.05) for _ in range(40)]),
         "step polls": step(poll),
         "step times out": lambda: asyncio.to_thread(step(lambda: meeting.thread_event.wait(1))),
         "step is cancelled": lambda: asyncio.wait_for(step(wait)(), 1),

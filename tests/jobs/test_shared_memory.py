@@ -215,7 +215,7 @@ async def test_a_group_that_shares_nothing_keeps_its_results(new_job, model, tmp
 
 
 async def test_a_wait_in_a_step_or_beside_work_is_answered_or_marked(new_job, model, tmp_path):
-    in_vain = ["polling", "step polls", "step times out", "step is cancelled"]
+    in_vain = ["polling", "thread polls", "step polls", "step times out", "step is cancelled"]
     ways = [*in_vain, "step waits", "works"]
     tasks = [{"way": way, "effects": str(tmp_path / "effects")} for way in ways]
     agent = sharing_agents.give_up

@@ -32,7 +32,9 @@ def follow_callbacks(real: Any) -> Any:
             elif context.get(STEP_OF) is not None:
                 context.run(subtasks.note_timer_of_step, is_limit=_ends_wait_in_vain(handle))
         elif isinstance(task, asyncio.Task):
-            subtask = context.run(_enter, task) if is_threads_loop else getattr(task, "subtask", None)
+            subtask = (
+                context.run(_enter, task) if is_threads_loop else getattr(task, "subtask", None)
+            )
         if is_threads_loop and (setter := context.get(SUBTASK)) and _ends_wait_in_vain(handle):
             _note_timeout(setter)
         if subtask is None or not subtask.timer_at:
@@ -60,6 +62,8 @@ def _enter(task: Any) -> Subtask | None:
         # It has lost a race if nothing waits for it any more.
         subtask.had_callbacks = True
         subtask.is_unread = bool(subtask.turns) and not task._callbacks
+        for callback, _ in task._callbacks or ():
+            subtask.note_callback(callback)
     return subtask
 
 

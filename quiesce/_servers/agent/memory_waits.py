@@ -277,6 +277,7 @@ class MemoryWaits:
         # Nothing can have answered the polls of a run that leaves a deadlock by itself.
         has_gone_on = wait.calls != run.scheduler.calls_made or (run.work and run.work.done())
         has_given_up = has_gone_on and min(self._deadlock_s, wait.waited_s) >= MIN_POLLING_S
+        has_polled = wait.waited_s and run.scheduler.subtasks.timer_at > wait.checked_at
         if has_expired and self._lacks_paused_run(run):
             self._end_wait(run)
         elif (has_expired or has_given_up) and self._lacks_member(run):
@@ -284,13 +285,11 @@ class MemoryWaits:
                 self._start_over(run.group)
             else:  # An agent that shares nothing looks the same when it backs off.
                 run.note_doubt(wire.UNCERTAIN_TIMES)
-        elif has_gone_on and wait.waited_s and run.scheduler.subtasks.timer_at > wait.checked_at:
-            # Nothing shows whether its last poll has succeeded.
-            if self._lacks_member(run):
-                run.note_doubt(wire.UNCERTAIN_TIMES)
+        elif has_gone_on and has_polled and self._lacks_member(run):
+            run.note_doubt(wire.UNCERTAIN_TIMES)  # Nothing shows whether its last poll succeeded.
 
     def _ask_for_step(self, run: LoopRun, passed_s: float) -> None:
-        """Request a group's finished members once, if a step lasts so long that it may need them."""
+        """Request a group's finished members once, because a long step may need them."""
         group = self.group(run.group)
         transport = run.scheduler.transport
         if transport and transport.has_steps_in_flight and not group.ask_after_s:

@@ -10,10 +10,10 @@ from functools import cache, partial
 import httpx
 
 from quiesce._replay.blocking import is_held
+from quiesce._replay.callers import Caller
 from quiesce._replay.clock_and_random import wall_us
 from quiesce._replay.event_loop import make_run_aware
 from quiesce._replay.fast_forward import FastForward
-from quiesce._replay.callers import Caller
 from quiesce._replay.scheduler import Scheduler
 from quiesce._replay.thread_clock import ClockKind
 from quiesce._replay.work_time import HoldTimes

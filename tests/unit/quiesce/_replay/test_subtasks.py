@@ -531,10 +531,7 @@ def in_time(slow):
     in_thread(slow.call)
 
 
-@pytest.mark.parametrize(
-    "wait",
-    [waits_in_rounds, times_out_elsewhere, in_time]
-)
+@pytest.mark.parametrize("wait", [waits_in_rounds, times_out_elsewhere, in_time])
 async def test_a_reply_that_the_agent_takes_in_the_end_is_not_marked(tmp_path, server, wait):
     reply = await reply_after(wait, server, tmp_path)
     assert is_clean(reply)
@@ -614,7 +611,19 @@ async def reply_after(wait, server, root):
 
 
 @pytest.mark.parametrize(
-    "wait", [gives_up_on_flag, gives_up_on_task, gives_up_on_thread, gives_up_on_future, awaits_later, gathers_later, polls_future, polls_thread, polls_queue, polls_task]
+    "wait",
+    [
+        gives_up_on_flag,
+        gives_up_on_task,
+        gives_up_on_thread,
+        gives_up_on_future,
+        awaits_later,
+        gathers_later,
+        polls_future,
+        polls_thread,
+        polls_queue,
+        polls_task,
+    ],
 )
 async def test_a_reply_after_a_timer_has_woken_its_starter_is_late(tmp_path, server, wait):
     assert is_marked(await reply_after(wait, server, tmp_path))
@@ -666,9 +675,7 @@ async def retries(slow):
 
 
 @pytest.mark.parametrize("where", OWN_LOOPS)
-@pytest.mark.parametrize(
-    "main", [retries, waits_in_rounds, times_out_elsewhere, staggers_tasks]
-)
+@pytest.mark.parametrize("main", [retries, waits_in_rounds, times_out_elsewhere, staggers_tasks])
 async def test_a_timely_reply_in_a_threads_own_loop_is_not_marked(tmp_path, server, where, main):
     assert is_clean(await reply_after(OWN_LOOPS[where](main), server, tmp_path))
 
