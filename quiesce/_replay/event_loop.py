@@ -34,7 +34,7 @@ from quiesce.storage.journal.unrecorded import CONNECTION, PROCESS, UnrecordedKi
 
 MAX_THREADS = 4096  # shared by all runs of a process, and started on demand
 YIELD_EVERY_BYTES = 1 << 14  # chunk size of a streamed reply; an SDK parses one in about 20 ms
-_END_OF_SLEEP = vars(asyncio.futures)["_set_result_unless_cancelled"]
+END_OF_SLEEP = vars(asyncio.futures)["_set_result_unless_cancelled"]
 _ASYNC_PACKAGES = ("asyncio.", "anyio.")
 
 
@@ -291,7 +291,7 @@ class RunAwareMixin(asyncio.BaseEventLoop):
         scheduler = CURRENT.get()
         if scheduler is None:
             return super().call_later(delay, callback, *args, context=context)
-        scheduler.subtasks.may_wait_unseen |= callback is _END_OF_SLEEP
+        scheduler.subtasks.may_wait_unseen |= callback is END_OF_SLEEP
         return Timer(scheduler, delay, callback, args, context=context)
 
     def call_soon(  # type: ignore[override]

@@ -45,7 +45,7 @@ class Subtask:
         last_turn_began_at: When the call of their latest turn was made.
         timed_out_at: When a time limit of its own last expired.
         slept_at: When it last woke from a sleep, which may have been a wait for a descendant.
-        timer_at: When any timer last fired, of its own or of a helper that has waited for it.
+        timer_at: When a timer last fired for it, or for a helper that has waited on its behalf.
         woken_at: The last such time after which it has executed.
         gave_up_at: The last such time that did more than pace the starts of its children.
         last_child: The `id` of its last child, or 0 if it has made a call since.

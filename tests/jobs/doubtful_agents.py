@@ -117,6 +117,7 @@ async def limits_in_tasks():
         await chat("limited")
         await poll()
 
+    asyncio.get_running_loop().call_later(SHORT_S, list)  # as a limiter does for other rollouts
     for each in asyncio.as_completed([limited(number) for number in range(4)]):
         await each
 
@@ -125,7 +126,8 @@ async def paces_starts():
     may_call = asyncio.Event()
     async with asyncio.TaskGroup() as group:
         for is_slow in (True, False, True):
-            await asyncio.sleep(SHORT_S)
+            await by_callback(None)
+            await by_callback(None)  # A limiter finds that another rollout has taken the permit.
             group.create_task(chat_after(may_call) if is_slow else asyncio.sleep(0))
         may_call.set()
 

@@ -10,7 +10,7 @@ from typing import Any
 
 from quiesce._replay import subtasks
 from quiesce._replay.context import CURRENT, STEP_OF, SUBTASK
-from quiesce._replay.event_loop import RunAwareMixin
+from quiesce._replay.event_loop import END_OF_SLEEP, RunAwareMixin
 from quiesce._replay.run_clock import TIME_LIMITS
 from quiesce._replay.subtasks import Subtask
 
@@ -20,38 +20,60 @@ def follow_callbacks(real: Any) -> Any:
 
     def run(handle: Any) -> None:
         is_threads_loop = not isinstance(handle._loop, RunAwareMixin)
-        task: Any = getattr(handle._callback, "__self__", None)
         context = handle._context
-        subtask = None
+        setter = context.get(SUBTASK) if is_threads_loop else getattr(handle, "setter", None)
+        if is_threads_loop and setter is not None and _ends_wait_in_vain(handle):
+            _note_timeout(setter)
         if isinstance(handle, asyncio.TimerHandle):
-            setter = context.get(SUBTASK) if is_threads_loop else getattr(handle, "setter", None)
-            if setter is not None:
-                setter.timer_at = subtasks.now()
             if (scheduler := context.get(CURRENT)) is not None:
                 scheduler.subtasks.timer_at = subtasks.now()
             elif context.get(STEP_OF) is not None:
                 context.run(subtasks.note_timer_of_step, is_limit=_ends_wait_in_vain(handle))
-        elif isinstance(task, asyncio.Task):
+            if setter is None:
+                real(handle)
+            else:
+                _run_timer(real, handle, setter)
+            return
+        task: Any = getattr(handle._callback, "__self__", None)
+        subtask = None
+        if isinstance(task, asyncio.Task):
             subtask = (
                 context.run(_enter, task) if is_threads_loop else getattr(task, "subtask", None)
             )
-        if is_threads_loop and (setter := context.get(SUBTASK)) and _ends_wait_in_vain(handle):
-            _note_timeout(setter)
         if subtask is None or not subtask.timer_at:
             real(handle)
             return
         subtask.note_resumed()
-        ready = getattr(handle._loop, "_ready", ())
-        scheduled_before = len(ready)
-        real(handle)
-        for at in range(scheduled_before, len(ready)):
-            woken = getattr(ready[at]._callback, "__self__", None)
-            if isinstance(woken, asyncio.Task):
-                subtask.pass_timer_to(getattr(woken, "subtask", None))
+        for callback in _scheduled_by(real, handle):
+            subtask.pass_timer_to(_woken_by(callback))
         if task.done() and not task.cancelled():
             subtask.pass_timer_to(subtask.parent)
 
     return run
+
+
+def _run_timer(real: Any, handle: Any, setter: Subtask) -> None:
+    """Run a timer, and note whom it wakes. A shared rate limiter sets timers for other tasks."""
+    is_sleep = handle._callback is END_OF_SLEEP
+    for callback in _scheduled_by(real, handle):
+        is_wait = getattr(callback, "__module__", None) == "asyncio.tasks"
+        woken = _woken_by(callback) or (setter if is_wait else None)
+        # Such a limiter may also wake a task several times for one permit.
+        if woken is not None and (is_sleep or not 0 < woken.last_child < woken.woken_at):
+            woken.timer_at = subtasks.now()
+
+
+def _scheduled_by(real: Any, handle: Any) -> list[Any]:
+    """Run a handle, and return the callbacks that it has made ready."""
+    ready = getattr(handle._loop, "_ready", ())
+    before = len(ready)
+    real(handle)
+    return [ready[at]._callback for at in range(before, len(ready))]
+
+
+def _woken_by(callback: Any) -> Subtask | None:
+    task = getattr(callback, "__self__", None)
+    return getattr(task, "subtask", None) if isinstance(task, asyncio.Task) else None
 
 
 def _enter(task: Any) -> Subtask | None:
