@@ -11,7 +11,7 @@ from pathlib import Path
 from quiesce import Tool
 from quiesce.rollouts import read
 from tests.fresh import REPOSITORY
-from tests.jobs import agents
+from tests.jobs import agents, fork_server
 from tests.jobs.model import reply_to, wait_until
 
 
@@ -59,12 +59,12 @@ def turns_saved_at_rest(root):
 
 
 def processes():
-    """Return the parent and the name of each live process."""
+    """Return the parent and the name of each live process, except fork servers."""
     found = {}
     for path in Path("/proc").glob("[0-9]*/stat"):
         with contextlib.suppress(OSError):
             name, _, rest = path.read_text().partition("(")[2].rpartition(")")
-            if rest.split()[0] != "Z":
+            if rest.split()[0] != "Z" and name != fork_server.NAME:
                 found[int(path.parent.name)] = int(rest.split()[1]), name
     return found
 

@@ -8,6 +8,8 @@ from tests.jobs.model import wait_until
 from tests.jobs.run_folder import AGENT, Folder
 from tests.jobs.support import expected, finish, options, python, tasks_of
 
+pytestmark = pytest.mark.new_interpreters
+
 
 def run_with_limits(folder, soft, hard):
     code = (

@@ -2,9 +2,13 @@
 
 import pkgutil
 
+import pytest
+
 from quiesce import Job
 from quiesce._replay.patches.table import PATCHES
 from tests.jobs import patch_scan
+
+pytestmark = pytest.mark.new_interpreters
 
 
 def names_in(groups):

@@ -13,6 +13,8 @@ from starlette.responses import JSONResponse
 from tests.fresh import REPOSITORY
 from tests.jobs import agents
 
+pytestmark = pytest.mark.new_interpreters
+
 KEY = "sk-test-0123456789abcdef"
 AGENT = """
 import os, sys, httpx, quiesce.gym

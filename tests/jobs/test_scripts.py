@@ -4,6 +4,8 @@ import pytest
 
 from tests.jobs.support import finish, python
 
+pytestmark = pytest.mark.new_interpreters
+
 SCRIPT = """
 import asyncio, httpx, quiesce, trustme  # cryptography puts an odd object into sys.modules
 from starlette.applications import Starlette

@@ -9,6 +9,8 @@ from starlette.responses import JSONResponse
 from tests.jobs.model import served
 from tests.jobs.support import finish, python
 
+pytestmark = pytest.mark.new_interpreters
+
 PROBE = """
 import csv, decimal, gc, locale, logging, os, resource, socket, sys, tempfile, time, warnings
 
