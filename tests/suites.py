@@ -70,8 +70,8 @@ def tmpfs_folder(pytestconfig: pytest.Config) -> Iterator[str | None]:
 
 
 @pytest.fixture
-def tmp_path(tmp_path: Path, tmpfs_folder: str | None) -> Path:
+def tmp_path(request: pytest.FixtureRequest, tmpfs_folder: str | None) -> Path:
     """Use tmpfs, where fsync does not wait."""
     if tmpfs_folder is None:
-        return tmp_path
+        return request.getfixturevalue("tmp_path")
     return Path(tempfile.mkdtemp(dir=tmpfs_folder))

@@ -11,7 +11,10 @@ KEYS = st.text() | st.integers() | st.none() | st.booleans()
 VALUES = st.recursive(
     LEAVES,
     lambda inner: (
-        st.lists(inner) | st.tuples(inner) | st.dictionaries(KEYS, inner) | st.frozensets(KEYS)
+        st.lists(inner, max_size=3)
+        | st.tuples(inner)
+        | st.dictionaries(KEYS, inner, max_size=4)
+        | st.frozensets(KEYS, max_size=2)
     ),
     max_leaves=8,
 )

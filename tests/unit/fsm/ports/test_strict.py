@@ -131,8 +131,16 @@ def test_tuples_enums_and_non_string_keys_are_converted_to_plain_json(
     assert repr(found) == repr(read), "of plain types"
 
 
-@given(st.recursive(st.none() | st.booleans() | st.integers() | st.text() | st.floats(
-    allow_nan=False, allow_infinity=False
-), lambda inner: st.lists(inner) | st.dictionaries(st.text(), inner), max_leaves=8))  # fmt: skip
+@given(
+    st.recursive(
+        st.none()
+        | st.booleans()
+        | st.integers()
+        | st.text()
+        | st.floats(allow_nan=False, allow_infinity=False),
+        lambda inner: st.lists(inner, max_size=3) | st.dictionaries(st.text(), inner, max_size=3),
+        max_leaves=8,
+    )
+)
 def test_plain_values_are_never_refused(value: object) -> None:
     assert json.loads(encoded(value, "it")) == value

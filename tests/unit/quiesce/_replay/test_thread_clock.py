@@ -92,10 +92,10 @@ def test_the_stepped_clock_of_older_journals_is_repeated_and_then_left():
 
 
 @pytest.mark.parametrize("in_thread", [False, True])
-async def test_a_million_readings_are_real_and_leave_a_small_journal(tmp_path, in_thread):
+async def test_readings_beyond_the_limit_are_real_and_leave_a_small_journal(tmp_path, in_thread):
     def count_wrong():
         wrong = 0
-        for _ in range(500_000):
+        for _ in range(MAX_READINGS):  # Each round has two.
             outer_ns = time.clock_gettime_ns(time.CLOCK_MONOTONIC)
             began_ns = time.perf_counter_ns()
             inner_ns = time.clock_gettime_ns(time.CLOCK_MONOTONIC)

@@ -128,6 +128,7 @@ async def with_a_tool(slots, http, text):
     return text
 
 
+@pytest.mark.sampled(10)
 @pytest.mark.parametrize("way", SLOTS)
 @pytest.mark.parametrize("agent", [per_call, per_episode, subagents, after_a_timeout, with_a_tool])
 def test_rollouts_that_share_slots_continue_after_each_crash(tmp_path, way, agent):

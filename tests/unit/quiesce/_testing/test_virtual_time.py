@@ -80,8 +80,11 @@ def test_a_deadlock_raises_instead_of_hanging() -> None:
 
 
 @pytest.mark.parametrize("pause_s", [0.0, 1e-20])
-def test_a_task_that_stays_ready_is_reported_as_a_livelock(pause_s: float) -> None:
+def test_a_task_that_stays_ready_is_reported_as_a_livelock(
+    pause_s: float, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """Timers that are due at once do not move time either."""
+    monkeypatch.setattr("quiesce._testing.virtual_time.STANDSTILL_TURNS", 1000)
 
     async def never_waits() -> None:
         while True:  # noqa: ASYNC110  that is the point

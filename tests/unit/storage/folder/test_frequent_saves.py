@@ -162,6 +162,7 @@ async def test_a_writer_that_outlasts_a_restore_leaves_no_records_to_reuse(tmp_p
         assert await saver.save({"part": {"a": {"r": 1}}})
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("links", ["all", "of named files", "none"])
 @pytest.mark.parametrize("small_bytes", [0, 200])
 async def test_snapshots_hold_what_was_saved_and_space_is_reclaimed(

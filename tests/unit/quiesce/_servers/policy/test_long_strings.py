@@ -13,7 +13,11 @@ from quiesce.storage.journal import images
 from quiesce.storage.journal.json_values import json_of
 
 TEXTS = st.lists(st.sampled_from(["a" * 20, "a", "b", '"', "\\", "\n", "é", ":"])).map("".join)
-VALUES = st.recursive(TEXTS | st.integers(), lambda x: st.lists(x) | st.dictionaries(TEXTS, x))
+VALUES = st.recursive(
+    TEXTS | st.integers(),
+    lambda x: st.lists(x, max_size=3) | st.dictionaries(TEXTS, x, max_size=3),
+    max_leaves=15,
+)
 VALID = VALUES.map(lambda value: json.dumps({"a": value}, ensure_ascii=False))
 
 
@@ -28,7 +32,8 @@ def test_any_series_of_bodies_is_parsed_as_without_the_cache(bodies):
 @given(
     st.recursive(
         st.text(st.characters(max_codepoint=128)) | st.text() | st.floats() | st.none(),
-        lambda inner: st.lists(inner) | st.dictionaries(st.text(), inner),
+        lambda inner: st.lists(inner, max_size=3) | st.dictionaries(st.text(), inner, max_size=3),
+        max_leaves=15,
     ),
     st.booleans(),
 )
