@@ -27,6 +27,7 @@ pytest_plugins = (
     "tests.failures",
     "tests.loop_table",
     "tests.sampling",
+    "tests.jobs.forking",
     "tests.suites",
 )
 # Make their assertions show the compared values.

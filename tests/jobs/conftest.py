@@ -1,13 +1,6 @@
-import random
-import subprocess
-
 import pytest
 
-from tests import sampling
-from tests.jobs import fork_server
 from tests.jobs.model import Model
-
-SHARE_WITH_NEW_INTERPRETERS = 0.05
 
 
 @pytest.fixture
@@ -16,18 +9,6 @@ def model():
         yield running
 
 
-@pytest.fixture(scope="session")
-def fork_client():
-    with fork_server.running() as client:
-        yield client
-
-
 @pytest.fixture(autouse=True)
-def forked_interpreters(request, monkeypatch):
-    """Use the fork server, except in a sample of the tests. SAMPLE=all never uses it."""
-    lot = random.Random(f"{sampling.name()} {request.node.name}").random()
-    is_sampled = sampling.name() == sampling.ALL or lot < SHARE_WITH_NEW_INTERPRETERS
-    if not (is_sampled or any(map(request.node.get_closest_marker, ["new_interpreters", "slow"]))):
-        monkeypatch.setattr(
-            subprocess, "_fork_exec", request.getfixturevalue("fork_client").fork_exec
-        )
+def _fork_by_default(forked_interpreters):
+    pass

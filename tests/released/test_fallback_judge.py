@@ -25,6 +25,7 @@ ERRORS = {
 
 
 @pytest.mark.parametrize("error", ERRORS)
+@pytest.mark.usefixtures("forked_interpreters")
 def test_the_second_judge_gives_the_rewards(error: str, tmp_path: Path) -> None:
     status, message = ERRORS[error]
     refusal = JSONResponse({"error": {"message": message}}, status)

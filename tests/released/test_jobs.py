@@ -36,6 +36,7 @@ def test_a_killed_job_continues(archive: Path, tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("name", ["play", "bucket"])
+@pytest.mark.usefixtures("forked_interpreters")
 def test_a_killed_job_of_this_checkout_continues_from_an_archive(name: str, tmp_path: Path) -> None:
     """Unreleased formats may still change, so their archives are not committed."""
     record_jobs.play_and_kill(record_jobs.JOBS[name], tmp_path / "killed", REPOSITORY)
@@ -53,6 +54,7 @@ def test_local_rollouts_repeat_no_logged_turn_or_step(archive: Path, tmp_path: P
 
 
 @pytest.mark.parametrize("archive", kept("jobs/randomness.*"), ids=named)
+@pytest.mark.usefixtures("forked_interpreters")
 def test_rollouts_with_turns_of_two_releases_continue(archive: Path, tmp_path: Path) -> None:
     unpack(archive, tmp_path)
     recording = Recording.read(tmp_path)
@@ -67,6 +69,7 @@ def test_rollouts_with_turns_of_two_releases_continue(archive: Path, tmp_path: P
 
 
 @pytest.mark.parametrize("archive", kept("jobs/transfer_queue.*"), ids=named)
+@pytest.mark.usefixtures("forked_interpreters")
 def test_a_job_on_transfer_queue_continues_without_it(archive: Path, tmp_path: Path) -> None:
     unpack(archive, tmp_path)
     evolve(Recording.read(tmp_path), command=["trainer.py", "play"]).write(tmp_path)
@@ -74,6 +77,7 @@ def test_a_job_on_transfer_queue_continues_without_it(archive: Path, tmp_path: P
 
 
 @pytest.mark.parametrize("archive", RESCORED, ids=named)
+@pytest.mark.usefixtures("forked_interpreters")
 def test_a_rescored_run_continues_and_is_rescored_again(archive: Path, tmp_path: Path) -> None:
     unpack(archive, tmp_path)
     finish_and_check(tmp_path)
@@ -93,6 +97,7 @@ def test_a_rescored_run_continues_and_is_rescored_again(archive: Path, tmp_path:
 
 
 @pytest.mark.parametrize("archive", kept("jobs/run.*"), ids=named)
+@pytest.mark.usefixtures("forked_interpreters")
 def test_a_kept_rollout_is_forked_with_the_stored_options(archive: Path, tmp_path: Path) -> None:
     unpack(archive, tmp_path)
     command = ["-m", "quiesce", "fork", "job", "p0_g1", "--turn", "1", "--model", "{model}"]

@@ -386,6 +386,7 @@ def logged() -> Iterator[io.StringIO]:
 
 @pytest.mark.tries("a word that is more than text, through a logger")
 @each_harmful
+@pytest.mark.xdist_group("loggers")  # Only one worker has to parse the source.
 def test_every_message_of_every_logger_is_one_line(
     text: str, logged: io.StringIO, tried: Callable[[], None]
 ) -> None:
