@@ -5,12 +5,14 @@ from __future__ import annotations
 import ast
 from functools import cache
 
+from quiesce.fsm.running.gc_control import bulk_allocation
 from tests.fresh import REPOSITORY
 
 TOPS = ("fsm", "storage", "participants", "quiesce")
 
 
 @cache
+@bulk_allocation()
 def sources(folder: str) -> list[tuple[str, ast.Module]]:
     """Parse the modules in `folder`, skipping symlinks (`quiesce/fsm` is a link to `fsm`)."""
     found = []
