@@ -109,6 +109,17 @@ async def scores_refusals(task):
     return 1
 
 
+async def grades_slowly(task):
+    """Wait for the judge after any first reply, even a refusal."""
+    reward = 1
+    try:
+        await ask(task["model"], task["name"])
+    except httpx.HTTPStatusError:
+        reward = 0
+    await ask(task["judge"], task["name"])
+    return reward
+
+
 async def _execute(request):
     """Answer with something that never recurs, or end the process."""
     if (await request.json())["code"] == "x":

@@ -405,6 +405,24 @@ async def test_a_refused_first_call_stands_after_a_stop_for_another_cause(
     assert [it.reward for it in rollouts] == [0] + [1] * 8
 
 
+async def test_a_refusal_from_before_a_repair_is_not_scored_two_starts_later(
+    tmp_path, model, judge
+):
+    refuse(model, 400, "Not with that context size.", lambda *_: True)
+    judge.holds = lambda *_: True
+    tasks = tasks_for(model, 2, judge=judge.url)
+    options = {"agent": f"{AGENTS}:grades_slowly", "model": model.url}
+    for count in (1, 2):
+        async with Job(tmp_path / "out", concurrency=count, **options) as job:
+            playing = asyncio.create_task(job.play(1, tasks))
+            await until(lambda count=count: f"'t{count - 1}'" in str(judge.requests))
+            playing.cancel()
+            await asyncio.wait([playing])
+        model.refuse = lambda _: None
+    judge.release()
+    assert [it.reward for it in await play(tmp_path, model, "grades_slowly", tasks)] == [1, 1]
+
+
 @pytest.mark.parametrize("is_repaired", [True, False])
 async def test_refusals_of_every_task_are_not_scored_after_an_interruption(
     tmp_path, model, judge, is_repaired
