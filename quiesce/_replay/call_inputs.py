@@ -8,7 +8,8 @@ from __future__ import annotations
 import contextlib
 import hashlib
 import inspect
-from collections.abc import Iterable, Iterator
+from collections.abc import Collection, Iterable, Iterator
+from datetime import date
 from functools import partial
 from itertools import islice
 from pathlib import PurePath
@@ -88,8 +89,18 @@ def _fields(value: object) -> object:
         return None
 
 
-def plain_values(value: object) -> Iterator[bytes]:
-    """Yield the texts, numbers, paths and ids in nested lists and dicts, the newest ones first."""
+def exchanges_time(call: partial[Any], result: object, times_s: Collection[float]) -> bool:
+    """Return whether a step takes or returns a date, or a number like one of these readings."""
+    ranges = [(at_s * per_s / 2, at_s * per_s * 2) for at_s in times_s for per_s in (1, 1e3, 1e9)]
+    return any(
+        isinstance(item, date)
+        or (isinstance(item, int | float) and any(low < item < high for low, high in ranges))
+        for value in (*_inputs(call), result)
+        for item in _leaves([value, _fields(value)])
+    )
+
+
+def _leaves(value: object) -> Iterator[object]:
     found = [value]
     for item in found:
         room = MAX_VALUES - len(found)
@@ -97,7 +108,14 @@ def plain_values(value: object) -> Iterator[bytes]:
             found.extend(islice(reversed(dict.values(item)), room))
         elif isinstance(item, list | tuple):
             found.extend(islice(reversed(item), room))
-        elif isinstance(item, bytes):
+        else:
+            yield item
+
+
+def plain_values(value: object) -> Iterator[bytes]:
+    """Yield the texts, numbers, paths and ids in nested lists and dicts, the newest ones first."""
+    for item in _leaves(value):
+        if isinstance(item, bytes):
             yield item
         elif isinstance(item, int):
             yield b"%x" % item  # `str` refuses very large numbers.

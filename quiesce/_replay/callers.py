@@ -247,7 +247,10 @@ def _possible_followers(run: Any) -> tuple[Caller, ...]:
 
 def _may_have_received(run: Any) -> bool:
     """Return whether a run has been woken from outside, or may poll or wait in a thread."""
-    return bool(run.wake_ups or run.subtasks.may_wait_unseen or run.unrepeatable)
+    own = run.subtasks
+    # Every blocking agent uses a thread, and its calls or steps explain why it has taken a while.
+    may_wait = own.may_wait_unseen and (own.timer_at or not run.calls_made)
+    return bool(run.wake_ups or may_wait or run.unrepeatable)
 
 
 async def has_led(followers: tuple[Caller, ...]) -> bool:

@@ -17,6 +17,7 @@ import json
 import threading
 from collections.abc import Awaitable, Callable
 from contextvars import Context, copy_context
+from time import monotonic
 from typing import Any, ParamSpec, TypeVar, overload
 
 from attrs import define
@@ -195,10 +196,12 @@ class _StepCall:
             ending = Ending(error=error)
         finally:
             _release_generators()
+        self._note_times(bound, ending.value)
         return self._keep(ending, self._encode(ending))
 
     def call_here(self, bound: Callable[[], Any]) -> Reply | Failure:
         ending = _call(bound)
+        self._note_times(bound, ending.value)
         return self._keep(ending, self._encode(ending))
 
     async def await_process(
@@ -222,6 +225,13 @@ class _StepCall:
         if (ending := step_values.ending_of(outcome)) is None:
             return Failure("PicklingError", "The step's outcome cannot be copied from its process.")
         return self._keep(ending, outcome)
+
+    def _note_times(self, bound: Any, result: object) -> None:
+        """Note if a time passes between the run's clock and the step's true one (H39)."""
+        if (run := self.run) is not None and run.readings.by_step:
+            clock = run.clock.main
+            times_s = clock.last_ns / 1e9, monotonic(), (clock.last_ns + clock.epoch_ns) / 1e9
+            run.readings.has_true_time |= call_inputs.exchanges_time(bound, result, times_s)
 
     def _encode(self, ending: Ending) -> Reply | Failure:
         return (step_values.exact_outcome if self.is_exact else step_values.json_outcome)(ending)

@@ -44,19 +44,18 @@ class ReadingCount(Struct, gc=False):
     Attributes:
         made: How many readings count against the limit.
         by_user: Whether any came from the user's code.
-        has_true_time: Whether that code has also read the true time, in a step or a plain thread.
+        by_step: Whether that code has read the true time in a step.
+        has_true_time: Whether it has done so in a plain thread, or such a step passed a time on.
     """
 
     made: int = 0
     by_user: bool = False
+    by_step: bool = False
     has_true_time: bool = False
 
     @property
     def is_over_limit(self) -> bool:
         return self.made > MAX_READINGS
-
-    def note_true_time(self, reader: FrameType) -> None:
-        self.has_true_time = self.has_true_time or _is_users(reader)
 
     def note_call(self) -> None:
         if not self.is_over_limit:
@@ -126,7 +125,7 @@ class ThreadClock:
         if (old := self._old) is not None and old.reads < self._record.looks:
             return self._show(old.read())
         if not self.count.by_user:
-            self.count.by_user = _is_users(reader)
+            self.count.by_user = is_users(reader)
         place = "" if self.count.made > MAX_READINGS else _place_of(reader)
         if place and self._due and (saved_ns := self._take_saved(place)) is not None:
             return self._set(saved_ns)
@@ -206,11 +205,11 @@ class RealClock(ThreadClock):
     """Gives the true time, also to a replay, which may share a rate limiter with live runs."""
 
     def read_ns(self, reader: FrameType) -> int:
-        self.count.by_user |= _is_users(reader)
+        self.count.by_user |= is_users(reader)
         return self._source()
 
     def read_wall_ns(self, reader: FrameType) -> int:
-        self.count.by_user |= _is_users(reader)
+        self.count.by_user |= is_users(reader)
         return time_ns()
 
     read_loop_ns = read_ns
@@ -290,7 +289,7 @@ def count_as_users(agent: object) -> None:
     _AGENT_PACKAGES.add(str(getattr(function, "__module__", "")).partition(".")[0])
 
 
-def _is_users(frame: FrameType) -> bool:
+def is_users(frame: FrameType) -> bool:
     package = _package_of(frame)
     if package == _OWN_PACKAGE or (package in sys.stdlib_module_names and package != "__main__"):
         return False

@@ -160,21 +160,24 @@ def test_a_rescoring_repeats_a_reading_or_marks_its_row(model, tmp_path, flags):
     assert again["marks"] == ("uncertain_times" if flags else "")
 
 
-async def test_the_readings_of_an_installed_agent_count(model, tmp_path, monkeypatch):
+@pytest.mark.parametrize(("agent", "is_marked"), [("untimed", True), ("times_a_step", False)])
+async def test_an_installed_agent_is_marked_if_a_step_passes_it_a_date(
+    model, tmp_path, monkeypatch, agent, is_marked
+):
     packages = tmp_path / "site-packages"
     packages.mkdir()
     shutil.copy(timed_agents.__file__, packages / "installed.py")
     monkeypatch.syspath_prepend(packages)
     model.holds = lambda prompt, turn: prompt == "held"
     task = {"way": "a step's clock", "reads": True, "limit_s": None}
-    async with Job(tmp_path / "job", agent="installed:untimed", model=model.url) as job:
+    async with Job(tmp_path / "job", agent=f"installed:{agent}", model=model.url) as job:
         playing = asyncio.create_task(job.play(1, [task]))
         await until(lambda: model.held)
         async with job.engine.paused("weights", generations="abort"):
             await asyncio.sleep(LIMIT_S)
         model.release()
         [[rollout]] = await playing
-    assert rollout.uncertain_times
+    assert rollout.uncertain_times == is_marked
 
 
 @pytest.mark.parametrize("options", [{"clock": "wall"}, {"agent_options": {"clock": "real"}}])

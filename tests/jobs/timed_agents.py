@@ -139,6 +139,13 @@ UNTIMED = {
 }
 
 
+def times_a_step(task):
+    """Use both clocks, but pass only a duration between them."""
+    began_s = time.monotonic()
+    blocking_client.send(_request("held"))
+    return step(timed)(int) < 600 and time.monotonic() - began_s < 600
+
+
 async def untimed(task):
     """Do something whose time a pause obscures, and measure or limit it if the task says so."""
     await client.send(_request("go"))

@@ -32,6 +32,7 @@ from quiesce._replay.context import CURRENT, SESSION, STEP_GENERATORS, STEP_OF, 
 from quiesce._replay.patches.late_imports import PatchingFinder
 from quiesce._replay.patches.replacing import Wrap, replace
 from quiesce._replay.seeding import Library
+from quiesce._replay.thread_clock import is_users
 from quiesce.storage.journal.seeds import SeedFormat, format_of
 
 US = 1_000_000
@@ -187,8 +188,13 @@ def _note_true_time() -> None:
     """Note that the caller of a patched function gets the true time, if it works for a run."""
     run = STEP_OF.get()
     job = THIS_THREAD.job
-    if (run or job) and (reader := sys._getframe(1).f_back):
-        (run.readings if run else job.time.clock.count).note_true_time(reader)
+    if not (run or job) or not (reader := sys._getframe(1).f_back):
+        return
+    if run:
+        run.readings.by_step = run.readings.by_step or is_users(reader)
+    else:
+        readings = job.time.clock.count
+        readings.has_true_time = readings.has_true_time or is_users(reader)
 
 
 def _wall_us(sources: ClockAndRandom) -> int:
