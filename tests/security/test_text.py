@@ -349,7 +349,6 @@ def test_the_demo_escapes_control_characters_and_ignores_markup(
 
 
 @cache
-@cache
 def names_of_loggers() -> set[str]:
     """Return the names of all loggers in the source, and check that each comes from the factory.
 
