@@ -653,10 +653,20 @@ def then_drains(wait):
     return main
 
 
+async def starts_fallback(slow):
+    """Meet a time limit between two starts, where a sleep would only pace them."""
+    slow.task()
+    with contextlib.suppress(TimeoutError):
+        async with asyncio.timeout(SHORT_S):
+            await asyncio.Event().wait()
+    slow.task()
+
+
 LATE_IN_OWN_LOOP = {
     **{way: then_drains(EXPIRING[way]) for way in ("wait", "shield", "as_completed", "sibling")},
     "gathered shield": then_drains(lambda slow: asyncio.gather(EXPIRING["shield"](slow))),
     "polling": gives_up_on_flag,
+    "fallback": then_drains(starts_fallback),
 }
 
 
