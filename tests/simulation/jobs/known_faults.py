@@ -45,8 +45,8 @@ def set_aside(case: Case, story: Story) -> None:
                 story.failures.pop(kind, None)
 
 
-def _case(*events: Event, **setup) -> Case:
-    return Case(JobSetup(**setup), events)
+def _case(*events: Event, seed=0, **setup) -> Case:
+    return Case(JobSetup(**setup), events, seed)
 
 
 KNOWN_FAULTS = [
@@ -55,5 +55,18 @@ KNOWN_FAULTS = [
         ["has_slow_tools", "parallel_tools limits_tool", "tool=replay tool=codec tool=server"],
         ["slow job"],
         _case(has_slow_tools=True, habits=("parallel_tools",)),
+    ),
+    KnownFault(
+        "a rollout starts over a turn late if its worker dies just after its first unsaved call",
+        ["kill_server", "tool=server"],
+        ["repeated work: model"],
+        _case(
+            Event(at_s=1.989, kind="kill_server", for_s=5, pick=2),
+            entry="run",
+            tool="server",
+            habits=("catches",),
+            flaw="tool_timeout",
+            seed=508587958,
+        ),
     ),
 ]
