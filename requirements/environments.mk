@@ -51,7 +51,7 @@ PYTHONS = $(or $(strip $(foreach v,3.11 3.12 3.13,$(shell \
 .PHONY: .venv-lowest/test .venv-newest/test
 .venv-lowest/test: .venv/bin/uv
 	$(BIN)/uv venv --quiet --clear --python $(firstword $(PYTHONS)) $(@D)
-	$(BIN)/uv pip install --quiet --python $(@D) --resolution lowest-direct -e '.[dev]'
+	$(BIN)/uv pip install --quiet --python $(@D) --resolution lowest-direct -e '.[dev,excel]'
 
 # The lowest versions need wheels for this Python too. They are pinned first: a resolver that is
 # asked for wheels would pass over those without one.
@@ -60,7 +60,7 @@ PYTHONS = $(or $(strip $(foreach v,3.11 3.12 3.13,$(shell \
 	$(BIN)/uv pip compile --quiet --python $(@D) --resolution lowest-direct pyproject.toml \
 		--extra dev --extra ray --extra otel -o $(@D)/lowest.txt
 	$(BIN)/uv pip install --quiet --python $(@D) --dry-run --only-binary :all: -r $(@D)/lowest.txt
-	$(BIN)/uv pip install --quiet --python $(@D) -e '.[dev]'
+	$(BIN)/uv pip install --quiet --python $(@D) -e '.[dev,excel]'
 
 # Environments with torch. pip is slow to install it, so they begin as hard links to one base.
 

@@ -74,9 +74,9 @@ class _Body(httpx.AsyncByteStream):
             yield message.get("body", b"")
             if not message.get("more_body", False):
                 return
-        raise self._work.exception() or httpx.RemoteProtocolError(
+        raise httpx.RemoteProtocolError(
             "the response ended before its body was complete"
-        )
+        ) from self._work.exception()
 
 
 @contextlib.asynccontextmanager
