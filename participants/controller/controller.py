@@ -203,7 +203,6 @@ class RlController:
         self.max_start_overs = max_start_overs
         self._initial_position = loader.state_dict()  # the position for a start without a snapshot
         self.ledger, self.replay, self.forks = RolloutLedger(), TrainingQueue(), ForkedGroups()
-        self.unanswered_runs: dict[str, int] = {}
         self.group_size, self.costs = group_size, Costs()
         self.losses, self.recoveries = RestoreLosses(self.costs), Recoveries(self.costs)
         self._anchors = AnchorCheck()
@@ -879,13 +878,7 @@ class RlController:
         counts = self.conservation()
         late_steps = self._anchors.late_steps(self.replay)
         saved = ControllerState(
-            self.ledger,
-            self.replay,
-            None,
-            self.costs.saved(),
-            self.forks,
-            late_steps,
-            self.unanswered_runs,
+            self.ledger, self.replay, None, self.costs.saved(), self.forks, late_steps
         )
         loader = self.loader
         position = loader.records() if isinstance(loader, StepLoader) else [loader.state_dict()]
@@ -1076,7 +1069,6 @@ class RlController:
             self.loader.load_state_dict(before)
             raise ValueError(str(error)) from error
         self.ledger, self.replay, self.forks = saved.ledger, saved.queue, saved.forks
-        self.unanswered_runs = saved.unanswered_runs
         self.costs.load(saved.costs)
         self.bell.notify()
 

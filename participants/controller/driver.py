@@ -123,12 +123,6 @@ class RolloutDriver:
         self.bad_tasks = 0
         totals = self._rl.costs.totals()
         self.evidence.inherit(totals.get("ends/result", 0), totals.get("ends/agent_error", 0))
-        if not (self._rl.costs.to_record().turns or totals["turns_redone"]):
-            self._rl.unanswered_runs = {
-                entry.rollout_id: entry.attempt_index
-                for entry in self._rl.ledger.unfinished_entries()
-                if entry.attempt_index > entry.lineage
-            }
 
     async def drive(self, rollout_id: str) -> None:
         """Take a rollout to an end, or back to the queue for its next run."""
@@ -207,10 +201,8 @@ class RolloutDriver:
             why = await self._blames_setup_for(run, outcome.refusal) if outcome.refusal else None
         except TimeoutError:
             return await self._recover_held(run)
-        # A success after a repair says nothing about a model that had refused every call before.
-        unanswered_runs = self._rl.unanswered_runs.get(run.name, 0)
-        were_all_refused = outcome.refusal and outcome.refused_in < unanswered_runs
-        is_setup = why or were_all_refused or outcome.error_kind == ends.SETUP_ERROR
+        # If nothing was sampled, starting over is no second chance, and it profits from a repair.
+        is_setup = why or outcome.is_unsampled or outcome.error_kind == ends.SETUP_ERROR
         is_new = run.request.expect == "fresh" or outcome.refused_in == run.request.attempt_index
         if is_setup and (is_old or not is_new):
             run.reason = OLD_ERROR

@@ -185,8 +185,6 @@ class ControllerState:
         loader: The loader's position, or None to leave it unchanged.
         late_steps: The steps that claimed their groups after the anchor's checkpoint was written,
             although the anchor's step number covers them (R12).
-        unanswered_runs: By rollout, how many of its runs had ended at a start of the job before its
-            first turn (O3).
     """
 
     ledger: RolloutLedger = field(factory=RolloutLedger)
@@ -195,7 +193,6 @@ class ControllerState:
     costs: CostRecord = field(factory=CostRecord)
     forks: ForkedGroups = field(factory=ForkedGroups)
     late_steps: tuple[int, ...] = ()
-    unanswered_runs: dict[str, int] = field(factory=dict)
 
     @classmethod
     def read(cls, records: Records) -> ControllerState:
@@ -215,18 +212,12 @@ class ControllerState:
                 "the controller's saved record 'late_steps' lists a step that has claimed no "
                 f"groups: {late!r}"
             )
-        runs = (records.get("unanswered_runs") or [{}])[0]
-        if not isinstance(runs, dict) or any(type(count) is not int for count in runs.values()):
-            raise ValueError(
-                f"the controller's saved record 'unanswered_runs' is invalid: {runs!r:.80}"
-            )
-        counters = strict.read(CostRecord, costs, "the run's costs")
-        return cls(ledger, queue, loader, counters, forks, late, runs)
+        return cls(
+            ledger, queue, loader, strict.read(CostRecord, costs, "the run's costs"), forks, late
+        )
 
     def records(self) -> Records:
         """Return the state as lists of JSON records by name, for a snapshot."""
-        is_unfinished = self.ledger.is_unfinished
-        runs = {name: count for name, count in self.unanswered_runs.items() if is_unfinished(name)}
         return {
             "ledger": self.ledger.records(),
             "totals": [strict.write(self.ledger.totals)],
@@ -237,7 +228,6 @@ class ControllerState:
             "costs": [strict.write(self.costs)],
             **({"forks": self.forks.records()} if self.forks.count else {}),
             **({"late_steps": self.late_steps} if self.late_steps else {}),
-            **({"unanswered_runs": [runs]} if runs else {}),
         }
 
 

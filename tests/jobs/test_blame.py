@@ -405,10 +405,21 @@ async def test_a_refused_first_call_stands_after_a_stop_for_another_cause(
     assert [it.reward for it in rollouts] == [0] + [1] * 8
 
 
-async def test_a_refusal_from_before_a_repair_is_not_scored_two_starts_later(
-    tmp_path, model, judge
+REFUSALS = {
+    "a documented limit": ("Not with that context size.", lambda it, _: it.startswith("t"), 1),
+    "an unknown limit": ("No.", lambda it, _: len(it.split()) > 5, 1),
+    "a setting": ("No.", lambda _, body: "tools" in body, 1),
+    "a sample": ("No.", lambda it, _: it.startswith("t"), 0),
+    "every sample": ("The model produced invalid content.", lambda *_: True, 0),
+}
+
+
+@pytest.mark.parametrize("cause", REFUSALS)
+async def test_a_saved_refusal_stands_only_if_a_sample_may_have_caused_it(
+    tmp_path, model, judge, cause
 ):
-    refuse(model, 400, "Not with that context size.", lambda *_: True)
+    message, when, reward = REFUSALS[cause]
+    refuse(model, 400, message, when)
     judge.holds = lambda *_: True
     tasks = tasks_for(model, 2, judge=judge.url)
     options = {"agent": f"{AGENTS}:grades_slowly", "model": model.url}
@@ -420,7 +431,8 @@ async def test_a_refusal_from_before_a_repair_is_not_scored_two_starts_later(
             await asyncio.wait([playing])
         model.refuse = lambda _: None
     judge.release()
-    assert [it.reward for it in await play(tmp_path, model, "grades_slowly", tasks)] == [1, 1]
+    rollouts = await play(tmp_path, model, "grades_slowly", tasks)
+    assert [it.reward for it in rollouts] == [reward, 1]
 
 
 @pytest.mark.parametrize("is_repaired", [True, False])

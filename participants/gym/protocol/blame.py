@@ -9,12 +9,13 @@ from __future__ import annotations
 
 import json
 import re
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterator, Mapping
 from typing import Final, Literal
 
 from quiesce.storage.journal.json_values import json_of, mapping
 
 Blame = Literal["try_later", "setup", "request", "unknown"]
+Table = tuple[tuple[Blame, str, str], ...]
 TRY_LATER: Final = "try_later"  # The same request will succeed after a wait.
 SETUP: Final = "setup"  # No request succeeds until a person repairs something.
 REQUEST: Final = "request"  # A healthy server refuses this request, or what it generated for it.
@@ -22,15 +23,14 @@ UNKNOWN: Final = "unknown"  # Only the outcomes of other requests can tell.
 
 # Each row of these tables has a meaning, who sends such errors, and a pattern. Its first match
 # counts. These messages outrank all else, because they look like a rate limit or an overload.
-EXCEPTIONS: tuple[tuple[Blame, str, str], ...] = (
+EXCEPTIONS: Table = (
     (REQUEST, "OpenAI, Anthropic, Groq", r"request.too.large"),
     (REQUEST, "SGLang", r"out of memory even after retracting all other requests"),
     (SETUP, "Gemini", r"prepayment credits are depleted|exceeded its (monthly )?spending cap"),
     (SETUP, "Anthropic", r"specified [\w ]*usage limits"),
     (SETUP, "LiteLLM", r"crossed budget"),
 )
-ERRORS: tuple[tuple[Blame, str, str], ...] = (
-    # The request is too large.
+TOO_LARGE: Table = (
     (REQUEST, "most servers", r"context.?(length|window|size)|(prompt|input) is too long"),
     (REQUEST, "vLLM", r"maximum model length|max_model_len"),
     (REQUEST, "SGLang, llama.cpp", r"(exceeds?|longer than) the [\w' ]{0,20}context"),
@@ -39,7 +39,17 @@ ERRORS: tuple[tuple[Blame, str, str], ...] = (
     (REQUEST, "Anthropic, OpenAI", r"exceed context limit|tokens exceed the configured limit"),
     (REQUEST, "TGI, Bedrock", r"`inputs` tokens \+ `max_new_tokens`|too many input tokens"),
     (REQUEST, "Cerebras, Vertex", r"length is \d+ while limit is|request payload size exceeds"),
-    # Its content is refused.
+)
+# The server cannot parse what the model has generated.
+UNPARSABLE: Table = (
+    (REQUEST, "Groq", r"tool_use_failed|json_validate_failed|output_parse_failed"),
+    (REQUEST, "OpenAI, Bedrock", r"model produced invalid"),
+    (REQUEST, "Ollama, llama.cpp", r"(error parsing|failed to parse) (tool.call|input at pos)"),
+    (REQUEST, "vLLM", r"HarmonyError|unexpected tokens remaining in message header"),
+)
+ERRORS: Table = (
+    *TOO_LARGE,
+    # The request's content is refused.
     (REQUEST, "OpenAI, LiteLLM", r"content.?policy.?violation|invalid_prompt|invalid_image"),
     (REQUEST, "OpenAI", r"bio_policy|misalignment_policy_violation|invalid_base64_image"),
     (REQUEST, "OpenAI", r"image_(file_)?too_|image_parse_error|(unsupported|empty)_image_"),
@@ -47,11 +57,7 @@ ERRORS: tuple[tuple[Blame, str, str], ...] = (
     (REQUEST, "OpenRouter", r"requires moderation|input was flagged|flagged_input"),
     (REQUEST, "Gemini, DashScope", r"PROHIBITED_CONTENT|data_inspection_failed"),
     (REQUEST, "vLLM, SGLang", r"\d validation errors?\b"),
-    # The server cannot parse what the model has generated.
-    (REQUEST, "Groq", r"tool_use_failed|json_validate_failed|output_parse_failed"),
-    (REQUEST, "OpenAI, Bedrock", r"model produced invalid"),
-    (REQUEST, "Ollama, llama.cpp", r"(error parsing|failed to parse) (tool.call|input at pos)"),
-    (REQUEST, "vLLM", r"HarmonyError|unexpected tokens remaining in message header"),
+    *UNPARSABLE,
     # The account is empty.
     (SETUP, "OpenAI", r"insufficient_quota|exceeded your current quota|billing_(hard|not_active)"),
     (SETUP, "OpenAI", r"credit_balance_exhausted"),
@@ -136,7 +142,11 @@ def blame_for(status: int, error: str, *, has_retry_after: bool = False) -> Blam
     )
 
 
-def _first_match(table: Iterable[tuple[Blame, str, str]], text: str) -> Blame | None:
+def is_in(table: Table, error: str) -> bool:
+    return _first_match(table, error) is not None
+
+
+def _first_match(table: Table, text: str) -> Blame | None:
     return next((row[0] for row in table if re.search(row[2], text, re.IGNORECASE)), None)
 
 

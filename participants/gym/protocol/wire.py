@@ -141,6 +141,7 @@ _OPTIONAL = frozenset(
         "images",
         "refusal",
         "refused_in",
+        "is_unsampled",
     }
 )
 WENT_BACK = "went_back"
@@ -627,6 +628,7 @@ class RunReply:
         refusal: The error of its first model call. It is sent only if the run has no turn, and
             the model had answered no agent yet (O3).
         refused_in: The number of the run that got that error. It is not sent if 0.
+        is_unsampled: Whether the model is known to have refused it without sampling anything.
     """
 
     rollout_id: str
@@ -647,6 +649,7 @@ class RunReply:
     images: dict[str, Any] = field(factory=dict, repr=False)
     refusal: str = ""
     refused_in: int = 0
+    is_unsampled: bool = False
 
     @property
     def end(self) -> End:

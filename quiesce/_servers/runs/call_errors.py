@@ -30,11 +30,13 @@ CANCELLED = Failure("Cancelled", "The agent has stopped waiting.")  # No agent r
 VERDICT = "x-quiesce-verdict"
 REFUSED = "refused"  # The request is at fault, and the agent may handle that.
 UNPROVEN = "unproven"  # The same, but so far no agent's request has succeeded.
+UNSAMPLED = "unsampled"  # Like unproven, and there is evidence that nothing was sampled for it.
 SERVER_ERROR = "server_error"  # A server that works has failed on this request.
 UNEXPLAINED = "unexplained"  # Only this request is told to try later, again and again.
 NO_ROUTE = "no_route"  # Nothing has worked on this route, so the agent may be trying it out.
 OUTAGE = "outage"  # The server is busy or down.
 SETUP = "setup"  # It needs a repair.
+FIRST_REFUSALS = (UNPROVEN, UNSAMPLED)
 NOT_THE_SAMPLES = (NO_ROUTE, OUTAGE, SETUP)
 WORDS = "x-quiesce-error-words"  # beside a verdict: the error without prompts and keys (W29)
 

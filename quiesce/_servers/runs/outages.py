@@ -231,7 +231,7 @@ def last_refusal(record: Record) -> RunError | None:
     """Describe a refusal that was a model's last reply, as the cause of an exception (W83)."""
     last = {pair[0].server: pair for pair in _completed_calls(record) if pair[0].method == "POST"}
     for entry, outcome in last.values():
-        if verdict_on(outcome) in (call_errors.REFUSED, call_errors.UNPROVEN):
+        if verdict_on(outcome) in (call_errors.REFUSED, *call_errors.FIRST_REFUSALS):
             return RunError(
                 ends.TASK_ERROR, f"{_describe_call(entry)} got {describe_reply(outcome)}"
             )
@@ -248,9 +248,13 @@ def with_errors_met(reply: wire.RunReply, record: Record) -> wire.RunReply:
         is_5xx = isinstance(outcome, Reply) and outcome.status >= 500
         if is_5xx or verdict in (call_errors.SERVER_ERROR, call_errors.OUTAGE):
             met_at.append(turns)
-        elif verdict == call_errors.UNPROVEN and not reply.turns:
+        elif verdict in call_errors.FIRST_REFUSALS and not reply.turns:
             refusal = f"{_describe_call(entry)} got {describe_reply(outcome)}"
             reply = evolve(reply, refusal=refusal, refused_in=entry.attempt_index)
+    if reply.refusal:
+        verdicts = {verdict_on(entry.outcome) for entry in record.entries if entry.call}
+        unsampled = {call_errors.UNSAMPLED, *call_errors.NOT_THE_SAMPLES}
+        reply = evolve(reply, is_unsampled=verdicts <= unsampled)
     if not met_at:
         return reply
     return evolve(reply, resumptions=reply.resumptions | {wire.SERVER_ERROR: tuple(met_at)})

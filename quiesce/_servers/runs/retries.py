@@ -26,6 +26,7 @@ from quiesce._servers.runs.call_errors import (
     SETUP,
     UNEXPLAINED,
     UNPROVEN,
+    UNSAMPLED,
     CallError,
     FailedCall,
     Outcome,
@@ -39,7 +40,7 @@ from quiesce._servers.runs.probes import ServiceHealth
 from quiesce.fsm.ports.logs import logger
 from quiesce.fsm.running.timing import now_s
 from quiesce.participants.gym.protocol import blame, ends, wire
-from quiesce.storage.journal.model_apis.prompts import HAS_EFFECTS, short_request
+from quiesce.storage.journal.model_apis.prompts import HAS_EFFECTS, short_request, similar_request
 from quiesce.storage.journal.reply import Reply
 from quiesce.storage.journal.trained_models import OTHER_MODEL
 
@@ -466,9 +467,23 @@ class JudgedCall:
         if error.status >= 500 or await self._service.has_answered_agent():
             return REFUSED
         if call.kind == "policy" and OTHER_MODEL not in error.headers:
-            return UNPROVEN  # The trainer sees whether every first call is refused (O3).
+            # The trainer sees whether every first call is refused (O3).
+            return UNSAMPLED if await self._precedes_sampling(error) else UNPROVEN
         body = short_request(call.body, keeps_settings=True)
         return SETUP if body and await call.probe(body, None) == error.status else REFUSED
+
+    async def _precedes_sampling(self, error: CallError) -> bool:
+        """Return whether a refusal's words or our probes show that no sample has caused it."""
+        words = self.call.without_quotes(error.text)
+        if blame.is_in(blame.UNPARSABLE, words):
+            return False
+        if blame.is_in(blame.TOO_LARGE, words):
+            return True
+        body = similar_request(self.call.body)
+        for _ in range(STRIKES):
+            if body is None or await self.call.probe(body, None) != error.status:
+                return False
+        return True
 
     def _has_sampled_model(self, error: CallError) -> bool:
         """Return whether a server that works lacks a model whose name the policy has written."""

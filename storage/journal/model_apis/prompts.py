@@ -14,6 +14,7 @@ HAS_EFFECTS = re.compile(rb'"(conversation|container|mcp_servers|server_label)":
 
 _INSTRUCTIONS = ("system", "instructions", "systemInstruction", "system_instruction")
 _GREETING = "Say OK."
+_GREETING_TOKENS = 3
 _PROMPTS = {
     "messages": [{"role": "user", "content": _GREETING}],
     "contents": [{"role": "user", "parts": [{"text": _GREETING}]}],
@@ -35,7 +36,31 @@ def short_request(body: bytes, *, keeps_settings: bool = False) -> bytes | None:
         fields |= {name: limit for name, limit in _LIMITS.items() if name in request}
         if prompt == "messages" and _LIMITS.keys().isdisjoint(fields):
             fields["max_completion_tokens"] = 16  # A policy may ramble on any prompt.
-    text = json.dumps(fields | {prompt: _PROMPTS[prompt]})
+    return _encoded(fields | {prompt: _PROMPTS[prompt]})
+
+
+def similar_request(body: bytes) -> bytes | None:
+    """Return the request with a greeting of as many words for each text, if that has no effects."""
+    request = mapping(json_of(body))
+    texts = {name: request[name] for name in (*_INSTRUCTIONS, *_PROMPTS) if name in request}
+    if not texts or HAS_EFFECTS.search(body):
+        return None
+    return _encoded({**request, **_with_greetings(texts)})
+
+
+def _with_greetings(value: Any, name: str = "") -> Any:
+    if isinstance(value, dict):
+        return {key: _with_greetings(item, key) for key, item in value.items()}
+    if isinstance(value, list):
+        return [_with_greetings(item, name) for item in value]
+    if isinstance(value, str) and value and name in ("content", *_INSTRUCTIONS, *_PROMPTS):
+        # A word has at least one token, so this fits wherever the text does.
+        return _GREETING + " OK" * (len(value.split()) - _GREETING_TOKENS)
+    return value
+
+
+def _encoded(request: dict[str, Any]) -> bytes:
+    text = json.dumps(request)
     if '"json_object"' in text:  # OpenAI's JSON mode needs that word in the prompt.
         text = text.replace(_GREETING, f"{_GREETING} Use json.")
     return text.encode()

@@ -18,15 +18,7 @@ NOTICE_S = 1.0  # A fault may take this long to reach a call.
 
 def is_explained(reply: Completion, job: Execution) -> bool:
     causes = _was_killed, _was_aborted, _failed_in_outage, followed_refusal, may_start_over
-    return any(cause(reply, job) for cause in (*causes, _was_refused_like_all))
-
-
-def _was_refused_like_all(reply: Completion, job: Execution) -> bool:
-    """Return whether a job was ended after this refusal, with no turn that it could save (O3)."""
-    turns = (it for it in job.machine.provider.samples() if it.flaw not in MODEL_FLAWS)
-    first_s = min((it.ended_s for it in turns if not _was_killed(it, job)), default=math.inf)
-    ends_s = (it.began_s for it in job.faults if it.kind in ("crash", "preempt"))
-    return reply.flaw == "model_400" and any(reply.ended_s < at_s < first_s for at_s in ends_s)
+    return any(cause(reply, job) for cause in causes)
 
 
 def may_start_over(reply: Completion, job: Execution) -> bool:
