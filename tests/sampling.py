@@ -93,6 +93,7 @@ NEAR_DEPENDENCIES = (
     "tests/unit/participants/gym/protocol/",  # msgspec, cattrs
     "tests/unit/quiesce/_replay/patches/",  # aiohttp, httpx, asyncio
     "tests/unit/quiesce/_replay/test_collector.py",  # Python's garbage collector
+    "tests/unit/quiesce/batch/task_files/test_excel.py",  # openpyxl
     "tests/unit/storage/journal/test_json_values.py",  # msgspec
     "tests/unit/quiesce/cli/test_trace.py",  # OpenTelemetry
     "tests/unit/storage/bucket/",  # obstore, botocore

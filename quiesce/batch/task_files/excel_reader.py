@@ -142,7 +142,9 @@ class _Workbook(ExcelReader):  # type: ignore[misc]
     def declared_tables(self, sheet: Any) -> Iterator[tuple[Any, int]]:
         """Yield the range of each of a sheet's tables, and its last row above any totals."""
         if (path := get_rels_path(sheet._worksheet_path)) in self.valid_files:
-            for relation in get_dependents(self.archive, path):
+            relations = get_dependents(self.archive, path)
+            # Before openpyxl 3.1.3, the list is an attribute.
+            for relation in getattr(relations, "Relationship", relations):
                 if relation.Type.endswith("/table"):
                     table = fromstring(self.archive.read(relation.target))
                     area = CellRange(table.get("ref"))
