@@ -64,7 +64,6 @@ MOVED = {
     "finding": "_query",
     "history": "_monitoring.history",
     "inspection": "_query.inspection",
-    "jobs.playing.stream_controller": "jobs.playing.stream_tasks",
     "page": "_monitoring.page",
     "picture": "_monitoring.page",
     "planning": "_engine.planning",

@@ -148,9 +148,8 @@ class ResultCollector(ResultSink):
         open_groups = 2 * concurrency + MIN_TASKS_ONCE_WORKING
         pump = JobPump(self.rl, concurrency=concurrency, max_open_groups=open_groups)
         await self._play_all(pump)
-        while (
-            self.rl.ledger.unfinished()
-        ):  # Their rows were found damaged after the pump had ended.
+        # Rows may be found damaged after the pump has ended.
+        while self.rl.ledger.unfinished():
             await self._play_all(pump)
         self.rl.model_check.warn_of_unused()
         await self.rl.tend()
