@@ -355,6 +355,7 @@ class StepLoader:
     def __init__(self) -> None:
         self._position = StepPosition()
         self._tasks: dict[int, Mapping[str, Any]] = {}  # of the current step, by prompt number
+        self._to_draw: list[int] = []
 
     def outdated(self, step: int, tasks: Sequence[Mapping[str, Any]]) -> set[int] | None:
         """Return the prompt numbers that become obsolete if `step` is rerun with `tasks`.
