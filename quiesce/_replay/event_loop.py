@@ -23,7 +23,7 @@ from typing import TYPE_CHECKING, Any, cast
 from quiesce._replay import callers, subtasks
 from quiesce._replay.alarms import in_callers_scope
 from quiesce._replay.clock_and_random import wall_us
-from quiesce._replay.context import CURRENT, SUBTASK, TOOL_WORK
+from quiesce._replay.context import CURRENT, STEP_OF, SUBTASK, TOOL_WORK
 from quiesce._replay.run_clock import RunClock, Timer
 from quiesce._replay.scheduler import PendingEvent, Scheduler
 from quiesce._replay.subtasks import Subtask
@@ -238,7 +238,10 @@ class RunAwareMixin(asyncio.BaseEventLoop):
         """Create a future, numbered within a run so that it hashes the same in a replay."""
         scheduler = CURRENT.get()
         if scheduler is None:
-            return super().create_future()
+            plain = super().create_future()
+            if STEP_OF.get() is not None:
+                subtasks.note_wait_of_step(sys._getframe(1), lambda: not plain.done())
+            return plain
         future = RunFuture(loop=self)
         future.number = scheduler.next_number()
         subtasks.note_receiver(future)

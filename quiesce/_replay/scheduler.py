@@ -565,6 +565,10 @@ class Scheduler(RunState):
         return self.has_met_peers or was_woken_by_peer(self.journal.record())
 
     @property
+    def is_replaying_in_order(self) -> bool:
+        return self._unordered is None and not self.replayed.is_set()
+
+    @property
     def may_share_memory(self) -> bool:
         return any(self._peers()) or self.shares_memory
 

@@ -14,7 +14,7 @@ import asyncio
 import itertools
 import traceback
 import weakref
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from numbers import Number
 from types import FrameType
 from typing import Any, Literal
@@ -29,9 +29,11 @@ from quiesce._replay.context import (
     SUBTASK,
     THIS_THREAD,
 )
+from quiesce._replay.thread_clock import is_users
 
 now = itertools.count(1).__next__
 _LOCK_MODULES = ("asyncio.locks", "threading", "anyio._backends._asyncio")
+_WAIT_MODULES = ("asyncio.locks", "asyncio.queues", "threading", "queue")
 
 
 @define(eq=False)
@@ -249,6 +251,8 @@ def note_timeout() -> None:
     note_timer_of_step(is_limit=True)
     if (subtask := current()) is not None:
         subtask.timed_out_at = now()
+    if (run := CURRENT.get()) is not None:
+        run.subtasks.note_wait_expired(subtask, is_limit=True)
 
 
 def note_timer_of_step(*, is_limit: bool) -> None:
@@ -259,6 +263,17 @@ def note_timer_of_step(*, is_limit: bool) -> None:
             run.subtasks.has_waited_in_step = True
 
 
+def note_wait_of_step(frame: FrameType, is_open: Callable[[], bool]) -> None:
+    """Note if a step's own code begins to wait in memory. Libraries also wait so for their I/O."""
+    run = STEP_OF.get()
+    if run is None or not run.has_absent_peers:
+        return
+    while frame.f_back and frame.f_globals.get("__name__") in _WAIT_MODULES:
+        frame = frame.f_back
+    if is_users(frame):
+        run.subtasks.step_waits = (*(each for each in run.subtasks.step_waits if each()), is_open)
+
+
 def note_resumed(*, has_slept: bool = False) -> None:
     """Note that the executing code continues after a blocking wait."""
     if (subtask := current()) is not None:
@@ -267,6 +282,7 @@ def note_resumed(*, has_slept: bool = False) -> None:
         subtask.note_resumed()
     if has_slept and (run := CURRENT.get()) is not None:
         run.subtasks.timer_at = now()
+        run.subtasks.note_wait_expired(subtask, is_limit=False)
 
 
 def note_sending(channel: Any) -> None:
@@ -340,6 +356,8 @@ class Subtasks:
         was_served_by_peer: Whether that counts as a call of unknown origin, which may fail it.
         may_wait_unseen: Whether it has slept or used a thread, where no wake-up shows a wait.
         has_waited_in_step: Whether one of its steps has polled, or met a time limit (H42).
+        step_waits: After a crash, a function for each wait of a step that says whether it is open.
+        on_wait_expired: Called in any thread, with the arguments of `note_wait_expired`.
         timer_at: When a timer or a sleep last ended in any of them.
         permits: For an evaluation in a pause, the futures of its waits for locks and semaphores.
     """
@@ -347,6 +365,8 @@ class Subtasks:
     has_reply_of_peer = False
     may_wait_unseen = False
     has_waited_in_step = False
+    step_waits: tuple[Callable[[], bool], ...] = ()
+    on_wait_expired: Callable[..., None] | None = None
     timer_at = 0
     permits: list[asyncio.Future[Any]] | None = None
 
@@ -371,6 +391,11 @@ class Subtasks:
         """Return the subtask of this run on whose behalf the caller executes."""
         subtask = current() or SUBTASK.get()
         return subtask if subtask is not None and subtask.root is self.root else self.root
+
+    def note_wait_expired(self, waiter: Subtask | None, *, is_limit: bool) -> None:
+        """Note that a sleep or a time limit has ended."""
+        if (notify := self.on_wait_expired) is not None:
+            notify(waiter, is_limit=is_limit)
 
     def begin_call(self, number: int, *, is_for_model: bool) -> None:
         subtask = self.executing()

@@ -203,6 +203,65 @@ async def give_up(task):
     return len(meeting.answers)
 
 
+async def wait_briefly(task):
+    """The last member gives the others' answers less time than lies between two checks."""
+    way = task["way"]
+    meeting = MEETINGS[way]
+
+    async def poll():
+        for _ in range(0 if meeting.is_full() else 3):
+            await asyncio.sleep(0.01)
+
+    async def back_off():
+        for _ in range(2):
+            await asyncio.sleep(0.01)
+            await chat("again")
+
+    waits = {
+        "polls": poll,
+        "thread polls": lambda: asyncio.to_thread(lambda: [time.sleep(0.01) for _ in range(3)]),
+        "times out": lambda: asyncio.wait_for(meeting.event.wait(), 0.01),
+        "thread times out": lambda: asyncio.to_thread(meeting.thread_event.wait, 0.01),
+        "backs off": back_off,
+        "sleeps in two tasks": lambda: asyncio.gather(asyncio.sleep(0.01), asyncio.sleep(0.02)),
+        "polls beside a step": lambda: asyncio.gather(step(asyncio.sleep)(1), poll()),
+    }
+    meeting.answers.append(await chat(f"answer {way} {task['generation']}"))
+    if task["generation"] < SIZE - 1:
+        return 0
+    with contextlib.suppress(TimeoutError):
+        await waits[way]()
+    seen = len(meeting.answers)
+    if way == "polls":  # The others are replayed, but too late.
+        await chat("more")
+        await meeting.by_polling()
+    return seen
+
+
+async def wait_in_step(task):
+    """The last member waits without a limit for answers that the others have shared in steps."""
+    set_limits(task)
+    way = task["way"]
+    meeting = MEETINGS[way]
+
+    def share(answer):
+        MEETINGS[way].answers.append(answer)
+
+    if "effects" in task:
+        append(task["effects"], way)
+    step(share)(await chat(f"answer {way} {task['generation']}"))
+    if meeting.is_full():
+        meeting.event.set()
+        meeting.thread_event.set()
+    if task["generation"] < SIZE - 1:
+        return 0
+    if way == "judge":
+        return await step(chat)("judge", "judge")
+    wait = step(getattr(meeting, f"by_{way}"))
+    await (asyncio.to_thread(wait) if way.startswith("thread") else wait())
+    return sum(meeting.answers)
+
+
 async def hang(task):
     await chat(f"rank hang {task['generation']}")
     if task["generation"] == SIZE - 1:

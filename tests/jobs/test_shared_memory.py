@@ -227,6 +227,53 @@ async def test_a_wait_in_a_step_or_beside_work_is_answered_or_marked(new_job, mo
     assert ends == [(1, True)] * len(in_vain) + [(SIZE, False), (1, False)]
 
 
+async def test_a_short_wait_for_a_finished_member_is_marked(new_job, model):
+    in_vain = ["polls", "thread polls", "times out", "thread times out"]
+    ordinary = ["backs off", "sleeps in two tasks", "polls beside a step"]
+    tasks = [{"way": way} for way in in_vain + ordinary]
+    agent = sharing_agents.wait_briefly
+    hold(model, "answer")
+    await interrupt(new_job(agent=agent), model, lambda job: job.play(1, tasks), len(tasks))
+    async with new_job(agent=agent) as job:
+        last = {it.task["way"]: it for *_, it in await job.play(1, tasks)}
+    assert all(last[way].uncertain_times or last[way].reward == SIZE for way in in_vain)
+    assert not [way for way in ordinary if last[way].error or last[way].doubtful]
+
+
+@pytest.mark.parametrize(
+    ("way", "limit", "has_effects"),
+    [
+        ("event", "deadlock_s", True),
+        ("thread_event", "deadlock_s", False),
+        ("polling", "stuck_s", True),
+    ],
+)
+async def test_a_step_that_waits_for_a_lost_member_starts_its_group_over(
+    new_job, model, tmp_path, *, way, limit, has_effects
+):
+    tasks = [{"way": way, limit: 1} | ({"effects": str(tmp_path / way)} if has_effects else {})]
+    agent = sharing_agents.wait_in_step
+    hold(model, "answer")
+    await interrupt(new_job(agent=agent), model, lambda job: job.play(1, tasks))
+    async with new_job(agent=agent) as job:
+        assert rewards(await job.play(1, tasks)) == [[0, 0, total(way)]]
+
+
+async def test_a_step_that_waits_for_a_server_is_not_stuck(new_job, model, tmp_path):
+    tasks = [{"way": "judge", "deadlock_s": 0.5, "effects": str(tmp_path / "effects")}]
+    agent = sharing_agents.wait_in_step
+    hold(model, "answer")
+    await interrupt(new_job(agent=agent), model, lambda job: job.play(1, tasks))
+    hold(model, "judge", "")
+    async with new_job(agent=agent) as job:
+        playing = asyncio.create_task(job.play(1, tasks))
+        await until(lambda: model.held)
+        await asyncio.sleep(2)
+        model.release()
+        assert rewards(await playing) == [[0, 0, int(reply_to(["judge"]))]]
+    assert not model.repeated
+
+
 async def test_a_member_that_hangs_again_in_a_new_group_times_out(new_job, model, tmp_path):
     tasks = [{"way": "event", "effects": str(tmp_path / "effects")}]
     agent = sharing_agents.wait_alone

@@ -27,6 +27,8 @@ def follow_callbacks(real: Any) -> Any:
         if isinstance(handle, asyncio.TimerHandle):
             if (scheduler := context.get(CURRENT)) is not None:
                 scheduler.subtasks.timer_at = subtasks.now()
+                if (is_limit := _ends_wait_in_vain(handle)) or _ends_sleep(handle):
+                    scheduler.subtasks.note_wait_expired(setter, is_limit=is_limit)
             elif context.get(STEP_OF) is not None:
                 context.run(subtasks.note_timer_of_step, is_limit=_ends_wait_in_vain(handle))
             if setter is None:
@@ -54,7 +56,7 @@ def follow_callbacks(real: Any) -> Any:
 
 def _run_timer(real: Any, handle: Any, setter: Subtask) -> None:
     """Run a timer, and note whom it wakes. A shared rate limiter sets timers for other tasks."""
-    is_sleep = handle._callback is END_OF_SLEEP
+    is_sleep = _ends_sleep(handle)
     for callback in _scheduled_by(real, handle):
         is_wait = getattr(callback, "__module__", None) == "asyncio.tasks"
         woken = _woken_by(callback) or (setter if is_wait else None)
@@ -96,6 +98,10 @@ def _note_timeout(setter: Subtask) -> None:
         waiters = (context.get(SUBTASK) for _, context in task._callbacks or ())
         if hasattr(task, "subtask") and setter in waiters:
             task.subtask.waiter = setter
+
+
+def _ends_sleep(handle: Any) -> bool:
+    return handle._callback is END_OF_SLEEP
 
 
 def _ends_wait_in_vain(handle: Any) -> bool:

@@ -61,16 +61,20 @@ class _WaitersLock:
         self._waiter = subtasks.current()
         self._is_sliced = is_sliced
         self._lock = threading.Lock()
+        self._is_released = False
         self._waker: thread_time.WorkEnd | None = None
 
     def release(self) -> None:
         self._waker = thread_time.as_waker()
         if (waker := subtasks.current()) is not None:
             waker.pass_timer_to(self._waiter)
+        self._is_released = True
         self._lock.release()
 
     def acquire(self, blocking: bool = True, timeout: float = math.inf) -> bool:
         limit_s = timeout if blocking else 0.0
+        if limit_s == math.inf and self._lock.locked():
+            subtasks.note_wait_of_step(sys._getframe(1), lambda: not self._is_released)
         if (job := THIS_THREAD.job) is not None:
             job.time.begin_wait()
         if self._is_sliced:

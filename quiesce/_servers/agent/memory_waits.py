@@ -12,11 +12,11 @@ import sys
 from collections import OrderedDict
 from collections.abc import Callable
 from contextvars import Context
-from functools import cache
+from functools import cache, partial
 from time import process_time, thread_time  # the real ones: patches leave this package alone
 from typing import Any, Literal
 
-from attrs import define
+from attrs import define, field
 
 from quiesce._replay import subtasks
 from quiesce._replay.patches.plain_threads import waits_at_shared_queue
@@ -24,6 +24,7 @@ from quiesce._replay.scheduler import Scheduler
 from quiesce._replay.subtasks import Subtask
 from quiesce._servers.agent.partners import PartnerRun
 from quiesce._servers.agent.runs import LoopRun
+from quiesce._servers.runs import rollout_states
 from quiesce.fsm.ports.outcome import Refused
 from quiesce.participants.gym.protocol import wire
 from quiesce.participants.gym.protocol.ends import TIMEOUT, RunError
@@ -80,6 +81,48 @@ class _Wait:
 
 
 @define(eq=False)
+class _HiddenWaits:
+    """The waits of a group's member that may end between two checks, or lie in a step.
+
+    Attributes:
+        calls: How many calls the run had made when it last slept.
+        sleepers: The subtasks that have slept since then, while it did no work.
+        polled_at: When one of them last slept again, or a time limit expired.
+        stopped_at: The first such time after which the run has made a call.
+        step_calls: How many calls it had made when it was last seen in a step.
+        in_step_s: For how long it has been there, while no thread or child process worked.
+    """
+
+    calls: int = 0
+    sleepers: set[Subtask | None] = field(factory=set)
+    polled_at: int = 0
+    stopped_at: int = 0
+    step_calls: int = 0
+    in_step_s: float = 0.0
+
+    def note_expired(self, run: LoopRun, waiter: Subtask | None, *, is_limit: bool) -> None:
+        scheduler = run.scheduler
+        if self.calls != scheduler.calls_made:
+            self.calls = scheduler.calls_made
+            self.stopped_at = self.stopped_at or self.polled_at
+            self.sleepers.clear()
+        is_on_loop = scheduler.loop.is_this_thread()
+        if (
+            run.in_flight
+            or scheduler.subtasks.root.open_calls
+            or _connects(run)
+            or (is_on_loop and scheduler.jobs.are_busy)
+            or (side_effect(run.journal.unrecorded) and _has_children())
+        ):
+            self.sleepers.clear()
+            return
+        is_saved = is_on_loop and scheduler.is_replaying_in_order
+        if (is_limit or waiter in self.sleepers) and not is_saved:
+            self.polled_at = subtasks.now()
+        self.sleepers.add(waiter)
+
+
+@define(eq=False)
 class WaitingGroup:
     """The members of a group that this process executes after a crash.
 
@@ -88,12 +131,14 @@ class WaitingGroup:
         has_met: Whether the journal of a finished member shows a wake-up by another run.
         ask_after_s: How long a wait must be for the next request. A result may be on its way.
         in_steps_s: For how long its members have been in steps, which may hide a wait.
+        replayed_at: When the replay of a finished member last ended, on the clock of `subtasks`.
     """
 
     finished: tuple[str, ...] = ()
     has_met: bool = False
     ask_after_s: float = 0.0
     in_steps_s: float = 0.0
+    replayed_at: int = 0
 
 
 class MemoryWaits:
@@ -111,6 +156,7 @@ class MemoryWaits:
         self.is_damaged = False
         self._on_stuck = on_stuck
         self._runs: dict[LoopRun, _Wait | None] = {}
+        self._hidden: dict[LoopRun, _HiddenWaits] = {}
         self._groups: dict[str, WaitingGroup] = {}
         self._executed = OrderedDict[str, Literal["live", "incomplete", "replayed"]]()
         self._requests: dict[str, asyncio.Future[str]] = {}  # by rollout
@@ -126,6 +172,9 @@ class MemoryWaits:
         self._executed[run.rollout_id] = "incomplete" if isinstance(run, PartnerRun) else "live"
         if run.sharing is not None:
             self._groups.setdefault(run.group, WaitingGroup(run.sharing.finished))
+        if run.group and not isinstance(run, PartnerRun):
+            hidden = self._hidden[run] = _HiddenWaits()
+            run.scheduler.subtasks.on_wait_expired = partial(hidden.note_expired, run)
         if len(self._executed) > MAX_REMEMBERED:
             self._executed.popitem(last=False)
         if _needs_checks(run) and (self._checking is None or self._checking.done()):
@@ -133,9 +182,14 @@ class MemoryWaits:
 
     def remove(self, run: LoopRun) -> None:
         self._runs.pop(run, None)
+        if self._hidden.pop(run, None):
+            run.scheduler.subtasks.on_wait_expired = None
 
     def note_replayed(self, partner: PartnerRun) -> None:
         self._executed[partner.rollout_id] = "replayed"
+        for group in self._groups.values():
+            if partner.rollout_id in group.finished:
+                group.replayed_at = subtasks.now()
 
     def has_executed(self, rollout_id: str) -> bool:
         return rollout_id in self._executed
@@ -165,9 +219,8 @@ class MemoryWaits:
 
     def review(self, run: LoopRun, error: RunError | None) -> None:
         """Cancel a run whose code has ended, if a wait that quiesce caused has shaped its end."""
-        # Even a member that is replayed skips its steps, and so what they had shared.
-        is_incomplete = self._finished_members(run) - {"live"}
-        if is_incomplete and not run.over and _has_waited_in_step(run, error):
+        self._review_polls(run, has_ended=True)
+        if self._lacks_steps(run) and not run.over and _has_waited_in_step(run, error):
             run.note_doubt(wire.UNCERTAIN_TIMES)
         if (wait := self._runs.get(run)) is None:
             return
@@ -211,6 +264,8 @@ class MemoryWaits:
             self._deadlock_s += passed_s
         asks_wider = self._deadlock_s - passed_s < ASK_WIDER_S <= self._deadlock_s
         for run, wait in waits.items():
+            self._review_polls(run, has_ended=False)
+            self._limit_step(run, 0.0 if computes or has_children() else passed_s)
             if wait is None and self._lacks_member(run):
                 self._ask_for_step(run, passed_s)
             if wait is None or run.over:
@@ -238,7 +293,7 @@ class MemoryWaits:
             return None
         if (wait := self._runs[run]) is not None:
             self._note_expiry(run, wait)
-        if run.is_calling:
+        if run.is_calling and not self._is_blocked_in_steps(run):
             self._runs[run] = None
             return None
         timers = scheduler.clock.timers
@@ -288,6 +343,32 @@ class MemoryWaits:
         elif has_gone_on and has_polled and self._lacks_member(run):
             run.note_doubt(wire.UNCERTAIN_TIMES)  # Nothing shows whether its last poll succeeded.
 
+    def _review_polls(self, run: LoopRun, *, has_ended: bool) -> None:
+        """Mark a run that has stopped polling before its group's finished members were back."""
+        if run.over or (hidden := self._hidden.get(run)) is None:
+            return
+        has_gone_on = has_ended or hidden.calls != run.scheduler.calls_made
+        at = hidden.stopped_at or (hidden.polled_at if has_gone_on else 0)
+        if at and (self._lacks_member(run) or at < self.group(run.group).replayed_at):
+            run.note_doubt(wire.UNCERTAIN_TIMES)
+
+    def _is_blocked_in_steps(self, run: LoopRun) -> bool:
+        """Return whether all its calls are steps that may wait in memory for a finished member."""
+        waits = sum(is_open() for is_open in run.scheduler.subtasks.step_waits)
+        return waits >= len(run.in_flight) and _is_in_steps(run) and self._lacks_steps(run)
+
+    def _limit_step(self, run: LoopRun, passed_s: float) -> None:
+        """End an idle step at last, although nothing tells its wait from I/O."""
+        hidden = self._hidden.get(run)
+        if run.over or not (hidden and _is_in_steps(run) and self._lacks_steps(run)):
+            return
+        if hidden.step_calls != run.scheduler.calls_made:
+            hidden.step_calls = run.scheduler.calls_made
+            hidden.in_step_s = 0.0
+        hidden.in_step_s += passed_s
+        if hidden.in_step_s >= STUCK_S:
+            self._start_over(run.group)
+
     def _ask_for_step(self, run: LoopRun, passed_s: float) -> None:
         """Request a group's finished members once, because a long step may need them."""
         group = self.group(run.group)
@@ -307,6 +388,10 @@ class MemoryWaits:
 
     def _lacks_member(self, run: LoopRun) -> bool:
         return "incomplete" in self._finished_members(run)
+
+    def _lacks_steps(self, run: LoopRun) -> bool:
+        # Even a member that is replayed skips its steps, and so what they had shared.
+        return bool(self._finished_members(run) - {"live"})
 
     def _finished_members(self, run: LoopRun) -> set[str]:
         """Return the ways in which this process has executed the finished members of its group."""
@@ -331,7 +416,7 @@ class MemoryWaits:
         was_stuck = run.sharing is not None and run.sharing.was_stuck
         if self._lacks_paused_run(run):
             self._end_evaluation(run)
-        elif self._lacks_member(run):
+        elif self._lacks_member(run) or self._is_blocked_in_steps(run):
             self._start_over(run.group)
         elif is_replaying and (needs_steps or not run.group):
             run.diverge("the loop waits for something that its replay does not bring")
@@ -376,6 +461,10 @@ def _needs_checks(run: LoopRun) -> bool:
     return not run.over and bool(
         run.group or run.during_pause or not run.scheduler.replayed.is_set()
     )
+
+
+def _is_in_steps(run: LoopRun) -> bool:
+    return set(run.in_flight.values()) == {rollout_states.STEP}
 
 
 def _has_waited_in_step(run: LoopRun, error: RunError | None) -> bool:
