@@ -14,6 +14,7 @@ import hashlib
 import inspect
 import itertools
 import json
+import mmap
 import threading
 from collections.abc import Awaitable, Callable
 from contextvars import Context, copy_context
@@ -28,6 +29,7 @@ from quiesce._replay.blocking import call_blocking
 from quiesce._replay.callers import unrecorded_step
 from quiesce._replay.context import (
     CURRENT,
+    FORKED_STEP_OF,
     STEP_GENERATORS,
     STEP_OF,
     STEP_SLEEPS,
@@ -216,8 +218,18 @@ class _StepCall:
     def call_process(
         self, bound: Callable[[], Any], timeout_s: float | None, cancelled: threading.Event
     ) -> Reply | Failure:
+        def in_child() -> Reply | Failure:
+            FORKED_STEP_OF.set(self.run)
+            ending = _call(bound)
+            self._note_times(bound, ending.value)
+            has_true_time[0] = self.run is not None and self.run.readings.has_true_time
+            return self._encode(ending)
+
         try:
-            outcome = outcome_in_process(lambda: self._encode(_call(bound)), timeout_s, cancelled)
+            with mmap.mmap(-1, 1) as has_true_time:  # The child shares this memory.
+                outcome = outcome_in_process(in_child, timeout_s, cancelled)
+                if has_true_time[0]:
+                    self.run.readings.has_true_time = True
         except OSError as error:
             return step_values.failure_of(error)
         if not self.is_exact or isinstance(outcome, Failure):

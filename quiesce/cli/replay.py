@@ -107,12 +107,14 @@ def _run(arguments: argparse.Namespace) -> int:
 
 def _import_agents(name: str) -> dict[Kind, Any]:
     """Import what --loop names, and return the agent for each kind of rollout. Raises `Failed`."""
+    from quiesce._replay.patches.clocks import install_clocks
     from quiesce._sandbox.port import SandboxError
     from quiesce._servers.program.server import ProgramServer
     from quiesce._testing.replay_check.check import kinds_played_by
     from quiesce.jobs.agents import CommandAgent, TerminalAgent, loop_of, program_options
     from quiesce.jobs.verifiers_agent import VerifiersAgent
 
+    install_clocks()
     try:
         found = import_object(name)
         if isinstance(found, VerifiersAgent):

@@ -27,6 +27,7 @@ if __name__ == "__main__":
 
 from attrs import define, evolve
 
+from quiesce._replay.patches.clocks import install_clocks
 from quiesce._servers.http import header_limits  # noqa: F401  imports uvicorn once for all servers
 from quiesce._servers.serve import serve
 from quiesce.fsm.ports import strict
@@ -203,6 +204,8 @@ class ServerSupervisor:
         try:
             if spec.model_access is not None:
                 spec.model_access.install()
+            if spec.kind == "agent":
+                install_clocks()
             runs_user_code = spec.kind != "policy"
             with self._interpreter.adopting() if runs_user_code else contextlib.nullcontext():
                 app = spec.build(context)

@@ -180,6 +180,20 @@ async def test_an_installed_agent_is_marked_if_a_step_passes_it_a_date(
     assert rollout.uncertain_times == is_marked
 
 
+async def test_another_clock_agrees_with_the_rollouts_or_marks_it(model, tmp_path):
+    ways = [*timed_agents.BOUND_CLOCKS, *timed_agents.PROCESS_STEPS]
+    model.holds = lambda prompt, turn: prompt == "held"
+    async with Job(tmp_path / "job", agent=timed_agents.compares_clocks, model=model.url) as job:
+        playing = asyncio.create_task(job.play(1, [{"way": way} for way in ways]))
+        await until(lambda: len(model.requests) >= len(ways))
+        async with job.engine.paused("weights", generations="abort"):
+            await asyncio.sleep(LIMIT_S)
+        model.release()
+        groups = await playing
+    assert [one.task["way"] for [one] in groups if one.reward] == [*timed_agents.BOUND_CLOCKS]
+    assert [one.task["way"] for [one] in groups if one.uncertain_times] == ["date"]
+
+
 @pytest.mark.parametrize("options", [{"clock": "wall"}, {"agent_options": {"clock": "real"}}])
 def test_a_wrong_clock_is_refused(tmp_path, options):
     with pytest.raises(ValueError, match="clock"):

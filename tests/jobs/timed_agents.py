@@ -6,6 +6,8 @@ import subprocess
 import threading
 import time
 from concurrent.futures import ProcessPoolExecutor, ThreadPoolExecutor
+from dataclasses import dataclass, field
+from datetime import datetime
 from multiprocessing import get_context
 from pathlib import Path
 
@@ -144,6 +146,29 @@ def times_a_step(task):
     began_s = time.monotonic()
     blocking_client.send(_request("held"))
     return step(timed)(int) < 600 and time.monotonic() - began_s < 600
+
+
+@dataclass
+class Note:
+    at_s: float = field(default_factory=time.time)
+    date: datetime = field(default_factory=datetime.now)
+
+
+BOUND_CLOCKS = {
+    "dataclass": lambda: Note().at_s,
+    "datetime": lambda: Note().date.timestamp(),
+    "argument": lambda clock=time.time: clock(),
+}
+PROCESS_STEPS = {
+    "date": step(lambda: int(time.time()), process=True),
+    "duration": step(lambda: timed(int), process=True),
+    "large number": step(lambda: 2e9, process=True),
+}
+
+
+def compares_clocks(task):
+    blocking_client.send(_request("held"))
+    return time.time() <= (BOUND_CLOCKS | PROCESS_STEPS)[task["way"]]() + 1e-5 <= time.time() + 1e-4
 
 
 async def untimed(task):

@@ -28,7 +28,14 @@ from functools import partial
 from typing import Any
 
 from quiesce._replay.clock_and_random import ClockAndRandom
-from quiesce._replay.context import CURRENT, SESSION, STEP_GENERATORS, STEP_OF, THIS_THREAD
+from quiesce._replay.context import (
+    CURRENT,
+    FORKED_STEP_OF,
+    SESSION,
+    STEP_GENERATORS,
+    STEP_OF,
+    THIS_THREAD,
+)
 from quiesce._replay.patches.late_imports import PatchingFinder
 from quiesce._replay.patches.replacing import Wrap, replace
 from quiesce._replay.seeding import Library
@@ -99,14 +106,22 @@ def _install_gc_callbacks() -> None:
         gc.callbacks[:] = [_on_gc_start, *others, _on_gc_stop]
 
 
-def install(seed: str = "") -> None:
-    """Patch the clock and random functions for a history with this seed. It is cheap to repeat."""
+def install_clocks() -> None:
+    """Patch the clocks. Call this before importing an agent, which may bind them as defaults."""
     with _lock:
         if not hasattr(time.time, "of_a_run"):
             # The event loop's timers and log timestamps keep the real time.
             real = types.SimpleNamespace(**vars(time))
             asyncio.base_events.time = logging.time = real  # type: ignore[attr-defined]
             _patch_datetime()
+            replace(*_clock_patches())
+
+
+def install(seed: str = "") -> None:
+    """Patch the clock and random functions for a history with this seed. It is cheap to repeat."""
+    install_clocks()
+    with _lock:
+        if not hasattr(uuid.uuid1, "of_a_run"):
             replace(*_stdlib_patches())
             vars(tempfile)["_Random"] = _tempfile_generator
         # Code that imported numpy itself would lose its seed when the next run patched it. But a
@@ -128,14 +143,17 @@ def _patch_numpy(module: Any) -> None:
 _NUMPY_FINDER = PatchingFinder({"numpy": None, "numpy.random": _patch_numpy})
 
 
-def _stdlib_patches() -> Iterator[tuple[Any, str, Wrap]]:
-    """Yield (owner, name, wrapper factory) for each standard library function to patch."""
+def _clock_patches() -> Iterator[tuple[Any, str, Wrap]]:
     for name in ("time", "monotonic", "perf_counter"):
         yield time, name, partial(_clock, is_wall=name == "time", is_ns=False)
         yield time, f"{name}_ns", partial(_clock, is_wall=name == "time", is_ns=True)
     for name in ("gmtime", "localtime", "ctime"):
         yield time, name, _default_to_now
     yield time, "strftime", _strftime
+
+
+def _stdlib_patches() -> Iterator[tuple[Any, str, Wrap]]:
+    """Yield (owner, name, wrapper factory) for each other standard library function to patch."""
     yield from _random_patches(random, vars(random)["_inst"], "random")
     yield random.Random, "seed", _seed
     yield os, "urandom", _urandom
@@ -174,7 +192,7 @@ def _clock(real: Any, *, is_wall: bool, is_ns: bool) -> Any:
     def read() -> Any:
         sources = current_sources()
         if sources is None:
-            if THIS_THREAD.job or STEP_OF.get():
+            if THIS_THREAD.job or STEP_OF.get() or FORKED_STEP_OF.get():
                 _note_true_time()
             return real()
         reader = sys._getframe(1)
@@ -186,7 +204,7 @@ def _clock(real: Any, *, is_wall: bool, is_ns: bool) -> Any:
 
 def _note_true_time() -> None:
     """Note that the caller of a patched function gets the true time, if it works for a run."""
-    run = STEP_OF.get()
+    run = STEP_OF.get() or FORKED_STEP_OF.get()
     job = THIS_THREAD.job
     if not (run or job) or not (reader := sys._getframe(1).f_back):
         return
