@@ -5,7 +5,7 @@ others. It acts for the run only during a call, and only while nothing shows tha
 
 A run fails if it is known to lack a call, or if a subtask that may serve others has given it turns.
 A call of unknown origin fails the runs that have none of their own, and marks the others. A run
-that returns without any model call may have used another's through memory, so both are marked.
+that ends without any model call may have used another's through memory, so both are marked.
 """
 
 from __future__ import annotations
@@ -37,6 +37,7 @@ from quiesce._replay.context import (
 )
 from quiesce._replay.subtasks import Subtask
 from quiesce._replay.thread_jobs import ThreadJob
+from quiesce.storage.journal.reply import Reply
 
 SHARED_THREAD = "from a thread or task that several rollouts may share"
 CHILD_PROCESS = "from another process"
@@ -44,8 +45,6 @@ RAW_CONNECTION = "over a connection that quiesce cannot record"
 # A subtask that has delivered its result gets this many rounds of the event loop to end.
 GRACE_ROUNDS = 500
 GRACE_PAUSE_S = 0.002  # in each of them, for another thread
-# A result waits this long for runs that have yet to call the model, and may end without doing so.
-FOLLOWER_PAUSES_S = (0.002, 0.008, 0.04, 0.05, 0.1, 0.1, 0.2)
 _GENERATING_ROUTE = re.compile(r"/(completions|responses|messages|generate)/?$")
 
 
@@ -61,7 +60,7 @@ class Caller:
         suspected: How a model call was made that may have been for it, if one was.
         is_uncertain: Whether its turns are in doubt for a reason that never fails it.
         has_outlived_turn: Whether a run has ended that had a turn before this one's first call.
-        was_follower: Whether it has returned without a model call, beside another run's turn.
+        was_follower: Whether it has ended without a model call, beside another run's turn.
         unreached: The models to which it could not connect and why, by `messages_key`.
         child_mark: The value of `_CHILD_MARK` when it first used a forked process.
     """
@@ -80,6 +79,11 @@ class Caller:
     helpers: dict[Helper, None] = field(factory=dict)
     queues: dict[QueueUsers, None] = field(factory=dict)
     unreached: dict[int, str] = field(factory=dict, repr=False)
+
+    @property
+    def is_before_first_call(self) -> bool:
+        run = self.run()
+        return run in LIVE and not run.subtasks.has_called_model
 
 
 @define(eq=False)
@@ -159,7 +163,7 @@ class Attribution(NamedTuple):
     Attributes:
         error: Why its rollout fails if tokens are needed, or None.
         is_uncertain: Whether it may lack a turn, or have one that it did not use.
-        followers: The live runs that may have used its turns, for `has_led`.
+        followers: The live runs that may have used its turns.
     """
 
     error: str | None
@@ -185,7 +189,7 @@ def end(run: Any, *, has_failed: bool) -> Attribution:
     _judge_subtasks(run, has_failed=has_failed)
     _look_for_services_of_peers(run)
     _WITHOUT_CALL.pop(run, None)
-    if not (has_failed or run.subtasks.has_called_model):
+    if not (run.subtasks.has_called_model or (has_failed and _has_failed_alone(run))):
         _look_for_leaders(run)
     followers = _possible_followers(run)
     run.subtasks.allow_retries()
@@ -220,8 +224,19 @@ def end(run: Any, *, has_failed: bool) -> Attribution:
     return Attribution(error, is_uncertain, followers)
 
 
+def _has_failed_alone(run: Any) -> bool:
+    """Return whether a cancellation, or its own I/O in a setup, explains a run's early failure."""
+    outcomes = (entry.outcome for entry in run.journal.record().entries)
+    if run.over or not all(
+        isinstance(it, Reply) and not httpx.codes.is_error(it.status) for it in outcomes
+    ):
+        return True
+    has_waited = run.has_met_peers or run.subtasks.has_slept
+    return not has_waited and bool(run.calls_made or run.unrepeatable)
+
+
 def _look_for_leaders(run: Any) -> None:
-    """Mark a run that returns without a model call, and all that had a turn while it waited."""
+    """Mark a run that ends without a model call, and all that had a turn while it waited."""
     if not _may_have_received(run):
         return
     caller = LIVE[run]
@@ -251,16 +266,6 @@ def _may_have_received(run: Any) -> bool:
     # Every blocking agent uses a thread, and its calls or steps explain why it has taken a while.
     may_wait = own.may_wait_unseen and (own.timer_at or not run.calls_made)
     return bool(run.wake_ups or may_wait or run.unrepeatable)
-
-
-async def has_led(followers: tuple[Caller, ...]) -> bool:
-    """Return whether one of these runs soon returns without a model call of its own."""
-    for pause_s in FOLLOWER_PAUSES_S:
-        runs = (each.run() for each in followers)
-        if not any(run in LIVE and not run.subtasks.has_called_model for run in runs):
-            break
-        await asyncio.sleep(pause_s)
-    return any(each.was_follower for each in followers)
 
 
 def _possible_services(run: Any) -> list[Subtask]:

@@ -364,6 +364,7 @@ class Subtasks:
 
     has_reply_of_peer = False
     may_wait_unseen = False
+    has_slept = False
     has_waited_in_step = False
     step_waits: tuple[Callable[[], bool], ...] = ()
     on_wait_expired: Callable[..., None] | None = None
@@ -394,6 +395,7 @@ class Subtasks:
 
     def note_wait_expired(self, waiter: Subtask | None, *, is_limit: bool) -> None:
         """Note that a sleep or a time limit has ended."""
+        self.has_slept |= not is_limit
         if (notify := self.on_wait_expired) is not None:
             notify(waiter, is_limit=is_limit)
 

@@ -7,6 +7,8 @@ import time
 from collections import defaultdict
 from concurrent.futures import ThreadPoolExecutor
 
+from quiesce._servers.agent import followers
+from quiesce.gym import step
 from tests.jobs.sharing_agents import chat, chat_blocking
 
 SHORT_S = 0.02
@@ -227,6 +229,7 @@ BATCHES = defaultdict(Batch)
 
 
 async def share_reply(task):
+    followers.EXTRA_WAIT_S = task.get("extra_wait_s", 600)
     batch = BATCHES[task["name"]]
     if task["generation"] == 0:
         await (asyncio.create_task(batch.lead()) if task.get("in_worker") else batch.lead())
@@ -234,6 +237,12 @@ async def share_reply(task):
         return 1
     batch.has_follower = True
     await getattr(batch, f"by_{task['way']}")()
+    if "lingers_s" in task:
+        await asyncio.sleep(task["lingers_s"])
+    if task.get("setup_fails"):
+        step(lambda: 1 / 0)()
+    if task.get("fails"):
+        raise ValueError("The reply is no move.")
     if task.get("calls"):
         await chat("own")
     return 1

@@ -24,6 +24,7 @@ async def test_any_timer_may_be_a_deadline(new_job, in_thread):
 
 async def test_a_reply_that_passes_through_memory_marks_both_rollouts(new_job):
     shared = {
+        "follower ends late": {"way": "polling", "lingers_s": 1},
         "polling": {"way": "polling"},
         "leader ends last": {"way": "polling", "stays_s": 0.3},
         "worker ends first": {"way": "polling", "in_worker": True},
@@ -33,6 +34,7 @@ async def test_a_reply_that_passes_through_memory_marks_both_rollouts(new_job):
     }
     tasks = shared | {
         "permit": {"way": "condition", "calls": True},
+        "slow rate limiter": {"way": "polling", "calls": True, "lingers_s": 1},
         "rate limiter": {"way": "polling", "calls": True},
         "needs no model": {"way": "nothing"},
     }
@@ -42,3 +44,26 @@ async def test_a_reply_that_passes_through_memory_marks_both_rollouts(new_job):
             [group] = await job.play(step, [task | {"name": name}])
             marks[name] = [it.error or it.doubtful for it in group]
     assert marks == {name: [name in shared] * 2 for name in tasks}
+
+
+async def test_a_leader_is_marked_if_its_follower_fails(new_job):
+    async with new_job(agent=doubtful_agents.share_reply, group_size=2) as job:
+        for step, way in enumerate(["polling", "condition"], 1):
+            [[leader, follower]] = await job.play(step, [{"name": way, "way": way, "fails": True}])
+            assert follower.error
+            assert leader.uncertain_turns
+        [[first, second]] = await job.play(3, [{"name": "", "way": "polling", "setup_fails": True}])
+    assert second.error
+    assert not first.doubtful
+
+
+async def test_at_the_limit_of_its_wait_a_result_is_marked_where_followers_are_usual(new_job):
+    slow = {"lingers_s": 2}
+    tasks = [{}, slow, *[{"calls": True, "lingers_s": 0.2}] * 3, slow | {"calls": True}]
+    marks = []
+    async with new_job(agent=doubtful_agents.share_reply, group_size=2) as job:
+        for step, task in enumerate(tasks, 1):
+            usual = {"name": step, "way": "polling", "extra_wait_s": 0}
+            [[leader, _]] = await job.play(step, [task | usual])
+            marks.append(leader.uncertain_turns)
+    assert (marks[1], marks[-1]) == (True, False)

@@ -34,6 +34,7 @@ from quiesce._replay.thread_clock import ClockKind
 from quiesce._replay.thread_jobs import ThreadCancelled
 from quiesce._servers.agent import control_messages, external
 from quiesce._servers.agent.activity import ActivityRecord, Findings
+from quiesce._servers.agent.followers import FollowerWaits
 from quiesce._servers.agent.memory_waits import MemoryWaits
 from quiesce._servers.agent.partners import PartnerRun, PartnerTransport
 from quiesce._servers.agent.runs import LoopRun
@@ -148,6 +149,7 @@ class AgentServerCore(RunServer[LoopRun]):
         self._is_model = router.is_model  # one object for all runs (H20)
         self._watchdog: Watchdog | None = None
         self._trials: Trials | None = None
+        self._followers = FollowerWaits()
         self._waits = MemoryWaits(self._restart_soon)
         self._restarting: asyncio.Task[None] | None = None
         thread_pools.install()
@@ -287,14 +289,16 @@ class AgentServerCore(RunServer[LoopRun]):
     async def _play(self, run: LoopRun) -> tuple[Any, RunError | None]:
         """Run the agent loop, and return its result and its error, if any."""
         callers.begin(run.scheduler, self._is_model)
-        run.unreached = callers.LIVE[run.scheduler].unreached
+        caller = callers.LIVE[run.scheduler]
+        run.unreached = caller.unreached
         has_failed = True
         try:
             result, error = await self._call_loop(run)
             has_failed = error is not None
         finally:
             verdict = callers.end(run.scheduler, has_failed=has_failed)
-        run.followers = verdict.followers
+        run.followers = () if verdict.is_uncertain else verdict.followers
+        self._followers.note_end(caller)
         if self._trials is not None:
             self._trials.check_replies(run)
         if verdict.error is not None and not self._settings.allow_uncaptured:
@@ -311,7 +315,8 @@ class AgentServerCore(RunServer[LoopRun]):
         """Withhold a result that a server's failure has shaped, or report an outage (W50)."""
         result, error = ending
         self._waits.review(run, error)
-        if run.followers and await callers.has_led(run.followers) and not run.over:
+        gate = self.gate.seen_by(run.during_pause)
+        if run.followers and await self._followers.may_have_led(run, gate) and not run.over:
             run.note_doubt(wire.UNCERTAIN_TURNS)
         if run.over:
             return ending
