@@ -98,6 +98,24 @@ class Counter:
         self.counts.pop(rollout_id, None)
 
 
+class AsyncCounter(Counter):
+    """A counter whose codec waits before it acts, like the client of a service."""
+
+    takes_s = 0.01
+
+    async def export_session(self, rollout_id: str) -> Any:
+        await asyncio.sleep(self.takes_s)
+        return super().export_session(rollout_id)
+
+    async def import_session(self, rollout_id: str, state: Any) -> None:
+        await asyncio.sleep(self.takes_s)
+        super().import_session(rollout_id, state)
+
+    async def drop_session(self, rollout_id: str) -> None:
+        await asyncio.sleep(self.takes_s)
+        super().drop_session(rollout_id)
+
+
 class Rows:
     """A capture sink in memory."""
 

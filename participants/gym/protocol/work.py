@@ -8,7 +8,7 @@ import re
 # longest stretch of them in which the response was silent. A third number, if any, is the time that
 # the server has left out without knowing whether the work went on.
 HEADER = "x-quiesce-work"
-# Of policy and terminal servers: GET reports on the call whose id is in HEADER.
+# Of policy and terminal servers, and a job's tools: GET reports on the call whose id is in HEADER.
 ROUTE = "/x-quiesce/work"
 _REPORT = re.compile(r"(\d{1,12}\.\d+) (\d{1,12}\.\d+)(?: (\d{1,12}\.\d+))?")
 _TRAILER = f"\n\n: {HEADER} ".encode()

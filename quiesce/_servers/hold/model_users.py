@@ -19,10 +19,12 @@ from typing import Any
 import httpx
 from attrs import evolve
 from starlette.datastructures import Headers
+from starlette.responses import Response
 
 from quiesce._replay.context import CURRENT, TOOL_WORK
 from quiesce._replay.patches import model_clients
 from quiesce._replay.work_time import Stopwatch, real_time_s
+from quiesce._servers.hold.codec_stalls import CodecStalls
 from quiesce._servers.hold.gate import ServerGate
 from quiesce._servers.http.asgi import App
 from quiesce.fsm.running.timing import now_s
@@ -61,6 +63,8 @@ class ModelUsers:
         # When the last call ended and how long it took, by group and rollout.
         self._answered = OrderedDict[str, dict[str, tuple[float, float]]]()
         self._durations_s = OrderedDict[tuple[str, ...], float]()  # of recent calls to sessions
+        # For each tool call in flight, a function that reports on it if its codec has stalled it.
+        self._stall_reports: dict[tuple[str, str], Callable[[], str]] = {}
         self._drain_server = drain_server or gate.drain
 
     def is_updating(self, during_pause: str = "") -> bool:
@@ -94,31 +98,68 @@ class ModelUsers:
             await asyncio.sleep(POLL_S)
         return report
 
-    def wrap_tool(self, app: App, *, reports_work: bool) -> App:
+    def wrap_tool(self, app: App, stalls: CodecStalls, *, reports_work: bool) -> App:
         """Return an app that treats each request to `app` as the work of a tool."""
-        return partial(self._serve, app, reports_work=reports_work)
+        return partial(self._serve, app, stalls, reports_work=reports_work)
 
     async def _serve(
-        self, app: App, scope: Any, receive: Any, send: Any, *, reports_work: bool
+        self,
+        app: App,
+        stalls: CodecStalls,
+        scope: Any,
+        receive: Any,
+        send: Any,
+        *,
+        reports_work: bool,
     ) -> None:
         if scope["type"] != "http":
             await app(scope, receive, send)
             return
         given = Headers(scope=scope)
         rollout_id = given.get(wire.ROLLOUT, "")
+        if scope["path"] == work.ROUTE:
+            await self._report_stall(given, stalls)(scope, receive, send)
+            return
+        stalled_before_s = stalls.total_s
+        has_queued = stalls.has_backlog
+
+        def own_time_s() -> float:
+            return tool.worked_s() - (stalls.total_s - stalled_before_s)
+
+        def stall_report(worked_s: float) -> str:
+            stalled_s = stalls.total_s - stalled_before_s
+            # Its work may have gone on in the stall, as in a thread or on another host.
+            untimed_s = stalled_s if stalled_s >= LONG_S else 0.0
+            return work.encode(worked_s, worked_s, untimed_s) if stalled_s or has_queued else ""
 
         async def send_with_report(message: Any) -> None:
             headers = message.get("headers", ())
             if any(name == b"content-length" for name, _ in headers):  # A stream has only begun.
                 await tool.finish()
-                worked_s = self._duration_s(given, Headers(raw=list(headers)), tool.worked_s())
-                report = work.encode(worked_s, worked_s).encode()
-                if reports_work and not await self._is_group_answer(rollout_id, tool):
-                    message = {**message, "headers": [*headers, (work.HEADER.encode(), report)]}
+                worked_s = self._duration_s(given, Headers(raw=list(headers)), own_time_s())
+                report = stall_report(worked_s)
+                if reports_work and not (report or await self._is_group_answer(rollout_id, tool)):
+                    report = work.encode(worked_s, worked_s)
+                if report:
+                    header = work.HEADER.encode(), report.encode()
+                    message = {**message, "headers": [*headers, header]}
             await send(message)
 
-        with tool_work(self, given.get(wire.DURING_PAUSE, "")) as tool:
-            await app(scope, receive, send_with_report)
+        key = rollout_id, given.get(wire.REQUEST, "")
+        self._stall_reports[key] = lambda: stall_report(own_time_s())
+        try:
+            with tool_work(self, given.get(wire.DURING_PAUSE, "")) as tool:
+                await app(scope, receive, send_with_report)
+        finally:
+            self._stall_reports.pop(key, None)
+
+    def _report_stall(self, query: Headers, stalls: CodecStalls) -> Response:
+        """Report a stalled call's work so far. Without a report, its caller's estimate holds."""
+        key = query.get(wire.ROLLOUT, ""), query.get(work.HEADER, "")
+        report = work.encode(0.0, 0.0) if stalls.has_backlog else ""
+        if key in self._stall_reports:
+            report = self._stall_reports[key]()
+        return Response(headers={work.HEADER: report})
 
     def _duration_s(self, request: Headers, response: Headers, worked_s: float) -> float:
         """Return a call's duration. A repeat that gets its recorded response takes as long."""

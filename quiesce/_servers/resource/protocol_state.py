@@ -6,6 +6,7 @@ from typing import Any
 
 from starlette.requests import Request
 
+from quiesce._servers.hold.codec_stalls import CodecStalls
 from quiesce._servers.http.asgi import App
 from quiesce._servers.resource import mcp_questions
 from quiesce._servers.resource.mcp import rejecting_server_requests
@@ -19,8 +20,10 @@ _QUESTIONS = "quiesce.mcp_questions"  # marks an export that holds more than the
 class ProtocolState:
     """A codec that adds WebSocket connections and MCP questions to the app's own, if it has one."""
 
-    def __init__(self, codec: SessionCodec | None, mode: Mode) -> None:
-        self._codec, self._mode = codec, mode
+    def __init__(self, codec: SessionCodec | None, mode: Mode, stalls: CodecStalls) -> None:
+        self._codec = codec
+        self._mode = mode
+        self._stalls = stalls
         self._websockets = WebSocketBridge()
         self._questions: dict[str, dict[str, str]] = {}
         mcp_questions.install()
@@ -42,17 +45,21 @@ class ProtocolState:
     def export_session(self, rollout_id: str) -> Any:
         if self._codec is None:
             return None
-        state, questions = self._codec.export_session(rollout_id), self._questions.get(rollout_id)
+        with self._stalls.timing():
+            state = self._codec.export_session(rollout_id)
+        questions = self._questions.get(rollout_id)
         return {_QUESTIONS: questions, "state": state} if questions else state
 
     def import_session(self, rollout_id: str, state: Any) -> None:
         if isinstance(state, dict) and _QUESTIONS in state:
             self._questions[rollout_id], state = dict(state[_QUESTIONS]), state["state"]
         if self._codec is not None and state is not None:
-            self._codec.import_session(rollout_id, state)
+            with self._stalls.timing():
+                self._codec.import_session(rollout_id, state)
 
     def drop_session(self, rollout_id: str) -> None:
         self._websockets.drop(rollout_id)
         self._questions.pop(rollout_id, None)
         if self._codec is not None:
-            self._codec.drop_session(rollout_id)
+            with self._stalls.timing():
+                self._codec.drop_session(rollout_id)

@@ -21,6 +21,7 @@ from starlette.responses import Response
 
 from quiesce._replay.other_hosts import is_model_call
 from quiesce._replay.thread_clock import ClockKind
+from quiesce._servers.hold.codec_stalls import CodecStalls
 from quiesce._servers.hold.gate import GateView, ServerGate
 from quiesce._servers.hold.model_users import ModelUsers
 from quiesce._servers.hold.part import Part, PartExport
@@ -51,6 +52,7 @@ from quiesce._servers.resource.calls import (
     headers_in,
     scope_with_unique_rollout,
 )
+from quiesce._servers.resource.codec_queue import CodecQueue, is_async
 from quiesce._servers.resource.mcp import is_handshake
 from quiesce._servers.resource.overlap import CallGroup
 from quiesce._servers.resource.protocol_state import ProtocolState
@@ -140,11 +142,18 @@ class ResourceServerCore(Part[ResourceSession]):
                 f"{settings.name}: mode 'replay' rebuilds each session on its own, so it cannot "
                 "save shared state. Use a codec."
             )
+        self._queue = CodecQueue(settings.codec) if is_async(settings.codec) else None
+        if self._queue and settings.isolation == "shared":
+            raise ValueError(
+                f"{settings.name}: an async codec exports each session at another time, so it "
+                "cannot save shared state. Define its methods with a plain `def`."
+            )
         self._settings = settings
         self._forkable = settings.forkable
         self.name = settings.name
         self.isolation = settings.isolation
-        self._protocols = ProtocolState(settings.codec, self.mode)
+        stalls = CodecStalls()
+        self._protocols = ProtocolState(self._queue or settings.codec, self.mode, stalls)
         self._states = CodecAdapter(self._protocols, settings.isolation)
         self._sessions = TrackedDict[ResourceSession]()
         shared = self.isolation == "shared"
@@ -154,6 +163,7 @@ class ResourceServerCore(Part[ResourceSession]):
             self.mode,
             shared=shared,
             agents_rerun=settings.agents_rerun,
+            queue=self._queue,
         )
         self._overdue: dict[str, object] = {}  # by rollout, the call that a hold gave up on
         self._staged = {}
@@ -187,7 +197,7 @@ class ResourceServerCore(Part[ResourceSession]):
         if settings.models:
             users = ModelUsers(self.gate, map(httpx.URL, settings.models))
             extra[f"{wire.CHECKPOINT}/drain"] = Route(wire.Drain, users.drain)
-            serve = users.wrap_tool(serve, reports_work=settings.reports_work)
+            serve = users.wrap_tool(serve, stalls, reports_work=settings.reports_work)
         if settings.middleware is not None:
             serve = settings.middleware(serve)
         self.app = ControlPlane(serve, self.gate, self.capabilities, settings.token, extra)
@@ -380,6 +390,8 @@ class ResourceServerCore(Part[ResourceSession]):
                 async with asyncio.timeout(DEFER_TIMEOUT_S):
                     if rebuild is not None:
                         await asyncio.wait([rebuild])
+                    if self._queue:
+                        await self._queue.until_idle([caller.rollout_id])
                     await gate.until(partial(self._admits_calls, gate))
         if choice == "wait" or rebuild is not None:
             raise _deferred()
@@ -487,6 +499,7 @@ class ResourceServerCore(Part[ResourceSession]):
             self._reply_cache.drop(rollout_id)
             session.reset(caller.run, caller.lineage)
         session.run = caller.run
+        await self._wait_for_codec(rollout_id, session, request)
         group = session.group if _joins(session, caller, request) else None
         if caller.recovering and group is None:
             if (limit := number_in(request.headers, recovery.REWIND)) is not None:
@@ -497,7 +510,10 @@ class ResourceServerCore(Part[ResourceSession]):
                     self._reply_cache.drop(rollout_id)
                     self._recovery_cache.by_rollout.pop(rollout_id, None)
                     self.gate.touch()
-                return self._rewind(rollout_id, session, limit, branch=is_branch)
+                go_back = partial(self._rewind, rollout_id, session, limit, branch=is_branch)
+                response = go_back()
+                is_intact = await self._wait_for_codec(rollout_id, session, request)
+                return response if is_intact else go_back()
             # A recovered run gets the cached response (L4).
             if cached := self._reply_cache.get(rollout_id, identity.request_id, str(identity)):
                 return to_response(cached)
@@ -520,6 +536,27 @@ class ResourceServerCore(Part[ResourceSession]):
             # Without a codec, the next session has another name, so a cancelled call may linger.
             await group.until_idle(awaits_cancelled=self._codec is not None)
             return to_response(reply.result())
+
+    async def _wait_for_codec(
+        self, rollout_id: str, session: ResourceSession, request: ToolRequest
+    ) -> bool:
+        """Wait for an async codec. If it has failed, empty the session and return False (H44)."""
+        if (queue := self._queue) is None:
+            return True
+        if rollout_id in queue.pending and recovery.MAY_DEFER in request.headers:
+            raise _deferred()
+        await queue.until_idle([rollout_id])
+        if rollout_id not in queue.errors:
+            return True
+        session.reset(session.run, session.lineage)
+        session.note_rewind()
+        self._reply_cache.drop(rollout_id)
+        self._recovery_cache.by_rollout.pop(rollout_id, None)
+        self._states.drop(rollout_id)
+        await queue.until_idle([rollout_id])
+        if error := queue.errors.get(rollout_id):
+            raise error
+        return False
 
     async def _apply(
         self,
@@ -595,6 +632,8 @@ class ResourceServerCore(Part[ResourceSession]):
             if not self._can_reset(session):
                 self._check_needs_no_reset(rollout_id, session, limit)
             elif rewind(rollout_id, session, saved_session, limit, self._states):
+                if saved_session is not None and session.revision:
+                    self._part.note_import(session, saved_session.state)
                 self._reply_cache.drop(rollout_id)
                 self.gate.touch()
             if seed and not session.revision:
@@ -724,6 +763,9 @@ class ResourceServerCore(Part[ResourceSession]):
             elif rollout_id not in self._retiring:
                 waiting = self._retire_after_calls(rollout_id, message.incarnation)
                 self._retiring[rollout_id] = asyncio.create_task(waiting)
+        if self._queue:  # The job may end this process next, which would leave the sessions behind.
+            with contextlib.suppress(TimeoutError):
+                await asyncio.wait_for(self._queue.until_idle(message.rollouts), DEFER_TIMEOUT_S)
         return self.gate.status()
 
     async def _retire_after_calls(self, rollout_id: str, incarnation: int) -> None:
@@ -951,6 +993,7 @@ class ResourceServerCore(Part[ResourceSession]):
         }
         for name, session in restored.items():
             session.run = wire.RunId(incarnation, session.run.attempt_index + 1)
+            self._part.note_import(session, session.state)
             if name in running:
                 self._part.pin_restored(session)
             else:

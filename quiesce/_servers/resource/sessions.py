@@ -23,6 +23,7 @@ from quiesce._servers.hold.part import (
     PartExport,
     trusted_json_line,
 )
+from quiesce._servers.resource.codec_queue import CodecQueue
 from quiesce._servers.resource.overlap import CallGroup
 from quiesce._servers.resource.request_log import RequestLog
 from quiesce.fsm.ports import strict
@@ -65,15 +66,17 @@ class SessionCodec(Protocol):
     Its methods are called between the requests of a rollout. The app finds a request's session by
     the header `x-quiesce-rollout`. A session must change only through requests, because one that
     has had none since its last export is not exported again.
+
+    Any method may be `async def`. Sessions are then exported side by side, after their requests.
     """
 
     def export_session(self, rollout_id: str) -> Any:
         """Return the session as JSON data, or None if there is nothing to save."""
 
-    def import_session(self, rollout_id: str, state: Any) -> None:
+    def import_session(self, rollout_id: str, state: Any) -> Any:
         """Install an exported session, replacing any that this rollout has."""
 
-    def drop_session(self, rollout_id: str) -> None:
+    def drop_session(self, rollout_id: str) -> Any:
         """Delete the session, if there is one.
 
         It is also called before a session begins, because files may hold leftover state.
@@ -106,6 +109,8 @@ class ResourceSession:
         pinned: What a snapshot holds of it while a call runs, or None between calls.
         exported: The last boundary at which its codec exported it.
         is_export_due: Whether a save has found it in a call since then.
+        queued_version: Its version when its async codec was last told to export it.
+        next_export_s: When that codec may export it again.
         log: The requests that rebuild it.
         state: What its codec exported, until a restore has imported it.
         chain: A digest of its mutations and their responses, or "" before the first.
@@ -123,6 +128,8 @@ class ResourceSession:
     pinned: Boundary | None = None
     exported: Boundary | None = None
     is_export_due: bool = False
+    queued_version: Any = None
+    next_export_s: float = -math.inf
     log: RequestLog = field(factory=RequestLog)
     state: Any = None
     chain: str = ""
@@ -202,6 +209,7 @@ class SessionsPart(ExportCache):
     Args:
         shared: Whether sessions share their state, so that none can be left out.
         agents_rerun: Whether a restored agent sends all its calls again, to a new session (H26).
+        queue: What `codec` wraps, if the app's codec is async.
 
     Attributes:
         global_changes: Counts the calls that may have changed any session.
@@ -215,10 +223,12 @@ class SessionsPart(ExportCache):
         *,
         shared: bool = False,
         agents_rerun: bool = False,
+        queue: CodecQueue | None = None,
     ) -> None:
         super().__init__(sessions)
         self._sessions, self._codec, self._mode, self._shared = sessions, codec, mode, shared
         self._agents_rerun = agents_rerun
+        self._queue = queue
         self.global_changes = self._seen_global_changes = 0
         self._revisions = TrackedDict[int]()
         self._lines = GrowingRecords(
@@ -249,6 +259,43 @@ class SessionsPart(ExportCache):
                 session.stays_pinned = True
             if not session.stays_pinned:
                 session.pinned = None
+        self._export_in_background(name, session)
+
+    def note_import(self, session: ResourceSession, state: Any) -> None:
+        """Take an imported state as the session's last export, if its codec is async."""
+        if self._queue is not None:
+            session.exported = self._boundary(session, json.dumps(state))
+            session.queued_version = session.exported.version
+
+    def _export_in_background(self, name: str, session: ResourceSession) -> None:
+        """Have an async codec export a changed session, for at most half of the time (H44)."""
+        if self._queue is None or self._sessions.entries.get(name) is not session:
+            return
+        is_at_rest = not (session.pinned or session.uncertain or name in self._queue.pending)
+        has_changed = session.revision and session.queued_version != self._version(session)
+        began_s = now_s()
+        if not (is_at_rest and has_changed and began_s >= session.next_export_s):
+            return
+        last = self._saved_boundary(session)
+        boundary = self._boundary(session)
+        session.queued_version = boundary.version
+
+        def adopt() -> None:
+            session.next_export_s = 2 * now_s() - began_s
+            state = _exported(self._codec, name)
+            if session.exported is last and self._sessions.entries.get(name) is session:
+                session.exported = evolve(boundary, state=state)
+                self._sessions.mark_dirty(name)
+
+        self._queue.start_export(name, adopt)
+
+    def _saved_boundary(self, session: ResourceSession) -> Boundary | None:
+        """Return what a save holds in place of the live session, or None if it can export that."""
+        if session.pinned is not None or self._queue is None:
+            return session.pinned
+        if session.exported is None:
+            session.exported = self._boundary(ResourceSession(session.run, session.lineage))
+        return session.exported
 
     def pin_restored(self, session: ResourceSession) -> None:
         """Let snapshots hold a restored session as it was read, until the app can import it."""
@@ -262,6 +309,8 @@ class SessionsPart(ExportCache):
         """
         if self._mode != "export":
             return self._boundary(session)
+        if self._queue is not None and (saved := self._saved_boundary(session)):
+            return saved
         if not session.revision:  # The app may not know the session yet.
             session.exported = self._boundary(session)
         last = session.exported
@@ -322,7 +371,8 @@ class SessionsPart(ExportCache):
             return
         self._pinned.pop(name, None)
         version = self._version(session)
-        if (pinned := session.pinned) is not None:
+        self._export_in_background(name, session)
+        if (pinned := self._saved_boundary(session)) is not None:
             self._pinned[name] = pinned
             session.is_export_due = True
             version = pinned.version
@@ -362,13 +412,15 @@ class SessionsPart(ExportCache):
     def record(self, rollout_id: str) -> dict[str, Any]:
         """Return one session's record, as a snapshot would contain it."""
         session = self._sessions.entries[rollout_id]
-        boundary = session.pinned or self._export(rollout_id, session)
+        boundary = self._saved_boundary(session) or self._export(rollout_id, session)
         record: dict[str, Any] = json.loads(_line(rollout_id, boundary, boundary.requests, 0))
         return record
 
     def _pinned_boundary(self, rollout_id: str) -> Boundary | None:
         """Return what to write in place of the live session. A call may begin during a precopy."""
-        return self._pinned.get(rollout_id) or self._sessions.entries[rollout_id].pinned
+        return self._pinned.get(rollout_id) or self._saved_boundary(
+            self._sessions.entries[rollout_id]
+        )
 
     def _logged_requests(self, rollout_id: str) -> tuple[Any, LoggedRequests]:
         """Return the version and the logged requests of a rollout's session."""

@@ -82,7 +82,7 @@ class RunSettings(ServerSettings):
             anew (W88).
         unsaved_tools: The tools whose sessions a restored loop builds anew, by running again (H26).
         parallel_tools: For each tool whose calls may overlap, whether a codec exports it (W97).
-        max_blocked_s: By tool, how soon its supervisor restarts it if a call blocks it (L23).
+        max_blocked_s: By tool, how long another call or its codec may block it (L23, H45).
         locate: Returns where a policy server runs. At another place, it counts as another (L10).
     """
 

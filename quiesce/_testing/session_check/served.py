@@ -28,9 +28,11 @@ from quiesce._servers.resource.server import ResourceServer
 from quiesce._testing.in_process import build_scope, started
 from quiesce._testing.session_check.processes import Make, SessionCheckFailed
 from quiesce._testing.steady_requests import deterministic
+from quiesce.participants.gym.protocol import wire
 from quiesce.storage.journal.reply import Reply
 
 TOKEN = "of-a-check"
+POLL_S = 0.01
 
 
 def main(address: str, module: str, function: str) -> None:
@@ -85,16 +87,25 @@ class _Operations:
     """The operations that `ServerProcess` calls in this process."""
 
     def __init__(self, server: ResourceServer, state: dict[str, Any]) -> None:
-        self._server, self._state = server, state
+        self._server = server
+        self._state = state
+        self._revision = 0
 
     async def send(self, request: httpx.Request) -> Reply:
         """Pass an HTTP request directly to the server's app, and return the whole response."""
         scope = build_scope(request) | {"state": dict(self._state)}
         reply, _ = await call_buffered(self._server.app, scope, request.content)
+        self._revision = int(dict(reply.headers).get(wire.REVISION, self._revision))
         return reply
 
     async def export(self) -> list[Any]:
         """Return the sessions' snapshot records, or fail the check if one cannot be saved."""
+        # An async codec exports in the background.
+        while (records := self._records()) and records[-1]["revision"] < self._revision:  # noqa: ASYNC110
+            await asyncio.sleep(POLL_S)
+        return records
+
+    def _records(self) -> list[Any]:
         done = self._server.export(None)  # type: ignore[arg-type]  # the argument is unused
         if done.report.restarts:
             raise SessionCheckFailed(f"the session is not saved: {done.report.restarts[0].reason}")

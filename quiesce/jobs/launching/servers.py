@@ -20,6 +20,7 @@ from attrs import evolve, field, frozen
 from quiesce._replay.thread_clock import ClockKind
 from quiesce._servers.agent.activity import ActivityRecord, Findings
 from quiesce._servers.agent.server import AgentServer, AgentServerCore, AgentSettings
+from quiesce._servers.hold.codec_stalls import MAX_STALL_S
 from quiesce._servers.hold.routes import ControlPlane
 from quiesce._servers.http.asgi import App, encoded
 from quiesce._servers.policy.model_time import TIMER
@@ -377,6 +378,7 @@ def server_specs(
             waits_for_tools=not max_masked,
             irreversible_tools=frozenset(irreversible),
             hosted_tools=hosted,
+            codec_tools=[name for name, tool in named.items() if tool.codec is not None],
             parallel_tools={
                 name: tool.codec is not None for name, tool in named.items() if tool.parallel_calls
             },
@@ -533,6 +535,7 @@ class _Agent:
     waits_for_tools: bool
     irreversible_tools: frozenset[str]
     hosted_tools: Sequence[str]
+    codec_tools: Sequence[str]
     parallel_tools: Mapping[str, bool]
 
     def __call__(self, name: str, context: ServerContext) -> ControlPlane:
@@ -568,9 +571,11 @@ class _Agent:
         else:
             common.setdefault("keep_replies", True)
             common.setdefault("allow_uncaptured", not self.needs_tokens)
-            max_blocked_s = {}
+            max_blocked_s: dict[str, float] = {}
             if context.supervision is not None and self.timeout_s is not None:
                 max_blocked_s = dict.fromkeys(self.hosted_tools, self.timeout_s + RESTART_WITHIN_S)
+            for tool in self.codec_tools:
+                max_blocked_s[tool] = max(max_blocked_s.get(tool, 0.0), MAX_STALL_S)
             settings = AgentSettings(
                 name=name,
                 loop=loop_of(self.agent, self.timeout_s),

@@ -16,7 +16,7 @@ from quiesce._servers.agent.watchdog import RunWatch, Watchdog
 from quiesce._servers.http.asgi import App, encoded, parse_caller
 from quiesce._servers.resource.calls import headers_in
 from quiesce.fsm.ports.outcome import Refused
-from quiesce.participants.gym.protocol import ends, recovery, wire, work
+from quiesce.participants.gym.protocol import ends, recovery, wire
 
 
 class WatchedTool:
@@ -34,9 +34,7 @@ class WatchedTool:
 
     async def __call__(self, scope: Any, receive: Any, send: Any) -> None:
         history = _caller_of(scope)
-        if scope.get("path") == work.ROUTE:  # Any response shows that the event loop is running.
-            await Response()(scope, receive, send)
-        elif history is None:
+        if history is None:
             await self._app(scope, receive, send)
         elif (culprit := self._culprits.get(history)) and not culprit.progress.is_over:
             headers = {ends.CULPRIT: culprit.error.kind}

@@ -35,7 +35,7 @@ from quiesce.participants.gym.protocol import weights
 from quiesce.sandbox import ExecResult
 from quiesce.storage.journal.websocket_calls import PIPELINED
 from tests.gym_protocol import reply_of
-from tests.gym_world import TOKEN, fence
+from tests.gym_world import TOKEN, AsyncCounter, Counter, fence
 from tests.unit.participants.gym.weight_updates import CONFIG, LONG_S, WeightUpdateHarness
 
 MODEL = "http://policy/v1/chat/completions"
@@ -74,10 +74,14 @@ async def sleeping_tool(scope: Any, receive: Any, send: Any) -> None:
     await Response("done")(scope, receive, send)
 
 
-def job_with(root: Any, loop: Any, tool: Any = sleeping_tool, **agent: Any) -> WeightUpdateHarness:
+def job_with(
+    root: Any, loop: Any, tool: Any = sleeping_tool, tools: Any = (), **agent: Any
+) -> WeightUpdateHarness:
     """Return servers whose tool is served as a Job serves it."""
     model_url = "http://127.0.0.1:8000"  # the policy server's, in this harness
-    job = WeightUpdateHarness(root, loop, agent=agent, models=[model_url], reports_work=True)
+    job = WeightUpdateHarness(
+        root, loop, agent=agent, models=[model_url], reports_work=True, **dict(tools)
+    )
     job.resource.inner = tool
     return job
 
@@ -120,6 +124,42 @@ async def test_a_tools_work_during_a_hold_counts(tmp_path, held_s, kind, limit_s
     await asyncio.sleep(3)
     await hold(job, held_s)
     assert reply_of(await run).result is in_time
+
+
+class BlockingCodec(Counter):
+    def export_session(self, rollout_id: str) -> Any:
+        asyncio.get_running_loop()._now_s += LONG_S
+
+
+def job_with_codec(root: Any, loop: Any, codec: Any) -> WeightUpdateHarness:
+    return job_with(root, loop, tools={"codec": codec}, max_blocked_s={"tools": 10 * LONG_S})
+
+
+@KINDS
+@LIMITS
+@pytest.mark.parametrize("codec_class", [AsyncCounter, BlockingCodec])
+async def test_a_codecs_time_does_not_count(tmp_path, codec_class, kind, limit_s, in_time) -> None:
+    async def twice(task: Any, http: httpx.AsyncClient) -> list[bool]:
+        return [await limited(task | {"takes_s": takes_s}, http) for takes_s in (1, 10)]
+
+    codec = codec_class()
+    codec.takes_s = LONG_S
+    job = job_with_codec(tmp_path, twice, codec)
+    reply = await job.run(task={"url": TOOL, "kind": kind, "limit_s": limit_s})
+    assert reply.result == [True, in_time]
+
+
+@KINDS
+async def test_a_call_that_another_sessions_export_stalls_is_marked(tmp_path, kind) -> None:
+    async def loop(task: Any, http: httpx.AsyncClient) -> list[bool]:
+        return [await limited(task, http) for _ in range(task["calls"])]
+
+    job = job_with_codec(tmp_path, loop, BlockingCodec())
+    task = {"url": TOOL, "kind": kind, "limit_s": 11}
+    other = job.start("p1_g0", task=task | {"calls": 2, "takes_s": 1})
+    reply = await job.run(task=task | {"calls": 1})
+    await other
+    assert (reply.result, list(reply.resumptions)) == ([True], ["uncertain_times"])
 
 
 @LIMITS

@@ -5,6 +5,7 @@ The server's own processes import this module. See test_session_check.py.
 
 from __future__ import annotations
 
+import asyncio
 import random
 import subprocess
 import time
@@ -86,6 +87,16 @@ class KeepsThePrice(Codec):
 class WritesASet(Codec):
     def export_session(self, rollout_id: str) -> Any:
         return {"cart": set(carts.get(rollout_id, []))}
+
+
+class Awaits(Codec):
+    async def export_session(self, rollout_id: str) -> Any:
+        await asyncio.sleep(0.1)
+        return super().export_session(rollout_id)
+
+
+def awaits(root: Path, token: str) -> ResourceServer:
+    return ResourceServer("shop", app, Awaits(), root=root, token=token)
 
 
 def right(root: Path, token: str) -> ResourceServer:

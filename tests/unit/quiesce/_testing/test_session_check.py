@@ -45,7 +45,7 @@ async def runs_code(http: httpx.AsyncClient) -> None:
     await http.post("/run-code")
 
 
-@pytest.mark.parametrize("make", [shop.right, shop.replayed])
+@pytest.mark.parametrize("make", [shop.right, shop.replayed, shop.awaits])
 @pytest.mark.parametrize("play", [buy, runs_code])
 def test_a_correct_server_passes(make: Any, play: Any) -> None:
     check_sessions(make, play)

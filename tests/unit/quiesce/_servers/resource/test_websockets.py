@@ -10,6 +10,7 @@ import pytest
 from starlette.applications import Starlette
 from starlette.routing import WebSocketRoute
 
+from quiesce._servers.hold.codec_stalls import CodecStalls
 from quiesce._servers.resource.protocol_state import ProtocolState
 from quiesce.gym import ResourceServer
 from quiesce.participants.gym.protocol import ends
@@ -39,7 +40,7 @@ def test_a_random_number_drawn_in_a_thread_pool_is_the_same_after_a_restore():
 
 
 async def test_a_dropped_session_is_closed_before_the_next_one_opens():
-    events, state = [], ProtocolState(None, "replay")
+    events, state = [], ProtocolState(None, "replay", CodecStalls())
 
     async def slow_to_close(*arguments):
         events.append("open")
@@ -60,7 +61,7 @@ async def test_a_dropped_session_is_closed_before_the_next_one_opens():
     [("replay", "poll", 400), ("replay", "dance", 400), ("export", "open", 404)],
 )
 async def test_an_impossible_operation_is_refused(mode, action, status):
-    async with client_of(ProtocolState(None, mode), app) as http:
+    async with client_of(ProtocolState(None, mode, CodecStalls()), app) as http:
         assert (await http.post(URL, json={"action": action})).status_code == status
 
 
@@ -97,7 +98,7 @@ async def test_an_error_in_mid_episode_is_an_outage_or_gets_a_warning(caplog, co
             await websocket.send_json({"type": "error", "data": {"code": code}})
 
     tool = Starlette(routes=[WebSocketRoute("/ws", breaking)])
-    async with client_of(ProtocolState(None, "replay"), tool) as http:
+    async with client_of(ProtocolState(None, "replay", CodecStalls()), tool) as http:
         await http.post(URL, json={"action": "open"})
         for text in ("reset", "step"):
             reply = await http.post(URL, json={"action": "send", "frame": {"text": text}})
