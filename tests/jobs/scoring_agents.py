@@ -113,7 +113,7 @@ async def grades_slowly(task):
     """Wait for the judge after any first reply, even a refusal."""
     reward = 1
     try:
-        await ask(task["model"], task["name"] + " and so on" * 3, tools=[])
+        await ask(task["model"], task["name"] + " and so on" * 3, tools=[], tool_choice="required")
     except httpx.HTTPStatusError:
         reward = 0
     await ask(task["judge"], task["name"])

@@ -409,6 +409,8 @@ REFUSALS = {
     "a documented limit": ("Not with that context size.", lambda it, _: it.startswith("t"), 1),
     "an unknown limit": ("No.", lambda it, _: len(it.split()) > 5, 1),
     "a setting": ("No.", lambda _, body: "tools" in body, 1),
+    "a sampling field": ("temperature: 0 to 1", lambda it, _: it.startswith("t"), 1),
+    "a forced tool call": ("No.", lambda _, body: "tool_choice" in body, 0),
     "a sample": ("No.", lambda it, _: it.startswith("t"), 0),
     "every sample": ("The model produced invalid content.", lambda *_: True, 0),
 }

@@ -40,12 +40,14 @@ TOO_LARGE: Table = (
     (REQUEST, "TGI, Bedrock", r"`inputs` tokens \+ `max_new_tokens`|too many input tokens"),
     (REQUEST, "Cerebras, Vertex", r"length is \d+ while limit is|request payload size exceeds"),
 )
-# The server cannot parse what the model has generated.
-UNPARSABLE: Table = (
+# The server cannot parse or finish what the model has generated.
+BAD_SAMPLES: Table = (
     (REQUEST, "Groq", r"tool_use_failed|json_validate_failed|output_parse_failed"),
     (REQUEST, "OpenAI, Bedrock", r"model produced invalid"),
     (REQUEST, "Ollama, llama.cpp", r"(error parsing|failed to parse) (tool.call|input at pos)"),
     (REQUEST, "vLLM", r"HarmonyError|unexpected tokens remaining in message header"),
+    (REQUEST, "vLLM", r"type=json_invalid"),
+    (REQUEST, "LM Studio", r"mid-generation context overflow"),
 )
 ERRORS: Table = (
     *TOO_LARGE,
@@ -57,7 +59,7 @@ ERRORS: Table = (
     (REQUEST, "OpenRouter", r"requires moderation|input was flagged|flagged_input"),
     (REQUEST, "Gemini, DashScope", r"PROHIBITED_CONTENT|data_inspection_failed"),
     (REQUEST, "vLLM, SGLang", r"\d validation errors?\b"),
-    *UNPARSABLE,
+    *BAD_SAMPLES,
     # The account is empty.
     (SETUP, "OpenAI", r"insufficient_quota|exceeded your current quota|billing_(hard|not_active)"),
     (SETUP, "OpenAI", r"credit_balance_exhausted"),

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import functools
+import itertools
 import math
 import random
 from collections import Counter
@@ -42,6 +43,7 @@ from quiesce.fsm.running.timing import now_s
 from quiesce.participants.gym.protocol import blame, ends, wire
 from quiesce.storage.journal.model_apis.prompts import HAS_EFFECTS, short_request, similar_request
 from quiesce.storage.journal.reply import Reply
+from quiesce.storage.journal.sampling import NEUTRAL
 from quiesce.storage.journal.trained_models import OTHER_MODEL
 
 log = logger("quiesce.gym.agent")
@@ -57,6 +59,7 @@ IN_TRANSIT_S = 1.0  # An error may take this long from its server to the worker.
 FIRST_PAUSE_S = 0.25
 MAX_PAUSE_S = 8.0
 STRIKES = 3  # how often a request must fail while others succeed, or bring its server down
+MAX_REFUSAL_PROBES = 16  # With their pauses, these outlast a limit per minute.
 MAX_SERVICES = 1024
 LOST_SESSION = (400, 404, 410, 500)  # how servers answer for a session that they do not know
 _IF_OPTIONAL = " If the agent can do without it, make the call in a `quiesce.gym.step`."
@@ -475,15 +478,24 @@ class JudgedCall:
     async def _precedes_sampling(self, error: CallError) -> bool:
         """Return whether a refusal's words or our probes show that no sample has caused it."""
         words = self.call.without_quotes(error.text)
-        if blame.is_in(blame.UNPARSABLE, words):
+        if blame.is_in(blame.BAD_SAMPLES, words):
             return False
-        if blame.is_in(blame.TOO_LARGE, words):
+        # A probe would lack the sampling fields that the job overrides.
+        is_explained = blame.is_in(blame.TOO_LARGE, words) or any(name in words for name in NEUTRAL)
+        if is_explained and not error.outcome.good:  # In a stream, it may have followed tokens.
             return True
-        body = similar_request(self.call.body)
-        for _ in range(STRIKES):
-            if body is None or await self.call.probe(body, None) != error.status:
-                return False
-        return True
+        if (body := similar_request(self.call.body, words)) is None:
+            return False
+        refusals = 0
+        for pause_s in itertools.islice(growing_pauses_s(), MAX_REFUSAL_PROBES):
+            # A server refuses quickly, so one that takes longer is generating.
+            status = await self.call.probe(body, BRIEF_WAIT_S)
+            refusals += status == error.status
+            if status in (429, 502, 503, 529):
+                await asyncio.sleep(pause_s)
+            elif status != error.status or refusals == STRIKES:
+                break
+        return refusals == STRIKES
 
     def _has_sampled_model(self, error: CallError) -> bool:
         """Return whether a server that works lacks a model whose name the policy has written."""

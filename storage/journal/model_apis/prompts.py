@@ -13,6 +13,8 @@ from quiesce.storage.journal.json_values import json_of, mapping
 HAS_EFFECTS = re.compile(rb'"(conversation|container|mcp_servers|server_label)":')
 
 _INSTRUCTIONS = ("system", "instructions", "systemInstruction", "system_instruction")
+# With these, even the reply to a greeting can be one that the server cannot parse.
+_CONSTRAINTS = ("tool_choice", "response_format", "structured_outputs", "guided_json")
 _GREETING = "Say OK."
 _GREETING_TOKENS = 3
 _PROMPTS = {
@@ -39,13 +41,17 @@ def short_request(body: bytes, *, keeps_settings: bool = False) -> bytes | None:
     return _encoded(fields | {prompt: _PROMPTS[prompt]})
 
 
-def similar_request(body: bytes) -> bytes | None:
-    """Return the request with a greeting of as many words for each text, if that has no effects."""
+def similar_request(body: bytes, error: str) -> bytes | None:
+    """Return a refused request with a greeting of as many words for each text, if it has any."""
     request = mapping(json_of(body))
     texts = {name: request[name] for name in (*_INSTRUCTIONS, *_PROMPTS) if name in request}
-    if not texts or HAS_EFFECTS.search(body):
+    greetings = _with_greetings(texts)
+    # SGLang's images need their placeholders in the text.
+    if greetings == texts or HAS_EFFECTS.search(body) or "image_data" in request:
         return None
-    return _encoded({**request, **_with_greetings(texts)})
+    omitted = {name for name in ("store", "background") if request.get(name)}
+    omitted.update(name for name in _CONSTRAINTS if name not in error)
+    return _encoded({name: request[name] for name in request if name not in omitted} | greetings)
 
 
 def _with_greetings(value: Any, name: str = "") -> Any:

@@ -676,3 +676,21 @@ async def test_a_judges_certificate_stops_a_blocking_client_that_has_no_fallback
         monkeypatch.setattr(ssl.SSLSocket, "do_handshake", refuse)
         error = (await world.start()).json()["error"]
     assert (error and error["code"]) == (None if falls_back else wire.NEEDS_REPAIR)
+
+
+@pytest.mark.parametrize(
+    ("errors", "is_unsampled"),
+    [
+        ([(400, "1 validation error")] * 4, True),
+        ([(400, "1 validation error")] * 3, False),
+        ([(400, "1 validation error"), (429, "Slow down.")] * 4, True),
+        ([(400, "The context length is 8.")], True),
+        ([(400, "Reached context length, without mid-generation context overflow")], False),
+    ],
+)
+async def test_a_first_refusal_is_unsampled_only_on_evidence(tmp_path, errors, is_unsampled):
+    left = iter(errors)
+    reply = await World(
+        tmp_path, "policy", lambda _: next(left, None), paths=[CHAT], prompts="a"
+    ).run()
+    assert (reply.result, reply.is_unsampled) == ([400], is_unsampled)
