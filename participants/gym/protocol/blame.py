@@ -46,7 +46,7 @@ BAD_SAMPLES: Table = (
     (REQUEST, "OpenAI, Bedrock", r"model produced invalid"),
     (REQUEST, "Ollama, llama.cpp", r"(error parsing|failed to parse) (tool.call|input at pos)"),
     (REQUEST, "vLLM", r"HarmonyError|unexpected tokens remaining in message header"),
-    (REQUEST, "vLLM", r"type=json_invalid"),
+    (REQUEST, "vLLM", r"type=json_invalid|Invalid JSON: EOF while parsing"),
     (REQUEST, "LM Studio", r"mid-generation context overflow"),
 )
 ERRORS: Table = (
