@@ -129,7 +129,7 @@ class Timer(asyncio.TimerHandle):
         """Run the callback now."""
         self._scheduler.clock.timers.pop(self.number, None)
         if self.setter is not None and self.is_time_limit:
-            self.setter.timed_out_at = subtasks.now()
+            self.setter.note_timeout()
         elif self.setter is not None:
             self.setter.slept_at = subtasks.now()
         run_now(self)

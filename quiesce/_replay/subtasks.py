@@ -46,6 +46,7 @@ class Subtask:
         open_calls: How many calls of any kind they have in flight.
         last_turn_began_at: When the call of their latest turn was made.
         timed_out_at: When a time limit of its own last expired.
+        timed_out_children: Its children whose time limit has expired while they had no call open.
         slept_at: When it last woke from a sleep, which may have been a wait for a descendant.
         timer_at: When a timer last fired for it, or for a helper that has waited on its behalf.
         woken_at: The last such time after which it has executed.
@@ -77,6 +78,7 @@ class Subtask:
     open_calls: int = 0
     last_turn_began_at: int = 0
     timed_out_at: int = 0
+    timed_out_children: tuple[Subtask, ...] = ()
     slept_at: int = 0
     timer_at: int = 0
     woken_at: int = 0
@@ -144,9 +146,20 @@ class Subtask:
     @property
     def is_late(self) -> bool:
         """Whether a timed wait that may have been for this subtask has expired."""
-        return self.is_cut_off or any(
-            each.timed_out_at > self.id or each.deadline_at > max(self.id, self.assigned_at)
-            for each in filter(None, (self.parent, self.waiter))
+        siblings = self.parent.timed_out_children if self.parent else ()
+        # One that goes on waiting in the background is a heartbeat.
+        has_sibling_given_up = any(
+            each.timed_out_at > self.id and not (each.is_background and each.is_running)
+            for each in siblings
+            if each is not self
+        )
+        return (
+            self.is_cut_off
+            or has_sibling_given_up
+            or any(
+                each.timed_out_at > self.id or each.deadline_at > max(self.id, self.assigned_at)
+                for each in filter(None, (self.parent, self.waiter))
+            )
         )
 
     @property
@@ -161,6 +174,12 @@ class Subtask:
         """Whether its parent was seen to go on without waiting for it."""
         has_slept = self.parent is not None and self.parent.slept_at > self.id
         return self.checked_at > self.awaited_at or (has_slept and not self.awaited_at)
+
+    def note_timeout(self) -> None:
+        self.timed_out_at = now()
+        parent = self.parent
+        if parent is not None and not self.open_calls and self not in parent.timed_out_children:
+            parent.timed_out_children += (self,)
 
     def note_resumed(self) -> None:
         """Note that this subtask executes, and so may act on a timer that has fired."""
@@ -250,7 +269,7 @@ def note_timeout() -> None:
     """Note that a time limit of the executing code has expired."""
     note_timer_of_step(is_limit=True)
     if (subtask := current()) is not None:
-        subtask.timed_out_at = now()
+        subtask.note_timeout()
     if (run := CURRENT.get()) is not None:
         run.subtasks.note_wait_expired(subtask, is_limit=True)
 

@@ -92,7 +92,7 @@ def _enter(task: Any) -> Subtask | None:
 
 
 def _note_timeout(setter: Subtask) -> None:
-    setter.timed_out_at = subtasks.now()
+    setter.note_timeout()
     task: Any
     for task in asyncio.all_tasks():
         waiters = (context.get(SUBTASK) for _, context in task._callbacks or ())

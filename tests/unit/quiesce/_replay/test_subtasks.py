@@ -491,7 +491,28 @@ async def gathers_later(slow):
     await asyncio.gather(task)
 
 
-async def times_out_elsewhere(slow):
+async def has_a_heartbeat(slow):
+    async def beat():
+        while True:
+            with contextlib.suppress(TimeoutError):
+                await asyncio.wait_for(asyncio.Event().wait(), SHORT_S)
+            slow.may_call.set()
+
+    heartbeat = asyncio.create_task(beat())
+    await slow.task()
+    heartbeat.cancel()
+
+
+def gives_up_in_other_thread(slow):
+    has_replied = threading.Event()
+    other = threading.Thread(target=lambda: (has_replied.wait(SHORT_S), slow.may_call.set()))
+    caller = slow.thread(has_replied.set)
+    other.start()
+    other.join()
+    caller.join()
+
+
+async def gives_up_in_other_task(slow):
     async def other():
         with contextlib.suppress(TimeoutError):
             await asyncio.wait_for(asyncio.Event().wait(), SHORT_S)
@@ -531,7 +552,7 @@ def in_time(slow):
     in_thread(slow.call)
 
 
-@pytest.mark.parametrize("wait", [waits_in_rounds, times_out_elsewhere, in_time])
+@pytest.mark.parametrize("wait", [waits_in_rounds, has_a_heartbeat, in_time])
 async def test_a_reply_that_the_agent_takes_in_the_end_is_not_marked(tmp_path, server, wait):
     reply = await reply_after(wait, server, tmp_path)
     assert is_clean(reply)
@@ -617,6 +638,8 @@ async def reply_after(wait, server, root):
         gives_up_on_task,
         gives_up_on_thread,
         gives_up_on_future,
+        gives_up_in_other_task,
+        gives_up_in_other_thread,
         awaits_later,
         gathers_later,
         polls_future,
@@ -666,6 +689,7 @@ LATE_IN_OWN_LOOP = {
     **{way: then_drains(EXPIRING[way]) for way in ("wait", "shield", "as_completed", "sibling")},
     "gathered shield": then_drains(lambda slow: asyncio.gather(EXPIRING["shield"](slow))),
     "polling": gives_up_on_flag,
+    "other task": gives_up_in_other_task,
     "fallback": then_drains(starts_fallback),
 }
 
@@ -685,7 +709,7 @@ async def retries(slow):
 
 
 @pytest.mark.parametrize("where", OWN_LOOPS)
-@pytest.mark.parametrize("main", [retries, waits_in_rounds, times_out_elsewhere, staggers_tasks])
+@pytest.mark.parametrize("main", [retries, waits_in_rounds, has_a_heartbeat, staggers_tasks])
 async def test_a_timely_reply_in_a_threads_own_loop_is_not_marked(tmp_path, server, where, main):
     assert is_clean(await reply_after(OWN_LOOPS[where](main), server, tmp_path))
 
