@@ -238,6 +238,13 @@ async def wait_briefly(task):
     return seen
 
 
+async def poll_judge():
+    verdict = asyncio.create_task(chat("judge", "judge"))
+    while not verdict.done():  # noqa: ASYNC110
+        await asyncio.sleep(0.1)
+    return verdict.result()
+
+
 async def wait_in_step(task):
     """The last member waits without a limit for answers that the others have shared in steps."""
     set_limits(task)
@@ -256,7 +263,7 @@ async def wait_in_step(task):
     if task["generation"] < SIZE - 1:
         return 0
     if way == "judge":
-        return await step(chat)("judge", "judge")
+        return await step(poll_judge)()
     wait = step(getattr(meeting, f"by_{way}"))
     await (asyncio.to_thread(wait) if way.startswith("thread") else wait())
     return sum(meeting.answers)

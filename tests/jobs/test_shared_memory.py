@@ -260,7 +260,9 @@ async def test_a_step_that_waits_for_a_lost_member_starts_its_group_over(
 
 
 async def test_a_step_that_waits_for_a_server_is_not_stuck(new_job, model, tmp_path):
-    tasks = [{"way": "judge", "deadlock_s": 0.5, "effects": str(tmp_path / "effects")}]
+    tasks = [
+        {"way": "judge", "deadlock_s": 0.5, "stuck_s": 0.5, "effects": str(tmp_path / "effects")}
+    ]
     agent = sharing_agents.wait_in_step
     hold(model, "answer")
     await interrupt(new_job(agent=agent), model, lambda job: job.play(1, tasks))

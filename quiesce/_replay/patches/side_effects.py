@@ -17,6 +17,7 @@ import os
 import re
 import socket
 import sys
+import threading
 from collections.abc import Callable
 from concurrent.futures import ProcessPoolExecutor
 from contextvars import Context
@@ -53,6 +54,8 @@ _ADVICE: dict[UnrecordedKind, str] = {
     ),
     STEP_FILES: STEP_FILES_ADVICE,
 }
+# It is for the whole process, because the steps of all rollouts may share a connection.
+STEP_HAS_CONNECTED = threading.Event()
 _WRITING = os.O_WRONLY | os.O_RDWR | os.O_CREAT | os.O_TRUNC
 _DEVICE = re.compile(r"/proc/|/dev/(?!shm/)")
 # `total_changes` misses changes to the schema, and counts those with RETURNING only later.
@@ -149,6 +152,8 @@ def _on_submit(run: Any, pool: Any, /, *_: Any, **__: Any) -> None:
 
 
 def _on_socket(run: Any, connection: socket.socket, address: Any) -> None:
+    if is_in_step():
+        STEP_HAS_CONNECTED.set()
     if connection.family == socket.AF_UNIX:
         name = os.fsdecode(address).replace("\0", "@")
         _note(run, CONNECTION, f"connects to the Unix socket {name}")

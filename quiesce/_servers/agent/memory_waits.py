@@ -20,6 +20,7 @@ from attrs import define, field
 
 from quiesce._replay import subtasks
 from quiesce._replay.patches.plain_threads import waits_at_shared_queue
+from quiesce._replay.patches.side_effects import STEP_HAS_CONNECTED
 from quiesce._replay.scheduler import Scheduler
 from quiesce._replay.subtasks import Subtask
 from quiesce._servers.agent.partners import PartnerRun
@@ -358,7 +359,9 @@ class MemoryWaits:
         return waits >= len(run.in_flight) and _is_in_steps(run) and self._lacks_steps(run)
 
     def _limit_step(self, run: LoopRun, passed_s: float) -> None:
-        """End an idle step at last, although nothing tells its wait from I/O."""
+        """End a step that keeps polling, unless it may be waiting for a server."""
+        if STEP_HAS_CONNECTED.is_set() or not run.scheduler.subtasks.has_waited_in_step:
+            return
         hidden = self._hidden.get(run)
         if run.over or not (hidden and _is_in_steps(run) and self._lacks_steps(run)):
             return
