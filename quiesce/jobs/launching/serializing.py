@@ -182,6 +182,12 @@ class _Trial(_Unpickler):
         """Return the top-level names of the main script that is already running."""
         return vars(sys.modules[MAIN])
 
+    def find_class(self, module: str, name: str) -> Any:
+        # cloudpickle finds the live class here, and would give its methods copies of their globals.
+        if module.startswith("cloudpickle") and name == "_class_setstate":
+            return lambda *_: None
+        return super().find_class(module, name)
+
 
 def _top_level_objects() -> dict[int, _Address]:
     """Return the address of each top-level object of the imported modules, keyed by its id.

@@ -1,0 +1,27 @@
+"""What a worker gets shares its state in the same way as in the trainer."""
+
+import sys
+
+from quiesce.jobs.launching.serializing import Serializer, loads
+
+SCRIPT = """
+SESSIONS = {}
+
+def app():
+    return SESSIONS
+
+class Codec:
+    def export_session(self):
+        return SESSIONS
+"""
+
+
+def test_a_top_level_codec_keeps_the_globals_of_its_app(monkeypatch):
+    names = {"__name__": "__main__"}
+    exec(SCRIPT, names)
+    codec = names["Codec"]()
+    monkeypatch.setattr(sys.modules[__name__], "CODEC", codec, raising=False)
+    data = Serializer().dumps((codec, names["app"]), "the tool")
+    assert codec.export_session() is names["SESSIONS"]
+    codec, app = loads(data)
+    assert codec.export_session() is app()
