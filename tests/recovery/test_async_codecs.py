@@ -5,6 +5,7 @@ import asyncio
 import pytest
 
 from quiesce._servers.resource import codec_queue
+from quiesce._testing.in_process import started
 from quiesce.fsm.running.timing import now_s
 from tests.gym_world import AsyncCounter
 from tests.harness.job import MODEL_S
@@ -27,6 +28,10 @@ async def lose(job, what):
 
 async def fail(*_):
     raise RuntimeError("The service is gone.")
+
+
+async def cancel(*_):
+    raise asyncio.CancelledError
 
 
 async def hang(*_):
@@ -67,7 +72,7 @@ async def test_sessions_are_exported_side_by_side(root):
 
 @pytest.mark.parametrize("what", ["job", "tools"])
 @pytest.mark.parametrize("method", ["export_session", "import_session"])
-@pytest.mark.parametrize("fault", [fail, hang])
+@pytest.mark.parametrize("fault", [fail, cancel, hang])
 @simulated
 async def test_a_failing_codec_changes_no_result(root, monkeypatch, what, method, fault):
     monkeypatch.setattr(codec_queue, "TIMEOUT_S", MODEL_S)
@@ -85,6 +90,18 @@ async def test_the_app_gets_no_call_while_an_old_session_cannot_be_dropped(root)
     with pytest.raises(RuntimeError, match="gone"):
         await ResourceHarness(root, tool).call("first")
     assert tool.applied == []
+
+
+@pytest.mark.parametrize("has_lifespan", [True, False])
+@simulated
+async def test_a_shutdown_waits_for_the_drops(root, has_lifespan):
+    tools = ResourceHarness(root, AsyncCounter())
+    await tools.call("first")
+    if not has_lifespan:
+        tools.server.inner = fail
+    async with started(tools.server.app):
+        tools.server.activate(2)
+    assert tools.tool.counts == {}
 
 
 def test_shared_state_is_refused(tmp_path):

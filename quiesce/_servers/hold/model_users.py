@@ -129,8 +129,7 @@ class ModelUsers:
         def stall_report(worked_s: float) -> str:
             stalled_s = stalls.total_s - stalled_before_s
             # Its work may have gone on in the stall, as in a thread or on another host.
-            untimed_s = stalled_s if stalled_s >= LONG_S else 0.0
-            return work.encode(worked_s, worked_s, untimed_s) if stalled_s or has_queued else ""
+            return work.encode(worked_s, worked_s, stalled_s) if stalled_s or has_queued else ""
 
         async def send_with_report(message: Any) -> None:
             headers = message.get("headers", ())

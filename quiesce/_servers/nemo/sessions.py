@@ -15,6 +15,7 @@ from typing import Any
 from quiesce._servers.http.asgi import App
 from quiesce._servers.nemo.inventory import Keyed, StateInventory
 from quiesce._servers.nemo.pickling import pickled, unpickled
+from quiesce._servers.resource.codec_queue import is_async
 from quiesce._servers.resource.sessions import SessionCodec
 from quiesce.participants.gym.protocol import wire
 
@@ -76,6 +77,8 @@ class StockSessions:
     def __init__(
         self, app: App, codec: SessionCodec, inventory: StateInventory | None = None
     ) -> None:
+        if is_async(codec):
+            raise ValueError("A NeMo Gym server's codec cannot be async. Use a plain `def`.")
         self._app, self._codec, self._inventory = app, codec, inventory
         self._ids: dict[str, list[str]] = {}
 

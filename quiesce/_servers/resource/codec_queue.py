@@ -4,12 +4,13 @@ from __future__ import annotations
 
 import asyncio
 import inspect
-from collections.abc import Callable, Iterable
+from collections.abc import Callable
 from contextvars import Context
 from functools import partial
 from typing import Any
 
-from quiesce._servers.http.asgi import log_raised
+from quiesce._servers.hold.codec_stalls import CodecStalls
+from quiesce._servers.http.asgi import App, log_raised, serve_non_http
 from quiesce.fsm.ports.logs import logger
 
 log = logger("quiesce.gym.resource")
@@ -30,10 +31,11 @@ class CodecQueue:
         errors: Why a session's last import or drop has failed, which leaves its state unknown.
     """
 
-    def __init__(self, codec: Any) -> None:
+    def __init__(self, codec: Any, stalls: CodecStalls) -> None:
         self.pending: dict[str, asyncio.Task[None]] = {}
         self.errors: dict[str, Exception] = {}
         self._codec = codec
+        self._stalls = stalls
         self._exports: dict[str, Any] = {}
 
     def start_export(self, rollout_id: str, on_ready: Callable[[], None]) -> None:
@@ -41,7 +43,7 @@ class CodecQueue:
 
         async def export() -> None:
             if rollout_id not in self.errors:
-                self._exports[rollout_id] = await _call(self._codec.export_session, rollout_id)
+                self._exports[rollout_id] = await self._call(self._codec.export_session, rollout_id)
                 on_ready()
 
         self._enqueue(rollout_id, "export_session", export)
@@ -57,14 +59,42 @@ class CodecQueue:
         work = partial(self._replace, self._codec.drop_session, rollout_id)
         self._enqueue(rollout_id, "drop_session", work)
 
-    async def until_idle(self, rollout_ids: Iterable[str]) -> None:
-        for rollout_id in rollout_ids:
-            while task := self.pending.get(rollout_id):
-                await asyncio.wait([task])
+    async def until_idle(self, rollout_id: str) -> None:
+        while task := self.pending.get(rollout_id):
+            await asyncio.wait([task])
+
+    async def serve_lifespan(self, app: App, scope: Any, receive: Any, send: Any) -> None:
+        """Delay the app's shutdown, which would leave sessions behind that are being dropped."""
+        received = []
+        has_responded = False
+
+        async def finish() -> None:
+            while self.pending:
+                await asyncio.wait(self.pending.values())
+
+        async def receive_when_finished() -> Any:
+            received.append(await receive())
+            await finish()
+            return received[-1]
+
+        async def respond(message: Any) -> None:
+            nonlocal has_responded
+            await send(message)
+            has_responded = True
+
+        try:
+            await app(scope, receive_when_finished, respond)
+        except Exception:
+            if has_responded:
+                raise
+        if not has_responded:  # An app without a lifespan returns or raises.
+            if received:
+                await send({"type": "lifespan.startup.complete"})
+            await serve_non_http(scope, receive, send, finish)
 
     async def _replace(self, method: Callable[..., Any], rollout_id: str, *state: Any) -> None:
         try:
-            await _call(method, rollout_id, *state)
+            await self._call(method, rollout_id, *state)
         except Exception as error:
             self.errors[rollout_id] = error
             raise
@@ -87,8 +117,13 @@ class CodecQueue:
         # It is no part of the call that happens to start it.
         task = self.pending[rollout_id] = asyncio.create_task(run(), context=Context())
 
-
-async def _call(method: Callable[..., Any], *arguments: Any) -> Any:
-    async with asyncio.timeout(TIMEOUT_S):
-        result = method(*arguments)
-        return await result if inspect.isawaitable(result) else result
+    async def _call(self, method: Callable[..., Any], *arguments: Any) -> Any:
+        with self._stalls.timing():  # Some of the methods may block.
+            result = method(*arguments)
+        try:
+            async with asyncio.timeout(TIMEOUT_S):
+                return await result if inspect.isawaitable(result) else result
+        except asyncio.CancelledError as error:
+            if (task := asyncio.current_task()) and task.cancelling():
+                raise
+            raise RuntimeError("The codec has awaited something that was cancelled.") from error

@@ -142,7 +142,8 @@ class ResourceServerCore(Part[ResourceSession]):
                 f"{settings.name}: mode 'replay' rebuilds each session on its own, so it cannot "
                 "save shared state. Use a codec."
             )
-        self._queue = CodecQueue(settings.codec) if is_async(settings.codec) else None
+        stalls = CodecStalls()
+        self._queue = CodecQueue(settings.codec, stalls) if is_async(settings.codec) else None
         if self._queue and settings.isolation == "shared":
             raise ValueError(
                 f"{settings.name}: an async codec exports each session at another time, so it "
@@ -152,7 +153,6 @@ class ResourceServerCore(Part[ResourceSession]):
         self._forkable = settings.forkable
         self.name = settings.name
         self.isolation = settings.isolation
-        stalls = CodecStalls()
         self._protocols = ProtocolState(self._queue or settings.codec, self.mode, stalls)
         self._states = CodecAdapter(self._protocols, settings.isolation)
         self._sessions = TrackedDict[ResourceSession]()
@@ -214,7 +214,8 @@ class ResourceServerCore(Part[ResourceSession]):
     async def _serve(self, scope: Any, receive: Any, send: Any) -> None:
         """Handle an ASGI request, tracking it in a session if it belongs to a rollout."""
         if scope["type"] == "lifespan":
-            await self.inner(scope, receive, send)
+            app = partial(self._queue.serve_lifespan, self.inner) if self._queue else self.inner
+            await app(scope, receive, send)
             return
         if scope["type"] != "http":  # a WebSocket counts as a call in flight while it is open
             await self._serve_other_call(scope, receive, send)
@@ -391,7 +392,7 @@ class ResourceServerCore(Part[ResourceSession]):
                     if rebuild is not None:
                         await asyncio.wait([rebuild])
                     if self._queue:
-                        await self._queue.until_idle([caller.rollout_id])
+                        await self._queue.until_idle(caller.rollout_id)
                     await gate.until(partial(self._admits_calls, gate))
         if choice == "wait" or rebuild is not None:
             raise _deferred()
@@ -545,7 +546,7 @@ class ResourceServerCore(Part[ResourceSession]):
             return True
         if rollout_id in queue.pending and recovery.MAY_DEFER in request.headers:
             raise _deferred()
-        await queue.until_idle([rollout_id])
+        await queue.until_idle(rollout_id)
         if rollout_id not in queue.errors:
             return True
         session.reset(session.run, session.lineage)
@@ -553,7 +554,7 @@ class ResourceServerCore(Part[ResourceSession]):
         self._reply_cache.drop(rollout_id)
         self._recovery_cache.by_rollout.pop(rollout_id, None)
         self._states.drop(rollout_id)
-        await queue.until_idle([rollout_id])
+        await queue.until_idle(rollout_id)
         if error := queue.errors.get(rollout_id):
             raise error
         return False
@@ -763,9 +764,6 @@ class ResourceServerCore(Part[ResourceSession]):
             elif rollout_id not in self._retiring:
                 waiting = self._retire_after_calls(rollout_id, message.incarnation)
                 self._retiring[rollout_id] = asyncio.create_task(waiting)
-        if self._queue:  # The job may end this process next, which would leave the sessions behind.
-            with contextlib.suppress(TimeoutError):
-                await asyncio.wait_for(self._queue.until_idle(message.rollouts), DEFER_TIMEOUT_S)
         return self.gate.status()
 
     async def _retire_after_calls(self, rollout_id: str, incarnation: int) -> None:

@@ -131,6 +131,10 @@ class BlockingCodec(Counter):
         asyncio.get_running_loop()._now_s += LONG_S
 
 
+class MixedCodec(BlockingCodec, AsyncCounter):
+    pass
+
+
 def job_with_codec(root: Any, loop: Any, codec: Any) -> WeightUpdateHarness:
     return job_with(root, loop, tools={"codec": codec}, max_blocked_s={"tools": 10 * LONG_S})
 
@@ -150,11 +154,12 @@ async def test_a_codecs_time_does_not_count(tmp_path, codec_class, kind, limit_s
 
 
 @KINDS
-async def test_a_call_that_another_sessions_export_stalls_is_marked(tmp_path, kind) -> None:
+@pytest.mark.parametrize("codec", [BlockingCodec, MixedCodec])
+async def test_a_call_that_another_sessions_export_stalls_is_marked(tmp_path, kind, codec) -> None:
     async def loop(task: Any, http: httpx.AsyncClient) -> list[bool]:
         return [await limited(task, http) for _ in range(task["calls"])]
 
-    job = job_with_codec(tmp_path, loop, BlockingCodec())
+    job = job_with_codec(tmp_path, loop, codec())
     task = {"url": TOOL, "kind": kind, "limit_s": 11}
     other = job.start("p1_g0", task=task | {"calls": 2, "takes_s": 1})
     reply = await job.run(task=task | {"calls": 1})
