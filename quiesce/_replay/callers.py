@@ -225,14 +225,13 @@ def end(run: Any, *, has_failed: bool) -> Attribution:
 
 
 def _has_failed_alone(run: Any) -> bool:
-    """Return whether a cancellation, or its own I/O in a setup, explains a run's early failure."""
+    """Return whether a run's early failure has a cause of its own, or followed no wait."""
     outcomes = (entry.outcome for entry in run.journal.record().entries)
     if run.over or not all(
         isinstance(it, Reply) and not httpx.codes.is_error(it.status) for it in outcomes
     ):
         return True
-    has_waited = run.has_met_peers or run.subtasks.has_slept
-    return not has_waited and bool(run.calls_made or run.unrepeatable)
+    return not run.has_met_peers and run.subtasks.sleeps < 2
 
 
 def _look_for_leaders(run: Any) -> None:

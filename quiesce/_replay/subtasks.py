@@ -147,11 +147,11 @@ class Subtask:
     def is_late(self) -> bool:
         """Whether a timed wait that may have been for this subtask has expired."""
         siblings = self.parent.timed_out_children if self.parent else ()
-        # One that goes on waiting in the background is a heartbeat.
+        # One that goes on waiting is a heartbeat.
         has_sibling_given_up = any(
-            each.timed_out_at > self.id and not (each.is_background and each.is_running)
+            not each.is_running or (each.has_called and not each.is_background)
             for each in siblings
-            if each is not self
+            if each is not self and each.timed_out_at > self.id
         )
         return (
             self.is_cut_off
@@ -285,7 +285,8 @@ def note_timer_of_step(*, is_limit: bool) -> None:
 def note_wait_of_step(frame: FrameType, is_open: Callable[[], bool]) -> None:
     """Note if a step's own code begins to wait in memory. Libraries also wait so for their I/O."""
     run = STEP_OF.get()
-    if run is None or not run.has_absent_peers:
+    # A finished member holds no lock or permit.
+    if run is None or not run.has_absent_peers or is_acquiring(frame):
         return
     while frame.f_back and frame.f_globals.get("__name__") in _WAIT_MODULES:
         frame = frame.f_back
@@ -383,7 +384,7 @@ class Subtasks:
 
     has_reply_of_peer = False
     may_wait_unseen = False
-    has_slept = False
+    sleeps = 0
     has_waited_in_step = False
     step_waits: tuple[Callable[[], bool], ...] = ()
     on_wait_expired: Callable[..., None] | None = None
@@ -414,7 +415,7 @@ class Subtasks:
 
     def note_wait_expired(self, waiter: Subtask | None, *, is_limit: bool) -> None:
         """Note that a sleep or a time limit has ended."""
-        self.has_slept |= not is_limit
+        self.sleeps += not is_limit
         if (notify := self.on_wait_expired) is not None:
             notify(waiter, is_limit=is_limit)
 

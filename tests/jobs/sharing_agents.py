@@ -240,8 +240,11 @@ async def wait_briefly(task):
 
 async def poll_judge():
     verdict = asyncio.create_task(chat("judge", "judge"))
-    while not verdict.done():  # noqa: ASYNC110
-        await asyncio.sleep(0.1)
+    is_done = asyncio.Event()
+    verdict.add_done_callback(lambda _: is_done.set())
+    for _ in range(2):
+        await asyncio.sleep(0.01)
+    await is_done.wait()
     return verdict.result()
 
 

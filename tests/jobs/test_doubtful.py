@@ -49,7 +49,9 @@ async def test_a_reply_that_passes_through_memory_marks_both_rollouts(new_job):
 async def test_a_leader_is_marked_if_its_follower_fails(new_job):
     async with new_job(agent=doubtful_agents.share_reply, group_size=2) as job:
         for step, way in enumerate(["polling", "condition"], 1):
-            [[leader, follower]] = await job.play(step, [{"name": way, "way": way, "fails": True}])
+            [[leader, follower]] = await job.play(
+                step, [{"name": way, "way": way, "fails": True, "lingers_s": 0.01}]
+            )
             assert follower.error
             assert leader.uncertain_turns
         [[first, second]] = await job.play(3, [{"name": "", "way": "polling", "setup_fails": True}])

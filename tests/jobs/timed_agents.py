@@ -166,8 +166,10 @@ PROCESS_STEPS = {
 }
 
 
-def compares_clocks(task):
+def compares_clocks(task, clock=time.monotonic):
     blocking_client.send(_request("held"))
+    library = {"__name__": "cache", "__file__": "/site-packages/cache.py", "clock": clock}
+    assert time.monotonic() <= clock() <= time.monotonic() < eval("clock()", library) - LIMIT_S / 2
     return time.time() <= (BOUND_CLOCKS | PROCESS_STEPS)[task["way"]]() + 1e-5 <= time.time() + 1e-4
 
 

@@ -114,7 +114,9 @@ def install_clocks() -> None:
             real = types.SimpleNamespace(**vars(time))
             asyncio.base_events.time = logging.time = real  # type: ignore[attr-defined]
             _patch_datetime()
-            replace(*_clock_patches())
+            replace(*_calendar_patches())
+            # A library binds these for a cache or a rate limiter, which all rollouts may share.
+            replace(*_monotonic_patches(spares_libraries=True), mark="at_import")
 
 
 def install(seed: str = "") -> None:
@@ -122,7 +124,7 @@ def install(seed: str = "") -> None:
     install_clocks()
     with _lock:
         if not hasattr(uuid.uuid1, "of_a_run"):
-            replace(*_stdlib_patches())
+            replace(*_monotonic_patches(spares_libraries=False), *_stdlib_patches())
             vars(tempfile)["_Random"] = _tempfile_generator
         # Code that imported numpy itself would lose its seed when the next run patched it. But a
         # history with a single stream was recorded that way.
@@ -143,10 +145,16 @@ def _patch_numpy(module: Any) -> None:
 _NUMPY_FINDER = PatchingFinder({"numpy": None, "numpy.random": _patch_numpy})
 
 
-def _clock_patches() -> Iterator[tuple[Any, str, Wrap]]:
-    for name in ("time", "monotonic", "perf_counter"):
-        yield time, name, partial(_clock, is_wall=name == "time", is_ns=False)
-        yield time, f"{name}_ns", partial(_clock, is_wall=name == "time", is_ns=True)
+def _monotonic_patches(*, spares_libraries: bool) -> Iterator[tuple[Any, str, Wrap]]:
+    clock = partial(_clock, is_wall=False, spares_libraries=spares_libraries)
+    for name in ("monotonic", "perf_counter"):
+        yield time, name, partial(clock, is_ns=False)
+        yield time, f"{name}_ns", partial(clock, is_ns=True)
+
+
+def _calendar_patches() -> Iterator[tuple[Any, str, Wrap]]:
+    yield time, "time", partial(_clock, is_wall=True, is_ns=False)
+    yield time, "time_ns", partial(_clock, is_wall=True, is_ns=True)
     for name in ("gmtime", "localtime", "ctime"):
         yield time, name, _default_to_now
     yield time, "strftime", _strftime
@@ -188,7 +196,9 @@ def _patch_with(inside: Callable[..., Any]) -> Wrap:
 # -- clocks ----------------------------------------------------------------------------------------
 
 
-def _clock(real: Any, *, is_wall: bool, is_ns: bool) -> Any:
+def _clock(real: Any, *, is_wall: bool, is_ns: bool, spares_libraries: bool = False) -> Any:
+    real = real.__wrapped__ if hasattr(real, "at_import") else real
+
     def read() -> Any:
         sources = current_sources()
         if sources is None:
@@ -196,6 +206,8 @@ def _clock(real: Any, *, is_wall: bool, is_ns: bool) -> Any:
                 _note_true_time()
             return real()
         reader = sys._getframe(1)
+        if spares_libraries and not is_users(reader):
+            return real()
         at_ns = sources.clock.read_wall_ns(reader) if is_wall else sources.clock.read_ns(reader)
         return at_ns if is_ns else at_ns / NS
 

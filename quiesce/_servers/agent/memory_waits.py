@@ -356,7 +356,9 @@ class MemoryWaits:
     def _is_blocked_in_steps(self, run: LoopRun) -> bool:
         """Return whether all its calls are steps that may wait in memory for a finished member."""
         waits = sum(is_open() for is_open in run.scheduler.subtasks.step_waits)
-        return waits >= len(run.in_flight) and _is_in_steps(run) and self._lacks_steps(run)
+        is_waiting = waits >= len(run.in_flight) and _is_in_steps(run) and self._lacks_steps(run)
+        # Otherwise one task of a step may be waiting for the I/O of another.
+        return is_waiting and not (STEP_HAS_CONNECTED.is_set() or _has_children())
 
     def _limit_step(self, run: LoopRun, passed_s: float) -> None:
         """End a step that keeps polling, unless it may be waiting for a server."""

@@ -498,9 +498,10 @@ async def has_a_heartbeat(slow):
                 await asyncio.wait_for(asyncio.Event().wait(), SHORT_S)
             slow.may_call.set()
 
-    heartbeat = asyncio.create_task(beat())
-    await slow.task()
-    heartbeat.cancel()
+    async with asyncio.TaskGroup() as group:
+        heartbeat = group.create_task(beat())
+        await slow.task()
+        heartbeat.cancel()
 
 
 def gives_up_in_other_thread(slow):
