@@ -5,6 +5,7 @@ from __future__ import annotations
 import gc
 import logging
 import os
+import secrets
 import tempfile
 from collections.abc import Iterator
 from itertools import chain
@@ -41,6 +42,8 @@ pytest.register_assert_rewrite(
     "tests.terminal.support",
 )
 
+# Ray writes a token to the first home only, so a later cluster in another would not start.
+RAY_TOKEN = secrets.token_hex(32)
 RAY_HOME = pytest.StashKey[str]()
 
 
@@ -66,6 +69,7 @@ def pytest_runtest_protocol(item):
     if ("ray",) not in [mark.args for mark in item.iter_markers("xdist_group")]:
         return (yield)
     with pytest.MonkeyPatch.context() as patch:
+        patch.setenv("RAY_AUTH_TOKEN", RAY_TOKEN)
         for name, value in private_home(Path(item.config.stash[RAY_HOME])).items():
             patch.setenv(name, value)
         return (yield)
