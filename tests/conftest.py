@@ -19,6 +19,7 @@ from quiesce._servers.hold.part import ExportCache, IsIdle
 from quiesce.demo.local_ray import private_home
 from quiesce.fsm.running.execution import Execution
 from tests import own_mounts
+from tests.harness.closing import stop_timers_before_loops_close
 from tests.harness.processes import answer_errors_without_threads, was_killed
 from tests.traces import problems
 
@@ -55,6 +56,7 @@ def anyio_backend() -> str:
 def pytest_configure(config) -> None:
     own_mounts.have()
     answer_errors_without_threads()
+    stop_timers_before_loops_close()
     # At Ray's default of 15, its workers get hardly any CPU beside another test.
     os.environ["RAY_worker_niceness"] = "0"  # noqa: SIM112
     home = tempfile.TemporaryDirectory(prefix="quiesce_home_")
