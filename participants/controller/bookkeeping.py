@@ -26,6 +26,9 @@ from quiesce.participants.controller.state import Records
 NAME = "bookkeeping"
 _LONGEST = "ledger"  # Its keys, which contain no slash, are used without a prefix.
 
+Linked = dict[str, tuple[str | None, object]]
+Change = dict[str, dict[str, Any] | None]
+
 
 class LazyRecords(Sequence[Any]):
     """Serializes frozen records lazily, because thousands at once would stall the trainer."""
@@ -90,19 +93,47 @@ def _encode(name: str, lines: Iterable[Any]) -> dict[str, object]:
     return {str(number): _Encoded(strict.encoded(line, name)) for number, line in enumerate(lines)}
 
 
-def write(part: PartWriter, lists: Mapping[str, Mapping[str, object]]) -> None:
-    """Write the records that differ from those of the previous snapshot."""
-    versions: dict[str, tuple[str | None, object]] = {}
+def linked(lists: Mapping[str, Mapping[str, object]]) -> Linked:
+    """Return each record of `freeze` by its place, with the key of the record before it."""
+    versions: Linked = {}
     for name, values in lists.items():
         places = values if name == _LONGEST else map(f"{name}//".__add__, values)
-        linked = zip(chain([None], values), values.values(), strict=False)
-        versions.update(zip(places, linked, strict=True))
+        pairs = zip(chain([None], values), values.values(), strict=False)
+        versions.update(zip(places, pairs, strict=True))
+    return versions
+
+
+def _line_at(place: str, versions: Linked) -> dict[str, Any]:
+    name, key = place.split("//", 1) if "//" in place else (_LONGEST, place)
+    after, value = versions[place]
+    record = json.loads(value.text) if isinstance(value, _Encoded) else strict.write(value)
+    return {"list": name, "key": key, "after": after, "record": record}
+
+
+def write(part: PartWriter, lists: Mapping[str, Mapping[str, object]]) -> None:
+    """Write the records that differ from those of the previous snapshot."""
+    versions = linked(lists)
     stale, append = part.keyed(NAME, versions)
     for place in stale:
-        name, key = (_LONGEST, place) if place in lists[_LONGEST] else place.split("//", 1)
-        after, value = versions[place]
-        record = json.loads(value.text) if isinstance(value, _Encoded) else strict.write(value)
-        append(place, {"list": name, "key": key, "after": after, "record": record})
+        append(place, _line_at(place, versions))
+
+
+def difference(before: Linked, after: Linked) -> Change:
+    """Return the new and changed lines by their places, and None for those that are gone."""
+    changed = (place for place, version in after.items() if before.get(place) != version)
+    lines: Change = dict.fromkeys(before.keys() - after.keys())
+    return lines | {place: _line_at(place, after) for place in changed}
+
+
+def updated(saved: Iterable[Any], changes: Iterable[Change]) -> list[Any]:
+    """Apply results of `difference` to a snapshot's lines, which `read` must have accepted."""
+    lines: Change = {}
+    for line in saved:
+        name, key = line["list"], line["key"]
+        lines[key if name == _LONGEST else f"{name}//{key}"] = line
+    for change in changes:
+        lines |= change
+    return list(filter(None, lines.values()))
 
 
 def read(saved: Iterable[Any]) -> dict[str, list[Any]]:

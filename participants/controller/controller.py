@@ -347,6 +347,8 @@ class RlController:
         """
         reasons, fresh = {}, []
         for entry in self.ledger.started_except(runs):
+            if self._has_logged_journal(entry):
+                continue
             if entry.server in _carried:
                 continue  # It is saved as of that part, even if it had not started then (L17).
             if entry.rollout_id in runs:
@@ -363,6 +365,10 @@ class RlController:
                     reasons[entry.rollout_id] = NOT_IN_GYM
         self._unsaved = reasons.keys()
         return reasons
+
+    def _has_logged_journal(self, entry: LedgerEntry) -> bool:  # noqa: ARG002
+        """Return whether a restore can recover the rollout even if no server has saved it."""
+        return False
 
     def check_recovered(self, runs: Collection[str]) -> None:
         """Abort the save if the snapshot would lack a run that is being moved off a lost server.

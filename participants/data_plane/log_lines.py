@@ -2,6 +2,8 @@
 
 A line has three fields, with tabs between them: a head, the row, and the token chunks that no
 earlier line of its rollout has. The last two have the form that the archive gives them.
+
+A job that writes ahead also logs its journals and its ledger, as JSON in place of a row (F14).
 """
 
 from __future__ import annotations
@@ -26,6 +28,9 @@ from quiesce.participants.data_plane.tokens import Chunk, PrefixTree
 from quiesce.storage.format.jsontext import loads
 from quiesce.storage.journal.trained_models import model_of
 from quiesce.storage.parts.shared_log import id_of, line_of
+
+JOURNAL = "journal"  # Each line continues its base, and the key names a run.
+LEDGER = "ledger"  # These lines are not indexed, because only a restore reads them.
 
 _dumps = json.JSONEncoder(separators=(",", ":")).encode
 
@@ -87,6 +92,12 @@ def index_name(partition: str) -> str:
 
 def head_of(line: bytes) -> LineHead:
     return _decode_head(line[: line.index(b"\t")])
+
+
+def json_line(partition: str, key: str, data: bytes, bases: Sequence[str] = ()) -> bytes:
+    """Return a line that has this JSON in place of a row."""
+    head = LineHead(partition, RowSummary(key, "{}", 0, False, ""), list(bases), ())
+    return line_of(b"%b\t%b\t" % (msgspec.json.encode(head), data))
 
 
 class LineEncoder:

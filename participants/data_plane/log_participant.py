@@ -4,18 +4,21 @@ from __future__ import annotations
 
 import asyncio
 from collections import defaultdict
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from functools import partial
 from itertools import filterfalse
 from operator import attrgetter
 from typing import cast
 
+import msgspec
+
 from quiesce.fsm.ports.daemons import to_daemon
-from quiesce.fsm.ports.outcome import Skip, SkipReason
+from quiesce.fsm.ports.outcome import Skip, SkipReason, SnapshotRejected
 from quiesce.fsm.ports.participant import Attempt, Facts, Pause, Restore
 from quiesce.fsm.ports.store import Fence, RestoredRecords
-from quiesce.participants.data_plane.log_lines import LineEncoder, index_name
+from quiesce.participants.data_plane.log_lines import JOURNAL, LineEncoder, head_of, index_name
 from quiesce.participants.data_plane.log_plane import LogDataPlane
+from quiesce.participants.data_plane.log_tail import FACT, SavedTail, TailStart
 from quiesce.participants.data_plane.packed import PackedRow
 from quiesce.participants.data_plane.participant import (
     PARTITIONS,
@@ -38,7 +41,11 @@ Index = Mapping[str, Mapping[str, str]]  # each row's line, by partition and key
 
 
 class LogPart(DataPlanePart):
-    """The participant of a `LogDataPlane`. It needs a `FolderStore` or a `BucketStore`."""
+    """The participant of a `LogDataPlane`. It needs a `FolderStore` or a `BucketStore`.
+
+    A job that writes ahead saves the fact `tail`. A restore of that snapshot also reports
+    `_ledger_changes`, and as `_advanced` the runs whose journals the tail continues (F14).
+    """
 
     plane: LogDataPlane
 
@@ -90,6 +97,9 @@ class LogPart(DataPlanePart):
         await self.plane.catch_up()
         index = {partition: self.plane.index.ids[partition].copy() for partition in PARTITIONS}
         segments = set(self.plane.index.segments)
+        journals = list(self.plane.index.ids[JOURNAL].values())
+        self.plane.index.take_changes(JOURNAL)
+        tail = {FACT: msgspec.to_builtins(self.plane.tail.cut())} if self.plane.tail else {}
         for partition, keys in self._changed.items():
             keys.update(self.plane.index.take_changes(partition))
         changed = {partition: dict.fromkeys(keys) for partition, keys in self._changed.items()}
@@ -102,12 +112,14 @@ class LogPart(DataPlanePart):
             async with attempt.part() as part:
                 writer = cast("FolderPart", part)
                 await attempt.in_thread(partial(self._write_log, writer, index, changed, segments))
+                if journals:
+                    await attempt.in_thread(partial(_write_journals, writer, journals))
             self._changed = {partition: set() for partition in PARTITIONS}
             self._complete = {name: keys for name, keys in named.items() if name not in incomplete}
             return {"restarts": incomplete}
 
         counts = {f"{partition}_rows": len(rows) for partition, rows in index.items()}
-        return {**counts, "half_born": [], **await attempt.after_release(write)}
+        return {**counts, **tail, "half_born": [], **await attempt.after_release(write)}
 
     def _unchecked(
         self, named: Mapping[str, Sequence[str]], removed: Iterable[str]
@@ -138,7 +150,57 @@ class LogPart(DataPlanePart):
 
     async def fence(self, restore: Restore) -> None:
         self._complete = {}
-        await restore.in_thread(self.plane.reader.remove_other_logs)
+        start = self._tail_start(restore)
+        needed = start.position.name if start and self.plane.tail else ""
+        await restore.in_thread(partial(self.plane.reader.remove_other_logs, but=needed))
+
+    def _tail_start(self, restore: Restore) -> TailStart | None:
+        facts = restore.snapshot.facts.get(self.name, {}) if restore.snapshot else {}
+        try:
+            return msgspec.convert(facts[FACT], TailStart) if FACT in facts else None
+        except msgspec.ValidationError as error:
+            raise SnapshotRejected(snapshot_id(restore), self.name, str(error)) from error
+
+    async def restore(self, restore: Restore) -> Facts:
+        """Load the snapshot's rows, and then those of its tail."""
+        self._replaced = {JOURNAL: [*self.plane.index.rows[JOURNAL].values()]}
+        await self.plane.clear(JOURNAL, self.plane.index.rows[JOURNAL])
+        facts = await super().restore(restore)
+        if (start := self._tail_start(restore)) is None:
+            return facts
+        # A job that restores while it runs goes back on purpose.
+        if self.plane.tail is None or start.position.name == self.plane.writer.name:
+            return {**facts, "_ledger_changes": []}
+        return {**facts, **await self._load_tail(restore, start, facts.get("_damaged", ()))}
+
+    async def _load_tail(self, restore: Restore, start: TailStart, damaged: Iterable[str]) -> Facts:
+        """Copy the tail's rows and journals into this job's log, and return the new facts."""
+        snapshot = restore.snapshot
+        assert snapshot is not None
+        step = snapshot.anchor.step if snapshot.anchor else None
+        tail = await restore.in_thread(
+            partial(SavedTail, self.plane.writer.folder, start, snapshot.fence.incarnation, step)
+        )
+        keys = defaultdict[str, set[str]](set)
+
+        def lines() -> Iterator[bytes]:
+            for line_id, content in tail.lines():
+                head = head_of(content)
+                keys[head.partition].add(head.summary.key)
+                yield b"%b %b" % (line_id.encode(), content)
+
+        await self.plane.import_lines(lines())
+        listing = await self._list()
+        # A line is left out if one that it builds on is damaged.
+        lost = (keys[CAPTURE] | keys[TRAIN] | {*damaged}).difference(listing.capture, listing.train)
+        return {
+            **listing.counts(),
+            "_train": dict(listing.train),
+            "_capture": list(listing.capture),
+            "_damaged": sorted(lost),
+            "_ledger_changes": tail.changes,
+            "_advanced": sorted(keys[JOURNAL]),
+        }
 
     async def _load(self, restore: Restore) -> None:
         saved = SavedRows(restore.saved(), snapshot_id(restore))
@@ -153,6 +215,8 @@ class LogPart(DataPlanePart):
         folder = cast("SavedFolder", saved.saved)
         for segment in saved.log.segments:
             await restore.in_thread(partial(self.plane.reader.adopt, folder, segment))
+        for last_line in saved.log.journals:
+            self.plane.index.put(JOURNAL, last_line)
         for partition, located in saved.log.index.items():
             for row, _ in located.values():
                 self.plane.index.put(partition, row)
@@ -161,7 +225,7 @@ class LogPart(DataPlanePart):
 
     async def _back_up(self, restore: Restore, listing: Listing) -> RowBackup:  # noqa: ARG002
         """Retain the lines themselves, because the turns after a rollback refer to them."""
-        self._replaced = {name: [*self.plane.index.rows[name].values()] for name in PARTITIONS}
+        self._replaced |= {name: [*self.plane.index.rows[name].values()] for name in PARTITIONS}
         return RowBackup()
 
     async def resume(self, attempt: Attempt | Restore) -> None:
@@ -170,6 +234,8 @@ class LogPart(DataPlanePart):
 
     async def rollback(self, restore: Restore) -> None:
         await super().rollback(restore)
+        if JOURNAL in self._replaced:
+            await self.plane.clear(JOURNAL, self.plane.index.rows[JOURNAL])
         for partition, rows in self._replaced.items():
             for row in rows:
                 self.plane.index.put(partition, row)
@@ -177,3 +243,9 @@ class LogPart(DataPlanePart):
 
     async def _put_rows(self, partition: str, rows: Mapping[str, PackedRow], tag: Tag) -> None:
         await self.plane.import_rows(partition, rows, tag, self._encoders)
+
+
+def _write_journals(part: FolderPart, line_ids: Iterable[str]) -> None:
+    write = part.records(index_name(JOURNAL))
+    for line_id in line_ids:
+        write(line_id)

@@ -17,6 +17,8 @@ from typing import Any
 from quiesce.fsm.ports.daemons import to_daemon
 from quiesce.fsm.ports.logs import logger
 from quiesce.participants.data_plane.log_lines import (
+    JOURNAL,
+    LEDGER,
     LineEncoder,
     LineHead,
     all_chunks,
@@ -25,6 +27,7 @@ from quiesce.participants.data_plane.log_lines import (
     texts_of,
 )
 from quiesce.participants.data_plane.log_sink import LogSink
+from quiesce.participants.data_plane.log_tail import LiveTail
 from quiesce.participants.data_plane.packed import PackedRow, check_packed, unpack_row
 from quiesce.participants.data_plane.plane import CAPTURE, TRAIN, Row, Tag, check_row
 from quiesce.participants.data_plane.row_index import (
@@ -71,12 +74,18 @@ class LogDataPlane:
 
     Attributes:
         index: The rows. Only the event loop may use it.
+        tail: With `writes_ahead`, what a restore needs of the log besides a snapshot (F14).
     """
 
-    def __init__(self, root: Path, segment_bytes: int = SEGMENT_BYTES) -> None:
+    def __init__(
+        self, root: Path, segment_bytes: int = SEGMENT_BYTES, *, writes_ahead: bool = False
+    ) -> None:
         self.writer = LogWriter(root.absolute() / FOLDER, secrets.token_hex(5), segment_bytes)
         self.reader = LogReader(self.writer)
         self.index = RowIndex()
+        self.tail = LiveTail(self.writer.name) if writes_ahead else None
+        # A journal can run code, so a job that logs none must not pick one up from a stranger.
+        self._unindexed = (LEDGER,) if writes_ahead else (LEDGER, JOURNAL)
         self._arrived = deque[tuple[str, LineHead, Place]]()
         self._sink_factory = partial(_open_sink, self.writer)
         self._sink = _open_sink(self.writer)
@@ -85,17 +94,22 @@ class LogDataPlane:
         self._compacted_before = ""  # the newest segment when the last compaction began
 
     async def close(self) -> None:
-        """Delete the log. If the disk hangs, that is left to the next start."""
+        """Delete the log, unless its tail is needed. If the disk hangs, the next start does."""
         if self._compacting is not None:
             self._compacting.cancel()
+        close = partial(self.reader.close, deletes=self.tail is None or self.tail.is_saved)
         with contextlib.suppress(OSError):
-            await asyncio.wait_for(to_daemon(self.reader.close), CLOSE_TIMEOUT_S)
+            await asyncio.wait_for(to_daemon(close), CLOSE_TIMEOUT_S)
 
     async def catch_up(self) -> None:
         """Index every line that was written before this call."""
         await self._follow(())
         while self._arrived:
-            self.index.add_line(*self._arrived.popleft())
+            line_id, head, place = self._arrived.popleft()
+            if head.partition not in self._unindexed:
+                self.index.add_line(line_id, head, place)
+            if self.tail is not None:
+                self.tail.note_line(line_id, place)
         if (newest := self.reader.newest) and newest.file.path != self._compacted_before:
             self._compacted_before = newest.file.path
             self.compact()
@@ -175,6 +189,15 @@ class LogDataPlane:
         rows = b",".join([lines[call.id].row for call in calls])
         return b"[%b]" % rows, all_chunks(lines.values())
 
+    async def journal_text(self, row: LoggedRow) -> str:
+        """Return the pieces of a run's journal, as lines of JSON. Raises `RowsDamaged`."""
+        lines = await to_daemon(read_with_sources, self.reader.open_segment, [row])
+        return b"\n".join([line.row for line in lines.values()]).decode()
+
+    async def append(self, lines: Sequence[bytes]) -> None:
+        """Return once these results of `line_of` are durable."""
+        await self._sink.append(lines)
+
     async def import_rows(
         self,
         partition: str,
@@ -193,7 +216,10 @@ class LogDataPlane:
 
         for key, row in rows.items():
             check_packed(key, row)
-        lines = encode()
+        await self.import_lines(encode())
+
+    async def import_lines(self, lines: Iterator[bytes]) -> None:
+        """Append and index results of `line_of`. The iterator may block."""
         while batch := await to_daemon(_take, lines, self.writer.segment_bytes):
             await self._sink.append(batch)
         await self.catch_up()

@@ -14,12 +14,18 @@ from typing import Any, NamedTuple, TypeVar
 import msgspec
 
 from quiesce.fsm.ports.store import Location
-from quiesce.participants.data_plane.log_lines import ParsedLine, decode_rows, head_of, index_name
+from quiesce.participants.data_plane.log_lines import (
+    JOURNAL,
+    ParsedLine,
+    decode_rows,
+    head_of,
+    index_name,
+)
 from quiesce.participants.data_plane.packed import PackedRow
 from quiesce.participants.data_plane.plane import CAPTURE, TRAIN
 from quiesce.participants.data_plane.row_index import LoggedRow, read_with_sources
 from quiesce.storage.format import names
-from quiesce.storage.parts.part import SavedFolder
+from quiesce.storage.parts.part import SavedFolder, has_records
 from quiesce.storage.parts.shared_log import LogSegment, Place, scan_saved
 
 T = TypeVar("T")
@@ -40,6 +46,7 @@ class SavedRowLog:
     Attributes:
         index: Each intact row and the location of its record, by partition and key.
         damaged: The keys of the other rows, by partition.
+        journals: The last line of each intact journal that was written ahead (F14).
     """
 
     def __init__(self, saved: SavedFolder) -> None:
@@ -60,6 +67,10 @@ class SavedRowLog:
                     self.damaged[partition].append(key)
                 else:
                     rows[key] = row, location
+        name = index_name(JOURNAL)
+        line_ids = saved.records(name) if has_records(saved, name) else ()
+        last_lines = (self._resolve(msgspec.convert(line_id, str)) for line_id in line_ids)
+        self.journals = list(filter(None, last_lines))
 
     def _on_line(self, line_id: str, content: bytes, place: Place) -> None:
         # The head is parsed only if the signed index leads to it.

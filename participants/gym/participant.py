@@ -54,7 +54,7 @@ from quiesce.participants.gym.protocol.recovery import Outlook, Recall
 from quiesce.participants.gym.saved import agents, policies, programs, resources
 from quiesce.participants.gym.saved.chunked_records import Read
 from quiesce.participants.gym.shutdowns import ServerShutdowns
-from quiesce.participants.gym.versions import VersionHistory, WeightsLog
+from quiesce.participants.gym.versions import VersionHistory, WeightsLog, has_log_tail
 from quiesce.storage.parts.part import carry_files, has_records
 
 log = logger("quiesce.gym")
@@ -645,6 +645,7 @@ class Gym(Participant):
             if attempt.snapshot is not None:
                 newest = evolve(newest, snapshot=attempt.snapshot.id, files=attempt.saved().files())
             unsettled = bool(attempt.facts.get(self.name, {}).get("_recover"))
+            unsettled |= has_log_tail(attempt)
             self._root = attempt.root if attempt.drain == "none" else None
             self._previous = newest.snapshot
             await self._call_actors(

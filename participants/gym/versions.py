@@ -75,7 +75,8 @@ class VersionHistory:
         # A checkpoint that is ahead of the version has weights that were never announced.
         is_checkpoints = saved.version is None or step <= saved.version == checkpoint
         rollbacks = saved.rollbacks
-        if saved.version != checkpoint:
+        # The log's tail may have turns from weights that the snapshot does not know (F14).
+        if saved.version != checkpoint or has_log_tail(restore):
             earlier = (rollback for rollback in rollbacks if rollback[1] < checkpoint)
             rollbacks = (*earlier, (restore.fence.incarnation, checkpoint))
         if saved.version is None:
@@ -91,6 +92,11 @@ class VersionHistory:
                 "update, so new tokens are labelled with version -1. Load the weights inside "
                 "job.new_weights(), or inside engine.paused() with set_policy_version()."
             )
+
+
+def has_log_tail(restore: Restore) -> bool:
+    """Return whether the job wrote ahead, so that its rollouts may be newer than its servers."""
+    return "_ledger_changes" in restore.facts.get("data_plane", {})
 
 
 class WeightsLog:

@@ -33,7 +33,7 @@ from quiesce.jobs.agents import Agent
 from quiesce.jobs.checks.capacity import Capacity
 from quiesce.jobs.checks.replica_check import check_replicas
 from quiesce.jobs.cluster.settings import RayCluster, cluster_of
-from quiesce.jobs.launching.servers import server_specs
+from quiesce.jobs.launching.servers import server_specs, writes_ahead
 from quiesce.jobs.lifecycle.archiving import Archive, ArchiveRetention
 from quiesce.jobs.lifecycle.engine import JobEngine
 from quiesce.jobs.lifecycle.growth import CheckpointWarning
@@ -139,7 +139,8 @@ class Job:
         notices: What announces a preemption. The default is SIGTERM with 30 seconds of grace.
         policy_options: Additional arguments of `PolicyServer`, such as `pause_routes`. In a job,
             `token_mode` is "auto" by default.
-        agent_options: Additional arguments of `AgentServer`, such as `write_ahead`.
+        agent_options: Additional arguments of `AgentServer`. With `write_ahead`, the job logs each
+            call, so that a crash repeats no reply.
 
     Raises:
         ValueError: An argument is wrong, or the agent or a tool cannot be sent to a worker.
@@ -199,7 +200,11 @@ class Job:
             raise ValueError(f"timeout_s must be a positive number, not {timeout_s!r:.80}.")
         trained = TrainedModels.of(trained_models)
         parameters = checked_sampling(sampling)
+        self._participants = list(participants)
+        # Other participants would come back older than the rollouts, and no key signs the log.
+        has_plain_folder = isinstance(self._store, FolderStore) and not self._store.is_signed
         specs = server_specs(
+            may_use_log=has_plain_folder and data_plane is None and not self._participants,
             max_masked=max_masked,
             agent=agent, model=model, tools={} if tools is None else tools, api_key=api_key,
             workers=_at_least(1, "workers", workers), trained_models=trained.names,
@@ -208,10 +213,11 @@ class Job:
         )  # fmt: skip
         self._check_replicas = partial(check_replicas, model, api_key)
         cluster = cluster_of(cluster)
-        if cluster and not cluster.shared_folder and agent_options.get("write_ahead"):
+        writes_files = agent_options.get("write_ahead") and not writes_ahead(specs)
+        if cluster and not cluster.shared_folder and writes_files:
             raise ValueError(
-                "write_ahead needs a folder that all nodes share. Turn it off, or pass "
-                "cluster=RayCluster(shared_folder=True)."
+                "This job cannot use its log, so write_ahead needs a folder that all nodes share. "
+                "Turn it off, or pass cluster=RayCluster(shared_folder=True)."
             )
         self._runtime = Runtime(self._store, specs, config_of(config), cluster, data_plane)
         self._tasks = None if tasks is None else _stream_tasks(tasks, epochs, if_other)
@@ -229,7 +235,7 @@ class Job:
         self._keep_rollouts, self._if_diverged = keep_rollouts, if_diverged
         self._retention = ArchiveRetention(keep_rollouts, self._store)
         self._checkpoint_warning = CheckpointWarning()
-        self._participants, self._notices = list(participants), notices
+        self._notices = notices
         self._step = step or 0
         self._checkpoints = deque([self._step], maxlen=RETAINED_CHECKPOINTS)
         self._version = self._step  # the weights version that rollouts are labelled with
@@ -324,7 +330,7 @@ class Job:
             await self._log_step(step, groups, dropped)
         finally:
             self._training.fire("played")
-        self._set_step(step, groups, dropped, began_s)
+        await self._set_step(step, groups, dropped, began_s)
         return groups
 
     async def stream(
@@ -367,7 +373,7 @@ class Job:
                 await self._log_step(step, groups or [], dropped)
             if groups is None:
                 return
-            self._set_step(step, groups, dropped, began_s, is_filtered=keep is not None)
+            await self._set_step(step, groups, dropped, began_s, is_filtered=keep is not None)
             source.warn_if_blocked()
             yield groups
 
@@ -414,6 +420,7 @@ class Job:
             self._has_sent_weights = True
             running.side_rollouts.advance(self._step, version)
             try:
+                await running.source.rl.flush_log()  # It says which weights evaluations have used.
                 yield active
             except BaseException:
                 # Rollouts continue when the block ends, perhaps on weights that are half loaded.
@@ -587,6 +594,8 @@ class Job:
             side_rollouts = SideRollouts(source.rl, self._concurrency)
             stack.push_async_callback(side_rollouts.stop)
             await side_rollouts.start(self._step)
+            if source.rl.log is not None:
+                await stack.enter_async_context(runtime.writing_ahead(engine, source.rl.log))
             async with runtime.running(
                 engine, default_notices() if self._notices is None else self._notices
             ):
@@ -598,7 +607,7 @@ class Job:
                     self._lifecycle.fire("exit")
                     side_rollouts.keep_all()
 
-    def _set_step(
+    async def _set_step(
         self,
         step: int,
         groups: list[Group],
@@ -608,14 +617,15 @@ class Job:
         is_filtered: bool = False,
     ) -> None:
         """Move on to the step whose groups the trainer has waited for since `began_s`."""
+        # A trainer that never calls `new_weights` may load this step's weights at any time.
+        self._running.side_rollouts.advance(step, None if self._has_sent_weights else step)
+        await self._running.source.rl.flush_log()
         self._step = step
         durations_s = self._durations.take(groups, self._running.source.rl.ledger.get)
         timing = timing_metrics(groups, step, durations_s, now_s() - began_s)
         figures = group_metrics(groups, self._failed_reward, dropped, is_filtered=is_filtered)
         self._step_metrics = figures | timing
         self._checkpoint_warning.check(step - self._checkpoints[-1])
-        # A trainer that never calls `new_weights` may load this step's weights at any time.
-        self._running.side_rollouts.advance(step, None if self._has_sent_weights else step)
 
     async def _log_step(
         self,

@@ -21,7 +21,7 @@ import threading
 import weakref
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from pathlib import Path
-from typing import Any
+from typing import Annotated, Any
 
 import msgspec
 from attrs import define, evolve
@@ -64,6 +64,19 @@ class Place(msgspec.Struct, frozen=True, gc=False):
     segment: LogSegment
     offset: int
     size_bytes: int
+
+
+class LogPosition(msgspec.Struct, frozen=True):
+    """The place of a line in the log `name`, or without a `line_id` the beginning of that log."""
+
+    name: Annotated[str, msgspec.Meta(pattern="^[0-9a-f]+$")]
+    segment: int = 1
+    offset: int = 0
+    line_id: str = ""
+
+    @classmethod
+    def of(cls, name: str, line_id: str, place: Place) -> LogPosition:
+        return cls(name, int(_number_in(place.segment.file.path)), place.offset, line_id)
 
 
 OnLine = Callable[[str, bytes, Place], None]  # It gets a line's id, content and place.
@@ -155,8 +168,7 @@ class LogWriter:
                         durable.close(fd)
 
     def _newest_in(self, folder: int) -> int:
-        names = os.listdir(folder)
-        numbers = (name.rpartition("-")[2].removesuffix(".log") for name in names)
+        numbers = map(_number_in, os.listdir(folder))
         return max(map(int, filter(str.isdecimal, numbers)), default=0)
 
 
@@ -304,25 +316,49 @@ class LogReader:
             durable.remove_below(self._log.folder, (self._log.name, name))
         self._on_disk.discard(name)
 
-    def remove_other_logs(self) -> None:
+    def remove_other_logs(self, *, but: str = "") -> None:
         """Delete what killed processes have left in the folder, as far as possible."""
         with contextlib.suppress(OSError):
             folder = self._log.folder
             with durable.closing(durable.open_below(folder.parent, (folder.name,))) as fd:
-                others = set(os.listdir(fd)) - {self._log.name}
+                others = set(os.listdir(fd)) - {self._log.name, but}
             for name in others:
                 with contextlib.suppress(OSError):
                     remove_tree(folder / name)
 
-    def close(self) -> None:
+    def close(self, *, deletes: bool = True) -> None:
         """Delete the log, as far as possible. Snapshots have their own links to its segments."""
         self._log.close()
         with self._lock, contextlib.suppress(OSError):
             durable.close(self._fd)
             self._fd = -1
             self.newest = None
-            remove_tree(self._log.folder / self._log.name)
-            self._log.folder.rmdir()
+            if deletes:
+                remove_tree(self._log.folder / self._log.name)
+                self._log.folder.rmdir()
+
+
+def lines_after(folder: Path, position: LogPosition) -> Iterator[tuple[str, bytes]]:
+    """Yield the id and content of each later line, up to the first that is missing or damaged."""
+    lines = _lines_from(LogWriter(folder, position.name), position)
+    if not position.line_id or next(lines, [""])[0] == position.line_id:
+        yield from lines
+
+
+def _lines_from(log: LogWriter, position: LogPosition) -> Iterator[tuple[str, bytes]]:
+    for number in itertools.count(position.segment):
+        try:
+            with log.opened_folder() as folder:
+                fd = durable.open_file(log.segment_name(number), folder)
+        except FileNotFoundError:
+            return
+        with durable.closing(fd):
+            size_bytes = os.fstat(fd).st_size
+            data = _read(fd, position.offset if number == position.segment else 0, size_bytes)
+        for line in filter(None, data.split(b"\n")):
+            if (content := _checked(line)) is None:
+                return
+            yield id_of(line), content
 
 
 def scan_saved(saved: SavedFolder, name: str, on_line: OnLine) -> LogSegment:
@@ -353,6 +389,10 @@ def read_lines(
                     yield line_id, content
                 else:
                     segment.is_suspect = True
+
+
+def _number_in(segment_name: str) -> str:
+    return segment_name.rpartition("-")[2].removesuffix(".log")
 
 
 def _framed(lines: Iterable[bytes]) -> bytes:

@@ -13,7 +13,7 @@ from tests.cluster_jobs.nodes import APPENDER, GCS_PORT, RELAY, Trainer
 from tests.fresh import REPOSITORY
 from tests.jobs.agents import TOOL
 from tests.jobs.model import wait_until
-from tests.jobs.support import expected, tasks_of, turns_saved_at_rest
+from tests.jobs.support import WRITING_AHEAD, expected, tasks_of, turns_saved_at_rest
 
 pytestmark = [pytest.mark.cluster, pytest.mark.timeout(600)]
 
@@ -203,6 +203,21 @@ def test_a_blocked_workers_part_is_carried_although_only_the_bucket_has_it(clust
     wait_until(lambda: not (cluster.servers() or model.held))
 
     shutil.rmtree(trainer.root)
+    trainer = start(options)
+    trainer.call(f"play({TASKS})")
+    play_the_rest(trainer, model)
+
+
+def test_a_job_that_writes_ahead_needs_no_shared_folder_to_keep_its_turns(cluster, model, start):
+    options = f"workers=2, **{WRITING_AHEAD}"
+    model.holds = lambda _, turn: turn >= 2
+    trainer = start(options)
+    trainer.call(f"play({TASKS})")
+    wait_until(lambda: len(model.held) == len(RESULTS))
+    trainer.send("crash()")
+    trainer.wait()
+    wait_until(lambda: not (cluster.servers() or model.held))
+
     trainer = start(options)
     trainer.call(f"play({TASKS})")
     play_the_rest(trainer, model)

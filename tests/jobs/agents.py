@@ -53,6 +53,9 @@ class Codec:
         self.sessions.pop(rollout_id, None)
 
 
+codec = Codec(totals)
+
+
 def terminate_child(task):
     child = multiprocessing.get_context("fork").Process(target=time.sleep, args=[600])
     child.start()
@@ -96,6 +99,43 @@ async def add_up(task, *, model=None):
         except StopIteration as end:
             return end.value
         reply = (await client.post(url, json=body, headers=headers)).raise_for_status().json()
+
+
+async def fail_once(task, *, model, folder):
+    """Raise in the first attempt of each group's first rollout."""
+    if task["generation"] == 0 and not has_tried(folder, task["name"]):
+        raise RuntimeError("the first attempt fails")
+    return await add_up(task, model=model)
+
+
+def has_tried(folder, name):
+    path = os.path.join(folder, name)
+    if os.path.exists(path):
+        return True
+    os.mkdir(path)
+    return False
+
+
+def think_after_reply(task, *, model, folder):
+    """Get one reply, say so in a folder, and make no call until the file `go` is there."""
+    _, body = next(_episode(task, model))
+    blocking_client.post(f"{model}/chat/completions", json=body).raise_for_status()
+    has_tried(folder, prompt_of(task).replace("/", "."))
+    while not os.path.exists(os.path.join(folder, "go")):
+        time.sleep(0.05)
+    return 1.0
+
+
+async def add_up_with_noise(task, *, model):
+    """Send requests that no other run of the rollout would send."""
+    return await add_up({**task, "name": uuid.uuid4().hex}, model=model)
+
+
+async def add_up_and_clean(task, *, model):
+    try:
+        return await add_up(task, model=model)
+    finally:
+        await client.post(f"{TOOL}/add", json={"n": 0})
 
 
 def add_up_blocking(task, *, model):

@@ -14,6 +14,12 @@ from tests.fresh import REPOSITORY
 from tests.jobs import agents, fork_server
 from tests.jobs.model import reply_to, wait_until
 
+# No periodic save comes during a test, so whatever survives a crash is in the log.
+WRITING_AHEAD = {
+    "agent_options": {"write_ahead": True},
+    "config": {"snapshot_attempt_interval_s": 3600},
+}
+
 
 def options(url, **more):
     return {

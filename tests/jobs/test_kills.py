@@ -22,6 +22,15 @@ def trainer(model, folder, kind, *dies_at):
     return python("-m", "tests.jobs.trainer", model.url, kind, *dies_at, cwd=folder)
 
 
+def kill_when(condition, model, folder, kind):
+    with trainer(model, folder, kind) as process:
+        wait_until(condition)
+        servers = descendants(process.pid)
+        process.kill()
+        wait_until_gone(servers)
+    wait_until(lambda: not model.held)
+
+
 def assert_finishes(model, folder, kind, first_step):
     model.release()
     with trainer(model, folder, kind) as process:
@@ -93,3 +102,31 @@ def test_each_group_is_trained_once(model, tmp_path, kind, dies_at, next_step):
     assert_finishes(model, tmp_path, kind, next_step)
     if kind == "play":
         assert model.repeated == set()
+
+
+@pytest.mark.parametrize("kind", ["play", "stream"])
+def test_a_job_that_writes_ahead_repeats_no_reply_through_three_kills(
+    model, tmp_path, monkeypatch, kind
+):
+    """The first kill precedes every turn's snapshot, and the second follows a restore at once."""
+    monkeypatch.setenv("WRITES_AHEAD", "yes")
+    rollouts = 8 if kind == "stream" else 4
+    for turn in (1, 1, 2):
+        model.holds = lambda _, now, turn=turn: now == turn
+        kill_when(lambda: len(model.held) == rollouts, model, tmp_path, kind)
+        assert max(saved_turns(tmp_path / "run"), default=0) < turn
+    assert_finishes(model, tmp_path, kind, first_step=1)
+    assert model.repeated == set()
+    assert not (tmp_path / "run/.rows").exists()
+
+
+@pytest.mark.sampled(1)
+@pytest.mark.parametrize("kind", ["play", "stream"])
+@pytest.mark.parametrize("dies_at", ["save 2", "train 4"])
+def test_a_job_that_writes_ahead_trains_each_group_once(
+    model, tmp_path, monkeypatch, kind, dies_at
+):
+    monkeypatch.setenv("WRITES_AHEAD", "yes")
+    with trainer(model, tmp_path, kind, dies_at) as process:
+        assert finish(process)[0] == -signal.SIGKILL
+    assert_finishes(model, tmp_path, kind, first_step=3)

@@ -9,13 +9,15 @@ from pathlib import Path
 import httpx
 
 import quiesce
-from tests.jobs.support import options, tasks_of
+from tests.jobs.support import WRITING_AHEAD, options, tasks_of
 
 STEPS = 4
 URL, KIND, DIES_AT = [*sys.argv[1:], ""][:3]
 CHECKPOINT = Path("weights.json")
 weights = json.loads(CHECKPOINT.read_text()) if CHECKPOINT.exists() else []
 ARGUMENTS = options(URL, step=len(weights))
+if os.environ.get("WRITES_AHEAD"):
+    ARGUMENTS |= WRITING_AHEAD
 if KIND == "stream":
     ARGUMENTS["tasks"] = [task for step in range(1, STEPS + 1) for task in tasks_of(step)]
 

@@ -131,6 +131,7 @@ _OPTIONAL = frozenset(
         "after_repair",
         "sampling",
         "sharing",
+        "logged",
         "journal",
         "resumptions",
         "other_models",
@@ -556,7 +557,7 @@ class Sharing:
 class RunRequest:
     """The body of POST /run, which asks an agent server to run a rollout.
 
-    The last seven fields are sent only if they are set.
+    The last eight fields are sent only if they are set.
 
     Attributes:
         rollout_id: The rollout's id.
@@ -576,6 +577,8 @@ class RunRequest:
             answering with its error again (O4).
         sampling: Parameters for this run's model calls, which replace the policy server's (W90).
         sharing: A job sets it once a member of the run's group has been interrupted (H41).
+        logged: For `recovery`, the journal that an earlier run wrote to a job's log, as lines of
+            journals.jsonl (F14).
     """
 
     rollout_id: str
@@ -592,6 +595,7 @@ class RunRequest:
     after_repair: bool = False
     sampling: dict[str, float] = field(factory=dict)
     sharing: Sharing | None = None
+    logged: str = field(default="", repr=False)
 
     @property
     def run(self) -> RunId:

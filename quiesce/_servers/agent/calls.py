@@ -58,6 +58,7 @@ from quiesce._servers.runs.calls import (
     replace_headers,
     request_id,
 )
+from quiesce._servers.runs.journal_log import JournalLog
 from quiesce._servers.runs.rollout_states import (
     GATE,
     RESOURCE,
@@ -197,6 +198,7 @@ class OutgoingCalls(CallSender):
 
     _run: LoopRun
     model_users: ModelUsers | None = None
+    journal_log: JournalLog | None = None
 
     def __init__(self, run: LoopRun, gate: GateView, router: ServiceRouter) -> None:
         super().__init__(run, gate, router)
@@ -403,7 +405,9 @@ class OutgoingCalls(CallSender):
             if in_replay and self._live.is_set():
                 await asyncio.sleep(0)  # calls keep their order: those that waited go first
             await self._live.wait()  # until then, the replay may still diverge
+            await self._write_ahead(entry)
             outcome = await work()
+            await self._log_outcome(entry)
         except asyncio.CancelledError:
             if not run.scheduler.over:
                 raise
@@ -413,6 +417,21 @@ class OutgoingCalls(CallSender):
             run.leave(entry.number)
             self._gate.wake_drain()
         self._deliver(entry, outcome)
+
+    async def _write_ahead(self, entry: Entry) -> None:
+        """Let a call wait until the job's log has its journal. That is not charged (F14)."""
+        if self.journal_log is not None and self.journal_log.is_behind(self._run):
+            self._move(entry, RETRY)
+            await self.journal_log.write(self._run)
+
+    async def _log_outcome(self, entry: Entry) -> None:
+        """Log a call's outcome with its times, because the event that has those comes later."""
+        if self.journal_log is None or not self.journal_log.is_behind(self._run):
+            return
+        if (call := self._clock.calls.get(entry.number)) and not self.is_postponed(entry):
+            self._run.journal.note_times(entry, call.began_s, call.at_s)
+        await self._write_ahead(entry)
+        await self._wait_at_gate(entry, lambda: not self._gate.holds_replies)
 
     def _deliver(self, entry: Entry, outcome: OutcomeOrError) -> None:
         self._clock.close_call(entry.number, is_delivered=True)

@@ -55,6 +55,7 @@ from quiesce._servers.http.asgi import (
     log_raised,
 )
 from quiesce._servers.runs import outages, suspects
+from quiesce._servers.runs.journal_log import JournalLog
 from quiesce._servers.runs.rollout_states import (
     RESOURCE,
     STATELESS,
@@ -72,6 +73,7 @@ from quiesce.fsm.ports.logs import logger
 from quiesce.fsm.ports.outcome import Refused
 from quiesce.fsm.ports.parsing import check_choice
 from quiesce.participants import open_files
+from quiesce.participants.data_plane.log_sink import LogSink
 from quiesce.participants.gym.protocol import blame, branching, weights, wire
 from quiesce.participants.gym.protocol.ends import (
     AGENT_ERROR,
@@ -105,6 +107,7 @@ class AgentSettings(RunSettings):
             to fill them in.
         supervision: Where to publish whose code executes, and what has ended earlier processes
             (L19, L21).
+        log: The job's row log, which takes the place of the files of `write_ahead` (F14).
     """
 
     loop: Loop
@@ -121,6 +124,7 @@ class AgentSettings(RunSettings):
 
     holds_images: bool = False
     supervision: tuple[ActivityRecord, Findings] | None = None
+    log: LogSink | None = None
 
 
 class AgentServerCore(RunServer[LoopRun]):
@@ -141,7 +145,9 @@ class AgentServerCore(RunServer[LoopRun]):
         self._loop = settings.loop
         self._app = settings.app
         self._records_requests = settings.record_requests
-        if settings.write_ahead and settings.mode == "export":
+        if settings.log is not None:
+            self._journal_log = JournalLog(settings.log)
+        elif settings.write_ahead and settings.mode == "export":
             self._write_ahead = WriteAhead(self.gate.root)
         models = [router.urls[server] for server in router.services[settings.policy]]
         self._model_users = ModelUsers(self.gate, models, self._drain)
@@ -368,6 +374,8 @@ class AgentServerCore(RunServer[LoopRun]):
         transport.holds_images = self._settings.holds_images
         transport.calls.can_go_back = self.mode == "export"
         transport.calls.model_users = self._model_users
+        if not isinstance(run, PartnerRun):
+            transport.calls.journal_log = self._journal_log
         run.scheduler.transport = transport
         run.scheduler.adopt_this_task()
         GUARD.set(control_messages)

@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
+import json
 from collections.abc import Iterable
 
 from quiesce._servers.runs.rollout_states import RolloutState, ServerRun, digest_of
 from quiesce.fsm.ports.outcome import Refused
 from quiesce.participants.gym.protocol import ends, wire
-from quiesce.participants.gym.saved.agents import RetainedResult, SavedRun
+from quiesce.participants.gym.saved.agents import RetainedResult, SavedRun, read_runs
 from quiesce.storage.journal.journal import STEP, Journal, rewound
 from quiesce.storage.journal.json_values import mapping
 from quiesce.storage.journal.records import decode_journal
@@ -78,6 +79,18 @@ def expected_state(request: wire.RunRequest, state: RolloutState | None) -> Save
     )
 
 
+def logged_state(request: wire.RunRequest) -> SavedRun | None:
+    """Return the run whose journal the request has brought, or raise Refused if it is invalid."""
+    if not request.logged:
+        return None
+    try:
+        return read_runs(lambda _: map(json.loads, request.logged.split("\n")))[request.rollout_id]
+    except (KeyError, ValueError) as problem:
+        raise Refused(
+            wire.BAD_REQUEST, f"The logged journal of {request.rollout_id} is invalid: {problem}"
+        ) from None
+
+
 def recovered_state(
     request: wire.RunRequest,
     state: RolloutState | None,
@@ -87,8 +100,12 @@ def recovered_state(
     """Return the newest state from which a recovery can continue, or None if there is none.
 
     It prefers this server's own state, then the write-ahead journal, and then the snapshot (L6).
+    What a restore has left on this server counts as the snapshot's.
     """
     own = state.suspended_state if isinstance(state, ServerRun) else state
+    is_restored = state.restored if isinstance(state, RetainedResult) else own is state
+    if request.logged and is_restored and own is not None:
+        own, in_snapshot = logged, own
     best_first: Iterable[Saved | None] = (
         (own, in_snapshot)
         if isinstance(in_snapshot, RetainedResult)

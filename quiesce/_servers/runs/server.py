@@ -32,7 +32,8 @@ from quiesce._servers.http.asgi import (
     serve_non_http,
 )
 from quiesce._servers.runs import outages
-from quiesce._servers.runs.resume import expected_state, plan_for, recovered_state
+from quiesce._servers.runs.journal_log import JournalLog
+from quiesce._servers.runs.resume import expected_state, logged_state, plan_for, recovered_state
 from quiesce._servers.runs.retries import Retries
 from quiesce._servers.runs.rollout_states import (
     GATE,
@@ -133,6 +134,7 @@ class RunServer(Part[SavedRun | RetainedResult], Generic[R]):
     isolation: wire.Isolation = "per_session"
     _part: AgentPart
     _write_ahead: WriteAhead | None = None
+    _journal_log: JournalLog | None = None
     _records_requests = True
 
     def __init__(self, settings: RunSettings, own_app: App | None = None) -> None:
@@ -308,7 +310,8 @@ class RunServer(Part[SavedRun | RetainedResult], Generic[R]):
 
     async def _prepare_recovery(self, request: wire.RunRequest) -> SavedRun | None:
         """Read what a lost server has left of the run, and return its write-ahead journal."""
-        return await self._write_ahead.read(request) if self._write_ahead else None
+        written = await self._write_ahead.read(request) if self._write_ahead else None
+        return written or logged_state(request)
 
     async def _reply_of(self, run: ServerRun) -> wire.RunReply:
         return await self._when_released(run, run.reply)
@@ -320,6 +323,8 @@ class RunServer(Part[SavedRun | RetainedResult], Generic[R]):
         try:
             return await asyncio.shield(reply)
         except Refused as refusal:
+            if self._journal_log is not None and self._journal_log.is_behind(run):
+                await self._journal_log.write(run)  # It is suspended, and may have gone back.
             ending = self._executing.get(run.rollout_id)
             if ending is not None and refusal.code != wire.STALE_ATTEMPT and not run.is_isolated:
                 await asyncio.wait([ending], timeout=CLOSE_TIMEOUT_S)

@@ -44,6 +44,7 @@ from quiesce.jobs.workers.proxies import OutboundTransport, note_choices
 from quiesce.jobs.workers.variables import NO_KEY, ModelAccess, dotenv_values
 from quiesce.jobs.workers.watched_tool import WatchedTool
 from quiesce.jobs.workers.worker_monitor import RESTART_WITHIN_S
+from quiesce.participants.data_plane.log_sink import LogSink
 from quiesce.participants.data_plane.plane import CaptureSink
 from quiesce.participants.gym.client.urls import base_url
 from quiesce.participants.gym.protocol import wire
@@ -239,6 +240,7 @@ class ServerSpec:
         environment: Variables to set in that process first.
         model_access: How the clients in that process get the model's key, if they should.
         masked_key: The model's key, to mask in results and errors.
+        logs_journals: Whether it appends its journals to the job's row log (F14).
     """
 
     kind: wire.Kind
@@ -247,6 +249,7 @@ class ServerSpec:
     environment: Mapping[str, str] = field(factory=dict, repr=False, hash=False)
     model_access: ModelAccess | None = field(default=None, hash=False)
     masked_key: str | None = field(default=None, repr=False)
+    logs_journals: bool = False
 
     def build(self, context: ServerContext) -> App:
         """Unpickle the server's builder, and return the ASGI app that it builds."""
@@ -254,6 +257,11 @@ class ServerSpec:
         add_known_keys(dotenv_values(), [self.masked_key])
         build: Callable[[str, ServerContext], App] = loads(self.builder)
         return build(self.name, context)
+
+
+def writes_ahead(specs: Sequence[ServerSpec]) -> bool:
+    """Return whether a restore of a job with these servers continues from its log (F14)."""
+    return any(spec.logs_journals for spec in specs)
 
 
 def placeholder_url(server: str) -> str:
@@ -289,11 +297,13 @@ def server_specs(
     waits_for_start: bool = True,
     max_masked: int = 0,
     clock: ClockKind = "active",
+    may_use_log: bool = False,
 ) -> list[ServerSpec]:
     """Return the servers of a job. Raises ValueError.
 
     `timeout_s` limits each rollout. `waits_for_start` says whether calls wait for a model that has
-    never answered. The other arguments are those of `Job`.
+    never answered. `may_use_log` says whether the trainer lets `write_ahead` use the row log. The
+    other arguments are those of `Job`.
     """
     bearer(api_key, "the API key")
     models, named = model_urls(model), named_tools(tools)
@@ -365,6 +375,14 @@ def server_specs(
             urls[f"{TERMINAL}/{number}"] = f"http://{TERMINAL}"
     hosted = [name for name, tool in named.items() if tool.app is not None]
     outside = models + [tool.url for tool in named.values() if tool.url and tool.app is None]
+    # Each rollout is logged at its own pace, so its environment must be able to follow it alone.
+    logs_journals = (
+        may_use_log
+        and bool(agent_options.get("write_ahead"))
+        and not irreversible
+        and agent_options.get("mode", "export") == "export"
+        and agent_options.get("isolation") != "shared"
+    )
     builder = dumps(
         _Agent(
             agent=agent,
@@ -382,11 +400,14 @@ def server_specs(
             parallel_tools={
                 name: tool.codec is not None for name, tool in named.items() if tool.parallel_calls
             },
+            logs_journals=logs_journals,
         ),
         "the agent",
     )
-    names = (f"agent/{number}" for number in range(workers))
-    return specs + [ServerSpec("agent", name, builder, masked_key=api_key) for name in names]
+    return specs + [
+        ServerSpec("agent", f"agent/{n}", builder, masked_key=api_key, logs_journals=logs_journals)
+        for n in range(workers)
+    ]
 
 
 def model_urls(model: str | Sequence[str]) -> list[str]:
@@ -537,6 +558,7 @@ class _Agent:
     hosted_tools: Sequence[str]
     codec_tools: Sequence[str]
     parallel_tools: Mapping[str, bool]
+    logs_journals: bool
 
     def __call__(self, name: str, context: ServerContext) -> ControlPlane:
         """Build the ASGI app of the named agent server, or program server for a command."""
@@ -576,12 +598,14 @@ class _Agent:
                 max_blocked_s = dict.fromkeys(self.hosted_tools, self.timeout_s + RESTART_WITHIN_S)
             for tool in self.codec_tools:
                 max_blocked_s[tool] = max(max_blocked_s.get(tool, 0.0), MAX_STALL_S)
+            sink = context.open_sink(name) if self.logs_journals else None
             settings = AgentSettings(
                 name=name,
                 loop=loop_of(self.agent, self.timeout_s),
                 holds_images=True,
                 supervision=context.supervision,
                 max_blocked_s=max_blocked_s,
+                log=sink if isinstance(sink, LogSink) else None,
                 **common,
             )
             app = AgentServerCore(settings).app

@@ -25,12 +25,12 @@ from quiesce.jobs.cluster.settings import RayCluster
 from quiesce.jobs.errors import Preempted
 from quiesce.jobs.launching.launcher import START_TIMEOUT_S, Launcher, LogOutOfReach
 from quiesce.jobs.launching.local_launcher import LocalLauncher
-from quiesce.jobs.launching.servers import ServerSpec
+from quiesce.jobs.launching.servers import ServerSpec, writes_ahead
 from quiesce.jobs.lifecycle.engine import JobEngine
 from quiesce.jobs.lifecycle.growth import DiskWarning
 from quiesce.jobs.playing.controllers import JobController
+from quiesce.jobs.playing.ledger_log import LedgerLog, QueueingBarrier
 from quiesce.participants.controller.participant import Controller
-from quiesce.participants.data_plane.barrier import AsyncBarrier
 from quiesce.participants.data_plane.log_participant import LogPart
 from quiesce.participants.data_plane.log_plane import LogDataPlane
 from quiesce.participants.data_plane.memory import MemoryDataPlane
@@ -79,17 +79,17 @@ def default_backend(
 ) -> tuple[Launcher, DataPlanePart]:
     """Return what runs a job's servers, and the participant that holds its data plane."""
     if cluster is None:
-        return LocalLauncher(specs, root), _default_rows(store, root)
+        return LocalLauncher(specs, root), _default_rows(store, root, specs)
     try:
         from quiesce.jobs.cluster.launcher import RayLauncher
     except ModuleNotFoundError as error:
         raise missing_extra("A job on a cluster", "cluster", error) from error
-    return RayLauncher(cluster, specs, root, store), _default_rows(store, root)
+    return RayLauncher(cluster, specs, root, store), _default_rows(store, root, specs)
 
 
-def _default_rows(store: Store, root: Path) -> DataPlanePart:
+def _default_rows(store: Store, root: Path, specs: Sequence[ServerSpec]) -> DataPlanePart:
     if isinstance(store, FolderStore):  # Another store cannot link the segments of a log.
-        return LogPart(LogDataPlane(root))
+        return LogPart(LogDataPlane(root, writes_ahead=writes_ahead(specs)))
     return DataPlanePart(MemoryDataPlane())
 
 
@@ -121,7 +121,7 @@ class Runtime:
         if self._has_queue:
             self._plane_part = queue_part(data_plane, cluster)
         self.plane = self._plane_part.plane
-        self.barrier = AsyncBarrier()
+        self.barrier = QueueingBarrier()
         self._store = store
         self._config = config
         self._stack = contextlib.AsyncExitStack()
@@ -192,6 +192,16 @@ class Runtime:
                 log.warning("The restore failed, and the job tries it again: %s", error)
             retries_left -= 1
             await self.gym.until_up(START_TIMEOUT_S)
+
+    @contextlib.asynccontextmanager
+    async def writing_ahead(self, engine: JobEngine, ledger: LedgerLog) -> AsyncIterator[None]:
+        """Take the snapshot that the tail continues, and log the ledger in the block (F14)."""
+        engine.listen(ledger.note_outcome)
+        await engine.save_in_turn()
+        # Tools rebuild a session only after a recall, which each run would otherwise stop for.
+        await self.gym.recover()
+        async with ledger.running():
+            yield
 
     def warn_if_version_is_unknown(self) -> None:
         """Call this before rollouts start. A restore comes before the weights are loaded."""

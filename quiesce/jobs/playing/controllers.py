@@ -17,12 +17,14 @@ from attrs import evolve, field, frozen
 from quiesce.fsm.ports import strict
 from quiesce.fsm.ports.daemons import to_daemon
 from quiesce.fsm.ports.logs import logger
-from quiesce.fsm.ports.outcome import Refused
+from quiesce.fsm.ports.outcome import Anchor, Refused
 from quiesce.fsm.ports.store import Fence
 from quiesce.fsm.tables.rollout import GIVE_UP, OWN_FAILURES, POLICIES, ErrorPolicy
 from quiesce.jobs.checks.model_check import ModelCheck
 from quiesce.jobs.errors import SetupError
 from quiesce.jobs.playing.finished_journals import FinishedJournals
+from quiesce.jobs.playing.ledger_log import LedgerLog
+from quiesce.jobs.playing.logged_journals import LoggedJournals, as_recoveries, outdated
 from quiesce.jobs.playing.pacing import Pacer
 from quiesce.jobs.playing.sent_mark import SentMark
 from quiesce.jobs.reporting.discards import Discards
@@ -37,7 +39,7 @@ from quiesce.participants.controller.dispatch import DispatchGate, GymCalls
 from quiesce.participants.controller.ledger import BAD_RESULT, MASKED, LedgerEntry
 from quiesce.participants.controller.loader import Loader, OtherDataSet
 from quiesce.participants.controller.pumps import RolloutPump
-from quiesce.participants.controller.restoring import GAVE_UP, ROWS_DAMAGED
+from quiesce.participants.controller.restoring import GAVE_UP, ROWS_DAMAGED, ControllerState
 from quiesce.participants.controller.results import Assemble, end_columns
 from quiesce.participants.controller.state import Found, Loaded, Records, RlCut
 from quiesce.participants.controller.steps import Task
@@ -282,6 +284,12 @@ class JobController(RlController):
         self._pacers = defaultdict[tuple[str, DispatchGate], Pacer](Pacer)
         self._open_gate = DispatchGate()
         self._open_gate.open()
+        self._journals = None
+        self.log = None
+        if isinstance(plane, LogDataPlane):
+            self._journals = LoggedJournals(plane)
+            if plane.tail is not None:
+                self.log = LedgerLog(self, plane, plane.tail)
 
     @contextlib.contextmanager
     def using_root(self, root: Path, mode: int, *, is_signed: bool) -> Iterator[None]:
@@ -299,6 +307,11 @@ class JobController(RlController):
 
     def _new_group(self, number: int, prompt: int) -> NewGroup:
         return self._source.group_for(prompt, super()._new_group(number, prompt))
+
+    async def flush_log(self) -> None:
+        """Return once a restore would find the present state, if the job writes ahead (F14)."""
+        if self.log is not None:
+            await self.log.flush()
 
     async def _wait_for_server(self, entry: LedgerEntry) -> str:
         await self._source.flush()
@@ -345,6 +358,9 @@ class JobController(RlController):
 
     async def run_rollout(self, server: str, request: RunRequest) -> RunReply:
         """Send a run, and the finished rollouts that its server requests for it (H41)."""
+        await self.flush_log()
+        if self._journals and request.expect == "recovery" and (entry := self.in_flight(request)):
+            request = await self._journals.with_journal(request, entry)
         while True:
             try:
                 return await self.gym.run_rollout(server, request)
@@ -413,6 +429,16 @@ class JobController(RlController):
         if reasons := self.discards.finish_reasons(entry):
             columns[DISCARDED_REASONS] = json.dumps(reasons)
         return {**columns, **self._source.columns(entry)}
+
+    def anchor_saved(self, anchor: Anchor | None) -> None:
+        super().anchor_saved(anchor)
+        if self._journals is not None:
+            self._journals.keep_only(self.ledger.unfinished_entries())
+        if self.log is not None:
+            self.log.note_cut()
+
+    def _has_logged_journal(self, entry: LedgerEntry) -> bool:
+        return bool(self._journals and entry.expect == "recovery" and self._journals.key_of(entry))
 
     def state(self) -> RlCut:
         cut = super().state()
@@ -564,13 +590,23 @@ class JobController(RlController):
         with self._source.loading(self, saved, found):
             if found is not None and self.settings.checkpoint_step is not None:
                 found = evolve(found, anchor_step=self.settings.checkpoint_step)
-            loaded = await super().load(state, found)
+            loaded = await self._load_with_journals(state, found)
         self.discards = discards
         if sampling != self.settings.sampling:
             discards.forget_groups()
         self._saved_sampling = sampling
         self.side_batches = {batch.name: batch for batch in batches}
         return loaded
+
+    async def _load_with_journals(self, state: Records | None, found: Found | None) -> Loaded:
+        """Load the records, and recover each rollout whose logged journal is its newest (F14)."""
+        if not (state and found and self._journals and "_ledger_changes" in found.data_plane):
+            return await super().load(state, found)
+        ledger = ControllerState.read(state).ledger
+        ahead = self._journals.ahead_of(found, ledger)
+        loaded = await super().load(state, evolve(found, gym=as_recoveries(found, ledger, ahead)))
+        self._journals.keep_only(ahead)
+        return evolve(loaded, discard=tuple(sorted({*loaded.discard, *outdated(found, ahead)})))
 
     def waiting_groups(self) -> list[str]:
         """Return the groups that no training step has taken yet, oldest first."""

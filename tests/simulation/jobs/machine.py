@@ -17,7 +17,13 @@ import httpx
 
 from quiesce.gym import GymServer
 from quiesce.jobs.launching.launcher import START_TIMEOUT_S, Launcher
-from quiesce.jobs.launching.servers import TRAINER, ServerContext, redirected, sink_factory_of
+from quiesce.jobs.launching.servers import (
+    TRAINER,
+    ServerContext,
+    redirected,
+    sink_factory_of,
+    writes_ahead,
+)
 from quiesce.jobs.lifecycle.runtime import BACKEND
 from quiesce.participants.data_plane.log_participant import LogPart
 from quiesce.participants.data_plane.log_plane import LogDataPlane
@@ -28,7 +34,7 @@ from tests.harness.processes import OWN, Process, ProcessLoop
 from tests.simulation.cases import Case
 from tests.simulation.cluster import TOKEN, Wire
 from tests.simulation.jobs.outages import Outage, SecondProbes, caller_of
-from tests.simulation.jobs.provider import Provider
+from tests.simulation.jobs.provider import Completion, Provider
 from tests.simulation.story import Story
 from tests.simulation.trainer import until_death
 
@@ -86,6 +92,11 @@ class Machine:
         """Return each command that the tool has run, in any process."""
         return [request for module in self._imports for request in module.executed]
 
+    def received(self) -> list[Completion]:
+        """Return the replies that the agent has read, in any process."""
+        ids = {reply_id for module in self._imports for reply_id in module.received}
+        return [reply for name, reply in self.provider.completions.items() if name in ids]
+
     def start(self, work) -> asyncio.Task:
         """Start a coroutine outside the processes that can be killed."""
         return self.loop.create_task(work, context=self.outside.context())
@@ -139,7 +150,7 @@ class Machine:
         return await self.wire.handle_async_request(request)
 
     def _backend(self, store, root, specs, cluster):
-        plane = LogDataPlane(root, segment_bytes=8192)
+        plane = LogDataPlane(root, segment_bytes=8192, writes_ahead=writes_ahead(specs))
         return SimulatedLauncher(self, store, root, specs), LogPart(plane)
 
     def _run(self, main):

@@ -38,6 +38,7 @@ THOUSANDS = {
 
 client = httpx.AsyncClient(timeout=CLIENT_LIMIT_S, verify=False, trust_env=False)
 slots = asyncio.Semaphore(2)
+received = set()  # The oracle reads these ids of replies.
 
 
 async def agent(task):
@@ -113,8 +114,10 @@ async def chat(url, body, headers, timeout_s):
         response = await post(headers=headers)
     response.raise_for_status()
     if not body.get("stream"):
+        received.add(response.json()["id"])
         return response.json()["id"], response.json()["choices"][0]["message"]["content"]
     events = [json.loads(line[5:]) for line in response.text.splitlines() if "{" in line]
+    received.add(events[0]["id"])
     return events[0]["id"], "".join(it["choices"][0]["delta"].get("content", "") for it in events)
 
 

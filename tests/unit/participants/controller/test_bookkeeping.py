@@ -61,3 +61,11 @@ def test_a_missing_or_repeated_line_is_refused() -> None:
     for broken in lines[1:], lines + lines[:1]:
         with pytest.raises(ValueError, match="missing or repeated"):
             bookkeeping.read(broken)
+
+
+@given(st.lists(st.dictionaries(st.sampled_from("abcde"), st.integers(0, 2)), min_size=1))
+def test_a_save_and_the_later_differences_give_the_last_state(states: list[dict[str, int]]) -> None:
+    versions = [bookkeeping.linked(bookkeeping.freeze(records_of(state))) for state in states]
+    changes = json.loads(json.dumps(list(map(bookkeeping.difference, versions, versions[1:]))))
+    lines = bookkeeping.updated(Collection().save(records_of(states[0])), changes)
+    assert bookkeeping.read(lines) == bookkeeping.read(Collection().save(records_of(states[-1])))

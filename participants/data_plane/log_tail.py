@@ -1,0 +1,126 @@
+"""The tail of a row log: what a job that writes ahead has logged since its last snapshot (F14).
+
+Every line is durable before anyone acts on it. So each prefix of the tail is a state that the job
+has passed through, and a restore may stop anywhere.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from itertools import islice
+from pathlib import Path
+from typing import Any
+
+import msgspec
+
+from quiesce.participants.data_plane.log_lines import LEDGER, head_of, json_line, parse_line
+from quiesce.storage.format.jsontext import loads
+from quiesce.storage.parts.shared_log import LogPosition, LogSegment, Place, lines_after
+
+FACT = "tail"
+
+
+class LedgerChange(msgspec.Struct, frozen=True):
+    """How the controller's state differs from that of the previous change.
+
+    Attributes:
+        number: Changes count from 1. The state that a snapshot saves is one of them.
+        trained_step: The last step whose rows the controller has released.
+        published: The number of the change that the newest published snapshot has.
+        records: The difference as JSON, which only the controller parses.
+    """
+
+    number: int
+    incarnation: int
+    trained_step: int
+    published: int
+    records: msgspec.Raw
+
+    def line(self) -> bytes:
+        return json_line(LEDGER, "", msgspec.json.encode(self))
+
+
+class TailStart(msgspec.Struct, frozen=True):
+    """What a snapshot has of the log: the lines up to `position`, and this ledger change."""
+
+    position: LogPosition
+    change: int
+
+
+class LiveTail:
+    """Follows the end of a running job's log, and retains the segments that its tail is in.
+
+    Attributes:
+        cut_change: The number of the ledger change that the save in progress has.
+        is_saved: Whether the last save has succeeded, so that a stop may delete the log.
+    """
+
+    def __init__(self, name: str) -> None:
+        self.cut_change = 0
+        self.is_saved = True
+        self._name = name
+        self._last: tuple[str, Place] | None = None
+        self._segments: list[LogSegment] = []
+        self._segments_before_cut = 0
+
+    def note_line(self, line_id: str, place: Place) -> None:
+        self._last = line_id, place
+        if place.segment not in self._segments[-1:]:
+            self._segments.append(place.segment)
+
+    def cut(self) -> TailStart:
+        """Return where the tail of a snapshot that is cut now begins."""
+        self._segments_before_cut = max(0, len(self._segments) - 1)
+        name = self._name
+        position = LogPosition.of(name, *self._last) if self._last else LogPosition(name)
+        return TailStart(position, self.cut_change)
+
+    def release_before_cut(self) -> None:
+        """Let earlier segments be deleted, now that the snapshot of the last cut is published."""
+        del self._segments[: self._segments_before_cut]
+        self._segments_before_cut = 0
+
+
+class SavedTail:
+    """The part of a killed job's log that continues a snapshot. It blocks, and raises OSError.
+
+    It ends before the first change that belongs to another restore or to a later checkpoint. It is
+    empty if a later snapshot was published, because the restore then goes back on purpose.
+
+    Attributes:
+        changes: The `records` of the ledger's changes since the snapshot, in order.
+    """
+
+    def __init__(
+        self, folder: Path, start: TailStart, incarnation: int, checkpoint_step: int | None
+    ) -> None:
+        self._folder = folder
+        self._position = start.position
+        self._count = 0
+        self.changes: list[Any] = []
+        has_ended = False
+        for _, content in lines_after(folder, start.position):
+            change = _change_in(content)
+            if change is not None and change.published > start.change:
+                self._count = 0
+                self.changes = []
+                return
+            # The snapshot has the earlier changes, and a line may have been written twice.
+            if change is not None and change.number > start.change + len(self.changes):
+                has_ended |= change.number != start.change + len(self.changes) + 1
+                has_ended |= change.incarnation != incarnation
+                has_ended |= checkpoint_step is not None and change.trained_step > checkpoint_step
+                if not has_ended:
+                    self.changes.append(loads(bytes(change.records)))
+            self._count += not has_ended
+
+    def lines(self) -> Iterator[tuple[str, bytes]]:
+        """Yield the id and content of each line of a row or a journal, in order."""
+        lines = islice(lines_after(self._folder, self._position), self._count)
+        return (line for line in lines if head_of(line[1]).partition != LEDGER)
+
+
+def _change_in(content: bytes) -> LedgerChange | None:
+    if head_of(content).partition != LEDGER:
+        return None
+    return msgspec.json.decode(parse_line(content).row, type=LedgerChange)

@@ -1,0 +1,73 @@
+"""Appends the journals of a job's runs to its row log, before anyone acts on them (F14)."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Sequence
+from contextvars import Context
+from weakref import WeakKeyDictionary
+
+from attrs import frozen
+
+from quiesce._servers.runs.rollout_states import ServerRun
+from quiesce._servers.runs.saved import journal_line
+from quiesce.participants.data_plane.log_lines import JOURNAL, json_line
+from quiesce.participants.data_plane.log_sink import LogSink
+from quiesce.participants.gym.protocol.wire import capture_key
+from quiesce.storage.disk.appender import GroupCommit
+from quiesce.storage.journal.journal import Record
+from quiesce.storage.parts.shared_log import id_of
+
+
+@frozen
+class _Logged:
+    """What the log has of a run: this journal, in so many lines, the last of which has this id."""
+
+    record: Record
+    version: int
+    lines: int
+    line_id: str
+
+
+class JournalLog:
+    """Writes what is new in each journal as one line. Runs that wait together share a write."""
+
+    def __init__(self, sink: LogSink) -> None:
+        self._sink = sink
+        self._commit = GroupCommit(self._write)
+        self._logged = WeakKeyDictionary[ServerRun, _Logged]()
+        self._lifetime: asyncio.Task[object] | None = None
+
+    def is_behind(self, run: ServerRun) -> bool:
+        """Return whether the log lacks something that a snapshot would save of this run."""
+        if run.over and run.suspended_state is None:
+            return False
+        logged = self._logged.get(run)
+        return logged is None or logged.version != run.state_to_save().journal.version
+
+    async def write(self, run: ServerRun) -> None:
+        """Return once the run's journal is durable."""
+        if self._lifetime is None:
+            self._lifetime = asyncio.create_task(asyncio.Event().wait(), context=Context())
+        await self._commit([run])
+
+    async def _write(self, runs: Sequence[ServerRun]) -> None:
+        # A process that ends cancels all tasks. What agents do then is no part of their rollouts.
+        assert self._lifetime is not None
+        if self._lifetime.cancelling():
+            return
+        pieces = {run: self._next_line(run) for run in dict.fromkeys(runs) if self.is_behind(run)}
+        if pieces:
+            await self._sink.append([line for line, _ in pieces.values()])
+        self._logged.update({run: logged for run, (_, logged) in pieces.items()})
+
+    def _next_line(self, run: ServerRun) -> tuple[bytes, _Logged]:
+        state = run.state_to_save()
+        record = state.record()
+        before = self._logged.get(run)
+        part = record.since(before.record) if before else None
+        number, bases = (before.lines, [before.line_id]) if before and part else (0, [])
+        piece = journal_line(state, part or record, number).rstrip(b"\n")
+        key = f"{capture_key(run.rollout_id, run.run.attempt_index)}/{JOURNAL}"
+        line = json_line(JOURNAL, key, piece, bases)
+        return line, _Logged(record, state.journal.version, number + 1, id_of(line))

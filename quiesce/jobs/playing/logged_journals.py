@@ -1,0 +1,101 @@
+"""Decides which rollouts continue from the journals that their runs have logged (F14)."""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Collection, Iterable, Mapping
+from typing import Any
+
+from attrs import evolve
+
+from quiesce._servers.http.limits import CALL_BYTES
+from quiesce.participants.controller.ledger import LedgerEntry, RolloutLedger
+from quiesce.participants.controller.restoring import GymPart
+from quiesce.participants.controller.state import Found
+from quiesce.participants.controller.training_rows import keys_by_rollout
+from quiesce.participants.data_plane.log_lines import JOURNAL
+from quiesce.participants.data_plane.log_plane import LogDataPlane
+from quiesce.participants.data_plane.plane import owner_of
+from quiesce.participants.data_plane.row_index import RowsDamaged
+from quiesce.participants.gym.protocol.wire import RunRequest, capture_key
+
+MAX_JOURNAL_CHARS = CALL_BYTES // 2  # Its request also has the task, and escapes its quotes.
+
+
+class LoggedJournals:
+    """The journals in a job's row log. Each unfinished rollout needs that of its latest run."""
+
+    def __init__(self, plane: LogDataPlane) -> None:
+        self._plane = plane
+
+    def key_of(self, entry: LedgerEntry) -> str | None:
+        """Return the key of the newest journal of the rollout's current history, if it has one."""
+        runs = range(entry.attempt_index, entry.lineage - 1, -1) if entry.unfinished else ()
+        keys = (f"{capture_key(entry.rollout_id, run)}/{JOURNAL}" for run in runs)
+        return next(filter(self._plane.index.rows[JOURNAL].__contains__, keys), None)
+
+    def keep_only(self, entries: Iterable[LedgerEntry]) -> None:
+        """Forget all journals but the newest of each of these rollouts."""
+        index = self._plane.index
+        if index.rows[JOURNAL]:
+            for key in index.rows[JOURNAL].keys() - set(map(self.key_of, entries)):
+                index.pop(JOURNAL, key)
+
+    async def with_journal(self, request: RunRequest, entry: LedgerEntry) -> RunRequest:
+        """Add its journal to a recovery. Without one, that continues from the last snapshot."""
+        with contextlib.suppress(OSError, RowsDamaged):
+            await self._plane.catch_up()
+            if key := self.key_of(entry):
+                text = await self._plane.journal_text(self._plane.index.rows[JOURNAL][key])
+                return evolve(request, logged=text if len(text) <= MAX_JOURNAL_CHARS else "")
+        return request
+
+    def ahead_of(self, found: Found, ledger: RolloutLedger) -> list[LedgerEntry]:
+        """Return the rollouts of a restored ledger whose journals may be newer than Gym's part."""
+        advanced = set(found.data_plane.get("_advanced", ()))
+        damaged = set(map(owner_of, found.data_plane.get("_damaged", ())))
+        finished = GymPart.read(found.gym).finished
+        return [
+            entry
+            for entry in ledger.unfinished_entries()
+            if (key := self.key_of(entry)) and entry.rollout_id not in damaged
+            # An earlier restore may have chosen its journal, and no server has received that yet.
+            if key in advanced or (entry.expect == "recovery" and entry.rollout_id not in finished)
+        ]
+
+
+def as_recoveries(
+    found: Found, ledger: RolloutLedger, ahead: Collection[LedgerEntry]
+) -> Mapping[str, Any]:
+    """Return Gym's facts for a ledger that is newer, as if every part had been carried (L17).
+
+    The rollouts in `ahead` become recovered runs, which keep all of their capture rows.
+    """
+    gym = GymPart.read(found.gym)
+    rows = keys_by_rollout(found.data_plane["_capture"], [entry.rollout_id for entry in ahead])
+    continuations = dict(gym.continuations)
+    for entry in ahead:
+        name = entry.rollout_id
+        # If another replica kept the older state, two servers would save the rollout.
+        server = (gym.saved_run(name) or {"server": entry.server})["server"]
+        run = entry.attempt_index
+        continuations[name] = {"server": server, "attempt_index": run, "last_call": None}
+        rows[name] = tuple(sorted({*rows[name]} - {*entry.rows}))
+    return {
+        "_continuations": continuations,
+        "_finished": {name: part for name, part in gym.finished.items() if name not in rows},
+        "_restarts": {name: reason for name, reason in gym.restarts.items() if name not in rows},
+        "_rows": {**gym.rows, **rows},
+        "_recover": gym.recover.union(rows),
+        "_carried": {entry.server for entry in ledger.unfinished_entries()},
+    }
+
+
+def outdated(found: Found, ahead: Iterable[LedgerEntry]) -> list[str]:
+    """Return those of these rollouts of which the servers have saved only an earlier history."""
+    gym = GymPart.read(found.gym)
+    return [
+        entry.rollout_id
+        for entry in ahead
+        if (part := gym.saved_run(entry.rollout_id)) and part["attempt_index"] < entry.lineage
+    ]

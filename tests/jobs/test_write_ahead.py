@@ -1,0 +1,202 @@
+"""A job that writes ahead is restored from its snapshot and the tail of its log (F14)."""
+
+import asyncio
+import contextlib
+import os
+import shutil
+import signal
+from functools import partial
+from pathlib import Path
+
+import pytest
+
+import quiesce
+from quiesce.participants.data_plane.log_participant import LogPart
+from tests.jobs import agents
+from tests.jobs.model import until
+from tests.jobs.support import WRITING_AHEAD, descendants, expected, options, tasks_of
+
+TASKS = tasks_of(1)
+RESULTS = [[expected(task, 0), expected(task, 1)] for task in TASKS]
+IN_LAST_TURN = {(f"{task['name']}/{n}", 2) for task in TASKS for n in (0, 1)}
+
+
+def job_in(folder, model, **more):
+    return quiesce.Job(folder, **options(model.url, **(WRITING_AHEAD | more)))
+
+
+def results(groups):
+    return [[rollout.result for rollout in group] for group in groups]
+
+
+@contextlib.asynccontextmanager
+async def playing(job, model, step=1, holds=lambda _, turn: turn == 2, held=4):
+    """Play a step until the model holds its rollouts, and abandon it after the block."""
+    model.holds = holds
+    play = asyncio.create_task(job.play(step, TASKS))
+    await until(lambda: len(model.held) == held)
+    try:
+        yield play
+    finally:
+        play.cancel()
+        await asyncio.wait([play])
+
+
+def crash(folder):
+    """Return a copy of the folder, as a kill would leave it now."""
+    return Path(shutil.copytree(folder, folder.with_name("crashed")))
+
+
+async def continued(folder, model, step=1, **more):
+    await until(lambda: not model.held)
+    model.release()
+    async with job_in(folder, model, **more) as job:
+        return await job.play(step, TASKS)
+
+
+@pytest.mark.parametrize("has_codec", [False, True])
+async def test_a_session_catches_up_with_its_logged_journal(model, tmp_path, has_codec):
+    tool = quiesce.Tool(agents.counter, codec=agents.codec if has_codec else None)
+    tools = {agents.TOOL: tool}
+    job = job_in(tmp_path / "run", model, tools=tools)
+    async with job, playing(job, model, holds=lambda _, turn: turn >= 1):
+        await job.save()
+        model.holds = lambda _, turn: turn == 2
+        await until(lambda: model.held == IN_LAST_TURN)
+        folder = crash(tmp_path / "run")
+    groups = await continued(folder, model, tools=tools)
+    assert results(groups) == RESULTS
+    tokens = [bytes(one.row["token_ids"]).decode() for group in groups for one in group]
+    assert tokens == ["".join(one["said"][1::2]) for group in RESULTS for one in group]
+    assert model.repeated == set()
+
+
+async def test_a_reply_is_logged_before_the_agent_acts_on_it(model, tmp_path):
+    signals = tmp_path / "signals"
+    signals.mkdir()
+    agent = partial(agents.think_after_reply, model=f"{model.url}/v1", folder=str(signals))
+    job = job_in(tmp_path / "run", model, agent=agent)
+    async with job, playing(job, model, holds=lambda *_: False, held=0):
+        await until(lambda: len(list(signals.iterdir())) == 4)
+        folder = crash(tmp_path / "run")
+    (signals / "go").touch()
+    await continued(folder, model, agent=agent)
+    assert list(model.calls.values()) == [1] * 4
+
+
+async def test_a_rollout_that_has_finished_since_the_snapshot_does_not_run_again(model, tmp_path):
+    def holds(prompt, turn):
+        return prompt.startswith("s1t1") and turn == 2
+
+    async with job_in(tmp_path / "run", model) as job, playing(job, model, holds=holds, held=2):
+        rl = job._running.source.rl
+        await until(lambda: rl.replay.buffered)
+        await rl.flush_log()
+        folder = crash(tmp_path / "run")
+    groups = await continued(folder, model)
+    assert results(groups) == RESULTS
+    resumed_at = [list(one.row["recovered_at"]) for group in groups for one in group]
+    assert resumed_at == [[], [], [2], [2]]
+
+
+async def test_a_failure_since_the_snapshot_still_counts(model, tmp_path):
+    agent = partial(agents.fail_once, model=f"{model.url}/v1", folder=str(tmp_path))
+    async with job_in(tmp_path / "run", model, agent=agent) as job, playing(job, model):
+        folder = crash(tmp_path / "run")
+    groups = await continued(folder, model, agent=agent)
+    assert results(groups) == RESULTS
+    assert [one.row["resampled"] for group in groups for one in group] == [1, 0, 1, 0]
+
+
+async def test_the_tail_ends_before_a_damaged_line(model, tmp_path):
+    async with job_in(tmp_path / "run", model) as job, playing(job, model):
+        folder = crash(tmp_path / "run")
+    [segment] = folder.glob(".rows/*/*.log")
+    data = bytearray(segment.read_bytes())
+    data[data.index(b"/call-2")] ^= 1
+    segment.write_bytes(data)
+    assert results(await continued(folder, model)) == RESULTS
+    assert {call for call in model.repeated if call[1] == 1} == {(p, 1) for p, _ in IN_LAST_TURN}
+    assert len(model.repeated) < 8
+
+
+async def test_an_older_snapshot_gets_no_tail(model, tmp_path):
+    async with job_in(tmp_path / "run", model) as job, playing(job, model):
+        newest = (await job.save()).snapshot
+        await job._running.source.rl.flush_log()
+        folder = crash(tmp_path / "run")
+    (folder / newest).rename(folder / f"quarantine_{newest}")
+    assert results(await continued(folder, model)) == RESULTS
+    assert len(model.repeated) == 8
+
+
+async def test_turns_from_weights_that_no_snapshot_knows_are_marked(model, tmp_path):
+    async with job_in(tmp_path / "run", model) as job:
+        async with job.new_weights():
+            pass
+        await job.play(1, tasks_of(0))
+        async with job.new_weights():
+            pass
+        async with playing(job, model, step=2):
+            folder = crash(tmp_path / "run")
+    await until(lambda: not model.held)
+    model.release()
+    async with job_in(folder, model) as job:
+        async with job.new_weights():
+            pass
+        first = await job.play(1, tasks_of(0))
+        async with job.new_weights():
+            pass
+        second = await job.play(2, TASKS)
+    assert list(first[0][0].row["rolled_back"]) == [0, 0, 0]
+    assert list(second[0][0].row["rolled_back"]) == [1, 1, 0]
+    assert model.repeated == set()
+
+
+async def test_a_new_worker_continues_from_the_log(model, tmp_path):
+    agent = partial(agents.add_up_with_noise, model=f"{model.url}/v1")
+    async with job_in(tmp_path, model, agent=agent) as job, playing(job, model) as play:
+        [worker] = [pid for pid, name in descendants(os.getpid()).items() if name == "agent/0"]
+        os.kill(worker, signal.SIGKILL)
+        model.release()
+        groups = await play
+    assert {turn for _, turn in model.calls} == {0, 1, 2}
+    assert len({prompt for prompt, _ in model.calls}) == sum(map(len, groups))
+    assert {turn for _, turn in model.repeated} <= {2}
+
+
+async def test_the_log_stays_if_the_last_save_fails_and_has_no_cleanup_calls(
+    model, tmp_path, monkeypatch
+):
+    async def fail(*_):
+        raise OSError("The disk is gone.")
+
+    agent = partial(agents.add_up_and_clean, model=f"{model.url}/v1")
+    with monkeypatch.context() as patch:
+        async with job_in(tmp_path, model, agent=agent) as job, playing(job, model):
+            patch.setattr(LogPart, "cut", fail)
+    groups = await continued(tmp_path, model, agent=agent)
+    assert results(groups) == RESULTS
+    assert not any(one.ran_again for group in groups for one in group)
+    assert model.repeated == set()
+
+
+class Counter(quiesce.Participant):
+    name = "counter"
+
+
+@pytest.mark.parametrize("obstacle", ["key", "participant", "shared state"])
+async def test_a_job_whose_state_cannot_follow_the_log_uses_only_its_snapshots(
+    model, tmp_path, monkeypatch, obstacle
+):
+    more = {}
+    if obstacle == "key":
+        monkeypatch.setenv("QUIESCE_KEY", "a key that is long enough to sign snapshots")
+    elif obstacle == "participant":
+        more["participants"] = [Counter()]
+    else:
+        more["agent_options"] = {"write_ahead": True, "isolation": "shared"}
+    async with job_in(tmp_path / "run", model, **more) as job, playing(job, model):
+        folder = crash(tmp_path / "run")
+    assert results(await continued(folder, model, **more)) == RESULTS
+    assert len(model.repeated) == 8

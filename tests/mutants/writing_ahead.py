@@ -1,0 +1,85 @@
+"""Safeguards of the restore from a snapshot and the log's tail (specs/folder.md, F14)."""
+
+from __future__ import annotations
+
+from tests.mutants.safeguard import Safeguard
+
+TAIL = "participants/data_plane/log_tail.py"
+OF_TAIL = "tests/unit/participants/data_plane/test_log_tail.py"
+ENDS = f"{OF_TAIL}::test_a_tail_ends_before_a_change_that_does_not_continue_the_snapshot"
+JOBS = "tests/jobs/test_write_ahead.py"
+CATCHES_UP = f"{JOBS}::test_a_session_catches_up_with_its_logged_journal[True]"
+STAYS = f"{JOBS}::test_the_log_stays_if_the_last_save_fails_and_has_no_cleanup_calls"
+
+ROWS = (
+    Safeguard(
+        file="quiesce/_servers/agent/calls.py",
+        line="await self._log_outcome(entry)",
+        without="pass",
+        protects="F14.1: an agent gets no reply that the log lacks",
+        test=f"{JOBS}::test_a_reply_is_logged_before_the_agent_acts_on_it",
+    ),
+    Safeguard(
+        file="quiesce/_servers/runs/journal_log.py",
+        line="if self._lifetime.cancelling():",
+        without="if False:",
+        protects="F14.1: a process that shuts down logs nothing",
+        test=STAYS,
+    ),
+    Safeguard(
+        file="storage/parts/shared_log.py",
+        line="if (content := _checked(line)) is None:\n                return",
+        without="if (content := _checked(line)) is None:\n                continue",
+        protects="F14.2: a tail ends before a damaged line",
+        test=f"{JOBS}::test_the_tail_ends_before_a_damaged_line",
+    ),
+    Safeguard(
+        file=TAIL,
+        line="has_ended |= change.incarnation != incarnation",
+        without="pass",
+        protects="F14.2: a tail ends at a restore within the job",
+        test=ENDS,
+    ),
+    Safeguard(
+        file=TAIL,
+        line="change.trained_step > checkpoint_step",
+        without="False",
+        protects="F14.2: a tail ends at the next checkpoint",
+        test=ENDS,
+    ),
+    Safeguard(
+        file=TAIL,
+        line="change.published > start.change",
+        without="False",
+        protects="F14.2: an older snapshot has no tail",
+        test=f"{OF_TAIL}::test_a_snapshot_has_no_tail_once_a_later_one_is_published",
+    ),
+    Safeguard(
+        file="quiesce/_servers/runs/resume.py",
+        line="if request.logged and is_restored and own is not None:",
+        without="if False:",
+        protects="F14.3: a logged journal takes precedence over a restored one",
+        test=CATCHES_UP,
+    ),
+    Safeguard(
+        file="participants/gym/versions.py",
+        line=" or has_log_tail(restore)",
+        without="",
+        protects="F14.3: a tail's turns from lost weights are marked",
+        test=f"{JOBS}::test_turns_from_weights_that_no_snapshot_knows_are_marked",
+    ),
+    Safeguard(
+        file="participants/data_plane/log_plane.py",
+        line="self.tail is None or self.tail.is_saved",
+        without="True",
+        protects="F14.4: the log stays if the last save has failed",
+        test=STAYS,
+    ),
+    Safeguard(
+        file="quiesce/jobs/job.py",
+        line=" and not self._store.is_signed",
+        without="",
+        protects="F14.5: a signed job loads no unsigned tail",
+        test=f"{JOBS}::test_a_job_whose_state_cannot_follow_the_log_uses_only_its_snapshots[key]",
+    ),
+)

@@ -1,0 +1,94 @@
+"""Which lines of a killed job's log continue a snapshot (F14)."""
+
+import msgspec
+import pytest
+
+from quiesce.participants.data_plane.log_lines import JOURNAL, head_of, json_line
+from quiesce.participants.data_plane.log_plane import LogDataPlane
+from quiesce.participants.data_plane.log_tail import LedgerChange, SavedTail
+from quiesce.participants.data_plane.plane import CAPTURE
+
+
+def change(number, *, incarnation=1, step=0, published=1):
+    return LedgerChange(number, incarnation, step, published, msgspec.Raw(b"%d" % number)).line()
+
+
+def journal(key):
+    return json_line(JOURNAL, key, b"{}")
+
+
+@pytest.fixture
+async def plane(tmp_path):
+    """Every line fills a segment."""
+    plane = LogDataPlane(tmp_path, segment_bytes=64, writes_ahead=True)
+    yield plane
+    await plane.close()
+
+
+async def write(plane, *lines):
+    for line in lines:
+        await plane.append([line])
+    await plane.catch_up()
+
+
+def cut(plane, number):
+    plane.tail.cut_change = number
+    return plane.tail.cut()
+
+
+def read(plane, start):
+    tail = SavedTail(plane.writer.folder, start, incarnation=1, checkpoint_step=0)
+    return tail.changes, [head_of(content).summary.key for _, content in tail.lines()]
+
+
+async def test_a_tail_has_the_lines_and_changes_after_its_cut(plane):
+    await write(plane, journal("before"))
+    start = cut(plane, 1)
+    await write(plane, change(1), journal("a"), change(2), change(2), journal("b"), change(3))
+    assert read(plane, start) == ([2, 3], ["a", "b"])
+
+
+@pytest.mark.parametrize(
+    "last",
+    [change(4), change(3, incarnation=2), change(3, step=1)],
+    ids=["gap", "restore", "checkpoint"],
+)
+async def test_a_tail_ends_before_a_change_that_does_not_continue_the_snapshot(plane, last):
+    start = cut(plane, 1)
+    await write(plane, change(2), journal("a"), last, journal("b"), change(3))
+    assert read(plane, start) == ([2], ["a"])
+
+
+async def test_a_snapshot_has_no_tail_once_a_later_one_is_published(plane):
+    start = cut(plane, 1)
+    await write(plane, journal("a"), change(2), change(3, step=1), change(4, published=3))
+    assert read(plane, start) == ([], [])
+
+
+async def test_a_tail_is_empty_if_its_first_line_is_not_where_the_snapshot_saw_it(plane):
+    await write(plane, journal("x"))
+    start = cut(plane, 1)
+    await write(plane, journal("a"))
+    position = msgspec.structs.replace(start.position, line_id="0" * 32)
+    assert read(plane, msgspec.structs.replace(start, position=position)) == ([], [])
+
+
+async def test_dead_segments_stay_until_a_later_snapshot_is_published(plane):
+    start = cut(plane, 1)
+    for key in "abc":
+        await plane.put(f"{key}/call-1", {"token_ids": [1]})
+        await plane.clear(CAPTURE, [f"{key}/call-1"])
+    later = cut(plane, 1)
+    await write(plane, journal("d"))
+    assert read(plane, start) == ([], ["a/call-1", "b/call-1", "c/call-1", "d"])
+    plane.tail.release_before_cut()
+    await plane.catch_up()
+    assert read(plane, start) == ([], [])
+    assert read(plane, later) == ([], ["d"])
+
+
+async def test_a_job_that_does_not_write_ahead_indexes_no_journal(tmp_path):
+    plane = LogDataPlane(tmp_path)
+    await write(plane, journal("a"))
+    assert not plane.index.rows[JOURNAL]
+    await plane.close()
