@@ -20,7 +20,7 @@ from quiesce.fsm.ports.pause_block import inside_pause
 from quiesce.fsm.running.pause_steps import ActivePause
 from quiesce.jobs.job import Job
 from quiesce.jobs.lifecycle.runtime import default_notices
-from quiesce.jobs.playing.group_filter import Keep
+from quiesce.jobs.playing.verdicts import Keep
 from quiesce.jobs.results import Group, Rollout
 from quiesce.participants.controller.steps import Task
 from quiesce.storage.journal.model_apis.api import Action

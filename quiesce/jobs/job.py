@@ -47,13 +47,13 @@ from quiesce.jobs.playing.controllers import (
     TaskSource,
     TrainingSink,
 )
-from quiesce.jobs.playing.group_filter import Keep
 from quiesce.jobs.playing.iterable_tasks import IterableLoader, IterableTasks
 from quiesce.jobs.playing.side_rollouts import SideRollouts, saved_history
 from quiesce.jobs.playing.steps import Steps
 from quiesce.jobs.playing.stream import Stream
 from quiesce.jobs.playing.stream_tasks import StreamSink, StreamTasks, VersionedLoader
 from quiesce.jobs.playing.task_reader import is_list, task_list
+from quiesce.jobs.playing.verdicts import Keep
 from quiesce.jobs.reporting.step_log import DroppedGroups, StepLog
 from quiesce.jobs.reporting.step_metrics import Durations, group_metrics, timing_metrics
 from quiesce.jobs.results import Group, Rollout

@@ -14,7 +14,7 @@ from quiesce import Job
 from quiesce.controller import padded_batch
 from tests.jobs import agents
 from tests.jobs.model import until
-from tests.jobs.support import finish, options, python, saved_turns, tasks_of
+from tests.jobs.support import expected, finish, options, python, saved_turns, tasks_of
 
 TRAINER = Path(__file__).with_name("recipe_trainer.py")
 
@@ -42,6 +42,58 @@ def test_a_filtered_stream_trains_each_task_once_through_a_kill(model, tmp_path,
     assert [len(names) for names, _ in steps.values()] == [2] * 4
     if kind == "sampler":  # Step 3 was trained twice, and counts once.
         assert steps[4][1] == dict.fromkeys("1234", 2)
+
+
+class Pools:
+    """A sampler that learns from `keep`, which rejects the tasks with odd numbers."""
+
+    def __init__(self):
+        self.drawn = 0
+        self.outcomes = []
+
+    def __iter__(self):
+        while self.drawn < 10:
+            self.drawn += 1
+            yield {"name": f"t{self.drawn}", "number": self.drawn, "turns": 1}
+
+    async def keep(self, group):
+        await asyncio.sleep(0)
+        tokens = [bytes(one.row["token_ids"]).decode() for one in group]
+        assert tokens == [expected(group[0].task, n)["said"][1] for n in (0, 1)]
+        self.outcomes.append(group[0].task["number"])
+        return group[0].task["number"] % 2 == 0
+
+    def state_dict(self):
+        return {"drawn": self.drawn, "outcomes": self.outcomes}
+
+    def load_state_dict(self, state):
+        self.drawn = state["drawn"]
+        self.outcomes = state["outcomes"]
+
+
+async def test_a_sampler_gets_each_verdict_once_through_two_restarts(model, tmp_path):
+    async def train(checkpoint_at, last_step):
+        pools = Pools()
+        async with Job(tmp_path, **options(model.url, tasks=pools)) as job:
+            await push(job)
+            async for _ in job.stream(1, keep=pools.keep):
+                if job.step == checkpoint_at:
+                    # The next step's group is accepted before the checkpoint, and trained after it.
+                    accepted = min(5, job.step + 1)
+                    await until(lambda n=accepted: sum(1 - it % 2 for it in pools.outcomes) == n)
+                    await job.checkpoint()
+                if job.step == last_step:
+                    break
+                await push(job)
+            rows = await job._runtime.plane.keys("train")
+        return sorted(pools.outcomes), list(rows)
+
+    await train(checkpoint_at=1, last_step=3)
+    await train(checkpoint_at=None, last_step=4)
+    outcomes, _ = await train(checkpoint_at=5, last_step=None)
+    assert outcomes == list(range(1, 11))
+    assert not model.repeated
+    assert await train(checkpoint_at=None, last_step=None) == (outcomes, [])
 
 
 async def test_going_back_marks_the_abandoned_rollouts_or_plays_them_again(model, tmp_path, caplog):

@@ -56,5 +56,13 @@ ROWS = (
               "self._repeats = repeats", "pass",
               "R15: a sampler's tasks since the checkpoint are not drawn twice",
               "tests/unit/quiesce/jobs/playing/test_iterable_tasks.py::test_a_sampler_continues_from_any_checkpoint_and_later_snapshot"),
+    Safeguard("quiesce/jobs/playing/verdicts.py",
+              "if known.number is not None and known.samples == samples:", "if False:",
+              "R16: a verdict from before the checkpoint is not given again",
+              "tests/jobs/test_recipes.py::test_a_sampler_gets_each_verdict_once_through_two_restarts"),
+    Safeguard("quiesce/jobs/playing/iterable_tasks.py",
+              "await self._verdicts.repeat_rejections(rl, keep)", "pass",
+              "R16: a rejection since the checkpoint is given again",
+              "tests/jobs/test_recipes.py::test_a_sampler_gets_each_verdict_once_through_two_restarts"),
 )
 # fmt: on

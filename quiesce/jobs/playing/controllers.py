@@ -142,6 +142,10 @@ class TaskSource:
         """Return the rollouts that must start over, given those whose rows are damaged."""
         return damaged
 
+    def other_rows(self) -> Collection[str]:
+        """Return the keys of the training rows that it needs, besides those of the ledger."""
+        return ()
+
     def records(self, rl: JobController) -> Records:
         """Return what a snapshot saves besides the loader's position."""
         return {}
@@ -596,7 +600,9 @@ class JobController(RlController):
             discards.forget_groups()
         self._saved_sampling = sampling
         self.side_batches = {batch.name: batch for batch in batches}
-        return loaded
+        restored = found.data_plane.get("_train", ()) if found else ()
+        others = (key for key in self._source.other_rows() if key in restored)
+        return evolve(loaded, keep_train=(*loaded.keep_train, *others))
 
     async def _load_with_journals(self, state: Records | None, found: Found | None) -> Loaded:
         """Load the records, and recover each rollout whose logged journal is its newest (F14)."""

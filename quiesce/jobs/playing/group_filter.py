@@ -3,19 +3,17 @@
 from __future__ import annotations
 
 import asyncio
-import inspect
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 
 from quiesce.fsm.ports.logs import logger
 from quiesce.jobs.playing.controllers import JobController
 from quiesce.jobs.playing.stream_tasks import StreamTasks
+from quiesce.jobs.playing.verdicts import Keep
 from quiesce.jobs.reporting.discards import FILTERED
 from quiesce.jobs.reporting.step_log import LoggedRollout
-from quiesce.jobs.results import Group
 
 log = logger("quiesce.job")
 
-Keep = Callable[[Group], object]
 WARN_AFTER_STEPS = 10  # It warns once this many steps' worth of groups are rejected in a row.
 
 
@@ -73,10 +71,8 @@ class GroupFilter:
                 await changed.wait()
             elif (group := await self._tasks.finished_group(rl, name)) is not None:
                 figures = list(map(LoggedRollout.of, group))  # `keep` may edit the list.
-                verdict = keep(group)
-                if inspect.isawaitable(verdict):
-                    verdict = await verdict
-                await self._apply(name, figures, is_kept=bool(verdict))
+                is_kept = await self._tasks.judge(rl, name, group, keep)
+                await self._apply(name, figures, is_kept=is_kept)
 
     async def _apply(self, name: str, figures: list[LoggedRollout], *, is_kept: bool) -> None:
         if is_kept:

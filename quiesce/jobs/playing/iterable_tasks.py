@@ -13,7 +13,7 @@ import asyncio
 import contextlib
 import json
 from collections import Counter
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Collection, Iterable, Iterator, Mapping
 from itertools import chain
 from typing import Any
 
@@ -24,8 +24,10 @@ from quiesce.fsm.ports.logs import logger
 from quiesce.fsm.ports.outcome import BadValue
 from quiesce.fsm.ports.parsing import check_choice
 from quiesce.jobs.playing.controllers import JobController, SourceKind
-from quiesce.jobs.playing.stream_tasks import DrawVersions, StreamTasks
+from quiesce.jobs.playing.stream_tasks import TASK_COLUMN, DrawVersions, StreamTasks
 from quiesce.jobs.playing.task_reader import END, SamplerState, TaskReader
+from quiesce.jobs.playing.verdicts import Keep, Verdicts
+from quiesce.jobs.results import Group
 from quiesce.participants.controller.bookkeeping import LazyRecords
 from quiesce.participants.controller.ledger import LedgerEntry
 from quiesce.participants.controller.loader import IfOther, OtherDataSet
@@ -33,6 +35,7 @@ from quiesce.participants.controller.pumps import MAX_BAD_TASKS
 from quiesce.participants.controller.state import Found, Records
 from quiesce.participants.controller.steps import Task
 from quiesce.participants.controller.training_rows import digest
+from quiesce.participants.data_plane.plane import Row
 from quiesce.storage.journal.tagged_values import task_as_json, untagged
 
 log = logger("quiesce.job")
@@ -76,6 +79,7 @@ class Bookmark:
         prompts: How many tasks had been taken.
         last: The digest of the last one.
         repeats: The digests of tasks that had been taken, and that the sampler would yield again.
+        verdicts: How many verdicts `keep` had given.
     """
 
     step: int
@@ -83,6 +87,7 @@ class Bookmark:
     prompts: int
     last: str
     repeats: tuple[str, ...]
+    verdicts: int = 0
 
 
 class IterableLoader:
@@ -156,11 +161,12 @@ class IterableLoader:
         self.position = strict.read(_Position, position, "the loader's position")
         self.versions = versions
 
-    def bookmark(self, step: int) -> Bookmark:
+    def bookmark(self, step: int, verdicts: int = 0) -> Bookmark:
         """Return the sampler's place. Raises `BadValue` if its state cannot be saved."""
         repeats = tuple(self._repeats.elements())
         position = self.position
-        return Bookmark(step, self.reader.state(), position.prompts, position.last, repeats)
+        state = self.reader.state()
+        return Bookmark(step, state, position.prompts, position.last, repeats, verdicts)
 
     def go_to(self, bookmark: Bookmark) -> None:
         """Load a sampler's state, and see to it that the tasks since then are not taken again.
@@ -256,6 +262,8 @@ class IterableTasks(StreamTasks):
     def __init__(self, loader: IterableLoader) -> None:
         super().__init__(loader, SourceKind.ITERABLE)
         self._bookmarks: dict[str, Bookmark] = {}  # by step, of checkpoints
+        self._verdicts = Verdicts()
+        self._bookmarking = asyncio.Lock()
 
     async def start(self, rl: JobController, step: int) -> None:
         loader = self.loader
@@ -264,9 +272,11 @@ class IterableTasks(StreamTasks):
         if usable and loader.reader.has_state:
             bookmark = max(usable, key=lambda mark: mark.step)
             loader.go_to(bookmark)
+            self._verdicts.go_to(bookmark.verdicts)
             self._bookmarks[str(bookmark.step)] = bookmark
         else:
             await loader.read_again()
+            self._verdicts.go_to(0)
             await self.prepare_checkpoint(rl, step)
 
     def look_ahead(self) -> None:
@@ -284,15 +294,40 @@ class IterableTasks(StreamTasks):
 
     async def prepare_checkpoint(self, rl: JobController, step: int) -> None:
         if self.loader.reader.has_state:
-            bookmark = self.loader.bookmark(step)
+            async with self._bookmarking, self._verdicts.judging:
+                bookmark = self.loader.bookmark(step, self._verdicts.count)
             async with rl.mutation("draw"):
                 self._bookmarks[str(step)] = bookmark
 
-    def forget_before(self, step: int) -> None:
+    async def forget_before(self, rl: JobController, step: int) -> None:
         self._bookmarks = {at: mark for at, mark in self._bookmarks.items() if mark.step >= step}
         loader = self.loader
         oldest = min((mark.prompts for mark in self._bookmarks.values()), default=0)
         loader.digests = {key: one for key, one in loader.digests.items() if one.prompt >= oldest}
+        counts = (mark.verdicts for mark in self._bookmarks.values())
+        await self._verdicts.forget_before(rl, min(counts, default=0))
+
+    async def before_step(self, rl: JobController, keep: Keep | None) -> None:
+        # A checkpoint in the background must not get what the next step teaches the sampler.
+        async with self._bookmarking:
+            pass
+        if keep is not None and self.loader.reader.has_state:
+            await self._verdicts.repeat_rejections(rl, keep)
+
+    async def judge(self, rl: JobController, name: str, group: Group, keep: Keep) -> bool:
+        if not self.loader.reader.has_state:
+            return await super().judge(rl, name, group, keep)
+        is_kept = await self._verdicts.judge(rl, name, group, keep)
+        if not is_kept and (members := rl.ledger.group(name)):
+            with contextlib.suppress(KeyError):  # It has been dropped meanwhile, or is damaged.
+                task = self.loader.tasks[str(members[0].prompt)].text
+                rows = await rl.read_rows(entry.row_key for entry in members)
+                copies = [_without_task(row) for row in rows.values()]
+                await self._verdicts.copy_rejected(rl, name, copies, task)
+        return is_kept
+
+    def other_rows(self) -> Collection[str]:
+        return self._verdicts.row_keys()
 
     async def redraw(self, rl: JobController, group: str) -> None:
         members = rl.ledger.group(group)
@@ -317,6 +352,7 @@ class IterableTasks(StreamTasks):
             "drawn_tasks": LazyRecords(loader.tasks),
             "task_digests": LazyRecords(loader.digests),
             "sampler": LazyRecords(self._bookmarks),
+            "verdicts": self._verdicts.records(),
         }
 
     @contextlib.contextmanager
@@ -324,11 +360,17 @@ class IterableTasks(StreamTasks):
         tasks = _by_prompt(saved.get("drawn_tasks", ()))
         digests = _by_prompt(saved.get("task_digests", ()))
         marks = [strict.read(Bookmark, one, "a sampler") for one in saved.get("sampler", ())]
+        verdicts = Verdicts(saved.get("verdicts", ()))
         with super().loading(rl, saved, found):
             yield
         self.loader.tasks = tasks
         self.loader.digests = digests
+        self._verdicts = verdicts
         self._bookmarks = {str(mark.step): mark for mark in marks}
+
+
+def _without_task(row: Row) -> Row:
+    return {name: value for name, value in row.items() if name != TASK_COLUMN}
 
 
 def _by_prompt(records: Iterable[Any]) -> dict[str, _OfPrompt]:

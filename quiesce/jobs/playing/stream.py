@@ -10,8 +10,9 @@ from typing import NoReturn
 from quiesce.fsm.ports.logs import logger
 from quiesce.jobs.errors import JobError, SetupError
 from quiesce.jobs.playing.controllers import JobController, JobPump
-from quiesce.jobs.playing.group_filter import GroupFilter, Keep
+from quiesce.jobs.playing.group_filter import GroupFilter
 from quiesce.jobs.playing.stream_tasks import StreamTasks
+from quiesce.jobs.playing.verdicts import Keep
 from quiesce.jobs.reporting.step_log import DroppedGroups
 from quiesce.jobs.results import Group
 from quiesce.participants.data_plane.row_index import RowsDamaged
@@ -73,6 +74,7 @@ class Stream:
         self, step: int, count: int, max_staleness: int, keep: Keep | None
     ) -> list[Group] | None:
         """Wait for the groups of this step. Return None if the tasks have run out."""
+        await self.tasks.before_step(self.rl, keep)
         self._groups_per_step, self._max_staleness = count, max_staleness
         self.tasks.is_failing = False
         lacks_weights = step > self._last_step_for(self._version)
@@ -121,7 +123,7 @@ class Stream:
     async def saved(self, step: int) -> None:
         """Release the rows of the steps that the trainer's checkpoint now contains."""
         await self.rl.commit(step, partial(asyncio.sleep, 0))
-        self.tasks.forget_before(step)
+        await self.tasks.forget_before(self.rl, step)
         entries = self.rl.ledger.entries()
         numbers = (_number_of(entry.group) for entry in entries if not entry.is_side)
         self._loader.versions.forget_before(min(numbers, default=self._loader.drawn))

@@ -18,6 +18,7 @@ from quiesce.jobs.playing.controllers import (
     TaskSource,
     TrainingSink,
 )
+from quiesce.jobs.playing.verdicts import Keep, verdict_of
 from quiesce.jobs.reporting.step_metrics import Durations
 from quiesce.jobs.results import Group, as_played, groups_of
 from quiesce.participants.controller.bookkeeping import LazyRecords
@@ -145,8 +146,15 @@ class StreamTasks(TaskSource):
     async def prepare_checkpoint(self, rl: JobController, step: int) -> None:
         """Add to the state what a restart from the checkpoint of `step` will need."""
 
-    def forget_before(self, step: int) -> None:
+    async def forget_before(self, rl: JobController, step: int) -> None:
         """Discard what only a restart from an earlier checkpoint would need."""
+
+    async def before_step(self, rl: JobController, keep: Keep | None) -> None:
+        """Bring the data set up to date before the trainer waits for a step."""
+
+    async def judge(self, rl: JobController, name: str, group: Group, keep: Keep) -> bool:  # noqa: ARG002
+        """Return whether the trainer wants the finished group with this name."""
+        return await verdict_of(keep, group)
 
     async def redraw(self, rl: JobController, group: str) -> None:
         """Drop a group, and queue its task to be played again."""

@@ -1,0 +1,131 @@
+"""Gives a sampler each verdict of `keep` exactly once, through any restart (R16).
+
+`keep` may teach the sampler, and a restart takes that back to its bookmark. So verdicts are
+numbered, and a bookmark counts those that it contains. Only the later ones are given again.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import inspect
+import json
+from collections.abc import Callable, Iterable
+from itertools import chain
+from typing import Any
+
+from attrs import evolve, field, frozen
+
+from quiesce.fsm.ports import strict
+from quiesce.jobs.playing.controllers import JobController
+from quiesce.jobs.results import Group, groups_of
+from quiesce.participants.controller.bookkeeping import LazyRecords
+from quiesce.participants.controller.training_rows import digest
+from quiesce.participants.data_plane.packed import get_packed, put_packed
+from quiesce.participants.data_plane.plane import TRAIN, Row
+from quiesce.storage.journal.tagged_values import untagged
+
+Keep = Callable[[Group], object]
+
+
+async def verdict_of(keep: Keep, group: Group) -> bool:
+    verdict = keep(group)
+    return bool(await verdict if inspect.isawaitable(verdict) else verdict)
+
+
+@frozen
+class _Verdict:
+    """What `keep` has said of a group.
+
+    Attributes:
+        number: How many verdicts precede it, or None if the sampler has gone back to before it.
+        samples: A digest of the group's rows, which changes if one of its rollouts starts over.
+        copies: The keys of the copies of a rejected group's rows.
+        task: The task of such a group, as JSON.
+    """
+
+    group: str
+    number: int | None
+    is_kept: bool
+    samples: str
+    copies: tuple[str, ...] = ()
+    task: str = field(default="", repr=False)
+
+
+class Verdicts:
+    """The verdicts that a restart may need, with copies of the rejected groups in the data plane.
+
+    Attributes:
+        count: How many verdicts the sampler's present state contains.
+        judging: It is held while `keep` runs, because the sampler may then have half a verdict.
+    """
+
+    def __init__(self, saved: Iterable[Any] = ()) -> None:
+        verdicts = (strict.read(_Verdict, record, "a verdict of `keep`") for record in saved)
+        self._by_group = {verdict.group: verdict for verdict in verdicts}
+        self.count = 0
+        self.judging = asyncio.Lock()
+
+    def records(self) -> LazyRecords:
+        return LazyRecords(self._by_group)
+
+    def row_keys(self) -> list[str]:
+        return list(chain.from_iterable(verdict.copies for verdict in self._by_group.values()))
+
+    def go_to(self, count: int) -> None:
+        """Note that the sampler is back at a bookmark with this many verdicts."""
+        self.count = count
+        for name, verdict in self._by_group.items():
+            if verdict.number is not None and verdict.number >= count:
+                self._by_group[name] = evolve(verdict, number=None)
+
+    async def judge(self, rl: JobController, name: str, group: Group, keep: Keep) -> bool:
+        """Return whether to keep a finished group. `keep` is called unless the sampler has it."""
+        samples = digest([entry.row_digest for entry in rl.ledger.group(name)])
+        known = self._by_group.get(name, _Verdict(name, None, False, ""))
+        if known.number is not None and known.samples == samples:
+            return known.is_kept
+        async with self.judging:
+            is_kept = await verdict_of(keep, group)
+            self._add(evolve(known, is_kept=is_kept, samples=samples))
+        return is_kept
+
+    async def copy_rejected(self, rl: JobController, name: str, rows: list[Row], task: str) -> None:
+        """Retain a group that is about to be dropped, until a checkpoint contains its verdict."""
+        copies = {f"{name}.rejected{index}": row for index, row in enumerate(rows)}
+        async with rl.mutation("draw"):
+            # A checkpoint may have made the verdict final meanwhile.
+            if (verdict := self._by_group.get(name)) is not None:
+                self._by_group[name] = evolve(verdict, copies=tuple(copies), task=task)
+                await put_packed(rl.plane, TRAIN, copies, {})
+
+    async def repeat_rejections(self, rl: JobController, keep: Keep) -> None:
+        """Show `keep` the dropped groups that the sampler has forgotten. They stay dropped."""
+        for name in [name for name, verdict in self._by_group.items() if verdict.number is None]:
+            verdict = self._by_group.get(name)
+            if verdict is None or not verdict.copies or _is_open(rl, name):
+                continue
+            rows: list[Row] = []
+            with contextlib.suppress(KeyError):  # The disk has damaged them.
+                rows = list((await get_packed(rl.plane, TRAIN, verdict.copies)).values())
+            async with self.judging:
+                for group in groups_of(rows, {name: untagged(json.loads(verdict.task))}):
+                    await verdict_of(keep, group)
+                self._add(verdict)
+
+    async def forget_before(self, rl: JobController, count: int) -> None:
+        """Forget the closed groups that no restart from a bookmark with this count would show."""
+        async with rl.mutation("clear"):
+            for name, verdict in list(self._by_group.items()):
+                is_contained = verdict.number is not None and verdict.number < count
+                if (is_contained or not verdict.copies) and not _is_open(rl, name):
+                    await rl.plane.clear(TRAIN, verdict.copies)
+                    del self._by_group[name]
+
+    def _add(self, verdict: _Verdict) -> None:
+        self._by_group[verdict.group] = evolve(verdict, number=self.count)
+        self.count += 1
+
+
+def _is_open(rl: JobController, group: str) -> bool:
+    return not all(entry.is_closed for entry in rl.ledger.group(group))
