@@ -405,11 +405,21 @@ async def test_a_refused_first_call_stands_after_a_stop_for_another_cause(
     assert [it.reward for it in rollouts] == [0] + [1] * 8
 
 
+async def test_a_refused_sampling_field_stops_the_job_until_it_is_repaired(tmp_path, model, judge):
+    refuse(model, 400, "Not with that.", lambda _, body: "top_k" in body)
+    tasks = tasks_for(model, 1, judge=judge.url)
+    with pytest.raises(SetupError, match=r"Not with that.*Check `sampling`"):
+        await play(tmp_path, model, "scores_refusals", tasks, sampling={"top_k": 5})
+    rollouts = await play(tmp_path, model, "scores_refusals", tasks, sampling={"top_p": 0.5})
+    assert [it.reward for it in rollouts] == [1]
+
+
 REFUSALS = {
     "a documented limit": ("Not with that context size.", lambda it, _: it.startswith("t"), 1),
     "an unknown limit": ("No.", lambda it, _: len(it.split()) > 5, 1),
     "a setting": ("No.", lambda _, body: "tools" in body, 1),
-    "a sampling field": ("temperature: 0 to 1", lambda it, _: it.startswith("t"), 1),
+    "a quoted field": ("Unknown tool: get_temperature", lambda it, _: it.startswith("t"), 0),
+    "a quoted limit": ("Unknown tool: get_context_size", lambda it, _: it.startswith("t"), 0),
     "a forced tool call": ("No.", lambda _, body: "tool_choice" in body, 0),
     "a sample": ("No.", lambda it, _: it.startswith("t"), 0),
     "every sample": ("The model produced invalid content.", lambda *_: True, 0),

@@ -150,7 +150,8 @@ async def test_a_refused_off_value_is_left_out(tmp_path, path):
     server = Server(refuses=("top_k", "temperature"))
     sampling = {"top_k": 0, "temperature": 1, "top_p": 1}
     assert await server.two_calls(tmp_path, sampling, {"top_k": 5}, path) == [{"top_p": 1}] * 2
-    assert server.received[2:] == [{"messages": MESSAGES, "top_p": 1}] * 2
+    calls = [body for body in server.received if body["messages"] == MESSAGES]
+    assert calls[2:] == [{"messages": MESSAGES, "top_p": 1}] * 2
 
 
 async def test_any_other_refused_value_is_never_left_out(tmp_path):

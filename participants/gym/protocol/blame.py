@@ -7,6 +7,7 @@ then its words, and its status last.
 
 from __future__ import annotations
 
+import contextlib
 import json
 import re
 from collections.abc import Iterator, Mapping
@@ -121,6 +122,11 @@ _INVALID = re.compile(
 )
 _MAY_HAVE_ERROR = re.compile(rb'"error"(?!: ?null)')
 _ESCAPE = re.compile(r"\\+(?:u([0-9a-fA-F]{4})|[nrt])")
+_ERROR_FIELDS = re.compile(r"error(_type|_code)?|message|detail|type|code|status|metadata|raw")
+# Servers and gateways put the names of exceptions before a message, or before another's error.
+_EXCEPTION_NAMES = re.compile(r"\s*([\w.]*(Error|Exception)( code: \d+)?(:| -) )*")
+# A code, or the prose before the first colon, quotation mark, bracket, call or name in snake case.
+_OPENING = re.compile(r"""^\w+$|([^:"'`{\[<(=_\n]|\b'\b|(?<= )\()*""")
 _WORD = re.compile(r"\w+|[^\x00-\x7f]", re.ASCII)  # Some scripts have no spaces.
 
 
@@ -150,6 +156,30 @@ def is_in(table: Table, error: str) -> bool:
 
 def _first_match(table: Table, text: str) -> Blame | None:
     return next((row[0] for row in table if re.search(row[2], text, re.IGNORECASE)), None)
+
+
+def own_words(error: str) -> str:
+    """Return an error's codes and the openings of its messages. The rest may quote a sample."""
+    found = []
+    values: list[object] = [error]
+    while values:
+        value = values.pop()
+        if isinstance(value, dict):
+            values += [value[name] for name in value if _ERROR_FIELDS.fullmatch(name)]
+        elif isinstance(value, list):
+            values += value
+        elif isinstance(value, str):
+            start = _end_of(_EXCEPTION_NAMES, value)
+            found.append(value[: _end_of(_OPENING, value, start)])
+            if value.startswith(("{", "["), start):
+                with contextlib.suppress(ValueError, RecursionError):
+                    values.append(json.JSONDecoder().raw_decode(value, start)[0])
+    return json.dumps(found)
+
+
+def _end_of(pattern: re.Pattern[str], text: str, start: int = 0) -> int:
+    found = pattern.match(text, start, MAX_ERROR_CHARS)
+    return found.end() if found else start
 
 
 def without_quotes(error: str, request: str) -> str:

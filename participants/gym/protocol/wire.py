@@ -53,6 +53,7 @@ NO_REPLY = "x-quiesce-no-reply"  # in the 502 of a job's proxy: the tool has not
 SAMPLED_AGAIN = "x-quiesce-sampled-again"  # in a policy server's reply: it replaces a lost sample
 DURING_PAUSE = "x-quiesce-during-pause"  # `RunRequest.during_pause` of the calling run
 SAMPLING = "x-quiesce-sampling"  # `RunRequest.sampling` of the calling run, as JSON
+SAMPLING_REFUSED = "x-quiesce-sampling-refused"  # in a reply: our sampling has caused this error
 STATELESS = "x-quiesce-stateless"  # from the trainer: the stateless services, comma-separated
 # A route of policy servers. It cancels the model call that the request's headers identify.
 ABANDON = "/x-quiesce/abandon"

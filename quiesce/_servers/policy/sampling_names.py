@@ -6,7 +6,7 @@ import asyncio
 import math
 import re
 from collections import defaultdict
-from collections.abc import Awaitable, Callable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Hashable, Mapping, Sequence
 from typing import Any, TypeVar
 
 import httpx
@@ -15,11 +15,13 @@ from attrs import evolve
 from quiesce._servers.policy.logprobs_probe import LIST_TIMEOUT_S, listed_models
 from quiesce._servers.policy.loop_request import LoopRequest
 from quiesce._servers.policy.response_parser import ModelReply
-from quiesce._servers.policy.upstream import content_of
+from quiesce._servers.policy.upstream import CONFIRMATIONS, Probe, content_of, is_refused_again
 from quiesce.fsm.ports.logs import logger
 from quiesce.fsm.running.timing import now_s
+from quiesce.participants.gym.protocol import wire
 from quiesce.storage.journal.model_apis import chat, completions, responses
 from quiesce.storage.journal.model_apis.api import ModelApi
+from quiesce.storage.journal.model_apis.prompts import similar_request
 from quiesce.storage.journal.sampling import NEUTRAL, Parameters, Renamed
 
 log = logger("quiesce.gym.policy")
@@ -77,6 +79,7 @@ class SamplingNames:
         # The parameters whose "off" value it has accepted or refused, by API and model.
         self._accepted = defaultdict[tuple[str, str], set[str]](set)
         self._refused = defaultdict[tuple[str, str], set[str]](set)
+        self._answered = set[Hashable]()  # the combinations of sampling and other fields
 
     def renamed(self, wanted: Parameters, api: ModelApi, model: str) -> Renamed:
         """Return how a request that is to have `wanted` must differ from the API's usual names."""
@@ -89,11 +92,15 @@ class SamplingNames:
         wanted: Parameters,
         *,
         open_route: OpenRoute,
-        respell: Callable[[Renamed], Awaitable[LoopRequest]],
+        probe: Probe,
+        respell: Callable[[Parameters, Renamed], Awaitable[LoopRequest]],
         generate: Callable[[LoopRequest], Awaitable[T]],
-    ) -> tuple[LoopRequest, T]:
-        """Make a call in this server's names. Return the request as it applied, and the reply."""
-        if not request.is_trained or request.format.sampling_field:
+    ) -> tuple[LoopRequest, T | ModelReply]:
+        """Make a call in this server's names. Return the request as it applied, and the reply.
+
+        An error may quote the sample, so only probes can show that it refuses a parameter.
+        """
+        if not request.is_trained:
             return request, await generate(request)
         needs_kind = self._kind is None and _depends_on_kind(request)
         if needs_kind:
@@ -106,25 +113,38 @@ class SamplingNames:
                 **dict.fromkeys(refused),
             }
             if renamed != request.renamed:
-                request = await respell(renamed)
+                request = await respell(wanted, renamed)
             reply = await generate(request)
-            off = _turned_off(wanted).intersection(request.sampling)
+            applied = {name: wanted[name] for name in wanted if name in request.sampling}
+            off = set() if request.format.sampling_field else _turned_off(applied)
+            combination = key, frozenset(applied.items()), frozenset(request.options or ())
             if not isinstance(reply, ModelReply) or reply.succeeded:
                 break
-            if not (more := _refused_in(reply, off.difference(self._accepted.get(key, ())))):
-                return request, reply
-            refused |= more
+            is_suspect = reply.reply.status in (400, 422) and combination not in self._answered
+            named = off.intersection(re.findall(r"\w+", reply.error or ""))
+            more = named.difference(self._accepted.get(key, ()))
+            if is_suspect and more and await is_refused_again(probe, request.body, reply):
+                refused |= more
+                continue
+            if refused and not await is_refused_again(probe, request.body, reply):
+                self._record(key, off, refused)  # The agent server's probes must lack them too.
+            elif is_suspect and applied:
+                return request, await _with_blame(probe, request, await respell({}, renamed), reply)
+            return request, reply
+        if applied:
+            self._answered.add(combination)
         if off or refused:
-            self._accepted[key] |= off
-            self._refused[key] = (self._refused[key] | refused) - self._accepted[key]
+            self._record(key, off, refused)
         if needs_kind:  # A server that was still starting has got the usual names.
             await self._identify(open_route, is_up=True)
             ignored = self.renamed({}, request.format, request.model).keys() - renamed.keys()
-            applied = {
-                name: value for name, value in request.sampling.items() if name not in ignored
-            }
-            request = evolve(request, sampling=applied)
+            used = {name: value for name, value in request.sampling.items() if name not in ignored}
+            request = evolve(request, sampling=used)
         return request, reply
+
+    def _record(self, key: tuple[str, str], accepted: set[str], refused: set[str]) -> None:
+        self._accepted[key] |= accepted
+        self._refused[key] = (self._refused[key] | refused) - self._accepted[key]
 
     async def _identify(self, open_route: OpenRoute, *, is_up: bool) -> None:
         """Ask for the list of models. A failure is final only if the server `is_up`."""
@@ -152,7 +172,15 @@ def _turned_off(wanted: Parameters) -> set[str]:
     return {name for name, value in wanted.items() if value == NEUTRAL[name]}
 
 
-def _refused_in(reply: ModelReply, names: set[str]) -> set[str]:
-    """Return those of the parameters that a refusal of the request names."""
-    is_refusal = reply.reply.status in (400, 422)
-    return names.intersection(re.findall(r"\w+", reply.error or "")) if is_refusal else set()
+async def _with_blame(
+    probe: Probe, sent: LoopRequest, plain: LoopRequest, refusal: ModelReply
+) -> ModelReply:
+    """Mark a refusal if probes get it each time with our sampling, and succeed without it."""
+    with_ours, without = (similar_request(request.body, "") for request in (sent, plain))
+    if with_ours is None or without is None or sent.sampling == plain.sampling:
+        return refusal
+    for body, expected in [(with_ours, refusal.reply.status), (without, 200)] * CONFIRMATIONS:
+        if await probe(body) != expected:
+            return refusal
+    headers = (*refusal.reply.headers, (wire.SAMPLING_REFUSED, "yes"))
+    return evolve(refusal, reply=evolve(refusal.reply, headers=headers))

@@ -57,6 +57,7 @@ from quiesce._servers.policy.model_servers import (
     routes_of,
 )
 from quiesce._servers.policy.model_time import TIMER, ModelTime, uncharged
+from quiesce._servers.policy.prompt_ids import PromptParser
 from quiesce._servers.policy.replicas import ModelReplicas
 from quiesce._servers.policy.reply_stream import ReplyStream
 from quiesce._servers.policy.response_parser import ModelReply
@@ -84,7 +85,7 @@ from quiesce.participants.gym.saved.chunked_records import Read
 from quiesce.storage.journal.json_values import mapping
 from quiesce.storage.journal.model_apis.api import ModelApi
 from quiesce.storage.journal.reply import Reply, body_digest, call_id, reply_headers
-from quiesce.storage.journal.sampling import Renamed, Sampling
+from quiesce.storage.journal.sampling import Parameters, Renamed, Sampling
 from quiesce.storage.journal.trained_models import (
     MAX_NAME_CHARS,
     OTHER_MODEL,
@@ -276,18 +277,35 @@ class PolicyServerCore(Part[CallLedger]):
         moves_left = len(upstreams) - 1 if can_move else 0
         # A probe is about the model server that has failed a rollout's call.
         probed = self._ledgers.entries.get(request.headers.get(wire.PROBE, ""))
+        is_turn = wire.PROBE in request.headers and wire.SAMPLING in request.headers
         while True:
             if probed is not None:
                 replica = self._replicas.choose(request.headers[wire.PROBE], probed.replica)
             else:
                 replica = self._replicas.choose_without_rollout() if can_move else 0
+            sent = await self._like_a_turn(request, body, upstreams[replica]) if is_turn else body
             try:
-                return await upstreams[replica].forward(request, body)
+                return await upstreams[replica].forward(request, sent)
             except Refused as refusal:
                 has_others = refusal.code == wire.UNREACHABLE and self._replicas.mark_lost(replica)
                 if not (has_others and moves_left):
                     raise
                 moves_left -= 1
+
+    async def _like_a_turn(self, request: Request, body: bytes, upstream: Upstream) -> bytes:
+        """Return a probe's body with the sampling and the model name that a turn gets (W82)."""
+        sampling = self._sampler.parameters_for(request.headers)
+        reading = partial(
+            read_request,
+            request.scope["path"],
+            body,
+            PromptParser(),
+            self._overrides(),
+            trained=self._trained,
+            sampling=sampling,
+            renamed_for=partial(self._sampler.names[upstream].renamed, sampling),
+        )
+        return (await offload_if(len(body) > LONG_REQUEST_BYTES, reading)).body
 
     # -- calls from agent servers --------------------------------------------------------------
 
@@ -508,7 +526,9 @@ class PolicyServerCore(Part[CallLedger]):
         sampling = self._sampler.parameters_for(request.headers)
         overrides = self._overrides() if is_turn else {}
 
-        async def read(renamed_for: Callable[[ModelApi, str], Renamed]) -> LoopRequest:
+        async def read(
+            parameters: Parameters, renamed_for: Callable[[ModelApi, str], Renamed]
+        ) -> LoopRequest:
             reading = partial(
                 read_request,
                 request.scope["path"] if is_turn else "",
@@ -517,7 +537,7 @@ class PolicyServerCore(Part[CallLedger]):
                 overrides,
                 ledger.images_up_to(after, after_row),
                 trained=self._trained,
-                sampling=sampling,
+                sampling=parameters,
                 renamed_for=renamed_for,
                 image_ids=ledger.prompts.image_ids,
                 omits_images=wire.HOLDS_IMAGES in request.headers,
@@ -527,7 +547,7 @@ class PolicyServerCore(Part[CallLedger]):
         async with self._abortable() if is_turn else contextlib.nullcontext():
             # The rollout usually stays on its server, and then its request is read only once.
             names = self._sampler.names[self._replicas.upstreams[ledger.replica]]
-            loop_request = await read(partial(names.renamed, sampling))
+            loop_request = await read(sampling, partial(names.renamed, sampling))
             if self._refuses_turns and is_turn and loop_request.is_trained:
                 raise Refused(
                     wire.NOT_RECORDED, "It is scored again, but has made a new model call."
@@ -539,7 +559,8 @@ class PolicyServerCore(Part[CallLedger]):
                 loop_request,
                 sampling,
                 open_route=partial(upstream.open_route, request),
-                respell=lambda renamed: read(lambda *_: renamed),
+                probe=partial(self._probe, caller, upstream, request),
+                respell=lambda parameters, renamed: read(parameters, lambda *_: renamed),
                 generate=partial(
                     self._generate, caller, ledger, call, request, replica=replica, version=version
                 ),
@@ -581,6 +602,13 @@ class PolicyServerCore(Part[CallLedger]):
         if is_regenerated:
             return evolve(reply, headers=(*reply.headers, (wire.SAMPLED_AGAIN, "yes")))
         return reply
+
+    async def _probe(
+        self, caller: CallingRun, upstream: Upstream, request: Request, body: bytes
+    ) -> int:
+        is_evaluating = self.gate.is_held_by(caller.during_pause)
+        async with self._freezer.thawed() if is_evaluating else contextlib.nullcontext():
+            return await upstream.probe(request, body)
 
     def _overrides(self) -> dict[str, str]:
         return self._renaming | self._updates.versioned_fields()

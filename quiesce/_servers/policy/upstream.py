@@ -55,7 +55,10 @@ from quiesce.participants.gym.protocol.blame import (
     SETUP,
     TRY_LATER,
     blame_for,
+    error_in,
     is_turned_away,
+    own_words,
+    real_status,
 )
 from quiesce.participants.gym.protocol.ends import RETRY_PAUSES_S
 from quiesce.participants.gym.protocol.model_routes import generates
@@ -63,17 +66,17 @@ from quiesce.participants.gym.protocol.offload import offload_if_long
 from quiesce.storage.journal.json_values import json_of
 from quiesce.storage.journal.model_apis import UNKNOWN, api_of, sse
 from quiesce.storage.journal.model_apis.api import ModelApi
-from quiesce.storage.journal.model_apis.prompts import short_request
+from quiesce.storage.journal.model_apis.prompts import short_request, similar_request
 from quiesce.storage.journal.reply import UNCOMPRESSED, Reply, reply_headers
 
 log = logger("quiesce.gym.policy")
 T = TypeVar("T")
+Probe = Callable[[bytes], Awaitable[int]]
 
 RECHECK_CALLS = 100  # every 100th call tries all fields again, since servers get replaced
 CONFIRMATIONS = 5  # how often an error that names no field must recur to count as a rejection
 _NOT_UNDERSTOOD = (400, 422, 501)
 _BROKEN = (200, 500, 502, 504)  # An error with any other status precedes the generation.
-_NONFINITE = "json compliant"  # The server could not encode the logprob of a sampled token.
 _OF_A_FIELD = re.compile(r"log.?prob|token.?ids", re.IGNORECASE)
 _UNSUPPORTED = re.compile(
     r"not (support|permitted)"
@@ -108,11 +111,16 @@ def _rejects_fields(model_reply: ModelReply, sent: ModelRequest) -> bool:
     other known cause.
     """
     status, error = model_reply.reply.status, model_reply.error
-    if error is None or not sent.added or _NONFINITE in error.lower():
+    if error is None or not sent.added or _is_nonfinite(error):
         return False
     if blame_for(status, error) in (TRY_LATER, SETUP):
         return bool(_UNSUPPORTED.search(error))
     return _names_a_field(error, sent) or status in _NOT_UNDERSTOOD
+
+
+def _is_nonfinite(error: str) -> bool:
+    """Return whether the server could not encode the logprob of a sampled token."""
+    return "float values are not JSON compliant" in own_words(error)
 
 
 def _names_a_field(error: str, sent: ModelRequest) -> bool:
@@ -121,6 +129,15 @@ def _names_a_field(error: str, sent: ModelRequest) -> bool:
     return any(name in error for name in names) or bool(
         _OF_A_FIELD.search(error) or _UNSUPPORTED.search(error)
     )
+
+
+async def is_refused_again(probe: Probe, body: bytes, refusal: ModelReply) -> bool:
+    """Return False if a request with the same fields and other text succeeds.
+
+    An error that names one of those fields may then be quoting the sample (G17).
+    """
+    similar = similar_request(body, refusal.error or "")
+    return similar is None or await probe(similar) != httpx.codes.OK
 
 
 def _request_kind(request: Mapping[str, Any]) -> Hashable:
@@ -239,6 +256,15 @@ class Upstream:
         except httpx.RequestError as error:
             raise _unreachable(error) from error
 
+    async def probe(self, request: Request, body: bytes) -> int:
+        """Send a call's request with another body, and return 200 or the status of its error."""
+        try:
+            response = await self._open(request, body)
+            error = error_in(response.status_code, await content_of(response))
+        except Refused:
+            return httpx.codes.BAD_GATEWAY
+        return 200 if error is None else real_status(response.status_code, error)
+
     async def until_outside_calls_end(self) -> None:
         """Wait until model calls outside rollouts, such as a tool's, have stopped for IDLE_S."""
         ended = 0
@@ -323,7 +349,7 @@ class Upstream:
             if not sent.added or model_reply.is_unparsable or not stream.is_replaceable():
                 break
             # Only the added fields make such a sample fail.
-            if _NONFINITE in (model_reply.error or "").lower() and tries < TRIES:
+            if _is_nonfinite(model_reply.error or "") and tries < TRIES:
                 tries += 1
                 continue
             if accepted.covers(level):
@@ -346,12 +372,15 @@ class Upstream:
     ) -> bool:
         """Return whether the added fields have caused an error, and not the sample (G17).
 
-        Unless the error names one, a greeting must get it each time with them, and never without.
+        If the error names one, a probe with them must fail too. Otherwise a greeting must get it
+        each time with them, and never without.
         """
         status = model_reply.reply.status
         is_rejected = _rejects_fields(model_reply, sent)
         if is_rejected and _names_a_field(model_reply.error or "", sent):
-            return True
+            probe = partial(self.probe, request)
+            with uncharged():
+                return await is_refused_again(probe, b"".join(sent.body), model_reply)
         if not is_rejected and status != httpx.codes.INTERNAL_SERVER_ERROR:
             return False
         bodies = (b"".join(each.body) for each in (sent, with_capture_fields(own, {})))
@@ -476,7 +505,7 @@ async def _reporting_loss(
         first_event = next(iter(model_reply.events or ()), None)
         if model_reply.format.has_failed(first_event) and is_turned_away(200, error):
             has_broken = False
-        if has_broken or _NONFINITE in error.lower():
+        if has_broken or _is_nonfinite(error):
             on_lost()
     return model_reply
 

@@ -17,7 +17,6 @@ from quiesce.participants.gym.protocol import blame, ends, wire
 from quiesce.storage.journal.journal import Entry, Failure
 from quiesce.storage.journal.json_values import json_of, mapping
 from quiesce.storage.journal.reply import UNPARSABLE, Reply
-from quiesce.storage.journal.sampling import NEUTRAL
 
 Outcome = Reply | Failure
 Kind = Literal["policy", "judge", "query", "tool"]
@@ -49,6 +48,7 @@ _LOST = re.compile(
 )
 # A success without a generation, such as a gateway's page.
 _FAILED_GENERATION = re.compile(rb'^\s*(<|$)|"finish_reason": ?"error"|"choices": ?null')
+_AFTER_SAMPLING = (400, 422, 424, 500, 502)  # how servers report a generation that has failed
 _OWN_REFUSALS = (wire.TOKENS_MISSING, wire.IO_ERROR, wire.PARKED, wire.CONFLICT, wire.STALE_ATTEMPT)
 
 
@@ -142,15 +142,19 @@ class CallError:
     def was_never_sent(self) -> bool:
         return bool(_UNSENT.search(self.text))
 
-    def refuses_our_sampling(self, call: OutgoingCall) -> bool:
-        """Return whether it names a sampling field that the agent has not sent itself."""
-        is_refusal = self.meaning == blame.UNKNOWN and self.status in (400, 422)
-        names = (name for name in NEUTRAL if name in self.text and name.encode() not in call.body)
-        return call.kind == "policy" and is_refusal and any(names)
+    @property
+    def may_quote_sample(self) -> bool:
+        """Whether it blames the server only in words that may be a sample's (W81)."""
+        blames_server = self.meaning in (blame.TRY_LATER, blame.SETUP)
+        if self.is_unreachable or not blames_server or self.status not in _AFTER_SAMPLING:
+            return False
+        has_time = retry_after_s(self.headers) is not None
+        words = blame.own_words(self.text)
+        return blame.blame_for(self.status, words, has_retry_after=has_time) != self.meaning
 
     def words(self, call: OutgoingCall) -> str:
         words = " ".join(call.without_quotes(call.mask(self.text)).split())[:SHOWN_CHARS]
-        advice = " Check `sampling` or --sampling." if self.refuses_our_sampling(call) else ""
+        advice = " Check `sampling` or --sampling." if wire.SAMPLING_REFUSED in self.headers else ""
         return words + advice
 
     def describe(self, call: OutgoingCall) -> str:

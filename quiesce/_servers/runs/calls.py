@@ -131,7 +131,7 @@ class CallSender:
             can_go_back=self.can_go_back and entry is not None,
             risks_turns=self._risks_turns,
             send=send,
-            probe=partial(self._probe, server, request),
+            probe=partial(self._probe, server, request, is_turn=kind == "policy"),
             take_lease=partial(router.take_trial_lease, run.rollout_id),
             return_lease=partial(router.return_trial_lease, run.rollout_id),
             was_sampled=self._was_sampled,
@@ -175,7 +175,9 @@ class CallSender:
         """Return whether the model of this request answers a probe within a client's timeout."""
         body = short_request(request.content)
         policy = self._router.policy
-        return body is not None and await self._probe(policy, request, body, timeout_s) < 500
+        if body is None:
+            return False
+        return await self._probe(policy, request, body, timeout_s, is_turn=True) < 500
 
     def _name_of(self, server: str) -> str:
         return "The model server" if server == self._router.policy else f"The server {server}"
@@ -199,13 +201,20 @@ class CallSender:
         )
 
     async def _probe(
-        self, service: str, request: httpx.Request, body: bytes, limit_s: float | None
+        self,
+        service: str,
+        request: httpx.Request,
+        body: bytes,
+        limit_s: float | None,
+        *,
+        is_turn: bool,
     ) -> int:
         """Return the status of a probe, with this body for a model and none for a tool.
 
         A model gets as long as the agent's client would wait. A pause may freeze or stop it, so
         neither the time nor a failure counts then. Nor does a stall of this process or of the
-        policy server, which says nothing about the model.
+        policy server, which says nothing about the model. If the request `is_turn`, its probe gets
+        the job's and the run's sampling too.
         """
         clock_s = self._run.clock.holds.open.read_s
         limit_s = limit_s or request.extensions.get(TIMEOUT_S) or MAX_PROBE_TIMEOUT_S
@@ -213,7 +222,7 @@ class CallSender:
         while True:
             await self._gate.until(lambda: not self._gate.closed)
             left_s = limit_s
-            probing = asyncio.create_task(self._send_probe(service, request, body))
+            probing = asyncio.create_task(self._send_probe(service, request, body, is_turn))
             try:
                 while not probing.done() and left_s > 0:
                     began_s = clock_s()
@@ -230,12 +239,16 @@ class CallSender:
             if status == 200 or not self._gate.closed:
                 return status
 
-    async def _send_probe(self, service: str, request: httpx.Request, body: bytes) -> int:
+    async def _send_probe(
+        self, service: str, request: httpx.Request, body: bytes, is_turn: bool
+    ) -> int:
         if sender := request.extensions.get(other_hosts.SENDER):
             return call_errors.status_of(await sender.with_body(body).send())
         ours = {name for name in request.headers if name.startswith("x-quiesce-")}
         ours.add("content-length")
         mark = {wire.PROBE: self._run.rollout_id}
+        if is_turn:
+            mark[wire.SAMPLING] = json.dumps(self._run.sampling or {})
         headers = replace_headers(request.headers.raw, mark, without=map(str.encode, ours))
         if body:
             probe = httpx.Request(request.method, request.url, headers=headers, content=body)

@@ -16,7 +16,7 @@ from collections.abc import Callable, Coroutine, Iterator
 from contextlib import contextmanager
 from typing import Any
 
-from attrs import define, field, frozen
+from attrs import define, evolve, field, frozen
 
 from quiesce._servers.runs.call_errors import (
     CANCELLED,
@@ -43,7 +43,6 @@ from quiesce.fsm.running.timing import now_s
 from quiesce.participants.gym.protocol import blame, ends, wire
 from quiesce.storage.journal.model_apis.prompts import HAS_EFFECTS, short_request, similar_request
 from quiesce.storage.journal.reply import Reply
-from quiesce.storage.journal.sampling import NEUTRAL
 from quiesce.storage.journal.trained_models import OTHER_MODEL
 
 log = logger("quiesce.gym.agent")
@@ -392,6 +391,10 @@ class JudgedCall:
     async def _verdict(self, error: CallError) -> str:
         """Return whose fault an error is, or "" to leave that to the reply alone (W50)."""
         call = self.call
+        if call.kind != "tool" and error.may_quote_sample and await self._probe() != error.status:
+            error = evolve(error, meaning=blame.UNKNOWN)
+            if not self._retries.repeats and error.status < 500:
+                return SERVER_ERROR  # Without a verdict, its words would count.
         has_worked = self._service.good_body is not None
         is_unknown = error.meaning == blame.UNKNOWN
         is_servers = error.status >= 500 or error.status == 408
@@ -406,7 +409,7 @@ class JudgedCall:
             return ""
         if call.kind == "tool":
             return OUTAGE
-        if error.refuses_our_sampling(call):
+        if wire.SAMPLING_REFUSED in error.headers:
             return SETUP
         if may_lack_route and await self._probe() != 200:
             return NO_ROUTE
@@ -480,8 +483,8 @@ class JudgedCall:
         words = self.call.without_quotes(error.text)
         if blame.is_in(blame.BAD_SAMPLES, words):
             return False
-        # A probe would lack the sampling fields that the job overrides.
-        is_explained = blame.is_in(blame.TOO_LARGE, words) or any(name in words for name in NEUTRAL)
+        own_words = self.call.without_quotes(blame.own_words(error.text))
+        is_explained = blame.is_in(blame.TOO_LARGE, own_words)
         if is_explained and not error.outcome.good:  # In a stream, it may have followed tokens.
             return True
         if (body := similar_request(self.call.body, words)) is None:

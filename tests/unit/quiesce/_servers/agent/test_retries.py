@@ -75,6 +75,7 @@ class World(GymHarness):
         raises=False,
         mode="stateless",
         waits_for_start=False,
+        policy=None,
     ):
         self.error_for = error_for
         self.before = None  # may delay a prompt, or return a response in the model's place
@@ -88,7 +89,8 @@ class World(GymHarness):
             "unsaved_tools": frozenset({"tools"} if is_unsaved else ()),
         }
         tools = {"codec": None, "mode": mode, "agents_rerun": is_unsaved}
-        super().__init__(root, self._loop, provider, {"tokens": "given"}, agent, **tools)
+        policy = {"tokens": "given", **(policy or {})}
+        super().__init__(root, self._loop, provider, policy, agent, **tools)
         self.host = "tools" if is_unsaved else host
         self.runs = itertools.count()
         self.paths = paths
@@ -685,6 +687,11 @@ async def test_a_judges_certificate_stops_a_blocking_client_that_has_no_fallback
         ([(400, "1 validation error")] * 3, False),
         ([(400, "1 validation error"), (429, "Slow down.")] * 4, True),
         ([(400, "The context length is 8.")], True),
+        ([(400, "This model's maximum context length is 8 tokens.")], True),
+        ([(400, "The input (9 tokens) is longer than the model's context length.")], True),
+        ([(400, "The model called an unknown tool: get_context_length")], False),
+        ([(400, "Cannot parse the call say(The input is too long)")], False),
+        ([(400, "The model called an unknown tool: get_temperature")], False),
         ([(400, "Reached context length, without mid-generation context overflow")], False),
     ],
 )
@@ -694,3 +701,117 @@ async def test_a_first_refusal_is_unsampled_only_on_evidence(tmp_path, errors, i
         tmp_path, "policy", lambda _: next(left, None), paths=[CHAT], prompts="a"
     ).run()
     assert (reply.result, reply.is_unsampled) == ([400], is_unsampled)
+
+
+QUOTES = [
+    "The model called an unknown tool: get_temperature",
+    "The model called a tool with an unknown argument: temperature",
+    "The model called an unknown tool: get_logprobs",
+    "The model called the unknown tool slow_down",
+    "The model called the unknown tool 'authentication error'",
+    "Cannot parse the call say(out of memory)",
+    "Cannot parse `float values are not JSON compliant`",
+    'Cannot parse the arguments {"code": "rate_limit_exceeded"',
+    "litellm.APIError: OpenAIException - Invalid call: We have crossed budget",
+]
+
+
+@pytest.mark.parametrize("message", QUOTES)
+@pytest.mark.parametrize("status", [400, 500, "stream"])
+@pytest.mark.parametrize("prompts", ["b", "ab"])
+def test_an_error_that_quotes_a_sample_is_its_outcome(tmp_path, prompts, status, message):
+    policy = {"tokens": "wanted", "sampling": {"temperature": 1, "top_k": 5}}
+    errors = {"b": (status, message)}
+    reply, sent = play(tmp_path, "policy", errors.get, prompts=prompts, policy=policy)
+    assert reply.result[-1] == (200 if status == "stream" else status)
+    assert (reply.error, reply.is_unsampled, sent.count("b")) == (None, False, 1)
+
+
+@pytest.mark.parametrize("host", ["tools", "elsewhere"])
+def test_a_judges_error_that_quotes_a_sample_is_its_outcome(tmp_path, host):
+    reply, prompts = play(tmp_path, host, {"b": (400, "Invalid label: slow_down")}.get)
+    assert (reply.result, reply.error, prompts.count("b")) == ([200, 400, 200], None, 1)
+
+
+async def test_a_quote_is_no_outage_where_calls_are_not_repeated(tmp_path):
+    async def loop(_, http):
+        return (await send(http, f"http://policy{CHAT}", "a")).status_code
+
+    model = MockModel(before=failing({"a": (400, "Unknown tool: slow_down")}.get))
+    reply = await GymHarness(tmp_path, loop, model, {"tokens": "given"}).run()
+    assert (reply.result, reply.error) == (400, None)
+
+
+@pytest.mark.parametrize(
+    ("message", "failures"),
+    [
+        ("Retraction host KV pool exhausted. Aborting the request.", 1),
+        ("An error occurred (ThrottlingException) when calling InvokeModel: Wait.", 1),
+        ('litellm.APIError: AnthropicError - {"error": {"type": "overloaded_error"}}. Model=m', 1),
+        ("You passed in model=m. There are no healthy deployments for this model", 60),
+    ],
+)
+@pytest.mark.parametrize("status", [400, 500])
+def test_a_call_waits_on_the_servers_own_words_or_while_probes_fail(
+    tmp_path, status, message, failures
+):
+    errors = iter([None] + [(status, message)] * failures)
+    reply, _ = play(tmp_path, "policy", lambda _: next(errors, None))
+    assert (reply.result, reply.error) == ([200] * 3, None)
+
+
+def sampled_world(root, is_refused, own, **policy):
+    """Its agent makes one call with its `own` fields, and the model refuses some bodies."""
+
+    async def before(request):
+        body = await request.json()
+        names = is_refused(body)
+        return JSONResponse({"error": {"message": f"Refused {names}."}}, 400) if names else None
+
+    async def loop(_, http):
+        body = {"model": "m", "messages": [{"content": "a"}], **own}
+        return (await http.post(f"http://policy{CHAT}", json=body)).status_code
+
+    policy = {"tokens": "given", **policy}
+    return GymHarness(root, loop, MockModel(before=before), policy, {"call_retries": True})
+
+
+@pytest.mark.parametrize("owner", ["job", "run"])
+@pytest.mark.parametrize("own", [{}, {"temperature": 1}, {"thinking": True}])
+@pytest.mark.parametrize("words", ["temperature", "it", "with 1 validation error"])
+def test_refused_sampling_needs_a_repair_whatever_the_error_says(tmp_path, owner, own, words):
+    def is_refused(body):
+        return body.get("temperature") == 0.5 and own.keys() <= body.keys() and words
+
+    async def main():
+        sampling = {"sampling": {"temperature": 0.5}}
+        world = sampled_world(tmp_path, is_refused, own, **sampling if owner == "job" else {})
+        if owner == "run":
+            assert (await world.run("training")).result == 200
+        return await world.start(**sampling if owner == "run" else {})
+
+    response = virtual_time.run(main())
+    assert code(response) == (409, wire.NEEDS_REPAIR)
+    assert "Check `sampling`" in response.text
+
+
+@pytest.mark.parametrize(
+    ("own", "policy", "run"),
+    [
+        ({"top_k": 9}, {"sampling": {"top_k": 5}}, {}),
+        ({"top_k": 9}, {}, {"sampling": {"top_k": 5}}),
+        ({}, {"sampling": {"top_k": 0}}, {}),
+        ({"model": "old"}, {"model_name": "m"}, {}),
+    ],
+)
+def test_a_probe_lacks_the_refused_fields_that_its_turn_lacked(tmp_path, own, policy, run):
+    def is_refused(body):
+        if body.get("top_k", 5) != 5 or body["model"] != "m":
+            return "top_k or model"
+        return body["messages"][0]["content"] == "a" and "the sample"
+
+    async def main():
+        return await sampled_world(tmp_path, is_refused, own, **policy).run(**run)
+
+    reply = virtual_time.run(main())
+    assert (reply.result, reply.error, reply.is_unsampled) == (400, None, False)
