@@ -25,8 +25,8 @@ if TYPE_CHECKING:
     from quiesce._servers.policy.server import PolicyServer
     from quiesce._servers.policy.sink import HttpSink, receiving
     from quiesce._servers.program.server import Finished, ProgramServer
+    from quiesce._servers.resource.options import SessionCodec
     from quiesce._servers.resource.server import ResourceServer
-    from quiesce._servers.resource.sessions import SessionCodec
     from quiesce._servers.serve import serve
 
 __all__ = [
@@ -62,7 +62,7 @@ _SERVERS = {
     "PolicyServer": "_servers.policy.server",
     "ProgramServer": "_servers.program.server",
     "ResourceServer": "_servers.resource.server",
-    "SessionCodec": "_servers.resource.sessions",
+    "SessionCodec": "_servers.resource.options",
     "StepFailed": "_replay.steps",
     "checkpointed": "_servers.nemo.wrapping",
     "checkpointed_nemo_server": "_servers.nemo.wrapping",

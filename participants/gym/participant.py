@@ -37,7 +37,7 @@ from quiesce.fsm.ports.outcome import (
 from quiesce.fsm.ports.participant import Attempt, Facts, Participant, Pause, Restore
 from quiesce.fsm.ports.store import Fence, FileEntry, SavedPart
 from quiesce.fsm.tables import hold
-from quiesce.participants.data_plane.participant import CAPTURE_ROW, INSPECTED
+from quiesce.participants.data_plane.participant import CAPTURE_ROW
 from quiesce.participants.gym.client import topology
 from quiesce.participants.gym.client.actor import GymCoordinator
 from quiesce.participants.gym.client.attendance import Occasion
@@ -51,11 +51,9 @@ from quiesce.participants.gym.client.ray_handle import as_local_actor
 from quiesce.participants.gym.protocol import merge, placement, weights, wire
 from quiesce.participants.gym.protocol.offload import offload_if_long
 from quiesce.participants.gym.protocol.recovery import Outlook, Recall
-from quiesce.participants.gym.saved import agents, policies, programs, resources
-from quiesce.participants.gym.saved.chunked_records import Read
 from quiesce.participants.gym.shutdowns import ServerShutdowns
 from quiesce.participants.gym.versions import VersionHistory, WeightsLog, has_log_tail
-from quiesce.storage.parts.part import carry_files, has_records
+from quiesce.storage.parts.part import carry_files
 
 log = logger("quiesce.gym")
 T = TypeVar("T")
@@ -68,13 +66,6 @@ SHORT_ROUND_S = 0.2  # a precopy round that is this short is not repeated
 CLOSED = frozenset({hold.CLOSING, hold.HELD, hold.COMMITTED})
 QUIET = frozenset({hold.HELD, hold.COMMITTED})
 FENCED = frozenset({hold.FENCING, hold.FENCED, hold.STAGED})
-
-# For each kind of server: the file that marks a part as ours, and the function that checks it.
-_PART_READERS: Mapping[str, tuple[str, Callable[[Read], tuple[Any, wire.Report]]]] = {
-    "agent": ("journals", agents.read_part),
-    "policy": ("ledger", partial(policies.read_part, new_call=policies.FinishedCall)),
-    "resource": ("sessions", resources.read_part),
-}
 
 
 class Gym(Participant):
@@ -863,7 +854,9 @@ def _summarize_part(saved: SavedPart) -> Mapping[str, Any]:
     "finished" (the server of each result) and "sessions" (a count). Raises `SnapshotRejected` for
     files that their server would refuse.
     """
-    reports = _reports(saved)
+    from quiesce.participants.gym.saved.reports import read_reports  # A job does not need it.
+
+    reports = read_reports(saved)
     rows = merge.rows(reports, {})
     rollouts = {
         name: {
@@ -883,26 +876,3 @@ def _summarize_part(saved: SavedPart) -> Mapping[str, Any]:
         "_reports": reports,
         "_needs": {CAPTURE_ROW: {row: name for name in rollouts for row in rows.get(name, ())}},
     }
-
-
-def _reports(saved: SavedPart) -> dict[str, wire.Report]:
-    """Validate each server's snapshot files, and return a report of their contents by name."""
-    reports: dict[str, wire.Report] = {}
-    for kind, server in dict.fromkeys(
-        placement.split_path(file.path)[:2] for file in saved.files()
-    ):
-        place = f"{kind}/{server}"
-        records, read_and_check = _PART_READERS.get(kind, ("", None))
-        if kind == "agent" and has_records(saved, f"{place}/{programs.SAVE_POINTS}"):
-            read_and_check = programs.read_part
-        if read_and_check is not None and has_records(saved, f"{place}/{records}"):
-            try:
-                _, reports[server] = read_and_check(partial(_read, saved, place))
-            except ValueError as error:
-                raise SnapshotRejected(INSPECTED, f"gym/{place}", str(error)) from error
-    return reports
-
-
-def _read(saved: SavedPart, place: str, records: str) -> Any:
-    """Return the records of the snapshot file named `records`, in the server folder `place`."""
-    return saved.records(f"{place}/{records}")

@@ -46,7 +46,8 @@ from quiesce._servers.terminal.harbor_tasks import (
     digest_of,
     is_build_folder,
 )
-from quiesce._servers.terminal.images import SandboxKind, task_sandbox
+from quiesce._servers.terminal.images import task_sandbox
+from quiesce._servers.terminal.options import SandboxKind
 from quiesce._servers.terminal.session import log
 from quiesce.fsm.ports.daemons import to_daemon
 from quiesce.local import LocalJob, play

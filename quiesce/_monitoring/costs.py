@@ -5,9 +5,11 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import json
+import sys
 from collections.abc import Callable, Iterable
 from functools import partial
 from pathlib import Path
+from typing import TYPE_CHECKING
 
 from attrs import field, frozen, validators
 
@@ -21,8 +23,10 @@ from quiesce.participants.controller.controller import RlController
 from quiesce.participants.controller.costs import RESTORE, CostRecord, Costs
 from quiesce.participants.controller.participant import Controller
 from quiesce.participants.controller.recoveries import Waiting
-from quiesce.participants.local.participant import LocalRollouts
 from quiesce.storage.disk import durable
+
+if TYPE_CHECKING:
+    from quiesce.participants.local.participant import LocalRollouts
 
 log = logger("quiesce")
 
@@ -40,6 +44,15 @@ class LocalProgress:
     unsaved_calls: int = field(default=0, validator=[validators.ge(0), validators.lt(2**63)])
 
 
+def _local_rollouts(participants: Iterable[Participant]) -> list[LocalRollouts]:
+    """Return the participants that are `LocalRollouts`, without loading that class for nothing."""
+    if "quiesce.participants.local.participant" not in sys.modules:
+        return []
+    from quiesce.participants.local.participant import LocalRollouts
+
+    return [each for each in participants if isinstance(each, LocalRollouts)]
+
+
 class CostTracker:
     """Counts the time and work that one engine's job loses to pauses and failures.
 
@@ -52,7 +65,7 @@ class CostTracker:
         states = (each.rl for each in participants if isinstance(each, Controller))
         self._controller = next((rl for rl in states if isinstance(rl, RlController)), None)
         self.costs = Costs() if self._controller is None else self._controller.costs
-        self._local = [each for each in participants if isinstance(each, LocalRollouts)]
+        self._local = _local_rollouts(participants)
         for local in self._local:
             local.lost_calls.on_redone = partial(self.costs.redone, tokens=0)
             local.lost_calls.on_start_over = self._count_local_start_over

@@ -10,7 +10,6 @@ from attrs import frozen
 from quiesce.fsm.ports.outcome import Saved
 from quiesce.participants.gym.protocol.forecast import FACT, GO_BACK, REPEAT_EFFECTS, RUN_AGAIN
 from quiesce.participants.gym.protocol.wire import describe_reason
-from quiesce.participants.local.participant import LocalRollouts
 
 CONTINUE = "would_continue"
 START_OVER = "would_start_over"
@@ -42,7 +41,7 @@ class Forecast:
     @classmethod
     def of(cls, saved: Saved) -> Forecast:
         gym = saved.facts.get("gym", {})
-        local = saved.facts.get(LocalRollouts.name, {})
+        local = saved.facts.get("local_rollouts", {})
         continuing = gym.get("continuations", 0)
         reasons = []
         for outcome, kinds in gym.get(FACT, {}).items():

@@ -11,8 +11,8 @@ import msgspec
 from attrs import asdict, evolve, field, frozen
 
 from quiesce._replay.thread_clock import ClockKind
-from quiesce._servers.terminal.client import SERVICE as TERMINAL
-from quiesce._servers.terminal.images import SandboxKind
+from quiesce._servers.terminal.options import SERVICE as TERMINAL
+from quiesce._servers.terminal.options import SandboxKind
 from quiesce.batch.provenance import code_digest
 from quiesce.fsm.ports.logs import logger
 from quiesce.fsm.ports.secrets import redacted_url

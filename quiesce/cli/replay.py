@@ -111,7 +111,8 @@ def _import_agents(name: str) -> dict[Kind, Any]:
     from quiesce._sandbox.port import SandboxError
     from quiesce._servers.program.server import ProgramServer
     from quiesce._testing.replay_check.check import kinds_played_by
-    from quiesce.jobs.agents import CommandAgent, TerminalAgent, loop_of, program_options
+    from quiesce.jobs.agents import CommandAgent, TerminalAgent, loop_of
+    from quiesce.jobs.programs import program_options
     from quiesce.jobs.verifiers_agent import VerifiersAgent
 
     install_clocks()

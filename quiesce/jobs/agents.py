@@ -1,18 +1,16 @@
-"""The kinds of agent that a job can run: functions, functions with a terminal, and programs."""
+"""The kinds of agent that a job can run: functions, functions with a terminal, and programs.
+
+Every job imports this module, so the code of sandboxes is imported only where an agent needs it.
+"""
 
 from __future__ import annotations
 
 import asyncio
 import inspect
-import json
 import os
-import shlex
-import shutil
-import sys
+import re
 from collections.abc import Callable, Mapping, Sequence
-from contextlib import AbstractAsyncContextManager
 from functools import partial
-from operator import methodcaller
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -21,46 +19,28 @@ from attrs import field, frozen
 
 from quiesce._replay import executing
 from quiesce._replay.thread_clock import count_as_users
-from quiesce._sandbox import bubblewrap
-from quiesce._sandbox.port import (
-    CommandSandbox,
-    ExecRequest,
-    Exit,
-    Sandbox,
-    SandboxError,
-    sandbox_of,
-)
-from quiesce._servers.agent.server import Loop
-from quiesce._servers.program.command_line import Command, arguments_of, filled
-from quiesce._servers.program.server import SandboxReward
-from quiesce._servers.terminal.client import BlockingTerminal, Terminal, TerminalConnection
-from quiesce._servers.terminal.commands import (
-    CopyFailed,
-    Exec,
-    clean_copy_folders,
-    grading,
-    has_lost_tools,
-    script,
-)
-from quiesce._servers.terminal.harbor_tasks import FOLDER_FIELD, SEPARATE_FIELD
-from quiesce._servers.terminal.harbor_verifier import Scoring, failure, verify
-from quiesce._servers.terminal.images import SandboxKind
-from quiesce._servers.terminal.session import TerminalCall
+from quiesce._sandbox.port import CommandSandbox
+from quiesce._servers.program.command_line import Command, arguments_of
+from quiesce._servers.runs.options import Loop
+from quiesce._servers.terminal.options import SandboxKind
 from quiesce.fsm.ports.importing import import_object
-from quiesce.fsm.ports.logs import logger
 from quiesce.fsm.ports.parsing import check_choice
-from quiesce.jobs.sandboxes import SAVE_POINTS, Folder, is_folder, sandbox_for
-from quiesce.participants.gym.protocol.ends import CRASH, TIMEOUT, RunFailed, describe_timeout
+from quiesce.participants.gym.protocol.ends import TIMEOUT, RunFailed, describe_timeout
 from quiesce.storage.journal.json_values import to_builtins
 from quiesce.storage.journal.tagged_values import task_as_json
 
 if TYPE_CHECKING:
-    from quiesce._servers.program.server import Finished
+    from quiesce._servers.terminal.harbor_verifier import Scoring
 
-log = logger("quiesce.job")
+Folder = str | os.PathLike[str]
 
-NOT_STARTED = (126, 127)  # a shell's exit statuses for "cannot execute" and "not found"
-OUTPUT_CHARS = 4000  # a result keeps this many characters from the end of each output
+
+def is_folder(image: Folder | None, kind: SandboxKind | None) -> bool:
+    """Return whether `image` names a folder. Only a tag or a digest makes it a container image."""
+    if image is None or kind is not None:
+        return False
+    has_tag = isinstance(image, str) and re.fullmatch(r"[^./~].*:[^/]+", image)
+    return not has_tag or any(Path().glob(re.sub(r"(\{\w+\})+", "*", str(image))))
 
 
 @frozen
@@ -103,11 +83,13 @@ class CommandAgent:
     verifier_error_reward: float = field(default=0.0, kw_only=True)
 
     def __attrs_post_init__(self) -> None:
+        from quiesce._servers.terminal.commands import clean_copy_folders
+
         arguments_of(self.command)
         if self.sandbox is not None:
             check_choice("sandbox", self.sandbox, SandboxKind)
-        has_verifier = _plays_harbor_tasks(self) and "reward" not in self.options
-        _check_scoring(self, has_verifier=has_verifier and self.check is None)
+        has_verifier = plays_harbor_tasks(self) and "reward" not in self.options
+        _check_scoring(scoring_of(self), has_verifier=has_verifier and self.check is None)
         if clean_copy_folders(self.clean_copy) and self.check is None and not has_verifier:
             raise ValueError(
                 "clean_copy needs a `check` command, or Harbor tasks that have their own verifiers."
@@ -121,136 +103,22 @@ class CommandAgent:
             raise ValueError("Give a command either a check or options['reward'], not both.")
 
 
-def program_options(
-    agent: CommandAgent, root: Path = Path(), timeout_s: float | None = None
-) -> dict[str, Any]:
-    """Return the arguments of the `ProgramServer` that runs this agent in a job's folder."""
-    options: dict[str, Any] = {"command": agent.command, **agent.options}
-    if timeout_s is not None and options.get("max_active_s") is None:
-        options["max_active_s"] = timeout_s
-    if agent.forkable:
-        options.setdefault("keep_save_points", root / SAVE_POINTS)
-    extra = [agent.read_only] if isinstance(agent.read_only, str) else agent.read_only
-    folders = []
-    if is_folder(agent.image, agent.sandbox):
-        folders = _installations(arguments_of(agent.command)[0])
-        path = ":".join([*(f"{folder}/bin" for folder in folders), bubblewrap.ENV["PATH"]])
-        options["env"] = {"PATH": path, **options.get("env", {})}
-    if "sandbox" not in options:
-        options["sandbox"] = sandbox_for(agent.image, agent.sandbox, [*folders, *map(Path, extra)])
-    place = partial(_grading, options["sandbox"], clean_copy_folders(agent.clean_copy))
-    if agent.check is not None:
-        clean = place if agent.clean_copy else None
-        options["reward"] = _Check(agent.check, agent.check_timeout_s, clean, options["sandbox"])
-    if _plays_harbor_tasks(agent):
-        options.setdefault("reward", _Verifier(agent, options["sandbox"]))
-        options["max_active_s"] = options.get("max_active_s") or methodcaller("get", "timeout_s")
-    return options
-
-
-def _plays_harbor_tasks(agent: CommandAgent) -> bool:
+def plays_harbor_tasks(agent: CommandAgent) -> bool:
     return agent.image is None and agent.sandbox is not None
 
 
-def _scoring(agent: CommandAgent | TerminalAgent) -> Scoring:
+def scoring_of(agent: CommandAgent | TerminalAgent) -> Scoring:
+    from quiesce._servers.terminal.harbor_verifier import Scoring
+
     return Scoring(agent.reward_key, agent.verifier_error_reward)
 
 
-def _check_scoring(agent: CommandAgent | TerminalAgent, *, has_verifier: bool) -> None:
-    if _scoring(agent) != Scoring() and not has_verifier:
+def _check_scoring(scoring: Scoring, *, has_verifier: bool) -> None:
+    if not scoring.is_default and not has_verifier:
         raise ValueError(
             "reward_key and verifier_error_reward apply only to the verifiers of Harbor tasks. "
             "Leave them out."
         )
-
-
-@frozen
-class _Verifier(SandboxReward):
-    """A reward function that runs a Harbor task's verifier."""
-
-    agent: CommandAgent
-    sandbox: CommandSandbox
-
-    async def score(self, finished: Finished, name: str, env: Mapping[str, str]) -> dict[str, Any]:
-        folders = clean_copy_folders(self.agent.clean_copy)
-        sandbox = sandbox_of(self.sandbox, finished.task)
-        verified = await verify(sandbox, name, finished.task, folders, env)
-        return _scoring(self.agent).scored(verified)
-
-    def after_crash(self, task: Mapping[str, Any], why: str, /) -> dict[str, Any]:
-        return _scoring(self.agent).scored(failure(task, why))
-
-
-def _grading(
-    sandbox: CommandSandbox,
-    clean_copy: Sequence[str],
-    finished: Finished,
-    name: str,
-    env: Mapping[str, str],
-) -> AbstractAsyncContextManager[Exec]:
-    sandbox = sandbox_of(sandbox, finished.task)
-    return grading(sandbox, name, finished.task, clean_copy, env)
-
-
-def _installations(program: str) -> list[Path]:
-    """Return the prefixes in which the program, and the Python of this job, are installed."""
-    found = shutil.which(program) if os.path.isabs(program) or "/" not in program else None
-    executables = [Path(found), Path(found).resolve()] if found else []
-    prefixes = [path.parent.parent for path in executables if path.parent.name == "bin"]
-    prefixes += [Path(sys.prefix), Path(sys.base_prefix)]
-    # ~/bin and ~/.local/bin are not installations, and what lies beside them is private.
-    private = (Path("/"), Path.home(), Path.home() / ".local")
-    shown = [path for path in prefixes if path not in private and not path.is_relative_to("/usr")]
-    return list(dict.fromkeys(shown))
-
-
-@frozen
-class _Check(SandboxReward):
-    """A reward function that runs a shell command in the sandbox, and gives 1 if it succeeds."""
-
-    command: str
-    timeout_s: float
-    clean_copy: (
-        Callable[[Finished, str, Mapping[str, str]], AbstractAsyncContextManager[Exec]] | None
-    )
-    sandbox: Sandbox
-
-    async def _run(self, finished: Finished, name: str, env: Mapping[str, str], line: str) -> Exit:
-        if self.clean_copy is None:
-            return await finished.run(["timeout", "-k", "5", str(self.timeout_s), "sh", "-c", line])
-        try:
-            async with self.clean_copy(finished, name, env) as run:
-                ended = await run(ExecRequest(script(line), timeout_s=self.timeout_s))
-        except CopyFailed as error:
-            return Exit(NOT_STARTED[0], str(error))
-        return Exit(ended.code, (ended.stdout + ended.stderr).decode(errors="replace"))
-
-    async def score(self, finished: Finished, name: str, env: Mapping[str, str]) -> dict[str, Any]:
-        """Run the check command in the agent's sandbox, and return the reward and both outputs."""
-        line = filled(self.command, finished.task, quote=shlex.quote)
-        try:
-            check = await self._run(finished, name, env, line)
-        except SandboxError as error:
-            sandbox = sandbox_of(self.sandbox, finished.task)
-            if not (
-                isinstance(sandbox, CommandSandbox)
-                and await has_lost_tools(sandbox, name, finished.task, env)
-            ):
-                raise
-            check = Exit(NOT_STARTED[1], str(error))
-        if check.code in NOT_STARTED:
-            # The agent may have deleted the tests, so this is not an outage.
-            log.warning(
-                "The `check` command could not start, so the reward is 0: %.500s",
-                check.output.strip(),
-            )
-        return {
-            "reward": float(check.code == 0),
-            "code": finished.code,
-            "output": finished.output[-OUTPUT_CHARS:],
-            "check_code": check.code,
-            "check_output": check.output[-OUTPUT_CHARS:],
-        }
 
 
 @frozen
@@ -286,8 +154,10 @@ class TerminalAgent:
     verifier_error_reward: float = field(default=0.0, kw_only=True)
 
     def __attrs_post_init__(self) -> None:
+        from quiesce._servers.terminal.commands import clean_copy_folders
+
         clean_copy_folders(self.clean_copy)
-        _scoring(self)
+        scoring_of(self)
         if not isinstance(self.function, str):
             _terminal_function(self.function)
         if isinstance(self.sandbox, CommandSandbox):
@@ -312,7 +182,18 @@ def _terminal_function(named: Callable[..., Any] | str) -> Callable[..., Any]:
 
 def _terminal_loop(agent: TerminalAgent, timeout_s: float | None) -> Loop:
     """Return the loop that runs a terminal agent, and then its task's verifier if there is one."""
-    function, clean_copy = _terminal_function(agent.function), clean_copy_folders(agent.clean_copy)
+    from quiesce._servers.terminal.client import (
+        BlockingTerminal,
+        Terminal,
+        TerminalConnection,
+        run_verifier,
+    )
+    from quiesce._servers.terminal.commands import clean_copy_folders
+    from quiesce._servers.terminal.harbor_tasks import FOLDER_FIELD, SEPARATE_FIELD
+
+    function = _terminal_function(agent.function)
+    clean_copy = clean_copy_folders(agent.clean_copy)
+    scoring = scoring_of(agent)
 
     async def play(task: dict[str, Any], http: httpx.AsyncClient) -> Any:
         harbor = dict(task) if FOLDER_FIELD in task else {}
@@ -321,7 +202,7 @@ def _terminal_loop(agent: TerminalAgent, timeout_s: float | None) -> Loop:
                 "The agent's clean_copy applies only to a Harbor task's verifier, and this task "
                 "has no verifier. Pass clean_copy to terminal.exec instead."
             )
-        _check_scoring(agent, has_verifier=bool(harbor))
+        _check_scoring(scoring, has_verifier=bool(harbor))
         if SEPARATE_FIELD in harbor and (agent.image or isinstance(agent.sandbox, CommandSandbox)):
             raise ValueError(
                 f"The task {harbor['name']} has a separate verifier, which needs the task's own "
@@ -337,27 +218,15 @@ def _terminal_loop(agent: TerminalAgent, timeout_s: float | None) -> Loop:
         if not isinstance(result, Mapping):
             result = {} if result is None else {"answer": result}
         if harbor:
-            verified = await _verified(connection, harbor, clean_copy)
+            verified = await run_verifier(connection, harbor, clean_copy)
             result = {name: value for name, value in result.items() if name != "reward"}
-            result |= _scoring(agent).scored(verified)
+            result |= scoring.scored(verified)
         elif limit.expired():
             raise RunFailed(TIMEOUT, describe_timeout(timeout_s))
         ending = {"limit": "max_active_s"} if limit.expired() else {}
         return {**result, **ending, "sandbox_restores": connection.restores}
 
     return loop_of(play)
-
-
-async def _verified(
-    connection: TerminalConnection, task: Mapping[str, Any], clean_copy: tuple[str, ...]
-) -> Mapping[str, Any]:
-    """Run a Harbor task's verifier. If it destroys the sandbox, it has failed like any other."""
-    try:
-        return dict(json.loads((await connection.send(TerminalCall(None, clean_copy))).stdout))
-    except RunFailed as failed:
-        if failed.error.kind != CRASH:
-            raise
-        return failure(task, str(failed))
 
 
 Agent = Callable[..., Any] | str | CommandAgent | TerminalAgent

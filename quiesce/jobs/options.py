@@ -2,19 +2,18 @@
 
 from __future__ import annotations
 
+import importlib
 import inspect
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from pathlib import Path
 from typing import Any, TypedDict
 
 from quiesce._servers.policy.model_servers import Known, PauseRoutes
-from quiesce._servers.policy.server import Tokens
-from quiesce._servers.policy.tokens.generation import TokenMode
-from quiesce._servers.runs.server import Mode
+from quiesce._servers.policy.options import TokenMode, Tokens
+from quiesce._servers.runs.options import Mode
 from quiesce.fsm.ports.config import Drain, Duration, ReleaseAt, Straggler
 from quiesce.fsm.ports.parsing import suggestion
-from quiesce.participants.gym.protocol.wire import Isolation
-from quiesce.participants.gym.saved.programs import ResumeMethod
+from quiesce.participants.gym.protocol.wire import Isolation, ResumeMethod
 
 
 class ConfigOptions(TypedDict, total=False):
@@ -87,12 +86,36 @@ class AgentOptions(TypedDict, total=False):
     scratch: Path | str | None
 
 
-def check_keys(name: str, options: Mapping[str, object], server: type, *others: str) -> None:
-    """Raise ValueError for a key that is neither an argument of `server` nor one of `others`."""
-    known = [*inspect.signature(server).parameters, *others]
+# For each server: its module, and arguments that can be accepted without importing that.
+_SERVERS: Mapping[str, tuple[str, Collection[str]]] = {
+    "PolicyServer": ("quiesce._servers.policy.server", PolicyOptions.__optional_keys__),
+    "AgentServer": (
+        "quiesce._servers.agent.server",
+        {
+            "mode",
+            "isolation",
+            "sources",
+            "write_ahead",
+            "record_requests",
+            "keep_replies",
+            "replay_effects",
+            "allow_uncaptured",
+        },
+    ),
+    "ProgramServer": ("quiesce._servers.program.server", ()),
+}
+
+
+def check_keys(name: str, options: Mapping[str, object], server: str, *others: str) -> None:
+    """Raise ValueError for a key that is neither an argument of the named class nor in `others`."""
+    module, usual = _SERVERS[server]
+    if set(options) <= {*usual, *others}:
+        return
+    arguments = inspect.signature(getattr(importlib.import_module(module), server)).parameters
+    known = [*arguments, *others]
     for key in options:
         if key not in known:
             raise ValueError(
                 f"{name} has the unknown key {key!r}{suggestion(key, known)}. Its keys are "
-                f"arguments of {server.__name__}."
+                f"arguments of {server}."
             )

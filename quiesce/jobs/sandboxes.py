@@ -12,18 +12,11 @@ from quiesce._sandbox.overlay import OverlaySandbox
 from quiesce._sandbox.port import CommandSandbox
 from quiesce._servers.program.command_line import filled
 from quiesce._servers.terminal.fallback import gvisor_or_container
-from quiesce._servers.terminal.images import SANDBOXES, SandboxKind, task_sandbox
+from quiesce._servers.terminal.images import SANDBOXES, task_sandbox
+from quiesce._servers.terminal.options import SandboxKind
+from quiesce.jobs.agents import Folder, is_folder
 
-Folder = str | os.PathLike[str]
 SAVE_POINTS = "save_points"  # in a job's folder: the sandbox states that are retained for forks
-
-
-def is_folder(image: Folder | None, kind: SandboxKind | None) -> bool:
-    """Return whether `image` names a folder. Only a tag or a digest makes it a container image."""
-    if image is None or kind is not None:
-        return False
-    has_tag = isinstance(image, str) and re.fullmatch(r"[^./~].*:[^/]+", image)
-    return not has_tag or any(Path().glob(re.sub(r"(\{\w+\})+", "*", str(image))))
 
 
 def sandbox_for(

@@ -10,6 +10,7 @@ from __future__ import annotations
 import contextlib
 import ctypes
 import gc
+import importlib
 import os
 import pickle
 import select
@@ -28,7 +29,6 @@ if __name__ == "__main__":
 from attrs import define, evolve
 
 from quiesce._replay.patches.clocks import install_clocks
-from quiesce._servers.http import header_limits  # noqa: F401  imports uvicorn once for all servers
 from quiesce._servers.serve import serve
 from quiesce.fsm.ports import strict
 from quiesce.fsm.ports.logs import logger
@@ -53,6 +53,16 @@ MAX_BACKOFF_S = 10.0
 GC_THRESHOLDS = (7_000, 2, 2)
 # A parsed reply has three lists or dicts for each token, and leaves no cycles.
 POLICY_GC_THRESHOLDS = (50_000, 2, 2)
+# These are imported once, before the forks. A module that an agent server imported later would also
+# bind the patched clocks.
+SERVER_MODULES = (
+    "quiesce._servers.agent.server",
+    "quiesce._servers.http.header_limits",  # with uvicorn
+    "quiesce._servers.policy.server",
+    "quiesce._servers.resource.server",
+    "quiesce.jobs.workers.watched_tool",
+)
+SANDBOX_MODULES = ("quiesce._servers.terminal.server", "quiesce.jobs.programs")
 
 
 @define
@@ -259,6 +269,9 @@ def main() -> None:
             message += piece
         if size and len(message) == size:
             sys.path[:], sys.argv[:], specs, context, interpreter = pickle.loads(message)
+            uses_sandboxes = any(spec.uses_sandboxes for spec in specs)
+            for module in SERVER_MODULES + (SANDBOX_MODULES if uses_sandboxes else ()):
+                importlib.import_module(module)
             # Each server would otherwise do this in its first restore and its first pause.
             strict.prepare(*wire.OPERATIONS.values(), wire.WireReport, wire.Capabilities)
             gc_control.freeze()

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import hashlib
 import itertools
 import json
 import math
@@ -107,3 +108,8 @@ def _reject_duplicate_keys(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
             plain(f"a JSON object has the same key twice: {', '.join(repeated[:MAX_NAMED])}")
         )
     return result
+
+
+def digest_of(value: Any) -> str:
+    """Return the SHA-256 of a JSON value. Raises ValueError or TypeError for other values."""
+    return hashlib.sha256(canonical(value)).hexdigest()

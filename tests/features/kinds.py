@@ -6,7 +6,8 @@ from functools import partial
 
 from quiesce import Job, Tool
 from quiesce.gym import ProgramServer
-from quiesce.jobs.agents import loop_of, program_options
+from quiesce.jobs.agents import loop_of
+from quiesce.jobs.programs import program_options
 from quiesce.local import LocalJob, play
 from quiesce.rollouts import read
 from tests.features import agents

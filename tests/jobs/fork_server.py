@@ -27,6 +27,7 @@ REPOSITORY = str(Path(__file__).parents[2])
 SUPERVISOR = "quiesce.jobs.supervisor"
 PRELOADED = (
     SUPERVISOR,
+    "quiesce._query.search",
     "quiesce.batch.run",
     "quiesce.cli.check_tasks",
     "quiesce.jobs.blocking",
@@ -179,7 +180,9 @@ def _preload():
     gc.disable()
     for module in PRELOADED:
         import_module(module)
-    del sys.modules[SUPERVISOR]  # It will run as __main__.
+    supervisor = sys.modules.pop(SUPERVISOR)  # It will run as __main__.
+    for module in (*supervisor.SERVER_MODULES, *supervisor.SANDBOX_MODULES):
+        import_module(module)
     strict.prepare(*wire.OPERATIONS.values(), wire.WireReport, wire.Capabilities)
     gc_control.freeze()
     gc.enable()

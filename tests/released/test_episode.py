@@ -6,9 +6,9 @@
 import json
 
 from quiesce._servers.agent.external import EpisodeRequest, ExternalEpisode
-from quiesce._servers.runs.rollout_states import digest_of
 from quiesce.participants.gym.protocol import wire
 from quiesce.participants.gym.saved.agents import SavedRun
+from quiesce.storage.format.jsontext import digest_of
 from quiesce.storage.journal.journal import Journal
 from quiesce.storage.journal.records import decode_journal
 from tests.gym_protocol import reply_of

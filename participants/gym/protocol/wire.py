@@ -79,6 +79,7 @@ NONFINITE_LOGPROB = -9999.0  # in a row, in place of a logprob that is not a fin
 KINDS = ("policy", "agent", "resource")
 Kind = Literal["policy", "agent", "resource"]
 Isolation = Literal["per_session", "shared"]
+ResumeMethod = Literal["replay", "handoff", "memory"]
 # The only definition of the order in which servers are stopped and reopened. Callers stop first
 # (S5).
 STOP_ORDER: tuple[Kind, ...] = ("policy", "agent", "resource")

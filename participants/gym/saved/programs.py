@@ -11,12 +11,13 @@ import base64
 import hashlib
 from collections import defaultdict
 from collections.abc import Callable, Iterator
-from typing import Any, Literal
+from typing import Any
 
 from attrs import frozen
 
 from quiesce.fsm.ports import strict
 from quiesce.participants.gym.protocol import wire
+from quiesce.participants.gym.protocol.wire import ResumeMethod
 from quiesce.participants.gym.saved import agents
 from quiesce.participants.gym.saved.agents import RetainedResult, SavedRun
 from quiesce.participants.gym.saved.chunked_records import Read
@@ -26,7 +27,6 @@ SAVE_POINTS = "save_points"
 CONTENTS = "contents"
 EXTERNAL = "external"
 
-ResumeMethod = Literal["replay", "handoff", "memory"]
 
 StoreFile = Callable[[str, bytes], str]  # takes a rollout's id and a file, and returns its SHA-256
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import math
-from collections.abc import Awaitable, Callable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from contextvars import copy_context
 from copy import deepcopy
 from functools import partial
@@ -56,6 +56,7 @@ from quiesce._servers.http.asgi import (
 )
 from quiesce._servers.runs import outages, suspects
 from quiesce._servers.runs.journal_log import JournalLog
+from quiesce._servers.runs.options import Loop, Mode
 from quiesce._servers.runs.rollout_states import (
     RESOURCE,
     STATELESS,
@@ -66,7 +67,7 @@ from quiesce._servers.runs.rollout_states import (
     build_run_reply,
 )
 from quiesce._servers.runs.saved import AgentPart
-from quiesce._servers.runs.server import NO_RUN_TOKEN, Mode, RunServer, RunSettings
+from quiesce._servers.runs.server import NO_RUN_TOKEN, RunServer, RunSettings
 from quiesce._servers.runs.service_router import ServiceRouter
 from quiesce._servers.runs.write_ahead import WriteAhead
 from quiesce.fsm.ports.logs import logger
@@ -94,8 +95,6 @@ log = logger("quiesce.gym.agent")
 raised_log = logger("quiesce.gym.agent.raised")  # `quiesce run` shows tracebacks in its place.
 
 RESTART_AFTER_S = 1.0  # The trainer has to learn first which groups start over.
-
-Loop = Callable[[dict[str, Any], httpx.AsyncClient], Awaitable[Any]]
 
 
 @frozen(kw_only=True, repr=False)

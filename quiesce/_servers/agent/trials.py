@@ -20,10 +20,11 @@ from quiesce._servers.agent.activity import (
 )
 from quiesce._servers.agent.runs import LoopRun
 from quiesce._servers.agent.watchdog import Watchdog, history_of
-from quiesce._servers.runs.rollout_states import digest_of, journal_to_send
+from quiesce._servers.runs.rollout_states import journal_to_send
 from quiesce._servers.runs.service_router import ServiceRouter
 from quiesce.participants.gym.protocol import wire
 from quiesce.participants.gym.saved.agents import RetainedResult, SavedRun
+from quiesce.storage.format.jsontext import digest_of
 from quiesce.storage.journal.journal import other_models
 from quiesce.storage.journal.json_values import json_of, mapping
 

@@ -16,7 +16,7 @@ from quiesce._servers.http.asgi import App
 from quiesce._servers.nemo.inventory import Keyed, StateInventory
 from quiesce._servers.nemo.pickling import pickled, unpickled
 from quiesce._servers.resource.codec_queue import is_async
-from quiesce._servers.resource.sessions import SessionCodec
+from quiesce._servers.resource.options import SessionCodec
 from quiesce.participants.gym.protocol import wire
 
 SESSION_ID = "session_id"  # nemo_gym.server_utils.SESSION_ID_KEY

@@ -30,8 +30,8 @@ from quiesce._servers.nemo.sessions import (
 )
 from quiesce._servers.policy.server import PolicyServer
 from quiesce._servers.policy.sink import HttpSink
+from quiesce._servers.resource.options import SessionCodec
 from quiesce._servers.resource.server import ResourceServer
-from quiesce._servers.resource.sessions import SessionCodec
 from quiesce.fsm.ports.logs import logger
 from quiesce.fsm.ports.secrets import (
     RUN_TOKEN,

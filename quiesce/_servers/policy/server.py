@@ -16,7 +16,7 @@ from collections.abc import (
 )
 from functools import partial
 from pathlib import Path
-from typing import Any, Literal
+from typing import Any
 from urllib.parse import quote
 
 import httpx
@@ -57,6 +57,7 @@ from quiesce._servers.policy.model_servers import (
     routes_of,
 )
 from quiesce._servers.policy.model_time import TIMER, ModelTime, uncharged
+from quiesce._servers.policy.options import TokenMode, Tokens
 from quiesce._servers.policy.prompt_ids import PromptParser
 from quiesce._servers.policy.replicas import ModelReplicas
 from quiesce._servers.policy.reply_stream import ReplyStream
@@ -66,7 +67,6 @@ from quiesce._servers.policy.tokens.generation import (
     NOT_SERVED,
     CallAttempt,
     TokenGenerator,
-    TokenMode,
     TokenReply,
 )
 from quiesce._servers.policy.trial_lease import TrialLease
@@ -96,7 +96,6 @@ from quiesce.storage.journal.trained_models import (
 
 log = logger("quiesce.gym.policy")
 
-Tokens = Literal["wanted", "required", "given"]
 LONG_REQUEST_BYTES = 8 * limits.MIB  # Parsing this much takes a few ms; more goes to a thread.
 
 

@@ -22,7 +22,7 @@ from quiesce._servers.runs.calls import CallSender, Outcome
 from quiesce._servers.runs.outages import describe_failure, is_unsupported
 from quiesce._servers.runs.rollout_states import GATE
 from quiesce.fsm.running.timing import now_s
-from quiesce.participants.gym.saved.programs import ResumeMethod
+from quiesce.participants.gym.protocol.wire import ResumeMethod
 from quiesce.storage.journal.journal import Entry, ReplayMismatch
 from quiesce.storage.journal.model_apis.requests import Request
 from quiesce.storage.journal.reply import Reply

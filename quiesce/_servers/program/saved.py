@@ -18,6 +18,7 @@ from quiesce._servers.runs.rollout_states import RolloutState, ServerRun
 from quiesce.fsm.ports import strict
 from quiesce.participants.gym.protocol import wire
 from quiesce.participants.gym.protocol.deltas import TrackedDict
+from quiesce.participants.gym.protocol.wire import ResumeMethod
 from quiesce.participants.gym.saved.agents import RetainedResult, SavedRun
 from quiesce.participants.gym.saved.chunked_records import Read
 from quiesce.participants.gym.saved.programs import (
@@ -26,7 +27,6 @@ from quiesce.participants.gym.saved.programs import (
     SAVE_POINTS,
     ContentLine,
     Fallback,
-    ResumeMethod,
     SavePointLine,
     StoredSavePoint,
     StoredTurnFiles,

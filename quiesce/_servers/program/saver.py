@@ -27,7 +27,7 @@ from quiesce._servers.program.runs import ProgramRun
 from quiesce._servers.program.saved import SavePoint
 from quiesce._servers.runs.service_router import ServiceRouter
 from quiesce.fsm.ports.daemons import to_daemon
-from quiesce.participants.gym.saved.programs import ResumeMethod
+from quiesce.participants.gym.protocol.wire import ResumeMethod
 from quiesce.storage.journal.json_values import as_json
 from quiesce.storage.journal.model_apis import replies
 from quiesce.storage.journal.model_apis.requests import Request

@@ -81,9 +81,9 @@ from quiesce.participants.gym.protocol.ends import (
     RunFailed,
 )
 from quiesce.participants.gym.protocol.weights import pause_id
+from quiesce.participants.gym.protocol.wire import ResumeMethod
 from quiesce.participants.gym.saved.agents import RetainedResult, SavedRun
 from quiesce.participants.gym.saved.chunked_records import Read
-from quiesce.participants.gym.saved.programs import ResumeMethod
 from quiesce.storage.disk.paths import resolve_user_path
 from quiesce.storage.folder.location import root_path
 from quiesce.storage.journal.credentials import add_known_keys

@@ -10,7 +10,7 @@ from quiesce._servers.hold.codec_stalls import CodecStalls
 from quiesce._servers.http.asgi import App
 from quiesce._servers.resource import mcp_questions
 from quiesce._servers.resource.mcp import rejecting_server_requests
-from quiesce._servers.resource.sessions import Mode, SessionCodec
+from quiesce._servers.resource.options import Mode, SessionCodec
 from quiesce._servers.resource.websockets import WebSocketBridge
 from quiesce.storage.journal import websocket_calls
 

@@ -54,6 +54,7 @@ from quiesce._servers.resource.calls import (
 )
 from quiesce._servers.resource.codec_queue import CodecQueue, is_async
 from quiesce._servers.resource.mcp import is_handshake
+from quiesce._servers.resource.options import Mode, SessionCodec
 from quiesce._servers.resource.overlap import CallGroup
 from quiesce._servers.resource.protocol_state import ProtocolState
 from quiesce._servers.resource.rebuilds import Rebuilds
@@ -64,9 +65,7 @@ from quiesce._servers.resource.request_log import (
 )
 from quiesce._servers.resource.sessions import (
     CodecAdapter,
-    Mode,
     ResourceSession,
-    SessionCodec,
     chained,
     rewind,
     with_chain,

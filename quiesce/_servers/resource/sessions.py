@@ -11,7 +11,7 @@ import math
 from collections import OrderedDict
 from collections.abc import Iterator, Mapping
 from functools import partial
-from typing import Any, Literal, Protocol
+from typing import Any
 
 import msgspec
 from attrs import define, evolve, field, frozen
@@ -24,6 +24,7 @@ from quiesce._servers.hold.part import (
     trusted_json_line,
 )
 from quiesce._servers.resource.codec_queue import CodecQueue
+from quiesce._servers.resource.options import Mode, SessionCodec
 from quiesce._servers.resource.overlap import CallGroup
 from quiesce._servers.resource.request_log import RequestLog
 from quiesce.fsm.ports import strict
@@ -54,33 +55,9 @@ EXPORT_SHARE = 0.02  # of a server's time, for exports that no save has asked fo
 EXPORT_BURST_S = 0.05  # how much of that time can be saved up
 _REWINDS = itertools.count(1)
 
-Mode = Literal["export", "replay", "stateless", "restart_only"]
 
 CHAIN_LETTERS = 16
 _VOLATILE_HEADERS = frozenset({"date", "content-length", recovery.CHAIN})
-
-
-class SessionCodec(Protocol):
-    """Exports and imports an environment's sessions for a `ResourceServer`.
-
-    Its methods are called between the requests of a rollout. The app finds a request's session by
-    the header `x-quiesce-rollout`. A session must change only through requests, because one that
-    has had none since its last export is not exported again.
-
-    Any method may be `async def`. Sessions are then exported side by side, after their requests.
-    """
-
-    def export_session(self, rollout_id: str) -> Any:
-        """Return the session as JSON data, or None if there is nothing to save."""
-
-    def import_session(self, rollout_id: str, state: Any) -> Any:
-        """Install an exported session, replacing any that this rollout has."""
-
-    def drop_session(self, rollout_id: str) -> Any:
-        """Delete the session, if there is one.
-
-        It is also called before a session begins, because files may hold leftover state.
-        """
 
 
 @frozen

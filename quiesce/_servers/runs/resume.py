@@ -5,10 +5,11 @@ from __future__ import annotations
 import json
 from collections.abc import Iterable
 
-from quiesce._servers.runs.rollout_states import RolloutState, ServerRun, digest_of
+from quiesce._servers.runs.rollout_states import RolloutState, ServerRun
 from quiesce.fsm.ports.outcome import Refused
 from quiesce.participants.gym.protocol import ends, wire
 from quiesce.participants.gym.saved.agents import RetainedResult, SavedRun, read_runs
+from quiesce.storage.format.jsontext import digest_of
 from quiesce.storage.journal.journal import STEP, Journal, rewound
 from quiesce.storage.journal.json_values import mapping
 from quiesce.storage.journal.records import decode_journal

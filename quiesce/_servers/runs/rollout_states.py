@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import hashlib
 import json
 from collections.abc import Callable
 from functools import partial
@@ -16,7 +15,7 @@ from quiesce.fsm.ports.outcome import BadValue, Refused
 from quiesce.participants.gym.protocol import wire
 from quiesce.participants.gym.protocol.ends import BAD_RESULT, RunError
 from quiesce.participants.gym.saved.agents import RetainedResult, SavedRun
-from quiesce.storage.format.jsontext import canonical
+from quiesce.storage.format.jsontext import canonical, digest_of
 from quiesce.storage.journal.journal import Journal, Record, other_models
 from quiesce.storage.journal.records import encode_journal
 from quiesce.storage.journal.resume import ResumePlan
@@ -165,11 +164,6 @@ class ServerRun:
 
 
 RolloutState = ServerRun | SavedRun | RetainedResult
-
-
-def digest_of(value: Any) -> str:
-    """Return the SHA-256 of a JSON value. Raises ValueError or TypeError for other values."""
-    return hashlib.sha256(canonical(value)).hexdigest()
 
 
 def build_run_reply(run: ServerRun, result: Any, failure: RunError | None) -> wire.RunReply:

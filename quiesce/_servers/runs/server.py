@@ -7,7 +7,7 @@ import json
 from abc import abstractmethod
 from collections import OrderedDict
 from collections.abc import Callable, Coroutine, Iterator, Mapping, Sequence
-from typing import Any, Generic, Literal, TypeVar
+from typing import Any, Generic, TypeVar
 from weakref import WeakValueDictionary
 
 import httpx
@@ -33,6 +33,7 @@ from quiesce._servers.http.asgi import (
 )
 from quiesce._servers.runs import outages
 from quiesce._servers.runs.journal_log import JournalLog
+from quiesce._servers.runs.options import Mode
 from quiesce._servers.runs.resume import expected_state, logged_state, plan_for, recovered_state
 from quiesce._servers.runs.retries import Retries
 from quiesce._servers.runs.rollout_states import (
@@ -57,7 +58,6 @@ from quiesce.storage.journal.resume import ResumePlan
 
 log = logger("quiesce.gym.agent")
 R = TypeVar("R", bound=ServerRun)
-Mode = Literal["export", "restart_only"]
 NO_RUN_TOKEN = (
     "Only this host may start rollouts, because POST /run has no token. Give the agent server "
     "and the coordinator a run_token."

@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import base64
 import contextlib
+import json
 from collections.abc import AsyncIterator, Callable, Iterator, Mapping, Sequence
 from typing import Any
 
@@ -22,11 +23,12 @@ from quiesce._replay.context import current_run, submit_to_loop
 from quiesce._replay.run_clock import due_time_s
 from quiesce._sandbox.port import ExecRequest, ExecResult
 from quiesce._servers.terminal import commands
+from quiesce._servers.terminal.harbor_verifier import failure
+from quiesce._servers.terminal.options import SERVICE
 from quiesce._servers.terminal.session import TerminalCall
 from quiesce.participants.gym.protocol import work
-from quiesce.participants.gym.protocol.ends import SANDBOX, Outage, RunFailed
+from quiesce.participants.gym.protocol.ends import CRASH, SANDBOX, Outage, RunFailed
 
-SERVICE = "quiesce-terminal"
 # Times are sent in headers, because a replay compares bodies.
 IDLE_MS, LIMIT_MS = "x-quiesce-idle-ms", "x-quiesce-limit-ms"
 ERROR_KIND = "x-quiesce-error-kind"  # in a response that ends the rollout
@@ -309,3 +311,15 @@ def _input(data: bytes | str) -> bytes:
             "A terminal takes at most 32 MiB of input at once. Put large files in the image."
         )
     return data
+
+
+async def run_verifier(
+    connection: TerminalConnection, task: Mapping[str, Any], clean_copy: tuple[str, ...]
+) -> Mapping[str, Any]:
+    """Run a Harbor task's verifier. If it destroys the sandbox, it has failed like any other."""
+    try:
+        return dict(json.loads((await connection.send(TerminalCall(None, clean_copy))).stdout))
+    except RunFailed as failed:
+        if failed.error.kind != CRASH:
+            raise
+        return failure(task, str(failed))

@@ -230,6 +230,10 @@ class Scoring:
         if not (isinstance(value, int | float) and math.isfinite(value)):
             raise ValueError(f"verifier_error_reward must be a finite number, not {value!r}.")
 
+    @property
+    def is_default(self) -> bool:
+        return self == Scoring()
+
     def scored(self, verified: Mapping[str, Any]) -> dict[str, Any]:
         """Return the result of `verify` with its reward, or with the reason why it has none."""
         failed = {**verified, "reward": float(self.error_reward)}

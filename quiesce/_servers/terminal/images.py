@@ -13,7 +13,7 @@ from collections.abc import AsyncIterator, Callable, Mapping
 from functools import partial
 from operator import itemgetter
 from pathlib import Path
-from typing import Any, Literal
+from typing import Any
 
 from attrs import evolve
 
@@ -52,6 +52,7 @@ from quiesce._servers.terminal.harbor_tasks import (
     environment_of,
     project_of,
 )
+from quiesce._servers.terminal.options import SandboxKind
 from quiesce.fsm.ports.daemons import to_daemon
 
 LOCK_POLL_S = 0.2
@@ -63,7 +64,6 @@ class _DockerSandbox(ContainerSandbox):
         super().__init__(*arguments, engine="docker", **options)
 
 
-SandboxKind = Literal["container", "docker", "gvisor"]
 SANDBOXES: Mapping[SandboxKind, Any] = {
     "container": ContainerSandbox,
     "docker": _DockerSandbox,

@@ -44,11 +44,11 @@ from quiesce._servers.terminal.client import (
     ERROR_KIND,
     IDLE_MS,
     LIMIT_MS,
-    SERVICE,
     CommandResult,
     TerminalRequest,
     TerminalResponse,
 )
+from quiesce._servers.terminal.options import SERVICE
 from quiesce._servers.terminal.saved import (
     CommandLog,
     LoggedCommand,

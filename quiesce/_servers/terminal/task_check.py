@@ -30,7 +30,8 @@ from quiesce._servers.terminal.harbor_tasks import (
     read_tasks,
 )
 from quiesce._servers.terminal.harbor_verifier import ERROR_FIELD, Scoring
-from quiesce._servers.terminal.images import SandboxKind, task_sandbox
+from quiesce._servers.terminal.images import task_sandbox
+from quiesce._servers.terminal.options import SandboxKind
 from quiesce._servers.terminal.saved import CommandLog, SavedTerminal
 from quiesce._servers.terminal.session import CommandsLost, TerminalCall, TerminalSession
 from quiesce._servers.terminal.solutions import has_solution, run_solution

@@ -10,8 +10,8 @@ from typing import Any
 
 from attrs import evolve, field, frozen
 
-from quiesce._servers.agent.server import Loop
 from quiesce._servers.http.listening import serving
+from quiesce._servers.runs.options import Loop
 from quiesce._testing.drill.playing import drilling, model_calls
 from quiesce._testing.drill.report import Crash
 from quiesce._testing.drill.servers import CALL_HEADER

@@ -25,10 +25,11 @@ from quiesce._replay.thread_clock import Source
 from quiesce._replay.thread_jobs import ThreadJob
 from quiesce._replay.work_time import EPSILON_S, HoldTimes
 from quiesce._servers.agent.runs import LoopRun
-from quiesce._servers.agent.server import AgentServerCore, AgentSettings, Loop
+from quiesce._servers.agent.server import AgentServerCore, AgentSettings
 from quiesce._servers.agent.transport import JournalTransport
 from quiesce._servers.http.asgi import App
 from quiesce._servers.resource.request_log import is_replaying
+from quiesce._servers.runs.options import Loop
 from quiesce._servers.runs.service_router import ServiceRouter
 from quiesce._testing.differences import difference, first_difference
 from quiesce._testing.in_process import read_body, started

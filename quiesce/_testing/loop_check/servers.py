@@ -8,10 +8,11 @@ from typing import Any
 
 import httpx
 
-from quiesce._servers.agent.server import AgentServerCore, AgentSettings, Loop
+from quiesce._servers.agent.server import AgentServerCore, AgentSettings
 from quiesce._servers.http.asgi import App
 from quiesce._servers.policy.server import PolicyServerCore, PolicySettings
 from quiesce._servers.resource.server import ResourceServer
+from quiesce._servers.runs.options import Loop
 from quiesce._testing.in_process import InProcess
 from quiesce._testing.loop_check.model import numbered
 from quiesce._testing.one_rollout import TOKEN

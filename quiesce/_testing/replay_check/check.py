@@ -8,9 +8,10 @@ from typing import Any
 
 from attrs import evolve
 
-from quiesce._servers.agent.server import AgentServer, AgentSettings, Loop
+from quiesce._servers.agent.server import AgentServer, AgentSettings
 from quiesce._servers.hold.routes import ControlPlane
 from quiesce._servers.program.server import ProgramServer, ProgramSettings
+from quiesce._servers.runs.options import Loop
 from quiesce._servers.runs.server import RunServer
 from quiesce._testing.replay_check import local_rollouts, programs
 from quiesce._testing.replay_check.causes import (

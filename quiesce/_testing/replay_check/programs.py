@@ -30,7 +30,7 @@ from quiesce._testing.replay_check.verdict import (
     verdict_at,
 )
 from quiesce.participants.gym.protocol import wire
-from quiesce.participants.gym.saved.programs import ResumeMethod
+from quiesce.participants.gym.protocol.wire import ResumeMethod
 from quiesce.participants.histories.history import History
 from quiesce.storage.journal.journal import Journal, Record, ReplayMismatch
 from quiesce.storage.journal.resume import ResumePlan

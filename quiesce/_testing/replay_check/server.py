@@ -15,10 +15,10 @@ from attrs import frozen
 from quiesce._replay.context import CURRENT
 from quiesce._servers.agent.calls import OutcomeOrError, OutgoingCalls
 from quiesce._servers.agent.runs import LoopRun
-from quiesce._servers.agent.server import AgentServerCore, AgentSettings, Loop
+from quiesce._servers.agent.server import AgentServerCore, AgentSettings
 from quiesce._servers.agent.transport import JournalTransport
 from quiesce._servers.hold.gate import ServerGate
-from quiesce._servers.runs.rollout_states import digest_of
+from quiesce._servers.runs.options import Loop
 from quiesce._servers.runs.service_router import ServiceRouter
 from quiesce._testing.replay_check.containment import (
     DryJobs,
@@ -41,6 +41,7 @@ from quiesce.fsm.ports.outcome import Refused
 from quiesce.participants.gym.protocol import wire
 from quiesce.participants.gym.saved.agents import SavedRun
 from quiesce.participants.histories.history import History
+from quiesce.storage.format.jsontext import digest_of
 from quiesce.storage.journal.credentials import recorded_body, recorded_route
 from quiesce.storage.journal.journal import (
     STEP,

@@ -4,9 +4,8 @@ from __future__ import annotations
 
 import math
 
-from quiesce.jobs.agents import Agent, CommandAgent
+from quiesce.jobs.agents import Agent, CommandAgent, is_folder
 from quiesce.jobs.errors import JobError
-from quiesce.jobs.sandboxes import is_folder
 from quiesce.participants.open_files import raise_limit
 
 # These are the least that was measured, so that no job is refused that could have worked.

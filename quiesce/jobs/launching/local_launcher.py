@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import hashlib
 import os
 import pickle
 import secrets
@@ -18,16 +17,11 @@ import subprocess
 import sys
 import tempfile
 from collections.abc import AsyncIterator, Callable, Coroutine, Sequence
-from functools import lru_cache, partial
+from functools import partial
 from pathlib import Path
 from typing import Any, Self
 
-import httpx
-from attrs import frozen
-
-from quiesce._servers.http.asgi import App
 from quiesce._servers.http.listening import UNIX, serving
-from quiesce._servers.policy.sink import receiver
 from quiesce.fsm.ports.daemons import to_daemon
 from quiesce.fsm.ports.logs import logger
 from quiesce.jobs.errors import JobError
@@ -38,61 +32,18 @@ from quiesce.jobs.launching.servers import (
     ServerContext,
     ServerSpec,
     placeholder_url,
-    redirected,
     sink_factory_of,
 )
+from quiesce.jobs.launching.unix_sockets import UnixSockets
 from quiesce.jobs.workers import worker_monitor
 from quiesce.participants.data_plane.plane import CaptureSink
 from quiesce.participants.gym.client.client import GymServer
-from quiesce.participants.gym.client.connections import ConnectionPool
 from quiesce.participants.gym.client.job_coordinator import CoordinatorSettings, JobCoordinator
 
 log = logger("quiesce.job")
 
 MAX_FOLDER_CHARS = 60  # the path of a Unix socket has at most 107 bytes
 ALL_UP = b"."
-_ORIGIN = "http://server"
-
-
-@frozen
-class UnixSockets:
-    """The `ServerNetwork` of a job on one machine."""
-
-    folder: Path
-
-    def path_of(self, server: str) -> str:
-        """Return the path of the named server's Unix socket."""
-        return str(self.folder / hashlib.sha256(server.encode()).hexdigest()[:16])
-
-    def runs_here(self, server: str) -> bool:  # noqa: ARG002
-        """Return True, because the servers of a job on one machine never move."""
-        return True
-
-    def listener_of(self, server: str, app: App) -> tuple[App, str, int]:
-        """Return the arguments of `serve`: the app, "unix:PATH" as the host, and an unused port."""
-        return app, UNIX + self.path_of(server), 0
-
-    def transport_to(self, server: str) -> httpx.AsyncBaseTransport:
-        """Return a transport that sends every request to the named server's socket."""
-        return _ToSocket(self.path_of(server))
-
-
-@lru_cache(maxsize=256)
-def _socket_url(raw_path: bytes) -> httpx.URL:
-    return httpx.URL(_ORIGIN, raw_path=raw_path)
-
-
-class _ToSocket(httpx.AsyncBaseTransport):
-    def __init__(self, path: str) -> None:
-        self._inner = ConnectionPool(sockets={_ORIGIN: path})
-
-    async def handle_async_request(self, request: httpx.Request) -> httpx.Response:
-        """Send the request to the Unix socket, whichever host its URL names."""
-        url = _socket_url(request.url.raw_path)
-        return await self._inner.handle_async_request(redirected(request, url))
-
-    async def aclose(self) -> None:
-        await self._inner.aclose()
 
 
 class LocalLauncher(Launcher):
@@ -124,6 +75,8 @@ class LocalLauncher(Launcher):
                 sink_factory=sink_factory_of(sink),
             )
             if context.sink_factory is None:
+                from quiesce._servers.policy.sink import receiver
+
                 listener = serving(receiver(sink, token), 0, UNIX + sockets.path_of(TRAINER))
                 await stack.enter_async_context(listener)
             self.supervisor = SupervisorProcess(self._specs, context, self._interpreter)

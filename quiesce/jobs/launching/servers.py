@@ -2,6 +2,8 @@
 
 Nothing here knows where servers run. A launcher chooses that, and passes a `ServerNetwork`.
 Policy servers reach the model through `HostedApi`, which handles API keys.
+
+The trainer runs no server, so each builder imports its own. The supervisor has loaded them by then.
 """
 
 from __future__ import annotations
@@ -12,37 +14,27 @@ import os
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from pathlib import Path
-from typing import Any, Protocol
+from typing import TYPE_CHECKING, Any, Protocol
 
 import httpx
 from attrs import evolve, field, frozen
 
 from quiesce._replay.thread_clock import ClockKind
 from quiesce._servers.agent.activity import ActivityRecord, Findings
-from quiesce._servers.agent.server import AgentServer, AgentServerCore, AgentSettings
-from quiesce._servers.hold.codec_stalls import MAX_STALL_S
-from quiesce._servers.hold.routes import ControlPlane
 from quiesce._servers.http.asgi import App, encoded
 from quiesce._servers.policy.model_time import TIMER
-from quiesce._servers.policy.server import PolicyServer, PolicyServerCore, PolicySettings
-from quiesce._servers.policy.sink import HttpSink
-from quiesce._servers.policy.tokens import generation
-from quiesce._servers.program.server import ProgramServer, ProgramServerCore, ProgramSettings
-from quiesce._servers.resource.server import ResourceServerCore, ResourceSettings
+from quiesce._servers.policy.options import TokenMode
 from quiesce._servers.runs import call_errors, retries
-from quiesce._servers.terminal.client import SERVICE as TERMINAL
-from quiesce._servers.terminal.server import TerminalServer, TerminalSettings
+from quiesce._servers.terminal.options import SERVICE as TERMINAL
 from quiesce.fsm.ports.logs import logger
 from quiesce.fsm.ports.parsing import check_choice
 from quiesce.fsm.ports.secrets import MIN_KEY_CHARS, bearer, redacted_url
-from quiesce.jobs.agents import Agent, CommandAgent, TerminalAgent, loop_of, program_options
+from quiesce.jobs.agents import Agent, CommandAgent, TerminalAgent, loop_of
 from quiesce.jobs.launching.serializing import Serializer, loads
 from quiesce.jobs.options import check_keys
-from quiesce.jobs.sandboxes import SAVE_POINTS, sandbox_for
 from quiesce.jobs.tools import Tool, Tools, app_of, named_tools
 from quiesce.jobs.workers.proxies import OutboundTransport, note_choices
 from quiesce.jobs.workers.variables import NO_KEY, ModelAccess, dotenv_values
-from quiesce.jobs.workers.watched_tool import WatchedTool
 from quiesce.jobs.workers.worker_monitor import RESTART_WITHIN_S
 from quiesce.participants.data_plane.log_sink import LogSink
 from quiesce.participants.data_plane.plane import CaptureSink
@@ -52,6 +44,9 @@ from quiesce.participants.gym.protocol.blame import TRY_LATER, blame_for
 from quiesce.participants.gym.protocol.placement import service_of
 from quiesce.storage.journal.credentials import add_known_keys
 from quiesce.storage.journal.reply import reply_headers
+
+if TYPE_CHECKING:
+    from quiesce._servers.hold.routes import ControlPlane
 
 log = logger("quiesce.job")
 
@@ -219,6 +214,8 @@ class ServerContext:
         """Return the sink for the tokens that this policy server captures."""
         if self.sink_factory is not None:
             return self.sink_factory(server)
+        from quiesce._servers.policy.sink import HttpSink
+
         inner = self.network.transport_to(TRAINER)
         return HttpSink(f"http://{TRAINER}", self.token, timeout_s=SINK_TIMEOUT_S, inner=inner)
 
@@ -241,6 +238,7 @@ class ServerSpec:
         model_access: How the clients in that process get the model's key, if they should.
         masked_key: The model's key, to mask in results and errors.
         logs_journals: Whether it appends its journals to the job's row log (F14).
+        uses_sandboxes: Whether the supervisor should import the code of sandboxes for it.
     """
 
     kind: wire.Kind
@@ -250,6 +248,7 @@ class ServerSpec:
     model_access: ModelAccess | None = field(default=None, hash=False)
     masked_key: str | None = field(default=None, repr=False)
     logs_journals: bool = False
+    uses_sandboxes: bool = False
 
     def build(self, context: ServerContext) -> App:
         """Unpickle the server's builder, and return the ASGI app that it builds."""
@@ -320,8 +319,8 @@ def server_specs(
     for name in ("trained_models", "sampling"):
         if name in policy_options:
             raise ValueError(f"Pass {name} to the job itself, and not in policy_options.")
-    check_keys("policy_options", policy_options, PolicyServer)
-    agent_server = ProgramServer if isinstance(agent, CommandAgent) else AgentServer
+    check_keys("policy_options", policy_options, "PolicyServer")
+    agent_server = "ProgramServer" if isinstance(agent, CommandAgent) else "AgentServer"
     check_keys("agent_options", agent_options, agent_server, "call_retries")
     agent_options = _with_clock(agent, agent_options, clock)
     if trained_models:
@@ -341,7 +340,7 @@ def server_specs(
         "sampling": sampling,
         **policy_options,
     }
-    check_choice("token_mode", policy_options["token_mode"], generation.TokenMode)
+    check_choice("token_mode", policy_options["token_mode"], TokenMode)
     specs = []
     for name, url in urls.items():
         policy = _Policy(list(dict.fromkeys([url, *models])), api_key, policy_options)
@@ -371,7 +370,9 @@ def server_specs(
         irreversible.add(TERMINAL)
         builder = dumps(_Terminals(evolve(agent, function="")), "the sandbox")
         for number in range(workers):
-            specs.append(ServerSpec("resource", f"{TERMINAL}/{number}", builder))
+            specs.append(
+                ServerSpec("resource", f"{TERMINAL}/{number}", builder, uses_sandboxes=True)
+            )
             urls[f"{TERMINAL}/{number}"] = f"http://{TERMINAL}"
     hosted = [name for name, tool in named.items() if tool.app is not None]
     outside = models + [tool.url for tool in named.values() if tool.url and tool.app is None]
@@ -404,8 +405,16 @@ def server_specs(
         ),
         "the agent",
     )
+    uses_sandboxes = isinstance(agent, CommandAgent | TerminalAgent)
     return specs + [
-        ServerSpec("agent", f"agent/{n}", builder, masked_key=api_key, logs_journals=logs_journals)
+        ServerSpec(
+            "agent",
+            f"agent/{n}",
+            builder,
+            masked_key=api_key,
+            logs_journals=logs_journals,
+            uses_sandboxes=uses_sandboxes,
+        )
         for n in range(workers)
     ]
 
@@ -462,6 +471,9 @@ class _Policy:
 
     def __call__(self, name: str, context: ServerContext) -> ControlPlane:
         """Build the ASGI app of the named policy server."""
+        from quiesce._servers.policy.server import PolicyServerCore, PolicySettings
+        from quiesce._servers.policy.tokens import generation
+
         sink = context.open_sink(name)
         if not generation.log.hasHandlers():  # Without one, a worker prints only warnings.
             generation.log.addHandler(logging.StreamHandler())
@@ -491,6 +503,9 @@ class _Resource:
 
     def __call__(self, name: str, context: ServerContext) -> ControlPlane:
         """Build the ASGI app of the named resource server, which hosts the tool."""
+        from quiesce._servers.resource.server import ResourceServerCore, ResourceSettings
+        from quiesce.jobs.workers.watched_tool import WatchedTool
+
         tool = self.tool
         watch = None
         if context.supervision is not None and tool.app is not None:
@@ -523,6 +538,9 @@ class _Terminals:
     agent: TerminalAgent
 
     def __call__(self, name: str, context: ServerContext) -> ControlPlane:
+        from quiesce._servers.terminal.server import TerminalServer, TerminalSettings
+        from quiesce.jobs.sandboxes import SAVE_POINTS, sandbox_for
+
         agent, sandbox = self.agent, self.agent.sandbox
         if sandbox is None or isinstance(sandbox, str):
             sandbox = sandbox_for(agent.image, sandbox)
@@ -587,10 +605,16 @@ class _Agent:
             **self.options,
         }
         if isinstance(self.agent, CommandAgent):
+            from quiesce._servers.program.server import ProgramServerCore, ProgramSettings
+            from quiesce.jobs.programs import program_options
+
             timeout_s = None if "max_active_s" in self.options else self.timeout_s
             options = program_options(self.agent, context.root, timeout_s)
             app = ProgramServerCore(ProgramSettings(name=name, **common, **options)).app
         else:
+            from quiesce._servers.agent.server import AgentServerCore, AgentSettings
+            from quiesce._servers.hold.codec_stalls import MAX_STALL_S
+
             common.setdefault("keep_replies", True)
             common.setdefault("allow_uncaptured", not self.needs_tokens)
             max_blocked_s: dict[str, float] = {}

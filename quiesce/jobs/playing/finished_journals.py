@@ -12,10 +12,10 @@ from typing import Any
 from quiesce._query import archive_files
 from quiesce._query.archive_files import ArchivedLine
 from quiesce._servers.http.limits import CALL_BYTES
-from quiesce._servers.runs.rollout_states import digest_of
 from quiesce.participants.controller.ledger import LedgerEntry
 from quiesce.participants.histories.archive_format import decode_line
 from quiesce.participants.histories.history import NO_JOURNAL
+from quiesce.storage.format.jsontext import digest_of
 from quiesce.storage.journal.records import encode_journal
 
 MAX_BYTES = CALL_BYTES // 2  # They travel in one request.

@@ -26,7 +26,6 @@ from pathlib import Path
 from attrs import evolve
 
 from quiesce._query.bucket_archive import BucketArchive
-from quiesce._query.search import read_parent
 from quiesce.fsm.ports.daemons import to_daemon
 from quiesce.fsm.ports.logs import logger
 from quiesce.fsm.ports.outcome import Refused
@@ -504,6 +503,8 @@ async def saved_history(
     root: Path, rollout_id: str, bucket: BucketArchive | None = None
 ) -> History:
     """Return the history of an archived or saved rollout. Raises ValueError if there is none."""
+    from quiesce._query.search import read_parent  # It loads the readers of every participant.
+
     found = await to_daemon(read_parent, root, rollout_id, bucket)
     if found is None:
         raise ValueError(f"{root} has no rollout {rollout_id}. `quiesce rollouts` lists them.")

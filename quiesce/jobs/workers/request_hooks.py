@@ -11,9 +11,6 @@ from typing import Any
 
 import httpx
 
-from quiesce._replay.patches.httpx_clients import LIBRARIES
-from quiesce._servers.agent.transport import JournalTransport
-
 # It takes a request's URL, its headers, and whether its client has chosen a proxy, if known.
 # The headers of urllib are case-sensitive, with only the first letter in upper case.
 Hook = Callable[[str, MutableMapping[str, str], bool | None], None]
@@ -21,6 +18,9 @@ Hook = Callable[[str, MutableMapping[str, str], bool | None], None]
 
 def add_hook(hook: Hook) -> None:
     """Call `hook` before each request of httpx, httpx2, aiohttp, requests, urllib or a rollout."""
+    # The trainer imports this module too, and has no use for the agent server.
+    from quiesce._replay.patches.httpx_clients import LIBRARIES
+    from quiesce._servers.agent.transport import JournalTransport
 
     def of_httpx(client: Any, request: Any) -> None:
         mounts = (to for pattern, to in client._mounts.items() if pattern.matches(request.url))

@@ -15,7 +15,7 @@ from collections import Counter
 from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable
 from contextlib import aclosing, suppress
 from functools import partial
-from typing import Any, Literal
+from typing import Any
 
 import httpx
 from attrs import field, frozen
@@ -29,6 +29,7 @@ from quiesce._servers.policy.capture import (
 )
 from quiesce._servers.policy.loop_request import LoopRequest
 from quiesce._servers.policy.model_time import CallTimer, uncharged
+from quiesce._servers.policy.options import TokenMode
 from quiesce._servers.policy.reply_stream import ReplyStream
 from quiesce._servers.policy.response_parser import ABORTED, LINGER_S
 from quiesce._servers.policy.tokens.detection import detect
@@ -56,7 +57,6 @@ from quiesce.storage.journal.reply import IDENTITY_FIELDS, Reply, parse_unsigned
 
 log = logger("quiesce.gym.policy.tokens")
 
-TokenMode = Literal["off", "auto", "append_only"]
 CALLS, FALLBACKS, CONTINUED, TOKENS_CONTINUED, REGENERATED, TOKENS_REGENERATED = wire.TOKEN_COUNTS
 NOT_SERVED = "token mode does not serve it"
 

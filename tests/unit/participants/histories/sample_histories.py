@@ -8,7 +8,7 @@ from collections.abc import Iterable
 from pathlib import Path
 from typing import Any
 
-from quiesce._servers.agent.server import Loop
+from quiesce._servers.runs.options import Loop
 from quiesce._testing.loop_check.model import Model, ScriptedModel
 from quiesce._testing.loop_check.servers import InProcessServers, MakeResource
 from quiesce.participants.data_plane.memory import MemoryDataPlane

@@ -10,6 +10,7 @@ from attrs import fields_dict
 from quiesce import AgentOptions, Config, ConfigOptions, Job, PolicyOptions
 from quiesce.gym import AgentServer, PolicyServer, ProgramServer
 from quiesce.jobs.lifecycle.runtime import _saves_off_warning, config_of
+from quiesce.jobs.options import check_keys
 
 SET_BY_THE_JOB = {
     *("name", "root", "token", "run_token", "inner", "servers", "policy", "app", "loop"),
@@ -29,6 +30,16 @@ def test_each_dictionary_has_the_keys_that_its_receiver_takes():
         *arguments(AgentServer, ProgramServer),
         "call_retries",
     }
+
+
+@pytest.mark.parametrize("server", [AgentServer, PolicyServer, ProgramServer])
+def test_a_key_is_accepted_only_if_that_server_takes_it(server):
+    for key in AgentOptions.__optional_keys__ | PolicyOptions.__optional_keys__:
+        if key in inspect.signature(server).parameters:
+            check_keys("options", {key: None}, server.__name__)
+        else:
+            with pytest.raises(ValueError, match=key):
+                check_keys("options", {key: None}, server.__name__)
 
 
 @pytest.mark.parametrize(

@@ -16,7 +16,7 @@ from quiesce._servers.terminal.harbor_tasks import config_of, read_tasks
 from quiesce._servers.terminal.harbor_verifier import verify
 from quiesce.batch.summary import BatchSummary
 from quiesce.batch.task_files import TaskFile, TaskFileError
-from quiesce.jobs.sandboxes import is_folder
+from quiesce.jobs.agents import is_folder
 from quiesce.sandbox import ExecResult, SandboxError
 from tests.unit.quiesce._servers.terminal.support import FILES, write
 

@@ -1,0 +1,9 @@
+"""The types of an agent server's options, which a trainer imports without the server."""
+
+from collections.abc import Awaitable, Callable
+from typing import Any, Literal
+
+import httpx
+
+Mode = Literal["export", "restart_only"]
+Loop = Callable[[dict[str, Any], httpx.AsyncClient], Awaitable[Any]]

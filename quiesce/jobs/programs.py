@@ -1,0 +1,161 @@
+"""Turns a `CommandAgent` into the arguments of a program server, with its sandbox and reward."""
+
+from __future__ import annotations
+
+import os
+import shlex
+import shutil
+import sys
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import AbstractAsyncContextManager
+from functools import partial
+from operator import methodcaller
+from pathlib import Path
+from typing import Any
+
+from attrs import frozen
+
+from quiesce._sandbox import bubblewrap
+from quiesce._sandbox.port import (
+    CommandSandbox,
+    ExecRequest,
+    Exit,
+    Sandbox,
+    SandboxError,
+    sandbox_of,
+)
+from quiesce._servers.program.command_line import arguments_of, filled
+from quiesce._servers.program.server import Finished, SandboxReward
+from quiesce._servers.terminal.commands import (
+    CopyFailed,
+    Exec,
+    clean_copy_folders,
+    grading,
+    has_lost_tools,
+    script,
+)
+from quiesce._servers.terminal.harbor_verifier import failure, verify
+from quiesce.fsm.ports.logs import logger
+from quiesce.jobs.agents import CommandAgent, is_folder, plays_harbor_tasks, scoring_of
+from quiesce.jobs.sandboxes import SAVE_POINTS, sandbox_for
+
+log = logger("quiesce.job")
+
+NOT_STARTED = (126, 127)  # a shell's exit statuses for "cannot execute" and "not found"
+OUTPUT_CHARS = 4000  # a result keeps this many characters from the end of each output
+
+
+def program_options(
+    agent: CommandAgent, root: Path = Path(), timeout_s: float | None = None
+) -> dict[str, Any]:
+    """Return the arguments of the `ProgramServer` that runs this agent in a job's folder."""
+    options: dict[str, Any] = {"command": agent.command, **agent.options}
+    if timeout_s is not None and options.get("max_active_s") is None:
+        options["max_active_s"] = timeout_s
+    if agent.forkable:
+        options.setdefault("keep_save_points", root / SAVE_POINTS)
+    extra = [agent.read_only] if isinstance(agent.read_only, str) else agent.read_only
+    folders = []
+    if is_folder(agent.image, agent.sandbox):
+        folders = _installations(arguments_of(agent.command)[0])
+        path = ":".join([*(f"{folder}/bin" for folder in folders), bubblewrap.ENV["PATH"]])
+        options["env"] = {"PATH": path, **options.get("env", {})}
+    if "sandbox" not in options:
+        options["sandbox"] = sandbox_for(agent.image, agent.sandbox, [*folders, *map(Path, extra)])
+    place = partial(_grading, options["sandbox"], clean_copy_folders(agent.clean_copy))
+    if agent.check is not None:
+        clean = place if agent.clean_copy else None
+        options["reward"] = _Check(agent.check, agent.check_timeout_s, clean, options["sandbox"])
+    if plays_harbor_tasks(agent):
+        options.setdefault("reward", _Verifier(agent, options["sandbox"]))
+        options["max_active_s"] = options.get("max_active_s") or methodcaller("get", "timeout_s")
+    return options
+
+
+@frozen
+class _Verifier(SandboxReward):
+    """A reward function that runs a Harbor task's verifier."""
+
+    agent: CommandAgent
+    sandbox: CommandSandbox
+
+    async def score(self, finished: Finished, name: str, env: Mapping[str, str]) -> dict[str, Any]:
+        folders = clean_copy_folders(self.agent.clean_copy)
+        sandbox = sandbox_of(self.sandbox, finished.task)
+        verified = await verify(sandbox, name, finished.task, folders, env)
+        return scoring_of(self.agent).scored(verified)
+
+    def after_crash(self, task: Mapping[str, Any], why: str, /) -> dict[str, Any]:
+        return scoring_of(self.agent).scored(failure(task, why))
+
+
+def _grading(
+    sandbox: CommandSandbox,
+    clean_copy: Sequence[str],
+    finished: Finished,
+    name: str,
+    env: Mapping[str, str],
+) -> AbstractAsyncContextManager[Exec]:
+    sandbox = sandbox_of(sandbox, finished.task)
+    return grading(sandbox, name, finished.task, clean_copy, env)
+
+
+def _installations(program: str) -> list[Path]:
+    """Return the prefixes in which the program, and the Python of this job, are installed."""
+    found = shutil.which(program) if os.path.isabs(program) or "/" not in program else None
+    executables = [Path(found), Path(found).resolve()] if found else []
+    prefixes = [path.parent.parent for path in executables if path.parent.name == "bin"]
+    prefixes += [Path(sys.prefix), Path(sys.base_prefix)]
+    # ~/bin and ~/.local/bin are not installations, and what lies beside them is private.
+    private = (Path("/"), Path.home(), Path.home() / ".local")
+    shown = [path for path in prefixes if path not in private and not path.is_relative_to("/usr")]
+    return list(dict.fromkeys(shown))
+
+
+@frozen
+class _Check(SandboxReward):
+    """A reward function that runs a shell command in the sandbox, and gives 1 if it succeeds."""
+
+    command: str
+    timeout_s: float
+    clean_copy: (
+        Callable[[Finished, str, Mapping[str, str]], AbstractAsyncContextManager[Exec]] | None
+    )
+    sandbox: Sandbox
+
+    async def _run(self, finished: Finished, name: str, env: Mapping[str, str], line: str) -> Exit:
+        if self.clean_copy is None:
+            return await finished.run(["timeout", "-k", "5", str(self.timeout_s), "sh", "-c", line])
+        try:
+            async with self.clean_copy(finished, name, env) as run:
+                ended = await run(ExecRequest(script(line), timeout_s=self.timeout_s))
+        except CopyFailed as error:
+            return Exit(NOT_STARTED[0], str(error))
+        return Exit(ended.code, (ended.stdout + ended.stderr).decode(errors="replace"))
+
+    async def score(self, finished: Finished, name: str, env: Mapping[str, str]) -> dict[str, Any]:
+        """Run the check command in the agent's sandbox, and return the reward and both outputs."""
+        line = filled(self.command, finished.task, quote=shlex.quote)
+        try:
+            check = await self._run(finished, name, env, line)
+        except SandboxError as error:
+            sandbox = sandbox_of(self.sandbox, finished.task)
+            if not (
+                isinstance(sandbox, CommandSandbox)
+                and await has_lost_tools(sandbox, name, finished.task, env)
+            ):
+                raise
+            check = Exit(NOT_STARTED[1], str(error))
+        if check.code in NOT_STARTED:
+            # The agent may have deleted the tests, so this is not an outage.
+            log.warning(
+                "The `check` command could not start, so the reward is 0: %.500s",
+                check.output.strip(),
+            )
+        return {
+            "reward": float(check.code == 0),
+            "code": finished.code,
+            "output": finished.output[-OUTPUT_CHARS:],
+            "check_code": check.code,
+            "check_output": check.output[-OUTPUT_CHARS:],
+        }
