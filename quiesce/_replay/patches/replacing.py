@@ -10,10 +10,12 @@ import pkgutil
 import sys
 import types
 from collections.abc import Callable
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
-from quiesce._replay.scheduler import Scheduler
 from quiesce.storage.journal.unrecorded import CONNECTION
+
+if TYPE_CHECKING:
+    from quiesce._replay.scheduler import Scheduler
 
 Wrap = Callable[[Any], Any]  # takes the real function and returns its replacement
 _UNPATCHED_PACKAGES = (sys.stdlib_module_names - {"__main__"}) | {__name__.partition(".")[0]}
@@ -68,7 +70,10 @@ def _replace_by_name(new: dict[int, Any]) -> None:
     for name, module in sys.modules.copy().items():
         if name.partition(".")[0] in _UNPATCHED_PACKAGES:
             continue
-        for attribute, value in getattr(module, "__dict__", {}).copy().items():
+        members = getattr(module, "__dict__", {}).copy()
+        if new.keys().isdisjoint(map(id, members.values())):  # This is much faster than the loop.
+            continue
+        for attribute, value in members.items():
             if id(value) in new:
                 setattr(module, attribute, new[id(value)])
 
