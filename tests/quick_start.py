@@ -16,16 +16,7 @@ from importlib.machinery import PathFinder
 
 NAME = "_quiesce_quick_start"
 CACHE = os.path.join(sys.prefix, f"{NAME}.{sys.hexversion:x}.marshal")
-CACHED_MODULES = (
-    "batch.run",
-    "cli",
-    "demo.trainer",
-    "gym",
-    "jobs.job",
-    "jobs.programs",
-    "local",
-    "testing",
-)
+CACHED_MODULES = ("batch.run", "cli", "demo.trainer", "gym", "jobs.job", "local", "testing")
 
 
 class CompilerHook:
@@ -71,6 +62,9 @@ def install():
     sys.meta_path.insert(0, CompilerHook(cache))
     for module in CACHED_MODULES:
         import_module(f"quiesce.{module}")
+    supervisor = import_module("quiesce.jobs.supervisor")
+    for module in (*supervisor.SERVER_MODULES, *supervisor.SANDBOX_MODULES):
+        import_module(module)
     Path(CACHE).write_bytes(marshal.dumps(cache))
     packages = Path(sysconfig.get_path("purelib"))
     (packages / f"{NAME}.py").write_text(Path(__file__).read_text())
