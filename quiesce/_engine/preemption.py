@@ -16,6 +16,7 @@ import signal
 import threading
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Iterator, Sequence
+from contextvars import Context
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
@@ -37,7 +38,6 @@ log = logger("quiesce")
 Notice = Callable[[], float | Awaitable[float | None] | None]
 
 POLL_EVERY_S = 1.0
-SIGNAL_EVERY_S = 0.05
 MIN_NOTICE_S = 1.0  # a save is worth trying even if the notice comes too late
 MAX_NOTICE_S = 3600.0
 ACTOR_START_S = 10.0
@@ -74,6 +74,7 @@ class Signal:
             raise ValueError(f"{number!r} is not a signal that can be caught. Try signal.SIGTERM")
         self.number, self.grace_s = signal.Signals(number), seconds("grace_s", grace_s)
         self._end_s: float | None = None
+        self._waiters: set[asyncio.Future[None]] = set()
 
     def __call__(self) -> float | None:
         """Return the seconds left of the grace period, or None if the signal has not arrived."""
@@ -109,6 +110,20 @@ class Signal:
         """Handle the signal by starting the grace period, unless it has already started."""
         if self._end_s is None:
             self._end_s = time.monotonic() + self.grace_s
+        for waiter in self._waiters.copy():
+            with contextlib.suppress(RuntimeError):  # Another thread has just closed that loop.
+                # The signal may interrupt a local rollout, whose context has its own scheduler.
+                Context().run(partial(waiter.get_loop().call_soon_threadsafe, waiter.cancel))
+
+    async def _wait(self, timeout_s: float) -> None:
+        """Wait until the signal has arrived, or for this long."""
+        waiter = asyncio.Future[None]()
+        self._waiters.add(waiter)
+        try:
+            if self() is None:
+                await asyncio.wait([waiter], timeout=timeout_s)
+        finally:
+            self._waiters.discard(waiter)
 
 
 def ray_drain(nodes: Collection[str] | None = None, *, grace_s: Duration = 30.0) -> Notice:
@@ -276,7 +291,11 @@ class NoticePoller:
                 left_s, failing = None, True
             if left_s is not None:
                 break
-            await asyncio.sleep(SIGNAL_EVERY_S if isinstance(notice, Signal) else POLL_EVERY_S)
+            if isinstance(notice, Signal):
+                # Python runs a handler only once the main thread wakes, so this still has a limit.
+                await notice._wait(POLL_EVERY_S)
+            else:
+                await asyncio.sleep(POLL_EVERY_S)
         if isinstance(left_s, bool) or not isinstance(left_s, int | float):
             raise ValueError(f"{name} must return the seconds left or None, not {left_s!r:.80}")
         return self._fire(name, left_s)
@@ -312,3 +331,4 @@ Watcher = NoticePoller
 ASK_EVERY_S = POLL_EVERY_S
 LEAST_S = MIN_NOTICE_S
 MOST_S = MAX_NOTICE_S
+SIGNAL_EVERY_S = POLL_EVERY_S

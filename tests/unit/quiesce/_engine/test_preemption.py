@@ -49,6 +49,20 @@ def test_a_notice_ends_the_block_with_participants_saved_and_paused(kind: str) -
     run(main())
 
 
+def test_a_signal_starts_the_save_without_waiting_for_a_poll() -> None:
+    async def main() -> None:
+        engine, _ = new()
+        async with engine.until_preempted() as preemption:
+            await asyncio.sleep(0.31)
+            signalled_s = now_s()
+            signal.raise_signal(signal.SIGTERM)
+            await asyncio.Event().wait()
+        assert isinstance(preemption.outcome, Saved)
+        assert now_s() - signalled_s < 0.01
+
+    run(main())
+
+
 def test_without_a_notice_nothing_is_saved_and_the_old_handler_is_back() -> None:
     async def main() -> None:
         engine, participant = new()
