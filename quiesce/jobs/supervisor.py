@@ -46,6 +46,7 @@ PR_SET_PDEATHSIG, PR_SET_NAME, PR_SET_CHILD_SUBREAPER = 1, 15, 36
 IGNORED = (signal.SIGINT, signal.SIGTERM, signal.SIGUSR1, signal.SIGUSR2)
 STOP = signal.SIGHUP
 POLL_S = 0.05
+IDLE_WAIT_S = 1.0
 STOP_TIMEOUT_S = 5.0
 MAX_BACKOFF_S = 10.0
 # At Python's thresholds, the objects of every call in flight are scanned twice before it ends. With
@@ -94,9 +95,15 @@ class ServerSupervisor:
             if spec.kind != "policy" and not context.is_interactive
         }
         self._all_were_up = False
+        self._signal_reader, self._signal_writer = socket.socketpair()
 
     def run(self, trainer_pid: int) -> None:
         """Keep the servers running until the trainer exits or disconnects, then stop them."""
+        self._signal_writer.setblocking(False)
+        signal.set_wakeup_fd(self._signal_writer.fileno(), warn_on_full_buffer=False)
+        signal.signal(signal.SIGCHLD, lambda *_: None)
+        # A fork of the trainer may keep the channel open after the trainer's death.
+        _prctl(PR_SET_PDEATHSIG, signal.SIGCHLD)
         try:
             while os.getppid() == trainer_pid and self._keep_running() and self._channel_is_open():
                 pass
@@ -104,18 +111,39 @@ class ServerSupervisor:
             self._stop_all()
             if os.getppid() != trainer_pid:
                 shutil.rmtree(self._network.folder, ignore_errors=True)
+            self._stop_catching_signals()
+
+    def _stop_catching_signals(self) -> None:
+        signal.signal(signal.SIGCHLD, signal.SIG_DFL)
+        signal.set_wakeup_fd(-1)
+        self._signal_reader.close()
+        self._signal_writer.close()
 
     def _channel_is_open(self) -> bool:
-        """Poll the trainer's connection, and note its message that all servers are up."""
+        """Wait for a signal, the trainer or the next check, and note if all servers are up."""
         poll = select.poll()  # The trainer may have passed a descriptor too high for `select`.
         poll.register(self._channel, select.POLLIN)
-        if not poll.poll(POLL_S * 1000):
+        poll.register(self._signal_reader, select.POLLIN)
+        ready = dict(poll.poll(self._wait_s() * 1000))
+        if self._signal_reader.fileno() in ready:
+            self._signal_reader.recv(1 << 12)
+        if self._channel.fileno() not in ready:
             return True
         with contextlib.suppress(ConnectionError):
             if self._channel.recv(1):
                 self._all_were_up = True
                 return True
         return False
+
+    def _wait_s(self) -> float:
+        """Return the seconds until something is due that no signal announces."""
+        # A relay moves servers by replacing a file, and only Linux signals a parent's death.
+        if self._context.is_on_cluster or sys.platform != "linux":
+            return POLL_S
+        due_s = [monitor.next_check_s for monitor in self._monitors.values()]
+        due_s += [server.start_at_s for server in self._servers if server.pid is None]
+        now_s = time.monotonic()
+        return max(POLL_S, min(due_s, default=now_s + IDLE_WAIT_S) - now_s)
 
     def _keep_running(self) -> bool:
         """Start and stop servers as needed. Return False if one has died before the job began."""
@@ -190,6 +218,7 @@ class ServerSupervisor:
         code = 1
         try:
             os.setpgid(0, 0)
+            self._stop_catching_signals()
             os.register_at_fork(after_in_child=_restore_signals)
             _prctl(PR_SET_PDEATHSIG, signal.SIGKILL)
             _prctl(PR_SET_NAME, spec.name.encode())

@@ -104,6 +104,11 @@ class WorkerMonitor:
                 return int(found[1], 16)
         return None
 
+    @property
+    def next_check_s(self) -> float:
+        """The time from which `is_hung` examines the worker again."""
+        return self._checked_s + CHECK_S
+
     def is_hung(self, pid: int, now_s: float) -> bool:
         """Return whether a rollout blocks the worker beyond its time limit. Call it often."""
         if not self._hung and now_s - self._checked_s >= CHECK_S:
