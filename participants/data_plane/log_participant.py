@@ -43,8 +43,9 @@ Index = Mapping[str, Mapping[str, str]]  # each row's line, by partition and key
 class LogPart(DataPlanePart):
     """The participant of a `LogDataPlane`. It needs a `FolderStore` or a `BucketStore`.
 
-    A job that writes ahead saves the fact `tail`. A restore of that snapshot also reports
-    `_ledger_changes`, and as `_advanced` the runs whose journals the tail continues (F14).
+    A job that writes ahead saves the fact `tail`. A restore of a snapshot with that or with
+    logged journals also reports `_ledger_changes`, and as `_advanced` the journals that the tail
+    continues (F14).
     """
 
     plane: LogDataPlane
@@ -166,10 +167,11 @@ class LogPart(DataPlanePart):
         self._replaced = {JOURNAL: [*self.plane.index.rows[JOURNAL].values()]}
         await self.plane.clear(JOURNAL, self.plane.index.rows[JOURNAL])
         facts = await super().restore(restore)
-        if (start := self._tail_start(restore)) is None:
+        start = self._tail_start(restore)
+        if start is None and not self.plane.index.rows[JOURNAL]:
             return facts
         # A job that restores while it runs goes back on purpose.
-        if self.plane.tail is None or start.position.name == self.plane.writer.name:
+        if not (start and self.plane.tail) or start.position.name == self.plane.writer.name:
             return {**facts, "_ledger_changes": []}
         return {**facts, **await self._load_tail(restore, start, facts.get("_damaged", ()))}
 

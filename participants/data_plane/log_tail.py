@@ -84,8 +84,8 @@ class LiveTail:
 class SavedTail:
     """The part of a killed job's log that continues a snapshot. It blocks, and raises OSError.
 
-    It ends before the first change that belongs to another restore or to a later checkpoint. It is
-    empty if a later snapshot was published, because the restore then goes back on purpose.
+    It ends before the first change that belongs to a later checkpoint. It is empty if the job has
+    since published another snapshot or restored one, because somebody then went back on purpose.
 
     Attributes:
         changes: The `records` of the ledger's changes since the snapshot, in order.
@@ -101,14 +101,13 @@ class SavedTail:
         has_ended = False
         for _, content in lines_after(folder, start.position):
             change = _change_in(content)
-            if change is not None and change.published > start.change:
+            if change and (change.published > start.change or change.incarnation > incarnation):
                 self._count = 0
                 self.changes = []
                 return
             # The snapshot has the earlier changes, and a line may have been written twice.
             if change is not None and change.number > start.change + len(self.changes):
                 has_ended |= change.number != start.change + len(self.changes) + 1
-                has_ended |= change.incarnation != incarnation
                 has_ended |= checkpoint_step is not None and change.trained_step > checkpoint_step
                 if not has_ended:
                     self.changes.append(loads(bytes(change.records)))

@@ -75,10 +75,12 @@ class VersionHistory:
         # A checkpoint that is ahead of the version has weights that were never announced.
         is_checkpoints = saved.version is None or step <= saved.version == checkpoint
         rollbacks = saved.rollbacks
-        # The log's tail may have turns from weights that the snapshot does not know (F14).
-        if saved.version != checkpoint or has_log_tail(restore):
-            earlier = (rollback for rollback in rollbacks if rollback[1] < checkpoint)
-            rollbacks = (*earlier, (restore.fence.incarnation, checkpoint))
+        # A tail may have turns from later weights, among them the checkpoint's own (F14).
+        has_tail = has_log_tail(restore)
+        if saved.version != checkpoint or has_tail:
+            newest = max(checkpoint, step) if has_tail else checkpoint
+            earlier = (rollback for rollback in rollbacks if rollback[1] < newest)
+            rollbacks = (*earlier, (restore.fence.incarnation, newest))
         if saved.version is None:
             return cls(rollbacks=rollbacks)
         version = saved.version if is_checkpoints else UNKNOWN_VERSION

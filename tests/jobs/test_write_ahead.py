@@ -130,11 +130,16 @@ async def test_an_older_snapshot_gets_no_tail(model, tmp_path):
     assert len(model.repeated) == 8
 
 
-async def test_turns_from_weights_that_no_snapshot_knows_are_marked(model, tmp_path):
+@pytest.mark.parametrize("has_checkpoint", [False, True])
+async def test_turns_from_weights_that_no_snapshot_knows_are_marked_if_those_are_lost(
+    model, tmp_path, has_checkpoint
+):
     async with job_in(tmp_path / "run", model) as job:
         async with job.new_weights():
             pass
         await job.play(1, tasks_of(0))
+        if has_checkpoint:
+            await job.checkpoint()
         async with job.new_weights():
             pass
         async with playing(job, model, step=2):
@@ -144,12 +149,27 @@ async def test_turns_from_weights_that_no_snapshot_knows_are_marked(model, tmp_p
     async with job_in(folder, model) as job:
         async with job.new_weights():
             pass
-        first = await job.play(1, tasks_of(0))
-        async with job.new_weights():
+        if not has_checkpoint:
+            [[first, _], _] = await job.play(1, tasks_of(0))
+            assert list(first.row["rolled_back"]) == [0, 0, 0]
+            async with job.new_weights():
+                pass
+        [[second, _], _] = await job.play(2, TASKS)
+    assert list(second.row["rolled_back"]) == ([0, 0, 0] if has_checkpoint else [1, 1, 0])
+    assert model.repeated == set()
+
+
+async def test_restarts_without_the_option_keep_the_newest_turns(model, tmp_path):
+    async with job_in(tmp_path / "run", model) as job, playing(job, model, holds=lambda _, n: n):
+        folder = crash(tmp_path / "run")
+    without = {"agent_options": {}}
+    for more in ({}, without):  # Neither sends a run, so only the logged journals have the turns.
+        async with job_in(folder, model, **more):
             pass
-        second = await job.play(2, TASKS)
-    assert list(first[0][0].row["rolled_back"]) == [0, 0, 0]
-    assert list(second[0][0].row["rolled_back"]) == [1, 1, 0]
+    await until(lambda: not model.held)
+    async with job_in(folder, model, **without) as job, playing(job, model):
+        pass
+    assert results(await continued(folder, model, **without)) == RESULTS
     assert model.repeated == set()
 
 
@@ -185,7 +205,8 @@ class Counter(quiesce.Participant):
     name = "counter"
 
 
-@pytest.mark.parametrize("obstacle", ["key", "participant", "shared state"])
+@pytest.mark.sampled(2)
+@pytest.mark.parametrize("obstacle", ["key", "participant", "reads", "judge", "shared state"])
 async def test_a_job_whose_state_cannot_follow_the_log_uses_only_its_snapshots(
     model, tmp_path, monkeypatch, obstacle
 ):
@@ -194,6 +215,11 @@ async def test_a_job_whose_state_cannot_follow_the_log_uses_only_its_snapshots(
         monkeypatch.setenv("QUIESCE_KEY", "a key that is long enough to sign snapshots")
     elif obstacle == "participant":
         more["participants"] = [Counter()]
+    elif obstacle == "reads":
+        more["tools"] = {agents.TOOL: quiesce.Tool(agents.counter, reads=["/look"])}
+    elif obstacle == "judge":
+        judge = quiesce.Tool(agents.counter, mode="stateless")
+        more["tools"] = {agents.TOOL: agents.counter, "judge": judge}
     else:
         more["agent_options"] = {"write_ahead": True, "isolation": "shared"}
     async with job_in(tmp_path / "run", model, **more) as job, playing(job, model):

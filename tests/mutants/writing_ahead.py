@@ -7,6 +7,7 @@ from tests.mutants.safeguard import Safeguard
 TAIL = "participants/data_plane/log_tail.py"
 OF_TAIL = "tests/unit/participants/data_plane/test_log_tail.py"
 ENDS = f"{OF_TAIL}::test_a_tail_ends_before_a_change_that_does_not_continue_the_snapshot"
+LEFT_BEHIND = f"{OF_TAIL}::test_a_snapshot_has_no_tail_once_the_job_has_left_it_behind"
 JOBS = "tests/jobs/test_write_ahead.py"
 CATCHES_UP = f"{JOBS}::test_a_session_catches_up_with_its_logged_journal[True]"
 STAYS = f"{JOBS}::test_the_log_stays_if_the_last_save_fails_and_has_no_cleanup_calls"
@@ -35,10 +36,10 @@ ROWS = (
     ),
     Safeguard(
         file=TAIL,
-        line="has_ended |= change.incarnation != incarnation",
-        without="pass",
-        protects="F14.2: a tail ends at a restore within the job",
-        test=ENDS,
+        line="change.incarnation > incarnation",
+        without="False",
+        protects="F14.2: a restore within the job abandons the tail",
+        test=LEFT_BEHIND,
     ),
     Safeguard(
         file=TAIL,
@@ -52,7 +53,7 @@ ROWS = (
         line="change.published > start.change",
         without="False",
         protects="F14.2: an older snapshot has no tail",
-        test=f"{OF_TAIL}::test_a_snapshot_has_no_tail_once_a_later_one_is_published",
+        test=LEFT_BEHIND,
     ),
     Safeguard(
         file="quiesce/_servers/runs/resume.py",
@@ -63,10 +64,10 @@ ROWS = (
     ),
     Safeguard(
         file="participants/gym/versions.py",
-        line=" or has_log_tail(restore)",
-        without="",
+        line=" or has_tail:",
+        without=":",
         protects="F14.3: a tail's turns from lost weights are marked",
-        test=f"{JOBS}::test_turns_from_weights_that_no_snapshot_knows_are_marked",
+        test=f"{JOBS}::test_turns_from_weights_that_no_snapshot_knows_are_marked_if_those_are_lost",
     ),
     Safeguard(
         file="participants/data_plane/log_plane.py",

@@ -381,6 +381,7 @@ def server_specs(
         may_use_log
         and bool(agent_options.get("write_ahead"))
         and not irreversible
+        and all(map(_can_follow_log, named.values()))
         and agent_options.get("mode", "export") == "export"
         and agent_options.get("isolation") != "shared"
     )
@@ -417,6 +418,15 @@ def server_specs(
         )
         for n in range(workers)
     ]
+
+
+def _can_follow_log(tool: Tool) -> bool:
+    """Return whether a tool stays right if its callers' journals are newer than its sessions.
+
+    A rebuild does not compare reads, so a session might differ from what its agent has seen. A
+    stateless judge may answer a whole group at once, and the log may have only some of its answers.
+    """
+    return not tool.reads and tool.mode != "stateless"
 
 
 def model_urls(model: str | Sequence[str]) -> list[str]:

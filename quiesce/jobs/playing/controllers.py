@@ -437,7 +437,9 @@ class JobController(RlController):
     def anchor_saved(self, anchor: Anchor | None) -> None:
         super().anchor_saved(anchor)
         if self._journals is not None:
-            self._journals.keep_only(self.ledger.unfinished_entries())
+            # Without the log, a restored journal is outdated once its rollout has been sent.
+            entries = self.ledger.unfinished_entries()
+            self._journals.keep_only(it for it in entries if self.log or it.state == "reserved")
         if self.log is not None:
             self.log.note_cut()
 

@@ -48,20 +48,19 @@ async def test_a_tail_has_the_lines_and_changes_after_its_cut(plane):
     assert read(plane, start) == ([2, 3], ["a", "b"])
 
 
-@pytest.mark.parametrize(
-    "last",
-    [change(4), change(3, incarnation=2), change(3, step=1)],
-    ids=["gap", "restore", "checkpoint"],
-)
+@pytest.mark.parametrize("last", [change(4), change(3, step=1)], ids=["gap", "checkpoint"])
 async def test_a_tail_ends_before_a_change_that_does_not_continue_the_snapshot(plane, last):
     start = cut(plane, 1)
     await write(plane, change(2), journal("a"), last, journal("b"), change(3))
     assert read(plane, start) == ([2], ["a"])
 
 
-async def test_a_snapshot_has_no_tail_once_a_later_one_is_published(plane):
+@pytest.mark.parametrize(
+    "last", [change(4, published=3), change(4, incarnation=2)], ids=["save", "restore"]
+)
+async def test_a_snapshot_has_no_tail_once_the_job_has_left_it_behind(plane, last):
     start = cut(plane, 1)
-    await write(plane, journal("a"), change(2), change(3, step=1), change(4, published=3))
+    await write(plane, journal("a"), change(2), change(3, step=1), last)
     assert read(plane, start) == ([], [])
 
 
