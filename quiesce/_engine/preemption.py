@@ -74,7 +74,7 @@ class Signal:
             raise ValueError(f"{number!r} is not a signal that can be caught. Try signal.SIGTERM")
         self.number, self.grace_s = signal.Signals(number), seconds("grace_s", grace_s)
         self._end_s: float | None = None
-        self._waiters: set[asyncio.Future[None]] = set()
+        self._wake_ups: set[asyncio.Future[None]] = set()
 
     def __call__(self) -> float | None:
         """Return the seconds left of the grace period, or None if the signal has not arrived."""
@@ -110,7 +110,7 @@ class Signal:
         """Handle the signal by starting the grace period, unless it has already started."""
         if self._end_s is None:
             self._end_s = time.monotonic() + self.grace_s
-        for waiter in self._waiters.copy():
+        for waiter in self._wake_ups.copy():
             with contextlib.suppress(RuntimeError):  # Another thread has just closed that loop.
                 # The signal may interrupt a local rollout, whose context has its own scheduler.
                 Context().run(partial(waiter.get_loop().call_soon_threadsafe, waiter.cancel))
@@ -118,12 +118,12 @@ class Signal:
     async def _wait(self, timeout_s: float) -> None:
         """Wait until the signal has arrived, or for this long."""
         waiter = asyncio.Future[None]()
-        self._waiters.add(waiter)
+        self._wake_ups.add(waiter)
         try:
             if self() is None:
                 await asyncio.wait([waiter], timeout=timeout_s)
         finally:
-            self._waiters.discard(waiter)
+            self._wake_ups.discard(waiter)
 
 
 def ray_drain(nodes: Collection[str] | None = None, *, grace_s: Duration = 30.0) -> Notice:
