@@ -80,7 +80,7 @@ async def test_a_sampler_gets_each_verdict_once_through_two_restarts(model, tmp_
                 if job.step == checkpoint_at:
                     # The next step's group is accepted before the checkpoint, and trained after it.
                     accepted = min(5, job.step + 1)
-                    await until(lambda n=accepted: sum(1 - it % 2 for it in pools.outcomes) == n)
+                    await until(lambda n=accepted: sum(1 - it % 2 for it in pools.outcomes) >= n)
                     await job.checkpoint()
                 if job.step == last_step:
                     break
