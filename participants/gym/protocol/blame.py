@@ -102,6 +102,7 @@ OVERLOADS: Mapping[str, str] = {
     "llama.cpp's server": r'unavailable_error|"Loading model"',
     "OpenEnv's WSErrorCode": r"CAPACITY_REACHED|FACTORY_ERROR",
 }
+NONFINITE = "Out of range float values are not JSON compliant"  # A logprob cannot be encoded.
 STATUSES: Mapping[int, Blame] = {
     401: SETUP,
     402: SETUP,
@@ -125,8 +126,17 @@ _ESCAPE = re.compile(r"\\+(?:u([0-9a-fA-F]{4})|[nrt])")
 _ERROR_FIELDS = re.compile(r"error(_type|_code)?|message|detail|type|code|status|metadata|raw")
 # Servers and gateways put the names of exceptions before a message, or before another's error.
 _EXCEPTION_NAMES = re.compile(r"\s*([\w.]*(Error|Exception)( code: \d+)?(:| -) )*")
-# A code, or the prose before the first colon, quotation mark, bracket, call or name in snake case.
-_OPENING = re.compile(r"""^\w+$|([^:"'`{\[<(=_\n]|\b'\b|(?<= )\()*""")
+# The words with which servers lead up to a known phrase. Any other may introduce a quote.
+_LEAD_IN = (
+    r"the|this|that|our|your?|an?|there|is|are|was|has|have|been|internal|error|occurred|servers?"
+    r"|engine|model('s)?|request|input|prompt|maximum|tokens|\d+|background|retraction|host"
+    r"|cuda|hip|gpu|[mnx]pu|mps|backend|\w+(?-i:Error|Exception)"
+)
+_PHRASES = (*(row[2] for row in (*EXCEPTIONS, *ERRORS)), *OVERLOADS.values(), NONFINITE)
+# A message that is a code, or that begins with a known phrase which is no name in snake case.
+_OPENING = re.compile(
+    rf"^\w+$|(({_LEAD_IN})[ :,()-]+){{0,12}}?(?!\w*_)({'|'.join(_PHRASES)})", re.IGNORECASE
+)
 _WORD = re.compile(r"\w+|[^\x00-\x7f]", re.ASCII)  # Some scripts have no spaces.
 
 
@@ -159,7 +169,7 @@ def _first_match(table: Table, text: str) -> Blame | None:
 
 
 def own_words(error: str) -> str:
-    """Return an error's codes and the openings of its messages. The rest may quote a sample."""
+    """Return an error's codes and the known openings of its messages. The rest may be a quote."""
     found = []
     values: list[object] = [error]
     while values:

@@ -52,6 +52,7 @@ from quiesce.participants.gym.client.plain_http import Pieces
 from quiesce.participants.gym.client.urls import base_url
 from quiesce.participants.gym.protocol import weights, wire, work
 from quiesce.participants.gym.protocol.blame import (
+    NONFINITE,
     SETUP,
     TRY_LATER,
     blame_for,
@@ -66,7 +67,11 @@ from quiesce.participants.gym.protocol.offload import offload_if_long
 from quiesce.storage.journal.json_values import json_of
 from quiesce.storage.journal.model_apis import UNKNOWN, api_of, sse
 from quiesce.storage.journal.model_apis.api import ModelApi
-from quiesce.storage.journal.model_apis.prompts import short_request, similar_request
+from quiesce.storage.journal.model_apis.prompts import (
+    short_request,
+    similar_request,
+    without_effects,
+)
 from quiesce.storage.journal.reply import UNCOMPRESSED, Reply, reply_headers
 
 log = logger("quiesce.gym.policy")
@@ -120,7 +125,7 @@ def _rejects_fields(model_reply: ModelReply, sent: ModelRequest) -> bool:
 
 def _is_nonfinite(error: str) -> bool:
     """Return whether the server could not encode the logprob of a sampled token."""
-    return "float values are not JSON compliant" in own_words(error)
+    return NONFINITE in own_words(error)
 
 
 def _names_a_field(error: str, sent: ModelRequest) -> bool:
@@ -136,7 +141,7 @@ async def is_refused_again(probe: Probe, body: bytes, refusal: ModelReply) -> bo
 
     An error that names one of those fields may then be quoting the sample (G17).
     """
-    similar = similar_request(body, refusal.error or "")
+    similar = similar_request(body, refusal.error or "") or without_effects(body)
     return similar is None or await probe(similar) != httpx.codes.OK
 
 

@@ -26,7 +26,8 @@ from quiesce.participants import open_files
 from quiesce.participants.gym.protocol import blame, ends, wire
 from quiesce.participants.gym.protocol.ends import Outage, RunError, RunFailed
 from quiesce.storage.journal.journal import REPLY, STEP, Entry, Failure, Record
-from quiesce.storage.journal.model_apis import UNKNOWN, api_of
+from quiesce.storage.journal.json_values import json_of, mapping
+from quiesce.storage.journal.model_apis import UNKNOWN, api_of, sse
 from quiesce.storage.journal.reply import UNPARSABLE, Reply
 from quiesce.storage.journal.unrecorded import NEW_SESSIONS
 
@@ -383,7 +384,10 @@ def _reported(entry: Entry, outcome: Outcome) -> RunError | None:
 
 def _lost_mcp_question(reply: Reply) -> bool:
     """Return whether this is the MCP SDK's error for a `requestState` that it cannot use (W72)."""
-    return b'"data":{"reason":"invalid_request_state"}' in reply.body[:400]
+    if b"invalid_request_state" not in reply.body[:400]:
+        return False
+    message = mapping(json_of(reply.body) or sse.data_of(reply.body))
+    return mapping(message.get("error")).get("data") == {"reason": "invalid_request_state"}
 
 
 def _describe_call(entry: Entry) -> str:

@@ -15,6 +15,7 @@ HAS_EFFECTS = re.compile(rb'"(conversation|container|mcp_servers|server_label)":
 _INSTRUCTIONS = ("system", "instructions", "systemInstruction", "system_instruction")
 # With these, even the reply to a greeting can be one that the server cannot parse.
 _CONSTRAINTS = ("tool_choice", "response_format", "structured_outputs", "guided_json")
+_STORING = ("store", "background")
 _GREETING = "Say OK."
 _GREETING_TOKENS = 3
 _PROMPTS = {
@@ -49,9 +50,22 @@ def similar_request(body: bytes, error: str) -> bytes | None:
     # SGLang's images need their placeholders in the text.
     if greetings == texts or HAS_EFFECTS.search(body) or "image_data" in request:
         return None
-    omitted = {name for name in ("store", "background") if request.get(name)}
+    omitted = {name for name in _STORING if request.get(name)}
     omitted.update(name for name in _CONSTRAINTS if name not in error)
     return _encoded({name: request[name] for name in request if name not in omitted} | greetings)
+
+
+def without_effects(body: bytes) -> bytes | None:
+    """Return a greeting with the switches and numbers of a request that has effects."""
+    greeting = short_request(body) if HAS_EFFECTS.search(body) else None
+    if greeting is None:
+        return None
+    options = {
+        name: value
+        for name, value in mapping(json_of(body)).items()
+        if (isinstance(value, int | float) or name == "include") and name not in _STORING
+    }
+    return _encoded(options | mapping(json_of(greeting)))
 
 
 def _with_greetings(value: Any, name: str = "") -> Any:

@@ -691,6 +691,7 @@ async def test_a_judges_certificate_stops_a_blocking_client_that_has_no_fallback
         ([(400, "The input (9 tokens) is longer than the model's context length.")], True),
         ([(400, "The model called an unknown tool: get_context_length")], False),
         ([(400, "Cannot parse the call say(The input is too long)")], False),
+        ([(400, "Unknown tool context length")], False),
         ([(400, "The model called an unknown tool: get_temperature")], False),
         ([(400, "Reached context length, without mid-generation context overflow")], False),
     ],
@@ -709,6 +710,8 @@ QUOTES = [
     "The model called an unknown tool: get_logprobs",
     "The model called the unknown tool slow_down",
     "The model called the unknown tool 'authentication error'",
+    "Unknown tool out of memory",
+    "slow_down is not a tool",
     "Cannot parse the call say(out of memory)",
     "Cannot parse `float values are not JSON compliant`",
     'Cannot parse the arguments {"code": "rate_limit_exceeded"',
@@ -746,6 +749,7 @@ async def test_a_quote_is_no_outage_where_calls_are_not_repeated(tmp_path):
     ("message", "failures"),
     [
         ("Retraction host KV pool exhausted. Aborting the request.", 1),
+        ("Internal server error: CUDA error: out of memory", 1),
         ("An error occurred (ThrottlingException) when calling InvokeModel: Wait.", 1),
         ('litellm.APIError: AnthropicError - {"error": {"type": "overloaded_error"}}. Model=m', 1),
         ("You passed in model=m. There are no healthy deployments for this model", 60),
@@ -815,3 +819,17 @@ def test_a_probe_lacks_the_refused_fields_that_its_turn_lacked(tmp_path, own, po
 
     reply = virtual_time.run(main())
     assert (reply.result, reply.error, reply.is_unsampled) == (400, None, False)
+
+
+@pytest.mark.parametrize(("refuses_fields", "status"), [(True, 200), (False, 400)])
+def test_a_request_with_effects_is_probed_without_them(tmp_path, refuses_fields, status):
+    sent = []
+
+    def is_refused(body):
+        sent.append(body)
+        is_at_fault = body.get("logprobs") if refuses_fields else "conversation" in body
+        return is_at_fault and "unknown argument logprobs"
+
+    world = sampled_world(tmp_path, is_refused, {"conversation": "c"}, tokens="wanted")
+    assert virtual_time.run(world.run()).result == status
+    assert refuses_fields or sum("conversation" in body for body in sent) == 1

@@ -9,9 +9,11 @@ from quiesce.gym import ResourceServer
 from quiesce.testing import check_loop
 
 
-def test_a_question_that_its_server_has_forgotten_gives_no_reward():
-    error = {"code": -32602, "data": {"reason": "invalid_request_state"}}
-    app = Starlette(routes=[Mount("/", JSONResponse({"id": 1, "error": error}))])
+FORGOTTEN = {"code": -32602, "data": {"reason": "invalid_request_state"}}
+
+
+def play(message):
+    app = Starlette(routes=[Mount("/", JSONResponse(message))])
 
     def server(root, token):
         return ResourceServer("mail", app, mode="stateless", root=root, token=token)
@@ -20,5 +22,13 @@ def test_a_question_that_its_server_has_forgotten_gives_no_reward():
         reply = await http.post("http://mail/mcp", json={})
         await http.post("http://policy/v1/completions", json={"prompt": reply.text})
 
+    check_loop(loop, model=["Sorry."], servers=[server])
+
+
+def test_a_question_that_its_server_has_forgotten_gives_no_reward():
     with pytest.raises(AssertionError, match="a tool server failed"):
-        check_loop(loop, model=["Sorry."], servers=[server])
+        play({"id": 1, "error": FORGOTTEN})
+
+
+def test_a_result_that_quotes_that_error_is_scored():
+    play({"id": 1, "result": FORGOTTEN})
