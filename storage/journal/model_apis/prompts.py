@@ -65,7 +65,7 @@ def without_effects(body: bytes) -> bytes | None:
         for name, value in mapping(json_of(body)).items()
         if (isinstance(value, int | float) or name == "include") and name not in _STORING
     }
-    return _encoded(options | mapping(json_of(greeting)))
+    return _encoded({**options, **mapping(json_of(greeting))})
 
 
 def _with_greetings(value: Any, name: str = "") -> Any:

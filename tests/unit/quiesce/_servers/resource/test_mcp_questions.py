@@ -8,7 +8,6 @@ from starlette.routing import Mount
 from quiesce.gym import ResourceServer
 from quiesce.testing import check_loop
 
-
 FORGOTTEN = {"code": -32602, "data": {"reason": "invalid_request_state"}}
 
 
