@@ -35,6 +35,7 @@ TOO_LARGE: Table = (
     (REQUEST, "most servers", r"context.?(length|window|size)|(prompt|input) is too long"),
     (REQUEST, "vLLM", r"maximum model length|max_model_len"),
     (REQUEST, "SGLang, llama.cpp", r"(exceeds?|longer than) the [\w' ]{0,20}context"),
+    (REQUEST, "SGLang", r"input length \(\d+ tokens\) exceeds the maximum allowed length"),
     (REQUEST, "OpenAI", r"string_above_max_length"),
     (REQUEST, "Gemini", r"exceeds the maximum number of tokens"),
     (REQUEST, "Anthropic, OpenAI", r"exceed context limit|tokens exceed the configured limit"),
@@ -88,12 +89,14 @@ ERRORS: Table = (
 # not among them, because a sample can cause those.
 OVERLOADS: Mapping[str, str] = {
     "OpenAI's error codes": r"rate.?limit.(exceeded|reached)|is.(currently )?overloaded|slow_down",
+    "OpenAI's replies": r"servers are currently overloaded",
     "Anthropic's API errors": r'rate_limit_error|overloaded_error|"Overloaded"',
     "Gemini's troubleshooting guide": r'RESOURCE_EXHAUSTED|"(?-i:UNAVAILABLE)"',
     "Bedrock's InvokeModel errors": r"(Throttling|ModelNotReady|ServiceUnavailable)Exception",
     "OpenRouter's error page": r"in_flight_budget",
     "Mistral's replies": r"tier.capacity.exceeded",
     "LiteLLM's exceptions.py": r"litellm\.(RateLimit|ServiceUnavailable)Error|no_db_connection",
+    "LiteLLM's replies": r"((?<=AnthropicException - )|(?<=AnthropicError - ))Overloaded",
     "LiteLLM's router.py": r"no deployments available|no healthy deployments",
     "vLLM's exceptions.py": r"engine.?(core.?)?(is.)?dead|EngineCore encountered|loop has errored",
     "SGLang's scheduler.py": r"(request|generation) (is |was )?aborted|queue is full",
@@ -132,10 +135,23 @@ _LEAD_IN = (
     r"|engine|model('s)?|request|input|prompt|maximum|tokens|\d+|background|retraction|host"
     r"|cuda|hip|gpu|[mnx]pu|mps|backend|\w+(?-i:Error|Exception)"
 )
+# The fixed passages that particular servers put there.
+_PREAMBLES: Mapping[str, str] = {
+    "TGI": r"request failed during generation|input validation",
+    "Ollama": r"llama runner process has terminated|encountered while running",
+    "vLLM": r"decoder prompt \(length \d+\) is longer than"
+    r"|'max_tokens' or 'max_completion_tokens' is too large: \d+\.",
+    "SGLang": r"requested token count",
+    "Gemini": r"input token count",
+    "Anthropic": r"input length and `max_tokens`",
+    "OpenRouter": r"this endpoint's",
+}
 _PHRASES = (*(row[2] for row in (*EXCEPTIONS, *ERRORS)), *OVERLOADS.values(), NONFINITE)
 # A message that is a code, or that begins with a known phrase which is no name in snake case.
 _OPENING = re.compile(
-    rf"^\w+$|(({_LEAD_IN})[ :,()-]+){{0,12}}?(?!\w*_)({'|'.join(_PHRASES)})", re.IGNORECASE
+    rf"^\w+$|(({'|'.join(_PREAMBLES.values())}|{_LEAD_IN})[\s:,()-]+){{0,16}}?"
+    rf"(?!\w*_)({'|'.join(_PHRASES)})",
+    re.IGNORECASE,
 )
 _WORD = re.compile(r"\w+|[^\x00-\x7f]", re.ASCII)  # Some scripts have no spaces.
 

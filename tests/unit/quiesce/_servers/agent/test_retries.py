@@ -32,6 +32,8 @@ from tests.harness.model import MockModel
 CHAT = "/v1/chat/completions"
 KEY = "sk-0123456789abcdefghij"
 NO_CREDIT = (400, f"Your credit balance is too low for {KEY}.")
+LIMIT_TOO_LARGE = "'max_tokens' or 'max_completion_tokens' is too large"
+OLLAMA_FAILED = "an error was encountered while running the model"
 PROBE = "Say OK."
 HOSTS = ["policy", "tools", "elsewhere", "episode", "unsaved"]
 
@@ -689,6 +691,14 @@ async def test_a_judges_certificate_stops_a_blocking_client_that_has_no_fallback
         ([(400, "The context length is 8.")], True),
         ([(400, "This model's maximum context length is 8 tokens.")], True),
         ([(400, "The input (9 tokens) is longer than the model's context length.")], True),
+        ([(400, "The decoder prompt (length 9) is longer than the maximum model length")], True),
+        ([(400, f"{LIMIT_TOO_LARGE}: 9. This model's maximum context length is 8")], True),
+        ([(400, "Requested token count exceeds the model's maximum context length of 8")], True),
+        ([(400, "Input length (9 tokens) exceeds the maximum allowed length (8 tokens).")], True),
+        ([(400, "Input validation error: `inputs` tokens + `max_new_tokens` must be <= 8")], True),
+        ([(400, "The input token count (9) exceeds the maximum number of tokens allowed")], True),
+        ([(400, "This endpoint's maximum context length is 8 tokens.")], True),
+        ([(400, "input length and `max_tokens` exceed context limit: 5 + 4 > 8")], True),
         ([(400, "The model called an unknown tool: get_context_length")], False),
         ([(400, "Cannot parse the call say(The input is too long)")], False),
         ([(400, "Unknown tool context length")], False),
@@ -712,6 +722,7 @@ QUOTES = [
     "The model called the unknown tool 'authentication error'",
     "Unknown tool out of memory",
     "slow_down is not a tool",
+    "Request failed during generation: Unknown tool out of memory",
     "Cannot parse the call say(out of memory)",
     "Cannot parse `float values are not JSON compliant`",
     'Cannot parse the arguments {"code": "rate_limit_exceeded"',
@@ -750,6 +761,11 @@ async def test_a_quote_is_no_outage_where_calls_are_not_repeated(tmp_path):
     [
         ("Retraction host KV pool exhausted. Aborting the request.", 1),
         ("Internal server error: CUDA error: out of memory", 1),
+        ("Request failed during generation: Server error: CUDA out of memory.", 1),
+        ("llama runner process has terminated: CUDA error: out of memory", 1),
+        (f"{OLLAMA_FAILED}: CUDA error\nCUDA error: out of memory", 1),
+        ("Our servers are currently overloaded. Please try again later.", 1),
+        ("litellm.InternalServerError: AnthropicException - Overloaded. Handle with it.", 1),
         ("An error occurred (ThrottlingException) when calling InvokeModel: Wait.", 1),
         ('litellm.APIError: AnthropicError - {"error": {"type": "overloaded_error"}}. Model=m', 1),
         ("You passed in model=m. There are no healthy deployments for this model", 60),
