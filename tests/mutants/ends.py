@@ -28,7 +28,7 @@ ROWS = (
     Safeguard(f"{SERVERS}/runs/calls.py", "mark[wire.SAMPLING] = json.dumps(self._run.sampling or {})", "pass",
               "W82: a turn's probe has the turn's sampling",
               f"{OF_RETRIES}::test_a_probe_lacks_the_refused_fields_that_its_turn_lacked"),
-    Safeguard(f"{SERVERS}/policy/upstream.py", "similar is None or await probe(similar) != httpx.codes.OK", "True",
+    Safeguard(f"{SERVERS}/policy/upstream.py", "return status != httpx.codes.OK", "return True",
               "G17: a field's name in an error does not discard the sample",
               f"{OF_RETRIES}::test_an_error_that_quotes_a_sample_is_its_outcome"),
     Safeguard(f"{SERVERS}/runs/retries.py", "tries.was_down = status >= 500", "pass",

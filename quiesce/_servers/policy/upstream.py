@@ -81,6 +81,8 @@ Probe = Callable[[bytes], Awaitable[int]]
 RECHECK_CALLS = 100  # every 100th call tries all fields again, since servers get replaced
 CONFIRMATIONS = 5  # how often an error that names no field must recur to count as a rejection
 _NOT_UNDERSTOOD = (400, 422, 501)
+_BUSY = (429, 502, 503, 529)
+_BUSY_PAUSES_S = (0.25, 1, 4, 8, 16, 32, 0)  # These outlast a limit per minute.
 _BROKEN = (200, 500, 502, 504)  # An error with any other status precedes the generation.
 _OF_A_FIELD = re.compile(r"log.?prob|token.?ids", re.IGNORECASE)
 _UNSUPPORTED = re.compile(
@@ -139,10 +141,19 @@ def _names_a_field(error: str, sent: ModelRequest) -> bool:
 async def is_refused_again(probe: Probe, body: bytes, refusal: ModelReply) -> bool:
     """Return False if a request with the same fields and other text succeeds.
 
-    An error that names one of those fields may then be quoting the sample (G17).
+    An error that names one of those fields may then be quoting the sample (G17). A busy server
+    says nothing about them, so it is probed again.
     """
     similar = similar_request(body, refusal.error or "") or without_effects(body)
-    return similar is None or await probe(similar) != httpx.codes.OK
+    if similar is None:
+        return True
+    for pause_s in _BUSY_PAUSES_S:
+        status = await probe(similar)
+        if status not in _BUSY or status == refusal.reply.status:
+            return status != httpx.codes.OK
+        with uncharged():
+            await asyncio.sleep(pause_s)
+    return True
 
 
 def _request_kind(request: Mapping[str, Any]) -> Hashable:

@@ -741,6 +741,20 @@ def test_an_error_that_quotes_a_sample_is_its_outcome(tmp_path, prompts, status,
     assert (reply.error, reply.is_unsampled, sent.count("b")) == (None, False, 1)
 
 
+@pytest.mark.parametrize("status", [429, 503])
+@pytest.mark.parametrize("name", ["get_logprobs", "top_k"])
+def test_a_busy_probe_does_not_show_that_a_field_is_refused(tmp_path, status, name):
+    errors = {"b": [(400, f"Unknown tool: {name}")], PROBE: [(status, "Busy.")]}
+    reply, sent = play(
+        tmp_path,
+        "policy",
+        lambda prompt: (errors[prompt] or [None]).pop(),
+        prompts="b",
+        policy={"tokens": "wanted", "sampling": {"top_k": 0}},
+    )
+    assert (reply.result, sent.count("b")) == ([400], 1)
+
+
 @pytest.mark.parametrize("host", ["tools", "elsewhere"])
 def test_a_judges_error_that_quotes_a_sample_is_its_outcome(tmp_path, host):
     reply, prompts = play(tmp_path, host, {"b": (400, "Invalid label: slow_down")}.get)
