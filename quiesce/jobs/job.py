@@ -686,6 +686,8 @@ class Job:
         await source.start(self._step)
         if self._fresh_rollouts:
             source.rl.discards.forget_groups()
+            if isinstance(source, Stream):
+                await source.tasks.forget_rejections(source.rl)
             await source.redraw(source.rl.waiting_groups(), "fresh_rollouts is set")
         elif self._has_gone_back and (saved_groups := source.rl.waiting_groups()):
             log.warning(

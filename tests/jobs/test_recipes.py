@@ -12,6 +12,7 @@ import pytest
 
 from quiesce import Job
 from quiesce.controller import padded_batch
+from quiesce.jobs.playing import verdicts
 from tests.jobs import agents
 from tests.jobs.model import until
 from tests.jobs.support import expected, finish, options, python, saved_turns, tasks_of
@@ -72,6 +73,8 @@ class Pools:
 
 
 async def test_a_sampler_gets_each_verdict_once_through_two_restarts(model, tmp_path):
+    calls_when_judged = {}
+
     async def train(checkpoint_at, last_step):
         pools = Pools()
         async with Job(tmp_path, **options(model.url, tasks=pools)) as job:
@@ -86,14 +89,78 @@ async def test_a_sampler_gets_each_verdict_once_through_two_restarts(model, tmp_
                     break
                 await push(job)
             rows = await job._runtime.plane.keys("train")
+        # A restart may repeat the calls that were in flight, but none of a judged group.
+        for number in pools.outcomes:
+            calls = [model.calls[f"t{number}/{member}", 0] for member in (0, 1)]
+            assert calls_when_judged.setdefault(number, calls) == calls != [0, 0]
         return sorted(pools.outcomes), list(rows)
 
     await train(checkpoint_at=1, last_step=3)
     await train(checkpoint_at=None, last_step=4)
     outcomes, _ = await train(checkpoint_at=5, last_step=None)
     assert outcomes == list(range(1, 11))
-    assert not model.repeated
     assert await train(checkpoint_at=None, last_step=None) == (outcomes, [])
+
+
+async def test_a_background_checkpoint_lacks_what_the_next_step_teaches(model, tmp_path):
+    pools = Pools()
+    judged = []
+
+    async def keep(group):
+        judged.append(group)
+        if len(judged) == 3:
+            await asyncio.sleep(1.5)
+        return True
+
+    async with Job(tmp_path, **options(model.url, tasks=pools)) as job:
+        await push(job)
+        async for _ in job.stream(1, max_staleness=3, keep=keep):
+            pools.outcomes.append(job.step)
+            if job.step == 2:
+                break
+            await push(job)
+            await until(lambda: len(judged) == 3)
+            writing = asyncio.create_task(job.checkpoint(step=job.step))
+        await writing
+    pools = Pools()
+    async with Job(tmp_path, **options(model.url, tasks=pools)) as job:
+        assert (job.step, pools.outcomes) == (1, [1])
+
+
+async def test_a_checkpoint_says_that_it_waits_for_keep(model, tmp_path, monkeypatch, caplog):
+    monkeypatch.setattr(verdicts, "WARN_AFTER_S", 0.05)
+    judged = []
+
+    async def keep(group):
+        judged.append(group)
+        await until(lambda: len(judged) == 1 or "waits for `keep`" in caplog.text)
+        return True
+
+    async with Job(tmp_path, **options(model.url, tasks=Pools())) as job:
+        await push(job)
+        await anext(job.stream(1, keep=keep))
+        await until(lambda: len(judged) == 2)
+        await job.checkpoint()
+    assert "waits for `keep`" in caplog.text
+
+
+async def test_fresh_rollouts_teach_a_sampler_nothing_of_the_abandoned_weights(model, tmp_path):
+    pools = Pools()
+    async with Job(tmp_path, **options(model.url, tasks=pools)) as job:
+        await push(job)
+        async for _ in job.stream(1, max_staleness=0, keep=pools.keep):
+            if job.step == 1:
+                await job.checkpoint()
+            await push(job)
+        await job.save()
+    pools = Pools()
+    async with Job(tmp_path, **options(model.url, tasks=pools, step=1, fresh_rollouts=True)) as job:
+        await push(job)
+        async for _ in job.stream(1, max_staleness=0, keep=pools.keep):
+            await push(job)
+        await job.checkpoint()
+        assert not await job._runtime.plane.keys("train")
+    assert sorted(pools.outcomes) == [1, 2, 4, 6, 8, 10]
 
 
 async def test_going_back_marks_the_abandoned_rollouts_or_plays_them_again(model, tmp_path, caplog):

@@ -294,7 +294,7 @@ class IterableTasks(StreamTasks):
 
     async def prepare_checkpoint(self, rl: JobController, step: int) -> None:
         if self.loader.reader.has_state:
-            async with self._bookmarking, self._verdicts.judging:
+            async with self._bookmarking, self._verdicts.between_verdicts():
                 bookmark = self.loader.bookmark(step, self._verdicts.count)
             async with rl.mutation("draw"):
                 self._bookmarks[str(step)] = bookmark
@@ -307,8 +307,12 @@ class IterableTasks(StreamTasks):
         counts = (mark.verdicts for mark in self._bookmarks.values())
         await self._verdicts.forget_before(rl, min(counts, default=0))
 
+    async def forget_rejections(self, rl: JobController) -> None:
+        await self._verdicts.forget_repeats(rl)
+
     async def before_step(self, rl: JobController, keep: Keep | None) -> None:
         # A checkpoint in the background must not get what the next step teaches the sampler.
+        await asyncio.sleep(0)  # Its task may have been created, and not have begun.
         async with self._bookmarking:
             pass
         if keep is not None and self.loader.reader.has_state:

@@ -149,6 +149,9 @@ class StreamTasks(TaskSource):
     async def forget_before(self, rl: JobController, step: int) -> None:
         """Discard what only a restart from an earlier checkpoint would need."""
 
+    async def forget_rejections(self, rl: JobController) -> None:
+        """Discard the rejected groups that `keep` would see again after this restart."""
+
     async def before_step(self, rl: JobController, keep: Keep | None) -> None:
         """Bring the data set up to date before the trainer waits for a step."""
 

@@ -10,13 +10,14 @@ import asyncio
 import contextlib
 import inspect
 import json
-from collections.abc import Callable, Iterable
+from collections.abc import AsyncIterator, Callable, Iterable
 from itertools import chain
 from typing import Any
 
 from attrs import evolve, field, frozen
 
 from quiesce.fsm.ports import strict
+from quiesce.fsm.ports.logs import logger
 from quiesce.jobs.playing.controllers import JobController
 from quiesce.jobs.results import Group, groups_of
 from quiesce.participants.controller.bookkeeping import LazyRecords
@@ -25,7 +26,10 @@ from quiesce.participants.data_plane.packed import get_packed, put_packed
 from quiesce.participants.data_plane.plane import TRAIN, Row
 from quiesce.storage.journal.tagged_values import untagged
 
+log = logger("quiesce.job")
+
 Keep = Callable[[Group], object]
+WARN_AFTER_S = 30.0  # for a checkpoint that waits for `keep`
 
 
 async def verdict_of(keep: Keep, group: Group) -> bool:
@@ -71,6 +75,23 @@ class Verdicts:
 
     def row_keys(self) -> list[str]:
         return list(chain.from_iterable(verdict.copies for verdict in self._by_group.values()))
+
+    @contextlib.asynccontextmanager
+    async def between_verdicts(self) -> AsyncIterator[None]:
+        """Wait until `keep` has returned, and delay its next call until the block ends."""
+        warning = asyncio.get_running_loop().call_later(
+            WARN_AFTER_S,
+            log.warning,
+            "job.checkpoint() waits for `keep` to return, so that it can save the sampler. That "
+            "never happens if `keep` waits for the checkpoint's caller, as for its lock or for the "
+            "end of its pause. Call job.checkpoint() outside that block.",
+        )
+        try:
+            async with self.judging:
+                warning.cancel()
+                yield
+        finally:
+            warning.cancel()
 
     def go_to(self, count: int) -> None:
         """Note that the sampler is back at a bookmark with this many verdicts."""
@@ -119,6 +140,14 @@ class Verdicts:
             for name, verdict in list(self._by_group.items()):
                 is_contained = verdict.number is not None and verdict.number < count
                 if (is_contained or not verdict.copies) and not _is_open(rl, name):
+                    await rl.plane.clear(TRAIN, verdict.copies)
+                    del self._by_group[name]
+
+    async def forget_repeats(self, rl: JobController) -> None:
+        """Forget the verdicts that the sampler has gone back to before, with their groups."""
+        async with rl.mutation("clear"):
+            for name, verdict in list(self._by_group.items()):
+                if verdict.number is None:
                     await rl.plane.clear(TRAIN, verdict.copies)
                     del self._by_group[name]
 
