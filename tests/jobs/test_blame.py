@@ -415,7 +415,7 @@ async def test_a_refused_sampling_field_stops_the_job_until_it_is_repaired(tmp_p
 
 
 REFUSALS = {
-    "a documented limit": ("Not with that context size.", lambda it, _: it.startswith("t"), 1),
+    "a documented limit": ("The prompt is too long.", lambda it, _: it.startswith("t"), 1),
     "an unknown limit": ("No.", lambda it, _: len(it.split()) > 5, 1),
     "a setting": ("No.", lambda _, body: "tools" in body, 1),
     "a quoted field": ("Unknown tool: get_temperature", lambda it, _: it.startswith("t"), 0),
