@@ -11,6 +11,7 @@ from collections.abc import Awaitable, Callable, Iterator, Mapping
 import httpx
 
 from quiesce._servers.agent.runs import ALIGNING, LoopRun
+from quiesce._servers.runs.call_errors import verdict_on
 from quiesce._servers.runs.calls import (
     Outcome,
     chain_of,
@@ -140,14 +141,15 @@ class SessionRebuilder:
     async def _resend_mutations(self, waiting: Entry, since: int) -> bool:
         """Resend the calls that changed the session, except for the first `since` of them.
 
+        The reads among them are resent too, because only those may show what a change has done.
         `waiting` is the call that needs the rebuilt session. Return False if the session's state
         does not come from this journal's calls.
         """
         mutations = list(self._mutations(waiting.server))
         if any(entry.last_overlap for entry, _, _ in mutations[since:]):
             raise CallsOverlapped(waiting.server)
-        for entry, revision, chain in mutations:
-            if revision >= since:
+        for entry, revision, chain in self._session_calls(waiting.server):
+            if (entry.revision or 0) > since or not since:
                 original_headers = {
                     wire.REQUEST: request_id(self._lineage, entry),
                     wire.EXPECT_REVISION: str(revision),
@@ -162,7 +164,10 @@ class SessionRebuilder:
         return True
 
     def _mutations(self, server: str) -> Iterator[tuple[Entry, int, str]]:
-        """Yield each call that changed the tool session on `server`, in order.
+        return (call for call in self._session_calls(server) if call[0].revision != call[1])
+
+    def _session_calls(self, server: str) -> Iterator[tuple[Entry, int, str]]:
+        """Yield in order each call that changed the session on `server`, or was shown its state.
 
         Each item is (journal entry, number of earlier changes, digest of the session's history
         before the call).
@@ -170,9 +175,13 @@ class SessionRebuilder:
         revision, chain = 0, ""
         entries = map(self._journal.entry, range(1, self._journal.issued + 1))
         for entry in sorted(entries, key=lambda entry: entry.revision or 0):
-            if entry.server == server and (entry.revision or 0) > revision:
+            if entry.server != server or entry.revision is None:
+                continue
+            if entry.revision > revision:
                 yield entry, revision, chain
                 revision, chain = revision + 1, chain_of(entry.outcome)
+            elif not (entry.abandoned or verdict_on(entry.outcome)):
+                yield entry, revision, chain
 
 
 def revision_of(outcome: Outcome) -> int | None:
