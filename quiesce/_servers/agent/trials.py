@@ -79,10 +79,11 @@ class Trials:
         rows = culprit.progress.rows
         turns = culprit.progress.turns
         saved_turns = len(saved.journal.committed()) if saved else 0
-        if rows is None or turns < saved_turns:
-            rows = saved.journal.rows() if saved else ()
+        saved_rows = saved.journal.rows() if saved else ()
+        if rows is None or (turns < saved_turns and set(rows).issubset(saved_rows)):
+            rows = saved_rows
             turns = saved_turns
-        if saved and not set(rows).issuperset(saved.journal.rows()):
+        if not set(rows).issuperset(saved_rows):
             saved = None  # It is the journal of a trial that got other replies.
         earlier = saved.journal.resumptions if saved else ()
         reply = wire.RunReply(
