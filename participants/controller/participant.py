@@ -197,7 +197,9 @@ class Controller(Participant):
             index, records = await restore.in_thread(partial(_read, restore.saved()))
             check_index(snapshot.facts.get(self.name, {}), {"records": index.records})
             if changes := found.data_plane.get("_ledger_changes"):
-                records = await restore.in_thread(partial(_read_changed, restore.saved(), changes))
+                records = await restore.in_thread(
+                    partial(changed_records, restore.saved(), changes)
+                )
             loaded = await self._load(records, found)
         except ValueError as error:
             is_intact = any(isinstance(cause, OtherDataSet) for cause in (error, error.__cause__))
@@ -314,7 +316,9 @@ def _read(saved: SavedPart) -> tuple[_Index, dict[str, list[Any]]]:
     return index, records
 
 
-def _read_changed(saved: SavedPart, changes: Iterable[bookkeeping.Change]) -> dict[str, list[Any]]:
+def changed_records(
+    saved: SavedPart, changes: Iterable[bookkeeping.Change]
+) -> dict[str, list[Any]]:
     """Return the records of an `RlController` after the changes in the log's tail (F14)."""
     lists = bookkeeping.read(bookkeeping.updated(saved.records(bookkeeping.NAME), changes))
     del lists[_INDEX_LIST]

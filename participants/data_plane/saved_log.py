@@ -95,11 +95,17 @@ class SavedRowLog:
             lines[line_id] = LoggedRow(line_id, head.summary, sources, place) if is_intact else None
         return lines[wanted]
 
+    def lines(self, ids: Iterable[str]) -> dict[str, ParsedLine]:
+        """Return those of these lines that are intact, and all that they are built from."""
+        return self._read(list(filter(None, map(self._resolve, ids))))
+
+    def _read(self, rows: list[LoggedRow]) -> dict[str, ParsedLine]:
+        return read_with_sources(lambda name: self._saved.open_file(name)[0], rows)
+
     def rows(self, partition: str) -> Iterator[SavedRow]:
         for run in _by_run(self.index[partition].items()):
             logged = [line for line, _ in run]
-            lines = read_with_sources(lambda name: self._saved.open_file(name)[0], logged)
-            rows = decode_rows(lines, [line.id for line in logged])
+            rows = decode_rows(self._read(logged), [line.id for line in logged])
             for (line, location), row in zip(run, rows, strict=True):
                 yield SavedRow(line.summary.key, line.summary.tag, row, location)
 

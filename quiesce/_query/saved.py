@@ -6,9 +6,10 @@ import contextlib
 import json
 import shutil
 import tempfile
-from collections.abc import Collection, Iterator, Mapping
+from collections.abc import Collection, Iterable, Iterator, Mapping
 from functools import partial
 from importlib.util import find_spec
+from itertools import chain
 from pathlib import Path
 from typing import Any
 
@@ -17,18 +18,22 @@ from attrs import evolve, frozen
 from quiesce._query import inspection
 from quiesce._query.archive_files import Warn
 from quiesce._query.inspection import predict_restore
+from quiesce._query.tail import LoggedWork
 from quiesce.fsm.ports import strict
 from quiesce.fsm.ports.outcome import SnapshotRejected
 from quiesce.fsm.ports.store import SavedPart
 from quiesce.participants.controller.ledger import BEGAN_AFTER, MASKED, LedgerEntry
-from quiesce.participants.data_plane.packed import unpack_row
+from quiesce.participants.controller.participant import changed_records
+from quiesce.participants.controller.restoring import ControllerState
+from quiesce.participants.data_plane.log_tail import FACT
+from quiesce.participants.data_plane.packed import PackedRow, unpack_row
 from quiesce.participants.data_plane.participant import INSPECTED
 from quiesce.participants.data_plane.plane import CAPTURE, TRAIN, Row
 from quiesce.participants.data_plane.records import RowRecord, SavedRows, parse_content
 from quiesce.participants.gym.protocol import placement, wire
 from quiesce.participants.gym.protocol.ends import OUTAGES, Outage
 from quiesce.participants.gym.saved import agents
-from quiesce.participants.gym.saved.agents import RetainedResult
+from quiesce.participants.gym.saved.agents import RetainedResult, SavedRun
 from quiesce.participants.gym.saved.chunked_records import join_increments, parse_increment
 from quiesce.participants.gym.saved.programs import SAVE_POINTS
 from quiesce.participants.gym.saved.resources import EMPTY_LOG, LoggedRequests, SavedLog
@@ -134,7 +139,7 @@ def _servers_with(gym: SavedPart, kind: str, records: str) -> list[_ServerFolder
     return [_ServerFolder(gym, kind, name) for name in found]
 
 
-def _saved_sessions(server: _ServerFolder) -> Iterator[dict[str, Any]]:
+def _saved_sessions(records: Iterable[Any]) -> Iterator[dict[str, Any]]:
     """Yield each session in the form of one line of sessions.jsonl, with its parts joined.
 
     Raises:
@@ -143,7 +148,7 @@ def _saved_sessions(server: _ServerFolder) -> Iterator[dict[str, Any]]:
 
     def parts() -> Iterator[tuple[str, int, dict[str, Any], LoggedRequests]]:
         """Yield each saved piece of a session as (rollout id, number, line, requests)."""
-        for record in server.read("sessions"):
+        for record in records:
             line, number, (requests, events) = parse_increment(record, 2)
             log = line.get("requests")
             log = EMPTY_LOG if log is None else strict.read(SavedLog, log, "a session")
@@ -157,13 +162,20 @@ def _saved_sessions(server: _ServerFolder) -> Iterator[dict[str, Any]]:
 
 
 def rollouts_in(
-    snapshot: Path, key: bytes | None, warn: Warn, *, forkable: bool, copies: bool = False
+    snapshot: Path,
+    key: bytes | None,
+    warn: Warn,
+    *,
+    forkable: bool,
+    copies: bool = False,
+    with_tail: bool = False,
 ) -> list[StoredHistory]:
     """Return all rollouts in a snapshot.
 
     Args:
         forkable: Also load each model call's tokens and the tool sessions, which forks need.
         copies: Read a temporary copy, which a running job cannot prune meanwhile.
+        with_tail: Also read what the job has logged since the snapshot, as a restore does (F14).
 
     Raises:
         SnapshotRejected: The snapshot cannot be used.
@@ -173,7 +185,8 @@ def rollouts_in(
     root = snapshot.parent
     try:
         with _copied(manifest, root) if copies else contextlib.nullcontext(root) as source:
-            return _Snapshot(manifest, source, forkable).rollouts(warn)
+            has_tail = with_tail and key is None and FACT in manifest.facts.get("data_plane", {})
+            return _Snapshot(manifest, source, forkable, root if has_tail else None).rollouts(warn)
     except SnapshotRejected as error:
         raise error.of(manifest.id) from error
     except ValueError as error:
@@ -203,9 +216,14 @@ def _copied(manifest: Manifest, root: Path) -> Iterator[Path]:
 class _Snapshot:
     """Collects a snapshot's rollouts. Each `_add_` method merges in one source of information."""
 
-    def __init__(self, manifest: Manifest, root: Path, forkable: bool) -> None:
+    def __init__(
+        self, manifest: Manifest, root: Path, forkable: bool, log_root: Path | None
+    ) -> None:
         self._manifest, self._forkable = manifest, forkable
         self._parts = _our_parts(manifest, root)
+        self._tail = log_root and LoggedWork(manifest, self._parts["data_plane"], log_root)
+        self._advanced = set[str]()  # the rollouts of which the log has more than the snapshot
+        self._entries: list[LedgerEntry] = []
         self._new = partial(
             StoredHistory, source=manifest.id, incarnation=manifest.fence.incarnation
         )
@@ -221,7 +239,10 @@ class _Snapshot:
         if "gym" in parts:
             self._add_agents(parts["gym"])
         if (state := inspected.get("controller", {}).get("_state")) is not None:
-            for entry in state.ledger.entries():
+            if self._tail:
+                state = self._add_tail(self._tail, state)
+            self._entries = list(state.ledger.entries())
+            for entry in self._entries:
                 self._add_entry(entry, state.forks.points.get(entry.group))
         self._add_start_overs(inspected, warn)
         if "data_plane" in parts:
@@ -245,11 +266,33 @@ class _Snapshot:
                     self._row_keys[name] = saved.reply.rows
                     self._replies[name] = saved.reply
                 else:
-                    journal = saved.record()
-                    history = History(rollout_id=name, run=saved.run.attempt_index, journal=journal)
-                    self._found[name] = new(history=history, state="running")
-                    self._row_keys[name] = tuple(e.row for e in turns_of(journal) if e.row)
+                    self._add_run(saved, server.name)
                 self._change(name, agent=placement.service_of(server.name))
+
+    def _add_run(self, saved: SavedRun, server: str) -> None:
+        name = saved.rollout_id
+        journal = saved.record()
+        history = History(rollout_id=name, run=saved.run.attempt_index, journal=journal)
+        self._found[name] = self._new(history=history, state="running", kind=self._kind(server))
+        self._row_keys[name] = tuple(entry.row for entry in turns_of(journal) if entry.row)
+
+    def _add_tail(self, tail: LoggedWork, saved: ControllerState) -> ControllerState:
+        """Replace what the servers have saved with what they have logged, and return the ledger."""
+        state = saved
+        if tail.changes:
+            state = ControllerState.read(changed_records(self._parts["controller"], tail.changes))
+        for before in saved.ledger.entries():
+            name = before.rollout_id
+            if (entry := state.ledger.get(name)) != before:
+                self._advanced.add(name)
+            if entry is None or (before.unfinished and not entry.unfinished):
+                self._found.pop(name, None)  # The archive has its last run.
+                self._row_keys.pop(name, None)
+        for entry in state.ledger.unfinished_entries():
+            if run := tail.run_of(entry):
+                self._add_run(run, entry.server)
+                self._advanced.add(entry.rollout_id)
+        return state
 
     def _kind(self, server: str) -> Kind:
         """Return whether the named agent server runs programs or agent loops."""
@@ -288,9 +331,11 @@ class _Snapshot:
         except SnapshotRejected as error:
             warn(f"a restore refuses {self._manifest.id}: {error.reason}")
             return
-        for name in predicted.not_started:
+        for name in set(predicted.not_started) - self._advanced:
             self._found[name] = evolve(self._found[name], state="reserved")
         for name, reason in predicted.started_over.items():
+            if name in self._advanced:
+                continue
             found = self._found.get(name) or self._new(
                 history=History(rollout_id=name), state="running"
             )
@@ -300,7 +345,8 @@ class _Snapshot:
 
     def _add_rows(self, plane: SavedPart) -> None:
         """Merge in the rollouts' training rows and per-call token rows from the data plane."""
-        for name, row in _training_rows(plane):
+        logged = self._logged_rows(TRAIN, (it.rollout_id for it in self._entries if it.needs_row))
+        for name, row in chain(_training_rows(plane), logged.items()):
             if name in self._found:
                 self._found[name] = _with_training_row(self._found[name], row)
         wanted = {
@@ -310,6 +356,8 @@ class _Snapshot:
         }
         needed = {key for keys in wanted.values() for key in keys}
         captured = _capture_rows(plane, needed)
+        logged = self._logged_rows(CAPTURE, needed)
+        captured |= {key: unpack_row(row) for key, row in logged.items()}
         if self._forkable:  # plain inspection must never unpickle anything
             captured |= _pickled_capture_rows(plane, needed)
         for name, keys in wanted.items():
@@ -320,13 +368,25 @@ class _Snapshot:
                 history = evolve(self._found[name].history, rows=rows)
                 self._change(name, rows=with_images(history, self._replies.get(name)).rows)
 
+    def _logged_rows(self, partition: str, keys: Iterable[str]) -> dict[str, PackedRow]:
+        tail = self._tail
+        return {key: row for key in keys if (row := tail.row(partition, key))} if tail else {}
+
     def _add_sessions(self, gym: SavedPart) -> None:
-        """Attach each saved tool session to its rollout's history."""
-        for server in _servers_with(gym, "resource", "sessions"):
-            for line in _saved_sessions(server):
-                if found := self._found.get(line["rollout_id"]):
-                    sessions = {**found.history.sessions, placement.service_of(server.name): line}
-                    self._change(line["rollout_id"], sessions=sessions)
+        """Attach each saved or logged tool session to its rollout's history."""
+        servers = _servers_with(gym, "resource", "sessions")
+        for server in servers:
+            self._attach(placement.service_of(server.name), server.read("sessions"))
+        if self._tail:
+            for service in {placement.service_of(server.name) for server in servers}:
+                for entry in self._entries:
+                    self._attach(service, self._tail.session_of(entry, service))
+
+    def _attach(self, service: str, records: Iterable[Any]) -> None:
+        for line in _saved_sessions(records):
+            if found := self._found.get(line["rollout_id"]):
+                sessions = {**found.history.sessions, service: line}
+                self._change(line["rollout_id"], sessions=sessions)
 
     def _change(self, name: str, **fields: Any) -> None:
         """Replace the given fields in the history of the rollout `name`."""

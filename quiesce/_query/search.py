@@ -126,7 +126,12 @@ class Search:
                     if self.snapshot is not None:
                         folder = where.root / self.snapshot
                         self.saved = rollouts_in(
-                            folder, key, self._warn, forkable=self._forkable, copies=tried > 0
+                            folder,
+                            key,
+                            self._warn,
+                            forkable=self._forkable,
+                            copies=tried > 0,
+                            with_tail=not self._one_snapshot,
                         )
                 except SnapshotRejected:
                     if os.path.lexists(folder):
@@ -286,8 +291,8 @@ def read(
 
     Args:
         root: A snapshot root or its URL, a snapshot's folder, or a folder or file of archived
-            rollouts. For a root, it reads the snapshot that `restore()` would choose and the
-            rollouts archived in `ROOT/rollouts`.
+            rollouts. For a root, it reads the snapshot that `restore()` would choose, what a
+            job has logged since, and the rollouts archived in `ROOT/rollouts`.
         snapshot: Read only the rollouts of this snapshot.
         key: The key of a signed root, as for `FolderStore`.
         forkable: Also load `History.rows` and `History.sessions`, which forks need.

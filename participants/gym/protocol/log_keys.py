@@ -1,0 +1,22 @@
+"""The keys under which a job's row log has journals and tool sessions (F14)."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from quiesce.participants.gym.protocol.wire import capture_key
+
+SESSION = "/session-"  # It is followed by the name of the tool.
+
+
+def journal_key(rollout_id: str, run: int) -> str:
+    return f"{capture_key(rollout_id, run)}/journal"
+
+
+def journal_keys(rollout_id: str, lineage: int, last_run: int) -> Iterator[str]:
+    """Yield the key for each run of a history, newest first."""
+    return (journal_key(rollout_id, run) for run in range(last_run, lineage - 1, -1))
+
+
+def session_key(rollout_id: str, lineage: int, service: str) -> str:
+    return f"{capture_key(rollout_id, lineage)}{SESSION}{service}"
