@@ -128,7 +128,7 @@ def end_columns(reply: RunReply, entry: LedgerEntry) -> dict[str, Any]:
 
 
 def _lost_journal(reply: RunReply, entry: LedgerEntry) -> bool:
-    return entry.expect == "recovery" and "recovered" not in reply.resumptions
+    return entry.expect == "recovery" and not reply.resumptions.keys() & {"recovered", "restored"}
 
 
 def _call_assemble(assemble: Assemble, calls: list[PackedRow], reply: RunReply) -> dict[str, Any]:

@@ -265,9 +265,12 @@ class Engine(SnapshotEngine):
             return
         self._timer_task = asyncio.current_task()
         auto = AutoInterval(self.config, now_s())
+        outcome = None
         try:
             while True:
-                interval_s = auto.interval_s if configured == "auto" else configured
+                floor_s = await self._min_interval_s(outcome) if configured == "auto" else 0.0
+                interval_s = max(auto.interval_s, floor_s) if configured == "auto" else configured
+                self._watch.min_interval_s = floor_s
                 self._watch.set_interval(interval_s)
                 await asyncio.sleep(interval_s)
                 outcome = await self._save_when_due()
@@ -276,6 +279,10 @@ class Engine(SnapshotEngine):
                     auto.update(outcome, now_s())
         finally:
             self._watch.set_interval(None)
+
+    async def _min_interval_s(self, _last: SaveOutcome | None, /) -> float:
+        """Return the shortest time that "auto" waits after this outcome of a periodic save."""
+        return 0.0
 
 
 def _check_arguments(

@@ -64,7 +64,7 @@ class OverdueWarning:
                 self._restart_clock()
             elif "hold" not in steps:
                 age_s = now_s() - self._unsaved_since_s
-                if age_s >= self._limit_s:
+                if age_s >= max(self._limit_s, OVERDUE_INTERVALS * self._reporter.min_interval_s):
                     self._warn(age_s, work, self._cause(age_s))
 
     def _restart_clock(self) -> None:

@@ -157,6 +157,7 @@ class StatusReporter(participant.Observer):
         self._disk = _DiskWorker()
         self.accounts = CostTracker(engine.participants, self._write)
         self.interval_s: float | None = None  # between periodic saves; None if they are off
+        self.min_interval_s = 0.0  # the least that "auto" may choose at present
         self.listeners: list[Callable[[Outcome], None]] = []  # called with each outcome
 
     def status(self) -> dict[str, object]:

@@ -34,7 +34,8 @@ from quiesce.jobs.checks.replica_check import check_replicas
 from quiesce.jobs.cluster.settings import RayCluster
 from quiesce.jobs.errors import JobError
 from quiesce.jobs.lifecycle.archiving import Archive, ArchiveRetention
-from quiesce.jobs.lifecycle.runtime import Runtime, config_of, default_notices
+from quiesce.jobs.lifecycle.engine import JobEngine
+from quiesce.jobs.lifecycle.runtime import Runtime, can_hold_log, config_of, default_notices
 from quiesce.participants.gym.protocol import forecast
 from quiesce.storage.folder.store import FolderStore
 
@@ -152,7 +153,8 @@ class BatchRun:
         self._selection = selection
         store = FolderStore(folder)
         self._retention = ArchiveRetention(archive or Archive(), store)
-        self._runtime = Runtime(store, settings.specs(workers), config_of(None), cluster)
+        specs = settings.specs(workers, may_use_log=can_hold_log(store))
+        self._runtime = Runtime(store, specs, config_of(None), cluster)
         self.folder: Path = self._runtime.root
         self.summary = BatchSummary(settings.samples, pass_reward, settings.failed_reward)
         self.summary.skipped = tasks.skipped
@@ -255,7 +257,7 @@ class BatchRun:
 
     async def _collect(
         self,
-        engine: Engine,
+        engine: JobEngine,
         collector: ResultCollector,
         results: ResultsFile,
         scan: TaskScan,
@@ -274,7 +276,11 @@ class BatchRun:
             turns=lambda: collector.rl.costs.to_record().turns,
             waiting_calls=self._runtime.gym.count_waiting_calls,
         )
-        async with self._runtime.running(engine, default_notices()), asyncio.TaskGroup() as group:
+        async with (
+            self._runtime.writing_ahead(engine, collector.rl.log),
+            self._runtime.running(engine, default_notices()),
+            asyncio.TaskGroup() as group,
+        ):
             scanned = group.create_task(finish_scan())
             showing = group.create_task(progress.show(self._console))
             await collector.collect(results, self._concurrency)

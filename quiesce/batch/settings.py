@@ -75,7 +75,9 @@ class BatchSettings:
     no_call_retries: bool = False
     moved: tuple[str, ...] = ()
 
-    def specs(self, workers: int, *, rescores: bool = False) -> list[ServerSpec]:
+    def specs(
+        self, workers: int, *, rescores: bool = False, may_use_log: bool = False
+    ) -> list[ServerSpec]:
         """Return the specs of the servers to start. With `rescores`, they refuse new turns.
 
         Raises:
@@ -95,7 +97,7 @@ class BatchSettings:
             policy_options={
                 "tokens": tokens, "model_name": self.model_name, "_refuses_turns": rescores
             },
-            waits_for_start=False,
+            waits_for_start=False, may_use_log=may_use_log,
         )  # fmt: skip
         if self.command is None:
             self._warn_of_replaced_url()

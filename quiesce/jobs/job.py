@@ -37,7 +37,7 @@ from quiesce.jobs.launching.servers import server_specs, writes_ahead
 from quiesce.jobs.lifecycle.archiving import Archive, ArchiveRetention
 from quiesce.jobs.lifecycle.engine import JobEngine
 from quiesce.jobs.lifecycle.growth import CheckpointWarning
-from quiesce.jobs.lifecycle.runtime import Runtime, config_of, default_notices
+from quiesce.jobs.lifecycle.runtime import Runtime, can_hold_log, config_of, default_notices
 from quiesce.jobs.lifecycle.weights import paused_for_weights, set_policy_version
 from quiesce.jobs.options import AgentOptions, ConfigOptions, PolicyOptions
 from quiesce.jobs.playing.controllers import (
@@ -139,8 +139,7 @@ class Job:
         notices: What announces a preemption. The default is SIGTERM with 30 seconds of grace.
         policy_options: Additional arguments of `PolicyServer`, such as `pause_routes`. In a job,
             `token_mode` is "auto" by default.
-        agent_options: Additional arguments of `AgentServer`. With `write_ahead`, the job logs each
-            call, so that a crash repeats no reply.
+        agent_options: Additional arguments of `AgentServer`.
 
     Raises:
         ValueError: An argument is wrong, or the agent or a tool cannot be sent to a worker.
@@ -201,10 +200,9 @@ class Job:
         trained = TrainedModels.of(trained_models)
         parameters = checked_sampling(sampling)
         self._participants = list(participants)
-        # Other participants would come back older than the rollouts, and no key signs the log.
-        has_plain_folder = isinstance(self._store, FolderStore) and not self._store.is_signed
         specs = server_specs(
-            may_use_log=has_plain_folder and data_plane is None and not self._participants,
+            # Other participants would come back older than the rollouts.
+            may_use_log=can_hold_log(self._store) and data_plane is None and not self._participants,
             max_masked=max_masked,
             agent=agent, model=model, tools={} if tools is None else tools, api_key=api_key,
             workers=_at_least(1, "workers", workers), trained_models=trained.names,
@@ -594,8 +592,7 @@ class Job:
             side_rollouts = SideRollouts(source.rl, self._concurrency)
             stack.push_async_callback(side_rollouts.stop)
             await side_rollouts.start(self._step)
-            if source.rl.log is not None:
-                await stack.enter_async_context(runtime.writing_ahead(engine, source.rl.log))
+            await stack.enter_async_context(runtime.writing_ahead(engine, source.rl.log))
             async with runtime.running(
                 engine, default_notices() if self._notices is None else self._notices
             ):

@@ -39,6 +39,35 @@ counter = Starlette(
 )
 
 
+puzzles = {}
+
+
+async def _draw(request):
+    puzzles[request.headers["x-quiesce-rollout"]] = f"{uuid.uuid4().hex} at {time.time()}"
+    with open(request.query_params["log"], "a") as log:  # noqa: ASYNC230
+        log.write("drawn\n")
+    return JSONResponse("ok")
+
+
+async def _look(request):
+    return JSONResponse(puzzles[request.headers["x-quiesce-rollout"]])
+
+
+puzzle = Starlette(routes=[Route("/draw", _draw, methods=["POST"]), Route("/look", _look)])
+
+
+async def look_twice(task, *, model, log):
+    """Draw a puzzle that only a read shows. The reward says whether it has stayed the same."""
+    await client.post(f"{TOOL}/draw", params={"log": log})
+    seen = (await client.get(f"{TOOL}/look")).json()
+    messages = [{"role": "user", "content": prompt_of(task)}]
+    for _ in range(3):
+        body = {"model": "m", "messages": messages}
+        reply = (await client.post(f"{model}/chat/completions", json=body)).json()
+        messages += [reply["choices"][0]["message"], {"role": "user", "content": "Go on."}]
+    return float(seen == (await client.get(f"{TOOL}/look")).json())
+
+
 class Codec:
     def __init__(self, sessions):
         self.sessions = sessions
@@ -53,7 +82,14 @@ class Codec:
         self.sessions.pop(rollout_id, None)
 
 
+class AsyncCodec(Codec):
+    async def export_session(self, rollout_id):
+        return super().export_session(rollout_id)
+
+
 codec = Codec(totals)
+puzzle_codec = Codec(puzzles)
+async_puzzle_codec = AsyncCodec(puzzles)
 
 
 def terminate_child(task):

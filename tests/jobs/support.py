@@ -15,10 +15,7 @@ from tests.jobs import agents, fork_server
 from tests.jobs.model import reply_to, wait_until
 
 # No periodic save comes during a test, so whatever survives a crash is in the log.
-WRITING_AHEAD = {
-    "agent_options": {"write_ahead": True},
-    "config": {"snapshot_attempt_interval_s": 3600},
-}
+WRITING_AHEAD = {"config": {"snapshot_attempt_interval_s": 3600}}
 
 
 def options(url, **more):
@@ -48,7 +45,7 @@ def expected(task, generation):
 
 
 def saved_turns(folder):
-    """Return the turns of each unfinished rollout in the newest snapshot."""
+    """Return the turns of each unfinished rollout in the newest snapshot and the log."""
     with contextlib.suppress(ValueError):
         return [history.turns for history in read(folder) if not history.finished]
     return []

@@ -114,7 +114,7 @@ def test_a_job_that_writes_ahead_repeats_no_reply_through_three_kills(
     for turn in (1, 1, 2):
         model.holds = lambda _, now, turn=turn: now == turn
         kill_when(lambda: len(model.held) == rollouts, model, tmp_path, kind)
-        assert max(saved_turns(tmp_path / "run"), default=0) < turn
+        assert saved_turns(tmp_path / "run") == [turn] * rollouts
     assert_finishes(model, tmp_path, kind, first_step=1)
     assert model.repeated == set()
     assert not (tmp_path / "run/.rows").exists()

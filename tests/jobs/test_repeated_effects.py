@@ -17,9 +17,10 @@ from tests.jobs.support import finish, python
 NO_PERIODIC_SAVES = """
 import sys
 from quiesce.cli import main
-from quiesce.jobs.lifecycle.runtime import DEFAULTS
+from quiesce.jobs.lifecycle import runtime
 
-DEFAULTS["snapshot_attempt_interval_s"] = 3600
+runtime.DEFAULTS["snapshot_attempt_interval_s"] = 3600
+runtime.can_hold_log = lambda _: False
 main(sys.argv[1:])
 """
 

@@ -12,6 +12,8 @@ import pytest
 
 import quiesce
 from quiesce.participants.data_plane.log_participant import LogPart
+from quiesce.participants.gym.client.job_coordinator import JobCoordinator
+from quiesce.rollouts import read
 from tests.jobs import agents
 from tests.jobs.model import until
 from tests.jobs.support import WRITING_AHEAD, descendants, expected, options, tasks_of
@@ -71,6 +73,68 @@ async def test_a_session_catches_up_with_its_logged_journal(model, tmp_path, has
     assert model.repeated == set()
 
 
+def puzzle_options(model, tmp_path, codec):
+    (tmp_path / "draws").touch()
+    tool = quiesce.Tool(agents.puzzle, codec=codec and getattr(agents, codec), reads=["/look"])
+    agent = partial(agents.look_twice, model=f"{model.url}/v1", log=str(tmp_path / "draws"))
+    return {"agent": agent, "tools": {agents.TOOL: tool}}
+
+
+async def until_sessions_are_logged(folder):
+    await until(lambda: sum(log.read_bytes().count(b"/session-") for log in logs_of(folder)) >= 4)
+
+
+def logs_of(folder):
+    return list(folder.glob(".rows/*/*.log"))
+
+
+@pytest.mark.sampled(3)
+@pytest.mark.parametrize("codec", [None, "puzzle_codec", "async_puzzle_codec"])
+@pytest.mark.parametrize("victim", ["job", "tool", "job twice"])
+async def test_a_session_comes_back_from_the_log_with_its_hidden_state(
+    model, tmp_path, codec, victim
+):
+    more = puzzle_options(model, tmp_path, codec)
+    async with job_in(tmp_path / "run", model, **more) as job, playing(job, model) as play:
+        await until_sessions_are_logged(tmp_path / "run")
+        if victim == "tool":
+            [tool] = [pid for pid, name in descendants(os.getpid()).items() if "local" in name]
+            os.kill(tool, signal.SIGKILL)
+            model.release()
+            groups = await play
+        else:
+            folder = crash(tmp_path / "run")
+    if victim == "job twice":
+        async with job_in(folder, model, **more):
+            pass
+    if victim != "tool":
+        groups = await continued(folder, model, **more)
+    assert results(groups) == [[{"reward": 1.0}] * 2] * 2
+    assert model.repeated == set()
+    assert (tmp_path / "draws").read_text().count("drawn") == (4 if codec else 8)
+
+
+async def test_a_rebuild_that_changes_what_a_read_has_shown_goes_back_to_it(
+    model, tmp_path, monkeypatch
+):
+    more = puzzle_options(model, tmp_path, "puzzle_codec")
+    async with job_in(tmp_path / "run", model, **more) as job, playing(job, model):
+        folder = crash(tmp_path / "run")
+    monkeypatch.setattr(JobCoordinator, "recall_from_log", lambda *_: None)
+    assert results(await continued(folder, model, **more)) == [[{"reward": 1.0}] * 2] * 2
+    assert (tmp_path / "draws").read_text().count("drawn") == 8
+
+
+@pytest.mark.parametrize("has_log", [True, False])
+async def test_snapshots_are_rare_only_if_the_log_has_all_work(model, tmp_path, has_log):
+    more = {"config": {"max_lost_share": 0.99}, "participants": [] if has_log else [Counter()]}
+    async with job_in(tmp_path, model, **more) as job, playing(job, model):
+        outcomes = []
+        job.engine.listen(outcomes.append)
+        await until(lambda: job.engine.status()["interval_s"] == 30 or len(outcomes) > 2)
+        assert (job.engine.status()["interval_s"] == 30) == has_log
+
+
 async def test_a_reply_is_logged_before_the_agent_acts_on_it(model, tmp_path):
     signals = tmp_path / "signals"
     signals.mkdir()
@@ -95,8 +159,29 @@ async def test_a_rollout_that_has_finished_since_the_snapshot_does_not_run_again
         folder = crash(tmp_path / "run")
     groups = await continued(folder, model)
     assert results(groups) == RESULTS
-    resumed_at = [list(one.row["recovered_at"]) for group in groups for one in group]
+    resumed_at = [list(one.row["restored_at"]) for group in groups for one in group]
     assert resumed_at == [[], [], [2], [2]]
+
+
+async def test_readers_see_what_a_restore_would_find_in_the_log(model, tmp_path):
+    def holds(prompt, turn):
+        return prompt.startswith("s1t1") and turn == 2
+
+    async with job_in(tmp_path / "run", model) as job, playing(job, model, holds=lambda _, n: n):
+        snapshot = (await job.save()).snapshot
+        model.holds = holds
+        rl = job._running.source.rl
+        await until(lambda: rl.replay.buffered and len(model.held) == 2)
+        await rl.flush_log()
+        folder = crash(tmp_path / "run")
+    found = list(read(folder, forkable=True))
+    assert [(one.finished, one.turns, len(one.rows)) for one in found] == [
+        *[(True, 3, 3)] * 2,
+        *[(False, 2, 2)] * 2,
+    ]
+    assert [one.result for one in found[:2]] == RESULTS[0]
+    assert [session["revision"] for one in found[2:] for session in one.sessions.values()] == [2, 2]
+    assert [one.turns for one in read(folder, snapshot=snapshot)] == [1] * 4
 
 
 async def test_a_failure_since_the_snapshot_still_counts(model, tmp_path):
@@ -111,7 +196,7 @@ async def test_a_failure_since_the_snapshot_still_counts(model, tmp_path):
 async def test_the_tail_ends_before_a_damaged_line(model, tmp_path):
     async with job_in(tmp_path / "run", model) as job, playing(job, model):
         folder = crash(tmp_path / "run")
-    [segment] = folder.glob(".rows/*/*.log")
+    [segment] = logs_of(folder)
     data = bytearray(segment.read_bytes())
     data[data.index(b"/call-2")] ^= 1
     segment.write_bytes(data)
@@ -159,17 +244,16 @@ async def test_turns_from_weights_that_no_snapshot_knows_are_marked_if_those_are
     assert model.repeated == set()
 
 
-async def test_restarts_without_the_option_keep_the_newest_turns(model, tmp_path):
+async def test_restarts_that_cannot_use_the_log_keep_the_newest_turns(model, tmp_path, monkeypatch):
     async with job_in(tmp_path / "run", model) as job, playing(job, model, holds=lambda _, n: n):
         folder = crash(tmp_path / "run")
-    without = {"agent_options": {}}
-    for more in ({}, without):  # Neither sends a run, so only the logged journals have the turns.
-        async with job_in(folder, model, **more):
-            pass
+    for _ in range(2):  # Neither sends a run, so only the logged journals have the turns.
+        async with job_in(folder, model):
+            monkeypatch.setattr("quiesce.jobs.job.can_hold_log", lambda _: False)
     await until(lambda: not model.held)
-    async with job_in(folder, model, **without) as job, playing(job, model):
+    async with job_in(folder, model) as job, playing(job, model):
         pass
-    assert results(await continued(folder, model, **without)) == RESULTS
+    assert results(await continued(folder, model)) == RESULTS
     assert model.repeated == set()
 
 
@@ -206,7 +290,7 @@ class Counter(quiesce.Participant):
 
 
 @pytest.mark.sampled(2)
-@pytest.mark.parametrize("obstacle", ["key", "participant", "reads", "judge", "shared state"])
+@pytest.mark.parametrize("obstacle", ["key", "participant", "judge", "shared state"])
 async def test_a_job_whose_state_cannot_follow_the_log_uses_only_its_snapshots(
     model, tmp_path, monkeypatch, obstacle
 ):
@@ -215,13 +299,11 @@ async def test_a_job_whose_state_cannot_follow_the_log_uses_only_its_snapshots(
         monkeypatch.setenv("QUIESCE_KEY", "a key that is long enough to sign snapshots")
     elif obstacle == "participant":
         more["participants"] = [Counter()]
-    elif obstacle == "reads":
-        more["tools"] = {agents.TOOL: quiesce.Tool(agents.counter, reads=["/look"])}
     elif obstacle == "judge":
         judge = quiesce.Tool(agents.counter, mode="stateless")
         more["tools"] = {agents.TOOL: agents.counter, "judge": judge}
     else:
-        more["agent_options"] = {"write_ahead": True, "isolation": "shared"}
+        more["agent_options"] = {"isolation": "shared"}
     async with job_in(tmp_path / "run", model, **more) as job, playing(job, model):
         folder = crash(tmp_path / "run")
     assert results(await continued(folder, model, **more)) == RESULTS

@@ -77,10 +77,31 @@ ROWS = (
         test=STAYS,
     ),
     Safeguard(
-        file="quiesce/jobs/job.py",
-        line=" and not self._store.is_signed",
+        file="quiesce/jobs/lifecycle/runtime.py",
+        line=" and not store.is_signed",
         without="",
         protects="F14.5: a signed job loads no unsigned tail",
         test=f"{JOBS}::test_a_job_whose_state_cannot_follow_the_log_uses_only_its_snapshots[key]",
+    ),
+    Safeguard(
+        file="quiesce/jobs/lifecycle/engine.py",
+        line="return min(RARE_SAVE_S, self.config.max_backoff_s)",
+        without="return 0.0",
+        protects="F14.6: snapshots are rare while the log has all work",
+        test=f"{JOBS}::test_snapshots_are_rare_only_if_the_log_has_all_work[True]",
+    ),
+    Safeguard(
+        file="participants/gym/client/failover.py",
+        line="await self._send_logged_sessions(server, message.among)",
+        without="pass",
+        protects="F14.7: a tool gets its sessions back from the log",
+        test=f"{JOBS}::test_a_session_comes_back_from_the_log_with_its_hidden_state[job-None]",
+    ),
+    Safeguard(
+        file="quiesce/_servers/agent/rebuilding.py",
+        line="elif not (entry.abandoned or verdict_on(entry.outcome)):",
+        without="elif False:",
+        protects="L5: a rebuild compares what reads have shown",
+        test=f"{JOBS}::test_a_rebuild_that_changes_what_a_read_has_shown_goes_back_to_it",
     ),
 )

@@ -110,9 +110,8 @@ def job_case(seed: int) -> Case:
         timing = _timing(dice, JOB_ROUTES)
         for_s = dice.choice([1, 5, 20])
         events.append(Event(round(at_s, 3), kind, for_s=for_s, pick=dice.randrange(60), **timing))
-    can_use_log = setup.entry != "run" and setup.tool != "stateless" and setup.judge != "declared"
-    if can_use_log and dice.random() < 0.5:
-        setup = structs.replace(setup, writes_ahead=True, saves_rarely=dice.random() < 0.7)
+    if setup.writes_ahead and setup.entry != "run":
+        setup = structs.replace(setup, saves_often=dice.random() < 0.4)
     return Case(setup, tuple(events), seed)
 
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import AsyncIterator, Sequence
+from collections.abc import AsyncIterator, Callable, Sequence
 from itertools import chain
 
 from attrs import evolve, frozen
@@ -29,6 +29,9 @@ log = logger("quiesce.gym")
 CHECKS_PER_TIMEOUT = 6  # health checks within `lost_after_s`
 READ_TIMEOUT_S = 300.0
 
+# Yields batches of a job's logged sessions, given their service and a filter for their rollouts.
+LoggedSessions = Callable[[str, Callable[[str], bool]], AsyncIterator[str]]
+
 
 @frozen
 class _SentRecall:
@@ -48,6 +51,7 @@ class Failover:
         self._newest = recovery.Recall(incarnation=0)
         self._sent_recalls: dict[str, _SentRecall] = {}
         self.writers: dict[str, str] = {}  # the process that wrote each part of the last commit
+        self.logged_sessions: LoggedSessions | None = None
         self._missed_updates: dict[str, wire.Control] = {}  # by policy server that is lost
         self._recall_tasks: dict[str, asyncio.Task[None]] = {}
         # This is held while sending recalls, but not while waiting for a probe.
@@ -299,6 +303,7 @@ class Failover:
         among = {*liveness.services[placement.service_of(name)]} - liveness.lost
         message = evolve(self._newest, files=files, lost=lost, among=tuple(sorted(among)))
         try:
+            await self._send_logged_sessions(server, message.among)
             await self._client.post_for_report(server, recovery.RECALL, message, READ_TIMEOUT_S)
         except Unavailable:
             return  # the next health check finds out why
@@ -309,6 +314,23 @@ class Failover:
                 refusal,
             )
         self._sent_recalls[name] = _SentRecall(instance, lost, files)
+
+    async def _send_logged_sessions(self, server: GymServer, among: Sequence[str]) -> None:
+        """Send a resource server the sessions from the job's log whose home it is (F14)."""
+        if server.kind != "resource" or self.logged_sessions is None or server.name not in among:
+            return
+
+        def is_home(rollout_id: str) -> bool:
+            return placement.home(rollout_id, among) == server.name
+
+        async for lines in self.logged_sessions(placement.service_of(server.name), is_home):
+            message = recovery.Logged(lines)
+            try:
+                await self._client.post_for_report(server, recovery.LOGGED, message, READ_TIMEOUT_S)
+            except Unavailable:
+                raise
+            except Refused as refusal:
+                log.warning("Some tool calls since the last snapshot are repeated: %s", refusal)
 
     def _parts(self, server: GymServer, owners: Sequence[str]) -> tuple[FileEntry, ...]:
         """Return the files in the newest snapshot that the replicas named in `owners` saved.

@@ -18,6 +18,7 @@ from quiesce.participants.gym.client.client import (
     GymServer,
     gather_refusals,
 )
+from quiesce.participants.gym.client.failover import LoggedSessions
 from quiesce.participants.gym.client.fan_out import FanOut
 from quiesce.participants.gym.client.policy_index import PolicyIndex
 from quiesce.participants.gym.protocol import wire
@@ -87,6 +88,18 @@ class JobCoordinator(GymCoordinator):
 
     async def count_waiting_calls(self) -> Counter[str]:
         """Add up the status counts of the agent servers that respond promptly."""
+        return await self._status_counts("agent")
+
+    async def saves_partial_replies(self) -> bool:
+        """Return False if every policy server is known to save nothing of an unfinished reply."""
+        counts = await self._status_counts("policy")
+        return counts[wire.WITHOUT_TOKEN_MODE] < len(self._liveness.of("policy"))
+
+    def recall_from_log(self, sessions: LoggedSessions) -> None:
+        """Send tools their logged sessions whenever they are told to read a snapshot's (F14)."""
+        self._failover.logged_sessions = sessions
+
+    async def _status_counts(self, kind: wire.Kind) -> Counter[str]:
         totals = Counter[str]()
         message = wire.Control(
             fence=Fence("none", 0, 0), label="status", timeout_s=COMPARE_TIMEOUT_S
@@ -100,7 +113,7 @@ class JobCoordinator(GymCoordinator):
             totals.update(report.counts)
 
         await gather_refusals(
-            {agent.name: add_counts(agent) for agent in self._liveness.of("agent")}
+            {server.name: add_counts(server) for server in self._liveness.of(kind)}
         )
         return totals
 

@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
-from attrs import frozen
+from attrs import field, frozen
 
 from quiesce.fsm.ports.store import FileEntry
 from quiesce.participants.gym.protocol.wire import EXPECT_REVISION, PREFIX, REQUEST
 
 RECALL = f"{PREFIX}/recall"  # optional: without it, rollouts start over
+LOGGED = f"{PREFIX}/logged"  # only on the resource servers of a job that has a log
 LINKS = f"{PREFIX}/links"  # optional: without it, a broken link looks like a slow call
 INVENTORY = f"{PREFIX}/inventory"  # optional: without it, a missed `retire` is never repeated
 DATA_PLANE = "the data plane"  # in `Links`; no server can have this name
@@ -53,6 +54,13 @@ class Recall:
     lost: tuple[str, ...] = ()
     among: tuple[str, ...] = ()
     forget: bool = False
+
+
+@frozen
+class Logged:
+    """Cache these sessions from a job's log, which are lines of sessions.jsonl (F14)."""
+
+    lines: str = field(repr=False)
 
 
 @frozen

@@ -69,6 +69,8 @@ TOKEN_COUNTS = (
 # In an agent server's response to status: how many calls wait to be sent again, and why (W82).
 RATE_LIMITED_CALLS = "rate_limited_calls"
 RETRIED_CALLS = "retried_calls"
+# In a policy server's response to status: 1 once it has found that it does not use token mode.
+WITHOUT_TOKEN_MODE = "without_token_mode"
 
 # Counts in the response to a release (H22).
 WAITED_US = "waited_us"  # the total waiting time of all calls that the hold has stopped
@@ -134,6 +136,7 @@ _OPTIONAL = frozenset(
         "sampling",
         "sharing",
         "logged",
+        "after_restore",
         "journal",
         "resumptions",
         "other_models",
@@ -581,6 +584,7 @@ class RunRequest:
         sharing: A job sets it once a member of the run's group has been interrupted (H41).
         logged: For `recovery`, the journal that an earlier run wrote to a job's log, as lines of
             journals.jsonl (F14).
+        after_restore: For `recovery`, a restore has brought the rollout back from that log.
     """
 
     rollout_id: str
@@ -598,6 +602,7 @@ class RunRequest:
     sampling: dict[str, float] = field(factory=dict)
     sharing: Sharing | None = None
     logged: str = field(default="", repr=False)
+    after_restore: bool = False
 
     @property
     def run(self) -> RunId:

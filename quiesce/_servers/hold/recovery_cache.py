@@ -25,7 +25,7 @@ class RecoveryCache(Generic[T]):
 
     Args:
         on_recall: Called with each recall, for whatever else the server has to do about it.
-        should_cache: Returns whether a record should be cached, replacing any older one.
+        should_cache: Returns whether a rollout's record should replace any that is cached.
 
     Attributes:
         has_received_recall: Whether this process has received a recall yet.
@@ -35,7 +35,7 @@ class RecoveryCache(Generic[T]):
         self,
         gate: ServerGate,
         on_recall: Callable[[Recall], None],
-        should_cache: Callable[[T], object] = bool,
+        should_cache: Callable[[str, T], object] = lambda _, state: state,
     ) -> None:
         self._gate, self._on_recall, self._should_cache = gate, on_recall, should_cache
         self.by_rollout: dict[str, T] = {}
@@ -110,7 +110,7 @@ class RecoveryCache(Generic[T]):
             (read, _), _ = await run_disk_io(
                 read_part, self._gate.root, stage, part.kind, part.name, part.check
             )
-            read = {name: state for name, state in read.items() if self._should_cache(state)}
+            read = {name: state for name, state in read.items() if self._should_cache(name, state)}
             self._put(found, read)
 
     def add(self, states: dict[str, T]) -> None:

@@ -197,7 +197,7 @@ class PolicyServerCore(Part[CallLedger]):
         self._replicas = ModelReplicas(upstreams, on_first_use, self._updates.has_updates)
         self.gate.on_weights = self._follow_weights
         self._recovery_cache = RecoveryCache[CallLedger](
-            self.gate, self._on_recall, lambda saved: saved.tokens
+            self.gate, self._on_recall, lambda _, saved: saved.tokens
         )
         self.app = ControlPlane(
             self._serve, self.gate, self.capabilities, settings.token, self._routes()
@@ -815,7 +815,8 @@ class PolicyServerCore(Part[CallLedger]):
     async def _status(self, message: wire.Control) -> wire.Report:
         """Report the pause state, with the counts of token rows and failed generations."""
         report = await self.gate.compare(message)
-        return evolve(report, counts=report.counts | dict(self._capture.counts))
+        mode = {wire.WITHOUT_TOKEN_MODE: 1} if self._generator.is_off else {}
+        return evolve(report, counts=report.counts | dict(self._capture.counts) | mode)
 
     async def _new_weights(self, message: weights.NewWeights) -> wire.Report:
         """Adopt the weight version that the trainer reports after an update (U8).

@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import itertools
+import json
 from collections.abc import Callable, Coroutine, Iterable, Iterator, Mapping, Sequence
 from functools import partial
 from pathlib import Path
@@ -63,6 +64,7 @@ from quiesce._servers.resource.request_log import (
     RequestLog,
     RequestLogDiverged,
 )
+from quiesce._servers.resource.session_log import SessionLog
 from quiesce._servers.resource.sessions import (
     CodecAdapter,
     ResourceSession,
@@ -75,7 +77,8 @@ from quiesce.fsm.ports.logs import logger
 from quiesce.fsm.ports.outcome import Refused
 from quiesce.fsm.ports.parsing import check_choice
 from quiesce.fsm.tables import hold
-from quiesce.participants.gym.protocol import blame, branching, ends, recovery, wire
+from quiesce.participants.data_plane.log_sink import LogSink
+from quiesce.participants.gym.protocol import blame, branching, ends, placement, recovery, wire
 from quiesce.participants.gym.protocol.deltas import TrackedDict
 from quiesce.participants.gym.protocol.weights import pause_id
 from quiesce.participants.gym.saved.chunked_records import Read
@@ -103,6 +106,7 @@ class ResourceSettings(ServerSettings):
         models: The URLs of the model. The app's own calls to them stay out of weight updates (U6).
         reports_work: With `models`, whether responses say how long the app has worked on them.
         middleware: Wraps the handler of all requests outside the control routes.
+        log: The job's row log, to which sessions are appended between snapshots (F14).
     """
 
     app: App
@@ -118,6 +122,7 @@ class ResourceSettings(ServerSettings):
     models: Sequence[str] = ()
     reports_work: bool = False
     middleware: Callable[[App], App] | None = None
+    log: LogSink | None = None
 
 
 class ResourceServerCore(Part[ResourceSession]):
@@ -164,6 +169,9 @@ class ResourceServerCore(Part[ResourceSession]):
             agents_rerun=settings.agents_rerun,
             queue=self._queue,
         )
+        if settings.log is not None:
+            service = placement.service_of(self.name)
+            self._part.on_change = SessionLog(settings.log, service, self._part).note_change
         self._overdue: dict[str, object] = {}  # by rollout, the call that a hold gave up on
         self._staged = {}
         self._calls, self._reply_cache = CallTracker(), ReplyCache()
@@ -176,7 +184,7 @@ class ResourceServerCore(Part[ResourceSession]):
         self._used, self._generation = False, next(self._generations)
         self.gate = ServerGate(self, settings)
         self._recovery_cache = RecoveryCache[ResourceSession](
-            self.gate, self._on_recall, lambda session: session.revision
+            self.gate, self._on_recall, self._is_worth_caching
         )
         self._reads = frozenset(
             [settings.reads] if isinstance(settings.reads, str) else settings.reads
@@ -188,6 +196,7 @@ class ResourceServerCore(Part[ResourceSession]):
         extra = {
             wire.RETIRE: Route(wire.Retire, self._retire, limits.LISTS_BYTES),
             recovery.RECALL: self._recovery_cache.route,
+            recovery.LOGGED: Route(recovery.Logged, self._cache_logged, limits.LISTS_BYTES),
             recovery.INVENTORY: inventory_route(self._inventory),
             branching.LOOKUP: Route(branching.Lookup, self._lookup, response_type=branching.Copy),
             branching.OFFER: Route(branching.Offer, self._offer, limits.LISTS_BYTES),
@@ -405,7 +414,8 @@ class ResourceServerCore(Part[ResourceSession]):
         history = session.run, session.lineage
         if session.uncertain or caller.is_stale(*history) or caller.has_newer_history(*history):
             return
-        if caller.recovering and _has_unknown_calls(session, request.headers):
+        has_other_calls = _has_unknown_calls(session, request.headers)
+        if caller.recovering and (has_other_calls or self._newest(rollout_id, session) != session):
             return  # An app with its own session ids would retain them through the rewind (L17).
 
         async def rebuild() -> None:
@@ -592,15 +602,18 @@ class ResourceServerCore(Part[ResourceSession]):
     ) -> RecordedResponse | None:
         """Return the response to the call by which a saved session is ahead of its journal (H24).
 
-        If the session was lost, its copy from the snapshot answers. The next call installs that.
+        If the session is lost or older, its cached copy answers. The next call installs that.
         """
-        if not session.revision and self._recovery_cache.has_received_recall:
-            recalled = self._recovery_cache.by_rollout.get(rollout_id)
-            if recalled is not None and recalled.lineage == session.lineage:
-                session = recalled
-        return session.response_to(
-            identity.request_id, identity.digest, identity.revision, identity.chain
-        )
+        call = identity.request_id, identity.digest, identity.revision, identity.chain
+        return session.response_to(*call) or self._newest(rollout_id, session).response_to(*call)
+
+    def _newest(self, rollout_id: str, session: ResourceSession) -> ResourceSession:
+        """Return the copy of a session from a snapshot or the log if it has more calls."""
+        cached = self._recovery_cache.by_rollout.get(rollout_id)
+        if cached is None or not self._recovery_cache.has_received_recall:
+            return session
+        is_newer = cached.lineage == session.lineage and cached.revision > session.revision
+        return cached if is_newer else session
 
     def _rewind(
         self, rollout_id: str, session: ResourceSession, limit: int, *, branch: bool
@@ -627,6 +640,8 @@ class ResourceServerCore(Part[ResourceSession]):
         is_near = 0 < session.revision <= limit + 1
         if self._recovery_cache.has_received_recall or branch or is_near:
             saved_session = self._recovery_cache.by_rollout.get(rollout_id)
+            if saved_session is not None and saved_session.revision > limit:
+                saved_session.answers.clear()  # The run may repeat a call that met an outage.
             # Reuse the seed, because responses contain random draws and must come out the same.
             seed = (saved_session or session).log.seed if branch or self.mode == "replay" else ""
             if not self._can_reset(session):
@@ -847,6 +862,7 @@ class ResourceServerCore(Part[ResourceSession]):
         self._check_forkable()
         if message.session is not None:
             own = message.session | {"rollout_id": message.rollout_id, "lineage": message.lineage}
+            own["attempt_index"] = message.lineage
             try:
                 offered, _ = saved.read_and_check(lambda _: iter([own]))
             except ValueError as problem:
@@ -859,6 +875,20 @@ class ResourceServerCore(Part[ResourceSession]):
             if cached is None or cached.lineage != message.lineage:
                 self._recovery_cache.add(offered)
         return self.gate.status()
+
+    async def _cache_logged(self, message: recovery.Logged) -> wire.Report:
+        """Cache the sessions from a job's log, for the recall that follows (F14)."""
+        try:
+            logged, _ = saved.read_and_check(lambda _: map(json.loads, message.lines.split("\n")))
+        except ValueError as problem:
+            raise Refused(wire.BAD_REQUEST, f"lines: {problem}") from None
+        self._recovery_cache.add(logged)
+        return self.gate.status()
+
+    def _is_worth_caching(self, rollout_id: str, session: ResourceSession) -> bool:
+        """Return whether a snapshot's session has calls, and the log has given no newer one."""
+        cached = self._recovery_cache.by_rollout.get(rollout_id) if self._settings.log else None
+        return bool(session.revision) and (cached is None or cached.position <= session.position)
 
     def _on_recall(self, message: recovery.Recall) -> None:
         """Drop all sessions if the trainer says that this server was declared lost (L7)."""

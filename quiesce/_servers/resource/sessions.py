@@ -9,7 +9,7 @@ import itertools
 import json
 import math
 from collections import OrderedDict
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from functools import partial
 from typing import Any
 
@@ -121,6 +121,11 @@ class ResourceSession:
         """A value that changes whenever the session's saved record does."""
         return self.number, self.run, self.lineage, self.revision, self.rewind
 
+    @property
+    def position(self) -> tuple[int, int]:
+        """A value that is greater for a later copy of the session."""
+        return self.run.attempt_index, self.revision
+
     def record(self, request_id: str, response: RecordedResponse) -> None:
         """Store a response, so that a retry of the request gets it too.
 
@@ -190,6 +195,7 @@ class SessionsPart(ExportCache):
 
     Attributes:
         global_changes: Counts the calls that may have changed any session.
+        on_change: Called with a rollout and its session when `newest_boundary` may have changed.
     """
 
     def __init__(
@@ -207,6 +213,7 @@ class SessionsPart(ExportCache):
         self._agents_rerun = agents_rerun
         self._queue = queue
         self.global_changes = self._seen_global_changes = 0
+        self.on_change: Callable[[str, ResourceSession], None] = lambda *_: None
         self._revisions = TrackedDict[int]()
         self._lines = GrowingRecords(
             self._logged_requests,
@@ -237,6 +244,23 @@ class SessionsPart(ExportCache):
             if not session.stays_pinned:
                 session.pinned = None
         self._export_in_background(name, session)
+        self.on_change(name, session)
+
+    def newest_boundary(self, name: str, session: ResourceSession) -> Boundary | None:
+        """Return a session as a save would find it now, or None if a save would leave it out."""
+        if self._sessions.entries.get(name) is not session or self.start_over_reason(session):
+            return None
+        return self._saved_boundary(session) or self._boundary_before_call(name, session)
+
+    def must_wait_to_export(self, session: ResourceSession) -> bool:
+        """Return whether `newest_boundary` lacks a call only because exports have cost too much."""
+        last = session.exported
+        is_behind = last is not None and last.version != self._version(session)
+        is_blocking = self._mode == "export" and self._queue is None
+        return is_behind and is_blocking and self.until_next_export_s() > 0
+
+    def until_next_export_s(self) -> float:
+        return self._next_export_s - now_s()
 
     def note_import(self, session: ResourceSession, state: Any) -> None:
         """Take an imported state as the session's last export, if its codec is async."""
@@ -263,6 +287,7 @@ class SessionsPart(ExportCache):
             if session.exported is last and self._sessions.entries.get(name) is session:
                 session.exported = evolve(boundary, state=state)
                 self._sessions.mark_dirty(name)
+                self.on_change(name, session)
 
         self._queue.start_export(name, adopt)
 
@@ -390,7 +415,7 @@ class SessionsPart(ExportCache):
         """Return one session's record, as a snapshot would contain it."""
         session = self._sessions.entries[rollout_id]
         boundary = self._saved_boundary(session) or self._export(rollout_id, session)
-        record: dict[str, Any] = json.loads(_line(rollout_id, boundary, boundary.requests, 0))
+        record: dict[str, Any] = json.loads(line_of(rollout_id, boundary, boundary.requests, 0))
         return record
 
     def _pinned_boundary(self, rollout_id: str) -> Boundary | None:
@@ -418,7 +443,7 @@ class SessionsPart(ExportCache):
             boundary = self._export(rollout_id, self._sessions.entries[rollout_id])
         if not is_last:
             boundary = evolve(boundary, answers=())
-        return _line(rollout_id, boundary, requests, number)
+        return line_of(rollout_id, boundary, requests, number)
 
 
 def _exported(codec: SessionCodec, rollout_id: str) -> str:
@@ -430,7 +455,7 @@ def _exported(codec: SessionCodec, rollout_id: str) -> str:
         raise Refused(wire.BAD_STATE, detail) from error
 
 
-def _line(rollout_id: str, session: Boundary, requests: LoggedRequests, number: int) -> bytes:
+def line_of(rollout_id: str, session: Boundary, requests: LoggedRequests, number: int) -> bytes:
     """Encode a tool session as a line of sessions.jsonl.
 
     A long request log is split over several lines, and `number` counts them from 0.

@@ -13,7 +13,7 @@ from quiesce._servers.runs.rollout_states import ServerRun
 from quiesce._servers.runs.saved import journal_line
 from quiesce.participants.data_plane.log_lines import JOURNAL, json_line
 from quiesce.participants.data_plane.log_sink import LogSink
-from quiesce.participants.gym.protocol.wire import capture_key
+from quiesce.participants.gym.protocol.log_keys import journal_key
 from quiesce.storage.disk.appender import GroupCommit
 from quiesce.storage.journal.journal import Record
 from quiesce.storage.parts.shared_log import id_of
@@ -68,6 +68,6 @@ class JournalLog:
         part = record.since(before.record) if before else None
         number, bases = (before.lines, [before.line_id]) if before and part else (0, [])
         piece = journal_line(state, part or record, number).rstrip(b"\n")
-        key = f"{capture_key(run.rollout_id, run.run.attempt_index)}/{JOURNAL}"
+        key = journal_key(run.rollout_id, run.run.attempt_index)
         line = json_line(JOURNAL, key, piece, bases)
         return line, _Logged(record, state.journal.version, number + 1, id_of(line))

@@ -39,8 +39,9 @@ def plan_for(request: wire.RunRequest, saved: SavedRun | None) -> ResumePlan:
             cause="rescored", journal=journal, sessions="rebuild_on_demand", go_backs_left=go_backs
         )
     recovers = request.expect == "recovery"
+    is_restored = request.expect == "continuation" or request.after_restore
     return ResumePlan(
-        cause="recovered" if recovers else "restored" if request.expect == "continuation" else "",
+        cause="restored" if is_restored else "recovered" if recovers else "",
         journal=None if saved is None else saved.record(),
         sessions="rebuild_on_demand" if recovers else "trust",
         go_backs_left=go_backs if saved else 0,

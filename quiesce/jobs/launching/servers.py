@@ -11,7 +11,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import os
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Protocol
@@ -219,6 +219,11 @@ class ServerContext:
         inner = self.network.transport_to(TRAINER)
         return HttpSink(f"http://{TRAINER}", self.token, timeout_s=SINK_TIMEOUT_S, inner=inner)
 
+    def open_log(self, server: str) -> LogSink | None:
+        """Return the job's row log, or None if this host cannot reach it."""
+        sink = self.open_sink(server)
+        return sink if isinstance(sink, LogSink) else None
+
 
 def sink_factory_of(plane: CaptureSink) -> SinkFactory | None:
     """Return how other processes write to this plane, or None if it is in the trainer's memory."""
@@ -301,7 +306,7 @@ def server_specs(
     """Return the servers of a job. Raises ValueError.
 
     `timeout_s` limits each rollout. `waits_for_start` says whether calls wait for a model that has
-    never answered. `may_use_log` says whether the trainer lets `write_ahead` use the row log. The
+    never answered. `may_use_log` says whether the trainer can restore from the row log. The
     other arguments are those of `Job`.
     """
     bearer(api_key, "the API key")
@@ -351,10 +356,12 @@ def server_specs(
         if (tool.mode, tool.isolation) == ("restart_only", "per_session")
         and not isinstance(agent, CommandAgent)
     )
+    logs_journals = may_use_log and _can_follow_log(agent, named.values(), agent_options)
     for name, tool in named.items():
         _check_codec(name, tool, serializer)
+        logs_sessions = logs_journals and name not in unsaved
         builder = dumps(
-            _Resource(tool, models, name in unsaved, timeout_s, clock),
+            _Resource(tool, models, name in unsaved, timeout_s, clock, logs_sessions),
             f"the tool {name}",
             imports_state=True,
         )
@@ -376,15 +383,6 @@ def server_specs(
             urls[f"{TERMINAL}/{number}"] = f"http://{TERMINAL}"
     hosted = [name for name, tool in named.items() if tool.app is not None]
     outside = models + [tool.url for tool in named.values() if tool.url and tool.app is None]
-    # Each rollout is logged at its own pace, so its environment must be able to follow it alone.
-    logs_journals = (
-        may_use_log
-        and bool(agent_options.get("write_ahead"))
-        and not irreversible
-        and all(map(_can_follow_log, named.values()))
-        and agent_options.get("mode", "export") == "export"
-        and agent_options.get("isolation") != "shared"
-    )
     builder = dumps(
         _Agent(
             agent=agent,
@@ -420,13 +418,17 @@ def server_specs(
     ]
 
 
-def _can_follow_log(tool: Tool) -> bool:
-    """Return whether a tool stays right if its callers' journals are newer than its sessions.
+def _can_follow_log(agent: Agent, tools: Iterable[Tool], agent_options: Mapping[str, Any]) -> bool:
+    """Return whether each rollout can be logged at its own pace, apart from all others (F14.5).
 
-    A rebuild does not compare reads, so a session might differ from what its agent has seen. A
-    stateless judge may answer a whole group at once, and the log may have only some of its answers.
+    A stateless judge may answer a whole group at once, and the log may have only some answers.
     """
-    return not tool.reads and tool.mode != "stateless"
+    return not (
+        isinstance(agent, CommandAgent | TerminalAgent)
+        or any(tool.mode == "stateless" or tool.isolation == "shared" for tool in tools)
+        or agent_options.get("mode", "export") != "export"
+        or agent_options.get("isolation") == "shared"
+    )
 
 
 def model_urls(model: str | Sequence[str]) -> list[str]:
@@ -510,6 +512,7 @@ class _Resource:
     agents_rerun: bool
     timeout_s: float | None
     clock: ClockKind
+    logs_sessions: bool
 
     def __call__(self, name: str, context: ServerContext) -> ControlPlane:
         """Build the ASGI app of the named resource server, which hosts the tool."""
@@ -536,6 +539,7 @@ class _Resource:
             # If a call may wait for another that is held, its time in a hold is not work.
             reports_work=tool.isolation != "shared" and not tool.parallel_calls,
             middleware=watch,
+            log=context.open_log(name) if self.logs_sessions else None,
             **context.common_settings(),
         )
         return ResourceServerCore(settings).app
@@ -632,14 +636,13 @@ class _Agent:
                 max_blocked_s = dict.fromkeys(self.hosted_tools, self.timeout_s + RESTART_WITHIN_S)
             for tool in self.codec_tools:
                 max_blocked_s[tool] = max(max_blocked_s.get(tool, 0.0), MAX_STALL_S)
-            sink = context.open_sink(name) if self.logs_journals else None
             settings = AgentSettings(
                 name=name,
                 loop=loop_of(self.agent, self.timeout_s),
                 holds_images=True,
                 supervision=context.supervision,
                 max_blocked_s=max_blocked_s,
-                log=sink if isinstance(sink, LogSink) else None,
+                log=context.open_log(name) if self.logs_journals else None,
                 **common,
             )
             app = AgentServerCore(settings).app

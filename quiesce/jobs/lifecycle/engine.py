@@ -8,8 +8,10 @@ from collections.abc import AsyncIterator, Awaitable, Callable
 from typing import Any
 
 from quiesce._engine.engine import Engine
-from quiesce.fsm.ports.outcome import SaveOutcome
+from quiesce.fsm.ports.outcome import Saved, SaveOutcome, Skipped, SkipReason
 from quiesce.fsm.running.locks import OperationLock
+
+RARE_SAVE_S = 30.0  # If the log has all work, a snapshot only shortens the next restore.
 
 
 class JobEngine(Engine):
@@ -21,12 +23,14 @@ class JobEngine(Engine):
 
     Attributes:
         requested_step: The last step that the trainer has asked for.
+        logs_all_work: Returns whether a restore gets nothing from a snapshot that the log lacks.
     """
 
     def __init__(self, *arguments: Any, saves_off_warning: str, **options: Any) -> None:
         super().__init__(*arguments, **options)
         self._saves_off_warning = saves_off_warning
         self.requested_step = 0
+        self.logs_all_work: Callable[[], Awaitable[bool]] | None = None
         self._checkpoint_step: int | None = None  # of the checkpoint that is being written
         self._turn = OperationLock()
         # It keeps a save from queueing for the engine's lock just as a checkpoint takes that.
@@ -75,6 +79,14 @@ class JobEngine(Engine):
     @property
     def _is_past_checkpoint(self) -> bool:
         return self._checkpoint_step is not None and self.requested_step > self._checkpoint_step
+
+    async def _min_interval_s(self, last: SaveOutcome | None, /) -> float:
+        """Let saves be rare while they work, if they add nothing to the log (F14.6)."""
+        is_idle = isinstance(last, Skipped) and last.reason is SkipReason.NOTHING_CHANGED
+        has_worked = is_idle or isinstance(last, Saved)
+        if has_worked and self.logs_all_work is not None and await self.logs_all_work():
+            return min(RARE_SAVE_S, self.config.max_backoff_s)
+        return 0.0
 
     async def _save_when_due(self) -> SaveOutcome:
         if self._is_past_checkpoint:

@@ -74,6 +74,11 @@ def _saves_off_warning(config: EngineConfig) -> str:
     )
 
 
+def can_hold_log(store: Store) -> bool:
+    """Return whether a restore may read the log in this store's folder, which no key signs."""
+    return isinstance(store, FolderStore) and not store.is_signed
+
+
 def default_backend(
     store: Store, root: Path, specs: Sequence[ServerSpec], cluster: RayCluster | None
 ) -> tuple[Launcher, DataPlanePart]:
@@ -194,14 +199,24 @@ class Runtime:
             await self.gym.until_up(START_TIMEOUT_S)
 
     @contextlib.asynccontextmanager
-    async def writing_ahead(self, engine: JobEngine, ledger: LedgerLog) -> AsyncIterator[None]:
+    async def writing_ahead(
+        self, engine: JobEngine, ledger: LedgerLog | None
+    ) -> AsyncIterator[None]:
         """Take the snapshot that the tail continues, and log the ledger in the block (F14)."""
+        if ledger is None:
+            yield
+            return
+        engine.logs_all_work = self._logs_all_work
         engine.listen(ledger.note_outcome)
         await engine.save_in_turn()
         # Tools rebuild a session only after a recall, which each run would otherwise stop for.
         await self.gym.recover()
         async with ledger.running():
             yield
+
+    async def _logs_all_work(self) -> bool:
+        # Only snapshots reach a bucket, and only they have the tokens of unfinished replies.
+        return type(self._store) is FolderStore and not await self.gym.saves_partial_replies()
 
     def warn_if_version_is_unknown(self) -> None:
         """Call this before rollouts start. A restore comes before the weights are loaded."""

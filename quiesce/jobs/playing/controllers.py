@@ -8,7 +8,15 @@ import contextlib
 import enum
 import json
 from collections import Counter, defaultdict
-from collections.abc import AsyncIterator, Collection, Iterable, Iterator, Mapping, Sequence
+from collections.abc import (
+    AsyncIterator,
+    Callable,
+    Collection,
+    Iterable,
+    Iterator,
+    Mapping,
+    Sequence,
+)
 from pathlib import Path
 from typing import Any, final
 
@@ -289,11 +297,20 @@ class JobController(RlController):
         self._open_gate = DispatchGate()
         self._open_gate.open()
         self._journals = None
+        self._restored_runs: dict[str, int] = {}  # of the rollouts that the log has brought back
         self.log = None
         if isinstance(plane, LogDataPlane):
             self._journals = LoggedJournals(plane)
             if plane.tail is not None:
                 self.log = LedgerLog(self, plane, plane.tail)
+                if isinstance(gym, JobCoordinator):
+                    gym.recall_from_log(self._logged_sessions)
+
+    def _logged_sessions(
+        self, service: str, is_wanted: Callable[[str], bool]
+    ) -> AsyncIterator[str]:
+        assert self._journals is not None
+        return self._journals.sessions(list(self.ledger.unfinished_entries()), service, is_wanted)
 
     @contextlib.contextmanager
     def using_root(self, root: Path, mode: int, *, is_signed: bool) -> Iterator[None]:
@@ -365,6 +382,8 @@ class JobController(RlController):
         await self.flush_log()
         if self._journals and request.expect == "recovery" and (entry := self.in_flight(request)):
             request = await self._journals.with_journal(request, entry)
+            if request.logged and self._restored_runs.get(entry.rollout_id) == entry.attempt_index:
+                request = evolve(request, after_restore=True)
         while True:
             try:
                 return await self.gym.run_rollout(server, request)
@@ -608,12 +627,15 @@ class JobController(RlController):
 
     async def _load_with_journals(self, state: Records | None, found: Found | None) -> Loaded:
         """Load the records, and recover each rollout whose logged journal is its newest (F14)."""
+        self._restored_runs = {}
         if not (state and found and self._journals and "_ledger_changes" in found.data_plane):
             return await super().load(state, found)
         ledger = ControllerState.read(state).ledger
         ahead = self._journals.ahead_of(found, ledger)
         loaded = await super().load(state, evolve(found, gym=as_recoveries(found, ledger, ahead)))
         self._journals.keep_only(ahead)
+        restored = filter(None, (self.ledger.get(entry.rollout_id) for entry in ahead))
+        self._restored_runs = {entry.rollout_id: entry.attempt_index for entry in restored}
         return evolve(loaded, discard=tuple(sorted({*loaded.discard, *outdated(found, ahead)})))
 
     def waiting_groups(self) -> list[str]:

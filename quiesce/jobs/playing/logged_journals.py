@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Collection, Iterable, Mapping
+from collections.abc import AsyncIterator, Callable, Collection, Iterable, Mapping
 from typing import Any
 
 from attrs import evolve
@@ -17,38 +17,68 @@ from quiesce.participants.data_plane.log_lines import JOURNAL
 from quiesce.participants.data_plane.log_plane import LogDataPlane
 from quiesce.participants.data_plane.plane import owner_of
 from quiesce.participants.data_plane.row_index import RowsDamaged
-from quiesce.participants.gym.protocol.wire import RunRequest, capture_key
+from quiesce.participants.gym.protocol.log_keys import SESSION, journal_keys, session_key
+from quiesce.participants.gym.protocol.wire import RunRequest
 
 MAX_JOURNAL_CHARS = CALL_BYTES // 2  # Its request also has the task, and escapes its quotes.
+BATCH_CHARS = 1 << 20  # of the sessions that are sent to a tool together
 
 
 class LoggedJournals:
-    """The journals in a job's row log. Each unfinished rollout needs that of its latest run."""
+    """The journals and tool sessions in a job's row log, which unfinished rollouts need."""
 
     def __init__(self, plane: LogDataPlane) -> None:
         self._plane = plane
 
     def key_of(self, entry: LedgerEntry) -> str | None:
         """Return the key of the newest journal of the rollout's current history, if it has one."""
-        runs = range(entry.attempt_index, entry.lineage - 1, -1) if entry.unfinished else ()
-        keys = (f"{capture_key(entry.rollout_id, run)}/{JOURNAL}" for run in runs)
+        if not entry.unfinished:
+            return None
+        keys = journal_keys(entry.rollout_id, entry.lineage, entry.attempt_index)
         return next(filter(self._plane.index.rows[JOURNAL].__contains__, keys), None)
 
     def keep_only(self, entries: Iterable[LedgerEntry]) -> None:
-        """Forget all journals but the newest of each of these rollouts."""
+        """Forget everything but the newest journal and the sessions of each of these rollouts."""
         index = self._plane.index
-        if index.rows[JOURNAL]:
-            for key in index.rows[JOURNAL].keys() - set(map(self.key_of, entries)):
+        if not index.rows[JOURNAL]:
+            return
+        entries = list(entries)
+        sessions = {session_key(entry.rollout_id, entry.lineage, "") for entry in entries}
+        for key in index.rows[JOURNAL].keys() - set(map(self.key_of, entries)):
+            if key.partition(SESSION)[0] + SESSION not in sessions:
                 index.pop(JOURNAL, key)
+
+    async def sessions(
+        self, entries: Iterable[LedgerEntry], service: str, is_wanted: Callable[[str], bool]
+    ) -> AsyncIterator[str]:
+        """Yield these rollouts' sessions in batches. Without one, a tool repeats some calls."""
+        batch = ""
+        with contextlib.suppress(OSError):
+            await self._plane.catch_up()
+        for entry in entries:
+            key = session_key(entry.rollout_id, entry.lineage, service)
+            if is_wanted(entry.rollout_id) and (text := await self._text_of(key)):
+                if batch and len(batch) + len(text) > BATCH_CHARS:
+                    yield batch
+                    batch = ""
+                batch += f"\n{text}" if batch else text
+        if batch:
+            yield batch
 
     async def with_journal(self, request: RunRequest, entry: LedgerEntry) -> RunRequest:
         """Add its journal to a recovery. Without one, that continues from the last snapshot."""
-        with contextlib.suppress(OSError, RowsDamaged):
+        with contextlib.suppress(OSError):
             await self._plane.catch_up()
-            if key := self.key_of(entry):
-                text = await self._plane.journal_text(self._plane.index.rows[JOURNAL][key])
-                return evolve(request, logged=text if len(text) <= MAX_JOURNAL_CHARS else "")
-        return request
+        key = self.key_of(entry)
+        return evolve(request, logged=await self._text_of(key)) if key else request
+
+    async def _text_of(self, key: str) -> str:
+        """Return the lines of a journal or a session, or "" if they are lost or too long."""
+        with contextlib.suppress(OSError, RowsDamaged):
+            if row := self._plane.index.rows[JOURNAL].get(key):
+                text = await self._plane.journal_text(row)
+                return text if len(text) <= MAX_JOURNAL_CHARS else ""
+        return ""
 
     def ahead_of(self, found: Found, ledger: RolloutLedger) -> list[LedgerEntry]:
         """Return the rollouts of a restored ledger whose journals may be newer than Gym's part."""

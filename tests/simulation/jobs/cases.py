@@ -71,7 +71,7 @@ class JobSetup(Struct, omit_defaults=True, frozen=True, tag="job"):
         first_judge: The error that it always answers with, so that the agent needs its second one.
         expired_token: The model that answers 401 until the agent renews its token.
         has_timeout: `quiesce run` gets a `--timeout` that no rollout reaches without quiesce.
-        saves_rarely: A `Job` that writes ahead takes a snapshot only every 30 s.
+        saves_often: A `Job` takes a snapshot every second, even if it writes ahead.
     """
 
     entry: Literal["play", "stream", "run"] = "play"
@@ -95,8 +95,11 @@ class JobSetup(Struct, omit_defaults=True, frozen=True, tag="job"):
     evaluates: bool = False
     forks: bool = False
     has_timeout: bool = False
-    writes_ahead: bool = False
-    saves_rarely: bool = False
+    saves_often: bool = False
+
+    @property
+    def writes_ahead(self) -> bool:
+        return self.tool != "stateless" and self.judge != "declared"
 
     @property
     def groups_per_step(self) -> int:

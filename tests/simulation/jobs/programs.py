@@ -126,8 +126,7 @@ def new_job(machine: Machine) -> quiesce.Job:
         tasks=setup.tasks(machine.case.seed) if setup.entry == "stream" else None,
         workers=setup.workers,
         on_error=setup.on_error,
-        agent_options={"write_ahead": setup.writes_ahead},
-        config={"snapshot_attempt_interval_s": 30} if setup.saves_rarely else None,
+        config={"max_backoff_s": 1} if setup.saves_often else None,
     )
 
 

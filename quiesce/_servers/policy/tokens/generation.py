@@ -171,6 +171,11 @@ class TokenGenerator:
         """Whether the model server has been found to support token mode."""
         return self._api is not None
 
+    @property
+    def is_off(self) -> bool:
+        """Whether token mode is turned off, or the last check of the model server has failed."""
+        return self._mode == "off" or (self._has_verdict and not self.is_on)
+
     async def generate(self, call: CallAttempt) -> TokenReply | None:
         """Generate what the call still lacks, or return None if it has to be forwarded (G1).
 
