@@ -1,13 +1,13 @@
 """Runs `train.py`, kills it twice, and compares it with `plain.py`. This is `make look`.
 
-The model server runs in this process, so it counts the turns that it generates by itself. In two
-steps it stalls on the third guesses, like a long generation. The kill comes when a periodic save
-has found the rollouts there.
+The model server runs in this process, so it counts the turns that it generates by itself. Each kill
+comes at a random turn of its step, and waits for no save.
 """
 
 import asyncio
 import contextlib
 import os
+import random
 import signal
 import socket
 import sys
@@ -21,8 +21,6 @@ from game import tool
 from model_server import ModelServer
 from train import CHECKPOINT_EVERY, STEPS
 
-from quiesce import rollouts
-
 EXAMPLE = Path(__file__).resolve().parent
 KILLED_STEPS = (6, 11)
 
@@ -31,30 +29,24 @@ class CountingServer(ModelServer):
     def __init__(self, delay_s):
         super().__init__(delay_s)
         self.turns = Counter()
-        self.stalled_step = None
-        self.stalled = asyncio.Event()
-        self.killed = asyncio.Event()
+        self._sampled = asyncio.Condition()
 
     async def sample(self, prompt, seed):
-        step = seed // 10_000
-        turn = len(prompt) // 2 + 1
-        if (step, turn) == (self.stalled_step, 3):
-            self.stalled.set()
-            await self.killed.wait()
-        else:
-            self.turns[step, seed, turn] += 1
+        self.turns[seed // 10_000, seed, len(prompt) // 2 + 1] += 1
+        async with self._sampled:
+            self._sampled.notify_all()
         return await super().sample(prompt, seed)
 
-    @contextlib.contextmanager
-    def stalling(self, step):
-        self.stalled.clear()
-        self.killed.clear()
-        self.stalled_step = step
-        try:
-            yield
-        finally:
-            self.stalled_step = None
-            self.killed.set()
+    def turns_in(self, step):
+        return sum(turn[0] == step for turn in self.turns)
+
+    async def until_random_turn(self, step):
+        """Return at a random point in the step, judging its length by the previous one."""
+        share = random.uniform(0.2, 0.7)
+        async with self._sampled:
+            await self._sampled.wait_for(
+                lambda: self.turns_in(step) > share * self.turns_in(step - 1)
+            )
 
 
 @contextlib.asynccontextmanager
@@ -102,38 +94,34 @@ async def follow(process, note_until=0):
         raise RuntimeError(f"The trainer failed with status {process.returncode}. See above.")
 
 
-async def saved_in_mid_game(model, root):
-    """Wait for a snapshot of the stalled rollouts, and return their number."""
-    await model.stalled.wait()
-    while True:
-        await asyncio.sleep(1)
-        histories = await asyncio.to_thread(lambda: list(rollouts.read(root)))
-        turns = [history.turns for history in histories if not history.finished]
-        if set(turns) == {2}:
-            return len(turns)
-
-
 async def train_with_kills(model, folder, urls):
-    """Return the turns that a restart from the last checkpoint would have lost."""
+    """Return the turns that a restart from the checkpoints would repeat, and those in flight."""
     at_risk = set()
+    in_flight = set()
     previous = 0
     for step in KILLED_STEPS:
-        with model.stalling(step):
-            async with started("train.py", folder, urls) as trainer, asyncio.TaskGroup() as group:
-                following = group.create_task(follow(trainer, note_until=previous))
-                unfinished = await saved_in_mid_game(model, folder / "run")
-                following.cancel()
+        async with started("train.py", folder, urls) as trainer, asyncio.TaskGroup() as group:
+            following = group.create_task(follow(trainer, note_until=previous))
+            await model.until_random_turn(step)
+            following.cancel()
+        await asyncio.sleep(0.5)  # The last requests may still be arriving.
+        # Only a later turn shows that a rollout has received a reply.
+        in_flight |= {
+            (step, seed, turn)
+            for its_step, seed, turn in model.turns
+            if its_step == step and (step, seed, turn + 1) not in model.turns
+        }
         checkpoint = (step - 1) // CHECKPOINT_EVERY * CHECKPOINT_EVERY
         turns = {turn for turn in model.turns if turn[0] > checkpoint}
         at_risk |= turns
         previous = step
         print(
-            f"SIGKILL in step {step}: {unfinished} rollouts are in mid-game, and {len(turns)} "
-            f"turns are newer than the checkpoint of step {checkpoint}."
+            f"SIGKILL in step {step}: {len(turns)} turns are newer than the checkpoint of step "
+            f"{checkpoint}."
         )
     async with started("train.py", folder, urls) as trainer:
         await follow(trainer, note_until=previous)
-    return at_risk
+    return at_risk, in_flight
 
 
 async def train_without_quiesce(model, folder):
@@ -156,13 +144,16 @@ async def main(folder):
     async with served(model.app) as url, asyncio.TaskGroup() as group:
         group.create_task(train_without_quiesce(reference, folder / "plain"))
         # The job serves the tool itself, so its games die with each kill.
-        at_risk = await train_with_kills(model, folder, {"MODEL_URL": f"{url}/v1"})
+        at_risk, in_flight = await train_with_kills(model, folder, {"MODEL_URL": f"{url}/v1"})
 
     kept = sum(model.turns[turn] == 1 for turn in at_risk)
+    newest = sum(model.turns[turn] > 1 for turn in in_flight)
+    older = len(at_risk) - kept - newest
     is_equal = final_weights(folder) == final_weights(folder / "plain")
     generated = model.turns.total()
     print(f"""
 turns kept       {kept} of the {len(at_risk)} that a restart from the checkpoints would repeat
+turns repeated   {newest} that were in flight, and {older} others
 turns generated  {generated} with two kills, {reference.turns.total()} in a loop without quiesce
 final weights    {"equal" if is_equal else "DO NOT equal"} those of that loop, bit for bit
 

@@ -1,4 +1,4 @@
-"""`make look` learns, keeps every turn through its kills, and prints what the README shows."""
+"""`make look` learns, keeps all received replies, and prints what the README shows."""
 
 import re
 import runpy
@@ -30,8 +30,11 @@ def test_the_killed_training_learns_and_equals_the_plain_loop(tmp_path, monkeypa
     rewards = [float(reward) for reward in re.findall(r"reward ([\d.]+)", done.stdout)]
     assert np.mean(rewards[-3:]) > np.mean(rewards[:3]) + 0.15
     assert done.stdout.count("SIGKILL") == 2
-    assert re.search(r"turns kept +([1-9]\d+) of the \1 ", done.stdout)
-    assert re.search(r"turns generated +(\d+) with two kills, \1 ", done.stdout)
+    [repeated] = re.findall(r"turns repeated +(\d+) that were in flight, and 0 others", done.stdout)
+    [(generated, needed)] = re.findall(
+        r"turns generated +(\d+) with two kills, (\d+) ", done.stdout
+    )
+    assert int(generated) == int(needed) + int(repeated)
 
     # Another processor may round differently, and so play other games.
     [shown] = [one.text for one in snippets(REPOSITORY / "README.md") if one.language == "text"]
