@@ -30,9 +30,11 @@ class ClockAndRandom:
 
     Attributes:
         new_ids: In a rerun, what replaces the bytes of `os.urandom`, so that ids do not recur.
+        new_names: In a rerun that has a connection, what replaces the random texts of `random`.
     """
 
     new_ids: Random | None = None
+    new_names: Random | None = None
 
     def __init__(
         self,

@@ -236,9 +236,6 @@ class Scheduler(RunState):
         self.journal, self._gate = journal, gate
         self.on_idle, self._on_mismatch = on_idle, on_mismatch
         self._id_salt = salt
-        # A server outlives a crash, and any random value may have named something there.
-        has_connected = any(action.kind == CONNECTION for action in journal.unrecorded)
-        self._seed_salt = salt if has_connected else ""
         self.seeded = SeededGenerators(journal) if sources else None
         self.transport: Any = None  # the run's transport, also used by the loop's own clients
         self.replayed = asyncio.Event()
@@ -255,6 +252,7 @@ class Scheduler(RunState):
         self._replies: dict[int, asyncio.Future[Any]] = {}
         self.clock: RunClock = loop.run_clock(journal.beginning, holds or HoldTimes(loop))
         self._numbers = itertools.count(1)
+        self._step_calls: dict[str, int] = {}  # by name
         self._clocks_and_random: dict[str, ClockAndRandom] = {}
         self.has_real_clock = clock == "real"
         self.readings = ReadingCount()
@@ -302,6 +300,9 @@ class Scheduler(RunState):
             with contextlib.suppress(RuntimeError):  # The loop has closed.
                 Context().run(self.loop.call_soon_threadsafe, self._on_active)
 
+    def has_noted(self, kind: UnrecordedKind) -> bool:
+        return any(action.kind == kind for action in self.journal.unrecorded)
+
     def diverge(self, detail: str) -> None:
         """End a run that cannot continue from its journal, so that another may take over."""
         self._on_mismatch(detail)
@@ -343,9 +344,10 @@ class Scheduler(RunState):
         return None if job is None else job.clock_and_random
 
     def renew_ids(self, salt: str) -> None:
-        """Draw ids from `salt`, and not from the history's seed. Call it before the run starts."""
+        """Draw ids from `salt`, and not from the history's seed."""
         self._id_salt = salt
-        self._main.new_ids = Random(salt)
+        for sources in list(self._clocks_and_random.values()):
+            self._renew_ids_of(sources)
 
     def new_clock_and_random(self, name: str) -> ClockAndRandom:
         """Create and register the clock and randomness of the main thread or of a named job."""
@@ -353,10 +355,25 @@ class Scheduler(RunState):
         kind = RealClock if self.has_real_clock else ThreadClock
         clock = kind(self.journal.beginning, self.clock.source, reads, self.readings)
         sources = ClockAndRandom(self.journal.beginning, name, clock, self.seeded)
-        sources.seed(self.journal.seed + self._seed_salt)
+        sources.seed(self.journal.seed)
         if self._id_salt:
-            sources.new_ids = Random(f"{self._id_salt}:{name}")
+            self._renew_ids_of(sources)
         self._clocks_and_random[name] = sources
+        return sources
+
+    def _renew_ids_of(self, sources: ClockAndRandom) -> None:
+        sources.new_ids = Random(f"{self._id_salt}:{sources.name}")
+        if self.has_noted(CONNECTION):  # A random text may have named something on a server.
+            sources.new_names = sources.new_ids
+
+    def random_of_step(self, name: str) -> ClockAndRandom | None:
+        """Return the randomness for the next call of a step, which repeats if that runs again."""
+        if self.seeded is None:
+            return None
+        self._step_calls[name] = count = self._step_calls.get(name, 0) + 1
+        beginning = self.journal.beginning
+        sources = ClockAndRandom(beginning, f"{name} {count}", self.clock.main, self.seeded)
+        sources.seed(self.journal.seed)
         return sources
 
     def save_reads(self) -> None:
@@ -664,7 +681,7 @@ class Scheduler(RunState):
             is_held = event.kind == REPLY or event.key == (WAKE_UP, PEER)
             self.clock.show(event, ends_held_wait=is_held)
         for sources in list(self._clocks_and_random.values()) if self.journal.forks else ():
-            sources.seed(self.journal.seed + self._seed_salt)
+            sources.seed(self.journal.seed)
         self.fire(STIR)
         self._on_active()
         before = CURRENT.set(self)  # callbacks scheduled by the delivery belong to the run

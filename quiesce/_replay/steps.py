@@ -21,15 +21,17 @@ from contextvars import Context, copy_context
 from time import monotonic
 from typing import Any, ParamSpec, TypeVar, overload
 
-from attrs import define
+from attrs import define, field
 
 from quiesce._moved import recorded_name
 from quiesce._replay import call_inputs, step_values, step_warnings
 from quiesce._replay.blocking import call_blocking
 from quiesce._replay.callers import unrecorded_step
+from quiesce._replay.clock_and_random import ClockAndRandom
 from quiesce._replay.context import (
     CURRENT,
     FORKED_STEP_OF,
+    STEP_CALL,
     STEP_GENERATORS,
     STEP_OF,
     STEP_SLEEPS,
@@ -87,9 +89,8 @@ def step(
     `StepFailed`.
 
     Args:
-        work: The function, which sees the real clock, and real randomness unless the rollout has
-            set a seed. A coroutine function stays one. Any other function blocks the event loop or
-            thread that calls it.
+        work: The function, which sees the real clock and real ids. A coroutine function stays
+            one. Any other function blocks the event loop or thread that calls it.
         exact: Return the function's own value, and raise its own exception. A replay gets a copy
             from a pickle. If no equal copy can be made, a restored rollout runs its steps again.
         process: Call the function in a forked process, also outside a rollout. It has a main thread
@@ -164,12 +165,17 @@ class _StepCall:
     Attributes:
         run: The scheduler of the run that records it, or None.
         own: With `is_exact`, how the function has ended, if it was called.
+        random: What its unseeded generators draw from.
     """
 
     name: str
     run: Any
     is_exact: bool
     own: Ending | None = None
+    random: ClockAndRandom | None = field(init=False)
+
+    def __attrs_post_init__(self) -> None:
+        self.random = self.run and self.run.random_of_step(self.name)
 
     async def record(
         self, digest: str, work: Callable[[], Awaitable[Reply | Failure]], inputs: str
@@ -192,6 +198,7 @@ class _StepCall:
         return ending
 
     async def await_here(self, bound: Callable[[], Any]) -> Reply | Failure:
+        STEP_CALL.set(self)
         try:
             ending = Ending(await bound())
         except Exception as error:  # noqa: BLE001  # every error is passed on to the loop
@@ -202,6 +209,7 @@ class _StepCall:
         return self._keep(ending, self._encode(ending))
 
     def call_here(self, bound: Callable[[], Any]) -> Reply | Failure:
+        STEP_CALL.set(self)
         ending = _call(bound)
         self._note_times(bound, ending.value)
         return self._keep(ending, self._encode(ending))

@@ -32,6 +32,7 @@ from quiesce._replay.context import (
     CURRENT,
     FORKED_STEP_OF,
     SESSION,
+    STEP_CALL,
     STEP_GENERATORS,
     STEP_OF,
     THIS_THREAD,
@@ -66,6 +67,8 @@ _NUMPY_FUNCTIONS: dict[str, Callable[..., Any]] = {
     "get_bit_generator": lambda own: own._bit_generator,
     "set_bit_generator": lambda own, bitgen: own.__init__(bitgen),
 }
+MIN_ALPHABET = 16  # hexadecimal digits, which no dice and few card games have
+MAX_SEED_BITS = 64
 _lock = threading.Lock()
 _collecting: set[int] = set()  # threads in which the garbage collector is running
 
@@ -137,8 +140,10 @@ def install(seed: str = "") -> None:
 
 
 def _patch_numpy(module: Any) -> None:
-    # `default_rng()` needs no patch, because it gets its seed from `secrets`.
     replace(*_random_patches(module, module.mtrand._rand, "numpy"))
+    # `replace` would also patch the other modules that have this function of `secrets`.
+    if not hasattr(real := module.bit_generator.randbits, "of_a_run"):
+        module.bit_generator.randbits = _numpy_seed(real)
 
 
 # Importing numpy takes 20 MB and a thread for each core, which most agents and tools can be spared.
@@ -302,6 +307,37 @@ def _entropy_sources() -> ClockAndRandom | None:
     return sources if sources.seeded.is_single_stream else None
 
 
+def _sources_of_step() -> ClockAndRandom | None:
+    """Return what the calling step's generators draw from. Its ids are always the real ones."""
+    call = STEP_CALL.get()
+    sources: ClockAndRandom | None = call and call.random
+    if sources is None or sources.seeded.is_in_child_process:
+        return None
+    return None if threading.get_ident() in _collecting else sources
+
+
+def _numpy_seed(real: Any) -> Any:
+    """Make `default_rng()` get the same seed in a rerun, although `secrets` is new there (H26)."""
+
+    def randbits(count: int) -> Any:
+        if (sources := _entropy_sources() or _sources_of_step()) is None:
+            return real(count)
+        size = (count + 7) // 8
+        return int.from_bytes(sources.random.randbytes(size)) >> (size * 8 - count)
+
+    vars(randbits)["of_a_run"] = True
+    return randbits
+
+
+def _draws_name(function: str, args: tuple[Any, ...]) -> bool:
+    """Return whether this call of `random` draws letters or bytes, as for an id."""
+    first = next(iter(args), None)
+    if function in ("choice", "choices", "sample"):
+        return isinstance(first, str) and len(first) >= MIN_ALPHABET
+    is_long = function == "getrandbits" and isinstance(first, int) and first > MAX_SEED_BITS
+    return is_long or function == "randbytes"
+
+
 def _random_patches(
     module: Any, generator: Any, library: Library
 ) -> Iterator[tuple[Any, str, Wrap]]:
@@ -321,15 +357,19 @@ def _global_function(library: Library, name: str, real: Any) -> Any:
     def function(*args: Any, **kwargs: Any) -> Any:
         sources = _entropy_sources()
         if is_draw and sources and (generator := sources.unseeded(library)) is not None:
-            return getattr(generator, name)(*args, **kwargs)
+            value = getattr(generator, name)(*args, **kwargs)
+            if sources.new_names and library == "random" and _draws_name(name, args):
+                return getattr(sources.new_names, name)(*args, **kwargs)
+            return value
         return use_shared(sources, args, kwargs)
 
     def use_shared(sources: ClockAndRandom | None, args: Any, kwargs: Any) -> Any:
         def call(generator: Any) -> Any:
             if generator is None:
-                if sources is None:
+                own = sources or _sources_of_step()
+                if own is None or (sources is None and (not is_draw or _draws_name(name, args))):
                     return real(*args, **kwargs)
-                generator = getattr(sources, library)
+                generator = getattr(own, library)
             method = partial(special, generator) if special else getattr(generator, name)
             return method(*args, **kwargs)
 
@@ -383,7 +423,7 @@ def _seed(real: Any) -> Any:
     """Make an unseeded `random.Random()` take its seed from the run."""
 
     def seed(self: Any, a: Any = None, version: int = 2) -> None:
-        sources = _entropy_sources() if a is None else None
+        sources = (_entropy_sources() or _sources_of_step()) if a is None else None
         real(self, a if sources is None else sources.random.getrandbits(256), version)
 
     return seed

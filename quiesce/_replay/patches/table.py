@@ -44,6 +44,7 @@ PATCHES = (
             "random": "* _urandom",
             "random.Random": "seed",
             "numpy.random": "*",
+            "numpy.random.bit_generator": "randbits",
             "os": "urandom",
             "uuid": "uuid1",
         },

@@ -21,6 +21,7 @@ from quiesce._replay.context import (
     GUARD,
     IN_POOLS,
     SESSION_IN_POOLS,
+    STEP_CALL,
     STEP_GENERATORS,
     STEP_OF,
     THIS_THREAD,
@@ -67,7 +68,7 @@ def _submit(real: Any) -> Any:
         if SESSION_IN_POOLS.get():
             fn = partial(copy_context().run, fn)
         else:
-            for variable in (STEP_GENERATORS, STEP_OF, TOOL_WORK):
+            for variable in (STEP_CALL, STEP_GENERATORS, STEP_OF, TOOL_WORK):
                 if (value := variable.get()) is not None:
                     fn = partial(_with_value, variable, value, fn)
         job = _as_job_of_run(fn)

@@ -5,11 +5,13 @@ import contextlib
 import functools
 import itertools
 import random
+import string
 import tempfile
 import time
 import uuid
 from pathlib import Path
 
+import numpy as np
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
@@ -166,16 +168,38 @@ def test_a_saved_reply_does_not_use_up_the_time_limit_of_live_work(tmp_path):
     assert Crashes(tmp_path, agent, 15).tokens == [0, 1]
 
 
-@pytest.mark.parametrize(("kind", "repeats_random"), [(PROCESS, True), (CONNECTION, False)])
-def test_what_may_name_something_outside_does_not_recur(tmp_path, kind, repeats_random):
+@pytest.mark.parametrize(("kind", "repeats_letters"), [(PROCESS, True), (CONNECTION, False)])
+def test_what_may_name_something_outside_does_not_recur(tmp_path, kind, repeats_letters):
     drawn = []
 
     async def agent(http, life):
-        drawn.append((uuid.uuid4(), time.time(), random.random()))
+        drawn.append((uuid.uuid4(), time.time(), random.choices(string.ascii_letters, k=12)))
         return await saying("ab")(http, 0)
 
     Crashes(tmp_path, agent, 15, kind=kind)
-    assert [old == new for old, new in zip(*drawn, strict=True)] == [False, False, repeats_random]
+    assert [old == new for old, new in zip(*drawn, strict=True)] == [False, False, repeats_letters]
+
+
+@pytest.mark.parametrize("kind", [PROCESS, CONNECTION])
+@pytest.mark.parametrize("is_step", [False, True])
+def test_a_crash_is_no_second_chance(tmp_path, kind, is_step):
+    games = []
+    ids = []
+
+    def deal():
+        ids.append(uuid.uuid4())
+        generators = random, random.Random(), np.random, np.random.default_rng()
+        games.append([each.random() for each in (*generators, np.random.RandomState())])
+
+    async def agent(http, life):
+        for _ in range(2):
+            (step(deal) if is_step else deal)()
+        await saying("abc", "aXc")(http, life)  # After a difference, steps run again too.
+
+    Crashes(tmp_path, agent, 25, kind=kind)
+    assert games[0] != games[1]
+    assert games[2:] == games[:2]
+    assert len(set(ids)) == 4
 
 
 @pytest.mark.parametrize("kind", [PROCESS, NEW_PATH])
