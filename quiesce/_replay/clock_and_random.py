@@ -11,6 +11,7 @@ from random import Random
 from time import time_ns  # the real one: patches leave this package alone
 from typing import Any
 
+from quiesce._replay.drawn_ids import DrawnIds
 from quiesce._replay.seeding import Library, SeededGenerators, SharedGenerator
 from quiesce._replay.thread_clock import ThreadClock
 from quiesce.storage.journal.journal import Beginning, Journal, Record
@@ -30,11 +31,13 @@ class ClockAndRandom:
 
     Attributes:
         new_ids: In a rerun, what replaces the bytes of `os.urandom`, so that ids do not recur.
+        ids: The ids that it has given out, once there are any.
         new_names: In a rerun that has a connection, what replaces the random texts of `random`.
     """
 
     new_ids: Random | None = None
     new_names: Random | None = None
+    ids: DrawnIds | None = None
 
     def __init__(
         self,
@@ -81,7 +84,11 @@ class ClockAndRandom:
 
     def urandom(self, size: int) -> bytes:
         repeated = self.random.randbytes(size)  # A rerun draws these too, so that `random` repeats.
-        return repeated if self.new_ids is None else self.new_ids.randbytes(size)
+        data = repeated if self.new_ids is None else self.new_ids.randbytes(size)
+        if self.ids is None:
+            self.ids = DrawnIds()
+        self.ids.add(data)
+        return data
 
     @property
     def numpy(self) -> Any:

@@ -27,6 +27,8 @@ TOOL_WORK: ContextVar[Any] = ContextVar("quiesce_tool_work", default=None)
 STEP_GENERATORS: ContextVar[Any] = ContextVar("quiesce_step_generators", default=None)
 # In a recorded step, the Scheduler of its run.
 STEP_OF: ContextVar[Any] = ContextVar("quiesce_step_of", default=None)
+# In a recorded step, its call's number in the journal.
+STEP_NUMBER: ContextVar[int] = ContextVar("quiesce_step_number", default=0)
 # In the function of a recorded step, the object for that call.
 STEP_CALL: ContextVar[Any] = ContextVar("quiesce_step_call", default=None)
 # In the process of a step, that process's copy of the Scheduler. Only the clocks use it.

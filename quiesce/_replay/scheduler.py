@@ -17,15 +17,17 @@ from contextvars import Context
 from random import Random
 from threading import get_ident
 from types import FrameType
-from typing import Any, Protocol
+from typing import Any, NoReturn, Protocol
 
 from attrs import define
 
 from quiesce._replay.clock_and_random import ClockAndRandom
 from quiesce._replay.collector import GC_SCHEDULER
 from quiesce._replay.context import CURRENT, JOB
+from quiesce._replay.drawn_ids import looks_generated
 from quiesce._replay.run_clock import RunClock
 from quiesce._replay.seeding import SeededGenerators
+from quiesce._replay.step_marks import StepMarks
 from quiesce._replay.subtasks import Subtasks
 from quiesce._replay.temporary_files import TemporaryFiles
 from quiesce._replay.thread_clock import (
@@ -64,11 +66,13 @@ from quiesce.storage.journal.journal import (
     Record,
 )
 from quiesce.storage.journal.reply import Reply
+from quiesce.storage.journal.seeds import new_seed
 from quiesce.storage.journal.unrecorded import (
     CONNECTION,
     EVENT,
     NEW_PATH,
     PROCESS,
+    STEP_CONNECTION,
     WRITE,
     Unrecorded,
     UnrecordedKind,
@@ -215,6 +219,12 @@ class Scheduler(RunState):
     replays_effects = False  # whether its processes and new paths count as plain writes
     has_absent_peers = False  # whether it may wait for runs that this process has yet to replay
     has_met_peers = False  # whether it has woken another run, or been woken by one
+    has_skipped_step = False  # whether it has taken the outcome of a user's step from its journal
+    # After a crash, this replaces it with a rerun. The flag says whether that executes its steps.
+    on_rerun: Callable[[str, bool], object] | None = None
+    step_marks: StepMarks | None = None  # created at its first step
+    is_saved = True  # whether a restore can continue it
+    _is_frozen = False
     calls_made = 0
     wake_ups = 0
 
@@ -253,6 +263,7 @@ class Scheduler(RunState):
         self.clock: RunClock = loop.run_clock(journal.beginning, holds or HoldTimes(loop))
         self._numbers = itertools.count(1)
         self._step_calls: dict[str, int] = {}  # by name
+        self.connected_steps: dict[str, None] = {}  # those that have used a connection and returned
         self._clocks_and_random: dict[str, ClockAndRandom] = {}
         self.has_real_clock = clock == "real"
         self.readings = ReadingCount()
@@ -299,6 +310,34 @@ class Scheduler(RunState):
             Context().run(_warn_of, action, advice, self.loop)
             with contextlib.suppress(RuntimeError):  # The loop has closed.
                 Context().run(self.loop.call_soon_threadsafe, self._on_active)
+            if self.on_rerun is not None and kind in (PROCESS, CONNECTION, NEW_PATH):
+                self._leave_lost_run(action)
+
+    def _leave_lost_run(self, action: Unrecorded) -> None:
+        """Keep an action from reaching what the lost run has made since its last save (H46)."""
+        if action.kind == CONNECTION and self.has_skipped_step:
+            self.run_again(action, with_steps=True)
+        if not self._id_salt:
+            if any(sources.ids for sources in list(self._clocks_and_random.values())):
+                self.run_again(action, with_steps=False)
+            self.renew_ids(Context().run(new_seed))
+
+    def run_again(self, reason: Unrecorded, *, with_steps: bool) -> NoReturn:
+        """Replace the run with one that has new ids, and unwind the caller in any thread."""
+        assert self.on_rerun is not None
+        self.journal.note_unrecorded(reason)
+        if self.loop.is_this_thread():
+            Context().run(self.on_rerun, reason.what, with_steps)
+        else:
+            Context().run(self.loop.call_soon_threadsafe, self.on_rerun, reason.what, with_steps)
+        raise asyncio.CancelledError
+
+    def may_have_named(self, text: str, *, is_new: bool) -> bool:
+        """Return whether a name has one of the run's ids. A new path may have one in any form."""
+        drawn = [sources.ids for sources in list(self._clocks_and_random.values()) if sources.ids]
+        if any(ids.are_in(text) or (is_new and ids.has_unknown) for ids in drawn):
+            return True
+        return is_new and looks_generated(text, self.journal.task)
 
     def has_noted(self, kind: UnrecordedKind) -> bool:
         return any(action.kind == kind for action in self.journal.unrecorded)
@@ -368,9 +407,9 @@ class Scheduler(RunState):
 
     def random_of_step(self, name: str) -> ClockAndRandom | None:
         """Return the randomness for the next call of a step, which repeats if that runs again."""
+        self._step_calls[name] = count = self._step_calls.get(name, 0) + 1
         if self.seeded is None:
             return None
-        self._step_calls[name] = count = self._step_calls.get(name, 0) + 1
         beginning = self.journal.beginning
         sources = ClockAndRandom(beginning, f"{name} {count}", self.clock.main, self.seeded)
         sources.seed(self.journal.seed)
@@ -406,6 +445,15 @@ class Scheduler(RunState):
         )
 
     @property
+    def may_need_what_it_holds(self) -> bool:
+        """Whether its clean-up could delete something that its next run does not set up again."""
+        actions = self.journal.unrecorded
+        if not self.is_saved or rerun_reason(actions):
+            return False
+        # A replay without steps makes all its files again, and old ones may be in its way.
+        return bool(self._step_calls) or not (side_effect(actions) or self.temporary_files.exist())
+
+    @property
     def may_wait_for_peer(self) -> bool:
         """Whether the run has no busy thread, and no I/O of its own."""
         return not (self.over or self.unrepeatable or self.jobs.are_busy)
@@ -428,6 +476,8 @@ class Scheduler(RunState):
 
     def _deliver_next(self) -> None:
         """Deliver the next saved event or, after the replay, record and deliver a new one."""
+        if self._is_frozen:
+            return
         if self._gate.holds_replies:
             self._wait_for_release()
             return
@@ -744,6 +794,7 @@ class Scheduler(RunState):
         """
         super().release()
         self.on_idle = self._on_mismatch = ignore
+        self.on_rerun = None
         self.transport = self._root = None
         self.jobs = ThreadJobs(weakref.proxy(self))  # for tasks that the loop left behind
 
@@ -852,6 +903,24 @@ class Scheduler(RunState):
         self.enqueue(WAKE_UP, number, deliver, handle.cancelled, sent_ns)
 
 
+async def freeze_saved_runs() -> bool:
+    """Stop the runs that a restore will replay, and return whether there are any (H49).
+
+    If so, the others have been unwound, and the process must exit without cancelling any task.
+    """
+    runs = [run for run in _UNFINISHED if run._root is not None and not run._root.done()]
+    for run in runs:
+        run._is_frozen = run.may_need_what_it_holds
+    if not any(run._is_frozen for run in runs):
+        return False
+    others = [run._root for run in runs if run._root is not None and not run._is_frozen]
+    for task in others:
+        task.cancel()
+    if others:
+        await asyncio.wait(others)
+    return True
+
+
 def was_woken_by_peer(record: Record) -> bool:
     return any(event.key == (WAKE_UP, PEER) for event in record.events)
 
@@ -871,6 +940,11 @@ def _warn_of(action: Unrecorded, advice: str, loop: Any) -> None:
         sentences.append(
             "After a crash its rollout starts over, but gets its saved replies for equal requests. "
             "It has new ids and times then, so keep those out of prompts."
+        )
+    if action.kind == STEP_CONNECTION:
+        sentences.append(
+            "If a crash may have interrupted such a step, its rollout runs again with all its "
+            "steps, and gets its saved replies for equal requests."
         )
     if action.kind in (PROCESS, NEW_PATH):
         sentences.append("If it names nothing after them, the option `replay_effects` keeps them.")

@@ -1,9 +1,9 @@
 """Recorded steps, which run once in the agent's process and store their result in the journal.
 
-Use a step for work that a replay must not repeat, such as a side effect through a library, a costly
-computation or direct I/O. Do not use one to change memory that the loop reads later, because a
-replay returns the result without doing the work. Calls through `http` need no step, because they
-are already journaled.
+Use a step for work that a replay should not repeat, such as a search, a costly computation or
+direct I/O. Do not use one to change memory that the loop reads later, because a replay returns the
+result without doing the work. Calls through `http` need no step, because they are already
+journaled.
 """
 
 from __future__ import annotations
@@ -15,6 +15,7 @@ import inspect
 import itertools
 import json
 import mmap
+import os
 import threading
 from collections.abc import Awaitable, Callable
 from contextvars import Context, copy_context
@@ -33,6 +34,7 @@ from quiesce._replay.context import (
     FORKED_STEP_OF,
     STEP_CALL,
     STEP_GENERATORS,
+    STEP_NUMBER,
     STEP_OF,
     STEP_SLEEPS,
     current_run,
@@ -42,10 +44,19 @@ from quiesce._replay.step_process import outcome_in_process
 from quiesce._replay.step_values import Ending
 from quiesce.storage.journal.journal import Failure
 from quiesce.storage.journal.reply import Reply
-from quiesce.storage.journal.unrecorded import STEP_FILES, STEP_FILES_ADVICE
+from quiesce.storage.journal.unrecorded import (
+    CONNECTION,
+    STEP_CONNECTION,
+    STEP_FILES,
+    STEP_FILES_ADVICE,
+    Unrecorded,
+)
 
 P = ParamSpec("P")
 T = TypeVar("T")
+
+INTERRUPTED = Unrecorded(CONNECTION, "has a step with a connection, which a crash has interrupted")
+EXPIRED = Unrecorded(CONNECTION, "has a step with a connection, which has failed after a crash")
 
 
 class StepFailed(Exception):
@@ -63,12 +74,17 @@ def step(
     exact: bool = False,
     process: bool = False,
     timeout_s: float | None = None,
+    repeatable: bool = False,
 ) -> Callable[P, T]: ...
 
 
 @overload
 def step(
-    *, exact: bool = False, process: bool = False, timeout_s: float | None = None
+    *,
+    exact: bool = False,
+    process: bool = False,
+    timeout_s: float | None = None,
+    repeatable: bool = False,
 ) -> Callable[[Callable[P, T]], Callable[P, T]]: ...
 
 
@@ -78,6 +94,7 @@ def step(
     exact: bool = False,
     process: bool = False,
     timeout_s: float | None = None,
+    repeatable: bool = False,
 ) -> Any:
     """Record a function's result, so that a replay returns it without calling the function again.
 
@@ -96,6 +113,8 @@ def step(
         process: Call the function in a forked process, also outside a rollout. It has a main thread
             and real randomness there, and a crash raises `StepFailed`.
         timeout_s: Kill that process after this many seconds, and raise `StepFailed`.
+        repeatable: Declare that calling the function twice does no harm, as with a search. If a
+            crash interrupts any other step that uses a connection, its rollout runs again.
 
     Returns:
         A function that takes the same arguments as `work`, or a decorator if `work` is omitted.
@@ -108,7 +127,9 @@ def step(
     if timeout_s is not None and not timeout_s > 0:
         raise ValueError(f"A step's timeout_s must be positive or None, but is {timeout_s!r}.")
     if work is None:
-        return functools.partial(step, exact=exact, process=process, timeout_s=timeout_s)
+        return functools.partial(
+            step, exact=exact, process=process, timeout_s=timeout_s, repeatable=repeatable
+        )
     name = recorded_name(work)
 
     @functools.wraps(work)
@@ -116,7 +137,7 @@ def step(
         """Return the step's recorded result, or await `work` and record its result."""
         run = _current_scheduler()
         bound: Any = functools.partial(work, *args, **kwargs)
-        call = _StepCall(name, run, is_exact=exact)
+        call = _StepCall(name, run, is_exact=exact, is_repeatable=repeatable)
         outcome = functools.partial(call.await_here, bound)
         if process:
             outcome = functools.partial(call.await_process, lambda: asyncio.run(bound()), timeout_s)
@@ -133,7 +154,7 @@ def step(
         """Return the step's recorded result, or call `work` and record its result."""
         run = _current_scheduler()
         bound: Any = functools.partial(work, *args, **kwargs)
-        call = _StepCall(name, run, is_exact=exact)
+        call = _StepCall(name, run, is_exact=exact, is_repeatable=repeatable)
         if run is None:
             with unrecorded_step():
                 if not process:
@@ -166,12 +187,18 @@ class _StepCall:
         run: The scheduler of the run that records it, or None.
         own: With `is_exact`, how the function has ended, if it was called.
         random: What its unseeded generators draw from.
+        has_connected: Whether the function has used a connection.
     """
 
     name: str
     run: Any
     is_exact: bool
+    is_repeatable: bool
     own: Ending | None = None
+    has_connected: bool = False
+    _number: int = 0
+    _is_marked: bool = False
+    _shared_flags: mmap.mmap | None = None  # with its process: has it the true time, a connection?
     random: ClockAndRandom | None = field(init=False)
 
     def __attrs_post_init__(self) -> None:
@@ -198,19 +225,23 @@ class _StepCall:
         return ending
 
     async def await_here(self, bound: Callable[[], Any]) -> Reply | Failure:
-        STEP_CALL.set(self)
+        if self._begin():
+            await asyncio.to_thread(self._mark)
         try:
             ending = Ending(await bound())
         except Exception as error:  # noqa: BLE001  # every error is passed on to the loop
             ending = Ending(error=error)
         finally:
             _release_generators()
+        self._check_session(has_failed=ending.error is not None)
         self._note_times(bound, ending.value)
         return self._keep(ending, self._encode(ending))
 
     def call_here(self, bound: Callable[[], Any]) -> Reply | Failure:
-        STEP_CALL.set(self)
+        if self._begin():
+            self._mark()
         ending = _call(bound)
+        self._check_session(has_failed=ending.error is not None)
         self._note_times(bound, ending.value)
         return self._keep(ending, self._encode(ending))
 
@@ -228,23 +259,78 @@ class _StepCall:
     ) -> Reply | Failure:
         def in_child() -> Reply | Failure:
             FORKED_STEP_OF.set(self.run)
+            STEP_CALL.set(self.run and self)
             ending = _call(bound)
             self._note_times(bound, ending.value)
-            has_true_time[0] = self.run is not None and self.run.readings.has_true_time
+            flags[0] = self.run is not None and self.run.readings.has_true_time
             return self._encode(ending)
 
+        if self.run is not None and self._begin():
+            self._mark()
         try:
-            with mmap.mmap(-1, 1) as has_true_time:  # The child shares this memory.
+            with mmap.mmap(-1, 2) as flags:
+                self._shared_flags = flags
                 outcome = outcome_in_process(in_child, timeout_s, cancelled)
-                if has_true_time[0]:
-                    self.run.readings.has_true_time = True
+                has_true_time, has_connected = flags[:]
         except OSError as error:
             return step_values.failure_of(error)
+        if has_true_time:
+            self.run.readings.has_true_time = True
+        if has_connected:
+            self.note_connection("a server")
         if not self.is_exact or isinstance(outcome, Failure):
+            self._check_session(has_failed=isinstance(outcome, Failure))
             return outcome
         if (ending := step_values.ending_of(outcome)) is None:
             return Failure("PicklingError", "The step's outcome cannot be copied from its process.")
+        self._check_session(has_failed=ending.error is not None)
         return self._keep(ending, outcome)
+
+    # -- connections (H47) -----------------------------------------------------------------------
+
+    def _begin(self) -> bool:
+        """Watch the function's connections, and return whether to mark it before it starts."""
+        STEP_CALL.set(self)
+        self._number = STEP_NUMBER.get()
+        return not self.is_repeatable and bool(self.run.has_noted(STEP_CONNECTION))
+
+    def _mark(self) -> None:
+        if self.run.step_marks is not None and not self._is_marked:
+            self._is_marked = True
+            self.run.step_marks.add(self._number)
+
+    def note_connection(self, what: str) -> None:
+        """Prepare for the function's first use of a connection, or unwind it if that is unsafe."""
+        run = self.run
+        if run.over:
+            return
+        marks = run.step_marks
+        is_unsafe = not self.is_repeatable and marks is not None and marks.may_lack_step
+        if self._shared_flags is not None and os.getpid() != run.pid:
+            self._shared_flags[1] = self.has_connected = True
+            if is_unsafe:
+                os._exit(1)
+            if not self.is_repeatable and marks is not None and not self._is_marked:
+                marks.add_in_child(self._number)
+            return
+        if is_unsafe:
+            run.run_again(INTERRUPTED, with_steps=True)
+        self.has_connected = True
+        if not self.is_repeatable:
+            self._mark()
+            advice = "If it is safe to repeat, pass `repeatable=True` to `step`."
+            what = f"has the step {self.name}, which connects to {what}"
+            run.note_unrecorded(STEP_CONNECTION, what, advice)
+
+    def _check_session(self, *, has_failed: bool) -> None:
+        """Run again if this may be the first call to a session that expired in the downtime."""
+        run = self.run
+        if not self.has_connected or run.over or self.name in run.connected_steps:
+            return
+        if has_failed and run.on_rerun is not None and run.has_skipped_step:
+            run.run_again(EXPIRED, with_steps=True)
+        if not has_failed:
+            run.connected_steps[self.name] = None
 
     def _note_times(self, bound: Any, result: object) -> None:
         """Note if a time passes between the run's clock and the step's true one (H39)."""
@@ -296,6 +382,7 @@ def context_of_step(seeded: SeededGenerators | None, number: int) -> Context:
     """Return the context of a step, which shares only the seeded generators with its run."""
     context = context_outside_runs()
     context.run(STEP_OF.set, CURRENT.get())
+    context.run(STEP_NUMBER.set, number)
     context.run(STEP_SLEEPS.set, itertools.count())
     if seeded is not None and not seeded.is_single_stream:
         context.run(STEP_GENERATORS.set, (seeded, f"step {number}"))

@@ -13,12 +13,12 @@ from quiesce._testing.replay_check.verdict import Act
 from quiesce.participants.gym.protocol.wire import RunReply
 from quiesce.participants.histories.history import requests_of, turns_of
 from quiesce.storage.journal.journal import Entry, Record
-from quiesce.storage.journal.unrecorded import rerun_reason
+from quiesce.storage.journal.unrecorded import possible_rerun_reason
 
 CONTEXT_CHARS = 50
 REMEDY = (
-    "Keep times, random names and other varying text out of the request, or produce them in a "
-    "function with @quiesce.gym.step, whose result is saved."
+    "Keep times, random names and other varying text out of the request. If the function that "
+    "produces them changes nothing, @quiesce.gym.step(repeatable=True) saves its result."
 )
 _Call = tuple[Entry, str | None]
 
@@ -86,7 +86,8 @@ def kept_turns(saved: Record, finished: Record) -> int:
 
 
 def why_run_again(saved: Record) -> str:
-    return f"an agent loop {rerun_reason(saved.unrecorded) or 'differed when it was replayed'}"
+    reason = possible_rerun_reason(saved.unrecorded)
+    return f"an agent loop {reason or 'differed when it was replayed'}"
 
 
 def describe_loss(saved: Record, finished: Record) -> str:

@@ -2,15 +2,19 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from typing import Final, Literal, NamedTuple
 
-UnrecordedKind = Literal["event", "connection", "process", "new_path", "write", "step_files"]
+UnrecordedKind = Literal[
+    "event", "connection", "process", "new_path", "write", "step_files", "step_connection"
+]
 EVENT: Final = "event"  # It reacts to something whose order the journal lacks.
 CONNECTION: Final = "connection"
 PROCESS: Final = "process"
-NEW_PATH: Final = "new_path"  # It creates a file or folder outside its own temporary ones.
-WRITE: Final = "write"  # It changes or removes one that exists.
+NEW_PATH: Final = "new_path"  # It names a file, a folder or a row after an id or the time.
+WRITE: Final = "write"  # It creates, changes or removes any other, outside its temporary ones.
+# A step uses a connection. That matters only if a crash interrupts such a step (H47).
+STEP_CONNECTION: Final = "step_connection"
 # A step or tool works on its temporary files, which are lost, or a step's outcome is not saved.
 STEP_FILES: Final = "step_files"
 STEP_FILES_ADVICE = (
@@ -36,9 +40,15 @@ def rerun_reason(actions: Iterable[Unrecorded]) -> str | None:
 
     A replay repeats ids and times, so it would find whatever the saved run had named after them.
     """
-    return next((action.what for action in actions if action.kind != WRITE), None)
+    return next((each.what for each in actions if each.kind not in (WRITE, STEP_CONNECTION)), None)
+
+
+def possible_rerun_reason(actions: Sequence[Unrecorded]) -> str | None:
+    """Return the action because of which a rollout may run again after a crash, if any."""
+    in_step = (action.what for action in actions if action.kind == STEP_CONNECTION)
+    return rerun_reason(actions) or next(in_step, None)
 
 
 def side_effect(actions: Iterable[Unrecorded]) -> str | None:
     """Return the first action whose effect may outlive a crash and then be repeated, if any."""
-    return next((action.what for action in actions if action.kind != EVENT), None)
+    return next((each.what for each in actions if each.kind not in (EVENT, STEP_CONNECTION)), None)

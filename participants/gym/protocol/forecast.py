@@ -5,14 +5,14 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
 
-from quiesce.storage.journal.unrecorded import Unrecorded, rerun_reason, side_effect
+from quiesce.storage.journal.unrecorded import Unrecorded, possible_rerun_reason, side_effect
 
 RUN_AGAIN = "would_run_again"
 REPEAT_EFFECTS = "would_repeat_effects"
 GO_BACK = "would_go_back"
 TERMINAL = "terminal"  # the kind that a terminal server counts
 FACT = "unrecorded"  # the key in the facts of a save
-_REASONS = {RUN_AGAIN: rerun_reason, REPEAT_EFFECTS: side_effect}
+_REASONS = {RUN_AGAIN: possible_rerun_reason, REPEAT_EFFECTS: side_effect}
 
 
 class UnrecordedCounts:

@@ -9,7 +9,7 @@ from types import FrameType
 from typing import Any
 
 from quiesce._replay.callers import run_of_thread
-from quiesce._replay.context import CURRENT, STEP_OF
+from quiesce._replay.context import CURRENT, SESSION, STEP_OF
 
 # What these modules do happens once in a process, or has no bearing on a rollout's result.
 _HOUSEKEEPING = frozenset(
@@ -31,6 +31,11 @@ def acting_run() -> Any:
     """Return the scheduler of the live run whose code or step is executing here, if any."""
     run: Any = CURRENT.get() or STEP_OF.get() or run_of_thread()
     return None if run is None or run.over or run.pid != os.getpid() else run
+
+
+def watched_session() -> Any:
+    """Return the `EffectWatch` of the tool session that is executing here, if it has one."""
+    return getattr(SESSION.get(), "active_watch", None)
 
 
 def is_in_step() -> bool:

@@ -20,9 +20,12 @@ if TYPE_CHECKING:
 Wrap = Callable[[Any], Any]  # takes the real function and returns its replacement
 _UNPATCHED_PACKAGES = (sys.stdlib_module_names - {"__main__"}) | {__name__.partition(".")[0]}
 _DEFAULT_PORTS = {"http": 80, "ws": 80, "https": 443, "wss": 443}
+SET_UP_OR_DECLARE = (
+    "Have each rollout set up the state that it uses there. A call that changes nothing can be a "
+    "`quiesce.gym.step(repeatable=True)`."
+)
 USE_A_KNOWN_ADDRESS = (
-    "Use the address that the job was given as its model or as a tool, or make the call a "
-    "`quiesce.gym.step`."
+    f"If that is the model or a tool, use the address that the job was given. {SET_UP_OR_DECLARE}"
 )
 
 

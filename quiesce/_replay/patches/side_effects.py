@@ -1,7 +1,7 @@
 """Notices when a run starts a process, uses a Unix socket, or changes a file of the host (H29).
 
 An audit hook sees most of that. The functions whose events are missing or say too little are
-patched. Nothing here changes what an action does.
+patched. A replayed tool's session can take the place of the run (H48).
 """
 
 from __future__ import annotations
@@ -24,8 +24,14 @@ from contextvars import Context
 from functools import partial
 from typing import Any
 
-from quiesce._replay.patches.attribution import acting_run, is_housekeeping, is_in_step
-from quiesce._replay.patches.replacing import replace
+from quiesce._replay.patches.attribution import (
+    acting_run,
+    is_housekeeping,
+    is_in_step,
+    watched_session,
+)
+from quiesce._replay.patches.connections import note_connection
+from quiesce._replay.patches.replacing import SET_UP_OR_DECLARE, replace
 from quiesce._replay.temporary_files import note_shared
 from quiesce.storage.journal.unrecorded import (
     CONNECTION,
@@ -48,14 +54,12 @@ _ADVICE: dict[UnrecordedKind, str] = {
     PROCESS: _PROCESS_ADVICE,
     NEW_PATH: _FILES_ADVICE,
     WRITE: _FILES_ADVICE,
-    CONNECTION: (
-        "Reset the server's state when the agent starts. Make a call a `quiesce.gym.step` only if "
-        "it leaves nothing behind."
-    ),
+    CONNECTION: SET_UP_OR_DECLARE,
     STEP_FILES: STEP_FILES_ADVICE,
 }
 # It is for the whole process, because the steps of all rollouts may share a connection.
 STEP_HAS_CONNECTED = threading.Event()
+MAX_STATEMENT_CHARS = 1000  # that are searched for an id
 _WRITING = os.O_WRONLY | os.O_RDWR | os.O_CREAT | os.O_TRUNC
 _DEVICE = re.compile(r"/proc/|/dev/(?!shm/)")
 # `total_changes` misses changes to the schema, and counts those with RETURNING only later.
@@ -97,7 +101,7 @@ def _on_audit_event(event: str, args: tuple[Any, ...]) -> None:
 
 
 def _observe(handler: Callable[..., None], /, *args: Any, **kwargs: Any) -> None:
-    if (run := acting_run()) is not None:
+    if (run := acting_run() or watched_session()) is not None:
         # The real function reports bad arguments.
         with contextlib.suppress(OSError, TypeError, ValueError):
             handler(run, *args, **kwargs)
@@ -116,7 +120,7 @@ def _observed(handler: Callable[..., None], real: Any) -> Any:
 def _note(run: Any, kind: UnrecordedKind, what: str) -> None:
     if is_in_step() and kind != STEP_FILES:
         return
-    if any(action.kind == kind for action in run.journal.unrecorded):
+    if run.has_noted(kind):
         return
     # `tempfile` probes folders, and finalizers run in whichever run is executing. A pool's
     # workers belong to no run, so the work that is submitted to them counts instead.
@@ -147,7 +151,8 @@ def _on_pool(run: Any, pool: Any, /, *_: Any, **__: Any) -> None:
 
 
 def _on_submit(run: Any, pool: Any, /, *_: Any, **__: Any) -> None:
-    if not run.loop.is_this_thread():  # The journal checks a result that the loop awaits.
+    # The journal checks a result that the loop awaits.
+    if run is not watched_session() and not run.loop.is_this_thread():
         _on_pool(run, pool)
 
 
@@ -156,6 +161,7 @@ def _on_socket(run: Any, connection: socket.socket, address: Any) -> None:
         STEP_HAS_CONNECTED.set()
     if connection.family == socket.AF_UNIX:
         name = os.fsdecode(address).replace("\0", "@")
+        note_connection(f"the Unix socket {name}")
         _note(run, CONNECTION, f"connects to the Unix socket {name}")
 
 
@@ -170,6 +176,7 @@ def _on_path(
     creates: bool = False,
     changes: bool = True,
     follows: bool = False,
+    is_database: bool = False,
 ) -> None:
     """Note an action on a path, unless it can have no effect.
 
@@ -177,6 +184,7 @@ def _on_path(
         creates: Whether the action creates a path that is missing.
         changes: Whether it changes a path that exists.
         follows: Whether it acts on the target of a link.
+        is_database: Whether it is one, whose keys may be ids.
     """
     if isinstance(path, int):  # The file was checked when it was opened.
         return
@@ -188,13 +196,25 @@ def _on_path(
     else:
         path = os.path.join(os.path.realpath(os.path.dirname(path)), os.path.basename(path))
     exists = os.path.lexists(path)
-    if not (changes if exists else creates) or "/__pycache__" in path:
+    if not (creates or (changes and exists)) or "/__pycache__" in path:
         return
-    if not run.temporary_files.owns(path):
+    has_effect = changes or not exists
+    if run.temporary_files.owns(path):
+        if has_effect and is_in_step():
+            _note(run, STEP_FILES, "changes its temporary files in a step")
+        return
+    if has_effect:
         Context().run(note_shared, path)
-        _note(run, WRITE if exists else NEW_PATH, f"{'changes' if exists else 'creates'} {path}")
-    elif is_in_step():
-        _note(run, STEP_FILES, "changes its temporary files in a step")
+    # A path with an id exists already if a run that was lost has created it.
+    if (is_database and not exists) or (creates and _has_id(run, path, is_new=not exists)):
+        _note(run, NEW_PATH, f"creates {path}")
+    elif has_effect:
+        _note(run, WRITE, f"{'changes' if exists else 'creates'} {path}")
+
+
+def _has_id(run: Any, text: str, *, is_new: bool) -> bool:
+    is_needed = not (is_in_step() or run.has_noted(NEW_PATH))
+    return is_needed and bool(run.may_have_named(text, is_new=is_new))
 
 
 def _below(dir_fd: int | None, path: Any) -> str:
@@ -253,12 +273,12 @@ def _on_temporary(run: Any, path: Any) -> None:
 
 def _on_dbm(run: Any, path: Any, flags: str = "r", *_: Any) -> None:
     if not flags.startswith("r"):
-        _on_path(run, path, creates=True, follows=True)
+        _on_path(run, path, creates=True, follows=True, is_database=True)
 
 
 def _on_sqlite_connect(run: Any, database: Any) -> None:
     if not os.fsdecode(database).startswith((":memory:", "file:")):
-        _on_node(run, database)
+        _on_path(run, database, creates=True, changes=False, is_database=True)
 
 
 def _patch_sqlite(sqlite: Any) -> None:
@@ -268,22 +288,27 @@ def _patch_sqlite(sqlite: Any) -> None:
     """
     execute = sqlite.Cursor.execute
 
-    def on_statement(run: Any, connection: Any, changes_before: int, sql: str) -> None:
+    def on_statement(run: Any, connection: Any, changes_before: int, args: Any) -> None:
         with contextlib.suppress(sqlite.Error):
-            if connection.total_changes != changes_before or _SQL_WRITE.search(sql):
+            if connection.total_changes != changes_before or _SQL_WRITE.search(args[0]):
                 files = execute(sqlite.Cursor(connection), "PRAGMA database_list").fetchall()
                 for path in filter(None, (row[-1] for row in files)):
                     _on_path(run, path)
+                    # A name's looks are judged from its last slash on.
+                    text = repr(args)[:MAX_STATEMENT_CHARS].replace("/", " ")
+                    is_own = run.temporary_files.owns(os.path.realpath(path))
+                    if not is_own and _has_id(run, text, is_new=False):
+                        _note(run, NEW_PATH, f"stores an id in {path}")
 
     def watched(real: Any) -> Any:
         @functools.wraps(real)
         def method(self: Any, /, *args: Any, **kwargs: Any) -> Any:
-            if acting_run() is None:
+            if acting_run() is None and watched_session() is None:
                 return real(self, *args, **kwargs)
             connection = self.connection if isinstance(self, sqlite.Cursor) else self
             changes = connection.total_changes
             cursor = real(self, *args, **kwargs)
-            _observe(on_statement, connection, changes, args[0])
+            _observe(on_statement, connection, changes, args)
             return cursor
 
         return method

@@ -5,7 +5,7 @@ when the client begins to read, because only then has the client set its read ti
 
 A connection to a server of the job is put off until something needs it. A tool's address need not
 exist, and a replay must not depend on the model server. Other connections, such as a database
-driver's, still work. A recorded step runs outside its run, so it is not checked.
+driver's, still work. A recorded step runs outside its run, and `connections` checks it.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ from quiesce._replay.patches import http_bytes
 from quiesce._replay.patches.http_bytes import RequestReader
 from quiesce._replay.patches.httpx_clients import transport_of
 from quiesce._replay.patches.late_imports import PatchingFinder
-from quiesce._replay.patches.replacing import host_and_port, replace
+from quiesce._replay.patches.replacing import SET_UP_OR_DECLARE, host_and_port, replace
 from quiesce.storage.journal.model_apis.prompts import messages_key
 from quiesce.storage.journal.unrecorded import CONNECTION
 
@@ -42,7 +42,7 @@ _HTTP_CLIENTS = ("http.client", "urllib3.connection")
 _REQUEST = ContextVar[tuple[Any, Any]]("quiesce_url_and_body", default=("", None))
 _ADVICE = (
     "Only HTTP calls to models and the job's tools are recorded, and WebSockets that the asyncio "
-    "client of `websockets` opens to those. Make anything else a `quiesce.gym.step`."
+    f"client of `websockets` opens to those. {SET_UP_OR_DECLARE}"
 )
 
 

@@ -4,8 +4,8 @@ A test compares this table with what it finds in real processes. Before you add 
 lose restorability, or to mark a row. httpx2 gets the patches of httpx.
 
 Besides these, a worker adds an audit hook, two callbacks of the garbage collector, import hooks for
-NumPy, aiohttp and urllib3, and `RunAwareMixin` to its event loop. asyncio and logging keep the real
-`time`.
+NumPy, aiohttp, urllib3 and native clients, and `RunAwareMixin` to its event loop. asyncio and
+logging keep the real `time`.
 """
 
 from __future__ import annotations
@@ -27,6 +27,27 @@ class PatchGroup(NamedTuple):
     names: Mapping[str, str]
     condition: str = ""
 
+
+_REQUESTS = "get post put patch delete head options execute stream"
+# The clients whose connections Python cannot see, each with the methods that every use passes.
+NATIVE_CLIENTS = {
+    "curl_cffi.aio.AsyncCurl": "add_handle",
+    "curl_cffi.curl.Curl": "perform",
+    "grpc._channel._StreamStreamMultiCallable": "__call__",
+    "grpc._channel._StreamUnaryMultiCallable": "__call__ with_call future",
+    "grpc._channel._UnaryStreamMultiCallable": "__call__",
+    "grpc._channel._UnaryUnaryMultiCallable": "__call__ with_call future",
+    "grpc.aio._call.Call": "__init__",
+    "psycopg.AsyncConnection": "wait",
+    "psycopg.Connection": "wait",
+    "psycopg2.extensions.cursor": "execute executemany callproc copy_expert copy_from",
+    "pycurl.Curl": "perform perform_rb perform_rs",
+    "pyqwest.Client": _REQUESTS,
+    "pyqwest.HTTPTransport": "execute",
+    "pyqwest.SyncClient": _REQUESTS,
+    "pyqwest.SyncHTTPTransport": "execute_sync",
+    "zmq.sugar.socket.Socket": "send",
+}
 
 PATCHES = (
     PatchGroup(
@@ -58,7 +79,7 @@ PATCHES = (
         {"asyncio": "as_completed", "asyncio.tasks": "as_completed"},
     ),
     PatchGroup(
-        "The calls of an agent's own clients are recorded.",
+        "The calls of an agent's own clients are recorded, and other connections are noticed.",
         {
             "httpx.Client": "_transport_for_url",
             "httpx.AsyncClient": "_transport_for_url",
@@ -153,6 +174,11 @@ PATCHES = (
             "dbm.gnu": "open",
             "dbm.ndbm": "open",
         },
+    ),
+    PatchGroup(
+        "The connections of native clients are noticed (H29).",
+        NATIVE_CLIENTS,
+        condition="The client is imported.",
     ),
     PatchGroup(
         "The supervisor learns whose code has killed a process (L19).",

@@ -6,6 +6,7 @@ import asyncio
 from collections.abc import Callable
 from contextvars import Context
 from functools import cache, partial
+from pathlib import Path
 
 import httpx
 
@@ -15,6 +16,7 @@ from quiesce._replay.clock_and_random import wall_us
 from quiesce._replay.event_loop import make_run_aware
 from quiesce._replay.fast_forward import FastForward
 from quiesce._replay.scheduler import Scheduler
+from quiesce._replay.step_marks import StepMarks
 from quiesce._replay.thread_clock import ClockKind
 from quiesce._replay.work_time import HoldTimes
 from quiesce._servers.hold.gate import GateView
@@ -64,12 +66,14 @@ class LoopRun(ServerRun):
         followers: Once its loop has ended, the runs that may have used its turns (W77).
         judging: The tasks that find out whether its cancelled calls have met an outage (W94).
         may_leave_replay: Whether a replay that differs may continue as a rerun (H40).
+        root: Where it marks the steps that use connections, unless it executes none (H47).
         group: The name of its group, if that may have shared the memory of an earlier process.
     """
 
     scheduler_class = Scheduler
     is_isolated = False
     may_leave_replay = False
+    root: Path | None = None
     judging: tuple[asyncio.Task[str], ...] = ()
 
     def __init__(
@@ -173,6 +177,8 @@ class LoopRun(ServerRun):
         while scheduler.cancelled and scheduler.jobs.are_executing:
             await asyncio.sleep(pause_s)
             pause_s = min(2 * pause_s, 1.0)
+        if scheduler.step_marks is not None:
+            scheduler.step_marks.close()
         scheduler.temporary_files.close(has_result=not (self.refusal or scheduler.superseded))
 
     @property
@@ -264,6 +270,24 @@ class LoopRun(ServerRun):
     @property
     def is_paused(self) -> bool:
         return self._gate.closed and not self.over
+
+    @property
+    def follows_lost_run(self) -> bool:
+        """Whether an earlier run may have got further than the journal that this one continues."""
+        return self.plan.cause in _AFTER_A_CRASH and not self.journal.forks
+
+    def note_step(self, entry: Entry) -> None:
+        """Note that the loop calls one of the user's steps."""
+        scheduler = self.scheduler
+        scheduler.has_skipped_step |= entry.outcome is not None
+        if scheduler.step_marks is None and self.root is not None and not self.over:
+            scheduler.step_marks = StepMarks(
+                self.root,
+                self.rollout_id,
+                self.journal.beginning.seed,
+                self.plan.journal,
+                skips_steps=self.follows_lost_run and self.plan.way != "rerun_with_steps",
+            )
 
     def note_unsaved_tool(self, server: str) -> None:
         """Note a call to a tool whose session is not saved. Raises ReplayMismatch in a replay."""

@@ -20,6 +20,7 @@ from quiesce._replay import callers
 from quiesce._replay.context import GUARD
 from quiesce._replay.patches import (
     clocks,
+    connections,
     http_clients,
     plain_threads,
     side_effects,
@@ -159,6 +160,7 @@ class AgentServerCore(RunServer[LoopRun]):
         self._restarting: asyncio.Task[None] | None = None
         thread_pools.install()
         sockets.install()
+        connections.install()
         plain_threads.install()
         side_effects.install()
         temporary_names.install()
@@ -232,6 +234,8 @@ class AgentServerCore(RunServer[LoopRun]):
             unsaved_tools=self._router.unsaved,
         )
         run.scheduler.replays_effects = self._settings.replay_effects
+        run.scheduler.is_saved = self.mode == "export"
+        run.root = self.gate.root if run.scheduler.is_saved else None
         if plan.journal is not None:
             is_plain = run.aligned and plan.cause != "rescored" and not plan.journal.forks
             run.may_leave_replay = (
@@ -241,6 +245,9 @@ class AgentServerCore(RunServer[LoopRun]):
             again = evolve(request, task=deepcopy(request.task))
             context = copy_context()
             run.replace = lambda diverged, why: context.run(self._replace, again, diverged, why)
+            if run.follows_lost_run:
+                run_again: Any = partial(self._run_again, again, run)
+                run.scheduler.on_rerun = partial(context.run, run_again)
         return run
 
     def _prepared(self, plan: ResumePlan) -> ResumePlan:
@@ -265,6 +272,20 @@ class AgentServerCore(RunServer[LoopRun]):
             if not rerun_reason(run.journal.unrecorded):
                 run.journal.note_unrecorded(DIVERGED)
             self._take_over(request, run, plan.running_again(run.journal))
+
+    def _run_again(
+        self, request: wire.RunRequest, run: LoopRun, reason: str, with_steps: bool
+    ) -> None:
+        """Replace a run that is about to reach what its lost predecessor has left (H46, H47)."""
+        if run.over:
+            return
+        log.info("%s runs again, because it %s", run.rollout_id, reason)
+        self._waits.is_damaged |= run.scheduler.has_met_peers
+        way: Any = "rerun_with_steps" if with_steps else "replay"  # The journal may need more.
+        journal = run.journal.record()
+        plan = evolve(run.plan, journal=journal, way=way, sessions="rebuild_on_demand")
+        self._take_over(request, run, plan)
+        run.cancel(wire.REPLAY_MISMATCH, f"it {reason}")
 
     def _take_over(self, request: wire.RunRequest, run: LoopRun, plan: ResumePlan) -> LoopRun:
         """Replace `run` atomically, so that no snapshot misses the rollout.

@@ -46,6 +46,7 @@ from quiesce.storage.journal.deltas import Patch, Patcher, without_excerpts
 from quiesce.storage.journal.images import may_have_image
 from quiesce.storage.journal.journal import STEP, Address, Entry, Failure, ReplayMismatch
 from quiesce.storage.journal.reply import Reply
+from quiesce.storage.journal.saved_calls import is_user_step
 from quiesce.storage.journal.unrecorded import STEP_FILES
 
 # -- former addresses (W38) ------------------------------------------------------------------------
@@ -491,9 +492,12 @@ class JournalTransport(httpx.AsyncBaseTransport):
         kind = STEP, "DO", name, digest
         try:
             number = self._run.number_for(*kind, inputs)
-            return self._run.journal.issue(*kind, model=False, number=number, inputs=inputs)
+            entry = self._run.journal.issue(*kind, model=False, number=number, inputs=inputs)
         except ReplayMismatch as mismatch:
             raise self._run.diverge(str(mismatch)) from None
+        if is_user_step(entry):
+            self._run.note_step(entry)
+        return entry
 
     async def _outcome_of(self, entry: Entry, begin: Callable[[], None]) -> Reply | Failure:
         """Wait for a call's outcome, first calling `begin` if the call has to be made."""

@@ -173,6 +173,7 @@ class ObservedAgent(AgentServerCore):
     ) -> LoopRun:
         run = super()._new_run(request, plan, saved)
         self.restored = self.restored or plan.journal
+        run.root = None  # The check interrupts no step, but its clean-up would void their marks.
         if self.ignores_effects:
             vars(run.scheduler)["note_unrecorded"] = lambda *_: None
         if salt := secrets.token_hex() if run.saved_calls else self.id_salt:

@@ -5,10 +5,12 @@ import contextlib
 import functools
 import itertools
 import random
+import secrets
 import string
 import tempfile
 import time
 import uuid
+from contextvars import Context
 from pathlib import Path
 
 import numpy as np
@@ -200,6 +202,29 @@ def test_a_crash_is_no_second_chance(tmp_path, kind, is_step):
     assert games[0] != games[1]
     assert games[2:] == games[:2]
     assert len(set(ids)) == 4
+
+
+def test_a_debug_file_beside_an_id_in_the_prompt_costs_no_turn(tmp_path, monkeypatch):
+    async def agent(http, life):
+        ticket = secrets.token_hex()
+        for _ in range(3):
+            Path("log").write_text(str(await chat(http, ticket)))  # noqa: ASYNC240
+
+    monkeypatch.chdir(tmp_path)
+    assert Crashes(tmp_path, agent, 25, kind=None).tokens == [0, 1, 2]
+
+
+def test_a_folder_from_after_the_last_save_is_not_found_again(tmp_path):
+    names = []
+
+    async def agent(http, life):
+        names.append(uuid.uuid4().hex)
+        await saying("ab")(http, 0)
+        if life and len(names) == 2:  # The lost run had got this far.
+            Context().run((tmp_path / names[0]).mkdir)
+        (tmp_path / names[-1]).mkdir()
+
+    assert Crashes(tmp_path, agent, 15, kind=None).tokens == [0, 1]
 
 
 @pytest.mark.parametrize("kind", [PROCESS, NEW_PATH])

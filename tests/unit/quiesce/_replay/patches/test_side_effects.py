@@ -8,6 +8,7 @@ import logging
 import multiprocessing
 import os
 import platform
+import secrets
 import shutil
 import socket
 import sqlite3
@@ -15,6 +16,9 @@ import subprocess
 import sys
 import tempfile
 import threading
+import time
+import types
+import uuid
 import weakref
 from concurrent.futures import ProcessPoolExecutor
 from contextlib import closing, suppress
@@ -24,6 +28,7 @@ from pathlib import Path
 import pytest
 
 from quiesce._replay.context import CURRENT
+from quiesce._replay.patches import connections
 from quiesce._replay.steps import step
 from tests.gym_world import GymHarness
 
@@ -38,6 +43,7 @@ def noted(tmp_path, monkeypatch):
     monkeypatch.syspath_prepend(tmp_path)
     Path("folder").mkdir()
     Path("old").write_text("text")
+    Path("empty").touch()
     Path("writes_on_import.py").write_text("open('cache', 'w').close()")
 
     async def play(code):
@@ -91,6 +97,20 @@ def connect():
         client.connect("socket")
 
 
+def send(data):
+    with (
+        socket.create_server(("127.0.0.1", 0)) as server,
+        socket.create_connection(server.getsockname()) as client,
+    ):
+        client.sendall(data)
+
+
+def store(key):
+    with closing(sqlite3.connect("empty", isolation_level=None)) as database:
+        database.execute("create table t (a)")
+        database.execute("insert into t values (?)", (key,))
+
+
 def create_in(folder):
     fd = os.open(folder, os.O_RDONLY)
     os.close(os.open("old", os.O_CREAT | os.O_WRONLY, dir_fd=fd))
@@ -125,13 +145,29 @@ CASES = {
     "multiprocessing": (spawn, "process"),
     "blocking pool": (block_on_pool, "process"),
     "unix socket": (connect, "connection"),
-    "create": (lambda: Path("new").write_text(""), "new_path"),
-    "mkdir": (lambda: os.makedirs("a/b"), "new_path"),
-    "mkfifo": (lambda: os.mkfifo("new"), "new_path"),
-    "link": (lambda: os.link("old", "new"), "new_path"),
-    "dir_fd": (lambda: create_in("folder"), "new_path"),
+    "create": (lambda: Path("new").write_text(""), "write"),
+    "mkdir": (lambda: os.makedirs("a/b"), "write"),
+    "mkfifo": (lambda: os.mkfifo("new"), "write"),
+    "link": (lambda: os.link("old", "new"), "write"),
+    "dir_fd": (lambda: create_in("folder"), "write"),
+    "named by an id": (lambda: Path(f"{uuid.uuid4()}.txt").touch(), "new_path"),
+    "by its start": (lambda: os.mkdir(f"run{uuid.uuid4().hex[:4]}"), "new_path"),
+    "by a token": (lambda: os.mkdir(secrets.token_urlsafe(6)), "new_path"),
+    "by letters": (lambda: os.mkdir(secrets.choice("xyz")), "new_path"),
+    "by the time": (lambda: os.mkdir(time.strftime("%H-%M-%S")), "new_path"),
+    "row of an id": (lambda: store(str(uuid.uuid4())), "write new_path"),
+    "other row": (lambda: store("key"), "write"),
+    "step's request": (lambda: in_step(send, b"GET /a HTTP/1.1\r\n\r\n"), "step_connection"),
+    "step's protocol": (lambda: in_step(send, b"*1\r\n"), "step_connection"),
+    "step's unix socket": (lambda: in_step(connect), "step_connection"),
+    "step's process": (lambda: step(send, process=True)(b"*1"), "step_connection"),
+    "step's judge": (
+        lambda: in_step(send, b"POST /v1/chat/completions HTTP/1.1\r\nHost: judge\r\n\r\n"),
+        "",
+    ),
+    "repeatable step": (lambda: step(send, repeatable=True)(b"*1"), ""),
     "new database": (lambda: sqlite3.connect("new").close(), "new_path"),
-    "move": (lambda: shutil.move("old", "new"), "write new_path"),
+    "move": (lambda: shutil.move("old", "new"), "write"),
     "append": (lambda: open("old", "a").close(), "write"),
     "truncate": (lambda: os.truncate("old", 0), "write"),
     "chmod": (lambda: os.chmod("old", 0o600), "write"),
@@ -186,6 +222,20 @@ async def test_only_writes_to_a_shared_database_are_noted(noted, path, sql, writ
     with closing(sqlite3.connect(path, check_same_thread=False)) as database:
         database.execute("create table t (a)")
         assert bool(await noted(lambda: database.cursor().execute(sql))) == writes
+
+
+@pytest.mark.parametrize(("is_step", "kind"), [(False, "connection"), (True, "step_connection")])
+async def test_a_native_client_is_noted_at_each_use(noted, is_step, kind):
+    class Curl:
+        def perform(self):
+            return "done"
+
+    module = types.ModuleType("pycurl")
+    module.Curl = Curl
+    connections._patch_native_clients(module)
+    shared = Curl()
+    for _ in range(2):
+        assert kind in await noted(step(shared.perform) if is_step else shared.perform)
 
 
 async def test_only_writes_to_a_dbm_file_are_noted(noted):

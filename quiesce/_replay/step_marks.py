@@ -1,0 +1,111 @@
+"""Notes on disk which steps of a rollout have begun to use a connection (H47).
+
+A snapshot cannot show what a run did afterwards. So each rollout with such steps has a file with
+their call numbers, which is synced before they begin. A run continues on what those steps have set
+up only if its journal has all their outcomes. A missing file proves nothing, so errors are ignored.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+import hashlib
+import os
+import threading
+from contextvars import Context
+from pathlib import Path
+from time import time  # the real one: patches leave this package alone
+
+from quiesce.storage.disk import durable
+from quiesce.storage.journal.journal import Record
+from quiesce.storage.journal.saved_calls import is_user_step
+
+FOLDER = ".steps"
+MAX_AGE_S = 7 * 24 * 3600  # for the file of a killed rollout that no job has continued
+MAX_BYTES = 1 << 20
+
+
+class StepMarks:
+    """The file of one rollout, as one of its runs uses it. Any thread may use this.
+
+    Args:
+        saved: The journal that the run continues, if any.
+        skips_steps: Whether it continues after a crash, and takes steps from that journal.
+
+    Attributes:
+        may_lack_step: Whether the lost run may have begun a step that the journal lacks.
+    """
+
+    def __init__(
+        self, root: Path, rollout_id: str, seed: str, saved: Record | None, *, skips_steps: bool
+    ) -> None:
+        self._root = root
+        self._name = hashlib.sha256(f"{rollout_id} {seed}".encode()).hexdigest()[:32]
+        self._lock = threading.Lock()
+        self._exists = self._is_closed = False
+        if saved is not None:
+            self._exists = skips_steps and Context().run(self._has_only_steps_of, saved)
+            if not self._exists:
+                Context().run(self._remove)
+        self.may_lack_step = skips_steps and not self._exists
+
+    def add(self, number: int) -> None:
+        """Durably note that a step begins. This blocks."""
+        with self._lock:
+            if self._is_closed or self.may_lack_step:
+                return
+            try:
+                Context().run(self._append, b"%d\n" % number)
+            except OSError:
+                self._is_closed = True
+                Context().run(self._remove)
+
+    def add_in_child(self, number: int) -> None:
+        """Do the same in a forked process, whose copy of the lock may be held."""
+        self._lock = threading.Lock()
+        self.add(number)
+
+    def close(self) -> None:
+        """Delete the file as the run ends, because its clean-up may have undone those steps."""
+        with self._lock:
+            self._is_closed = True
+            if self._exists:
+                Context().run(self._remove)
+
+    def _has_only_steps_of(self, saved: Record) -> bool:
+        try:
+            with durable.closing(durable.open_below(self._root, (FOLDER,))) as folder:
+                lines = durable.read_file(self._name, MAX_BYTES, folder).split()
+        except OSError:
+            return False
+        ended = {
+            b"%d" % each.number for each in saved.entries if is_user_step(each) and each.outcome
+        }
+        return bool(lines) and ended.issuperset(lines)
+
+    def _append(self, line: bytes) -> None:
+        with durable.closing(durable.open_below(self._root, (FOLDER,), make_from=0)) as folder:
+            if not self._exists:
+                self._exists = True
+                with contextlib.suppress(FileExistsError):  # The process of a step has made it.
+                    durable.close(durable.create_file(self._name, folder))
+            with durable.closing(durable.append_to(self._name, folder)) as file:
+                durable.write_all(file, line, self._name)
+                os.fsync(file)
+        _remove_old_files(self._root)
+
+    def _remove(self) -> None:
+        with contextlib.suppress(OSError):
+            durable.remove_below(self._root, (FOLDER, self._name))
+
+
+@functools.cache
+def _remove_old_files(root: Path) -> None:
+    with (
+        contextlib.suppress(OSError),
+        durable.closing(durable.open_below(root, (FOLDER,))) as folder,
+    ):
+        for entry in list(os.scandir(folder)):
+            with contextlib.suppress(OSError):
+                if time() - entry.stat(follow_symlinks=False).st_mtime > MAX_AGE_S:
+                    os.unlink(entry.name, dir_fd=folder)
