@@ -8,7 +8,7 @@ import contextvars
 import logging
 import signal
 import time
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 from typing import Any
 
 from quiesce._replay import stalls
@@ -66,6 +66,21 @@ def serve(
         SystemExit: It cannot listen on that address. The exit code is 2.
         ValueError: `grace_s` is not a duration.
     """
+    with served(app, host, port, names=names, stop_signal=stop_signal, grace_s=grace_s):
+        pass
+
+
+@contextlib.contextmanager
+def served(
+    app: Any,
+    host: str,
+    port: int = 0,
+    *,
+    names: Iterable[str] = (),
+    stop_signal: int | None = None,
+    grace_s: Duration = 30.0,
+) -> Iterator[asyncio.Runner]:
+    """Do what `serve` does, and run the block before the remaining tasks are cancelled."""
     import uvicorn
 
     from quiesce._servers.http.header_limits import configuration
@@ -100,6 +115,7 @@ def serve(
         if delay is not None:
             _delay_sigterm(delay, server, runner.get_loop())
         runner.run(server.serve(sockets=[listener]))
+        yield runner
 
 
 def _reuse_large_blocks() -> None:

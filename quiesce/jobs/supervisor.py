@@ -29,7 +29,8 @@ if __name__ == "__main__":
 from attrs import define, evolve
 
 from quiesce._replay.patches.clocks import install_clocks
-from quiesce._servers.serve import serve
+from quiesce._replay.scheduler import freeze_saved_runs
+from quiesce._servers.serve import served
 from quiesce.fsm.ports import strict
 from quiesce.fsm.ports.logs import logger
 from quiesce.fsm.ports.secrets import redacted_urls
@@ -227,9 +228,7 @@ class ServerSupervisor:
         except Exception:  # noqa: BLE001  it must not return into the supervisor's loop
             sys.stderr.write(redacted_urls(traceback.format_exc()))
         finally:
-            with contextlib.suppress(OSError, ValueError):
-                sys.stdout.flush()
-            os._exit(code)
+            _exit(code)
 
     def _build_and_serve(self, spec: ServerSpec) -> int:
         """Build the server's app, serve it, and return the exit code."""
@@ -254,8 +253,16 @@ class ServerSupervisor:
             self._report(f"The server {spec.name} could not start: {type(error).__name__}: {error}")
             return os.EX_CONFIG
         self._channel.close()
-        serve(*self._network.listener_of(spec.name, app), stop_signal=STOP)
+        with served(*self._network.listener_of(spec.name, app), stop_signal=STOP) as runner:
+            if runner.run(freeze_saved_runs()):
+                _exit(0)
         return 0
+
+
+def _exit(code: int) -> NoReturn:
+    with contextlib.suppress(OSError, ValueError):
+        sys.stdout.flush()
+    os._exit(code)
 
 
 def _restore_signals() -> None:
