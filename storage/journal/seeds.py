@@ -32,6 +32,16 @@ def derived_seed(seed: str, index: int) -> str:
     return digest + seed[len(digest) :]
 
 
+def with_new_ids(seed: str) -> str:
+    """Return the seed of a tool session that draws the same random numbers, but other ids."""
+    return f"{without_ids(seed)}/{os.urandom(16).hex()}"
+
+
+def without_ids(seed: str) -> str:
+    """Return the part of a session's seed that its random numbers come from."""
+    return seed.partition("/")[0]
+
+
 def format_of(seed: str) -> SeedFormat:
     if len(seed) == 64:
         return SeedFormat.SINGLE_STREAM

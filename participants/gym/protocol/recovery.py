@@ -13,6 +13,9 @@ LINKS = f"{PREFIX}/links"  # optional: without it, a broken link looks like a sl
 INVENTORY = f"{PREFIX}/inventory"  # optional: without it, a missed `retire` is never repeated
 DATA_PLANE = "the data plane"  # in `Links`; no server can have this name
 
+# A refusal: the session's calls cannot be repeated, so it has been replaced by an empty one (H48).
+SESSION_REPLACED = "session_replaced"
+
 # Headers.
 REPEAT = "x-quiesce-repeat"  # on /run: an earlier request for this run may have arrived
 RECOVERING = "x-quiesce-recovering"  # on a call: an earlier run may have made it already
@@ -28,6 +31,8 @@ MAY_DEFER = "x-quiesce-may-defer"
 # On a resource call that may overlap others: the request ids of all calls that its run has open to
 # the session, oldest first and including its own (W97).
 OPEN_CALLS = "x-quiesce-open-calls"
+# On a session's first call: a lost run may have made it, with the same ids (H48).
+REPLAYED = "x-quiesce-replayed"
 NO_REVISION = "999999999"  # No session is ever at it.
 # A server that does not know the first header refuses the request, because of the others (W23).
 REBUILD_HEADERS = {REBUILD: "yes", REQUEST: "rebuild", EXPECT_REVISION: NO_REVISION}

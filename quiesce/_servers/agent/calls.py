@@ -87,7 +87,7 @@ from quiesce.storage.journal.model_apis import sse
 from quiesce.storage.journal.model_apis.prompts import messages_key
 from quiesce.storage.journal.model_apis.sse import is_stream, subscribes
 from quiesce.storage.journal.reply import UNCOMPRESSED, Reply, parse_unsigned
-from quiesce.storage.journal.unrecorded import EVENT
+from quiesce.storage.journal.unrecorded import CONNECTION, EVENT, Unrecorded
 from quiesce.storage.journal.websocket_calls import PIPELINED
 
 log = logger("quiesce.gym.agent")
@@ -620,8 +620,11 @@ class OutgoingCalls(CallSender):
     def _note_unrecorded_overlap(self, server: str) -> None:
         self._run.scheduler.note_unrecorded(EVENT, f"makes parallel calls to the tool {server}")
 
-    async def _run_again_in_new_session(self, entry: Entry) -> Refused:
-        """Suspend the run, so that its agent makes all its calls to this tool again (W97)."""
+    async def _run_again_in_new_session(self, entry: Entry, effect: str = "") -> Refused:
+        """Suspend the run, so that its agent makes all its calls to this tool again.
+
+        The reason is the tool's `effect` (H48), or else that the calls have overlapped (W97).
+        """
 
         def without_session(record: Record) -> Record:
             entries = (as_unused(e) if e.server == entry.server else e for e in record.entries)
@@ -629,9 +632,14 @@ class OutgoingCalls(CallSender):
 
         self._move(entry, GATE)
         await self._gate.until_open()
-        self._note_unrecorded_overlap(entry.server)
-        detail = f"Its parallel calls to {entry.server} need a new session."
-        return await self._run.suspend(wire.REVISION_MISMATCH, detail, without_session)
+        if effect:
+            what = f"calls the tool {entry.server}, which {effect}"
+            self._run.journal.note_unrecorded(Unrecorded(CONNECTION, what))
+        else:
+            self._note_unrecorded_overlap(entry.server)
+        detail = f"Its calls to {entry.server} need a new session."
+        code = wire.SERVER_LOST if effect else wire.REVISION_MISMATCH
+        return await self._run.suspend(code, detail, without_session)
 
     async def _session_call(self, entry: Entry, request: httpx.Request) -> Outcome:
         """Send a call to a session, record it, and return the outcome for the loop.
@@ -826,6 +834,8 @@ class OutgoingCalls(CallSender):
         for pause_s in RETRY_PAUSES_S:
             outcome, never_sent = await self._send_when_admitted(entry, request, extra_headers)
             await self._reproduce_if_suspected(entry, outcome)
+            if code_of(outcome) == recovery.SESSION_REPLACED and revision_of(outcome) is None:
+                raise await self._run_again_in_new_session(entry, detail_of(outcome))
             if request.extensions.get(_IS_REPEAT) and code_of(outcome) == wire.REVISION_MISMATCH:
                 raise await self._run_again_in_new_session(entry)
             if isinstance(outcome, Reply) or outcome.kind == UNSENDABLE:

@@ -189,6 +189,10 @@ def host_of(authority: str) -> str:
     return authority.partition(":")[0]
 
 
+class AppStopped(RuntimeError):
+    """Unwinds an app whose response is no longer wanted. It is no error of that app."""
+
+
 async def call_buffered(app: App, scope: Any, body: bytes) -> tuple[Reply, bool]:
     """Call an ASGI app, and return (its buffered response, whether it succeeded).
 
@@ -219,7 +223,8 @@ async def call_buffered(app: App, scope: Any, body: bytes) -> tuple[Reply, bool]
     except Exception as error:  # noqa: BLE001  an app may raise anything
         if open_files.is_shortage(error):
             return Reply(500, outage, b"Too many open files"), False
-        log_raised(log, "the app", error)
+        if not isinstance(error, AppStopped):
+            log_raised(log, "the app", error)
         return Reply(500, (("content-type", "text/plain"),), b"Internal Server Error"), False
     if open_files.are_used_up():  # The app may have caught the error.
         headers += outage

@@ -12,6 +12,7 @@ import functools
 import hashlib
 import time
 from collections.abc import Callable, Mapping, MutableMapping
+from random import Random
 from time import monotonic_ns  # the real one: patches leave this package alone
 from typing import Any
 from urllib.parse import quote
@@ -23,6 +24,7 @@ from quiesce._replay.context import SESSION
 from quiesce._replay.patches import clocks
 from quiesce._replay.thread_clock import ReadingCount, ThreadClock
 from quiesce._servers.http.asgi import App, call_buffered
+from quiesce._servers.resource.effects import EffectWatch
 from quiesce.fsm.ports.logs import logger
 from quiesce.fsm.ports.outcome import Refused
 from quiesce.participants.gym.protocol import recovery, wire
@@ -39,6 +41,7 @@ from quiesce.storage.journal.credentials import (
 from quiesce.storage.journal.journal import Beginning, Reads
 from quiesce.storage.journal.model_apis import sse
 from quiesce.storage.journal.reply import Reply
+from quiesce.storage.journal.seeds import with_new_ids, without_ids
 
 # These headers are not logged, and a replay takes them from the live call that triggers it. The
 # same goes for the values of other credentials, whose names are logged. Cookies, queries and bodies
@@ -73,10 +76,16 @@ class RequestLog:
     Args:
         saved: The log of an earlier process, whose session the app does not have yet.
         seed: Another log's seed, so that this one draws the same random numbers.
+
+    Attributes:
+        is_repeat: Whether an earlier session may have got the same requests and drawn the same ids.
+        watch: What stops such a session before it repeats an effect, if anything does.
     """
 
     def __init__(self, saved: SavedLog | None = None, *, seed: str = "") -> None:
         self._saved = saved if saved is not None and saved.asked else None
+        self.is_repeat = self._saved is not None or bool(seed)
+        self.watch: EffectWatch | None = None
         begun = None if self._saved is None else self._saved.beginning
         self._beginning = begun or Beginning.now(_now_us(), _wall_us())
         if seed:
@@ -92,7 +101,7 @@ class RequestLog:
     @property
     def name(self) -> str:
         """A short id of the session, which changes when its rollout starts over."""
-        return self._beginning.seed[:8]
+        return self._beginning.seed.rpartition("/")[2][:8]
 
     @property
     def seed(self) -> str:
@@ -108,6 +117,32 @@ class RequestLog:
     def has_reached_app(self) -> bool:
         """Whether the app may have applied any of the requests, live or in a replay."""
         return self._sources is not None
+
+    @property
+    def active_watch(self) -> EffectWatch | None:
+        """The watch, while a request runs. A task that outlives those may serve other sessions."""
+        return self.watch if self._open_requests else None
+
+    @property
+    def effect(self) -> str:
+        """What the app was kept from repeating, or "". Such a session takes no more requests."""
+        return self.watch.effect if self.watch else ""
+
+    def successor(self) -> RequestLog:
+        """Return an empty log for a new session, with the same random numbers but other ids."""
+        log = RequestLog(seed=with_new_ids(self.seed))
+        log.is_repeat = False
+        return log
+
+    @property
+    def is_unused_successor(self) -> bool:
+        return self.seed != without_ids(self.seed) and not (self.is_repeat or self.has_reached_app)
+
+    def watch_effects(self, *, has_new_name: bool) -> None:
+        """Stop the app at its first effect outside its process, if the session is a repeat."""
+        if self.is_repeat and self.watch is None:
+            ids = lambda: self._sources.ids if self._sources else None  # noqa: E731
+            self.watch = EffectWatch(ids, has_new_name=has_new_name)
 
     def record(self) -> LoggedRequests:
         """Return an immutable copy of the log, including requests not yet replayed."""
@@ -184,15 +219,20 @@ class RequestLog:
 
     def _new_sources(self, reads: Reads) -> ClockAndRandom:
         """Create the session's clock and random source, which first repeat `reads`."""
-        clocks.install(self.seed)
+        beginning = evolve(self._beginning, seed=without_ids(self.seed))
+        clocks.install(beginning.seed)
         # A check that gives each request a session of its own also stops the time.
         source = monotonic_ns if SESSION.get() is None else lambda: 0
-        clock = ThreadClock(self._beginning, source, reads, ReadingCount())
-        return ClockAndRandom(self._beginning, "session", clock)
+        clock = ThreadClock(beginning, source, reads, ReadingCount())
+        sources = ClockAndRandom(beginning, "session", clock)
+        if beginning.seed != self.seed:
+            sources.new_ids = sources.new_names = Random(self.seed)
+        return sources
 
     async def _handle(self, app: App, scope: Any, request: LoggedRequest) -> tuple[Reply, bool]:
         """Call the app on the session's clock. Return the reply and whether it succeeded."""
         assert self._sources is not None
+        self._check_effects()
         if not self._open_requests:  # Another request may be measuring a duration.
             self._sources.clock.begin_span(request.at_us, request.wall_us)
         token = SESSION.set(self)
@@ -203,9 +243,14 @@ class RequestLog:
         finally:
             self._open_requests -= 1
             SESSION.reset(token)
+        self._check_effects()
         if not succeeded and (code := dict(reply.headers).get(NOT_ADMITTED)):
             raise NotAdmitted(code, reply.body.decode(errors="replace"))
         return reply, succeeded
+
+    def _check_effects(self) -> None:
+        if self.effect:
+            raise Refused(recovery.SESSION_REPLACED, self.effect)
 
 
 @functools.cache

@@ -10,6 +10,7 @@ import asyncio
 import contextlib
 import itertools
 import json
+import secrets
 from collections.abc import Callable, Coroutine, Iterable, Iterator, Mapping, Sequence
 from functools import partial
 from pathlib import Path
@@ -54,6 +55,7 @@ from quiesce._servers.resource.calls import (
     scope_with_unique_rollout,
 )
 from quiesce._servers.resource.codec_queue import CodecQueue, is_async
+from quiesce._servers.resource.effects import EffectWatch
 from quiesce._servers.resource.mcp import is_handshake
 from quiesce._servers.resource.options import Mode, SessionCodec
 from quiesce._servers.resource.overlap import CallGroup
@@ -93,7 +95,7 @@ T = TypeVar("T")
 LOOKUP_TIMEOUT_S = 5.0
 DEFER_TIMEOUT_S = 30.0
 ORPHAN_TIMEOUT_S = 60.0  # for a call whose rollout is over, which may still be cleaning up
-_NOT_FOR_APP = recovery.MAY_DEFER.encode(), recovery.OPEN_CALLS.encode()
+_NOT_FOR_APP = recovery.MAY_DEFER.encode(), recovery.OPEN_CALLS.encode(), recovery.REPLAYED.encode()
 
 
 @frozen(kw_only=True, repr=False)
@@ -102,6 +104,7 @@ class ResourceSettings(ServerSettings):
 
     Attributes:
         agents_rerun: Whether a restored agent sends all its calls again, to a new session (H26).
+        watches_effects: Whether a replayed session is replaced before it repeats an effect (H48).
         clock: With "real", the clocks of replayed sessions count the downtime.
         models: The URLs of the model. The app's own calls to them stay out of weight updates (U6).
         reports_work: With `models`, whether responses say how long the app has worked on them.
@@ -118,6 +121,7 @@ class ResourceSettings(ServerSettings):
     forkable: bool = False
 
     agents_rerun: bool = False
+    watches_effects: bool = False
     clock: ClockKind = "active"
     models: Sequence[str] = ()
     reports_work: bool = False
@@ -132,6 +136,7 @@ class ResourceServerCore(Part[ResourceSession]):
     # Numbers the generations of sessions in this process. A restore starts a new one, so that an
     # app without a codec does not find the old sessions.
     _generations = itertools.count()
+    _has_warned_of_effect = False
 
     def __init__(self, settings: ResourceSettings) -> None:
         self.mode = settings.mode or ("restart_only" if settings.codec is None else "export")
@@ -182,6 +187,11 @@ class ResourceServerCore(Part[ResourceSession]):
         self._frozen = False
         self._oldest_incarnation = 0
         self._used, self._generation = False, next(self._generations)
+        self._watches_effects = settings.watches_effects and self.mode == "replay"
+        if self._watches_effects and self._forkable:
+            # What the app has named after the rollout header may outlive this process.
+            self._generations = itertools.count(secrets.randbits(40))
+            self._generation = next(self._generations)
         self.gate = ServerGate(self, settings)
         self._recovery_cache = RecoveryCache[ResourceSession](
             self.gate, self._on_recall, self._is_worth_caching
@@ -411,6 +421,8 @@ class ResourceServerCore(Part[ResourceSession]):
         session = self._sessions.entries.get(rollout_id)
         if self.mode != "replay" or session is None or not session.log.needs_replay:
             return
+        if session.log.effect:
+            return
         history = session.run, session.lineage
         if session.uncertain or caller.is_stale(*history) or caller.has_newer_history(*history):
             return
@@ -516,10 +528,7 @@ class ResourceServerCore(Part[ResourceSession]):
                 is_branch = branching.BRANCH in request.headers
                 is_anew = request.headers.get(branching.BRANCH) == branching.ANEW
                 if is_anew and not self._can_reset(session):
-                    rewind(rollout_id, session, None, 0, self._states)
-                    self._reply_cache.drop(rollout_id)
-                    self._recovery_cache.by_rollout.pop(rollout_id, None)
-                    self.gate.touch()
+                    self._replace(rollout_id, session)
                 go_back = partial(self._rewind, rollout_id, session, limit, branch=is_branch)
                 response = go_back()
                 is_intact = await self._wait_for_codec(rollout_id, session, request)
@@ -533,8 +542,13 @@ class ResourceServerCore(Part[ResourceSession]):
             session.answers.pop(identity.request_id, None)  # the lost run may have used this id
         if session.group is not None and session.group.is_cancelled:
             raise Refused(wire.REVISION_MISMATCH, f"{rollout_id}: its last calls were cancelled.")
+        if recovery.REPLAYED in request.headers and not session.log.has_reached_app:
+            session.log.is_repeat = True
         scope = self._scope(rollout_id, session, request)
-        with self._part.pinning(rollout_id, session):
+        with (
+            self._replacing_after_effect(rollout_id, session),
+            self._part.pinning(rollout_id, session),
+        ):
             await self._replay_requests(rollout_id, session, scope)
             if on_started is None or request.id in session.answers:
                 return to_response(await self._apply(rollout_id, session, identity, request))
@@ -546,6 +560,40 @@ class ResourceServerCore(Part[ResourceSession]):
             # Without a codec, the next session has another name, so a cancelled call may linger.
             await group.until_idle(awaits_cancelled=self._codec is not None)
             return to_response(reply.result())
+
+    @contextlib.contextmanager
+    def _replacing_after_effect(self, rollout_id: str, session: ResourceSession) -> Iterator[None]:
+        """Replace a session whose calls the block could not repeat (H48)."""
+        try:
+            yield
+        finally:
+            if effect := session.log.effect:
+                self._replace(rollout_id, session)
+                self._warn_of_effect(effect)
+
+    def _replace(self, rollout_id: str, session: ResourceSession) -> None:
+        """Empty a session, and let it begin again under another name."""
+        successor = session.log.successor()
+        self._states.drop(rollout_id)
+        self._reply_cache.drop(rollout_id)
+        self._recovery_cache.by_rollout.pop(rollout_id, None)
+        session.reset(session.run, session.lineage)
+        session.note_rewind()
+        session.log = successor
+        self.gate.touch()
+
+    def _warn_of_effect(self, effect: str) -> None:
+        if not self._has_warned_of_effect:
+            self._has_warned_of_effect = True
+            log.warning(
+                "The tool %s %s, so a rebuilt session could apply its calls twice. Its rollouts "
+                "run again in new sessions, with their saved replies for equal requests. To "
+                "continue exactly, give it a codec, or pass forkable=True if it finds all its "
+                "state by the header %s.",
+                self.name,
+                effect,
+                wire.ROLLOUT,
+            )
 
     async def _wait_for_codec(
         self, rollout_id: str, session: ResourceSession, request: ToolRequest
@@ -651,7 +699,7 @@ class ResourceServerCore(Part[ResourceSession]):
                     self._part.note_import(session, saved_session.state)
                 self._reply_cache.drop(rollout_id)
                 self.gate.touch()
-            if seed and not session.revision:
+            if seed and not session.revision and not (branch and session.log.is_unused_successor):
                 session.log = RequestLog(seed=seed)
                 session.note_rewind()
             response.headers[wire.REVISION] = str(session.revision)
@@ -684,6 +732,14 @@ class ResourceServerCore(Part[ResourceSession]):
         reused.
         """
         self._used = True
+        if (
+            self._watches_effects
+            and session.log.is_repeat
+            and branching.FORK not in request.headers
+        ):
+            session.log.watch_effects(has_new_name=self._forkable)
+            if not getattr(self.inner, "is_proxy", False):
+                EffectWatch.install()
         if self._codec is not None:
             return request.scope
         return scope_with_unique_rollout(request, rollout_id, session, self._generation)

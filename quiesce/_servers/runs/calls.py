@@ -464,6 +464,9 @@ class CallSender:
                 headers[branching.FORK] = "yes"
             if not journal.revisions.get(entry.server) and NEW_SESSIONS in journal.unrecorded:
                 headers[branching.BRANCH] = branching.ANEW
+            is_replayed = run.plan.way == "replay" and run.plan.cause in ("restored", "recovered")
+            if is_replayed and not journal.revisions.get(entry.server):
+                headers[recovery.REPLAYED] = "yes"
         if run.recovering:
             headers[recovery.RECOVERING] = "yes"
         if run.during_pause:

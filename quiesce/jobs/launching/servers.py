@@ -534,6 +534,7 @@ class _Resource:
             reads=tool.reads,
             forkable=tool.forkable,
             agents_rerun=self.agents_rerun,
+            watches_effects=True,
             clock=self.clock,
             models=self.models,
             # If a call may wait for another that is held, its time in a hold is not work.
