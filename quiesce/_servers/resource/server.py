@@ -10,7 +10,7 @@ import asyncio
 import contextlib
 import itertools
 import json
-import secrets
+import os
 from collections.abc import Callable, Coroutine, Iterable, Iterator, Mapping, Sequence
 from functools import partial
 from pathlib import Path
@@ -190,7 +190,7 @@ class ResourceServerCore(Part[ResourceSession]):
         self._watches_effects = settings.watches_effects and self.mode == "replay"
         if self._watches_effects and self._forkable:
             # What the app has named after the rollout header may outlive this process.
-            self._generations = itertools.count(secrets.randbits(40))
+            self._generations = itertools.count(int.from_bytes(os.urandom(5)))
             self._generation = next(self._generations)
         self.gate = ServerGate(self, settings)
         self._recovery_cache = RecoveryCache[ResourceSession](
@@ -542,8 +542,8 @@ class ResourceServerCore(Part[ResourceSession]):
             session.answers.pop(identity.request_id, None)  # the lost run may have used this id
         if session.group is not None and session.group.is_cancelled:
             raise Refused(wire.REVISION_MISMATCH, f"{rollout_id}: its last calls were cancelled.")
-        if recovery.REPLAYED in request.headers and not session.log.has_reached_app:
-            session.log.is_repeat = True
+        if not (session.log.has_reached_app or session.log.is_repeat):
+            session.log.is_repeat = recovery.REPLAYED in request.headers
         scope = self._scope(rollout_id, session, request)
         with (
             self._replacing_after_effect(rollout_id, session),
@@ -699,7 +699,9 @@ class ResourceServerCore(Part[ResourceSession]):
                     self._part.note_import(session, saved_session.state)
                 self._reply_cache.drop(rollout_id)
                 self.gate.touch()
-            if seed and not session.revision and not (branch and session.log.is_unused_successor):
+            if branch and session.log.is_unused_successor:
+                seed = ""
+            if seed and not session.revision:
                 session.log = RequestLog(seed=seed)
                 session.note_rewind()
             response.headers[wire.REVISION] = str(session.revision)
