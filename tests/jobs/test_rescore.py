@@ -24,6 +24,7 @@ FACTOR, IS_FIXED = {factor}, {factor} > 1
 URL, JUDGE, totals = os.environ.get("OPENAI_BASE_URL"), os.environ["JUDGE"], {{}}
 
 async def add(request):
+    subprocess.run(["true"])  # A rescoring rebuilds the session despite this effect.
     session = request.headers["x-quiesce-rollout"]
     totals[session] = totals.get(session, 0) + (await request.json())["n"]
     return JSONResponse(totals[session])

@@ -734,11 +734,8 @@ class ResourceServerCore(Part[ResourceSession]):
         reused.
         """
         self._used = True
-        if (
-            self._watches_effects
-            and session.log.is_repeat
-            and branching.FORK not in request.headers
-        ):
+        is_on_request = branching.FORK in request.headers or recovery.RESCORED in request.headers
+        if self._watches_effects and session.log.is_repeat and not is_on_request:
             session.log.watch_effects(has_new_name=self._forkable)
             if not getattr(self.inner, "is_proxy", False):
                 EffectWatch.install()

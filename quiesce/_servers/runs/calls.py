@@ -467,6 +467,8 @@ class CallSender:
             is_replayed = run.plan.way == "replay" and run.plan.cause in ("restored", "recovered")
             if is_replayed and not journal.revisions.get(entry.server):
                 headers[recovery.REPLAYED] = "yes"
+            if run.plan.cause == "rescored":
+                headers[recovery.RESCORED] = "yes"
         if run.recovering:
             headers[recovery.RECOVERING] = "yes"
         if run.during_pause:
