@@ -56,11 +56,15 @@ def until_last_reply(
         entries = (as_unused(one) if one.number in outdated else one for one in journal.entries)
         reason = Unrecorded(EVENT, "executes its tools again for a new score")
         journal = evolve(journal, entries=tuple(entries), unrecorded=(*journal.unrecorded, reason))
-    has_tools = any(
+    return {"journal": encode_journal(journal)}, has_tool_results(journal)
+
+
+def has_tool_results(journal: Record) -> bool:
+    """Return whether a replay would give the agent recorded results of tools or steps."""
+    return any(
         not (_is_model_call(entry) or entry.unused or entry.route == FUTURE)
         for entry in journal.entries
     )
-    return {"journal": encode_journal(journal)}, has_tools
 
 
 def repeats_every_turn(replayed: Record, recorded: Record, trained: TrainedModels) -> bool:

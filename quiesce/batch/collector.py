@@ -21,6 +21,7 @@ from quiesce.fsm.tables.rollout import POLICIES
 from quiesce.jobs.checks.model_check import describe_mismatch
 from quiesce.jobs.errors import JobError
 from quiesce.jobs.lifecycle.runtime import Runtime
+from quiesce.jobs.playing import old_code
 from quiesce.jobs.playing.controllers import (
     ControllerSettings,
     JobController,
@@ -113,7 +114,8 @@ class ResultCollector(ResultSink):
         *,
         keep_going: bool,
     ) -> None:
-        result_row = partial(_result_row, settings.agent_digest())
+        self.agent_digest = settings.agent_digest()
+        result_row = partial(_result_row, self.agent_digest)
         super().__init__(training_rows.takes_packed_rows(result_row))
         policy = evolve(
             POLICIES["return"], stops=not keep_going, waits_for_start=False, trusts_samples=False
@@ -129,6 +131,7 @@ class ResultCollector(ResultSink):
                 policy=policy,
                 archive=runtime.root / archive.FOLDER,
                 trained=settings.trained(),
+                code=self.agent_digest,
             ),
         )
         self._tasks = tasks
@@ -296,6 +299,7 @@ class ResultCollector(ResultSink):
         if index in self._results.finished:
             return
         task = json.dumps(self._tasks.task(index))
+        rows = list(map(_with_true_digest, rows))
         self._results.add(
             [
                 RolloutResult(
@@ -328,6 +332,14 @@ _COLUMNS = (
     *MARKS,
 )
 _MODEL_NAMES = "model_names"  # The row's own column "model" lists the model of each call.
+
+
+def _with_true_digest(row: Row) -> Row:
+    """Name the earlier code of a restored rollout where results have it, and not in a mark."""
+    columns = dict(row)
+    if digest := columns.pop(old_code.COLUMN, ""):
+        columns["agent_digest"] = digest
+    return columns
 
 
 def _marks_text(row: Row) -> str:

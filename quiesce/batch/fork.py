@@ -2,24 +2,21 @@
 
 from __future__ import annotations
 
-import contextlib
-import tempfile
-from collections.abc import AsyncIterator, Sequence
+from collections.abc import Sequence
 from pathlib import Path
 
 from quiesce._query.bucket_archive import BucketArchive
 from quiesce.batch.settings import BatchSettings
 from quiesce.jobs.launching.local_launcher import LocalLauncher
-from quiesce.jobs.launching.servers import ServerSpec
 from quiesce.jobs.playing.controllers import (
     ControllerSettings,
     JobController,
     ResultSink,
     TaskSource,
 )
+from quiesce.jobs.playing.rescoring import scratch_servers
 from quiesce.jobs.playing.side_rollouts import SideRollouts, saved_history
 from quiesce.jobs.results import Group
-from quiesce.jobs.sandboxes import SAVE_POINTS
 from quiesce.participants.controller.loader import StepLoader
 from quiesce.participants.data_plane.barrier import AsyncBarrier
 from quiesce.participants.data_plane.memory import MemoryDataPlane
@@ -67,21 +64,3 @@ def scratch_controller(
     )
     rl.open_dispatch(frozenset())
     return rl
-
-
-@contextlib.asynccontextmanager
-async def scratch_servers(
-    folder: Path, specs: Sequence[ServerSpec], plane: MemoryDataPlane
-) -> AsyncIterator[LocalLauncher]:
-    """Start servers that share only the retained sandbox states with the run in `folder`."""
-    with tempfile.TemporaryDirectory(prefix="quiesce-fork-") as root:
-        _share_sandbox_states(folder, Path(root))
-        async with LocalLauncher(specs, Path(root)).connected(plane) as servers:
-            await servers.start()
-            yield servers
-
-
-def _share_sandbox_states(folder: Path, root: Path) -> None:
-    """Let servers with another root use the sandbox states that the run has retained."""
-    if (folder / SAVE_POINTS).is_dir():
-        (root / SAVE_POINTS).symlink_to(folder.absolute() / SAVE_POINTS)

@@ -28,7 +28,6 @@ from quiesce._replay.other_hosts import is_model_route
 from quiesce._servers.terminal.harbor_tasks import FOLDER_FIELD
 from quiesce.batch.agent_errors import AgentErrors, without_secrets
 from quiesce.batch.collector import result_text, reward_of
-from quiesce.batch.fork import scratch_servers
 from quiesce.batch.results_file import (
     RESULTS_FILE,
     RETRIED_FILE,
@@ -47,24 +46,25 @@ from quiesce.batch.task_files import TaskFile
 from quiesce.batch.task_log import accept_changes
 from quiesce.fsm.ports.daemons import to_daemon
 from quiesce.fsm.ports.logs import logger
-from quiesce.fsm.ports.outcome import Refused
 from quiesce.jobs.errors import JobError
-from quiesce.jobs.launching.launcher import START_TIMEOUT_S
 from quiesce.jobs.playing.controllers import with_generation
+from quiesce.jobs.playing.rescoring import (
+    NO_RECORDING,
+    OTHER_REQUESTS,
+    OTHER_TOOL_RESULTS,
+    NotRescored,
+    Replayer,
+    rescored_history,
+    scratch_servers,
+)
 from quiesce.jobs.reporting.scores import DAMAGED
 from quiesce.participants.data_plane.memory import MemoryDataPlane
-from quiesce.participants.gym.client.actor import GymCoordinator
 from quiesce.participants.gym.protocol import wire
-from quiesce.participants.gym.protocol.branching import NOT_FORKABLE
 from quiesce.participants.gym.protocol.ends import BAD_RESULT
-from quiesce.participants.gym.protocol.placement import home
 from quiesce.participants.histories import archive
 from quiesce.participants.histories.history import NO_JOURNAL, History
-from quiesce.participants.histories.live import TIMEOUT_S
 from quiesce.participants.histories.rescoring import (
     models_called,
-    repeats_every_turn,
-    until_last_reply,
 )
 from quiesce.storage.disk.line_file import LineFile
 from quiesce.storage.folder.store import FolderStore
@@ -73,32 +73,23 @@ from quiesce.storage.journal.tagged_values import task_as_json
 
 log = logger("quiesce.run")
 
-MAX_WITHHELD_RUNS = 6  # Each waits longer for its judge (W88).
-TRIES = 3  # for a rollout whose worker dies
 # The replies were made with the run's own values of these settings, whatever a rescoring is given.
 GENERATION_SETTINGS = ("models", "model_name", "sampling", "token_ids")
 TASKS_AHEAD = 8  # for each slot, because results are written in their old order
-# Why rollouts keep their results, and what to do about it.
-NO_RECORDING = "their conversations are not in the folder. If they were moved, pass --archive-url"
-NO_LINE = "their lines were damaged. Run without --rescore to play them again"
+# Why rollouts keep their results, besides the reasons of a replay, and what to do about it.
+NO_LINE = "their lines were damaged"
 NO_TASK = "their tasks are no longer in the file"
-OTHER_TASK = "other tasks are now at their places in the file. Restore the tasks and their order"
-NO_SANDBOX = "no state of their sandbox was retained"
-OTHER_REQUESTS = (
-    "they need a reply of the model that was not recorded. If it is a judge's, name the model "
-    "under test with --trained-model. If they failed halfway, use --retry-failed"
-)
-OTHER_TOOL_RESULTS = "a tool now answers their earlier calls differently. Try --rerun-tools"
-SERVER_FAILED = "a server has failed"
-
-
-class NotRescored(Exception):
-    """A rollout keeps its result, for one of the reasons above."""
-
-    def __init__(self, reason: str, detail: str = "") -> None:
-        super().__init__(reason)
-        self.reason = reason
-        self.detail = detail
+OTHER_TASK = "other tasks are now at their places in the file"
+ADVICE = {
+    NO_RECORDING: "If they were moved, pass --archive-url",
+    NO_LINE: "Run without --rescore to play them again",
+    OTHER_TASK: "Restore the tasks and their order",
+    OTHER_REQUESTS: (
+        "If it is a judge's, name the model under test with --trained-model. If they failed "
+        "halfway, use --retry-failed"
+    ),
+    OTHER_TOOL_RESULTS: "Try --rerun-tools",
+}
 
 
 class Rescoring:
@@ -143,12 +134,10 @@ class Rescoring:
         self._specs = self._settings.specs(workers, rescores=True)
         self._concurrency = concurrency
         self._reruns_tools = reruns_tools
-        self._has_terminal = settings.has_sandbox and not settings.command
         self._bucket = None if archive_url is None else BucketArchive(archive_url)
         self._digest = settings.agent_digest()
         self._archive = archive.RolloutArchive(self._folder / archive.FOLDER, waits=True)
         self._slots = asyncio.Semaphore(concurrency)
-        self._retrying = asyncio.Lock()
         self._recordings = defaultdict[str, list[FoundRun]](list)
         self._changed_tasks: dict[int, bytes] = {}
         self._counts = Counter[str]()
@@ -180,7 +169,13 @@ class Rescoring:
             self._task_copies = stack.enter_context(self._scratch_file())
             self._places = await to_daemon(self._copy_tasks, results)
             servers = scratch_servers(self._folder, self._specs, MemoryDataPlane())
-            self._gym: GymCoordinator = (await stack.enter_async_context(servers)).gym
+            self._replayer = Replayer(
+                (await stack.enter_async_context(servers)).gym,
+                self._settings.trained(),
+                has_sandbox=self._settings.has_sandbox,
+                is_program=self._settings.command is not None,
+                is_outdated=self._is_of_moved_judge,
+            )
             draft = stack.enter_context(self._scratch_file())
             async with contextlib.aclosing(self._rescored_tasks(results)) as rescored:
                 with tqdm(total=len(self._places), unit="task", disable=None) as bar:
@@ -205,7 +200,8 @@ class Rescoring:
                 "fix is in one of those, add --rerun-tools"
             )
         for reason, rollouts in self.left.items():
-            yield f"NOT RESCORED {rollouts:,} rollouts, because {reason}"
+            advice = f". {ADVICE[reason]}" if reason in ADVICE else ""
+            yield f"NOT RESCORED {rollouts:,} rollouts, because {reason}{advice}"
             if reason in self._examples:
                 yield f"             The first is {self._examples[reason]}"
         yield f"results      {self._folder / RESULTS_FILE}"
@@ -313,26 +309,17 @@ class Rescoring:
         if FOLDER_FIELD in task and (digest := (old.task or {}).get("digest")):
             # The first command carries the task, so corrected tests would make it another call.
             played["digest"] = digest
-        replay = partial(self._replay, old, played, count(1 + max(old.run, newest.run)))
-        try:
-            reply = await replay(reruns_tools=self._reruns_tools)
-        except NotRescored as why:
-            has_changed = why.reason == OTHER_REQUESTS and played != old.task
-            if not (self._has_terminal and (why.reason == NO_SANDBOX or has_changed)):
-                raise
-            reply = await replay(reruns_tools=True)  # Its commands rebuild the sandbox.
+        numbers = count(1 + max(old.run, newest.run))
+        reply, reuses_tools = await self._replayer.replay(
+            old, played, numbers, reruns_tools=self._reruns_tools
+        )
+        self._counts.update(reused=reuses_tools)
         try:
             reward = reward_of(reply)
         except ValueError as error:
             reward = None
             reply = evolve(reply, result=None, error=str(error), error_kind=BAD_RESULT)
-        replayed = History.of_reply(reply).journal
-        # The recording follows the row, so that readers and the next rescoring find the same.
-        is_loop = old.journal.kind == "loop"
-        journal = evolve(replayed, resumptions=old.journal.resumptions) if is_loop else old.journal
-        new = evolve(
-            old, run=reply.attempt_index, journal=journal, result=reply.result, error=reply.error
-        )
+        new = rescored_history(old, reply)
         if (new.result, new.error, new.turns) != (old.result, old.error, old.turns):
             await self._archive.keep(new, newest.incarnation)
         self._errors.add(reply)
@@ -364,34 +351,6 @@ class Rescoring:
                 return history
         raise NotRescored(NO_RECORDING)
 
-    async def _replay(
-        self, old: History, task: dict[str, Any], numbers: Iterator[int], *, reruns_tools: bool
-    ) -> wire.RunReply:
-        """Run the current agent on a recording, and check that it has the same turns."""
-        trained = self._settings.trained()
-        try:
-            past, reuses_tools = until_last_reply(
-                old, task, trained, reruns_tools=reruns_tools, is_outdated=self._is_of_moved_judge
-            )
-        except Refused:
-            raise NotRescored(NO_SANDBOX) from None
-        for tries_left in reversed(range(TRIES)):
-            # A worker's death hits all of its rollouts, so they try again one at a time.
-            async with self._retrying if tries_left < TRIES - 1 else contextlib.nullcontext():
-                try:
-                    reply = await self._run_once(old.rollout_id, numbers, task, past)
-                    break
-                except Refused as refusal:
-                    if (reason := self._reason_for(refusal)) != SERVER_FAILED or not tries_left:
-                        raise NotRescored(reason, refusal.detail) from None
-                    await self._gym.until_up(START_TIMEOUT_S)
-        if reply.is_outage:
-            raise NotRescored(SERVER_FAILED, reply.error or "")
-        if not repeats_every_turn(History.of_reply(reply).journal, old.journal, trained):
-            raise NotRescored(OTHER_REQUESTS, "The agent now ends before its last recorded call.")
-        self._counts.update(reused=reuses_tools and not self._has_terminal)
-        return reply
-
     def _is_of_moved_judge(self, entry: Entry) -> bool:
         """Return whether a model has answered this call from behind an address that has changed."""
         if entry.method != "POST" or entry.is_other_host:  # Such a call has its own address.
@@ -399,47 +358,6 @@ class Rescoring:
         if entry.call is not None:
             return MODEL in self._earlier.moved
         return TOOL in self._earlier.moved and is_model_route(httpx.URL(entry.route))
-
-    async def _run_once(
-        self, name: str, numbers: Iterator[int], task: dict[str, Any], past: dict[str, Any]
-    ) -> wire.RunReply:
-        request = wire.RunRequest(
-            rollout_id=name,
-            attempt_index=0,
-            incarnation=0,
-            lineage=0,
-            expect="fresh",
-            task=task,
-            past=past,
-            go_back=self._settings.command is None,  # A program would only warn of it.
-            with_journal=True,
-        )
-        runs_left = MAX_WITHHELD_RUNS
-        try:
-            server = home(name, await self._gym.agents())
-            while True:
-                number = next(numbers)
-                request = evolve(request, attempt_index=number, lineage=number)
-                try:
-                    return await self._gym.run_rollout(server, request)
-                except Refused as refusal:
-                    runs_left -= 1
-                    if refusal.code != wire.WITHHELD or not runs_left:
-                        raise
-        finally:
-            with contextlib.suppress(Refused):
-                await self._gym.retire([name], TIMEOUT_S, 0)
-
-    def _reason_for(self, refusal: Refused) -> str:
-        if refusal.code == wire.SERVER_LOST and self._has_terminal:
-            return NO_SANDBOX
-        reasons = {
-            wire.NOT_RECORDED: OTHER_REQUESTS,
-            wire.REPLAY_MISMATCH: OTHER_REQUESTS,
-            wire.REVISION_MISMATCH: OTHER_TOOL_RESULTS,
-            NOT_FORKABLE: NO_SANDBOX if self._settings.has_sandbox else OTHER_TOOL_RESULTS,
-        }
-        return reasons.get(refusal.code, SERVER_FAILED)
 
     def _publish(self, results: LineFile, draft: IO[bytes]) -> None:
         """Keep the old results and summary under the next free number, and replace them."""

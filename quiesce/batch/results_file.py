@@ -211,11 +211,11 @@ class ResultsFile:
             self._lacks_columns = False
         data = encoded(results)
         self._file.append(data)
-        unmixed = [column for column, counts in self.summary.provenance.items() if len(counts) < 2]
+        unmixed = [column for column in PROVENANCE if len(self.summary.known_values(column)) < 2]
         self._count(data, results)
         self._retried_at.pop(index, None)
         for column in unmixed:
-            if len(values := self.summary.provenance[column]) > 1:
+            if len(values := self.summary.known_values(column)) > 1:
                 log.warning(
                     "The score now mixes rollouts that differ in their %s: %s. The column %s tells "
                     "them apart. If you did not intend that, use another --out.",

@@ -162,6 +162,7 @@ class BatchRun:
         self._capacity = settings.capacity(concurrency, workers, is_local=not cluster)
         self._console: Console | None = None
         self._errors = AgentErrors()
+        self._agent_digest = ""
         self._misread = MisreadTasks()
         self.not_chosen = 0
         self.has_opened_results = False
@@ -196,8 +197,14 @@ class BatchRun:
 
     def lines(self) -> Iterator[str]:
         """Yield what is printed at the end of the run."""
-        for line in self.summary.lines(self.costs):
+        stale = self.summary.scored_by_other_code(self._agent_digest)
+        for line in self.summary.lines(self.costs, with_score=stale < self.summary.rollouts):
             yield without_secrets(line, [self._settings.api_key()])
+        if stale:
+            yield (
+                f"OLD CODE     has scored {counted(stale, 'rollout')}, and has changed since; add "
+                "--rescore to score them again without calling the model"
+            )
         yield from self._errors.lines()
         yield from self._misread.lines(self.folder / results_file.RESULTS_FILE)
         if self.not_chosen:
@@ -210,6 +217,7 @@ class BatchRun:
         collector = ResultCollector(
             self._runtime, tasks, self._settings, self._errors.add, keep_going=self._keep_going
         )
+        self._agent_digest = collector.agent_digest
         engine = await self._runtime.open(collector.rl)
         self._settings.write(self.folder)
         await self._runtime.launcher.start()

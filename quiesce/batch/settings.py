@@ -13,13 +13,13 @@ from attrs import asdict, evolve, field, frozen
 from quiesce._replay.thread_clock import ClockKind
 from quiesce._servers.terminal.options import SERVICE as TERMINAL
 from quiesce._servers.terminal.options import SandboxKind
-from quiesce.batch.provenance import code_digest
 from quiesce.fsm.ports.logs import logger
 from quiesce.fsm.ports.secrets import redacted_url
 from quiesce.jobs.agents import Agent, CommandAgent, TerminalAgent
 from quiesce.jobs.checks.capacity import Capacity
 from quiesce.jobs.errors import JobError
 from quiesce.jobs.launching.servers import ServerSpec, model_urls, server_specs
+from quiesce.jobs.launching.user_code import code_digest
 from quiesce.jobs.tools import Tool
 from quiesce.jobs.workers.variables import BASE_URL, DEFAULT_KEY, ModelAccess, users_value
 from quiesce.participants.gym.protocol.placement import service_of

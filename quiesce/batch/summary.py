@@ -101,6 +101,14 @@ class BatchSummary:
                 fits = value in counts or len(counts) < MAX_VALUES
                 counts[value if fits else OTHERS] += 1
 
+    def known_values(self, column: str) -> list[str]:
+        """Return the values of a provenance column. The lines of an earlier release have none."""
+        return list(filter(None, self.provenance[column]))
+
+    def scored_by_other_code(self, digest: str) -> int:
+        counts = self.provenance["agent_digest"]
+        return sum(counts[value] for value in counts.keys() - {"", OTHERS, digest})
+
     def _count_named_rewards(self, result: RolloutResult) -> None:
         named = result.verifier_field("rewards")
         if not isinstance(named, dict):
@@ -182,7 +190,7 @@ class BatchSummary:
         draft.write_text(json.dumps(self.facts(costs), indent=2) + "\n")
         draft.replace(folder / SUMMARY_FILE)
 
-    def lines(self, costs: Mapping[str, float]) -> Iterator[str]:
+    def lines(self, costs: Mapping[str, float], *, with_score: bool = True) -> Iterator[str]:
         """Yield the lines of the summary that is printed at the end of a run."""
         yield f"tasks        {self.tasks:,} ({self.rollouts:,} rollouts, {self.failed:,} failed)"
         if self.skipped:
@@ -190,23 +198,8 @@ class BatchSummary:
                 f"skipped      {len(self.skipped):,} more tasks, which the score leaves out; "
                 f"{SUMMARY_FILE} has the reasons"
             )
-        if self.mean_reward is not None:
-            error = self.standard_error
-            spread = "" if error is None else f" +- {error:.2g} (standard error)"
-            yield f"mean reward  {self.mean_reward:.4g}{spread}"
-            passes = ", ".join(f"pass@{k} {share:.3f}" for k, share in self.pass_at_k.items())
-            yield f"passed       {passes} (reward >= {self._pass_reward:g})"
-        elif self.unscored:
-            yield f"mean reward  none, because {self.unscored:,} rollouts returned no reward"
-        for label, text in self.details().items():
-            yield f"{label:<12} {text}"
-        if self.verifier_errors:
-            yield (
-                f"verifier     gave no reward in {self.verifier_errors:,} of the failed rollouts; "
-                "the mean counts them with --verifier-error-reward (default: 0)"
-            )
-        if named := ", ".join(f"{name} {mean:.4g}" for name, mean in self.named_rewards.items()):
-            yield f"by name      {named}"
+        if with_score:
+            yield from self._score_lines()
         yield from self._provenance_lines()
         tokens = f"{self.prompt_tokens:,} prompt, {self.generated_tokens:,} generated"
         has_counts = self.prompt_tokens or self.generated_tokens or not self.turns
@@ -230,6 +223,25 @@ class BatchSummary:
             )
         if self.first_failure is not None:
             yield f"first error  {self.first_failure.id}: {self.first_failure.error:.300}"
+
+    def _score_lines(self) -> Iterator[str]:
+        if self.mean_reward is not None:
+            error = self.standard_error
+            spread = "" if error is None else f" +- {error:.2g} (standard error)"
+            yield f"mean reward  {self.mean_reward:.4g}{spread}"
+            passes = ", ".join(f"pass@{k} {share:.3f}" for k, share in self.pass_at_k.items())
+            yield f"passed       {passes} (reward >= {self._pass_reward:g})"
+        elif self.unscored:
+            yield f"mean reward  none, because {self.unscored:,} rollouts returned no reward"
+        for label, text in self.details().items():
+            yield f"{label:<12} {text}"
+        if self.verifier_errors:
+            yield (
+                f"verifier     gave no reward in {self.verifier_errors:,} of the failed rollouts; "
+                "the mean counts them with --verifier-error-reward (default: 0)"
+            )
+        if named := ", ".join(f"{name} {mean:.4g}" for name, mean in self.named_rewards.items()):
+            yield f"by name      {named}"
 
     def details(self) -> dict[str, str]:
         """Return, by label, what a reader must know about the samples behind the mean."""
@@ -262,6 +274,8 @@ class BatchSummary:
             counts = self.provenance[column]
             if len(counts) == 1:
                 yield f"{label:<12} {printed(*counts)}"
+            elif len(known := self.known_values(column)) == 1:
+                yield f"{label:<12} {printed(*known)} (not recorded for {counts['']:,} rollouts)"
             elif counts:
                 shown = counts.most_common(SHOWN_VALUES)
                 values = "; ".join(f"{printed(value)} in {count:,}" for value, count in shown)

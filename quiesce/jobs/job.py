@@ -18,7 +18,7 @@ from quiesce._engine.engine import Engine
 from quiesce._engine.preemption import Notice
 from quiesce._replay.thread_clock import ClockKind
 from quiesce.fsm.ports.config import Duration, EngineConfig
-from quiesce.fsm.ports.logs import logger
+from quiesce.fsm.ports.logs import counted, logger
 from quiesce.fsm.ports.outcome import Anchor, Refused, SaveOutcome, SnapshotRejected
 from quiesce.fsm.ports.parsing import check_choice
 from quiesce.fsm.ports.participant import Generations, IfDiverged, Participant
@@ -34,6 +34,7 @@ from quiesce.jobs.checks.capacity import Capacity
 from quiesce.jobs.checks.replica_check import check_replicas
 from quiesce.jobs.cluster.settings import RayCluster, cluster_of
 from quiesce.jobs.launching.servers import server_specs, writes_ahead
+from quiesce.jobs.launching.user_code import WorkerCode
 from quiesce.jobs.lifecycle.archiving import Archive, ArchiveRetention
 from quiesce.jobs.lifecycle.engine import JobEngine
 from quiesce.jobs.lifecycle.growth import CheckpointWarning
@@ -112,6 +113,9 @@ class Job:
             the job chooses, and `job.step` tells you which one to load.
         fresh_rollouts: Whether to play the tasks of all saved rollouts again. Set it when you go
             back to an earlier `step` on purpose, and do not want what the abandoned weights played.
+        rescore: Whether to compute the results of saved rollouts again, from the model's recorded
+            replies, if the code of the agent or of a tool has changed. "rerun_tools" also executes
+            their tools and steps again. By default they keep their results, marked `old_code`.
         concurrency: The maximum number of training rollouts that play at once.
         workers: How many processes run agents.
         cluster: "ray" runs the servers on the Ray cluster of this node. The head's address, or a
@@ -165,6 +169,7 @@ class Job:
         if_other: IfOther = "raise",
         step: int | None = None,
         fresh_rollouts: bool = False,
+        rescore: bool | Literal["rerun_tools"] = False,
         concurrency: int = 256,
         workers: int = 1,
         cluster: RayCluster | str | None = None,
@@ -220,6 +225,31 @@ class Job:
         self._runtime = Runtime(self._store, specs, config_of(config), cluster, data_plane)
         self._tasks = None if tasks is None else _stream_tasks(tasks, epochs, if_other)
         self._capacity = Capacity(agent, self._concurrency, workers, is_local=not cluster)
+        code = WorkerCode(agent, tools or {})
+        rescoring = None
+        if _wants_rescoring(rescore, keep_rollouts, self._store):
+            from quiesce.jobs.playing.rescoring import REFUSING_TURNS, JobRescoring
+
+            replay_specs = server_specs(
+                agent=agent,
+                model=model,
+                tools=tools or {},
+                api_key=api_key,
+                workers=1 if cluster else workers,
+                trained_models=trained.names,
+                agent_options={**agent_options, "write_ahead": False},
+                policy_options={**policy_options, **REFUSING_TURNS},
+                timeout_s=timeout_s,
+                sampling=parameters,
+                clock=clock,
+            )
+            rescoring = JobRescoring(
+                self._runtime.root,
+                agent,
+                replay_specs,
+                concurrency=self._concurrency,
+                reruns_tools=rescore == "rerun_tools",
+            )
         self._settings = ControllerSettings(
             group_size=group_size,
             policy=POLICIES[on_error],
@@ -229,6 +259,8 @@ class Job:
             trained=trained,
             sampling=parameters,
             checkpoint_step=step,
+            code=code.digest,
+            rescore=rescoring,
         )
         self._keep_rollouts, self._if_diverged = keep_rollouts, if_diverged
         self._retention = ArchiveRetention(keep_rollouts, self._store)
@@ -693,6 +725,14 @@ class Job:
                 "fresh_rollouts=True.",
                 *(self._step, len(saved_groups)),
             )
+        marked = sum(map(source.rl.old_code.is_marked, source.rl.ledger.entries()))
+        if marked and self._settings.rescore is None:
+            log.warning(
+                "The code of the agent or of a tool has changed since %s began. Those whose "
+                "rewards may come from the earlier code are marked old_code. To compute those "
+                "rewards again without calling the model, pass rescore=True.",
+                counted(marked, "saved rollout"),
+            )
 
     async def _saved_steps(self) -> Sequence[int]:
         """Return the steps of the checkpoints that have a snapshot."""
@@ -769,6 +809,18 @@ def _at_least(least: int, name: str, argument: object) -> int:
             f"{name} must be a whole number of at least {least}, not {argument!r:.80}."
         )
     return value
+
+
+def _wants_rescoring(rescore: object, keep_rollouts: bool | Archive, store: Store) -> bool:
+    if rescore not in (False, True, "rerun_tools"):
+        raise ValueError(f'rescore must be True, False or "rerun_tools", not {rescore!r:.80}.')
+    if rescore and not keep_rollouts:
+        raise ValueError("rescore needs the recorded replies. Leave out keep_rollouts=False.")
+    if rescore and getattr(store, "is_signed", False):
+        raise ValueError(
+            "rescore would replay the archive, which is not signed. Use fresh_rollouts=True."
+        )
+    return bool(rescore)
 
 
 def _stream_tasks(tasks: Iterable[Task], epochs: int | None, if_other: IfOther) -> StreamTasks:

@@ -319,7 +319,7 @@ def _score_lines(name: str, score: Score) -> Iterator[str]:
 
 def _notices(folder: Folder) -> Iterator[str]:
     for column, counts in folder.measured.items():
-        if len(counts) > 1:
+        if len(counts.keys() - {""}) > 1:  # The lines of an earlier release have no value.
             yield f"The score mixes rollouts that differ in {MEASURED[column].lower()}."
     yield from folder.notices
     results = (one.result for task in folder.all_tasks() for one in task.rollouts)

@@ -47,10 +47,18 @@ class _Address(NamedTuple):
 
 
 class Serializer:
-    """Serializes objects of this process, as they are now."""
+    """Serializes objects of this process, as they are now.
 
-    def __init__(self) -> None:
+    Attributes:
+        sent: With `records`, every object that it has met, by id.
+        imported_modules: With `records`, the modules from which the receiver imports an object.
+    """
+
+    def __init__(self, *, records: bool = False) -> None:
         self.addresses = _top_level_objects()
+        self.records = records
+        self.sent: dict[int, object] = {}
+        self.imported_modules: set[str] = set()
 
     def dumps(self, value: object, what: str, *, imports_state: bool = False) -> bytes:
         """Return bytes from which `loads` rebuilds the value in another process.
@@ -134,6 +142,7 @@ class _Pickler(cloudpickle.Pickler):  # type: ignore[misc]
     ) -> None:
         super().__init__(file)
         self._is_trial = bool(copied)
+        self._recorder = serializer if serializer.records and not copied else None
         self._address_of = functools.partial(
             serializer.address_of, imports_state=imports_state, copied=copied
         )
@@ -141,11 +150,15 @@ class _Pickler(cloudpickle.Pickler):  # type: ignore[misc]
 
     def persistent_id(self, value: object) -> tuple[Any, ...] | None:
         """Return where to import an object from, or None to pickle it by value."""
+        if self._recorder is not None and type(value) not in (str, int, float):
+            self._recorder.sent[id(value)] = value
         if id(value) not in self._known:
             return None
         if id(value) not in self._decided:
             self._decided[id(value)] = self._address_of(value)
         address = self._decided[id(value)]
+        if self._recorder is not None and address is not None:
+            self._recorder.imported_modules.add(MAIN if address.script else address.module)
         return address and tuple(address)
 
     def reducer_override(self, value: Any) -> Any:

@@ -10,6 +10,7 @@ import json
 from collections import Counter, defaultdict
 from collections.abc import (
     AsyncIterator,
+    Awaitable,
     Callable,
     Collection,
     Iterable,
@@ -33,6 +34,7 @@ from quiesce.jobs.errors import SetupError
 from quiesce.jobs.playing.finished_journals import FinishedJournals
 from quiesce.jobs.playing.ledger_log import LedgerLog
 from quiesce.jobs.playing.logged_journals import LoggedJournals, as_recoveries, outdated
+from quiesce.jobs.playing.old_code import OldCode
 from quiesce.jobs.playing.pacing import Pacer
 from quiesce.jobs.playing.sent_mark import SentMark
 from quiesce.jobs.reporting.discards import Discards
@@ -47,7 +49,12 @@ from quiesce.participants.controller.dispatch import DispatchGate, GymCalls
 from quiesce.participants.controller.ledger import BAD_RESULT, MASKED, LedgerEntry
 from quiesce.participants.controller.loader import Loader, OtherDataSet
 from quiesce.participants.controller.pumps import RolloutPump
-from quiesce.participants.controller.restoring import GAVE_UP, ROWS_DAMAGED, ControllerState
+from quiesce.participants.controller.restoring import (
+    GAVE_UP,
+    ROWS_DAMAGED,
+    ControllerState,
+    GymPart,
+)
 from quiesce.participants.controller.results import Assemble, end_columns
 from quiesce.participants.controller.state import Found, Loaded, Records, RlCut
 from quiesce.participants.controller.steps import Task
@@ -84,6 +91,8 @@ class ControllerSettings:
         sampling: The job's sampling parameters. Snapshots record them, to notice a change.
         checkpoint_step: The step of the trainer's checkpoint, if the trainer has said so. It is
             ahead of the snapshot after a crash between the two.
+        code: The digest of the agent's code. Snapshots record it too.
+        rescore: Gives new results to the rollouts of other code, before any row is read.
     """
 
     group_size: int = 1
@@ -95,6 +104,8 @@ class ControllerSettings:
     trained: TrainedModels = field(factory=TrainedModels)
     sampling: Parameters = field(factory=dict)
     checkpoint_step: int | None = None
+    code: str = ""
+    rescore: Callable[[JobController], Awaitable[None]] | None = None
 
 
 class SourceKind(enum.Enum):
@@ -281,6 +292,7 @@ class JobController(RlController):
         self.settings = settings
         self.model_check = ModelCheck(settings.trained)
         self.discards = Discards({})
+        self.old_code = OldCode(settings.code, {})
         if settings.archive is not None:
             self._archive = RolloutArchive(settings.archive, waits=True)
         self.archive = self._archive
@@ -290,7 +302,7 @@ class JobController(RlController):
         self._sink = sink
         self._saved_sampling: Parameters = {}
         self._sent_mark = SentMark(source.position_of)
-        self._finished_journals = FinishedJournals(self.archive.folder) if self.archive else None
+        self.finished_journals = FinishedJournals(self.archive.folder) if self.archive else None
         self._start_overs = Counter[str]()
         self._starting_over = asyncio.Lock()  # The members of a group get stuck together.
         self._pacers = defaultdict[tuple[str, DispatchGate], Pacer](Pacer)
@@ -316,7 +328,7 @@ class JobController(RlController):
     def using_root(self, root: Path, mode: int, *, is_signed: bool) -> Iterator[None]:
         """Use the job's folder, whose lock the caller must hold."""
         if is_signed:  # A journal can run code, and the archive is not signed.
-            self._finished_journals = None
+            self.finished_journals = None
         self._sent_mark.open(root, mode)
         with contextlib.closing(self._sent_mark):
             yield
@@ -413,8 +425,8 @@ class JobController(RlController):
                 if row.get("end") in (ends.TIMEOUT, ends.CRASH):  # Its code must not run again.
                     finished.remove(other)
         journals = {}
-        if finished and self._finished_journals is not None:
-            journals = await to_daemon(self._finished_journals.read, finished, self.ledger)
+        if finished and self.finished_journals is not None:
+            journals = await to_daemon(self.finished_journals.read, finished, self.ledger)
         return tuple(
             wire.Partner(
                 other.rollout_id,
@@ -449,6 +461,7 @@ class JobController(RlController):
 
     def _extra_columns(self, entry: LedgerEntry, reply: RunReply) -> Mapping[str, Any]:
         columns = {**super()._extra_columns(entry, reply), **end_columns(reply, entry)}
+        self.old_code.note_finished(entry, reply)
         if reasons := self.discards.finish_reasons(entry):
             columns[DISCARDED_REASONS] = json.dumps(reasons)
         return {**columns, **self._source.columns(entry)}
@@ -468,6 +481,7 @@ class JobController(RlController):
     def state(self) -> RlCut:
         cut = super().state()
         records = {**cut.records, **self.discards.records(self.ledger)}
+        records |= self.old_code.records(self.ledger)
         if self.settings.sampling:
             records["sampling"] = [self.settings.sampling]
         if self.side_batches:
@@ -509,7 +523,9 @@ class JobController(RlController):
 
     async def drop(self, group: str, reason: str, *, put_back: bool = False) -> None:
         await self._sink.before_drop(group, reason)
+        members = [entry.rollout_id for entry in self.ledger.group(group)]
         await super().drop(group, reason, put_back=put_back)
+        self.old_code.forget(members)  # `quiesce run` uses their ids again.
 
     def _note_drop(self, prompt: int, reason: str) -> None:
         self._sink.on_drop(prompt, reason)
@@ -556,13 +572,24 @@ class JobController(RlController):
             )
 
     async def packed_rows(self, step: int) -> dict[str, PackedRow]:
+        await self.rescore()
         async with self._repairing():
             return await super().packed_rows(step)
 
     async def read_rows(self, keys: Iterable[str]) -> dict[str, PackedRow]:
         """Return training rows that no step has claimed."""
+        keys = list(keys)
+        await self.rescore()
         async with self._repairing():
             return await self._training_rows(keys)
+
+    async def rescore(self) -> None:
+        if self.settings.rescore is not None:
+            await self.settings.rescore(self)
+
+    async def _training_rows(self, keys: Iterable[str]) -> dict[str, PackedRow]:
+        rows = (await super()._training_rows(keys)).items()
+        return {key: self.old_code.current_row(self.ledger.get(key), row) for key, row in rows}
 
     @contextlib.asynccontextmanager
     async def _repairing(self) -> AsyncIterator[None]:
@@ -612,10 +639,13 @@ class JobController(RlController):
         [record] = saved.get("sampling", [{}])
         sampling = checked_sampling(record)
         discards = Discards(saved)
+        old_code = OldCode(self.settings.code, saved)
         with self._source.loading(self, saved, found):
             if found is not None and self.settings.checkpoint_step is not None:
                 found = evolve(found, anchor_step=self.settings.checkpoint_step)
             loaded = await self._load_with_journals(state, found)
+        self.old_code = old_code
+        old_code.note_restored(self.ledger, GymPart.read(found.gym).finished if found else ())
         self.discards = discards
         if sampling != self.settings.sampling:
             discards.forget_groups()

@@ -1,4 +1,4 @@
-"""Reads the journals of finished rollouts back from a job's archive, for their partners (H41)."""
+"""Reads the journals of finished rollouts back from a job's archive, to replay them (H41, R17)."""
 
 from __future__ import annotations
 
@@ -13,8 +13,8 @@ from quiesce._query import archive_files
 from quiesce._query.archive_files import ArchivedLine
 from quiesce._servers.http.limits import CALL_BYTES
 from quiesce.participants.controller.ledger import LedgerEntry
-from quiesce.participants.histories.archive_format import decode_line
-from quiesce.participants.histories.history import NO_JOURNAL
+from quiesce.participants.histories.archive_format import Depth, decode_line
+from quiesce.participants.histories.history import NO_JOURNAL, History
 from quiesce.storage.format.jsontext import digest_of
 from quiesce.storage.journal.records import encode_journal
 
@@ -36,15 +36,19 @@ class FinishedJournals:
         room_bytes = MAX_BYTES
         with self._lock, contextlib.suppress(OSError):
             for entry, line in self._find(entries, in_ledger):
-                with contextlib.suppress(ValueError):
-                    history = decode_line(*archive_files.read_line(line), "journal").history
-                    digest = digest_of({"result": history.result, "error": history.error})
-                    if digest == entry.result_digest and history.journal != NO_JOURNAL:
-                        text = json.dumps(encode_journal(history.journal))
-                        if (room_bytes := room_bytes - len(text)) < 0:
-                            break
-                        journals[entry.rollout_id] = json.loads(text)
+                if (history := _history_in(line, entry, "journal")) is not None:
+                    text = json.dumps(encode_journal(history.journal))
+                    if (room_bytes := room_bytes - len(text)) < 0:
+                        break
+                    journals[entry.rollout_id] = json.loads(text)
         return journals
+
+    def history_of(self, entry: LedgerEntry, in_ledger: Container[str]) -> History | None:
+        """Return a rollout's history with its token rows, if it is intact. It blocks."""
+        with self._lock, contextlib.suppress(OSError):
+            for _, line in self._find([entry], in_ledger):
+                return _history_in(line, entry, "rows")
+        return None
 
     def _find(
         self, entries: Sequence[LedgerEntry], in_ledger: Container[str]
@@ -69,3 +73,12 @@ class FinishedJournals:
                 if line.head.rollout_id in in_ledger:
                     lines[line.head.rollout_id, line.head.run] = line._replace(offset=offset)
         return lines
+
+
+def _history_in(line: ArchivedLine, entry: LedgerEntry, depth: Depth) -> History | None:
+    try:
+        history = decode_line(*archive_files.read_line(line), depth).history
+    except ValueError:
+        return None
+    digest = digest_of({"result": history.result, "error": history.error})
+    return history if digest == entry.result_digest and history.journal != NO_JOURNAL else None

@@ -5,7 +5,8 @@ import sys
 
 import pytest
 
-from quiesce.batch.provenance import code_digest, sampling_of
+from quiesce.batch.provenance import sampling_of
+from quiesce.jobs.launching.user_code import code_digest
 
 FILES = {
     "my_agent.py": "import json, httpx\nfrom my_kit import tools\ndef run():\n  import my_grader",

@@ -1,0 +1,209 @@
+"""A restart with a corrected grader gives the corrected rewards, or marks the old ones (R17)."""
+
+import json
+import re
+import sys
+from functools import partial
+
+import pytest
+
+from quiesce import CommandAgent, Job
+from quiesce.jobs.launching.user_code import WorkerCode
+from quiesce.rollouts import read
+from tests.jobs.model import reply_to, wait_until
+from tests.jobs.run_folder import Folder
+from tests.jobs.support import finish, python
+
+AGENT = """
+import os
+import httpx, quiesce.gym
+from grader import grade
+
+graded_in_a_step = quiesce.gym.step(lambda number: grade(number))
+
+async def ask(text):
+    async with httpx.AsyncClient(timeout=None, verify=False) as http:
+        body = {"messages": [{"content": text}]}
+        reply = await http.post(os.environ["MODEL"] + "/v1/chat/completions", json=body)
+    return int(reply.json()["choices"][0]["message"]["content"])
+
+async def run(task):
+    name = task["name"]
+    if name == "step":
+        return graded_in_a_step(await ask(name)) + 0 * await ask("more")
+    if name == "prompt":
+        await ask(f"prompt {grade(1)}")
+    number = await ask(name)
+    if name == "slow":
+        await ask("more")
+    if name == "raises":
+        1 / (grade(1) - 1)
+    return grade(number)
+"""
+TRAINER = """
+import json, os, sys, quiesce
+from agent import run
+
+way, names, options = json.loads(sys.argv[1])
+tasks = [{"name": name} for name in names]
+options |= {"tasks": tasks} if way == "stream" else {}
+with quiesce.BlockingJob("job", agent=run, model=os.environ["MODEL"], **options) as job:
+    if way == "stream":
+        groups = next(job.stream(len(tasks), keep=lambda group: True))
+    else:
+        groups = job.play(1, tasks)
+    ends = {one.task["name"]: [one.row.get("reward"), one.old_code] for [one] in groups}
+    print(json.dumps([ends, job.metrics()["marks/old_code"]]))
+"""
+
+
+def number(name):
+    return int(reply_to([name]))
+
+
+def write_code(folder, factor):
+    (folder / "agent.py").write_text(AGENT)
+    (folder / "train.py").write_text(TRAINER)
+    (folder / "grader.py").write_text(f"def grade(number):\n    return {factor} * number\n")
+
+
+def start(folder, model, factor, names, way="play", **options):
+    write_code(folder, factor)
+    arguments = json.dumps([way, names, {"on_error": "return", **options}])
+    return python("-B", "train.py", arguments, cwd=folder, env={"MODEL": model.url})
+
+
+def train(*arguments, **options):
+    """Return the reward and the mark of each task's rollout, and what the job has logged."""
+    with start(*arguments, **options) as process:
+        code, out, err = finish(process)
+    assert code == 0, err
+    ends, share = json.loads(out)
+    assert share == sum(is_marked for _, is_marked in ends.values()) / len(ends)
+    return ends, err
+
+
+@pytest.mark.parametrize("way", ["play", "stream"])
+def test_old_rewards_are_marked_until_they_are_rescored(tmp_path, model, way):
+    again = partial(train, tmp_path, model, names=["plain", "raises", "prompt"], way=way)
+    old = {"plain": number("plain"), "raises": None, "prompt": number("prompt")}
+    assert again(1)[0] == {name: [reward, False] for name, reward in old.items()}
+    calls = model.calls.total()
+
+    ends, log = again(10)
+    assert ends == {name: [reward, True] for name, reward in old.items()}
+    assert "rescore=True" in log
+
+    fixed = {name: [10 * number(name), False] for name in ("plain", "raises")}
+    fixed["prompt"] = [old["prompt"], True]  # It would need another reply.
+    assert again(10, rescore=True)[0] == fixed
+    assert again(10)[0] == fixed
+    assert model.calls.total() == calls
+    assert {"reward": 10 * number("plain")} in [
+        one.result for one in read(tmp_path / "job/rollouts")
+    ]
+
+
+def test_a_fix_in_a_step_needs_its_calls_again(tmp_path, model):
+    again = partial(train, tmp_path, model, names=["step"])
+    again(1)
+    assert again(10, rescore=True)[0] == {"step": [number("step"), True]}
+    assert again(10, rescore="rerun_tools")[0] == {"step": [10 * number("step"), False]}
+    assert not model.repeated
+
+
+@pytest.mark.parametrize("rescore", [False, "rerun_tools"])
+def test_a_continued_rollout_is_marked_only_for_an_old_step(tmp_path, model, rescore):
+    names = ["slow", "step"]
+    model.holds = lambda prompt, turn: prompt == "more"
+    with start(tmp_path, model, 1, names) as process:
+        wait_until(lambda: len(model.requests) == 4)
+        process.terminate()
+        finish(process)
+    model.release()
+    assert train(tmp_path, model, 10, names, rescore=rescore)[0] == {
+        "slow": [10 * number("slow"), False],
+        "step": [10 * number("step"), False] if rescore else [number("step"), True],
+    }
+
+
+def test_a_finished_run_names_rescore_in_place_of_its_old_score(tmp_path, model):
+    folder = Folder(tmp_path, model)
+    folder.write([{"name": "plain"}])
+    env = {"MODEL": model.url, "PYTHONDONTWRITEBYTECODE": "1"}
+
+    def run(factor, *more):
+        write_code(tmp_path, factor)
+        code, out, err = folder.run(*more, agent=("--agent", "agent:run"), env=env)
+        assert code == 0, err
+        return re.findall(r"mean reward +(\d+)", out), "--rescore" in out
+
+    assert run(1) == ([f"{number('plain')}"], False)
+    assert run(10) == ([], True)
+    run(10, "--rescore")
+    assert run(10) == ([f"{10 * number('plain')}"], False)
+
+
+DIGESTS = """
+import functools, json, sys, uuid
+from quiesce.jobs.launching.user_code import WorkerCode
+import agent, tool
+RUN = uuid.uuid4().hex
+def own(task):
+    return agent.run(task), RUN, 1000
+agents = {
+    "function": (agent.run, {}),
+    "name": ("agent:run", {}),
+    "partial": (functools.partial(agent.run, RUN), {}),
+    "object": (agent.Agent(), {}),
+    "script": (own, {}),
+    "tool": ("json:loads", {"tool": tool.app}),
+    "named_tool": ("json:loads", {"tool": "tool:app"}),
+}
+print(json.dumps({name: WorkerCode(*code).digest for name, code in agents.items()}))
+"""
+
+
+@pytest.mark.parametrize("has_file", [True, False])
+def test_the_digest_follows_the_source_of_every_kind_of_agent(tmp_path, has_file):
+    files = {
+        "agent.py": "import grader\ndef run(task): pass\nclass Agent: pass\n1000",
+        "grader.py": "1000",
+        "tool.py": "async def app(scope, receive, send): 1000",
+        "main.py": DIGESTS,
+    }
+
+    def digests():
+        for name, text in files.items():
+            (tmp_path / name).write_text(text)
+        source = ["main.py"] if has_file else ["-c", files["main.py"]]
+        with python("-B", *source, cwd=tmp_path) as process:
+            code, out, err = finish(process)
+        assert code == 0, err
+        return json.loads(out)
+
+    before = digests()
+    for name, changed in {
+        "grader.py": {"function", "name", "partial", "object", "script"},
+        "tool.py": {"tool", "named_tool", *["script"] * has_file},
+        "main.py": {"script", *["partial", "object"] * has_file},
+    }.items():
+        files[name] = files[name].replace("1000", "2000")
+        after = digests()
+        assert {kind for kind in after if after[kind] != before[kind]} == changed, name
+        before = after
+
+
+def test_the_digest_of_a_command_has_its_check(tmp_path):
+    agents = [
+        CommandAgent([sys.executable, "-V"], image=tmp_path, check=check)
+        for check in ("true", "true", "false")
+    ]
+    first, same, other = (WorkerCode(agent, {}).digest for agent in agents)
+    assert first == same != other
+
+
+@pytest.mark.parametrize("wrong", [{"rescore": "yes"}, {"rescore": True, "keep_rollouts": False}])
+def test_rescore_refuses_what_it_cannot_do(tmp_path, wrong):
+    with pytest.raises(ValueError, match="rescore"):
+        Job(tmp_path, agent="agent:run", model="http://127.0.0.1:1", **wrong)
