@@ -139,7 +139,8 @@ class Job:
         if_diverged: What to do with a saved rollout that the agent no longer reproduces.
         config: Keys of `Config` to change, such as `{"keep_latest": 3}`. A `Config` object replaces
             all of the job's defaults, including its periodic saves.
-        participants: Additional state to save in the same snapshots.
+        participants: Additional state of the trainer's process, to save in the same snapshots. It
+            comes back as of the newest one, which may be steps ahead of `job.step`.
         notices: What announces a preemption. The default is SIGTERM with 30 seconds of grace.
         policy_options: Additional arguments of `PolicyServer`, such as `pause_routes`. In a job,
             `token_mode` is "auto" by default.
@@ -226,6 +227,13 @@ class Job:
         self._tasks = None if tasks is None else _stream_tasks(tasks, epochs, if_other)
         self._capacity = Capacity(agent, self._concurrency, workers, is_local=not cluster)
         code = WorkerCode(agent, tools or {})
+        for participant in filter(code.has_copy_of, self._participants):
+            log.warning(
+                "The workers that run the agent and its tools get copies of the participant %r. "
+                "Only the trainer's is saved, so what they put into it is lost. Return that in the "
+                "rollout's result, or keep it in a tool.",
+                getattr(participant, "name", participant),
+            )
         rescoring = None
         if _wants_rescoring(rescore, keep_rollouts, self._store):
             from quiesce.jobs.playing.rescoring import REFUSING_TURNS, JobRescoring
@@ -724,6 +732,15 @@ class Job:
                 "abandoned weights may have played. To play their tasks again, pass "
                 "fresh_rollouts=True.",
                 *(self._step, len(saved_groups)),
+            )
+        is_ahead = any(entry.needs_row for entry in source.rl.ledger.unclaimed())
+        if self._participants and is_ahead:
+            log.warning(
+                "The job continues after step %d, but the state of %s is from a later snapshot. "
+                "What training adds to that state would count twice, so keep such state in your "
+                "checkpoint instead.",
+                self._step,
+                ", ".join(participant.name for participant in self._participants),
             )
         marked = sum(map(source.rl.old_code.is_marked, source.rl.ledger.entries()))
         if marked and self._settings.rescore is None:

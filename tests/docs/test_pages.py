@@ -1,17 +1,15 @@
 """Runs the pages of docs/ as a new user would."""
 
 import re
-import runpy
 
 import pytest
 
-from quiesce import Job
 from quiesce.demo.scripted import Scripted
 from tests.docs.snippets import play, snippets
 from tests.docs.walkthrough import ACTIVATED
 from tests.fresh import REPOSITORY
 from tests.jobs.model import served
-from tests.jobs.support import options
+from tests.jobs.support import finish, python
 
 DOCS = REPOSITORY / "docs"
 PAGES = [
@@ -46,14 +44,37 @@ def test_a_page_that_uses_the_scripted_model_runs_as_documented(page, tmp_path):
         )
 
 
-async def test_the_participant_of_the_readme_is_restored_by_a_job(tmp_path):
-    [block] = [one for one in snippets(REPOSITORY / "README.md") if one.file == "verdicts.py"]
-    (tmp_path / block.file).write_text(block.text)
-    verdicts = runpy.run_path(str(tmp_path / block.file))["Verdicts"]
-    saved = verdicts()
-    restored = verdicts()
+AROUND_THE_TRAINER = """
+import os, pathlib, sys
+import quiesce
+from verdicts import Verdicts
+
+URL, STEPS = sys.argv[1], 13
+agent = lambda task: {"answer": task["answer"]}
+tasks = lambda step: [{"answer": str(step)}]
+load = lambda step: int(pathlib.Path(f"total{step}").read_text()) if step else 0
+save = lambda total, step: pathlib.Path(f"total{step}").write_text(str(total))
+
+def judge(answer):
+    if answer == "13" and "kill" in sys.argv:
+        os.kill(os.getpid(), 9)
+    print(answer, flush=True)
+    return 1
+
+%s
+print(total)
+"""
+
+
+def test_the_participant_of_the_manual_is_right_after_a_kill(tmp_path):
+    [verdicts] = [one for one in snippets(REPOSITORY / "README.md") if one.file == "verdicts.py"]
+    [trainer] = [one for one in snippets(DOCS / "guide/job.md") if "Verdicts()" in one.text]
+    (tmp_path / verdicts.file).write_text(verdicts.text)
+    (tmp_path / "train.py").write_text(AROUND_THE_TRAINER % trainer.text)
     with served(Scripted().app) as url:
-        async with Job(tmp_path / "run", **options(url, participants=[saved])):
-            saved.by_answer["42"] = 1.0
-        async with Job(tmp_path / "run", **options(url, participants=[restored])):
-            assert restored.by_answer == {"42": 1.0}
+        with python("train.py", url, "kill", cwd=tmp_path) as process:
+            code, judged, log = finish(process)
+        assert (code, judged.split()[-1], "verdicts" in log) == (-9, "12", False), log
+        with python("train.py", url, cwd=tmp_path) as process:
+            code, out, log = finish(process)
+    assert (code, out.split(), "verdicts" in log) == (0, ["13", "13"], True), log

@@ -9,7 +9,7 @@ import site
 import sys
 import sysconfig
 import types
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, MutableMapping, MutableSequence, MutableSet
 from importlib.machinery import ModuleSpec, PathFinder
 from importlib.util import find_spec, resolve_name
 from pathlib import Path
@@ -19,6 +19,7 @@ from quiesce.jobs.launching.serializing import MAIN, Serializer
 from quiesce.jobs.tools import Tools, named_tools
 
 DIGEST_CHARS = 12
+_CONTAINERS = (MutableMapping, MutableSequence, MutableSet)
 
 
 class WorkerCode:
@@ -42,6 +43,17 @@ class WorkerCode:
         self._add_agent(agent.function if isinstance(agent, TerminalAgent) else agent)
         self._add_sent_code()
         self.digest = self._sources.digest()
+
+    def has_copy_of(self, owner: object) -> bool:
+        """Return whether a worker gets its own copy of this object, or of a container in it."""
+        attributes = getattr(owner, "__dict__", {}).values()
+        containers = (value for value in attributes if isinstance(value, _CONTAINERS))
+        for key in map(id, [owner, *containers]):
+            address = self._serializer.addresses.get(key)
+            is_imported = address and not address.script and address.module in self._sources.modules
+            if is_imported or key in self._serializer.sent:
+                return True
+        return False
 
     def _add_agent(self, agent: Agent) -> None:
         if isinstance(agent, str):
@@ -113,6 +125,7 @@ class _Sources:
 
     def __init__(self) -> None:
         self.texts: list[str] = []  # what counts besides the files
+        self.modules: set[str] = set()
         self.digests: dict[Path, bytes] = {}
         self._search_path = [str(Path.cwd()), *sys.path]
         self._entry_packages: set[str] = set()
@@ -166,6 +179,7 @@ class _Sources:
             self._seen.add(name)
             spec = self._find(name)
             if spec is not None and spec.origin and spec.has_location:
+                self.modules.add(name)
                 text = self.read(Path(spec.origin))
                 names += _imports_in(text, spec.parent) if spec.origin.endswith(".py") else ()
             if parent := name.rpartition(".")[0]:
