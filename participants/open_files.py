@@ -17,6 +17,7 @@ log = logger("quiesce.open_files")
 
 # Some containers allow a billion, and some programs close every possible descriptor as they start.
 MAX_LIMIT = 1 << 20
+MACOS_LIMIT = 10_240  # OPEN_MAX. It may refuse more, although its hard limit is infinite.
 SHORTAGE = "ran out of open files. Raise `ulimit -Hn`, or lower the concurrency"
 FAILED_STEP = "OutOfOpenFiles"  # in a journal, the kind of failure of a step that ran out
 _ERRORS = (errno.EMFILE, errno.ENFILE)
@@ -27,10 +28,11 @@ def raise_limit() -> int:
     """Raise the soft limit as far as the hard one allows, and return it. Children inherit it."""
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     wanted = MAX_LIMIT if hard == resource.RLIM_INFINITY else min(hard, MAX_LIMIT)
-    if soft < wanted:
-        with contextlib.suppress(OSError, ValueError):
-            resource.setrlimit(resource.RLIMIT_NOFILE, (wanted, hard))
-            return wanted
+    for limit in (wanted, min(wanted, MACOS_LIMIT)):
+        if soft < limit:
+            with contextlib.suppress(OSError, ValueError):
+                resource.setrlimit(resource.RLIMIT_NOFILE, (limit, hard))
+                return limit
     return soft
 
 

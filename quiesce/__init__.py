@@ -9,7 +9,11 @@ Public submodules are imported on first use, so `import quiesce` is enough to re
 """
 
 import importlib
+import sys
 from typing import TYPE_CHECKING
+
+if sys.platform == "win32":
+    raise ImportError("quiesce does not run on Windows. Use it in WSL 2.")
 
 from quiesce import _moved
 from quiesce.fsm.ports.config import EngineConfig as Config

@@ -98,7 +98,7 @@ def liveness(status: Mapping[str, Any]) -> Liveness:
     if status["host"] != socket.gethostname():
         return "unknown"
     try:
-        if status.get("pid_namespace") not in (None, _namespace()):
+        if (namespace := status.get("pid_namespace")) is not None and namespace != _namespace():
             return "unknown"
         if not (PROC / str(status["pid"])).exists():
             os.kill(status["pid"], 0)  # /proc may hide the processes of other users

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import contextlib
-import ctypes
 import gc
 import math
 import os
@@ -19,12 +18,11 @@ from contextvars import Context
 from time import monotonic  # the real one: patches leave this package alone
 from typing import IO, NoReturn
 
+from quiesce.fsm.ports import portable
 from quiesce.storage.journal.journal import Failure
 from quiesce.storage.journal.reply import Reply
 
 POLL_S = 0.01
-PR_SET_PDEATHSIG = 1
-_prctl = getattr(ctypes.CDLL(None), "prctl", None)
 
 
 def outcome_in_process(
@@ -64,8 +62,7 @@ def _run_child(work: Callable[[], Reply | Failure], file: IO[bytes], parent: int
     code = 1
     try:
         os.setsid()
-        if _prctl is not None:
-            _prctl(PR_SET_PDEATHSIG, signal.SIGKILL)
+        portable.die_with(parent)
         if os.getppid() == parent:
             _detach_from_server()
             pickle.dump(work(), file)

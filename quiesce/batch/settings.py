@@ -13,6 +13,7 @@ from attrs import asdict, evolve, field, frozen
 from quiesce._replay.thread_clock import ClockKind
 from quiesce._servers.terminal.options import SERVICE as TERMINAL
 from quiesce._servers.terminal.options import SandboxKind
+from quiesce.fsm.ports import portable
 from quiesce.fsm.ports.logs import logger
 from quiesce.fsm.ports.secrets import redacted_url
 from quiesce.jobs.agents import Agent, CommandAgent, TerminalAgent
@@ -188,6 +189,7 @@ class BatchSettings:
             file.write(msgspec.json.format(msgspec.json.encode(record)) + b"\n")
             file.flush()
             os.fsync(file.fileno())
+            portable.flush_drive(file.fileno())
         draft.replace(folder / FILE)
 
     @classmethod

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import platform
 import re
 from collections.abc import Sequence
 from functools import partial
@@ -23,6 +24,8 @@ def sandbox_for(
     image: Folder | None, kind: SandboxKind | None, read_only: Sequence[Path] = ()
 ) -> CommandSandbox:
     """Return the sandbox for an image, or for the images of Harbor tasks if it is None."""
+    if platform.system() != "Linux":
+        raise ValueError("Sandboxes need Linux. Run this job in a Linux virtual machine.")
     if image is None and kind == "gvisor":
         return gvisor_or_container(read_only=read_only)
     if image is None:

@@ -8,7 +8,6 @@ cluster, each relay has a supervisor, and takes the place of the trainer here.
 from __future__ import annotations
 
 import contextlib
-import ctypes
 import gc
 import importlib
 import os
@@ -31,7 +30,7 @@ from attrs import define, evolve
 from quiesce._replay.patches.clocks import install_clocks
 from quiesce._replay.scheduler import freeze_saved_runs
 from quiesce._servers.serve import served
-from quiesce.fsm.ports import strict
+from quiesce.fsm.ports import portable, strict
 from quiesce.fsm.ports.logs import logger
 from quiesce.fsm.ports.secrets import redacted_urls
 from quiesce.fsm.running import gc_control
@@ -42,7 +41,6 @@ from quiesce.participants.gym.protocol import wire
 
 log = logger("quiesce.job")
 
-PR_SET_PDEATHSIG, PR_SET_NAME, PR_SET_CHILD_SUBREAPER = 1, 15, 36
 # Schedulers send these to every process of a job, and the trainer's last save needs the servers.
 IGNORED = (signal.SIGINT, signal.SIGTERM, signal.SIGUSR1, signal.SIGUSR2)
 STOP = signal.SIGHUP
@@ -104,7 +102,7 @@ class ServerSupervisor:
         signal.set_wakeup_fd(self._signal_writer.fileno(), warn_on_full_buffer=False)
         signal.signal(signal.SIGCHLD, lambda *_: None)
         # A fork of the trainer may keep the channel open after the trainer's death.
-        _prctl(PR_SET_PDEATHSIG, signal.SIGCHLD)
+        portable.signal_parents_death(signal.SIGCHLD)
         try:
             while os.getppid() == trainer_pid and self._keep_running() and self._channel_is_open():
                 pass
@@ -221,8 +219,8 @@ class ServerSupervisor:
             os.setpgid(0, 0)
             self._stop_catching_signals()
             os.register_at_fork(after_in_child=_restore_signals)
-            _prctl(PR_SET_PDEATHSIG, signal.SIGKILL)
-            _prctl(PR_SET_NAME, spec.name.encode())
+            portable.die_with(supervisor_pid)
+            portable.set_process_name(spec.name)
             if os.getppid() == supervisor_pid:
                 code = self._build_and_serve(spec)
         except Exception:  # noqa: BLE001  it must not return into the supervisor's loop
@@ -271,12 +269,6 @@ def _restore_signals() -> None:
         signal.signal(number, signal.SIG_DFL)
 
 
-def _prctl(option: int, argument: int | bytes) -> None:
-    """Call prctl(2) on Linux, and do nothing elsewhere."""
-    if sys.platform == "linux":
-        ctypes.CDLL(None).prctl(option, argument, 0, 0, 0)
-
-
 def _kill(pid: int, number: int) -> None:
     """Send a signal, ignoring a process that is gone or may not be signalled."""
     with contextlib.suppress(ProcessLookupError, PermissionError):
@@ -297,7 +289,7 @@ def main() -> None:
     trainer_pid = os.getppid()
     for number in IGNORED:
         signal.signal(number, lambda *_: None)  # programs that tools start would inherit SIG_IGN
-    _prctl(PR_SET_CHILD_SUBREAPER, 1)
+    portable.adopt_orphans()
     with socket.socket(fileno=int(sys.argv[1])) as channel:
         channel.set_inheritable(False)
         size, message = int.from_bytes(channel.recv(8, socket.MSG_WAITALL)), b""

@@ -37,6 +37,7 @@ from obstore.store import (
     from_url,
 )
 
+from quiesce.fsm.ports import portable
 from quiesce.fsm.ports.importing import install_command
 from quiesce.fsm.ports.logs import logger
 from quiesce.fsm.ports.secrets import redacted, redacted_url
@@ -235,7 +236,7 @@ def as_os_error(error: BaseException, store: ObjectStore, step: str, where: str)
     `step` names the failed operation, and `where` the object. The default errno is EREMOTEIO, which
     callers treat as a network failure and not as a damaged snapshot (F3.5).
     """
-    code, why = errno.EREMOTEIO, summarize_error(error)
+    code, why = portable.REMOTE_IO_ERROR, summarize_error(error)
     if _NO_BUCKET.search(why):
         why += "; check the name of the bucket, or create it"
     elif _WRONG_REGION.search(why):

@@ -13,6 +13,7 @@ import os
 from collections.abc import Awaitable, Callable, Sequence
 from typing import Generic, TypeVar
 
+from quiesce.fsm.ports import portable
 from quiesce.fsm.ports.daemons import SerialDaemonExecutor
 from quiesce.storage.disk import durable
 
@@ -36,6 +37,7 @@ def append_durably(fd: int, data: bytes, path: object) -> int:
             if os.lseek(fd, 0, os.SEEK_CUR) != offset + len(data):
                 raise OSError(errno.EAGAIN, "another process wrote in between")
         os.fsync(fd)
+        portable.flush_drive(fd)
     return offset
 
 

@@ -22,6 +22,7 @@ from collections.abc import Callable, Iterator
 from functools import cache
 from pathlib import Path
 
+from quiesce.fsm.ports import portable
 from quiesce.fsm.ports.logs import logger
 
 log = logger("quiesce.storage")
@@ -31,7 +32,7 @@ _RENAME_NOREPLACE, _AT_FDCWD = 1, -100
 _libc = ctypes.CDLL(None, use_errno=True)
 
 _ENOTSUPP = 524  # a kernel-internal errno that network file systems leak
-_UNSUPPORTED = (errno.EINVAL, errno.ENOSYS, errno.EOPNOTSUPP, _ENOTSUPP)
+_UNSUPPORTED = (errno.EINVAL, errno.ENOSYS, errno.EOPNOTSUPP, errno.ENOTSUP, _ENOTSUPP)
 DIRECTORY = os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW | os.O_CLOEXEC
 _NEW = os.O_RDWR | os.O_CREAT | os.O_EXCL | os.O_NOFOLLOW | os.O_CLOEXEC
 # O_NONBLOCK avoids hanging on a FIFO that was put in place of a file.
@@ -174,6 +175,7 @@ def _fsync_entries(fd: int) -> None:
     """
     with _ignoring(_UNSUPPORTED):
         os.fsync(fd)
+        portable.flush_drive(fd)
         return
     _warn_once(
         "the file system of the job's folder cannot fsync directories, so whether a snapshot "
@@ -263,7 +265,8 @@ def unnamed_file(directory_fd: int, path: Path) -> int:
     """
     with error_context("create a file in", path):
         with _ignoring(_NO_UNNAMED):
-            return os.open(".", os.O_RDWR | os.O_TMPFILE | os.O_CLOEXEC, 0o600, dir_fd=directory_fd)
+            flags = os.O_RDWR | os.O_CLOEXEC | portable.unnamed_file_flag()
+            return os.open(".", flags, 0o600, dir_fd=directory_fd)
         name = f"unnamed_{secrets.token_hex(8)}"
         fd = os.open(name, _NEW, 0o600, dir_fd=directory_fd)
         with close_on_error(fd):
@@ -278,7 +281,7 @@ def link(fd: int, name: str, directory_fd: int) -> bool:
     """
     with error_context("link", name):
         try:
-            os.link(f"/proc/self/fd/{fd}", name, dst_dir_fd=directory_fd, follow_symlinks=True)
+            os.link(portable.path_to(fd), name, dst_dir_fd=directory_fd, follow_symlinks=True)
         except OSError as error:
             if error.errno in _NO_LINK:
                 return False
@@ -337,6 +340,7 @@ def fsync_and_close(fd: int, path: object) -> None:
     with error_context("fsync file", path):
         try:
             os.fsync(fd)
+            portable.flush_drive(fd)
         finally:
             os.close(fd)
 
@@ -514,7 +518,7 @@ def begin_writeback(fd: int, offset: int, size_bytes: int) -> None:
     On Linux, POSIX_FADV_DONTNEED starts writeback and never drops pages that are still dirty.
     """
     with contextlib.suppress(OSError):
-        os.posix_fadvise(fd, offset, size_bytes, os.POSIX_FADV_DONTNEED)
+        portable.drop_from_cache(fd, offset, size_bytes)
 
 
 # -- cancelling writes -----------------------------------------------------------------------------

@@ -9,6 +9,7 @@ from collections.abc import Callable, Iterable, Iterator
 from itertools import count
 from pathlib import Path
 
+from quiesce.fsm.ports import portable
 from quiesce.storage.disk import durable
 from quiesce.storage.disk.appender import LineAppender, append_durably, in_own_thread
 
@@ -139,6 +140,7 @@ def write_atomically(path: Path, lines: Iterable[bytes]) -> None:
             file.writelines(lines)
             file.flush()
             os.fsync(file.fileno())
+            portable.flush_drive(file.fileno())
         draft.replace(path)
     finally:
         draft.unlink(missing_ok=True)

@@ -95,7 +95,7 @@ ROWS = (
     Safeguard(ACCESS, "if root.st_uid != uid:", "if False:",
               "F7.5: private access in another user's root gets a warning",
               f"{OF_ACCESS}::test_a_root_that_does_not_match_the_access_gets_a_warning_with_the_fix"),
-    Safeguard(DURABLE, 'os.open(".", os.O_RDWR | os.O_TMPFILE | os.O_CLOEXEC,',
+    Safeguard(DURABLE, 'os.open(".", flags,',
               "os.open(secrets.token_hex(8), _NEW,",
               "F8.3: a dead process leaves no segment behind",
               f"{OF_LOG}::test_writing_ahead_creates_no_named_file_that_a_crash_could_leave_behind"),

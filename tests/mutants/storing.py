@@ -34,7 +34,7 @@ OF_ROOTS = "tests/security/test_roots.py"
 
 # fmt: off
 ROWS = (
-    Safeguard(DURABLE, "os.fsync(fd)\n        finally", "pass\n        finally",
+    Safeguard(DURABLE, "try:\n            os.fsync(fd)", "try:\n            pass",
               "F1.1: each file is fsynced",
               f"{OF_FOLDER}::test_publishing_writes_and_fsyncs_in_a_crash_safe_order"),
     Safeguard(DURABLE, "as fd:\n        _fsync_entries(fd)", "as fd:\n        pass",

@@ -18,22 +18,14 @@ from collections import defaultdict, deque
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
 from functools import partial
 from http.cookiejar import CookieJar, DefaultCookiePolicy
-from socket import (
-    IPPROTO_TCP,
-    SO_KEEPALIVE,
-    SO_SNDBUF,
-    SOL_SOCKET,
-    TCP_KEEPCNT,
-    TCP_KEEPIDLE,
-    TCP_KEEPINTVL,
-    TCP_USER_TIMEOUT,
-)
+from socket import SO_KEEPALIVE, SO_SNDBUF, SOL_SOCKET
 from typing import Any
 
 import h11
 import httpx
 from attrs import define
 
+from quiesce.fsm.ports import portable
 from quiesce.fsm.ports.secrets import redacted
 from quiesce.participants.gym.client import plain_http, tls
 from quiesce.storage.journal.reply import UNCOMPRESSED
@@ -49,10 +41,12 @@ MAX_UNREAD_CHUNKS = 4  # beyond this, reading pauses until the consumer catches 
 # are frequent (L15).
 KEEP_ALIVE = (
     (SOL_SOCKET, SO_KEEPALIVE, 1),
-    (IPPROTO_TCP, TCP_KEEPIDLE, 5),
-    (IPPROTO_TCP, TCP_KEEPINTVL, 5),
-    (IPPROTO_TCP, TCP_KEEPCNT, 11),
-    (IPPROTO_TCP, TCP_USER_TIMEOUT, 60_000),  # ms; no probes are sent while data is unacknowledged
+    *portable.tcp_options(
+        TCP_KEEPIDLE=5,
+        TCP_KEEPINTVL=5,
+        TCP_KEEPCNT=11,
+        TCP_USER_TIMEOUT=60_000,  # ms; no probes are sent while data is unacknowledged
+    ),
 )
 
 NEW_CONNECTION = "quiesce.new_connection"  # a request extension that rules out idle connections

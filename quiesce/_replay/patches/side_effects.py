@@ -33,6 +33,7 @@ from quiesce._replay.patches.attribution import (
 from quiesce._replay.patches.connections import note_connection
 from quiesce._replay.patches.replacing import SET_UP_OR_DECLARE, replace
 from quiesce._replay.temporary_files import note_shared
+from quiesce.fsm.ports import portable
 from quiesce.storage.journal.unrecorded import (
     CONNECTION,
     NEW_PATH,
@@ -218,7 +219,7 @@ def _has_id(run: Any, text: str, *, is_new: bool) -> bool:
 
 
 def _below(dir_fd: int | None, path: Any) -> str:
-    folder = "" if dir_fd in (None, -1) else os.readlink(f"/proc/self/fd/{dir_fd}")
+    folder = "" if dir_fd is None or dir_fd == -1 else os.path.realpath(portable.path_to(dir_fd))
     return os.path.join(folder, os.fsdecode(path))
 
 

@@ -7,7 +7,6 @@ first gets the finished ones replayed. If that does not help, it ends without a 
 from __future__ import annotations
 
 import asyncio
-import os
 import sys
 from collections import OrderedDict
 from collections.abc import Callable
@@ -26,6 +25,7 @@ from quiesce._replay.subtasks import Subtask
 from quiesce._servers.agent.partners import PartnerRun
 from quiesce._servers.agent.runs import LoopRun
 from quiesce._servers.runs import rollout_states
+from quiesce.fsm.ports import portable
 from quiesce.fsm.ports.outcome import Refused
 from quiesce.participants.gym.protocol import wire
 from quiesce.participants.gym.protocol.ends import TIMEOUT, RunError
@@ -113,7 +113,7 @@ class _HiddenWaits:
             or scheduler.subtasks.root.open_calls
             or _connects(run)
             or (is_on_loop and scheduler.jobs.are_busy)
-            or (side_effect(run.journal.unrecorded) and _has_children())
+            or (side_effect(run.journal.unrecorded) and portable.may_have_children())
         ):
             self.sleepers.clear()
             return
@@ -256,7 +256,7 @@ class MemoryWaits:
     def _check(self, passed_s: float, *, computes: bool) -> None:
         needed = {run.group for run in self._runs if not (run.over or isinstance(run, PartnerRun))}
         self._groups = {name: group for name, group in self._groups.items() if name in needed}
-        has_children = cache(_has_children)
+        has_children = cache(portable.may_have_children)
         runs = [run for run in self._runs if not (run.over or run.is_paused)]
         waits = {run: self._observe(run, passed_s, has_children, computes=computes) for run in runs}
         if not all(wait and wait.waited_s and not _connects(run) for run, wait in waits.items()):
@@ -358,7 +358,7 @@ class MemoryWaits:
         waits = sum(is_open() for is_open in run.scheduler.subtasks.step_waits)
         is_waiting = waits >= len(run.in_flight) and _is_in_steps(run) and self._lacks_steps(run)
         # Otherwise one task of a step may be waiting for the I/O of another.
-        return is_waiting and not (STEP_HAS_CONNECTED.is_set() or _has_children())
+        return is_waiting and not (STEP_HAS_CONNECTED.is_set() or portable.may_have_children())
 
     def _limit_step(self, run: LoopRun, passed_s: float) -> None:
         """End a step that keeps polling, unless it may be waiting for a server."""
@@ -494,12 +494,3 @@ def _waits_for_permit(run: Scheduler) -> bool:
 def _connects(run: LoopRun) -> bool:
     """Return whether a run has connections of its own, on which it may wait unseen."""
     return any(action.kind == CONNECTION for action in run.journal.unrecorded)
-
-
-def _has_children() -> bool:
-    """Return whether this process has a child."""
-    try:
-        os.waitid(os.P_ALL, 0, os.WEXITED | os.WNOHANG | os.WNOWAIT)
-    except ChildProcessError:
-        return False
-    return True

@@ -42,7 +42,7 @@ from quiesce.participants.gym.client.job_coordinator import CoordinatorSettings,
 
 log = logger("quiesce.job")
 
-MAX_FOLDER_CHARS = 60  # the path of a Unix socket has at most 107 bytes
+MAX_FOLDER_CHARS = 60  # the path of a Unix socket has at most 107 bytes, and 103 on macOS
 ALL_UP = b"."
 
 
