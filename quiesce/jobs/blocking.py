@@ -21,6 +21,7 @@ from quiesce.fsm.running.pause_steps import ActivePause
 from quiesce.jobs.job import Job
 from quiesce.jobs.lifecycle.runtime import default_notices
 from quiesce.jobs.playing.verdicts import Keep
+from quiesce.jobs.reporting.notices import shorten_traceback
 from quiesce.jobs.results import Group, Rollout
 from quiesce.participants.controller.steps import Task
 from quiesce.storage.journal.model_apis.api import Action
@@ -192,6 +193,8 @@ class BlockingJob:
         traceback: TracebackType | None,
     ) -> None:
         self._stack.__exit__(kind, error, traceback)
+        if isinstance(error, KeyboardInterrupt):
+            shorten_traceback(self._job._runtime.root, error)
 
     def _new_job(self, *folder: Any, **options: Any) -> Job:
         return Job(*folder, **options)

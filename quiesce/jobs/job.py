@@ -55,6 +55,7 @@ from quiesce.jobs.playing.stream import Stream
 from quiesce.jobs.playing.stream_tasks import StreamSink, StreamTasks, VersionedLoader
 from quiesce.jobs.playing.task_reader import is_list, task_list
 from quiesce.jobs.playing.verdicts import Keep
+from quiesce.jobs.reporting.notices import report_restart, shorten_traceback
 from quiesce.jobs.reporting.step_log import DroppedGroups, StepLog
 from quiesce.jobs.reporting.step_metrics import Durations, group_metrics, timing_metrics
 from quiesce.jobs.results import Group, Rollout
@@ -606,7 +607,10 @@ class Job:
         error: BaseException | None,
         traceback: TracebackType | None,
     ) -> bool | None:
-        return await self._block.__aexit__(kind, error, traceback)
+        is_handled = await self._block.__aexit__(kind, error, traceback)
+        if isinstance(error, KeyboardInterrupt | asyncio.CancelledError):
+            shorten_traceback(self._runtime.root, error)
+        return is_handled
 
     @contextlib.asynccontextmanager
     async def _run(self) -> AsyncIterator[None]:
@@ -733,6 +737,8 @@ class Job:
                 "fresh_rollouts=True.",
                 *(self._step, len(saved_groups)),
             )
+        if restored.anchor is not None:
+            report_restart(runtime.root, self._step, source.rl.ledger)
         is_ahead = any(entry.needs_row for entry in source.rl.ledger.unclaimed())
         if self._participants and is_ahead:
             log.warning(

@@ -83,13 +83,20 @@ def test_sigterm_to_every_process_saves_and_exits_with_status_143(model, tmp_pat
     assert saved_turns(tmp_path / "run") == [2] * 4
 
 
-def test_ctrl_c_saves_a_blocking_job(model, tmp_path):
+@pytest.mark.parametrize("kind", ["blocking", "play"])
+def test_ctrl_c_saves_a_job_and_the_restart_says_what_continues(model, tmp_path, kind):
     in_the_middle_of_step_4(model)
-    with trainer(model, tmp_path, "blocking") as process:
+    with trainer(model, tmp_path, kind) as process:
         wait_until(lambda: len(model.held) == 4)
         os.killpg(process.pid, signal.SIGINT)
-        assert finish(process)[2].splitlines()[-1] == "KeyboardInterrupt"
+        log = finish(process)[2]
+    assert log.splitlines()[-1] == "KeyboardInterrupt"
+    assert "Traceback" not in log
+    assert "Continuing" not in log
     assert saved_turns(tmp_path / "run") == [2] * 4
+    model.release()
+    with trainer(model, tmp_path, kind) as process:
+        assert "after step 2, with 4 finished and 4 unfinished" in finish(process)[2]
 
 
 @pytest.mark.sampled(2)

@@ -1,0 +1,47 @@
+"""What a job tells the person who runs it when it continues, and when Ctrl-C stops it."""
+
+from __future__ import annotations
+
+import logging
+import sys
+from pathlib import Path
+from types import TracebackType
+
+from quiesce.fsm.ports.logs import counted, logger, plain
+from quiesce.participants.controller.ledger import RolloutLedger
+
+log = logger("quiesce.job")
+
+_FOLDER = "_quiesce_folder"  # an attribute of the error with which a job's block has ended
+
+
+def report_restart(root: Path, step: int, ledger: RolloutLedger) -> None:
+    """Log what a restore has brought back. It is printed if the trainer has not set up logging."""
+    entries = [entry for entry in ledger.entries() if not (entry.is_closed or entry.starts_fresh)]
+    unfinished = sum(entry.unfinished and entry.expect != "finished" for entry in entries)
+    line = (
+        f"Continuing {root} after step {step}, with {len(entries) - unfinished:,} finished and "
+        f"{counted(unfinished, 'unfinished rollout')}."
+    )
+    if log.hasHandlers():
+        log.info("%s", line)
+    elif log.level <= logging.INFO:
+        print(plain(line), file=sys.stderr)
+
+
+def shorten_traceback(root: Path, error: BaseException) -> None:
+    """If Ctrl-C has caused this error and nobody catches it, print a line and no traceback."""
+    setattr(error, _FOLDER, root)
+    if sys.excepthook is sys.__excepthook__:
+        sys.excepthook = _print_uncaught
+
+
+def _print_uncaught(
+    kind: type[BaseException], error: BaseException, traceback: TracebackType | None
+) -> None:
+    # `asyncio.run` cancels its task, and raises KeyboardInterrupt while it handles that.
+    root = getattr(error, _FOLDER, None) or getattr(error.__context__, _FOLDER, None)
+    if kind is KeyboardInterrupt and root:
+        print(f"Stopped. Start it again to continue {root}.\nKeyboardInterrupt", file=sys.stderr)
+    else:
+        sys.__excepthook__(kind, error, traceback)
