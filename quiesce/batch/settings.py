@@ -22,7 +22,13 @@ from quiesce.jobs.errors import JobError
 from quiesce.jobs.launching.servers import ServerSpec, model_urls, server_specs
 from quiesce.jobs.launching.user_code import code_digest
 from quiesce.jobs.tools import Tool
-from quiesce.jobs.workers.variables import BASE_URL, DEFAULT_KEY, ModelAccess, users_value
+from quiesce.jobs.workers.variables import (
+    BASE_URL,
+    DEFAULT_KEY,
+    ModelAccess,
+    openai_url,
+    users_value,
+)
 from quiesce.participants.gym.protocol.placement import service_of
 from quiesce.storage.journal.sampling import checked_sampling
 from quiesce.storage.journal.trained_models import TrainedModels
@@ -151,9 +157,7 @@ class BatchSettings:
         return Capacity(self._agent(), concurrency, workers, is_local=is_local)
 
     def openai_url(self) -> str:
-        """Return the first model's URL, with `/v1` appended if it has no path."""
-        url = self.models[0].rstrip("/")
-        return url if url.count("/") > 2 else f"{url}/v1"
+        return openai_url(self.models[0])
 
     def api_key(self) -> str | None:
         """Return the API key. Raises ValueError if the --api-key-env variable is empty."""

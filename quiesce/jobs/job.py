@@ -12,7 +12,8 @@ from functools import partial
 from types import TracebackType
 from typing import Any, Literal, Self, cast
 
-from attrs import frozen
+import httpx
+from attrs import evolve, frozen
 
 from quiesce._engine.engine import Engine
 from quiesce._engine.preemption import Notice
@@ -33,7 +34,7 @@ from quiesce.jobs.agents import Agent
 from quiesce.jobs.checks.capacity import Capacity
 from quiesce.jobs.checks.replica_check import check_replicas
 from quiesce.jobs.cluster.settings import RayCluster, cluster_of
-from quiesce.jobs.launching.servers import server_specs, writes_ahead
+from quiesce.jobs.launching.servers import ServerSpec, server_specs, writes_ahead
 from quiesce.jobs.launching.user_code import WorkerCode
 from quiesce.jobs.lifecycle.archiving import Archive, ArchiveRetention
 from quiesce.jobs.lifecycle.engine import JobEngine
@@ -60,6 +61,7 @@ from quiesce.jobs.reporting.step_log import DroppedGroups, StepLog
 from quiesce.jobs.reporting.step_metrics import Durations, group_metrics, timing_metrics
 from quiesce.jobs.results import Group, Rollout
 from quiesce.jobs.tools import Tools
+from quiesce.jobs.workers.variables import DefaultClient, openai_url
 from quiesce.participants.controller.loader import IfOther, StepLoader
 from quiesce.participants.controller.steps import Task
 from quiesce.participants.data_plane.participant import DataPlanePart
@@ -224,6 +226,7 @@ class Job:
                 "This job cannot use its log, so write_ahead needs a folder that all nodes share. "
                 "Turn it off, or pass cluster=RayCluster(shared_folder=True)."
             )
+        specs = _with_default_client(specs, model)
         self._runtime = Runtime(self._store, specs, config_of(config), cluster, data_plane)
         self._tasks = None if tasks is None else _stream_tasks(tasks, epochs, if_other)
         self._capacity = Capacity(agent, self._concurrency, workers, is_local=not cluster)
@@ -255,7 +258,7 @@ class Job:
             rescoring = JobRescoring(
                 self._runtime.root,
                 agent,
-                replay_specs,
+                _with_default_client(replay_specs, model),
                 concurrency=self._concurrency,
                 reruns_tools=rescore == "rerun_tools",
             )
@@ -832,6 +835,12 @@ def _at_least(least: int, name: str, argument: object) -> int:
             f"{name} must be a whole number of at least {least}, not {argument!r:.80}."
         )
     return value
+
+
+def _with_default_client(specs: list[ServerSpec], model: str | Sequence[str]) -> list[ServerSpec]:
+    models = [model] if isinstance(model, str | httpx.URL) else model
+    client = DefaultClient([httpx.URL(openai_url(str(url))) for url in models])
+    return [evolve(spec, model_access=client) if spec.kind == "agent" else spec for spec in specs]
 
 
 def _wants_rescoring(rescore: object, keep_rollouts: bool | Archive, store: Store) -> bool:

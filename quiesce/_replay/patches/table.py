@@ -203,6 +203,6 @@ PATCHES = (
             "urllib.request.AbstractHTTPHandler": "do_open",
             "os": "system environ",
         },
-        condition="`quiesce run` provides the key, or the environment names a proxy.",
+        condition="A job provides the key or the model's URL, or the environment names a proxy.",
     ),
 )

@@ -34,7 +34,7 @@ from quiesce.jobs.launching.serializing import Serializer, loads
 from quiesce.jobs.options import check_keys
 from quiesce.jobs.tools import Tool, Tools, app_of, named_tools
 from quiesce.jobs.workers.proxies import OutboundTransport, note_choices
-from quiesce.jobs.workers.variables import NO_KEY, ModelAccess, dotenv_values
+from quiesce.jobs.workers.variables import NO_KEY, DefaultClient, ModelAccess, dotenv_values
 from quiesce.jobs.workers.worker_monitor import RESTART_WITHIN_S
 from quiesce.participants.data_plane.log_sink import LogSink
 from quiesce.participants.data_plane.plane import CaptureSink
@@ -250,7 +250,7 @@ class ServerSpec:
     name: str
     builder: bytes = field(repr=False)
     environment: Mapping[str, str] = field(factory=dict, repr=False, hash=False)
-    model_access: ModelAccess | None = field(default=None, hash=False)
+    model_access: ModelAccess | DefaultClient | None = field(default=None, hash=False)
     masked_key: str | None = field(default=None, repr=False)
     logs_journals: bool = False
     uses_sandboxes: bool = False

@@ -25,6 +25,7 @@ log = logger("quiesce.job")
 
 BASE_URL = "OPENAI_BASE_URL"
 DEFAULT_KEY = "OPENAI_API_KEY"
+OPENAI_URL = "https://api.openai.com/v1"
 NO_KEY = "unused"  # a placeholder, because clients refuse to start without a key
 
 _DOTENV_LINE = re.compile(r"""(?m)^[ \t]*(?:export +)?(\w+) *= *["']?([^\s"'#][^\s"']*)""")
@@ -99,6 +100,57 @@ class ModelAccess:
         return init
 
 
+@frozen
+class DefaultClient:
+    """Sends the calls of an `OpenAI()` without any key or base URL to a job's model.
+
+    No variable is set, because a client with a key of its own may be a judge at OpenAI. Only the
+    openai package sees a placeholder key, and only requests that have it are redirected.
+    """
+
+    urls: Sequence[httpx.URL] = field(repr=False)
+
+    def install(self) -> None:
+        """Set up this process, before it imports the user's code."""
+        _Variables.default_client = self
+        os.environ.__class__ = _Variables
+
+    def on_read(self, name: str, variables: Mapping[str, str]) -> str | None:
+        """Note that the openai package reads a variable. Return its value, if that is ours."""
+        url = variables.get(BASE_URL)
+        if name == DEFAULT_KEY and not (url or variables.get(DEFAULT_KEY)):
+            _redirect_placeholder(self.urls[0])
+            return NO_KEY
+        is_elsewhere = not is_below(f"{url}/", self.urls) if url else variables.get(DEFAULT_KEY)
+        if name == BASE_URL and is_elsewhere:
+            _warn_once(
+                f"An OpenAI client without a base_url calls {url or OPENAI_URL}, because "
+                f"{BASE_URL if url else DEFAULT_KEY} is set, so its calls are not trained on. If "
+                f"it is the policy's client, pass base_url={str(self.urls[0])!r}."
+            )
+        return None
+
+
+@functools.cache
+def _redirect_placeholder(model: httpx.URL) -> None:
+    def redirect(_client: Any, request: Any) -> None:
+        url = str(request.url)
+        has_placeholder = request.headers.get("Authorization") == f"Bearer {NO_KEY}"
+        if has_placeholder and url.startswith(f"{OPENAI_URL}/"):
+            request.url = type(request.url)(f"{model}{url.removeprefix(OPENAI_URL)}")
+            request.headers["Host"] = model.netloc.decode()
+
+    for library in filter(None, map(sys.modules.get, ("httpx", "httpx2"))):
+        call_before(library.Client, "_send_single_request", redirect)
+        call_before(library.AsyncClient, "_send_single_request", redirect)
+
+
+def openai_url(model: str) -> str:
+    """Return a model's URL, with `/v1` appended if it has no path."""
+    url = model.rstrip("/")
+    return url if url.count("/") > 2 else f"{url}/v1"
+
+
 @functools.cache
 def _warn_once(message: str) -> None:
     # A log record reads the clock, and a replay in another process may not log here.
@@ -132,7 +184,14 @@ def warn_when_read(names: Iterable[str]) -> None:
 class _Variables(os._Environ):  # type: ignore[type-arg]
     """An `os.environ` whose placeholder key gives way to a real one, and that notices omissions."""
 
+    default_client: DefaultClient | None = None
+
     def __getitem__(self, name: str) -> str:
+        client = self.default_client
+        if client and name in (DEFAULT_KEY, BASE_URL) and _reading_library() == "openai":
+            real = {os.fsdecode(key): os.fsdecode(value) for key, value in os.environb.items()}
+            if (given := client.on_read(name, real)) is not None:
+                return given
         try:
             value: str = super().__getitem__(name)
         except KeyError:
