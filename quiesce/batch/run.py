@@ -10,7 +10,7 @@ import contextlib
 import hashlib
 import json
 import threading
-from collections.abc import Callable, Collection, Iterator
+from collections.abc import Callable, Collection, Iterator, Mapping
 from pathlib import Path
 
 from quiesce._engine.engine import Engine
@@ -144,6 +144,7 @@ class BatchRun:
         retry_failed: bool = False,
         keep_going: bool = False,
         archive: Archive | None = None,
+        config: Mapping[str, object] | None = None,
         show: Callable[[list[str]], object] = lambda _: None,
     ) -> None:
         self._show = show
@@ -154,7 +155,7 @@ class BatchRun:
         store = FolderStore(folder)
         self._retention = ArchiveRetention(archive or Archive(), store)
         specs = settings.specs(workers, may_use_log=can_hold_log(store))
-        self._runtime = Runtime(store, specs, config_of(None), cluster)
+        self._runtime = Runtime(store, specs, config_of(config), cluster)
         self.folder: Path = self._runtime.root
         self.summary = BatchSummary(settings.samples, pass_reward, settings.failed_reward)
         self.summary.skipped = tasks.skipped

@@ -112,6 +112,7 @@ def _run(args: argparse.Namespace) -> int:
                 concurrency=args.concurrency or (4 if settings.has_sandbox else 32),
                 retry_failed=retry_failed, cluster=cluster_of(args.ray), keep_going=args.keep_going,
                 archive=archive, selection=selection, show=print_lines,
+                config=dict(args.config or ()),
             )  # fmt: skip
             try:
                 if stopped := _play(run):

@@ -34,6 +34,7 @@ def add_run_arguments(parser: argparse.ArgumentParser) -> None:
         {
             "--out": "--o",
             "--model": "--mo",
+            "--concurrency": "--con",
             "--check-timeout": "--check-",
             "--samples": "--sam",
             "--no-quotes": "--n",
@@ -201,6 +202,13 @@ def _add_limits(parser: argparse.ArgumentParser) -> None:
         type=duration_s,
         metavar="TIME",
         help="a function that takes longer has failed; a program is ended and checked",
+    )
+    add(
+        "--config",
+        type=_parse_name_value,
+        action="append",
+        metavar="KEY=VALUE",
+        help="change how it saves, such as keep_latest=3 or snapshot_attempt_interval_s=1m",
     )
     add("--workers", type=at_least(1), default=1, metavar="N", help="processes that run agents")
     add("--ray", metavar="ADDRESS", help="run them on a Ray cluster: auto, or the head's HOST:PORT")

@@ -8,6 +8,7 @@ import inspect
 import os
 from collections import deque
 from collections.abc import AsyncIterator, Callable, Iterable, Sequence
+from datetime import timedelta
 from functools import partial
 from types import TracebackType
 from typing import Any, Literal, Self, cast
@@ -18,7 +19,7 @@ from attrs import evolve, frozen
 from quiesce._engine.engine import Engine
 from quiesce._engine.preemption import Notice
 from quiesce._replay.thread_clock import ClockKind
-from quiesce.fsm.ports.config import Duration, EngineConfig
+from quiesce.fsm.ports.config import Duration, EngineConfig, seconds
 from quiesce.fsm.ports.logs import counted, logger
 from quiesce.fsm.ports.outcome import Anchor, Refused, SaveOutcome, SnapshotRejected
 from quiesce.fsm.ports.parsing import check_choice
@@ -126,8 +127,9 @@ class Job:
         data_plane: A TransferQueue to hold the tokens, from `quiesce.transfer_queue.start` or
             `connect`, or the participant that saves it. No other job may use it.
         api_key: The key to send to the model server with calls that have none of their own.
-        timeout_s: The time limit of each rollout. Pauses and waits for a server do not count.
-            A step returns a rollout that exceeds it as failed, whatever `on_error` is.
+        timeout_s: The time limit of each rollout, in seconds or as in "30m". Pauses and waits for a
+            server do not count. A step returns a rollout that exceeds it as failed, whatever
+            `on_error` is.
         clock: With "active", the clocks that the agent reads leave out pauses and downtime. With
             "real", they show the true time, as signatures, leases and shared rate limiters need.
         on_error: With "return", a rollout that fails is returned with its tokens, and without a
@@ -179,7 +181,7 @@ class Job:
         cluster: RayCluster | str | None = None,
         data_plane: DataPlane | DataPlanePart | None = None,
         api_key: str | None = None,
-        timeout_s: float | None = None,
+        timeout_s: Duration | None = None,
         clock: ClockKind = "active",
         on_error: OnError = "retry",
         failed_reward: float = 0.0,
@@ -204,8 +206,7 @@ class Job:
         if finite(to_builtins(failed_reward)) is None:
             raise ValueError(f"failed_reward must be a finite number, not {failed_reward!r:.80}.")
         self._failed_reward = float(failed_reward)
-        if timeout_s is not None and (finite(to_builtins(timeout_s)) or 0) <= 0:
-            raise ValueError(f"timeout_s must be a positive number, not {timeout_s!r:.80}.")
+        timeout_s = None if timeout_s is None else _time_limit_s(timeout_s)
         trained = TrainedModels.of(trained_models)
         parameters = checked_sampling(sampling)
         self._participants = list(participants)
@@ -835,6 +836,14 @@ def _at_least(least: int, name: str, argument: object) -> int:
             f"{name} must be a whole number of at least {least}, not {argument!r:.80}."
         )
     return value
+
+
+def _time_limit_s(argument: Duration) -> float:
+    if isinstance(argument, str | timedelta):
+        return seconds("timeout_s", argument)
+    if (finite(to_builtins(argument)) or 0) <= 0:
+        raise ValueError(f"timeout_s must be a positive number, not {argument!r:.80}.")
+    return argument
 
 
 def _with_default_client(specs: list[ServerSpec], model: str | Sequence[str]) -> list[ServerSpec]:

@@ -160,7 +160,7 @@ async def test_waiting_evaluations_cost_nothing_and_block_no_paused_one(
         assert [it.result for [[it]] in await earlier] == [expected(task, 0) for task in tasks]
 
 
-@pytest.mark.parametrize("wrong", [{"on_error": "skip"}, {"timeout_s": 0}, {"timeout_s": "5s"}])
+@pytest.mark.parametrize("wrong", [{"on_error": "skip"}, {"timeout_s": 0}, {"timeout_s": "soon"}])
 def test_a_wrong_option_is_refused_at_once(tmp_path, wrong):
     with pytest.raises(ValueError, match=next(iter(wrong))):
         Job(tmp_path, **options("http://127.0.0.1:1", **wrong))
