@@ -129,6 +129,21 @@ class ResourceSettings(ServerSettings):
     log: LogSink | None = None
 
 
+def _checked_mode(settings: ResourceSettings) -> Mode:
+    """Return how the sessions are saved. Raises ValueError if the settings do not allow that."""
+    mode = settings.mode or ("restart_only" if settings.codec is None else "export")
+    check_choice("mode", mode, Mode)
+    check_choice("isolation", settings.isolation, wire.Isolation)
+    if (mode == "export") != (settings.codec is not None):
+        raise ValueError(f"{settings.name}: mode 'export' needs a codec, and other modes take none")
+    if (mode, settings.isolation) == ("replay", "shared"):
+        raise ValueError(
+            f"{settings.name}: mode 'replay' rebuilds each session on its own, so it cannot "
+            "save shared state. Use a codec."
+        )
+    return mode
+
+
 class ResourceServerCore(Part[ResourceSession]):
     """Serves a tool and saves its sessions. `ResourceServer` is its public front."""
 
@@ -139,18 +154,7 @@ class ResourceServerCore(Part[ResourceSession]):
     _has_warned_of_effect = False
 
     def __init__(self, settings: ResourceSettings) -> None:
-        self.mode = settings.mode or ("restart_only" if settings.codec is None else "export")
-        check_choice("mode", self.mode, Mode)
-        check_choice("isolation", settings.isolation, wire.Isolation)
-        if (self.mode == "export") != (settings.codec is not None):
-            raise ValueError(
-                f"{settings.name}: mode 'export' needs a codec, and other modes take none"
-            )
-        if (self.mode, settings.isolation) == ("replay", "shared"):
-            raise ValueError(
-                f"{settings.name}: mode 'replay' rebuilds each session on its own, so it cannot "
-                "save shared state. Use a codec."
-            )
+        self.mode = _checked_mode(settings)
         stalls = CodecStalls()
         self._queue = CodecQueue(settings.codec, stalls) if is_async(settings.codec) else None
         if self._queue and settings.isolation == "shared":
