@@ -151,7 +151,8 @@ async def trainer_memory(reference: Shape) -> Figures:
 
 async def idle_save(reference: Shape) -> Figures:
     shape = _with_rollouts(reference, 16, turns=2, observed_tokens=20)
-    async with _job(shape, concurrency=shape.rollouts, workers=2) as (trainer, model, _):
+    options = {"concurrency": shape.rollouts, "workers": 2, "config": {"max_backoff_s": 1}}
+    async with _job(shape, **options) as (trainer, model, _):
         model.hold_from(1)
         await trainer.call("start", shape.tasks())
         await trainer.wait_for(model.until_held(shape.rollouts))

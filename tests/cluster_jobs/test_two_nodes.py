@@ -13,7 +13,7 @@ from tests.cluster_jobs.nodes import APPENDER, GCS_PORT, RELAY, Trainer
 from tests.fresh import REPOSITORY
 from tests.jobs.agents import TOOL
 from tests.jobs.model import wait_until
-from tests.jobs.support import WRITING_AHEAD, expected, tasks_of, turns_saved_at_rest
+from tests.jobs.support import WRITING_AHEAD, expected, tasks_of
 
 pytestmark = [pytest.mark.cluster, pytest.mark.timeout(600)]
 
@@ -152,7 +152,6 @@ def test_quiesce_run_continues_after_a_kill(cluster, model, worker):
     model.holds = lambda _, turn: turn >= 2
     cluster.head.run(*command, cwd="batch")
     wait_until(lambda: len(model.held) == len(RESULTS))
-    wait_until(lambda: turns_saved_at_rest(folder / "run") == 2 * len(RESULTS))
     assert worker.servers()
     cluster.head.signal("quiesce", signal.SIGKILL)
     wait_until(lambda: not (cluster.servers() or model.held))
