@@ -73,15 +73,17 @@ async def test_a_session_catches_up_with_its_logged_journal(model, tmp_path, has
     assert model.repeated == set()
 
 
-def puzzle_options(model, tmp_path, codec):
+def puzzle_options(model, tmp_path, codec, draws=1):
     (tmp_path / "draws").touch()
     tool = quiesce.Tool(agents.puzzle, codec=codec and getattr(agents, codec), reads=["/look"])
-    agent = partial(agents.look_twice, model=f"{model.url}/v1", log=str(tmp_path / "draws"))
+    log = str(tmp_path / "draws")
+    agent = partial(agents.look_twice, model=f"{model.url}/v1", log=log, draws=draws)
     return {"agent": agent, "tools": {agents.TOOL: tool}}
 
 
-async def until_sessions_are_logged(folder):
-    await until(lambda: sum(log.read_bytes().count(b"/session-") for log in logs_of(folder)) >= 4)
+async def until_sessions_are_logged(folder, revision=1):
+    text = b'"lineage":0,"revision":%d,' % revision
+    await until(lambda: sum(log.read_bytes().count(text) for log in logs_of(folder)) >= 4)
 
 
 def logs_of(folder):
@@ -112,6 +114,30 @@ async def test_a_session_comes_back_from_the_log_with_its_hidden_state(
     assert results(groups) == [[{"reward": 1.0}] * 2] * 2
     assert model.repeated == set()
     assert (tmp_path / "draws").read_text().count("drawn") == (4 if codec else 8)
+
+
+@pytest.mark.sampled(2)
+@pytest.mark.parametrize("codec", [None, "puzzle_codec", "async_puzzle_codec"])
+@pytest.mark.parametrize("idle_starts", [0, 1])
+async def test_the_snapshot_of_a_restart_does_not_hide_a_newer_logged_session(
+    model, tmp_path, codec, idle_starts
+):
+    more = puzzle_options(model, tmp_path, codec, draws=2)
+    job = job_in(tmp_path / "run", model, **more)
+    async with job, playing(job, model, holds=lambda *_: True):
+        await until_sessions_are_logged(tmp_path / "run")
+        await job.save()
+        model.holds = lambda _, turn: turn == 2
+        await until(lambda: model.held == IN_LAST_TURN)
+        await until_sessions_are_logged(tmp_path / "run", revision=2)
+        folder = crash(tmp_path / "run")
+    for _ in range(idle_starts):
+        async with job_in(folder, model, **more):
+            pass
+    groups = await continued(folder, model, **more)
+    assert results(groups) == [[{"reward": 1.0}] * 2] * 2
+    assert model.repeated == set()
+    assert (tmp_path / "draws").read_text().count("drawn") == (8 if codec else 16)
 
 
 async def test_a_rebuild_that_changes_what_a_read_has_shown_goes_back_to_it(

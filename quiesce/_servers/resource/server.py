@@ -1077,8 +1077,10 @@ class ResourceServerCore(Part[ResourceSession]):
             for name, session in self._staged.items()
             if name in running or self._states.try_import(name, session.state)
         }
+        # Run numbers decide between a saved and a logged session, so a restore must not raise them.
+        skipped_runs = 1 if self._settings.log is None else 0
         for name, session in restored.items():
-            session.run = wire.RunId(incarnation, session.run.attempt_index + 1)
+            session.run = wire.RunId(incarnation, session.run.attempt_index + skipped_runs)
             self._part.note_import(session, session.state)
             if name in running:
                 self._part.pin_restored(session)
