@@ -56,13 +56,13 @@ async def _look(request):
 puzzle = Starlette(routes=[Route("/draw", _draw, methods=["POST"]), Route("/look", _look)])
 
 
-async def look_twice(task, *, model, log, draws=1):
+async def look_twice(task, *, model, log, draws=1, query=""):
     """Draw puzzles that only a read shows. The reward says whether the last has stayed the same."""
     messages = [{"role": "user", "content": prompt_of(task)}]
     for turn in range(3):
         if turn < draws:
             await client.post(f"{TOOL}/draw", params={"log": log})
-            seen = (await client.get(f"{TOOL}/look")).json()
+            seen = (await client.get(f"{TOOL}/look{query}")).json()
         body = {"model": "m", "messages": messages}
         reply = (await client.post(f"{model}/chat/completions", json=body)).json()
         messages += [reply["choices"][0]["message"], {"role": "user", "content": "Go on."}]

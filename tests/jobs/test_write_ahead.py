@@ -140,6 +140,20 @@ async def test_the_snapshot_of_a_restart_does_not_hide_a_newer_logged_session(
     assert (tmp_path / "draws").read_text().count("drawn") == (8 if codec else 16)
 
 
+async def test_a_saved_session_of_an_abandoned_history_gives_way_to_the_logged_one(model, tmp_path):
+    more = puzzle_options(model, tmp_path, "puzzle_codec", draws=2)
+    async with job_in(tmp_path / "run", model, **more) as job, playing(job, model):
+        pass
+    await until(lambda: not model.held)
+    # The rollouts go back, and draw other puzzles by calls that are equal to the saved ones.
+    more["agent"] = partial(more["agent"], query="?format=long")
+    async with job_in(tmp_path / "run", model, **more) as job, playing(job, model):
+        assert (tmp_path / "draws").read_text().count("drawn") > 8
+        await until_sessions_are_logged(tmp_path / "run", revision=2)
+        folder = crash(tmp_path / "run")
+    assert results(await continued(folder, model, **more)) == [[{"reward": 1.0}] * 2] * 2
+
+
 async def test_a_rebuild_that_changes_what_a_read_has_shown_goes_back_to_it(
     model, tmp_path, monkeypatch
 ):

@@ -524,6 +524,11 @@ class ResourceServerCore(Part[ResourceSession]):
             self._states.drop(rollout_id)
             self._reply_cache.drop(rollout_id)
             session.reset(caller.run, caller.lineage)
+        elif caller.recovering and self._is_outdated(rollout_id, session):
+            self._states.drop(rollout_id)
+            self._reply_cache.drop(rollout_id)
+            session.reset(caller.run, caller.lineage)
+            session.note_rewind()
         session.run = caller.run
         await self._wait_for_codec(rollout_id, session, request)
         group = session.group if _joins(session, caller, request) else None
@@ -666,6 +671,18 @@ class ResourceServerCore(Part[ResourceSession]):
             return session
         is_newer = cached.lineage == session.lineage and cached.revision > session.revision
         return cached if is_newer else session
+
+    def _is_outdated(self, rollout_id: str, session: ResourceSession) -> bool:
+        """Return whether a later run has logged a codec's session that has no more calls (F14.7).
+
+        That run may have gone back, and reached another state by equal calls and responses.
+        """
+        cached = self._recovery_cache.by_rollout.get(rollout_id)
+        if cached is None or self._settings.log is None or self.mode != "export":
+            return False
+        is_later = cached.run.attempt_index > session.run.attempt_index
+        is_same_history = cached.lineage == session.lineage
+        return is_later and is_same_history and cached.revision <= session.revision
 
     def _rewind(
         self, rollout_id: str, session: ResourceSession, limit: int, *, branch: bool
