@@ -18,6 +18,7 @@ from starlette.routing import Route
 
 import quiesce
 from quiesce.gym import step
+from quiesce.jobs import job as job_module
 
 TURNS = 4
 sessions = defaultdict(dict)
@@ -111,5 +112,7 @@ async def train(kind, model, server):
         print(json.dumps([rollout.result, rollout.ran_again, rollout.attempts]))
 
 
-def main():
+def main(*, has_log):
+    if not has_log:
+        job_module.can_hold_log = lambda _: False
     asyncio.run(train(*sys.argv[1:]))

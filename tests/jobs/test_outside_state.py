@@ -19,8 +19,9 @@ async def crash(model, tmp_path):
         model.holds = lambda prompt, now: now == turn
         wait_until(lambda: ("go", turn) in model.held)
 
-    def play(kind, *, saved, killed, expires=False):
-        line = "-c", f"import {outside.__name__} as it; it.main()", kind, model.url, server
+    def play(kind, *, saved, killed, expires=False, has_log=True):
+        script = f"import {outside.__name__} as it; it.main(has_log={has_log})"
+        line = "-c", script, kind, model.url, server
         model.holds = lambda prompt, turn: True
         with python(*line, cwd=tmp_path) as process:
             stop_at(saved)
@@ -55,11 +56,15 @@ async def test_a_stop_keeps_the_session_and_its_steps_continue(crash, tmp_path):
 
 @pytest.mark.parametrize(("kind", "saved"), [("step", 2), ("process", 2), ("step", 0)])
 async def test_a_step_after_the_last_save_is_not_applied_twice(crash, kind, saved):
-    assert await crash(kind, saved=saved, killed=3)
+    assert await crash(kind, saved=saved, killed=3, has_log=False)
+
+
+async def test_a_logged_step_is_not_executed_again(crash):
+    assert not await crash("step", saved=0, killed=3)
 
 
 async def test_a_repeatable_step_is_repeated_alone(crash):
-    assert not await crash("repeatable", saved=2, killed=3)
+    assert not await crash("repeatable", saved=2, killed=3, has_log=False)
 
 
 async def test_a_session_that_expired_is_not_scored(crash):
@@ -67,7 +72,7 @@ async def test_a_session_that_expired_is_not_scored(crash):
 
 
 async def test_a_first_connection_after_the_last_save_gets_new_ids(crash):
-    assert await crash("own", saved=0, killed=2)
+    assert await crash("own", saved=0, killed=2, has_log=False)
 
 
 @pytest.mark.parametrize(("kind", "saved"), [("disk", 2), ("url", 2), ("url", 0)])

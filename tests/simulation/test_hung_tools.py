@@ -25,6 +25,7 @@ def hang_one_command(isolation):
         return made
 
     JobSetup.task = task
+    JobSetup.writes_ahead = isolation != "shared"
     quiesce.Tool = partial(quiesce.Tool, isolation=isolation)
     shared_calls.MIN_LIMIT_S = 1.0
 

@@ -56,17 +56,4 @@ KNOWN_FAULTS = [
         ["slow job"],
         _case(has_slow_tools=True, habits=("parallel_tools",)),
     ),
-    KnownFault(
-        "a rollout starts over a turn late if its worker dies just after its first unsaved call",
-        ["kill_server", "tool=server"],
-        ["repeated work: model"],
-        _case(
-            Event(at_s=1.989, kind="kill_server", for_s=5, pick=2),
-            entry="run",
-            tool="server",
-            habits=("catches",),
-            flaw="tool_timeout",
-            seed=508587958,
-        ),
-    ),
 ]
