@@ -107,6 +107,7 @@ nav:
       - Agents and tools:
           - reference/replay.md
           - reference/check-loop.md
+          - reference/drill.md
           - reference/environments.md
           - reference/openenv.md
           - reference/verifiers.md

@@ -12,6 +12,7 @@ The suites:
 
 The checks, which also need the extra `server`:
 
+- `check_job` tests whether a crash changes a job's results (docs/reference/drill.md).
 - `check_loop` tests an agent loop (docs/reference/check-loop.md).
 - `check_local_loop` tests a local rollout (docs/reference/local-rollouts.md).
 - `check_program` tests an agent that is a program (docs/reference/programs.md).
@@ -39,6 +40,7 @@ except ModuleNotFoundError as error:
     raise missing_extra("the conformance suite", "testing", error) from error
 
 if TYPE_CHECKING:
+    from quiesce._testing.drill.check import check_job
     from quiesce._testing.local_check import check_local_loop
     from quiesce._testing.loop_check import LoopReport, ToolCall
     from quiesce._testing.loop_check.check import check_loop
@@ -60,6 +62,7 @@ __all__ = [
     "ServerConformance",
     "ToolCall",
     "Verdict",
+    "check_job",
     "check_local_loop",
     "check_loop",
     "check_program",
@@ -71,6 +74,7 @@ _LAZY_NAMES = {
     "ProgramReport": "_testing.program_check",
     "ToolCall": "_testing.loop_check",
     "Verdict": "_testing.replay_check.verdict",
+    "check_job": "_testing.drill.check",
     "check_local_loop": "_testing.local_check",
     "check_loop": "_testing.loop_check.check",
     "check_program": "_testing.program_check",

@@ -73,7 +73,7 @@ class Forecast:
         totals = self.totals()
         go_back = f"{totals[GO_BACK]} go back, " if totals[GO_BACK] else ""
         yield (
-            f"{heading}: {self.exact} continue exactly, {totals[RUN_AGAIN]} run again, {go_back}"
+            f"{heading}: {self.exact} continue, {totals[RUN_AGAIN]} run again, {go_back}"
             f"{totals[START_OVER]} start over; {totals[REPEAT_EFFECTS]} repeat an effect"
         )
         for outcome, words in _WORDS.items():

@@ -85,8 +85,8 @@ def kept_turns(saved: Record, finished: Record) -> int:
     return sum((entry.call, entry.attempt_index) in turns for entry in turns_of(saved))
 
 
-def why_run_again(saved: Record) -> str:
-    reason = possible_rerun_reason(saved.unrecorded)
+def why_run_again(*journals: Record) -> str:
+    reason = possible_rerun_reason([action for each in journals for action in each.unrecorded])
     return f"an agent loop {reason or 'differed when it was replayed'}"
 
 
@@ -101,7 +101,7 @@ def describe_loss(saved: Record, finished: Record) -> str:
 
 
 def result_difference(reply: RunReply, results: Sequence[Any]) -> str:
-    """Describe how a restored run's end differs from the `results` of uninterrupted runs, if so.
+    """Describe how a restored run's end differs from the last of the uninterrupted runs' `results`.
 
     Fields that vary among those, such as a duration, are not compared, except for the reward.
     """
@@ -111,7 +111,8 @@ def result_difference(reply: RunReply, results: Sequence[Any]) -> str:
         return ""
     compared = [reply.result, results[-1]]
     if all(isinstance(result, Mapping) for result in (reply.result, *results)):
-        varying = {key for key, value in results[-1].items() if results[0].get(key) != value}
+        pairs = (pair for result in results for pair in result.items())
+        varying = {key for key, value in pairs if results[-1].get(key) != value}
         ignored = (varying - {"reward"}) | {"sandbox_restores"}
         compared = [{key: each[key] for key in each if key not in ignored} for each in compared]
     return difference(compared[0], compared[1], "result")

@@ -38,7 +38,6 @@ if TYPE_CHECKING:
 SOME_FAILED = 3  # exit status
 REPEATS_EFFECTS = 4  # exit status of a drill
 DRILL_TASKS = 4
-DRILL_CALL = 4  # the model call at which a drill kills a rollout
 # A URL, even a mistyped one. Names such as `gpt-4.1`, `llama3:8b` and `openai/gpt-4o` do not match.
 _ADDRESS = re.compile(
     r"(?i).*(:/|//|@.*:|:[0-9]{2,5}(/|$)|/v[0-9]+/?$)|localhost|[0-9.]{7}|([\w-]+\.)+[a-z]{2,}(/|$)"
@@ -149,35 +148,29 @@ def _drill(
     args: argparse.Namespace, tasks: TaskFile, selection: TaskSelection, settings: BatchSettings
 ) -> int:
     """Run `quiesce run --drill`, and return its exit code."""
-    from quiesce._testing.drill.playing import drilling
-    from quiesce._testing.drill.report import Crash, report_lines
-    from quiesce.jobs.checks.model_check import describe_mismatch
-    from quiesce.participants.gym.protocol.wire import REPEATED_EFFECTS
+    from quiesce._testing.drill.check import run_drill
+    from quiesce._testing.drill.report import DrillReport
 
     if args.ray:
         raise Failed("A drill runs on this machine. Leave out --ray.", USAGE)
     count = min(DRILL_TASKS, args.concurrency or DRILL_TASKS)
-    chosen = list(selection.first(count).read(tasks).values())
+    chosen = selection.first(count).read(tasks)
+    specs = settings.specs(args.workers, may_use_log=True)
 
-    async def play() -> list[Crash]:
+    async def play() -> DrillReport:
         main = asyncio.current_task()
         assert main is not None
         asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, main.cancel)
-        async with drilling(settings.specs(args.workers), chosen) as drill:
-            return await drill.crash_at(DRILL_CALL)
+        return await run_drill(specs, chosen, settings.trained_models)
 
     try:
-        crashes = asyncio.run(play())
+        report = asyncio.run(play())
     except asyncio.CancelledError:
         return 128 + signal.SIGTERM
-    others = {model for crash in crashes for model in crash.reply.other_models}
-    if others and not any(crash.reply.turns for crash in crashes):
-        raise Failed(describe_mismatch(settings.trained_models, others))
-    print_lines(report_lines(crashes))
-    if any(crash.loses_work or crash.reply.error is not None for crash in crashes):
+    print_lines(report.lines())
+    if report.has_failed:
         return SOME_FAILED
-    repeats = any(REPEATED_EFFECTS in crash.reply.resumptions for crash in crashes)
-    return REPEATS_EFFECTS if repeats else OK
+    return REPEATS_EFFECTS if report.repeats_effects else OK
 
 
 def _rescore(args: argparse.Namespace, tasks: TaskFile, settings: BatchSettings) -> int:

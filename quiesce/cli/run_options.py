@@ -121,7 +121,7 @@ def _add_trials(parser: argparse.ArgumentParser) -> None:
     add(
         "--drill",
         action="store_true",
-        help="only kill and restore a few tasks, and report what a crash does to them",
+        help="only kill and restore a few tasks, and report whether a crash changes their results",
     )
 
 

@@ -4,9 +4,10 @@ from functools import partial
 
 import pytest
 
-from quiesce import CommandAgent, TerminalAgent, Tool
-from quiesce.testing import check_loop
-from tests.jobs import agents, terminal_agents
+from quiesce import CommandAgent, Job, TerminalAgent, Tool
+from quiesce.testing import check_job, check_loop
+from tests.jobs import agents, stateful_agents, terminal_agents
+from tests.jobs.model import served
 from tests.jobs.run_folder import PROGRAM, SHELL, Folder
 from tests.jobs.support import tasks_of
 from tests.sandboxes import needs_bubblewrap
@@ -30,16 +31,17 @@ def test_long_short_and_one_turn_rollouts_are_all_interrupted(drill, model):
     tasks = [{"name": f"t{turns}", "turns": turns} for turns in (5, 3, 2, 1, 9)]
     code, out, err = drill(tasks)
     assert (code, err) == (0, "")
-    assert "4 continue exactly, 0 run again, 0 start over; 0 repeat" in out
-    assert "replies kept: 6 of 6" in out
+    assert out.count("4 continue, 0 run again, 0 start over; 0 repeat") == 4
+    assert "replies kept: 30 of 30" in out
+    assert "4 exactly the same, 0 changed, 0 unknown" in out
     assert [count for (name, _), count in model.calls.items() if name == "t5/0"] == [1] * 5
 
 
 def test_the_first_difference_is_shown(drill):
     code, out, _ = drill([{"commands": "echo 1, echo $$, echo 3, echo 4"}], agent=SHELL)
     assert code == 3
-    assert "0 continue exactly, 1 run again" in out
-    assert "replies kept: 1 of 3" in out
+    assert "0 continue, 1 run again" in out
+    assert "replies kept: 3 of 10" in out
     assert "first difference: task 0, call 2" in out
     assert out.count("It printed") == 2
 
@@ -48,7 +50,7 @@ def test_a_repeated_effect_is_no_success(drill):
     code, out, _ = drill([{"commands": "echo 1, echo 2"}], agent=SHELL)
     assert code == 4
     assert "1 run again, 0 start over; 1 repeat" in out
-    assert "replies kept: 1 of 1" in out
+    assert "replies kept: 4 of 4" in out
 
 
 def test_an_agent_that_fails_by_itself_is_an_error(drill):
@@ -61,6 +63,39 @@ def test_a_mistyped_trained_model_is_an_error(drill):
     code, out, err = drill([{"commands": "echo 1"}], agent=(*SHELL, "--trained-model", "polcy"))
     assert (code, out) == (1, "")
     assert "polcy" in err
+
+
+@pytest.fixture
+def check_styles(tmp_path, model):
+    def check(*styles):
+        agent = partial(stateful_agents.play, model=model.url, server=server)
+        tools = {agents.TOOL: stateful_agents.dice}
+        job = Job(tmp_path / "job", agent=agent, model=model.url, tools=tools)
+        return check_job(job, [{"style": style} for style in styles])
+
+    with served(stateful_agents.session_server()) as server:
+        yield check
+    assert not (tmp_path / "job").exists()
+
+
+def test_no_safe_agent_is_accused(check_styles, model):
+    styles = ["random", "random tool", "time in prompt", "session", "clock", "uuid", "noisy server"]
+    report = check_styles(*styles)
+    assert [styles[index] for index in report.not_compared] == ["clock", "uuid", "noisy server"]
+    assert model.calls.total() == 2 * len(styles)
+
+
+def test_each_unsafe_agent_is_caught(check_styles):
+    styles = {
+        "step with state": "in a replay",
+        "own generator": "in a replay",
+        "session named by random": "after SIGKILL",
+        "step applied twice": "after SIGKILL inside a tool call or step",
+    }
+    with pytest.raises(AssertionError) as failure:
+        check_styles(*styles)
+    for index, when in enumerate(styles.values()):
+        assert f"task {index} has another result {when}" in str(failure.value)
 
 
 def test_check_loop_takes_the_tools_of_a_job():

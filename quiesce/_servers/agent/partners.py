@@ -87,8 +87,7 @@ class PartnerTransport(JournalTransport):
     """Answers calls and steps only from journals."""
 
     def __init__(self, run: PartnerRun, gate: GateView, router: ServiceRouter) -> None:
-        super().__init__(run, gate, router)
-        self.calls = _SavedOutcomes(run, gate, router)
+        super().__init__(run, gate, router, _SavedOutcomes)
 
     def repeat_shared_calls(self) -> None:
         """Do nothing, because this replay sends nothing."""

@@ -182,7 +182,13 @@ class JournalTransport(httpx.AsyncBaseTransport):
     holds_images = False  # whether rows may leave their images to the journal
     _shared_calls: tuple[int, ...] = ()  # those that other runs needed when the agent returned
 
-    def __init__(self, run: LoopRun, gate: GateView, router: ServiceRouter) -> None:
+    def __init__(
+        self,
+        run: LoopRun,
+        gate: GateView,
+        router: ServiceRouter,
+        new_calls: Callable[[LoopRun, GateView, ServiceRouter], OutgoingCalls] = OutgoingCalls,
+    ) -> None:
         self._run = run
         self._gate = gate
         self._router = router
@@ -191,7 +197,7 @@ class JournalTransport(httpx.AsyncBaseTransport):
         self._digests = BodyDigests(run.journal.beginning.seed)
         self._known_bodies = 0  # `_bodies` has seen the requests up to this call
         self._calls_of_tasks: dict[int, Subtask] = {}  # those in flight that are safe to repeat
-        self.calls = OutgoingCalls(run, gate, router)
+        self.calls = new_calls(run, gate, router)
 
     def end_calls(self) -> None:
         """Cancel the calls in flight as the agent returns, and note which of them others need."""

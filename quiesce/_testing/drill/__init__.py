@@ -1,1 +1,1 @@
-"""Kills and restores a few rollouts on real servers, to show what a crash does to an agent."""
+"""Interrupts a few rollouts on real servers, to show whether a crash changes their results."""

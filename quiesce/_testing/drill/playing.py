@@ -1,19 +1,20 @@
-"""Plays the rollouts of a drill in a scratch folder, kills their servers, and restores them."""
+"""Plays the rollouts of a drill in a scratch folder, interrupts them, and restores them."""
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
+import math
 import signal
 import tempfile
 from collections import Counter
-from collections.abc import AsyncIterator, Coroutine, Iterable, Sequence
+from collections.abc import AsyncIterator, Callable, Coroutine, Iterable, Mapping, Sequence
 from pathlib import Path
 from typing import Any, TypeVar
 
 from quiesce._query.search import read
-from quiesce._testing.drill.report import Crash
-from quiesce._testing.drill.servers import POLL_S, DrillServers
+from quiesce._testing.drill.report import Crash, Interruption
+from quiesce._testing.drill.servers import POLL_S, DrillServers, Play
 from quiesce.fsm.ports.daemons import to_daemon
 from quiesce.fsm.ports.outcome import Saved
 from quiesce.fsm.tables.rollout import OWN_FAILURES, ErrorPolicy
@@ -43,6 +44,8 @@ SAVE_S = 120.0
 MAX_OUTAGES = 2  # of one rollout
 # How long a stopped rollout waits for the others, which may be waiting for a lock that it holds.
 PATIENCE_S = 10.0
+# Inside a tool call its time limits run, and a blocking step keeps the others from arriving.
+TOOL_PATIENCE_S = 2.0
 
 
 class _DrillRollouts(ResultSink):
@@ -56,14 +59,16 @@ class _DrillRollouts(ResultSink):
         source = TaskSource(ListLoader(tasks))
         settings = ControllerSettings(max_start_overs=2, policy=ErrorPolicy(OWN_FAILURES))
         self.rl = JobController(*parts, source=source, sink=self, settings=settings)
-        self._replies: dict[str, RunReply] = {}
-        self.captured: dict[str, dict[str, Row]] = {}
+        self.replies: dict[str, RunReply] = {}
+        self.captured: dict[str, Sequence[Row]] = {}
         self._outages = Counter[str]()
+        self._drawing = asyncio.Lock()
 
     async def add(self, index: int) -> str:
         """Add a rollout of the task at this index, and return its id."""
-        self.rl.loader.put_back(index)
-        group = await self.rl.draw()
+        async with self._drawing:
+            self.rl.loader.put_back(index)
+            group = await self.rl.draw()
         assert group is not None
         return self.rl.ledger.group(group)[0].rollout_id
 
@@ -74,9 +79,9 @@ class _DrillRollouts(ResultSink):
             await pump.run([rollout_id.partition("_")[0]])
         except ExceptionGroup as group:
             raise group.exceptions[0] from None
-        if rollout_id not in self._replies:
+        if rollout_id not in self.replies:
             raise JobError(pump.last_refusal or f"{rollout_id} kept starting over. See the log.")
-        return self._replies[rollout_id]
+        return self.replies[rollout_id]
 
     def after_archive(self, reply: RunReply) -> None:
         """Raise JobError in an outage, which a job would wait out."""
@@ -85,24 +90,27 @@ class _DrillRollouts(ResultSink):
             raise JobError(f"The drill cannot play a rollout, because {reply.error}")
 
     def _keep_reply(self, calls: Sequence[Row], reply: RunReply) -> dict[str, Any]:
-        self._replies[reply.rollout_id] = reply
-        self.captured[reply.rollout_id] = dict(zip(reply.rows, calls, strict=True))
+        self.replies[reply.rollout_id] = reply
+        self.captured[reply.rollout_id] = calls
         return {}
 
 
 class Drill:
     """The running servers of a drill. Get one from `drilling`."""
 
-    def __init__(self, specs: Sequence[ServerSpec], tasks: Sequence[Task], folder: Path) -> None:
+    def __init__(
+        self, specs: Sequence[ServerSpec], tasks: Mapping[int, Task], folder: Path
+    ) -> None:
         self._specs = specs
-        self._tasks = tasks
+        self._tasks = list(tasks.values())
+        self._positions = {index: position for position, index in enumerate(tasks)}
         self._folder = folder
         self._root = folder / "job"
         self._stack = contextlib.AsyncExitStack()
 
     async def start(self) -> None:
         """Start the servers and a new controller, which know only what the snapshot has."""
-        self._servers = DrillServers(Path(tempfile.mkdtemp(dir=self._folder)))
+        self._servers = DrillServers(self._folder, Path(tempfile.mkdtemp(dir=self._folder)))
         specs = list(map(self._servers.wrap, self._specs))
         runtime = Runtime(FolderStore(self._root), specs, config_of(None))
         await self._stack.enter_async_context(runtime)
@@ -112,67 +120,83 @@ class Drill:
         self._rl = self._rollouts.rl
         self._engine = await runtime.open(self._rl)
         await runtime.launcher.start()
-        await self._engine.restore(if_none="start")
+        await runtime.restore(self._engine, if_none="start")
+        await self._stack.enter_async_context(runtime.writing_ahead(self._engine, self._rl.log))
 
     async def stop(self) -> None:
         await self._stack.aclose()
 
-    async def play(self, index: int) -> History:
-        """Play the task at this index without a crash."""
-        reply = await self._rollouts.play(await self._rollouts.add(index))
-        return History.of_reply(reply, rows=self._rollouts.captured[reply.rollout_id])
+    async def play(self, play: Play) -> RunReply:
+        """Play a rollout without a crash."""
+        return await self._rollouts.play(await self._add(play))
 
-    async def crash_at(self, call: int) -> list[Crash]:
-        """Play each task up to this model call, kill the servers, restore, and play to the end.
+    def captured(self, rollout_id: str) -> Sequence[Row]:
+        """Return the token rows of a rollout that has finished since the last start."""
+        return self._rollouts.captured[rollout_id]
 
-        A task whose rollout ends sooner is played again, up to its last model call.
+    async def crash(
+        self, interruption: Interruption, plays: Sequence[Play], downtime_s: float = 0.0
+    ) -> tuple[list[Crash], dict[int, RunReply]]:
+        """Interrupt these rollouts, restore them in new processes, and play them to their end.
+
+        Returns:
+            The crashes, and by task each result that an agent returned before them.
 
         Raises:
-            JobError: No rollout calls the model, or the servers cannot play or save them.
+            JobError: The servers cannot play or save them.
         """
-        live = await self._play_and_kill(call)
+        names = {await self._add(play): play for play in plays}
+        await self._play_and_save(interruption, list(names))
+        entries = filter(None, map(self._rl.ledger.get, names))
+        live = {entry.rollout_id: entry.lineage for entry in entries if entry.state == "dispatched"}
+        undisturbed = {
+            play.task: reply
+            for name, play in names.items()
+            if (reply := self._servers.reply_of(name) or self._rollouts.replies.get(name))
+        }
+        if interruption is not Interruption.SIGTERM:
+            await self._kill()
         keys = keys_by_rollout(await self._rl.plane.keys(CAPTURE), live)
         await self.stop()
         histories = await to_daemon(lambda: list(read(self._root)))
         saved = {history.rollout_id: history for history in histories}
+        await asyncio.sleep(downtime_s)
         await self.start()
-        async with _running(map(self._rollouts.play, live)) as playing:
-            replies = await asyncio.gather(*playing)
         crashes = []
-        for reply in replies:
+        for reply in await all_of(map(self._rollouts.play, live)):
             name = reply.rollout_id
             entry = self._rl.ledger.get(name)
             assert entry is not None
             reason = entry.reason if entry.lineage > live[name] else ""
             before = saved.get(name, History(rollout_id=name))
             turns = len(keys[name]) if reason else before.turns
-            crashes.append(Crash(entry.prompt, before, turns, reply, reason))
-        return crashes
+            task = names[name].task
+            lost_reply = undisturbed.get(task)
+            crashes.append(Crash(interruption, task, before, turns, reply, reason, lost_reply))
+        return crashes, undisturbed
 
-    async def _play_and_kill(self, call: int) -> dict[str, int]:
-        """Return the lineage of each rollout that was in flight when the servers were killed."""
-        clock = asyncio.get_running_loop().time
-        ledger = self._rl.ledger
-        drawing = asyncio.Lock()
-        tasks = range(len(self._tasks))
-        async with _running(self._approach(index, call, drawing) for index in tasks) as playing:
-            deadline_s = clock() + PATIENCE_S
-            while clock() < deadline_s:
-                await asyncio.sleep(POLL_S)
-                ended = [task.result() for task in playing if task.done()]
-                if len(ended) == len(playing):
-                    raise JobError(f"No rollout could be interrupted, because {ended[0]}")
-                stopped = sum(map(self._servers.has_stopped, ledger.sent()))
-                if stopped + len(ended) == len(playing):
-                    break
-                if not stopped:
-                    deadline_s = clock() + PATIENCE_S
-            outcome = await self._engine.save_before(SAVE_S, then="stay_paused")
+    async def _add(self, play: Play) -> str:
+        name = await self._rollouts.add(self._positions[play.task])
+        self._servers.add(name, play)
+        return name
+
+    async def _play_and_save(self, interruption: Interruption, names: Sequence[str]) -> None:
+        """Bring rollouts to the point of their interruption, with a snapshot at or before it."""
+        servers = self._servers
+        servers.stop(names, at_end=interruption is Interruption.END)
+        async with _running(map(self._rollouts.play, names)) as tasks:
+            playing = dict(zip(names, tasks, strict=True))
+            patience_s = math.inf if interruption is Interruption.END else PATIENCE_S
+            await _until_stopped(playing, servers.has_stopped, patience_s)
+            is_last = interruption is not Interruption.TOOL_CALL
+            outcome = await self._engine.save_before(
+                SAVE_S, then="stay_paused" if is_last else "resume"
+            )
             if not isinstance(outcome, Saved):
                 raise JobError(f"The drill could not save its rollouts: {outcome}")
-        await self._kill()
-        sent = (entry for entry in ledger.entries() if entry.state == "dispatched")
-        return {entry.rollout_id: entry.lineage for entry in sent}
+            if not is_last:
+                servers.continue_into_tools()
+                await _until_stopped(playing, servers.is_in_tool, TOOL_PATIENCE_S)
 
     async def _kill(self) -> None:
         """Kill the servers, and wait until their supervisor has ended what they had started."""
@@ -186,25 +210,35 @@ class Drill:
             self._servers.send_signal(signal.SIGKILL)
             await stopping
 
-    async def _approach(self, index: int, call: int, drawing: asyncio.Lock) -> str:
-        """Play a task until it waits at a model call forever, or else return why it never does."""
-        while True:
-            async with drawing:
-                name = await self._rollouts.add(index)
-            self._servers.stop_at(name, call)
-            history = History.of_reply(await self._rollouts.play(name))
-            if history.error is not None and not self._servers.has_stopped(name):
-                raise JobError(f"Task {index} fails even without a crash: {history.error}")
-            if not (made := model_calls(history)):
-                return "the agent made no call to the model's URL."
-            if not (call := min(made, call - 1)):
-                return "the agent did not wait for the model's reply."
+
+async def _until_stopped(
+    playing: Mapping[str, asyncio.Task[RunReply]],
+    has_stopped: Callable[[str], bool],
+    patience_s: float,
+) -> None:
+    """Wait until all rollouts have stopped or ended, or the first has waited for long enough."""
+    clock = asyncio.get_running_loop().time
+    deadline_s = math.inf
+    while clock() < deadline_s:
+        await asyncio.sleep(POLL_S)
+        ended = {task.result().rollout_id for task in playing.values() if task.done()}
+        stopped = set(filter(has_stopped, playing))
+        if stopped | ended == playing.keys():
+            return
+        if stopped:
+            deadline_s = min(deadline_s, clock() + patience_s)
 
 
-def model_calls(history: History) -> int:
+def model_calls(reply: RunReply) -> int:
     """Return the number of the last call that a rollout made to the model."""
-    calls = (entry.call for entry in history.journal.entries if entry.call)
+    calls = (entry.call for entry in History.of_reply(reply).journal.entries if entry.call)
     return max(map(call_number, calls), default=0)
+
+
+async def all_of(work: Iterable[Coroutine[Any, Any, T]]) -> list[T]:
+    """Run coroutines at once and return their results. The first error cancels the others."""
+    async with _running(work) as tasks:
+        return await asyncio.gather(*tasks)
 
 
 @contextlib.asynccontextmanager
@@ -220,7 +254,7 @@ async def _running(work: Iterable[Coroutine[Any, Any, T]]) -> AsyncIterator[list
 
 
 @contextlib.asynccontextmanager
-async def drilling(specs: Sequence[ServerSpec], tasks: Sequence[Task]) -> AsyncIterator[Drill]:
+async def drilling(specs: Sequence[ServerSpec], tasks: Mapping[int, Task]) -> AsyncIterator[Drill]:
     """Start these servers in a scratch folder. Neither is left when the block ends."""
     with tempfile.TemporaryDirectory(prefix="quiesce-drill-") as folder:
         drill = Drill(specs, tasks, Path(folder))

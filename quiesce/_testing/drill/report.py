@@ -1,20 +1,23 @@
-"""What the crash of a drill did to its rollouts."""
+"""What the crashes of a drill did to its rollouts and their results."""
 
 from __future__ import annotations
 
+import enum
 from collections import Counter
 from collections.abc import Iterator, Sequence
 from functools import cached_property
 
-from attrs import frozen
+from attrs import define, field, frozen
 
 from quiesce._monitoring.forecast import START_OVER, Forecast, ForecastReason
 from quiesce._testing.reruns import (
     RerunDifference,
     first_rerun_difference,
     kept_turns,
+    result_difference,
     why_run_again,
 )
+from quiesce.fsm.ports.logs import plain
 from quiesce.participants.gym.protocol import wire
 from quiesce.participants.gym.protocol.forecast import REPEAT_EFFECTS, RUN_AGAIN
 from quiesce.participants.histories.history import History
@@ -25,6 +28,24 @@ EFFECTS_REMEDY = (
     "A repeated effect can change a reward, so such results are marked in repeated_effects. It is "
     "harmless if each run works in a new temporary folder. A sandbox (--image) restores files."
 )
+REPLAY_REMEDY = (
+    "The result depends on state that a replay does not rebuild, such as a change that a step "
+    "makes, a global variable or generator, or a file. Return changes from steps, and create "
+    "generators inside the agent."
+)
+CRASH_REMEDY = (
+    "Look for state that the killed run leaves behind or that expires, and for a call that is "
+    "applied twice. Name sessions with uuid4(), because `random` repeats after a crash."
+)
+
+
+class Interruption(enum.Enum):
+    """How and where a drill interrupts rollouts, in the order in which it does."""
+
+    END = "SIGKILL as the agent returns"
+    MODEL_CALL = "SIGKILL at a model call"
+    TOOL_CALL = "SIGKILL inside a tool call or step"
+    SIGTERM = "SIGTERM"
 
 
 @frozen
@@ -37,13 +58,16 @@ class Crash:
         turns: How many replies it had when it was killed.
         reply: How it ended after the restore.
         start_over_reason: The code for why it started over, or "".
+        lost_reply: The result that the killed run was about to return, if it had one.
     """
 
+    interruption: Interruption
     task: int
     saved: History
     turns: int
     reply: wire.RunReply
     start_over_reason: str
+    lost_reply: wire.RunReply | None
 
     @cached_property
     def journal(self) -> Record:
@@ -66,14 +90,19 @@ class Crash:
         """Whether it lost a reply, or would have lost one had it been killed a turn later."""
         return bool(self.start_over_reason or self.kept_turns < self.turns or self.difference)
 
+    @property
+    def is_complete_replay(self) -> bool:
+        """Whether its journal had all that the lost result may depend on, even times and ids."""
+        return self.lost_reply is not None and self.outcomes().keys() <= {REPEAT_EFFECTS}
+
     def outcomes(self) -> dict[str, str]:
-        """Return each way in which it did not continue exactly, with the reason."""
+        """Return each way in which it did more than continue, with the reason."""
         resumptions = self.reply.resumptions
         found = {}
         if self.start_over_reason:
             found[START_OVER] = wire.describe_reason(self.start_over_reason)
         elif wire.RAN_AGAIN in resumptions:
-            found[RUN_AGAIN] = why_run_again(self.saved.journal)
+            found[RUN_AGAIN] = why_run_again(self.saved.journal, self.journal)
         elif "handed_off" in resumptions:
             found[RUN_AGAIN] = "its program was not replayed, so a new one got its conversation"
         elif self.kept_turns < self.turns:
@@ -83,23 +112,131 @@ class Crash:
         return found
 
 
-def report_lines(crashes: Sequence[Crash]) -> Iterator[str]:
-    """Yield the counts of `quiesce status` as they were observed, and what to do about them."""
-    outcomes = [crash.outcomes() for crash in crashes]
-    counts = Counter(pair for found in outcomes for pair in found.items())
-    reasons = (ForecastReason(outcome, why, count, why) for (outcome, why), count in counts.items())
-    exact = sum(found.keys() <= {REPEAT_EFFECTS} for found in outcomes)
-    yield from Forecast(exact, tuple(reasons)).lines("rollouts after SIGKILL")
-    kept = sum(crash.kept_turns for crash in crashes)
-    yield f"replies kept: {kept} of {sum(crash.turns for crash in crashes)}"
-    for crash in crashes:
-        if crash.reply.error is not None:
-            yield f"task {crash.task} failed after the restore: {crash.reply.error:.300}"
-    for crash in crashes:
-        if difference := crash.difference:
-            head, *rest = difference.lines()
-            yield f"first difference: task {crash.task}, {head}"
-            yield from rest
-            break
-    if any(REPEAT_EFFECTS in found for found in outcomes):
-        yield EFFECTS_REMEDY
+@define
+class DrilledTask:
+    """The results of one task, with and without crashes.
+
+    Attributes:
+        seed: What its rollouts draw their random numbers from, or "" if each has its own.
+        undisturbed: The results without a crash. The first one got its replies from the model.
+        confirmed: A crash whose result differed when it was repeated too.
+    """
+
+    index: int
+    seed: str
+    undisturbed: list[wire.RunReply]
+    crashes: list[Crash] = field(factory=list)
+    confirmed: Crash | None = None
+
+    def difference(self, reply: wire.RunReply, expected: wire.RunReply | None = None) -> str:
+        """Describe how a result differs from `expected`, which is the first one by default."""
+        replies = [*self.undisturbed, expected or self.undisturbed[0]]
+        return result_difference(reply, [each.result for each in replies if each.error is None])
+
+    def variation(self) -> str:
+        """Describe how the results differ even without a crash, or return ""."""
+        found = (reply.error or self.difference(reply) for reply in self.undisturbed)
+        return next(filter(None, found), "")
+
+    def suspects(self) -> list[Crash]:
+        """Return the crashes after which the result differed, which chance may explain."""
+        return [crash for crash in self.crashes if self.difference(crash.reply)]
+
+    @property
+    def is_suspected(self) -> bool:
+        """Whether a result has differed, and neither a crash nor chance is known as the cause."""
+        return bool(self.suspects()) and not (self.variation() or self.failure())
+
+    def failure(self) -> list[str]:
+        """Return the lines that say which crash has changed the result, if one has."""
+        head = f"task {self.index}"
+        for crash in self.crashes:
+            if crash.is_complete_replay and (
+                found := self.difference(crash.reply, crash.lost_reply)
+            ):
+                return [f"{head} has another result in a replay: {found}", f"  {REPLAY_REMEDY}"]
+        if crash := self.confirmed:
+            after = f"{crash.interruption.value}: {self.difference(crash.reply)}"
+            return [f"{head} has another result after {after}", f"  {CRASH_REMEDY}"]
+        if all(reply.error is None for reply in self.undisturbed):
+            for crash in self.crashes:
+                if crash.reply.error is not None:
+                    after = f"{crash.interruption.value}: {crash.reply.error:.300}"
+                    return [f"{head} failed after {after}", f"  {CRASH_REMEDY}"]
+        return []
+
+    def doubt(self) -> str:
+        """Return why its results cannot be compared, or ""."""
+        if not self.crashes:
+            return "it always ended before it could be interrupted"
+        if variation := self.variation():
+            return f"its result varies even without a crash: {variation:.300}"
+        if suspects := self.suspects():
+            found = self.difference(suspects[0].reply)
+            return f"its result differed, but not when the crash was repeated: {found}"
+        return ""
+
+
+@frozen
+class DrillReport:
+    """The result of a drill. Print it to see what each kind of crash did."""
+
+    tasks: Sequence[DrilledTask] = field(repr=False)
+
+    @property
+    def has_failed(self) -> bool:
+        """Whether a crash has changed a result or lost a reply."""
+        loses_work = any(crash.loses_work for crash in self._crashes)
+        return loses_work or any(task.failure() for task in self.tasks)
+
+    @property
+    def repeats_effects(self) -> bool:
+        """Whether a rollout may have repeated a command, a write or a call."""
+        return any(REPEAT_EFFECTS in crash.outcomes() for crash in self._crashes)
+
+    @property
+    def not_compared(self) -> list[int]:
+        """The indexes of the tasks whose results vary for other reasons than a crash."""
+        return [task.index for task in self.tasks if task.doubt() and not task.failure()]
+
+    @property
+    def _crashes(self) -> list[Crash]:
+        return [crash for task in self.tasks for crash in task.crashes]
+
+    def lines(self) -> Iterator[str]:
+        """Yield the counts of `quiesce status` as they were observed, and what to do about them."""
+        crashes = self._crashes
+        for interruption in Interruption:
+            heading = f"after {interruption.value}"
+            outcomes = [crash.outcomes() for crash in crashes if crash.interruption is interruption]
+            yield from _observed(outcomes).lines(heading) if outcomes else [f"{heading}: not tried"]
+        kept = sum(crash.kept_turns for crash in crashes)
+        yield f"replies kept: {kept} of {sum(crash.turns for crash in crashes)}"
+        for crash in crashes:
+            if difference := crash.difference:
+                head, *rest = difference.lines()
+                yield f"first difference: task {crash.task}, {head}"
+                yield from rest
+                break
+        if self.repeats_effects:
+            yield EFFECTS_REMEDY
+        changed = sum(bool(task.failure()) for task in self.tasks)
+        unknown = self.not_compared
+        same = len(self.tasks) - changed - len(unknown)
+        yield f"task results: {same} exactly the same, {changed} changed, {len(unknown)} unknown"
+        failures = [line for task in self.tasks for line in task.failure()]
+        yield from reversed(dict.fromkeys(reversed(failures)))  # Each remedy is given once.
+        for task in self.tasks:
+            if task.index in unknown:
+                yield f"task {task.index} cannot be compared, because {task.doubt()}"
+
+    def __str__(self) -> str:
+        return plain("\n".join(self.lines()), lines=True)
+
+
+def _observed(outcomes: Sequence[dict[str, str]]) -> Forecast:
+    # A reason may name a path or a port, so one example stands for all rollouts.
+    counts = Counter(outcome for found in outcomes for outcome in found)
+    examples = {outcome: why for found in outcomes for outcome, why in found.items()}
+    reasons = (ForecastReason(name, name, counts[name], why) for name, why in examples.items())
+    return Forecast(sum(found.keys() <= {REPEAT_EFFECTS} for found in outcomes), tuple(reasons))

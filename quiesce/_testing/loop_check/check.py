@@ -13,8 +13,8 @@ from attrs import evolve, field, frozen
 from quiesce._servers.http.listening import serving
 from quiesce._servers.runs.options import Loop
 from quiesce._testing.drill.playing import drilling, model_calls
-from quiesce._testing.drill.report import Crash
-from quiesce._testing.drill.servers import CALL_HEADER
+from quiesce._testing.drill.report import Crash, Interruption
+from quiesce._testing.drill.servers import CALL_HEADER, Play
 from quiesce._testing.loop_check.in_process import LoopCheck
 from quiesce._testing.loop_check.model import Model, ScriptedModel, numbered
 from quiesce._testing.loop_check.report import (
@@ -182,23 +182,25 @@ class _DrillCheck:
 
     async def run(self, task: dict[str, Any]) -> LoopReport:
         compares = not (self.depends_on_time or isinstance(self.model, str))
-        async with self._specs() as specs, drilling(specs, [task]) as drill:
+        async with self._specs() as specs, drilling(specs, {0: task}) as drill:
             results = []
             for _ in range(1 + compares):  # A second run shows which fields of a result vary.
-                whole = await asyncio.wait_for(drill.play(0), self.limit_s)
+                whole = await asyncio.wait_for(drill.play(Play(0)), self.limit_s)
                 if whole.error is not None:
                     raise JobError(f"It fails even without a save or restore: {whole.error}")
                 results.append(whole.result)
+            rows = drill.captured(whole.rollout_id)
             cuts = []
             for call in range(1, model_calls(whole) + 1):
+                crashing = drill.crash(Interruption.MODEL_CALL, [Play(0, call=call)])
                 try:
-                    crashes = await asyncio.wait_for(drill.crash_at(call), 2 * self.limit_s)
+                    crashes, _ = await asyncio.wait_for(crashing, 2 * self.limit_s)
                 except TimeoutError:
                     why = f"it did not end within {2 * self.limit_s:g} s"
                     cuts.append(RestoreResult(call - 1, WRONG, why))
                     break
                 cuts += [_judge(crash, results if compares else []) for crash in crashes]
-        without_tokens = sum(not row.get("token_ids") for row in whole.rows.values())
+        without_tokens = sum(not row.get("token_ids") for row in rows)
         return LoopReport(self.name, tuple(cuts), without_tokens)
 
     @contextlib.asynccontextmanager

@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import operator
 import os
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import partial
@@ -189,6 +190,7 @@ class ServerContext:
             to the trainer.
         locate: Returns where a server runs. It is needed if the data plane cannot refuse the rows
             of a policy server that has been replaced.
+        create: Creates a server from its class and its settings. A drill substitutes its own.
     """
 
     root: Path
@@ -200,6 +202,7 @@ class ServerContext:
     supervision: tuple[ActivityRecord, Findings] | None = None
     sink_factory: SinkFactory | None = None
     locate: Callable[[str], object] | None = None
+    create: Callable[[Any, Any], Any] = operator.call
 
     def common_settings(self) -> dict[str, Any]:
         """Return the fields of `ServerSettings` that all servers on this host share."""
@@ -500,7 +503,8 @@ class _Policy:
             **context.common_settings(),
             **self.options,
         )
-        return PolicyServerCore(settings).app
+        server: PolicyServerCore = context.create(PolicyServerCore, settings)
+        return server.app
 
 
 @frozen
@@ -543,7 +547,8 @@ class _Resource:
             log=context.open_log(name) if self.logs_sessions else None,
             **context.common_settings(),
         )
-        return ResourceServerCore(settings).app
+        server: ResourceServerCore = context.create(ResourceServerCore, settings)
+        return server.app
 
 
 @frozen
@@ -646,7 +651,7 @@ class _Agent:
                 log=context.open_log(name) if self.logs_journals else None,
                 **common,
             )
-            app = AgentServerCore(settings).app
+            app = context.create(AgentServerCore, settings).app
         note_choices(self.outside_urls, is_on_cluster=context.is_on_cluster)
         return app
 

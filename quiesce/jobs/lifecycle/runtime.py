@@ -119,6 +119,7 @@ class Runtime:
                 f"not {store!r:.80}."
             )
         self.root = root
+        self.specs = specs
         if isinstance(store, FolderStore):
             store.saves_often = True
         self.launcher, self._plane_part = BACKEND.get()(store, root, specs, cluster)
