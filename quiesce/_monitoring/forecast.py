@@ -8,7 +8,13 @@ from collections.abc import Iterator
 from attrs import frozen
 
 from quiesce.fsm.ports.outcome import Saved
-from quiesce.participants.gym.protocol.forecast import FACT, GO_BACK, REPEAT_EFFECTS, RUN_AGAIN
+from quiesce.participants.gym.protocol.forecast import (
+    FACT,
+    GO_BACK,
+    MAY_DIFFER,
+    REPEAT_EFFECTS,
+    RUN_AGAIN,
+)
 from quiesce.participants.gym.protocol.wire import describe_reason
 
 CONTINUE = "would_continue"
@@ -18,6 +24,7 @@ _WORDS = {
     GO_BACK: "go back",
     START_OVER: "start over",
     REPEAT_EFFECTS: "repeat an effect",
+    MAY_DIFFER: "may differ, which a drill shows",
 }
 
 
@@ -33,7 +40,7 @@ class ForecastReason:
 
 @frozen
 class Forecast:
-    """How many rollouts would continue exactly, and why the others would not."""
+    """How many rollouts would continue, and why the others would not."""
 
     exact: int = 0
     reasons: tuple[ForecastReason, ...] = ()
@@ -44,13 +51,15 @@ class Forecast:
         local = saved.facts.get("local_rollouts", {})
         continuing = gym.get("continuations", 0)
         reasons = []
-        for outcome, kinds in gym.get(FACT, {}).items():
+        for outcome, kinds in sorted(gym.get(FACT, {}).items(), key=lambda it: it[0] == MAY_DIFFER):
             for kind, found in kinds.items():
                 count = found["rollouts"]
                 if outcome in (RUN_AGAIN, GO_BACK):
                     # An agent server also counts the rollouts that another server has left out.
                     count = min(count, continuing)
                     continuing -= count
+                elif outcome == MAY_DIFFER:  # It comes last, and counts only those that are left.
+                    count = min(count, continuing)
                 if count:
                     why = f"an agent loop {found['example']}"
                     reasons.append(ForecastReason(outcome, kind, count, why))

@@ -2,15 +2,17 @@
 
 import asyncio
 import json
+from functools import partial
 
-from quiesce import Job
+from quiesce import Job, Tool
 from quiesce.batch.results_file import ResultsFile
 from quiesce.batch.rollout_result import RolloutResult
 from quiesce.batch.summary import BatchSummary
 from quiesce.cli import main
 from quiesce.participants.controller.training_rows import with_all_resumptions
-from tests.jobs import drilled_agents
-from tests.jobs.model import until, wait_until
+from tests.jobs import drilled_agents, stateful_agents
+from tests.jobs.agents import TOOL
+from tests.jobs.model import served, until, wait_until
 from tests.jobs.run_folder import SHELL, Folder
 from tests.jobs.support import finish, python
 
@@ -53,6 +55,23 @@ async def test_the_forecast_comes_true(model, tmp_path, monkeypatch, capsys):
         assert (rollout.ran_again, rollout.repeated_effects) == (True, True)
         assert (job.costs["turns_redone"], job.costs["turns_redone/ran_again"]) == (1, 1)
         assert job.costs["would_run_again"] == 0
+
+
+async def test_the_forecast_names_what_it_cannot_know(model, tmp_path, capsys):
+    model.holds = lambda prompt, turn: prompt.endswith("1")
+    styles = ["random", "step with state", "random tool", "session named by random"]
+    with served(stateful_agents.session_server()) as url:
+        agent = partial(stateful_agents.play, model=model.url, server=url)
+        tools = {TOOL: stateful_agents.dice, url: Tool(url=url, mode="replay")}
+        async with Job(tmp_path, agent=agent, model=model.url, tools=tools) as job:
+            playing = asyncio.create_task(job.play(1, [{"style": style} for style in styles]))
+            await until(lambda: len(model.held) == len(styles))
+            await job.save()
+            keys = "would_continue", "would_run_again/tool", "may_differ/step", "may_differ/tool"
+            assert [job.costs[key] for key in keys] == [3, 1, 1, 1]
+            playing.cancel()
+    assert main(["status", str(tmp_path)]) == 0
+    assert "exactly" not in capsys.readouterr().out
 
 
 async def test_a_start_over_is_logged_and_marked(model, tmp_path, monkeypatch, caplog):

@@ -10,8 +10,10 @@ from quiesce.storage.journal.unrecorded import Unrecorded, possible_rerun_reason
 RUN_AGAIN = "would_run_again"
 REPEAT_EFFECTS = "would_repeat_effects"
 GO_BACK = "would_go_back"
+MAY_DIFFER = "may_differ"  # They continue, but only a drill can show that their results stay.
 TERMINAL = "terminal"  # the kind that a terminal server counts
 FACT = "unrecorded"  # the key in the facts of a save
+_HAS_STEPS = "has steps, and a replay lacks whatever else they change"
 _REASONS = {RUN_AGAIN: possible_rerun_reason, REPEAT_EFFECTS: side_effect}
 
 
@@ -21,10 +23,14 @@ class UnrecordedCounts:
     def __init__(self) -> None:
         self._rollouts: dict[tuple[str, str], dict[str, str]] = {}
 
-    def update(self, rollout_id: str, actions: Sequence[Unrecorded], *, is_saved: bool) -> None:
+    def update(
+        self, rollout_id: str, actions: Sequence[Unrecorded], *, is_saved: bool, has_steps: bool
+    ) -> None:
         """Replace what is counted for this rollout."""
         for rollouts in self._rollouts.values():
             rollouts.pop(rollout_id, None)
+        if has_steps and is_saved and not possible_rerun_reason(actions):
+            self._rollouts.setdefault((MAY_DIFFER, "step"), {})[rollout_id] = _HAS_STEPS
         if not actions:
             return
         kinds = {action.what: action.kind for action in reversed(actions)}
@@ -41,13 +47,23 @@ class UnrecordedCounts:
         }
 
 
+def key_of_replayed_tool(service: str, *, outlives_job: bool) -> str:
+    """Return the key in `Report.counts` for the sessions of a tool that may be replaced (H48)."""
+    if outlives_job:
+        return f"{RUN_AGAIN}/tool/calls the tool {service}, which gets a new session"
+    return (
+        f"{MAY_DIFFER}/tool/calls the tool {service}, which gets a new session if it has state "
+        "outside its process"
+    )
+
+
 def facts(counts_of_servers: Iterable[Mapping[str, int]]) -> dict[str, Any]:
     """Add up the servers' counts, by outcome and then by kind, for the facts of a save."""
     merged: dict[str, dict[str, Any]] = {}
     for counts in counts_of_servers:
         for key, count in counts.items():
             outcome, _, reason = key.partition("/")
-            if outcome in (*_REASONS, GO_BACK):
+            if outcome in (*_REASONS, GO_BACK, MAY_DIFFER):
                 kind, _, example = reason.partition("/")
                 kinds = merged.setdefault(outcome, {})
                 kinds.setdefault(kind, {"rollouts": 0, "example": example})["rollouts"] += count

@@ -279,6 +279,7 @@ class LoopRun(ServerRun):
     def note_step(self, entry: Entry) -> None:
         """Note that the loop calls one of the user's steps."""
         scheduler = self.scheduler
+        self.has_steps = True
         scheduler.has_skipped_step |= entry.outcome is not None
         if scheduler.step_marks is None and self.root is not None and not self.over:
             scheduler.step_marks = StepMarks(

@@ -80,7 +80,15 @@ from quiesce.fsm.ports.outcome import Refused
 from quiesce.fsm.ports.parsing import check_choice
 from quiesce.fsm.tables import hold
 from quiesce.participants.data_plane.log_sink import LogSink
-from quiesce.participants.gym.protocol import blame, branching, ends, placement, recovery, wire
+from quiesce.participants.gym.protocol import (
+    blame,
+    branching,
+    ends,
+    forecast,
+    placement,
+    recovery,
+    wire,
+)
 from quiesce.participants.gym.protocol.deltas import TrackedDict
 from quiesce.participants.gym.protocol.weights import pause_id
 from quiesce.participants.gym.saved.chunked_records import Read
@@ -192,6 +200,11 @@ class ResourceServerCore(Part[ResourceSession]):
         self._oldest_incarnation = 0
         self._used, self._generation = False, next(self._generations)
         self._watches_effects = settings.watches_effects and self.mode == "replay"
+        if self._watches_effects:
+            self._part.forecast_key = forecast.key_of_replayed_tool(
+                placement.service_of(self.name),
+                outlives_job=getattr(settings.app, "is_proxy", False) and not self._forkable,
+            )
         if self._watches_effects and self._forkable:
             # What the app has named after the rollout header may outlive this process.
             self._generations = itertools.count(int.from_bytes(os.urandom(5)))

@@ -196,7 +196,10 @@ class SessionsPart(ExportCache):
     Attributes:
         global_changes: Counts the calls that may have changed any session.
         on_change: Called with a rollout and its session when `newest_boundary` may have changed.
+        forecast_key: If set, the key under which `status` counts its sessions (W80).
     """
+
+    forecast_key = ""
 
     def __init__(
         self,
@@ -405,6 +408,8 @@ class SessionsPart(ExportCache):
     def export(self) -> PartExport:
         """Return the sessions' records and revisions for a snapshot."""
         counts = part_counts(self._revisions.entries, self._restarts)
+        if self.forecast_key and self._revisions.entries:
+            counts[self.forecast_key] = len(self._revisions.entries)
         report = wire.Report("", counts=counts, restarts=tuple(self._restarts.values()))
         may_drift = self._mode == "export"
         records = {"sessions": KeyedRecords(self._lines.versions, self._lines.line, may_drift)}

@@ -38,6 +38,7 @@ class ServerRun:
 
     clock: WorkClock
     clock_lag_s = 0
+    has_steps = False  # whether its loop has called one of the user's steps
     is_isolated = True  # whether its code cannot disturb the next run of its rollout
 
     def __init__(

@@ -60,7 +60,8 @@ class AgentPart(ExportCache):
         else:
             self._cache_run(state.state_to_save())
         actions = state.journal.unrecorded if isinstance(state, ServerRun | SavedRun) else ()
-        self._unrecorded.update(name, actions, is_saved=reason is None)
+        has_steps = isinstance(state, ServerRun) and state.has_steps
+        self._unrecorded.update(name, actions, is_saved=reason is None, has_steps=has_steps)
         if isinstance(state, ServerRun) and reason is None and not state.aligned:
             self._aligning.add(name)
         else:

@@ -155,8 +155,8 @@ class DrilledTask:
                 found := self.difference(crash.reply, crash.lost_reply)
             ):
                 return [f"{head} has another result in a replay: {found}", f"  {REPLAY_REMEDY}"]
-        if crash := self.confirmed:
-            after = f"{crash.interruption.value}: {self.difference(crash.reply)}"
+        if confirmed := self.confirmed:
+            after = f"{confirmed.interruption.value}: {self.difference(confirmed.reply)}"
             return [f"{head} has another result after {after}", f"  {CRASH_REMEDY}"]
         if all(reply.error is None for reply in self.undisturbed):
             for crash in self.crashes:
