@@ -108,6 +108,7 @@ nav:
           - reference/replay.md
           - reference/check-loop.md
           - reference/drill.md
+          - reference/checkpointed.md
           - reference/environments.md
           - reference/openenv.md
           - reference/verifiers.md

@@ -99,6 +99,7 @@ __all__ = [
     "SaveOutcome",
     "Saved",
     "SavedPart",
+    "SessionDict",
     "SetupError",
     "Signal",
     "Skip",
@@ -113,7 +114,10 @@ __all__ = [
     "Unresolved",
     "Unresponsive",
     "VerifiersAgent",
+    "call_id",
+    "checkpointed",
     "ray_drain",
+    "step",
 ]
 
 # Imported on first use, because they are slow to import or need an extra.
@@ -136,6 +140,7 @@ _CORE_NAMES = {  # a name, and the module that defines it
     "Preemption": "quiesce._engine.preemption",
     "Signal": "quiesce._engine.preemption",
     "TooManyFailures": "quiesce._engine.failures",
+    "checkpointed": "quiesce.participants.local.sessions",
     "ray_drain": "quiesce._engine.preemption",
 }
 _LAZY_NAMES = {
@@ -149,10 +154,13 @@ _LAZY_NAMES = {
     "PolicyOptions": "quiesce.jobs.options",
     "Rollout": "quiesce.jobs.results",
     "Sampling": "quiesce.storage.journal.sampling",
+    "SessionDict": "quiesce.jobs.session_dict",
     "Terminal": "quiesce._servers.terminal.client",
     "TerminalAgent": "quiesce.jobs.agents",
     "Tool": "quiesce.jobs.tools",
     "VerifiersAgent": "quiesce.jobs.verifiers_agent",
+    "call_id": "quiesce._replay.steps",
+    "step": "quiesce._replay.steps",
 }
 
 # Type checkers see the imports and not `__getattr__`, so they still report a misspelled name.
@@ -173,6 +181,7 @@ if TYPE_CHECKING:
     from quiesce._engine.estimate import Estimate
     from quiesce._engine.failures import TooManyFailures
     from quiesce._engine.preemption import Preemption, Signal, ray_drain
+    from quiesce._replay.steps import call_id, step
     from quiesce._servers.terminal.client import CommandResult, Terminal
     from quiesce._testing.memory import Fault, MemoryParticipant
     from quiesce.fsm.running.pause_steps import ActivePause
@@ -182,9 +191,11 @@ if TYPE_CHECKING:
     from quiesce.jobs.lifecycle.archiving import Archive
     from quiesce.jobs.options import AgentOptions, ConfigOptions, PolicyOptions
     from quiesce.jobs.results import Rollout
+    from quiesce.jobs.session_dict import SessionDict
     from quiesce.jobs.tools import Tool
     from quiesce.jobs.verifiers_agent import VerifiersAgent
     from quiesce.participants.data_plane.barrier import AsyncBarrier
+    from quiesce.participants.local.sessions import checkpointed
     from quiesce.storage.folder.store import FolderStore
     from quiesce.storage.journal.sampling import Sampling
     from quiesce.storage.memory.store import MemoryStore

@@ -130,6 +130,14 @@ def has_custom_pickling(kind: type) -> bool:
 
 
 @_cached
+def has_own_setstate(kind: type) -> bool:
+    """Return whether its author wrote `__setstate__`, and not a library such as attrs."""
+    names = getattr(getattr(kind, "__setstate__", None), "__globals__", None)
+    package = str(names.get("__name__")).partition(".")[0] if names else "builtins"
+    return package == "__main__" or package not in DATA | {"gym", "gymnasium"}
+
+
+@_cached
 def may_omit_state(kind: type) -> bool:
     """Return whether the pickle of an instance can lack some of its state."""
     if is_stateless(kind) or issubclass(kind, Enum | type):

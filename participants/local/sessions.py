@@ -7,11 +7,14 @@ import json
 from collections.abc import Callable, Collection, Iterator
 from contextlib import contextmanager
 from functools import wraps
-from typing import Any, TypeVar
+from typing import Any, Literal, TypeVar
 
 from attrs import define, frozen
 
+from quiesce.fsm.ports.parsing import check_choice
+from quiesce.participants import environment_host
 from quiesce.participants.local.fingerprints import Fingerprint
+from quiesce.participants.local.libraries import has_own_setstate
 from quiesce.participants.local.outside_state import OutsideState
 from quiesce.participants.local.pickles import Holder
 from quiesce.participants.local.playing import (
@@ -28,6 +31,7 @@ from quiesce.participants.local.states import StateExporter
 
 C = TypeVar("C", bound=type)
 Function = Callable[..., Any]
+Mode = Literal["pickle", "attach"]
 
 
 def checkpointed(
@@ -35,12 +39,14 @@ def checkpointed(
     leave_out: Collection[str] = (),
     session: Function | None = None,
     complete: bool = False,
+    mode: Mode = "pickle",
+    close: str | None = None,
 ) -> Callable[[C], C]:
-    """Decorate an environment class so that `play` saves its calls and the state after each.
+    """Decorate an environment class, so that its calls are saved with the state after each.
 
     A restore loads the state and skips the calls. If the pickle may omit some of the state, it
-    makes the calls again instead, and starts the rollout over if a reply differs. The class is
-    changed in place, and so are its subclasses.
+    makes the calls again instead. This applies to the objects that a rollout creates under a `Job`,
+    `quiesce run` or `quiesce.local.play`. The class is changed in place, and so are its subclasses.
 
     Args:
         methods: The names of all methods that change the session.
@@ -50,21 +56,31 @@ def checkpointed(
             the object or dict that holds this rollout's state.
         complete: Declares that the pickle has all of the session's state, even if, for example, the
             class holds a client or calls a server. A restore then trusts it without verification.
-            Test the declaration with `quiesce.testing.check_local_loop`.
+            Test the declaration with `quiesce run --drill` or `quiesce.testing.check_local_loop`.
+        mode: With "attach", the session is in a service that survives a crash, and the pickle only
+            names it. A restore calls the object's method `attach()`, which must reconnect, and
+            raise if the session is gone. See `call_id` for the call in flight.
+        close: The name of the method that ends the session. It is called once the rollout has
+            ended or has abandoned the session, unless the agent has called it, and never at a stop.
 
     Returns:
         The class decorator.
 
     Raises:
-        ValueError: No method is named, a name is not that of a plain method of the class, or
-            `complete` is not a bool.
+        ValueError: No method is named, a name is not that of a plain method of the class, or an
+            option is invalid. `play` also refuses "attach" and `close`.
     """
     if not methods or not all(isinstance(name, str) for name in methods):
         raise ValueError('name the methods that change the session: @checkpointed("reset", "step")')
     left_out = frozenset([leave_out] if isinstance(leave_out, str) else leave_out)
     if type(complete) is not bool:
         raise ValueError(f"complete must be True or False, not {complete!r}")
-    options = _Options(methods, left_out, session, complete)
+    check_choice("mode", mode, Mode)
+    if session is not None and (mode == "attach" or close is not None):
+        raise ValueError(
+            'mode="attach" and `close` need one object for each session, not `session`.'
+        )
+    options = Options(methods, left_out, session, complete or mode == "attach", mode, close)
     wrappers: list[Function] = []
 
     def wrap(kind: Any, *, inherited_init: bool = False) -> None:
@@ -72,12 +88,14 @@ def checkpointed(
 
         An unwrapped override would run during a replay and see a state that is not yet restored.
         """
-        names = {**dict.fromkeys(methods, _saving), **({} if session else {"__init__": _claiming})}
+        names: dict[str, Function] = dict.fromkeys(options.recorded, _saving)
+        if session is None:
+            names["__init__"] = _claiming
         for name, wrapper in names.items():
             function = getattr(kind, name)
             is_wanted = name != "__init__" or inherited_init or name in vars(kind)
             if is_wanted and function not in wrappers:
-                method = _Method(name, inspect.signature(function), options)
+                method = Method(name, inspect.signature(function), options)
                 wrappers.append(wrapper(function, method))
                 setattr(kind, name, wrappers[-1])
         for subclass in kind.__subclasses__():
@@ -85,7 +103,12 @@ def checkpointed(
 
     def decorate(kind: Any) -> Any:
         """Wrap the named methods of the class, and of its present and future subclasses."""
-        for name in methods:
+        if mode == "attach" and not (hasattr(kind, "attach") or has_own_setstate(kind)):
+            raise ValueError(
+                f"{kind.__qualname__} needs a method `attach(self)`, which connects to its session "
+                "after a crash, and raises if that is gone."
+            )
+        for name in options.recorded:
             if not inspect.isfunction(inspect.getattr_static(kind, name, None)):
                 raise ValueError(f"{kind.__qualname__} has no plain method {name!r} to checkpoint")
         own = vars(kind).get("__init_subclass__")
@@ -104,13 +127,20 @@ def checkpointed(
 
 
 @frozen
-class _Options:
+class Options:
     """The arguments of `checkpointed`."""
 
     methods: tuple[str, ...]
     leave_out: frozenset[str]
     session: Function | None
     complete: bool
+    mode: Mode
+    close: str | None
+
+    @property
+    def recorded(self) -> tuple[str, ...]:
+        """The names of the methods whose calls are saved."""
+        return self.methods if self.close is None else (*self.methods, self.close)
 
     def watch(self, instance: object) -> OutsideState | None:
         """Start watching the globals and files that an environment uses, which its pickle lacks.
@@ -140,14 +170,24 @@ class _Options:
         `outside` watches the globals and files in use. After a restore, the environment is
         identified by `init_arguments` and the calls that preceded it.
         """
+        if self.mode == "attach" or self.close is not None:
+            raise ValueError(
+                f'{type(instance).__qualname__} is checkpointed with mode="attach" or `close`, '
+                "which `play` does not support. Use a `Job`, or remove these options."
+            )
         active.claim(holder)
+        state = self.exporter(instance, holder, outside)
+        active.run.open_session(state, digest([BRANCH.get(), init_arguments], "arguments"))
+
+    def exporter(
+        self, instance: object, holder: object, outside: OutsideState | None
+    ) -> StateExporter:
         names = ("__init__", *self.methods) if self.leave_out else ()
         signatures = [inspect.signature(getattr(type(instance), name)) for name in names]
         parameters = {name for signature in signatures for name in signature.parameters}
-        state = StateExporter(
+        return StateExporter(
             Holder(holder, self.leave_out), outside, parameters, is_loops_own=holder is not instance
         )
-        active.run.open_session(state, digest([BRANCH.get(), init_arguments], "arguments"))
 
 
 @define
@@ -157,7 +197,7 @@ class _Call:
     active: ActiveRun
     session: LiveSession
     call: SessionCall
-    arguments: _Arguments
+    arguments: Arguments
     outcome: Outcome | None
 
     @contextmanager
@@ -183,7 +223,7 @@ class _Call:
         return self.outcome.result()
 
 
-class _Arguments:
+class Arguments:
     """The arguments of one call, as they were when it began.
 
     Attributes:
@@ -194,7 +234,8 @@ class _Arguments:
     """
 
     def __init__(self, values: dict[str, Any], holder: object) -> None:
-        self._values, self._holder = values, holder
+        self.values = values
+        self._holder = holder
         self.as_json = {name: _json(value) for name, value in values.items()}
         self.digests = {
             name: Fingerprint(value, {"session": holder}).digest
@@ -205,25 +246,25 @@ class _Arguments:
     def as_request(self) -> bytes:
         """Return the arguments as a JSON object, with the class name of each that is not JSON."""
         members = (
-            f"{json.dumps(name)}: {text or json.dumps(f'[{type(self._values[name]).__name__}]')}"
+            f"{json.dumps(name)}: {text or json.dumps(f'[{type(self.values[name]).__name__}]')}"
             for name, text in self.as_json.items()
         )
         return f"{{{', '.join(members)}}}".encode()
 
     def find_changed(self) -> str:
         """Return the name of an argument that has changed since the call began, or ""."""
-        now = _Arguments(self._values, self._holder)
+        now = Arguments(self.values, self._holder)
         texts, new_texts = self.as_json | self.digests, now.as_json | now.digests
         return next((name for name in texts if texts[name] != new_texts[name]), "")
 
 
 @frozen
-class _Method:
+class Method:
     """An environment's method that `checkpointed` records and replays."""
 
     name: str
     signature: inspect.Signature
-    options: _Options
+    options: Options
 
     def call(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> _Call | None:
         """Prepare a call, with its saved outcome if there is one.
@@ -255,7 +296,7 @@ class _Method:
         call = SessionCall(key, data, is_compared, arguments.as_request())
         return _Call(active, session, call, arguments, session.replayed(call))
 
-    def arguments(self, args: Any, kwargs: Any, holder: object) -> _Arguments:
+    def arguments(self, args: Any, kwargs: Any, holder: object) -> Arguments:
         """Return the call's arguments by name, without `self`, `holder` and excluded ones."""
         _, *by_position = self.signature.bind_partial(*args).arguments.items()
         values = {
@@ -263,7 +304,7 @@ class _Method:
             for name, value in [*by_position, *kwargs.items()]
             if name not in self.options.leave_out and value is not holder
         }
-        return _Arguments(values, holder)
+        return Arguments(values, holder)
 
 
 def _is_compared_by_value(kind: Any) -> bool:
@@ -279,13 +320,15 @@ def _json(value: Any) -> str | None:
         return None
 
 
-def _saving(function: Function, method: _Method) -> Function:
+def _saving(function: Function, method: Method) -> Function:
     """Wrap a method so that its calls are recorded and replayed."""
 
     @wraps(function)
     async def asynchronous(*args: Any, **kwargs: Any) -> Any:
         """Return the saved outcome of the call, or await the method and record its outcome."""
         if (call := method.call(args, kwargs)) is None:
+            if (host := environment_host.find()) is not None:
+                return await host.await_method(method, function, args, kwargs)
             return await function(*args, **kwargs)
         if call.outcome is None:
             with call.recording():
@@ -296,6 +339,8 @@ def _saving(function: Function, method: _Method) -> Function:
     def blocking(*args: Any, **kwargs: Any) -> Any:
         """Return the saved outcome of the call, or call the method and record its outcome."""
         if (call := method.call(args, kwargs)) is None:
+            if (host := environment_host.find()) is not None:
+                return host.call_method(method, function, args, kwargs)
             return function(*args, **kwargs)
         if call.outcome is None:
             with call.recording():
@@ -305,7 +350,7 @@ def _saving(function: Function, method: _Method) -> Function:
     return asynchronous if inspect.iscoroutinefunction(function) else blocking
 
 
-def _claiming(init: Function, method: _Method) -> Function:
+def _claiming(init: Function, method: Method) -> Function:
     """Wrap an environment's `__init__` so that calls to each new instance are recorded.
 
     Saved calls are looked up by the constructor's arguments, so an instance never receives those of
@@ -318,6 +363,8 @@ def _claiming(init: Function, method: _Method) -> Function:
         if (active := current_run()) is None:
             if enclosing := ENCLOSING_CALL.get():
                 enclosing.created.add(id(args[0]))
+            if (host := environment_host.find()) is not None:
+                return host.construct(method, init, args, kwargs)  # type: ignore[no-any-return]
             return init(*args, **kwargs)  # type: ignore[no-any-return]
         init_arguments = method.arguments(args, kwargs, args[0]).as_json
         outside = method.options.watch(args[0])

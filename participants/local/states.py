@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 import sys
-from collections.abc import Collection
+from collections.abc import Callable, Collection
 from contextlib import suppress
 from typing import Any
 
@@ -49,6 +49,10 @@ class StateExporter:
             complete, and then nothing is verified.
         parameters: The methods' parameter names, which `leave_out` may mean instead of attributes.
         is_loops_own: The holder was named with `session=`, so the loop changes it too.
+
+    Attributes:
+        is_saved_path: Whether a file or folder is saved with the state, and so may change.
+        reconnects: Whether a restore keeps the objects that the session shares with other code.
     """
 
     def __init__(
@@ -61,6 +65,8 @@ class StateExporter:
     ) -> None:
         self.holder, self.is_declared_complete = holder, outside is None
         self._outside, self._parameters = outside, parameters
+        self.is_saved_path: Callable[[str], bool] = lambda _: False
+        self.reconnects = outside is not None
         self._first_left_out = holder.left_out()
         self._first: Export | None = None
         self._tracks_changes = is_loops_own and outside is not None
@@ -69,7 +75,7 @@ class StateExporter:
 
     def begin_calls(self) -> None:
         """Note the state before an environment's calls, so that `export` can tell what they did."""
-        if not self.is_declared_complete:
+        if self.reconnects:
             self._objects_before = sharing.objects_by_place(self.holder)
         if self._tracks_changes:
             self._pickles_before = _pickle_mutable_parts(self.holder)
@@ -147,11 +153,15 @@ class StateExporter:
         try:
             if self._outside is not None:
                 self._verify(export, self._outside)
-                if not only_verify:
-                    reply = sharing.reconnect(
-                        holder, before, reply, returned_places=set(returned_places),
-                        replaced=export.replaced, untouched=export.untouched,
-                    )  # fmt: skip
+            if self.reconnects and not only_verify:
+                reply = sharing.reconnect(
+                    holder,
+                    before,
+                    reply,
+                    returned_places=set(returned_places),
+                    replaced=export.replaced,
+                    untouched=export.untouched,
+                )
         except sharing.Separated as name:
             only_verify = True
             raise Untrusted(
@@ -252,11 +262,12 @@ class StateExporter:
         parts += [
             part for instance in instances for part in getattr(instance, "__dict__", {}).values()
         ]
-        return [
+        paths = (
             os.fsdecode(part)
             for part in parts
             if isinstance(part, os.PathLike) or (type(part) is str and part.startswith(("/", "./")))
-        ]
+        )
+        return [path for path in paths if not self.is_saved_path(path)]
 
 
 def _pickle_mutable_parts(holder: Holder) -> dict[str, bytes]:

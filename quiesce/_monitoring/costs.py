@@ -70,6 +70,7 @@ class CostTracker:
             local.lost_calls.on_redone = partial(self.costs.redone, tokens=0)
             local.lost_calls.on_start_over = self._count_local_start_over
         self.forecast = Forecast()
+        self._has_warned_of_tools = False
         self._write = write
         self._progress_task: asyncio.Task[None] | None = None
         self._snapshot: str | None = None  # the last snapshot that was saved or restored
@@ -124,11 +125,22 @@ class CostTracker:
             self._count_local_loss(outcome.snapshot)
         if isinstance(outcome, Saved | Restored):
             self.forecast = Forecast.of(outcome) if isinstance(outcome, Saved) else Forecast()
+            self._warn_of_repeated_tools()
             self._snapshot, self._inherited = outcome.snapshot, None
             self._saved_ended_turns = self.costs.ended_turns
         has_rollouts = self._controller is not None or self._local
         if has_rollouts and (self._progress_task is None or self._progress_task.done()):
             self._progress_task = asyncio.create_task(self._write_progress_periodically())
+
+    def _warn_of_repeated_tools(self) -> None:
+        if self.forecast.repeats_much and not self._has_warned_of_tools:
+            self._has_warned_of_tools = True
+            log.warning(
+                "A crash now would repeat about %d s of tool time. To save an environment instead, "
+                "declare its class with `quiesce.checkpointed`, or give its app a codec such as "
+                "`quiesce.SessionDict`.",
+                self.forecast.tool_s,
+            )
 
     def count_extended_hold(self) -> None:
         """Add to the pause total the time that rollouts stayed paused after a save returned."""

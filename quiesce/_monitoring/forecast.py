@@ -13,10 +13,12 @@ from quiesce.participants.gym.protocol.forecast import (
     GO_BACK,
     MAY_DIFFER,
     REPEAT_EFFECTS,
+    REPEAT_TOOL_TIME,
     RUN_AGAIN,
 )
 from quiesce.participants.gym.protocol.wire import describe_reason
 
+MUCH_TOOL_S = 60
 CONTINUE = "would_continue"
 START_OVER = "would_start_over"
 _WORDS = {
@@ -44,6 +46,7 @@ class Forecast:
 
     exact: int = 0
     reasons: tuple[ForecastReason, ...] = ()
+    tool_s: int = 0  # the time of tools that they would spend again, in all
 
     @classmethod
     def of(cls, saved: Saved) -> Forecast:
@@ -65,7 +68,14 @@ class Forecast:
                     reasons.append(ForecastReason(outcome, kind, count, why))
         for code, count in Counter(saved.left_out.values()).items():
             reasons.append(ForecastReason(START_OVER, code, count, describe_reason(code)))
-        return cls(continuing + local.get("rollouts", 0) - local.get("finished", 0), tuple(reasons))
+        exact = continuing + local.get("rollouts", 0) - local.get("finished", 0)
+        return cls(exact, tuple(reasons), gym.get(REPEAT_TOOL_TIME, 0))
+
+    @property
+    def repeats_much(self) -> bool:
+        """Whether the average rollout would spend so long in its tools again that it matters."""
+        rollouts = self.exact + int(self.totals()[RUN_AGAIN])
+        return self.tool_s >= MUCH_TOOL_S * max(1, rollouts)
 
     def totals(self) -> dict[str, float]:
         """Return a flat dict for a logger, with each outcome's total and each `outcome/cause`."""
@@ -73,7 +83,7 @@ class Forecast:
         for reason in self.reasons:
             totals[reason.outcome] = totals.get(reason.outcome, 0) + reason.rollouts
             totals[f"{reason.outcome}/{reason.cause}"] = reason.rollouts
-        return totals
+        return totals | ({REPEAT_TOOL_TIME: self.tool_s} if self.tool_s else {})
 
     def lines(self, heading: str) -> Iterator[str]:
         """Yield the counts, and a line for each reason. Without rollouts it yields nothing."""
@@ -89,3 +99,5 @@ class Forecast:
             for reason in self.reasons:
                 if reason.outcome == outcome:
                     yield f"  {reason.rollouts} {words}: {reason.why}"
+        if self.tool_s:
+            yield f"  they repeat about {self.tool_s} s of tool time in all"

@@ -34,6 +34,7 @@ from quiesce._replay.context import (
     THIS_THREAD,
     TOOL_WORK,
     calling_run,
+    environment_call,
 )
 from quiesce._replay.subtasks import Subtask
 from quiesce._replay.thread_jobs import ThreadJob
@@ -372,6 +373,8 @@ def current_caller() -> Caller | None:
 
 def recording_run() -> Any:
     """Return the scheduler of the run that records this code's calls, if there is one."""
+    if (call := environment_call()) is not None and call.run.pid == os.getpid():
+        return call.run if call.run.cancelled or not call.run.over else None
     caller = current_caller()
     helper = current_helper()
     if caller is None:
@@ -392,7 +395,10 @@ def run_for(url: httpx.URL) -> Any:
     """Return the scheduler of the run that records this code's call to a URL, if there is one."""
     run = recording_run()
     transport = run and run.transport
-    return run if transport is not None and transport.knows(url) else None
+    if transport is None or not transport.knows(url):
+        return None
+    # A checkpointed method's call to a judge is covered by its outcome, as a step's is.
+    return None if environment_call() is not None and transport.is_other_host(url) else run
 
 
 @contextlib.contextmanager

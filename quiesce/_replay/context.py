@@ -71,6 +71,12 @@ def calling_run() -> Any:
     return scheduler if scheduler is not None and scheduler.cancelled else current_run()
 
 
+def environment_call() -> Any:
+    """Return the call of a checkpointed method that is executing here, if any (H50)."""
+    call = STEP_CALL.get()
+    return call if call is not None and call.is_environment and CURRENT.get() is None else None
+
+
 class _ThreadState(threading.local):
     """Holds the job that the current thread is running."""
 

@@ -12,7 +12,7 @@ import contextlib
 import itertools
 import os
 import weakref
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from contextvars import Context
 from random import Random
 from threading import get_ident
@@ -60,6 +60,7 @@ from quiesce.storage.journal.journal import (
     REPLY,
     TIMER,
     WAKE_UP,
+    Entry,
     Event,
     Failure,
     Journal,
@@ -223,6 +224,9 @@ class Scheduler(RunState):
     # After a crash, this replaces it with a rerun. The flag says whether that executes its steps.
     on_rerun: Callable[[str, bool], object] | None = None
     step_marks: StepMarks | None = None  # created at its first step
+    environments: Any = None  # its checkpointed objects, once it has any (H50)
+    abandoned_steps: Sequence[Entry] = ()  # those of the run whose sessions it replaces (H52)
+    leaves_sessions = False  # whether it was cancelled for a run that may continue in its sessions
     is_saved = True  # whether a restore can continue it
     _is_frozen = False
     calls_made = 0
@@ -445,9 +449,15 @@ class Scheduler(RunState):
         )
 
     @property
+    def has_attached_sessions(self) -> bool:
+        return self.environments is not None and self.environments.have_sessions
+
+    @property
     def may_need_what_it_holds(self) -> bool:
         """Whether its clean-up could delete something that its next run does not set up again."""
         actions = self.journal.unrecorded
+        if self.is_saved and self.has_attached_sessions:
+            return True
         if not self.is_saved or rerun_reason(actions):
             return False
         # A replay without steps makes all its files again, and old ones may be in its way.

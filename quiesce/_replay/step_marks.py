@@ -3,6 +3,9 @@
 A snapshot cannot show what a run did afterwards. So each rollout with such steps has a file with
 their call numbers, which is synced before they begin. A run continues on what those steps have set
 up only if its journal has all their outcomes. A missing file proves nothing, so errors are ignored.
+
+A step that asks for its key adds a line with that key and a digest of its inputs. The next run may
+then repeat it, but must do so before any other step (H51).
 """
 
 from __future__ import annotations
@@ -11,6 +14,7 @@ import contextlib
 import functools
 import hashlib
 import os
+import re
 import threading
 from contextvars import Context
 from pathlib import Path
@@ -23,6 +27,7 @@ from quiesce.storage.journal.saved_calls import is_user_step
 FOLDER = ".steps"
 MAX_AGE_S = 7 * 24 * 3600  # for the file of a killed rollout that no job has continued
 MAX_BYTES = 1 << 20
+_KEY_LINE = re.compile(rb"(\d+):([0-9a-f]{32}):([0-9a-f]{16}|)")
 
 
 class StepMarks:
@@ -43,19 +48,37 @@ class StepMarks:
         self._name = hashlib.sha256(f"{rollout_id} {seed}".encode()).hexdigest()[:32]
         self._lock = threading.Lock()
         self._exists = self._is_closed = False
+        self._keys: dict[tuple[int, str], str] = {}  # of the steps to repeat, by number and inputs
         if saved is not None:
             self._exists = skips_steps and Context().run(self._has_only_steps_of, saved)
             if not self._exists:
+                self._keys.clear()
                 Context().run(self._remove)
         self.may_lack_step = skips_steps and not self._exists
 
+    @property
+    def forbids_new_step(self) -> bool:
+        """Whether a server may have had a call that this run has neither replayed nor repeated."""
+        return self.may_lack_step or bool(self._keys)
+
+    def take_key(self, number: int, inputs: str) -> str:
+        """Return the key of the interrupted step that this one repeats, or ""."""
+        return self._keys.pop((number, inputs), "")
+
     def add(self, number: int) -> None:
         """Durably note that a step begins. This blocks."""
+        self._add_line(f"{number}", syncs=True)
+
+    def add_key(self, number: int, key: str, inputs: str) -> None:
+        """Note a step's key. If a power cut loses that, the step only counts as having none."""
+        self._add_line(f"{number}:{key}:{inputs}", syncs=False)
+
+    def _add_line(self, line: str, *, syncs: bool) -> None:
         with self._lock:
             if self._is_closed or self.may_lack_step:
                 return
             try:
-                Context().run(self._append, b"%d\n" % number)
+                Context().run(self._append, f"{line}\n".encode(), syncs=syncs)
             except OSError:
                 self._is_closed = True
                 Context().run(self._remove)
@@ -81,9 +104,20 @@ class StepMarks:
         ended = {
             b"%d" % each.number for each in saved.entries if is_user_step(each) and each.outcome
         }
-        return bool(lines) and ended.issuperset(lines)
+        keyed = {
+            found[1]: ((int(found[1]), found[3].decode()), found[2].decode())
+            for found in map(_KEY_LINE.fullmatch, lines)
+            if found and found[1] not in ended
+        }
+        # A step that the journal lacks is known only by its inputs, and its successors not at all.
+        unknown = [inputs for (n, inputs), _ in keyed.values() if n > len(saved.entries)]
+        if unknown and (len(keyed) > 1 or not unknown[0]):
+            return False
+        self._keys = dict(keyed.values())
+        begun = {line.partition(b":")[0] for line in lines}
+        return bool(lines) and ended.issuperset(begun - keyed.keys())
 
-    def _append(self, line: bytes) -> None:
+    def _append(self, line: bytes, *, syncs: bool) -> None:
         with durable.closing(durable.open_below(self._root, (FOLDER,), make_from=0)) as folder:
             if not self._exists:
                 self._exists = True
@@ -91,7 +125,8 @@ class StepMarks:
                     durable.close(durable.create_file(self._name, folder))
             with durable.closing(durable.append_to(self._name, folder)) as file:
                 durable.write_all(file, line, self._name)
-                os.fsync(file)
+                if syncs:
+                    os.fsync(file)
         _remove_old_files(self._root)
 
     def _remove(self) -> None:

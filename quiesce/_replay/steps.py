@@ -20,7 +20,7 @@ import threading
 from collections.abc import Awaitable, Callable
 from contextvars import Context, copy_context
 from time import monotonic
-from typing import Any, ParamSpec, TypeVar, overload
+from typing import Any, ClassVar, ParamSpec, TypeVar, overload
 
 from attrs import define, field
 
@@ -137,7 +137,7 @@ def step(
         """Return the step's recorded result, or await `work` and record its result."""
         run = _current_scheduler()
         bound: Any = functools.partial(work, *args, **kwargs)
-        call = _StepCall(name, run, is_exact=exact, is_repeatable=repeatable)
+        call = StepCall(name, run, is_exact=exact, is_repeatable=repeatable)
         outcome = functools.partial(call.await_here, bound)
         if process:
             outcome = functools.partial(call.await_process, lambda: asyncio.run(bound()), timeout_s)
@@ -146,6 +146,7 @@ def step(
                 return call.ending(await outcome()).result() if process else await bound()
         inputs = _inputs(run, bound)
         digest = _digest(args, kwargs)
+        call.identity = digest and digest + inputs
         with step_warnings.watching(name, bound):
             return (await call.record(digest, outcome, inputs)).result()
 
@@ -154,7 +155,7 @@ def step(
         """Return the step's recorded result, or call `work` and record its result."""
         run = _current_scheduler()
         bound: Any = functools.partial(work, *args, **kwargs)
-        call = _StepCall(name, run, is_exact=exact, is_repeatable=repeatable)
+        call = StepCall(name, run, is_exact=exact, is_repeatable=repeatable)
         if run is None:
             with unrecorded_step():
                 if not process:
@@ -162,6 +163,7 @@ def step(
                 return call.ending(call.call_process(bound, timeout_s, threading.Event())).result()
         digest = _digest(args, kwargs)
         inputs = _inputs(run, bound)
+        call.identity = digest and digest + inputs
         if process:
             in_process = call.record(digest, lambda: call.await_process(bound, timeout_s), inputs)
             return call_blocking(in_process, run).result()
@@ -179,8 +181,22 @@ def step(
     return asynchronous if inspect.iscoroutinefunction(work) else blocking
 
 
-@define
-class _StepCall:
+def call_id() -> str:
+    """Return a key for the step or checkpointed method that is executing.
+
+    If a crash interrupts that call, the restored rollout repeats it with the same key, and
+    continues in the same session. No other call has this key. Outside such a call, each key is new.
+
+    Asking for the key declares that the call is safe to repeat with it. So have the service store
+    the call's result under the key, and return that result for a repeat.
+    """
+    call = STEP_CALL.get() if CURRENT.get() is None else None
+    key: str = os.urandom(16).hex() if call is None else call.key()
+    return key
+
+
+@define(eq=False)
+class StepCall:
     """One call of a step.
 
     Attributes:
@@ -188,15 +204,22 @@ class _StepCall:
         own: With `is_exact`, how the function has ended, if it was called.
         random: What its unseeded generators draw from.
         has_connected: Whether the function has used a connection.
+        identity: A digest of all that the function is given, or "" if there is none.
+        clock: What the user's code in it reads, or None for the true time.
     """
 
+    is_environment: ClassVar[bool] = False
     name: str
     run: Any
     is_exact: bool
     is_repeatable: bool
     own: Ending | None = None
     has_connected: bool = False
+    identity: str = ""
+    clock: Any = None
     _number: int = 0
+    _key: str = ""
+    _is_unsafe: bool = False  # whether the lost run may have left a server in an unknown state
     _is_marked: bool = False
     _shared_flags: mmap.mmap | None = None  # with its process: has it the true time, a connection?
     random: ClockAndRandom | None = field(init=False)
@@ -232,7 +255,7 @@ class _StepCall:
         except Exception as error:  # noqa: BLE001  # every error is passed on to the loop
             ending = Ending(error=error)
         finally:
-            _release_generators()
+            release_generators()
         self._check_session(has_failed=ending.error is not None)
         self._note_times(bound, ending.value)
         return self._keep(ending, self._encode(ending))
@@ -292,7 +315,23 @@ class _StepCall:
         """Watch the function's connections, and return whether to mark it before it starts."""
         STEP_CALL.set(self)
         self._number = STEP_NUMBER.get()
+        if (marks := self.run.step_marks) is not None:
+            self._key = marks.take_key(self._number, self._name_and_inputs)
+            self._is_unsafe = not self._key and marks.forbids_new_step
         return not self.is_repeatable and bool(self.run.has_noted(STEP_CONNECTION))
+
+    @property
+    def _name_and_inputs(self) -> str:
+        text = f"{self.name} {self.identity}"
+        return self.identity and hashlib.sha256(text.encode()).hexdigest()[:16]
+
+    def key(self) -> str:
+        """Return the call's key, and note on disk that a restore may repeat it with that."""
+        if not self._key:
+            self._key = Context().run(os.urandom, 16).hex()
+            if (marks := self.run.step_marks) is not None and os.getpid() == self.run.pid:
+                marks.add_key(self._number, self._key, self._name_and_inputs)
+        return self._key
 
     def _mark(self) -> None:
         if self.run.step_marks is not None and not self._is_marked:
@@ -305,7 +344,7 @@ class _StepCall:
         if run.over:
             return
         marks = run.step_marks
-        is_unsafe = not self.is_repeatable and marks is not None and marks.may_lack_step
+        is_unsafe = self._is_unsafe and not self.is_repeatable
         if self._shared_flags is not None and os.getpid() != run.pid:
             self._shared_flags[1] = self.has_connected = True
             if is_unsafe:
@@ -389,7 +428,7 @@ def context_of_step(seeded: SeededGenerators | None, number: int) -> Context:
     return context
 
 
-def _release_generators() -> None:
+def release_generators() -> None:
     if (generators := STEP_GENERATORS.get()) is not None:
         seeded, name = generators
         seeded.end_step(name)
@@ -401,7 +440,7 @@ def _call(bound: Callable[[], Any]) -> Ending:
     except Exception as error:  # noqa: BLE001  # every error is passed on to the loop
         return Ending(error=error)
     finally:
-        _release_generators()
+        release_generators()
 
 
 def _inputs(run: Any, bound: functools.partial[Any]) -> str:

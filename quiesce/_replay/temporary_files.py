@@ -3,7 +3,8 @@
 A run keeps its temporary files in one folder, which is named after the history's seed, and locks
 that folder. The folder has the sticky bit for as long as nothing else may need its contents. So an
 unlocked folder with that bit was left by a process that has died, and is moved aside. Any other
-folder stays where it is, and the run takes random names. No file is ever deleted.
+folder stays where it is, and the run takes random names. Only files that a
+checkpointed object has saved are ever deleted.
 """
 
 from __future__ import annotations
@@ -15,7 +16,9 @@ import functools
 import hashlib
 import os
 import re
+import shutil
 import stat
+import tempfile
 import threading
 import time
 from collections import deque
@@ -40,6 +43,7 @@ class _Folder:
     def __init__(self, path: str) -> None:
         self.path = path
         self.name = os.path.basename(path)
+        self.moved_aside = ""  # where the dead process's folder of this name is now
         self._fd = os.open(path, os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW)
         with durable.close_on_error(self._fd):
             fcntl.flock(self._fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
@@ -86,6 +90,26 @@ class TemporaryFiles:
             if self._folder is None or not os.path.isdir(self._folder.path):
                 return None
             return self._folder.path
+
+    @property
+    def path(self) -> str:
+        """The real path of the run's folder, or "" while it has none."""
+        folder = self._folder
+        return "" if folder is None else os.path.realpath(folder.path)
+
+    def roots(self) -> list[str]:
+        """Return the real paths that the run owns, without those below them."""
+        return list(self._paths.copy())
+
+    def reclaim(self, path: str) -> bool:
+        """Get the folder at this path for saved files, and return whether that was possible."""
+        self.folder(tempfile.gettempdir())
+        if self._folder is None or self.path != path:
+            return False
+        if self._folder.moved_aside:  # The restore recreates what it holds.
+            shutil.rmtree(self._folder.moved_aside, ignore_errors=True)
+            self._folder.moved_aside = ""
+        return True
 
     def names(self, series: str) -> Iterator[str]:
         """Yield the next names of a series, which no other series affects."""
@@ -149,16 +173,19 @@ def _letters(text: str) -> str:
 
 def _claim(path: str) -> _Folder:
     """Create and lock an empty folder. Raises OSError if something may still use that path."""
+    aside = ""
     if os.path.lexists(path):
         left = _Folder(path)
         try:
             if not left.is_replaceable or left.name in _folders_in_use(int(time.monotonic())):
                 raise FileExistsError(path)
-            os.rename(path, f"{path}-{os.urandom(4).hex()}")
+            aside = f"{path}-{os.urandom(4).hex()}"
+            os.rename(path, aside)
         finally:
             left.unlock()
     os.mkdir(path, _PERMANENT)
     folder = _Folder(path)
+    folder.moved_aside = aside
     _LOCKED[folder.name] = folder
     os.chmod(path, _REPLACEABLE)
     return folder

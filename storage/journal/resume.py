@@ -7,6 +7,7 @@ from typing import Literal
 from attrs import evolve, field, frozen
 
 from quiesce.storage.journal.journal import Journal, Record, truncated
+from quiesce.storage.journal.saved_calls import can_rerun_objects
 from quiesce.storage.journal.unrecorded import EVENT, STEP_FILES, rerun_reason, side_effect
 
 MAX_GO_BACKS = 3  # a loop whose replay keeps diverging starts over
@@ -51,6 +52,8 @@ class ResumePlan:
 
     def with_way(self) -> ResumePlan:
         """Return the plan with the way to resume that its journal needs."""
+        if self.cause == "rescored" and self.journal and can_rerun_objects(self.journal):
+            return evolve(self, way="rerun_with_steps")  # The new grader may be a method (H50).
         actions = self.journal.unrecorded if self.journal else ()
         lacks_order = any(action.kind == EVENT for action in actions)
         if self.sessions == "rebuild_first":  # Only a replay can rebuild sessions in advance.

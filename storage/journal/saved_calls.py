@@ -25,11 +25,21 @@ from quiesce.storage.journal.journal import (
 from quiesce.storage.journal.reply import Reply
 
 FUTURE = "concurrent.futures.Future"  # names the job, and the step, of a future that a run awaits
+# These begin the names of the steps that are calls of checkpointed objects (H50, H51).
+PICKLED_OBJECT, ATTACHED_OBJECT = "checkpointed/", "attached/"
+NEW_IDS = "x-quiesce-new-ids", "yes"  # marks such a call that has drawn an id or a secret
 UNTRAINED_CALL = "episode.call"  # names the step that has the reply to an episode's untrained call
 
 
 def is_user_step(entry: Entry) -> bool:
     return entry.server == STEP and entry.route not in (FUTURE, UNTRAINED_CALL) and not entry.unused
+
+
+def can_rerun_objects(record: Record) -> bool:
+    """Return whether a journal has calls of pickled objects, and they would do the same again."""
+    calls = [e for e in record.entries if e.route.startswith(PICKLED_OBJECT) and not e.unused]
+    outcomes = (call.outcome for call in calls if isinstance(call.outcome, Reply))
+    return bool(calls) and not any(NEW_IDS in outcome.headers for outcome in outcomes)
 
 
 def has_replayed_step(journal: Journal) -> bool:

@@ -8,6 +8,7 @@ from typing import Any
 from quiesce.storage.journal.unrecorded import Unrecorded, possible_rerun_reason, side_effect
 
 RUN_AGAIN = "would_run_again"
+REPEAT_TOOL_TIME = "would_repeat_tool_s"
 REPEAT_EFFECTS = "would_repeat_effects"
 GO_BACK = "would_go_back"
 MAY_DIFFER = "may_differ"  # They continue, but only a drill can show that their results stay.
@@ -60,11 +61,13 @@ def key_of_replayed_tool(service: str, *, outlives_job: bool) -> str:
 def facts(counts_of_servers: Iterable[Mapping[str, int]]) -> dict[str, Any]:
     """Add up the servers' counts, by outcome and then by kind, for the facts of a save."""
     merged: dict[str, dict[str, Any]] = {}
+    repeated_s = 0
     for counts in counts_of_servers:
+        repeated_s += counts.get(REPEAT_TOOL_TIME, 0)
         for key, count in counts.items():
             outcome, _, reason = key.partition("/")
             if outcome in (*_REASONS, GO_BACK, MAY_DIFFER):
                 kind, _, example = reason.partition("/")
                 kinds = merged.setdefault(outcome, {})
                 kinds.setdefault(kind, {"rollouts": 0, "example": example})["rollouts"] += count
-    return {FACT: merged} if merged else {}
+    return {name: fact for name, fact in ((FACT, merged), (REPEAT_TOOL_TIME, repeated_s)) if fact}

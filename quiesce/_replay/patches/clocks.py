@@ -36,6 +36,7 @@ from quiesce._replay.context import (
     STEP_GENERATORS,
     STEP_OF,
     THIS_THREAD,
+    environment_call,
 )
 from quiesce._replay.patches.late_imports import PatchingFinder
 from quiesce._replay.patches.replacing import Wrap, replace
@@ -188,6 +189,8 @@ def _patch_with(inside: Callable[..., Any]) -> Wrap:
         def function(*args: Any, **kwargs: Any) -> Any:
             """Call `inside` with the run's clock and randomness, or `real` outside a run."""
             sources = current_sources()
+            if sources is None and inside is not _uuid1:
+                sources = _call_with_clock(sys._getframe(1))
             if sources is not None:
                 return inside(sources, *args, **kwargs)
             _note_true_time()
@@ -206,6 +209,8 @@ def _clock(real: Any, *, is_wall: bool, is_ns: bool, spares_libraries: bool = Fa
 
     def read() -> Any:
         sources = current_sources()
+        if sources is None and STEP_OF.get():
+            sources = _call_with_clock(sys._getframe(1))
         if sources is None:
             if THIS_THREAD.job or STEP_OF.get() or FORKED_STEP_OF.get():
                 _note_true_time()
@@ -217,6 +222,12 @@ def _clock(real: Any, *, is_wall: bool, is_ns: bool, spares_libraries: bool = Fa
         return at_ns if is_ns else at_ns / NS
 
     return read
+
+
+def _call_with_clock(reader: types.FrameType) -> Any:
+    """Return the checkpointed call whose clock this code reads. Libraries get the true time."""
+    call = STEP_CALL.get()
+    return call if call is not None and call.clock is not None and is_users(reader) else None
 
 
 def _note_true_time() -> None:
@@ -368,6 +379,8 @@ def _global_function(library: Library, name: str, real: Any) -> Any:
             if generator is None:
                 own = sources or _sources_of_step()
                 if own is None or (sources is None and (not is_draw or _draws_name(name, args))):
+                    if is_draw:
+                        _note_new_id()
                     return real(*args, **kwargs)
                 generator = getattr(own, library)
             method = partial(special, generator) if special else getattr(generator, name)
@@ -398,11 +411,18 @@ def _seed_numpy(generator: Any, seed: Any) -> None:
         bits.state = type(bits)(seed).state
 
 
+def _note_new_id() -> None:
+    if (call := environment_call()) is not None:
+        call.has_drawn_ids = True
+
+
 def _urandom(real: Any) -> Any:
     """Make `os.urandom` draw from the run's own stream, which no seed affects."""
 
     def urandom(size: int, /) -> Any:
         sources = _entropy_sources()
+        if sources is None:
+            _note_new_id()
         return real(size) if sources is None else sources.urandom(size)
 
     return urandom

@@ -24,6 +24,7 @@ from contextvars import Context
 from functools import partial
 from typing import Any
 
+from quiesce._replay.context import environment_call
 from quiesce._replay.patches.attribution import (
     acting_run,
     is_housekeeping,
@@ -119,6 +120,10 @@ def _observed(handler: Callable[..., None], real: Any) -> Any:
 
 
 def _note(run: Any, kind: UnrecordedKind, what: str) -> None:
+    if (call := environment_call()) is not None:  # It saves the run's temporary files (H50).
+        if kind == PROCESS and not is_housekeeping():
+            call.note_effect(what)
+        return
     if is_in_step() and kind != STEP_FILES:
         return
     if run.has_noted(kind):
@@ -263,9 +268,9 @@ def _on_temporary(run: Any, path: Any) -> None:
     path = os.path.realpath(os.fsdecode(path))
     if not run.temporary_files.owns(path):
         Context().run(note_shared, path)
-        if not (is_in_step() or os.path.lexists(path)):
+        if (environment_call() or not is_in_step()) and not os.path.lexists(path):
             run.temporary_files.add(path)
-    elif is_in_step():
+    elif is_in_step() and environment_call() is None:
         run.note_unrecorded(STEP_FILES, "adds temporary files in a step", _ADVICE[STEP_FILES])
 
 

@@ -9,7 +9,7 @@ import os
 import tempfile
 from typing import Any
 
-from quiesce._replay.context import CURRENT
+from quiesce._replay.context import CURRENT, environment_call
 from quiesce._replay.patches.attribution import (
     acting_run,
     calling_frames,
@@ -29,7 +29,7 @@ def install() -> None:
 
 
 def _folder_of_run() -> str | None:
-    run = CURRENT.get() and acting_run()
+    run = (CURRENT.get() or environment_call()) and acting_run()
     if run is None or is_housekeeping():
         return None
     folder: str | None = run.temporary_files.folder(tempfile.gettempdir())
@@ -59,7 +59,7 @@ def _get_candidate_names(real: Any) -> Any:
     def get_candidate_names() -> Any:
         if _folder_of_run() is None:  # Only the lock on that folder makes the names exclusive.
             return real()
-        run = CURRENT.get()
+        run = acting_run()
         job = run.jobs.current()
         functions = (
             frame.f_code.co_name

@@ -16,7 +16,7 @@ from collections import defaultdict
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Mapping
 from contextvars import Context
 from functools import cache, partial
-from typing import Any
+from typing import Any, Protocol
 from urllib.parse import unquote
 
 import httpx
@@ -193,6 +193,15 @@ async def _cancel(task: asyncio.Task[Any]) -> None:
 # -- sending calls ---------------------------------------------------------------------------------
 
 
+class UntimedWork(Protocol):
+    """What is done before and after a step's function, on no clock of the run (H50)."""
+
+    async def prepare(self) -> None: ...
+
+    async def finish(self) -> Outcome:
+        """Return the outcome to record."""
+
+
 class OutgoingCalls(CallSender):
     """The model calls, tool calls and steps of one agent loop."""
 
@@ -255,11 +264,15 @@ class OutgoingCalls(CallSender):
         self._detach(entry, partial(self._call, entry, url, request, body), Context())
 
     def begin_step(
-        self, entry: Entry, work: Callable[[], Awaitable[Outcome]], context: Context
+        self,
+        entry: Entry,
+        work: Callable[[], Awaitable[Outcome]],
+        context: Context,
+        extras: UntimedWork | None,
     ) -> None:
         """Start a `@step` function in the background, and queue its outcome for the loop."""
         self._sent.add(entry.number)
-        self._detach(entry, partial(self._step, entry, work), context)
+        self._detach(entry, partial(self._step, entry, work, extras), context)
 
     def _detach(
         self, entry: Entry, work: Callable[[], Awaitable[OutcomeOrError]], context: Context
@@ -458,12 +471,16 @@ class OutgoingCalls(CallSender):
         finally:
             await _cancel(sending)
 
-    async def _step(self, entry: Entry, work: Callable[[], Awaitable[Outcome]]) -> Outcome:
+    async def _step(
+        self, entry: Entry, work: Callable[[], Awaitable[Outcome]], extras: UntimedWork | None
+    ) -> Outcome:
         """Run a `@step` function (`work`), and record its outcome in the journal.
 
         If the server has fully paused meanwhile, the outcome is recorded after it resumes.
         """
         self._move(entry, STEP)
+        if extras is not None:
+            await extras.prepare()
         call = self._clock.call(entry.number)
         call.begin_try()
         with tool_work(self.model_users, self._run.during_pause) as tool:
@@ -473,6 +490,8 @@ class OutgoingCalls(CallSender):
                 worked_s = min(worked_s, call.estimate.worked_s)
             call.finish(worked_s)
             await tool.finish()
+        if extras is not None:
+            outcome = await extras.finish()
         await self._until_due(entry)
         self.settle(entry, outcome)
         return outcome

@@ -37,12 +37,14 @@ from quiesce.storage.journal.credentials import recorded_route
 from quiesce.storage.journal.journal import Entry, Journal, Record, ReplayMismatch
 from quiesce.storage.journal.resume import ResumePlan
 from quiesce.storage.journal.saved_calls import (
+    ATTACHED_OBJECT,
+    PICKLED_OBJECT,
     SavedCalls,
     for_rerun,
     has_replayed_step,
     is_user_step,
 )
-from quiesce.storage.journal.unrecorded import CONNECTION, DIVERGED, side_effect
+from quiesce.storage.journal.unrecorded import CONNECTION, DIVERGED, STEP_CONNECTION, side_effect
 
 log = logger("quiesce.gym.agent")
 
@@ -128,6 +130,8 @@ class LoopRun(ServerRun):
             salt=salt,
         )
         self.clock = self.scheduler.clock
+        if plan.journal is not None and plan.way == "rerun_with_steps" and self.follows_lost_run:
+            self.scheduler.abandoned_steps = list(filter(is_user_step, plan.journal.entries))
         self.group = request.sharing.group if request.sharing else ""
         self.sharing = request.sharing
         self.scheduler.has_absent_peers = bool(self.group)
@@ -177,8 +181,16 @@ class LoopRun(ServerRun):
         while scheduler.cancelled and scheduler.jobs.are_executing:
             await asyncio.sleep(pause_s)
             pause_s = min(2 * pause_s, 1.0)
-        if scheduler.step_marks is not None:
+        # The clean-up of a checkpointed object was skipped, but not that of any other step.
+        is_intact = scheduler.leaves_sessions and scheduler.has_attached_sessions
+        if scheduler.step_marks is not None and (
+            not is_intact or scheduler.has_noted(STEP_CONNECTION)
+        ):
             scheduler.step_marks.close()
+        if scheduler.environments is not None:
+            if not scheduler.leaves_sessions:
+                await scheduler.environments.close()
+            scheduler.environments.release()
         scheduler.temporary_files.close(has_result=not (self.refusal or scheduler.superseded))
 
     @property
@@ -279,7 +291,7 @@ class LoopRun(ServerRun):
     def note_step(self, entry: Entry) -> None:
         """Note that the loop calls one of the user's steps."""
         scheduler = self.scheduler
-        self.has_steps = True
+        self.has_steps |= not entry.route.startswith((PICKLED_OBJECT, ATTACHED_OBJECT))
         scheduler.has_skipped_step |= entry.outcome is not None
         if scheduler.step_marks is None and self.root is not None and not self.over:
             scheduler.step_marks = StepMarks(
@@ -342,6 +354,9 @@ class LoopRun(ServerRun):
         """End the scheduler and cancel the loop's task."""
         if not self.scheduler.over:
             self.scheduler.jobs.withdraw_queued()
+            is_lost = self.refusal is not None and self.refusal.code == wire.SERVER_LOST
+            has_successor = self.scheduler.superseded or self.suspended_state is not None
+            self.scheduler.leaves_sessions = is_lost or has_successor
         self.scheduler.end(CANCEL)
         for task in self.judging:
             task.cancel()

@@ -74,7 +74,7 @@ from quiesce._servers.runs.write_ahead import WriteAhead
 from quiesce.fsm.ports.logs import logger
 from quiesce.fsm.ports.outcome import Refused
 from quiesce.fsm.ports.parsing import check_choice
-from quiesce.participants import open_files
+from quiesce.participants import environment_host, open_files
 from quiesce.participants.data_plane.log_sink import LogSink
 from quiesce.participants.gym.protocol import blame, branching, weights, wire
 from quiesce.participants.gym.protocol.ends import (
@@ -108,6 +108,7 @@ class AgentSettings(RunSettings):
         supervision: Where to publish whose code executes, and what has ended earlier processes
             (L19, L21).
         log: The job's row log, which takes the place of the files of `write_ahead` (F14).
+        repeated_tools: The tools whose calls a restore makes again, for the forecast (W80).
     """
 
     loop: Loop
@@ -125,6 +126,7 @@ class AgentSettings(RunSettings):
     holds_images: bool = False
     supervision: tuple[ActivityRecord, Findings] | None = None
     log: LogSink | None = None
+    repeated_tools: frozenset[str] = frozenset()
 
 
 class AgentServerCore(RunServer[LoopRun]):
@@ -139,7 +141,11 @@ class AgentServerCore(RunServer[LoopRun]):
         router = self._router
         self.mode = settings.mode
         self._gave_up_s = -math.inf
-        self._part = AgentPart(self._rollouts, saves_runs=settings.mode == "export")
+        self._part = AgentPart(
+            self._rollouts,
+            saves_runs=settings.mode == "export",
+            repeated_tools=settings.repeated_tools,
+        )
         self.app.routes[weights.STOP_CLOCKS] = Route(wire.Control, self._stop_clocks)
         self.isolation = settings.isolation
         self._loop = settings.loop
@@ -164,6 +170,7 @@ class AgentServerCore(RunServer[LoopRun]):
         plain_threads.install()
         side_effects.install()
         temporary_names.install()
+        environment_host.register("quiesce._replay.environment_calls")
         if settings.supervision is not None:
             record, findings = settings.supervision
             self._watchdog = Watchdog(record)
@@ -359,6 +366,8 @@ class AgentServerCore(RunServer[LoopRun]):
                 run.saved_calls.finish(has_failed=error is not None)
             except ReplayMismatch as mismatch:
                 run.diverge(str(mismatch))
+        if run.scheduler.environments is not None and not run.over:
+            await run.scheduler.environments.close()  # The job may end with this result.
         run.note_repeated_effects()
         if run.lacked_files:  # The loop may have caught the error.
             error = outages.OUT_OF_FILES

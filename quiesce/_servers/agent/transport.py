@@ -23,7 +23,7 @@ from attrs import evolve
 
 from quiesce._replay import call_inputs, other_hosts
 from quiesce._replay.callers import is_for_worker, note_direct_post, serves_others
-from quiesce._replay.context import CURRENT, JOB, submit_to_loop
+from quiesce._replay.context import CURRENT, JOB, environment_call, submit_to_loop
 from quiesce._replay.digests import BodyDigests
 from quiesce._replay.patches.replacing import report_websocket
 from quiesce._replay.steps import context_of_step
@@ -32,6 +32,7 @@ from quiesce._replay.thread_jobs import ThreadCancelled
 from quiesce._servers.agent import control_messages
 from quiesce._servers.agent.calls import (
     OutgoingCalls,
+    UntimedWork,
     outgoing_request,
     response_of,
 )
@@ -386,6 +387,8 @@ class JournalTransport(httpx.AsyncBaseTransport):
     def _issue(self, server: str, route: bytes, request: httpx.Request, body: bytes) -> Entry:
         """Return the call's journal entry, saved or new. A replay mismatch ends the run."""
         if CURRENT.get() is not self._run.scheduler:
+            if (call := environment_call()) is not None:
+                call.note_recorded_call()
             self._run.scheduler.mark_unreplayable(
                 "makes a call from a task or thread that it did not start"
             )
@@ -461,7 +464,12 @@ class JournalTransport(httpx.AsyncBaseTransport):
     # -- steps ---------------------------------------------------------------------------------
 
     async def step(
-        self, name: str, digest: str, work: Callable[[], Awaitable[Reply | Failure]], inputs: str
+        self,
+        name: str,
+        digest: str,
+        work: Callable[[], Awaitable[Reply | Failure]],
+        inputs: str,
+        extras: UntimedWork | None = None,
     ) -> Reply | Failure:
         """Return an async `@step` function's saved outcome, or call `work` and record it.
 
@@ -470,7 +478,8 @@ class JournalTransport(httpx.AsyncBaseTransport):
         """
         entry = self._issue_step(name, digest, inputs)
         context = context_of_step(self._run.scheduler.seeded, entry.number)
-        return await self._outcome_of(entry, lambda: self.calls.begin_step(entry, work, context))
+        begin = functools.partial(self.calls.begin_step, entry, work, context, extras)
+        return await self._outcome_of(entry, begin)
 
     def step_now(
         self, name: str, digest: str, work: Callable[[], Reply | Failure], inputs: str = ""

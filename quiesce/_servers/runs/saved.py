@@ -8,10 +8,11 @@ from operator import attrgetter, ne
 from typing import Any
 
 from quiesce._servers.hold.part import ExportCache, KeyedRecords, PartExport, trusted_json_line
+from quiesce._servers.runs.repeated_time import RepeatedTime
 from quiesce._servers.runs.rollout_states import RolloutState, ServerRun
 from quiesce.participants.gym.protocol import wire
 from quiesce.participants.gym.protocol.deltas import TrackedDict
-from quiesce.participants.gym.protocol.forecast import UnrecordedCounts
+from quiesce.participants.gym.protocol.forecast import REPEAT_TOOL_TIME, UnrecordedCounts
 from quiesce.participants.gym.saved.agents import (
     RetainedResult,
     SavedRun,
@@ -31,7 +32,13 @@ from quiesce.storage.journal.records import (
 class AgentPart(ExportCache):
     """The cached state that an agent server saves in a snapshot."""
 
-    def __init__(self, rollouts: TrackedDict[RolloutState], *, saves_runs: bool) -> None:
+    def __init__(
+        self,
+        rollouts: TrackedDict[RolloutState],
+        *,
+        saves_runs: bool,
+        repeated_tools: frozenset[str] = frozenset(),
+    ) -> None:
         super().__init__(rollouts)
         self._rollouts, self._saves_runs = rollouts, saves_runs
         self._runs: dict[str, ServerRun | SavedRun] = {}
@@ -42,6 +49,7 @@ class AgentPart(ExportCache):
         self._cached_at: dict[str, int] = {}  # the version of each journal
         self._aligning = set[str]()
         self._unrecorded = UnrecordedCounts()
+        self._repeated_time = RepeatedTime(repeated_tools)
         self._results = TrackedDict[wire.RunReply]()
         self._lists = {name: TrackedDict[Any]() for name in ("continuations", "finished", "rows")}
 
@@ -87,6 +95,7 @@ class AgentPart(ExportCache):
         self._records.pop(name, None)
         self._journals.drop(name)
         self._cached_at.pop(name, None)
+        self._repeated_time.forget(name)
         for table in (self._results, *self._lists.values()):
             table.drop(name)
 
@@ -109,6 +118,7 @@ class AgentPart(ExportCache):
             self._runs[name] = run
             self._lines.put(name, trusted_json_line(continuation))
             self._records[name] = version, run.record()
+            self._repeated_time.update(name, self._records[name][1])
             self._journals.put(name, version)
             self._cached_at[name] = version[1]
             self._lists["continuations"].put(name, continuation)
@@ -145,6 +155,8 @@ class AgentPart(ExportCache):
         }
         counts = part_counts(runs, results, self._restarts)
         counts |= self._unrecorded.counts()
+        if repeated_s := self._repeated_time.total_s:
+            counts[REPEAT_TOOL_TIME] = repeated_s
         report = wire.Report(
             "",
             counts=counts,

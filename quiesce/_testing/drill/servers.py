@@ -317,14 +317,16 @@ class _Calls(OutgoingCalls):
             await self._servers.finish_tool_call(self._run.rollout_id)
         return sent
 
-    async def _step(self, entry: Entry, work: Callable[[], Awaitable[Outcome]]) -> Outcome:
+    async def _step(
+        self, entry: Entry, work: Callable[[], Awaitable[Outcome]], *more: Any
+    ) -> Outcome:
         async def work_and_stop() -> Outcome:
             outcome = await work()
             if is_user_step(entry):
                 await self._servers.finish_tool_call(self._run.rollout_id)
             return outcome
 
-        return await super()._step(entry, work_and_stop)
+        return await super()._step(entry, work_and_stop, *more)
 
     def settle(self, entry: Entry, outcome: Outcome, **fields: Any) -> None:
         if is_user_step(entry) and self._servers.stops_in_tools():  # It blocks the event loop.

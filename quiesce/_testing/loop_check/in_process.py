@@ -24,6 +24,7 @@ from quiesce._replay.scheduler import PendingEvent, Scheduler
 from quiesce._replay.thread_clock import Source
 from quiesce._replay.thread_jobs import ThreadJob
 from quiesce._replay.work_time import EPSILON_S, HoldTimes
+from quiesce._servers.agent.calls import UntimedWork
 from quiesce._servers.agent.runs import LoopRun
 from quiesce._servers.agent.server import AgentServerCore, AgentSettings
 from quiesce._servers.agent.transport import JournalTransport
@@ -119,7 +120,12 @@ class ObservedTransport(JournalTransport):
         return outcome
 
     async def step(
-        self, name: str, digest: str, work: Callable[[], Awaitable[Reply | Failure]], inputs: str
+        self,
+        name: str,
+        digest: str,
+        work: Callable[[], Awaitable[Reply | Failure]],
+        inputs: str,
+        extras: UntimedWork | None = None,
     ) -> Reply | Failure:
         """Run or replay an async `@step`, adding it to `effects` only if it really runs."""
 
@@ -128,7 +134,7 @@ class ObservedTransport(JournalTransport):
             self.effects.append(TracedCall(f"{STEP} {name}", digest))
             return await work()
 
-        return await super().step(name, digest, recorded, inputs)
+        return await super().step(name, digest, recorded, inputs, extras)
 
     def step_now(
         self, name: str, digest: str, work: Callable[[], Reply | Failure], inputs: str = ""

@@ -399,6 +399,9 @@ def server_specs(
             waits_for_tools=not max_masked,
             irreversible_tools=frozenset(irreversible),
             hosted_tools=hosted,
+            repeated_tools=frozenset(
+                name for name, tool in named.items() if tool.mode in ("replay", "restart_only")
+            ),
             codec_tools=[name for name, tool in named.items() if tool.codec is not None],
             parallel_tools={
                 name: tool.codec is not None for name, tool in named.items() if tool.parallel_calls
@@ -594,6 +597,7 @@ class _Agent:
     waits_for_tools: bool
     irreversible_tools: frozenset[str]
     hosted_tools: Sequence[str]
+    repeated_tools: frozenset[str]
     codec_tools: Sequence[str]
     parallel_tools: Mapping[str, bool]
     logs_journals: bool
@@ -648,6 +652,7 @@ class _Agent:
                 holds_images=True,
                 supervision=context.supervision,
                 max_blocked_s=max_blocked_s,
+                repeated_tools=self.repeated_tools,
                 log=context.open_log(name) if self.logs_journals else None,
                 **common,
             )
