@@ -127,21 +127,31 @@ async def test_a_background_checkpoint_lacks_what_the_next_step_teaches(model, t
         assert (job.step, pools.outcomes) == (1, [1])
 
 
-async def test_a_checkpoint_says_that_it_waits_for_keep(model, tmp_path, monkeypatch, caplog):
-    monkeypatch.setattr(verdicts, "WARN_AFTER_S", 0.05)
+async def test_a_checkpoint_ends_although_keep_waits_for_its_caller(model, tmp_path, monkeypatch):
+    monkeypatch.setattr(verdicts, "WAIT_S", 0.05)
+    pools = Pools()
+    lock = asyncio.Lock()
     judged = []
 
     async def keep(group):
         judged.append(group)
-        await until(lambda: len(judged) == 1 or "waits for `keep`" in caplog.text)
+        pools.outcomes.append("first half")
+        if len(judged) == 2:
+            await lock.acquire()
+        pools.outcomes.append("second half")
         return True
 
-    async with Job(tmp_path, **options(model.url, tasks=Pools())) as job:
+    async with Job(tmp_path, **options(model.url, tasks=pools)) as job:
         await push(job)
-        await anext(job.stream(1, keep=keep))
-        await until(lambda: len(judged) == 2)
-        await job.checkpoint()
-    assert "waits for `keep`" in caplog.text
+        stream = job.stream(1, keep=keep)
+        async with lock:
+            await anext(stream)
+            await until(lambda: len(judged) == 2)
+            await job.checkpoint()
+        await anext(stream)
+    pools = Pools()
+    async with Job(tmp_path, **options(model.url, tasks=pools)) as job:
+        assert (job.step, pools.outcomes) == (1, ["first half", "second half"] * 2)
 
 
 async def test_fresh_rollouts_teach_a_sampler_nothing_of_the_abandoned_weights(model, tmp_path):

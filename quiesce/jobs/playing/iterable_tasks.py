@@ -264,6 +264,7 @@ class IterableTasks(StreamTasks):
         self._bookmarks: dict[str, Bookmark] = {}  # by step, of checkpoints
         self._verdicts = Verdicts()
         self._bookmarking = asyncio.Lock()
+        self._provisional: set[int] = set()  # the steps whose bookmarks were taken during `keep`
 
     async def start(self, rl: JobController, step: int) -> None:
         loader = self.loader
@@ -294,10 +295,22 @@ class IterableTasks(StreamTasks):
 
     async def prepare_checkpoint(self, rl: JobController, step: int) -> None:
         if self.loader.reader.has_state:
-            async with self._bookmarking, self._verdicts.between_verdicts():
+            async with self._bookmarking:
+                if not await self._verdicts.wait_for_keep():
+                    self._provisional.add(step)
                 bookmark = self.loader.bookmark(step, self._verdicts.count)
             async with rl.mutation("draw"):
                 self._bookmarks[str(step)] = bookmark
+
+    async def _renew_bookmarks(self, rl: JobController) -> None:
+        """Take those bookmarks again that may have half a verdict, once `keep` has returned."""
+        if not self._provisional:
+            return
+        async with self._verdicts.judging:
+            marks = [self.loader.bookmark(step, self._verdicts.count) for step in self._provisional]
+            self._provisional.clear()
+        async with rl.mutation("draw"):
+            self._bookmarks |= {str(it.step): it for it in marks if str(it.step) in self._bookmarks}
 
     async def forget_before(self, rl: JobController, step: int) -> None:
         self._bookmarks = {at: mark for at, mark in self._bookmarks.items() if mark.step >= step}
@@ -317,11 +330,13 @@ class IterableTasks(StreamTasks):
             pass
         if keep is not None and self.loader.reader.has_state:
             await self._verdicts.repeat_rejections(rl, keep)
+        await self._renew_bookmarks(rl)
 
     async def judge(self, rl: JobController, name: str, group: Group, keep: Keep) -> bool:
         if not self.loader.reader.has_state:
             return await super().judge(rl, name, group, keep)
         is_kept = await self._verdicts.judge(rl, name, group, keep)
+        await self._renew_bookmarks(rl)
         if not is_kept and (members := rl.ledger.group(name)):
             with contextlib.suppress(KeyError):  # It has been dropped meanwhile, or is damaged.
                 task = self.loader.tasks[str(members[0].prompt)].text

@@ -10,7 +10,7 @@ import asyncio
 import contextlib
 import inspect
 import json
-from collections.abc import AsyncIterator, Callable, Iterable
+from collections.abc import Callable, Iterable
 from itertools import chain
 from typing import Any
 
@@ -29,7 +29,7 @@ from quiesce.storage.journal.tagged_values import untagged
 log = logger("quiesce.job")
 
 Keep = Callable[[Group], object]
-WARN_AFTER_S = 30.0  # for a checkpoint that waits for `keep`
+WAIT_S = 30.0  # how long a checkpoint waits for `keep`
 
 
 async def verdict_of(keep: Keep, group: Group) -> bool:
@@ -69,6 +69,7 @@ class Verdicts:
         self._by_group = {verdict.group: verdict for verdict in verdicts}
         self.count = 0
         self.judging = asyncio.Lock()
+        self._wait_s = WAIT_S
 
     def records(self) -> LazyRecords:
         return LazyRecords(self._by_group)
@@ -76,22 +77,19 @@ class Verdicts:
     def row_keys(self) -> list[str]:
         return list(chain.from_iterable(verdict.copies for verdict in self._by_group.values()))
 
-    @contextlib.asynccontextmanager
-    async def between_verdicts(self) -> AsyncIterator[None]:
-        """Wait until `keep` has returned, and delay its next call until the block ends."""
-        warning = asyncio.get_running_loop().call_later(
-            WARN_AFTER_S,
-            log.warning,
-            "job.checkpoint() waits for `keep` to return, so that it can save the sampler. That "
-            "never happens if `keep` waits for the checkpoint's caller, as for its lock or for the "
-            "end of its pause. Call job.checkpoint() outside that block.",
-        )
-        try:
-            async with self.judging:
-                warning.cancel()
-                yield
-        finally:
-            warning.cancel()
+    async def wait_for_keep(self) -> bool:
+        """Wait a limited time for `keep` to return. If it has, it rests until the next `await`."""
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(self._wait_s), self.judging:
+                return True
+        if self._wait_s:
+            self._wait_s = 0.0
+            log.warning(
+                "job.checkpoint() no longer waits for `keep`, which may be waiting for the "
+                "checkpoint's caller. After a crash, `keep` may get the group again that it had at "
+                "the checkpoint. So let it change the sampler only after its last `await`."
+            )
+        return False
 
     def go_to(self, count: int) -> None:
         """Note that the sampler is back at a bookmark with this many verdicts."""
