@@ -26,6 +26,11 @@ async def _add(request):
     return JSONResponse({"total": totals[session]})
 
 
+async def _add_to_all(_):
+    totals.update({session: total + 100 for session, total in totals.items()})
+    return JSONResponse("ok")
+
+
 async def _start_daemon(request):
     sleep = [sys.executable, "-c", "import time; time.sleep(600)", uuid.uuid4().hex]
     return JSONResponse(subprocess.Popen(sleep, start_new_session=True).pid)  # noqa: ASYNC220
@@ -34,6 +39,7 @@ async def _start_daemon(request):
 counter = Starlette(
     routes=[
         Route("/add", _add, methods=["POST"]),
+        Route("/bonus", _add_to_all, methods=["POST"]),
         Route("/daemon", _start_daemon, methods=["POST"]),
     ]
 )
@@ -89,6 +95,7 @@ class AsyncCodec(Codec):
 
 
 codec = Codec(totals)
+async_codec = AsyncCodec(totals)
 puzzle_codec = Codec(puzzles)
 async_puzzle_codec = AsyncCodec(puzzles)
 

@@ -8,6 +8,7 @@ import signal
 from functools import partial
 from pathlib import Path
 
+import httpx
 import pytest
 
 import quiesce
@@ -73,9 +74,10 @@ async def test_a_session_catches_up_with_its_logged_journal(model, tmp_path, has
     assert model.repeated == set()
 
 
-def puzzle_options(model, tmp_path, codec, draws=1):
+def puzzle_options(model, tmp_path, codec, draws=1, **more):
     (tmp_path / "draws").touch()
-    tool = quiesce.Tool(agents.puzzle, codec=codec and getattr(agents, codec), reads=["/look"])
+    codec = codec and getattr(agents, codec)
+    tool = quiesce.Tool(agents.puzzle, codec=codec, reads=["/look"], **more)
     log = str(tmp_path / "draws")
     agent = partial(agents.look_twice, model=f"{model.url}/v1", log=log, draws=draws)
     return {"agent": agent, "tools": {agents.TOOL: tool}}
@@ -140,8 +142,12 @@ async def test_the_snapshot_of_a_restart_does_not_hide_a_newer_logged_session(
     assert (tmp_path / "draws").read_text().count("drawn") == (8 if codec else 16)
 
 
-async def test_a_saved_session_of_an_abandoned_history_gives_way_to_the_logged_one(model, tmp_path):
-    more = puzzle_options(model, tmp_path, "puzzle_codec", draws=2)
+@pytest.mark.sampled(1)
+@pytest.mark.parametrize("codec", ["puzzle_codec", None])
+async def test_a_saved_session_of_an_abandoned_history_gives_way_to_the_logged_one(
+    model, tmp_path, codec
+):
+    more = puzzle_options(model, tmp_path, codec, draws=2, forkable=True)
     async with job_in(tmp_path / "run", model, **more) as job, playing(job, model):
         pass
     await until(lambda: not model.held)
@@ -152,6 +158,23 @@ async def test_a_saved_session_of_an_abandoned_history_gives_way_to_the_logged_o
         await until_sessions_are_logged(tmp_path / "run", revision=2)
         folder = crash(tmp_path / "run")
     assert results(await continued(folder, model, **more)) == [[{"reward": 1.0}] * 2] * 2
+
+
+@pytest.mark.sampled(1)
+@pytest.mark.parametrize("codec", ["codec", "async_codec"])
+@pytest.mark.parametrize("has_snapshot", [True, False])
+async def test_a_change_by_a_call_without_a_rollout_survives(model, tmp_path, codec, has_snapshot):
+    tools = {agents.TOOL: quiesce.Tool(agents.counter, codec=getattr(agents, codec))}
+    async with job_in(tmp_path / "run", model, tools=tools) as job, playing(job, model):
+        if has_snapshot:  # No journal advances after it.
+            await job.save()
+        [tool] = job._runtime.gym._client.of("resource")
+        async with httpx.AsyncClient(transport=httpx.AsyncHTTPTransport(uds=tool.socket)) as http:
+            (await http.post(f"{tool.url}/bonus")).raise_for_status()
+        folder = crash(tmp_path / "run")
+    groups = await continued(folder, model, tools=tools)
+    rewards = [one.reward for group in groups for one in group]
+    assert rewards == [one["reward"] + 100 for group in RESULTS for one in group]
 
 
 async def test_a_rebuild_that_changes_what_a_read_has_shown_goes_back_to_it(

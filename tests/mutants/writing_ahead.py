@@ -11,6 +11,10 @@ LEFT_BEHIND = f"{OF_TAIL}::test_a_snapshot_has_no_tail_once_the_job_has_left_it_
 JOBS = "tests/jobs/test_write_ahead.py"
 CATCHES_UP = f"{JOBS}::test_a_session_catches_up_with_its_logged_journal[True]"
 STAYS = f"{JOBS}::test_the_log_stays_if_the_last_save_fails_and_has_no_cleanup_calls"
+TOOL = "quiesce/_servers/resource/server.py"
+OF_TOOL = "tests/unit/quiesce/_servers/resource/test_session_log.py"
+VOIDS = f"{OF_TOOL}::test_a_later_run_voids_an_abandoned_copy_although_its_codec_lags"
+WITHOUT_ROLLOUT = f"{JOBS}::test_a_change_by_a_call_without_a_rollout_survives[True-codec]"
 
 ROWS = (
     Safeguard(
@@ -95,7 +99,49 @@ ROWS = (
         line="await self._send_logged_sessions(server, message.among)",
         without="pass",
         protects="F14.7: a tool gets its sessions back from the log",
-        test=f"{JOBS}::test_a_session_comes_back_from_the_log_with_its_hidden_state[job-None]",
+        test=f"{JOBS}::test_a_session_comes_back_from_the_log_with_its_hidden_state[tool-None]",
+    ),
+    Safeguard(
+        file="quiesce/jobs/lifecycle/runtime.py",
+        line="await self.gym.restore_logged_sessions()",
+        without="pass",
+        protects="F14.7: a logged session replaces a restored one with equal calls",
+        test=WITHOUT_ROLLOUT,
+    ),
+    Safeguard(
+        file="quiesce/jobs/playing/controllers.py",
+        line="keep_only(ahead, ledger.unfinished_entries())",
+        without="keep_only(ahead)",
+        protects="F14.7: a logged session is used although its journal has not advanced",
+        test=WITHOUT_ROLLOUT,
+    ),
+    Safeguard(
+        file=TOOL,
+        line="if writing := self._log.take_over(rollout_id, session):",
+        without="if writing := None:",
+        protects="F14.8: a later run's line outranks an abandoned history",
+        test=VOIDS,
+    ),
+    Safeguard(
+        file=TOOL,
+        line="del self._recovery_cache.by_rollout[rollout_id]",
+        without="pass",
+        protects="F14.8: an abandoned copy answers no call",
+        test=VOIDS,
+    ),
+    Safeguard(
+        file=TOOL,
+        line="self._install(rollout_id, session, newest)",
+        without="pass",
+        protects="F14.8: a copy that answers a call becomes the session",
+        test=f"{OF_TOOL}::test_a_copy_that_answers_a_call_becomes_the_session",
+    ),
+    Safeguard(
+        file=TOOL,
+        line="await session_log.write_all()",
+        without="pass",
+        protects="F14.9: a call without a rollout is logged before its response",
+        test=f"{OF_TOOL}::test_a_call_without_a_rollout_returns_once_its_change_is_logged",
     ),
     Safeguard(
         file="quiesce/_servers/agent/rebuilding.py",

@@ -315,7 +315,21 @@ class Failover:
             )
         self._sent_recalls[name] = _SentRecall(instance, lost, files)
 
-    async def _send_logged_sessions(self, server: GymServer, among: Sequence[str]) -> None:
+    async def restore_logged_sessions(self) -> None:
+        """Have the tools replace their restored sessions with newer ones from the log (F14.7)."""
+
+        async def send(server: GymServer) -> None:
+            among = {*self._liveness.services[placement.service_of(server.name)]}
+            with contextlib.suppress(Unavailable):  # It gets them in the recall after its restart.
+                await self._send_logged_sessions(
+                    server, sorted(among - self._liveness.lost), ends_restore=True
+                )
+
+        await gather_or_cancel({tool.name: send(tool) for tool in self._client.of("resource")})
+
+    async def _send_logged_sessions(
+        self, server: GymServer, among: Sequence[str], *, ends_restore: bool = False
+    ) -> None:
         """Send a resource server the sessions from the job's log whose home it is (F14)."""
         if server.kind != "resource" or self.logged_sessions is None or server.name not in among:
             return
@@ -324,7 +338,7 @@ class Failover:
             return placement.home(rollout_id, among) == server.name
 
         async for lines in self.logged_sessions(placement.service_of(server.name), is_home):
-            message = recovery.Logged(lines)
+            message = recovery.Logged(lines, ends_restore)
             try:
                 await self._client.post_for_report(server, recovery.LOGGED, message, READ_TIMEOUT_S)
             except Unavailable:

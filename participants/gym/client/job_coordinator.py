@@ -99,6 +99,10 @@ class JobCoordinator(GymCoordinator):
         """Send tools their logged sessions whenever they are told to read a snapshot's (F14)."""
         self._failover.logged_sessions = sessions
 
+    async def restore_logged_sessions(self) -> None:
+        """Bring the tools' sessions up to the log. Call it before any run is sent (F14.7)."""
+        await self._failover.restore_logged_sessions()
+
     async def _status_counts(self, kind: wire.Kind) -> Counter[str]:
         totals = Counter[str]()
         message = wire.Control(

@@ -64,9 +64,14 @@ class Recall:
 
 @frozen
 class Logged:
-    """Cache these sessions from a job's log, which are lines of sessions.jsonl (F14)."""
+    """Cache these sessions from a job's log, which are lines of sessions.jsonl (F14).
+
+    Attributes:
+        ends_restore: No run has been sent yet, so they replace the restored ones that are older.
+    """
 
     lines: str = field(repr=False)
+    ends_restore: bool = False
 
 
 @frozen

@@ -71,6 +71,7 @@ from quiesce._servers.resource.sessions import (
     CodecAdapter,
     ResourceSession,
     chained,
+    replace_state,
     rewind,
     with_chain,
 )
@@ -186,9 +187,11 @@ class ResourceServerCore(Part[ResourceSession]):
             agents_rerun=settings.agents_rerun,
             queue=self._queue,
         )
+        self._log: SessionLog | None = None
         if settings.log is not None:
             service = placement.service_of(self.name)
-            self._part.on_change = SessionLog(settings.log, service, self._part).note_change
+            self._log = SessionLog(settings.log, service, self._sessions, self._part)
+            self._part.on_change = self._log.note_change
         self._overdue: dict[str, object] = {}  # by rollout, the call that a hold gave up on
         self._staged = {}
         self._calls, self._reply_cache = CallTracker(), ReplyCache()
@@ -284,13 +287,25 @@ class ResourceServerCore(Part[ResourceSession]):
                     or (bool(self._calls.in_flight) and not self.gate.drained)
                 )
             )
+        is_read = scope["path"] in self._reads or wire.PROBE in headers_in(scope)
+        session_log = None if is_read or self.mode != "export" else self._log
+
+        async def send_when_logged(message: Any) -> None:
+            # The caller may be a step or a tool, whose result the agent then logs (F14.9).
+            if session_log is not None and message["type"] == "http.response.start":
+                self._part.global_changes += 1
+                await session_log.write_all()
+            await send(message)
+
         self._calls_without_rollout += 1
         try:
             with self._timing("a client outside the rollouts"):
-                await self.inner(scope, receive, send)
+                await self.inner(scope, receive, send_when_logged)
         finally:
             self._calls_without_rollout -= 1
             self._part.global_changes += 1
+            if session_log is not None:
+                session_log.note_change_to_all()
             self.gate.wake_drain()
 
     def _timing(self, caller: str) -> contextlib.AbstractContextManager[None]:
@@ -428,6 +443,8 @@ class ResourceServerCore(Part[ResourceSession]):
                         await asyncio.wait([rebuild])
                     if self._queue:
                         await self._queue.until_idle(caller.rollout_id)
+                    if self._log:
+                        await self._log.until_written(self._sessions.entries.get(caller.rollout_id))
                     await gate.until(partial(self._admits_calls, gate))
         if choice == "wait" or rebuild is not None:
             raise _deferred()
@@ -537,11 +554,6 @@ class ResourceServerCore(Part[ResourceSession]):
             self._states.drop(rollout_id)
             self._reply_cache.drop(rollout_id)
             session.reset(caller.run, caller.lineage)
-        elif caller.recovering and self._is_outdated(rollout_id, session):
-            self._states.drop(rollout_id)
-            self._reply_cache.drop(rollout_id)
-            session.reset(caller.run, caller.lineage)
-            session.note_rewind()
         session.run = caller.run
         await self._wait_for_codec(rollout_id, session, request)
         group = session.group if _joins(session, caller, request) else None
@@ -564,6 +576,8 @@ class ResourceServerCore(Part[ResourceSession]):
             session.answers.pop(identity.request_id, None)  # the lost run may have used this id
         if session.group is not None and session.group.is_cancelled:
             raise Refused(wire.REVISION_MISMATCH, f"{rollout_id}: its last calls were cancelled.")
+        if group is None:
+            await self._log_takeover(rollout_id, session, identity, request)
         if not (session.log.has_reached_app or session.log.is_repeat):
             session.log.is_repeat = recovery.REPLAYED in request.headers
         scope = self._scope(rollout_id, session, request)
@@ -582,6 +596,26 @@ class ResourceServerCore(Part[ResourceSession]):
             # Without a codec, the next session has another name, so a cancelled call may linger.
             await group.until_idle(awaits_cancelled=self._codec is not None)
             return to_response(reply.result())
+
+    async def _log_takeover(
+        self,
+        rollout_id: str,
+        session: ResourceSession,
+        identity: RequestIdentity,
+        request: ToolRequest,
+    ) -> None:
+        """Before a call changes a session, void the copies that have gone further (F14.8)."""
+        is_change = not (request.scope["path"] in self._reads or request.id in session.answers)
+        if self._log is None or not is_change:
+            return
+        session.check_state(identity.revision, identity.chain)
+        cached = self._recovery_cache.by_rollout.get(rollout_id)
+        if cached is not None and cached.revision > session.revision:
+            del self._recovery_cache.by_rollout[rollout_id]
+        if writing := self._log.take_over(rollout_id, session):
+            if recovery.MAY_DEFER in request.headers:
+                raise _deferred()
+            await asyncio.shield(writing)
 
     @contextlib.contextmanager
     def _replacing_after_effect(self, rollout_id: str, session: ResourceSession) -> Iterator[None]:
@@ -672,10 +706,22 @@ class ResourceServerCore(Part[ResourceSession]):
     ) -> RecordedResponse | None:
         """Return the response to the call by which a saved session is ahead of its journal (H24).
 
-        If the session is lost or older, its cached copy answers. The next call installs that.
+        If the session is lost or older, its cached copy answers, and replaces it.
         """
         call = identity.request_id, identity.digest, identity.revision, identity.chain
-        return session.response_to(*call) or self._newest(rollout_id, session).response_to(*call)
+        if answer := session.response_to(*call):
+            return answer
+        newest = self._newest(rollout_id, session)
+        if (answer := newest.response_to(*call)) and self._can_reset(session):
+            self._install(rollout_id, session, newest)
+        return answer
+
+    def _install(self, rollout_id: str, session: ResourceSession, copy: ResourceSession) -> None:
+        replace_state(rollout_id, session, copy, self._states)
+        if session.revision:
+            self._part.note_import(session, copy.state)
+        self._reply_cache.drop(rollout_id)
+        self.gate.touch()
 
     def _newest(self, rollout_id: str, session: ResourceSession) -> ResourceSession:
         """Return the copy of a session from a snapshot or the log if it has more calls."""
@@ -684,18 +730,6 @@ class ResourceServerCore(Part[ResourceSession]):
             return session
         is_newer = cached.lineage == session.lineage and cached.revision > session.revision
         return cached if is_newer else session
-
-    def _is_outdated(self, rollout_id: str, session: ResourceSession) -> bool:
-        """Return whether a later run has logged a codec's session that has no more calls (F14.7).
-
-        That run may have gone back, and reached another state by equal calls and responses.
-        """
-        cached = self._recovery_cache.by_rollout.get(rollout_id)
-        if cached is None or self._settings.log is None or self.mode != "export":
-            return False
-        is_later = cached.run.attempt_index > session.run.attempt_index
-        is_same_history = cached.lineage == session.lineage
-        return is_later and is_same_history and cached.revision <= session.revision
 
     def _rewind(
         self, rollout_id: str, session: ResourceSession, limit: int, *, branch: bool
@@ -966,18 +1000,39 @@ class ResourceServerCore(Part[ResourceSession]):
         return self.gate.status()
 
     async def _cache_logged(self, message: recovery.Logged) -> wire.Report:
-        """Cache the sessions from a job's log, for the recall that follows (F14)."""
+        """Use the sessions from a job's log now, or cache them for the recall that follows."""
         try:
             logged, _ = saved.read_and_check(lambda _: map(json.loads, message.lines.split("\n")))
         except ValueError as problem:
             raise Refused(wire.BAD_REQUEST, f"lines: {problem}") from None
-        self._recovery_cache.add(logged)
+        if not message.ends_restore:
+            self._recovery_cache.add(logged)
+            return self.gate.status()
+        for rollout_id, copy in logged.items():
+            self._restore_if_newer(rollout_id, copy)
+            await asyncio.sleep(0)  # A blocking codec may be slow.
         return self.gate.status()
 
+    def _restore_if_newer(self, rollout_id: str, copy: ResourceSession) -> None:
+        """Replace a restored session with the log's, before any call reaches it (F14.7)."""
+        session = self._sessions.entries.get(rollout_id)
+        if session is not None:
+            is_same = copy.position == session.position and _hash_of(copy) == session.imported
+            if is_same or copy.position < session.position:
+                return
+        self._forget(rollout_id)
+        if self._states.try_import(rollout_id, copy.state):
+            copy.run = wire.RunId(self._oldest_incarnation, copy.run.attempt_index)
+            self._part.note_import(copy, copy.state)
+            copy.state = None
+            copy.lines = None
+            self._sessions.put(rollout_id, copy)
+        self.gate.touch()
+
     def _is_worth_caching(self, rollout_id: str, session: ResourceSession) -> bool:
-        """Return whether a snapshot's session has calls, and the log has given no newer one."""
+        """Return whether a snapshot's session has calls, and is newer than any from the log."""
         cached = self._recovery_cache.by_rollout.get(rollout_id) if self._settings.log else None
-        return bool(session.revision) and (cached is None or cached.position <= session.position)
+        return bool(session.revision) and (cached is None or cached.position < session.position)
 
     def _on_recall(self, message: recovery.Recall) -> None:
         """Drop all sessions if the trainer says that this server was declared lost (L7)."""
@@ -1102,6 +1157,8 @@ class ResourceServerCore(Part[ResourceSession]):
         self._recovery_cache.clear()
         self._generation = next(self._generations) if self._used else self._generation
         self._sessions.replace_all({})
+        for session in self._staged.values() if self._log else ():
+            session.imported = _hash_of(session)
         restored = {
             name: session
             for name, session in self._staged.items()
@@ -1200,6 +1257,10 @@ def _joins(session: ResourceSession, caller: CallingRun, request: ToolRequest) -
     """Return whether another open call of the request's run has reached this session."""
     group = session.group
     return group is not None and group.has_any(caller.run, {*request.open_calls} - {request.id})
+
+
+def _hash_of(saved_session: ResourceSession) -> int:
+    return hash(json.dumps(saved_session.state))
 
 
 def _is_model_error(path: str, body: bytes, reply: Reply) -> bool:

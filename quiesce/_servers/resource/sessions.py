@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 import copy
 import hashlib
@@ -76,6 +77,11 @@ class Boundary:
     requests: LoggedRequests
     state: str
 
+    @property
+    def content(self) -> Any:
+        """A value that differs for two copies of a session, unless they are equal."""
+        return self.version[0], self.state
+
 
 @define(eq=False)
 class ResourceSession:
@@ -90,6 +96,7 @@ class ResourceSession:
         next_export_s: When that codec may export it again.
         log: The requests that rebuild it.
         state: What its codec exported, until a restore has imported it.
+        imported: With a log, the hash of that state.
         chain: A digest of its mutations and their responses, or "" before the first.
         rewind: Identifies its last rewind, or is 0.
         lines: Its records in the snapshot that it was read from.
@@ -109,6 +116,7 @@ class ResourceSession:
     next_export_s: float = -math.inf
     log: RequestLog = field(factory=RequestLog)
     state: Any = None
+    imported: int | None = None
     chain: str = ""
     rewind: int = 0
     lines: SavedIncrements[LoggedRequests] | None = None
@@ -246,7 +254,7 @@ class SessionsPart(ExportCache):
                 session.stays_pinned = True
             if not session.stays_pinned:
                 session.pinned = None
-        self._export_in_background(name, session)
+        self.export_in_background(name, session)
         self.on_change(name, session)
 
     def newest_boundary(self, name: str, session: ResourceSession) -> Boundary | None:
@@ -254,6 +262,28 @@ class SessionsPart(ExportCache):
         if self._sessions.entries.get(name) is not session or self.start_over_reason(session):
             return None
         return self._saved_boundary(session) or self._boundary_before_call(name, session)
+
+    def empty(self, session: ResourceSession) -> Boundary:
+        """Return a session as it was before its first call."""
+        return self._boundary(ResourceSession(session.run, session.lineage))
+
+    async def export_all(self) -> None:
+        """Export each session that is between two calls, whatever exports have cost so far."""
+        sessions = list(self._sessions.entries.items())
+        for name, session in sessions:
+            await (self._queue.until_idle(name) if self._queue else asyncio.sleep(0))
+            is_live = self._sessions.entries.get(name) is session
+            if not (is_live and session.revision) or session.pinned or session.uncertain:
+                continue
+            if self._queue is not None:
+                session.next_export_s = -math.inf
+                self.export_in_background(name, session)
+            else:
+                with contextlib.suppress(Refused):  # The next save reports it.
+                    self._export(name, session)
+        for name, _ in sessions:
+            if self._queue is not None:
+                await self._queue.until_idle(name)
 
     def must_wait_to_export(self, session: ResourceSession) -> bool:
         """Return whether `newest_boundary` lacks a call only because exports have cost too much."""
@@ -271,7 +301,7 @@ class SessionsPart(ExportCache):
             session.exported = self._boundary(session, json.dumps(state))
             session.queued_version = session.exported.version
 
-    def _export_in_background(self, name: str, session: ResourceSession) -> None:
+    def export_in_background(self, name: str, session: ResourceSession) -> None:
         """Have an async codec export a changed session, for at most half of the time (H44)."""
         if self._queue is None or self._sessions.entries.get(name) is not session:
             return
@@ -299,7 +329,7 @@ class SessionsPart(ExportCache):
         if session.pinned is not None or self._queue is None:
             return session.pinned
         if session.exported is None:
-            session.exported = self._boundary(ResourceSession(session.run, session.lineage))
+            session.exported = self.empty(session)
         return session.exported
 
     def pin_restored(self, session: ResourceSession) -> None:
@@ -328,7 +358,7 @@ class SessionsPart(ExportCache):
             if began_s >= self._next_export_s:
                 since_s = max(self._next_export_s, began_s - EXPORT_BURST_S / EXPORT_SHARE)
                 self._next_export_s = since_s + (now_s() - began_s) / EXPORT_SHARE
-        return last or self._boundary(ResourceSession(session.run, session.lineage))
+        return last or self.empty(session)
 
     def _export(self, name: str, session: ResourceSession) -> Boundary:
         """Return a session that is between two calls. Raises Refused if its codec fails."""
@@ -376,7 +406,7 @@ class SessionsPart(ExportCache):
             return
         self._pinned.pop(name, None)
         version = self._version(session)
-        self._export_in_background(name, session)
+        self.export_in_background(name, session)
         if (pinned := self._saved_boundary(session)) is not None:
             self._pinned[name] = pinned
             session.is_export_due = True
@@ -445,7 +475,10 @@ class SessionsPart(ExportCache):
         """
         boundary = self._pinned_boundary(rollout_id)
         if boundary is None:
-            boundary = self._export(rollout_id, self._sessions.entries[rollout_id])
+            session = self._sessions.entries[rollout_id]
+            boundary = self._export(rollout_id, session)
+            if self._mode == "export":  # The log's copy wins a tie, so it must not stay older.
+                self.on_change(rollout_id, session)
         if not is_last:
             boundary = evolve(boundary, answers=())
         return line_of(rollout_id, boundary, requests, number)
@@ -605,6 +638,17 @@ def rewind(
         saved_session.revision if saved_session else 0
     ) <= session.revision <= limit and not session.uncertain:
         return False
+    replace_state(rollout_id, session, saved_session, states)
+    return True
+
+
+def replace_state(
+    rollout_id: str,
+    session: ResourceSession,
+    saved_session: ResourceSession | None,
+    states: CodecAdapter,
+) -> None:
+    """Give the session a saved state, or empty it if there is none or its import fails."""
     states.drop(rollout_id)
     session.reset(session.run, session.lineage)
     session.note_rewind()
@@ -614,4 +658,3 @@ def rewind(
         session.revision, session.chain = saved_session.revision, saved_session.chain
         session.answers.update(saved_session.answers)
         session.log = RequestLog(saved_session.log.record().saved())
-    return True

@@ -209,6 +209,7 @@ class Runtime:
             return
         engine.logs_all_work = self._logs_all_work
         engine.listen(ledger.note_outcome)
+        await self.gym.restore_logged_sessions()
         await engine.save_in_turn()
         # Tools rebuild a session only after a recall, which each run would otherwise stop for.
         await self.gym.recover()

@@ -663,7 +663,7 @@ class JobController(RlController):
         ledger = ControllerState.read(state).ledger
         ahead = self._journals.ahead_of(found, ledger)
         loaded = await super().load(state, evolve(found, gym=as_recoveries(found, ledger, ahead)))
-        self._journals.keep_only(ahead)
+        self._journals.keep_only(ahead, ledger.unfinished_entries())
         restored = filter(None, (self.ledger.get(entry.rollout_id) for entry in ahead))
         self._restored_runs = {entry.rollout_id: entry.attempt_index for entry in restored}
         return evolve(loaded, discard=tuple(sorted({*loaded.discard, *outdated(found, ahead)})))

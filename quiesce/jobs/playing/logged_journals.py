@@ -37,13 +37,13 @@ class LoggedJournals:
         keys = journal_keys(entry.rollout_id, entry.lineage, entry.attempt_index)
         return next(filter(self._plane.index.rows[JOURNAL].__contains__, keys), None)
 
-    def keep_only(self, entries: Iterable[LedgerEntry]) -> None:
-        """Forget everything but the newest journal and the sessions of each of these rollouts."""
+    def keep_only(self, entries: Iterable[LedgerEntry], others: Iterable[LedgerEntry] = ()) -> None:
+        """Forget all but the newest journals of `entries`, and the sessions of both lists."""
         index = self._plane.index
         if not index.rows[JOURNAL]:
             return
         entries = list(entries)
-        sessions = {session_key(entry.rollout_id, entry.lineage, "") for entry in entries}
+        sessions = {session_key(it.rollout_id, it.lineage, "") for it in (*entries, *others)}
         for key in index.rows[JOURNAL].keys() - set(map(self.key_of, entries)):
             if key.partition(SESSION)[0] + SESSION not in sessions:
                 index.pop(JOURNAL, key)
