@@ -374,6 +374,9 @@ class Participant:
             they are not reported as held (S17).
         repeats_precopy: Set it to True to have `precopy` called once more if the other participants
             took much longer for theirs (H11).
+        belongs_to_checkpoint: Set it to True if training changes its state. A `Job` then calls
+            `commit` at each checkpoint, and restores that state, so that a step that is trained
+            again does not count twice (R18).
     """
 
     name: str
@@ -383,6 +386,7 @@ class Participant:
     restore_step: str = "restore_gym"
     saves_hold_rollouts: bool = True
     repeats_precopy: bool = False
+    belongs_to_checkpoint: bool = False
 
     # -- save and restore ----------------------------------------------------------------------
 

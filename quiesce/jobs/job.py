@@ -38,6 +38,7 @@ from quiesce.jobs.cluster.settings import RayCluster, cluster_of
 from quiesce.jobs.launching.servers import ServerSpec, server_specs, writes_ahead
 from quiesce.jobs.launching.user_code import WorkerCode
 from quiesce.jobs.lifecycle.archiving import Archive, ArchiveRetention
+from quiesce.jobs.lifecycle.checkpoint_state import CheckpointState
 from quiesce.jobs.lifecycle.engine import JobEngine
 from quiesce.jobs.lifecycle.growth import CheckpointWarning
 from quiesce.jobs.lifecycle.runtime import Runtime, can_hold_log, config_of, default_notices
@@ -145,7 +146,8 @@ class Job:
         config: Keys of `Config` to change, such as `{"keep_latest": 3}`. A `Config` object replaces
             all of the job's defaults, including its periodic saves.
         participants: Additional state of the trainer's process, to save in the same snapshots. It
-            comes back as of the newest one, which may be steps ahead of `job.step`.
+            comes back as of the newest one, which may be steps ahead of `job.step`, unless it
+            sets `belongs_to_checkpoint`.
         notices: What announces a preemption. The default is SIGTERM with 30 seconds of grace.
         policy_options: Additional arguments of `PolicyServer`, such as `pause_routes`. In a job,
             `token_mode` is "auto" by default.
@@ -209,7 +211,12 @@ class Job:
         timeout_s = None if timeout_s is None else _time_limit_s(timeout_s)
         trained = TrainedModels.of(trained_models)
         parameters = checked_sampling(sampling)
-        self._participants = list(participants)
+        participants = list(participants)
+        self._participants = [it for it in participants if not _belongs_to_checkpoint(it)]
+        self._checkpoint_states = [
+            CheckpointState(it, step) for it in participants if _belongs_to_checkpoint(it)
+        ]
+        self._copying_states = asyncio.Lock()
         specs = server_specs(
             # Other participants would come back older than the rollouts.
             may_use_log=can_hold_log(self._store) and data_plane is None and not self._participants,
@@ -232,7 +239,7 @@ class Job:
         self._tasks = None if tasks is None else _stream_tasks(tasks, epochs, if_other)
         self._capacity = Capacity(agent, self._concurrency, workers, is_local=not cluster)
         code = WorkerCode(agent, tools or {})
-        for participant in filter(code.has_copy_of, self._participants):
+        for participant in filter(code.has_copy_of, participants):
             log.warning(
                 "The workers that run the agent and its tools get copies of the participant %r. "
                 "Only the trainer's is saved, so what they put into it is lost. Return that in the "
@@ -625,7 +632,7 @@ class Job:
             source = self._source()
             engine = await runtime.open(
                 source.rl,
-                participants=self._participants,
+                participants=[*self._participants, *self._checkpoint_states],
                 anchor=lambda: Anchor(self._checkpoints[-1], f"step {self._checkpoints[-1]}"),
                 kept_anchors=lambda: self._checkpoints,
             )
@@ -665,7 +672,8 @@ class Job:
         # A trainer that never calls `new_weights` may load this step's weights at any time.
         self._running.side_rollouts.advance(step, None if self._has_sent_weights else step)
         await self._running.source.rl.flush_log()
-        self._step = step
+        async with self._copying_states:  # A checkpoint in the background must not get this step.
+            self._step = step
         durations_s = self._durations.take(groups, self._running.source.rl.ledger.get)
         timing = timing_metrics(groups, step, durations_s, now_s() - began_s)
         figures = group_metrics(groups, self._failed_reward, dropped, is_filtered=is_filtered)
@@ -728,6 +736,8 @@ class Job:
         self._checkpoints.extend(
             [*(saved for saved in saved_steps if saved < self._step), self._step]
         )
+        for state in self._checkpoint_states:
+            await state.copy(self._step)
         await source.start(self._step)
         if self._fresh_rollouts:
             source.rl.discards.forget_groups()
@@ -747,8 +757,8 @@ class Job:
         if self._participants and is_ahead:
             log.warning(
                 "The job continues after step %d, but the state of %s is from a later snapshot. "
-                "What training adds to that state would count twice, so keep such state in your "
-                "checkpoint instead.",
+                "What training adds to that state would count twice, so give such a participant "
+                "belongs_to_checkpoint = True.",
                 self._step,
                 ", ".join(participant.name for participant in self._participants),
             )
@@ -779,9 +789,12 @@ class Job:
             trained = self._trained_step(step)
         source = running.source
         # If only the checkpoint survives a crash, a snapshot must know which groups it used.
-        saves_first = isinstance(source, Stream)
-        if isinstance(source, Stream):
-            await source.tasks.prepare_checkpoint(source.rl, trained)
+        saves_first = isinstance(source, Stream) or bool(self._checkpoint_states)
+        async with self._copying_states:
+            if isinstance(source, Stream):
+                await source.tasks.prepare_checkpoint(source.rl, trained)
+            for state in self._checkpoint_states:
+                await state.copy(trained)
 
         async def commit() -> None:
             if trained > self._checkpoints[-1]:
@@ -836,6 +849,10 @@ def _at_least(least: int, name: str, argument: object) -> int:
             f"{name} must be a whole number of at least {least}, not {argument!r:.80}."
         )
     return value
+
+
+def _belongs_to_checkpoint(participant: object) -> bool:
+    return isinstance(participant, Participant) and participant.belongs_to_checkpoint
 
 
 def _time_limit_s(argument: Duration) -> float:

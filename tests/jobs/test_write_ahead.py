@@ -348,6 +348,49 @@ async def test_the_log_stays_if_the_last_save_fails_and_has_no_cleanup_calls(
     assert model.repeated == set()
 
 
+class Steps(quiesce.Participant):
+    name = "steps"
+    belongs_to_checkpoint = True
+
+    def __init__(self):
+        self.trained = []
+
+    async def commit(self, attempt):
+        async with attempt.part() as part:
+            part.records("trained")(self.trained)
+            (part.path / "count").write_text(str(len(self.trained)))
+            part.adopt()
+
+    async def restore(self, restore):
+        [self.trained] = restore.saved().records("trained")
+        assert (restore.saved().path / "count").read_text() == str(len(self.trained))
+
+
+async def test_a_participant_that_belongs_to_the_checkpoint_counts_each_step_once(model, tmp_path):
+    steps = Steps()
+    folder = tmp_path / "run"
+    async with job_in(folder, model, participants=[steps]) as job:
+        for step in (1, 2):
+            await job.play(step, tasks_of(-step, count=1))
+            steps.trained.append(step)
+            if step == 1:
+                await job.checkpoint(partial(shutil.copytree, folder, tmp_path / "in_checkpoint"))
+        await job.save()
+        async with playing(job, model, step=3):
+            folder = crash(folder)
+    await until(lambda: not model.held)
+    model.release()
+    steps = Steps()
+    async with job_in(folder, model, participants=[steps]) as job:
+        assert (job.step, steps.trained) == (1, [1])
+        await job.play(2, tasks_of(-2, count=1))
+        assert results(await job.play(3, TASKS)) == RESULTS
+    assert model.repeated == set()
+    steps = Steps()
+    async with job_in(tmp_path / "in_checkpoint", model, participants=[steps], step=1):
+        assert steps.trained == [1]
+
+
 class Counter(quiesce.Participant):
     name = "counter"
 

@@ -144,6 +144,13 @@ ROWS = (
         test=f"{OF_TOOL}::test_a_call_without_a_rollout_returns_once_its_change_is_logged",
     ),
     Safeguard(
+        file="quiesce/jobs/job.py",
+        line="await state.copy(trained)",
+        without="state._copies[trained] = state._copies[min(state._copies)]",
+        protects="R18: a participant is copied at each checkpoint",
+        test=f"{JOBS}::test_a_participant_that_belongs_to_the_checkpoint_counts_each_step_once",
+    ),
+    Safeguard(
         file="quiesce/_servers/agent/rebuilding.py",
         line="elif not (entry.abandoned or verdict_on(entry.outcome)):",
         without="elif False:",
