@@ -925,9 +925,8 @@ class RlController:
             self.losses.roll_back()
             if found is not None:
                 self._replaced, self.incarnation = self.incarnation, found.incarnation
-                self.losses.stage(
-                    loaded, len(self._without_shared_rows(loaded.keep_capture)), discarded
-                )
+                live = len(self._without_shared_rows(loaded.keep_capture))
+                self.losses.stage(loaded, live, discarded, found.data_plane.get("_lost_turns", ()))
             elif self._replaced is not None:  # After a rollback, the earlier runs continue.
                 self.incarnation, self._replaced = self._replaced, None
         return loaded

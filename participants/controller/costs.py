@@ -7,7 +7,7 @@ later `CostRecord`, are merged by taking the larger value of each counter (W52).
 from __future__ import annotations
 
 from collections import Counter, defaultdict
-from collections.abc import Collection, Iterable, Mapping, Sized
+from collections.abc import Collection, Iterable, Mapping, Sequence, Sized
 from itertools import repeat
 from operator import itemgetter
 from typing import Literal
@@ -73,6 +73,7 @@ class Costs:
     def __init__(self) -> None:
         self._counts = dict[str, float]()
         self.ended_turns = 0
+        self._redone_since_save = 0
         self._seen_turns, self._tokens_per_turn = 0, 0.0
 
     def totals(self) -> dict[str, float]:
@@ -133,14 +134,19 @@ class Costs:
         """Merge in a snapshot's counters, and adopt its count of the turns of ended rollouts."""
         self._merge(saved)
         self.ended_turns = saved.turns
+        self._redone_since_save = _turns_redone(self._counts) - _turns_redone(saved.counts)
 
-    def restored(self, live_turns: int) -> int:
+    def restored(self, live_turns: int, logged: Sequence[int] = ()) -> int:
         """Record and return how many turns a restore lost because the snapshot lacks them.
 
         `live_turns` is the number of turns that the restored, unfinished rollouts still have.
+        `logged` has the tokens of each lost turn that the row log shows.
         """
         lost = max(0, self._seen_turns - self.ended_turns - live_turns)
-        self.redone(RESTORE, lost, round(lost * self._tokens_per_turn))
+        # Those that were thrown away before the crash have been counted already.
+        lost = max(lost, len(logged) - self._redone_since_save)
+        tokens_per_turn = sum(logged) / len(logged) if logged else self._tokens_per_turn
+        self.redone(RESTORE, lost, round(lost * tokens_per_turn))
         self.record_progress(live_turns, None)
         return lost
 
@@ -149,6 +155,10 @@ class Costs:
         for key, count in record.counts.items():
             self._counts[key] = max(count, self._counts.get(key, 0))
         self._tokens_per_turn = self._tokens_per_turn or record.tokens_per_turn
+
+
+def _turns_redone(counts: Mapping[str, float]) -> int:
+    return int(sum(count for key, count in counts.items() if key.startswith("turns_redone/")))
 
 
 def _rounded(count: float) -> float:

@@ -34,6 +34,7 @@ class _Staged:
     loaded: Loaded
     live_turns: int
     steps: dict[int, WorkDone]
+    logged: Sequence[int]
 
 
 class RestoreLosses:
@@ -47,15 +48,22 @@ class RestoreLosses:
         self._staged: _Staged | None = None
         self._discarded_steps: dict[int, WorkDone] = {}
 
-    def stage(self, loaded: Loaded, live_turns: int, steps: dict[int, WorkDone]) -> None:
+    def stage(
+        self,
+        loaded: Loaded,
+        live_turns: int,
+        steps: dict[int, WorkDone],
+        logged: Sequence[int] = (),
+    ) -> None:
         """Remember what a restore discards, so that `report` can log it once it takes effect.
 
         Args:
             loaded: What the restore decided for each rollout.
             live_turns: The number of turns of the rollouts that continue.
             steps: The turns and tokens of each discarded training step.
+            logged: The tokens of each turn that the row log has, and the restore has not loaded.
         """
-        self._staged = _Staged(loaded, live_turns, steps)
+        self._staged = _Staged(loaded, live_turns, steps, logged)
 
     def roll_back(self) -> None:
         """Forget the losses of a restore that did not take effect."""
@@ -67,7 +75,7 @@ class RestoreLosses:
             return
         staged, self._staged = self._staged, None
         loaded, self._discarded_steps = staged.loaded, staged.steps
-        lost_turns = self._costs.restored(staged.live_turns)
+        lost_turns = self._costs.restored(staged.live_turns, staged.logged)
         self._costs.count("start_overs", RESTORE, len(loaded.started_over))
         for reason, rollouts in Counter(loaded.dropped.values()).items():
             self._costs.count("rollouts_dropped", reason, rollouts)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from functools import partial
@@ -18,7 +19,13 @@ from quiesce.fsm.ports.participant import Attempt, Facts, Pause, Restore
 from quiesce.fsm.ports.store import Fence, RestoredRecords
 from quiesce.participants.data_plane.log_lines import JOURNAL, LineEncoder, head_of, index_name
 from quiesce.participants.data_plane.log_plane import LogDataPlane
-from quiesce.participants.data_plane.log_tail import FACT, SavedTail, TailStart
+from quiesce.participants.data_plane.log_tail import (
+    END_FACT,
+    FACT,
+    SavedTail,
+    TailStart,
+    turns_after,
+)
 from quiesce.participants.data_plane.packed import PackedRow
 from quiesce.participants.data_plane.participant import (
     PARTITIONS,
@@ -33,7 +40,7 @@ from quiesce.participants.data_plane.records import ChunkReferences, RowBackup, 
 from quiesce.participants.data_plane.row_index import LoggedRow
 from quiesce.storage.folder.draft import FolderPart
 from quiesce.storage.parts.part import SavedFolder
-from quiesce.storage.parts.shared_log import LogSegment
+from quiesce.storage.parts.shared_log import LogPosition, LogSegment
 
 DISK_TIMEOUT_S = 60.0
 
@@ -56,6 +63,7 @@ class LogPart(DataPlanePart):
         self._suspects_disk = False
         self._last_cut: Fence | None = None
         self._failed_cuts = 0
+        self._later_turns: dict[str, int] = {}  # tokens by key, of the turns after the snapshot
         self._replaced: dict[str, list[LoggedRow]] = {}  # the rows that a rollback puts back
         # Both describe the last part that was completely written, even if its save then failed.
         self._changed = {partition: set[str]() for partition in PARTITIONS}  # the keys since then
@@ -100,7 +108,9 @@ class LogPart(DataPlanePart):
         segments = set(self.plane.index.segments)
         journals = list(self.plane.index.ids[JOURNAL].values())
         self.plane.index.take_changes(JOURNAL)
-        tail = {FACT: msgspec.to_builtins(self.plane.tail.cut())} if self.plane.tail else {}
+        tail = {END_FACT: msgspec.to_builtins(self.plane.end)}
+        if self.plane.tail is not None:
+            tail[FACT] = msgspec.to_builtins(self.plane.tail.cut(self.plane.end))
         for partition, keys in self._changed.items():
             keys.update(self.plane.index.take_changes(partition))
         changed = {partition: dict.fromkeys(keys) for partition, keys in self._changed.items()}
@@ -151,6 +161,11 @@ class LogPart(DataPlanePart):
 
     async def fence(self, restore: Restore) -> None:
         self._complete = {}
+        with contextlib.suppress(KeyError, msgspec.ValidationError):
+            facts = restore.snapshot.facts if restore.snapshot else {}
+            end = msgspec.convert(facts[self.name][END_FACT], LogPosition)
+            count = partial(turns_after, self.plane.writer.folder, end)
+            self._later_turns |= await restore.in_thread(count)  # A second try finds no log.
         start = self._tail_start(restore)
         needed = start.position.name if start and self.plane.tail else ""
         await restore.in_thread(partial(self.plane.reader.remove_other_logs, but=needed))
@@ -163,6 +178,13 @@ class LogPart(DataPlanePart):
             raise SnapshotRejected(snapshot_id(restore), self.name, str(error)) from error
 
     async def restore(self, restore: Restore) -> Facts:
+        """Load the rows. `_lost_turns` has the tokens of each logged turn that they lack."""
+        facts = await self._restore_rows(restore)
+        rows = self.plane.index.rows[CAPTURE]
+        lost = [tokens for key, tokens in self._later_turns.items() if key not in rows]
+        return {**facts, "_lost_turns": lost}
+
+    async def _restore_rows(self, restore: Restore) -> Facts:
         """Load the snapshot's rows, and then those of its tail."""
         self._replaced = {JOURNAL: [*self.plane.index.rows[JOURNAL].values()]}
         await self.plane.clear(JOURNAL, self.plane.index.rows[JOURNAL])
@@ -232,6 +254,7 @@ class LogPart(DataPlanePart):
 
     async def resume(self, attempt: Attempt | Restore) -> None:
         await super().resume(attempt)
+        self._later_turns = {}
         self._replaced = {}
 
     async def rollback(self, restore: Restore) -> None:

@@ -39,6 +39,7 @@ from quiesce.participants.data_plane.row_index import (
 from quiesce.storage.disk.appender import GroupCommit, in_own_thread
 from quiesce.storage.parts.shared_log import (
     SEGMENT_BYTES,
+    LogPosition,
     LogReader,
     LogWriter,
     Place,
@@ -74,6 +75,7 @@ class LogDataPlane:
 
     Attributes:
         index: The rows. Only the event loop may use it.
+        end: The last line that has been indexed.
         tail: With `writes_ahead`, what a restore needs of the log besides a snapshot (F14).
     """
 
@@ -83,7 +85,8 @@ class LogDataPlane:
         self.writer = LogWriter(root.absolute() / FOLDER, secrets.token_hex(5), segment_bytes)
         self.reader = LogReader(self.writer)
         self.index = RowIndex()
-        self.tail = LiveTail(self.writer.name) if writes_ahead else None
+        self.end = LogPosition(self.writer.name)
+        self.tail = LiveTail() if writes_ahead else None
         # A journal can run code, so a job that logs none must not pick one up from a stranger.
         self._unindexed = (LEDGER,) if writes_ahead else (LEDGER, JOURNAL)
         self._arrived = deque[tuple[str, LineHead, Place]]()
@@ -109,7 +112,9 @@ class LogDataPlane:
             if head.partition not in self._unindexed:
                 self.index.add_line(line_id, head, place)
             if self.tail is not None:
-                self.tail.note_line(line_id, place)
+                self.tail.note_line(place)
+            if not self._arrived:
+                self.end = LogPosition.of(self.writer.name, line_id, place)
         if (newest := self.reader.newest) and newest.file.path != self._compacted_before:
             self._compacted_before = newest.file.path
             self.compact()

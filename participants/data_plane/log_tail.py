@@ -6,6 +6,7 @@ has passed through, and a restore may stop anywhere.
 
 from __future__ import annotations
 
+import contextlib
 from collections.abc import Iterator
 from itertools import islice
 from pathlib import Path
@@ -14,10 +15,13 @@ from typing import Any
 import msgspec
 
 from quiesce.participants.data_plane.log_lines import LEDGER, head_of, json_line, parse_line
+from quiesce.participants.data_plane.plane import CAPTURE
 from quiesce.storage.format.jsontext import loads
+from quiesce.storage.journal.journal import SHARED
 from quiesce.storage.parts.shared_log import LogPosition, LogSegment, Place, lines_after
 
 FACT = "tail"
+END_FACT = "log_end"  # Every job saves it, to count the turns that a crash loses.
 
 
 class LedgerChange(msgspec.Struct, frozen=True):
@@ -55,25 +59,20 @@ class LiveTail:
         is_saved: Whether the last save has succeeded, so that a stop may delete the log.
     """
 
-    def __init__(self, name: str) -> None:
+    def __init__(self) -> None:
         self.cut_change = 0
         self.is_saved = True
-        self._name = name
-        self._last: tuple[str, Place] | None = None
         self._segments: list[LogSegment] = []
         self._segments_before_cut = 0
 
-    def note_line(self, line_id: str, place: Place) -> None:
-        self._last = line_id, place
+    def note_line(self, place: Place) -> None:
         if place.segment not in self._segments[-1:]:
             self._segments.append(place.segment)
 
-    def cut(self) -> TailStart:
+    def cut(self, end: LogPosition) -> TailStart:
         """Return where the tail of a snapshot that is cut now begins."""
         self._segments_before_cut = max(0, len(self._segments) - 1)
-        name = self._name
-        position = LogPosition.of(name, *self._last) if self._last else LogPosition(name)
-        return TailStart(position, self.cut_change)
+        return TailStart(end, self.cut_change)
 
     def release_before_cut(self) -> None:
         """Let earlier segments be deleted, now that the snapshot of the last cut is published."""
@@ -117,6 +116,17 @@ class SavedTail:
         """Yield the id and content of each line of a row or a journal, in order."""
         lines = islice(lines_after(self._folder, self._position), self._count)
         return (line for line in lines if head_of(line[1]).partition != LEDGER)
+
+
+def turns_after(folder: Path, position: LogPosition) -> dict[str, int]:
+    """Return the tokens of each later model call, by its key, as far as the log can be read."""
+    turns = {}
+    with contextlib.suppress(OSError, ValueError):
+        for _, content in lines_after(folder, position):
+            head = head_of(content)
+            if head.partition == CAPTURE and f"/{SHARED}" not in head.summary.key:
+                turns[head.summary.key] = head.summary.tokens
+    return turns
 
 
 def _change_in(content: bytes) -> LedgerChange | None:

@@ -410,7 +410,13 @@ async def test_a_job_whose_state_cannot_follow_the_log_uses_only_its_snapshots(
         more["tools"] = {agents.TOOL: agents.counter, "judge": judge}
     else:
         more["agent_options"] = {"isolation": "shared"}
-    async with job_in(tmp_path / "run", model, **more) as job, playing(job, model):
-        folder = crash(tmp_path / "run")
-    assert results(await continued(folder, model, **more)) == RESULTS
-    assert len(model.repeated) == 8
+    async with job_in(tmp_path / "run", model, **more) as job:
+        await job.save()
+        async with playing(job, model):
+            folder = crash(tmp_path / "run")
+    (folder / "status.json").unlink(missing_ok=True)
+    await until(lambda: not model.held)
+    model.release()
+    async with job_in(folder, model, **more) as job:
+        assert results(await job.play(1, TASKS)) == RESULTS
+        assert job.costs["turns_redone"] == len(model.repeated) == 8

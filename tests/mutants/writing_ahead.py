@@ -151,6 +151,13 @@ ROWS = (
         test=f"{JOBS}::test_a_participant_that_belongs_to_the_checkpoint_counts_each_step_once",
     ),
     Safeguard(
+        file="participants/controller/costs.py",
+        line="lost = max(lost, len(logged) - self._redone_since_save)",
+        without="pass",
+        protects="W52: the turns that a crash has lost are counted from the log",
+        test=f"{JOBS}::test_a_job_whose_state_cannot_follow_the_log_uses_only_its_snapshots[key]",
+    ),
+    Safeguard(
         file="quiesce/_servers/agent/rebuilding.py",
         line="elif not (entry.abandoned or verdict_on(entry.outcome)):",
         without="elif False:",

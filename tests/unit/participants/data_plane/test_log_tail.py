@@ -33,7 +33,7 @@ async def write(plane, *lines):
 
 def cut(plane, number):
     plane.tail.cut_change = number
-    return plane.tail.cut()
+    return plane.tail.cut(plane.end)
 
 
 def read(plane, start):
