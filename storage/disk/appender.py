@@ -90,15 +90,23 @@ class LineAppender(Generic[T]):
     """
 
     def __init__(self, write: Write[T], target: object) -> None:
+        self._write = write
         self._commit = GroupCommit(write)
         self._target = target
         self._has_warned = False
 
     async def append(self, lines: Sequence[T]) -> None:
         """Return once the lines are durable."""
+        await self._until_written(self._commit, lines)
+
+    async def append_alone(self, lines: Sequence[T]) -> None:
+        """Like `append`, but cheaper, for an only user that makes one call at a time."""
+        await self._until_written(self._write, lines)
+
+    async def _until_written(self, write: Write[T], lines: Sequence[T]) -> None:
         while True:
             try:
-                await self._commit(lines)
+                await write(lines)
             except OSError as error:
                 if not self._has_warned:
                     durable.log.warning(

@@ -265,18 +265,21 @@ class IncrementalHistory(Generic[T]):
 
     def since(self, before: Self) -> Self | None:
         """Return the part added since `before`, or None if `before` is a different history."""
+        fields = self._fields_since(before)
+        return None if fields is None else evolve(self, **fields)
+
+    def _fields_since(self, before: Self) -> dict[str, Any] | None:
         reads = reads_since(before.reads, self.reads)
         if reads is None or self.beginning != before.beginning:
             return None
         entries = common_prefix_length(before.entries, self.entries)
         events = common_prefix_length(before.events, self.events)
-        return evolve(
-            self,
-            entries=self.entries[entries:],
-            events=self.events[events:],
-            reads=reads,
-            kept=(entries, events),
-        )
+        return {
+            "entries": self.entries[entries:],
+            "events": self.events[events:],
+            "reads": reads,
+            "kept": (entries, events),
+        }
 
     def then(self, part: Self) -> Self:
         """Return this history followed by `part`, reversing `since`."""
@@ -370,15 +373,15 @@ class Record(IncrementalHistory[Entry]):
     unrecorded: tuple[Unrecorded, ...] = ()
     suspects: str = ""
 
-    def since(self, before: Self) -> Self | None:
-        """Return the part added since `before`, or None if `before` is a different history."""
-        part = super().since(before)
+    def _fields_since(self, before: Self) -> dict[str, Any] | None:
+        fields = super()._fields_since(before)
         known = len(before.handovers)
-        if part is None or self.handovers[:known] != before.handovers:
+        if fields is None or self.handovers[:known] != before.handovers:
             return None
-        task = "" if before.task else self.task
-        earlier = self.entries[: part.kept[0]]
-        return evolve(part, task=task, earlier=earlier, handovers=self.handovers[known:])
+        fields["task"] = "" if before.task else self.task
+        fields["earlier"] = self.entries[: fields["kept"][0]]
+        fields["handovers"] = self.handovers[known:]
+        return fields
 
     def then(self, part: Self) -> Self:
         """Return this journal followed by `part`, reversing `since`."""

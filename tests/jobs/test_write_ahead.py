@@ -67,10 +67,12 @@ async def test_a_session_catches_up_with_its_logged_journal(model, tmp_path, has
         model.holds = lambda _, turn: turn == 2
         await until(lambda: model.held == IN_LAST_TURN)
         folder = crash(tmp_path / "run")
+    assert sum(log.read_bytes().count(b'"call":"call-2"') for log in logs_of(folder)) == 4
     groups = await continued(folder, model, tools=tools)
     assert results(groups) == RESULTS
     tokens = [bytes(one.row["token_ids"]).decode() for group in groups for one in group]
     assert tokens == ["".join(one["said"][1::2]) for group in RESULTS for one in group]
+    assert [list(one.row["regenerated_at"]) for group in groups for one in group] == [[2]] * 4
     assert model.repeated == set()
 
 

@@ -25,6 +25,13 @@ ROWS = (
         test=f"{JOBS}::test_a_reply_is_logged_before_the_agent_acts_on_it",
     ),
     Safeguard(
+        file="quiesce/_servers/agent/calls.py",
+        line="if saved and is_next and adds_only_model_call(saved, run.record()):",
+        without="if False:",
+        protects="F14.1: a model call that the log implies is marked as interrupted",
+        test=CATCHES_UP,
+    ),
+    Safeguard(
         file="quiesce/_servers/runs/journal_log.py",
         line="if self._lifetime.cancelling():",
         without="if False:",

@@ -58,7 +58,7 @@ from quiesce._servers.runs.calls import (
     replace_headers,
     request_id,
 )
-from quiesce._servers.runs.journal_log import JournalLog
+from quiesce._servers.runs.journal_log import JournalLog, adds_only_model_call
 from quiesce._servers.runs.rollout_states import (
     GATE,
     RESOURCE,
@@ -418,7 +418,8 @@ class OutgoingCalls(CallSender):
             if in_replay and self._live.is_set():
                 await asyncio.sleep(0)  # calls keep their order: those that waited go first
             await self._live.wait()  # until then, the replay may still diverge
-            await self._write_ahead(entry)
+            if entry.call is None or self._must_log_model_call(entry):
+                await self._write_ahead(entry)
             outcome = await work()
             await self._log_outcome(entry)
         except asyncio.CancelledError:
@@ -430,6 +431,17 @@ class OutgoingCalls(CallSender):
             run.leave(entry.number)
             self._gate.wake_drain()
         self._deliver(entry, outcome)
+
+    def _must_log_model_call(self, entry: Entry) -> bool:
+        """Return False if a replay would lead to this call, which then needs no line."""
+        run = self._run
+        if self.journal_log is None:
+            return False
+        saved = run.plan.journal if run.is_from_log else None
+        is_next = saved is not None and entry.number == len(saved.entries) + 1
+        if saved and is_next and adds_only_model_call(saved, run.record()):
+            self._note_interruption(entry)  # The lost run has made it without logging it (T5).
+        return not self.journal_log.lacks_only_model_call(run)
 
     async def _write_ahead(self, entry: Entry) -> None:
         """Let a call wait until the job's log has its journal. That is not charged (F14)."""

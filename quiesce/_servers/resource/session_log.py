@@ -110,7 +110,7 @@ class SessionLog:
                 return
             boundary = self._part.newest_boundary(rollout_id, session)
             line = self._next_line(rollout_id, session, boundary or self._part.empty(session))
-            await self._sink.append([line])
+            await self._sink.append_alone([line])
 
     async def _write_all(self, _: Sequence[None]) -> None:
         began_s = now_s()
@@ -142,7 +142,7 @@ class SessionLog:
     async def _write_exportable(self) -> None:
         async with self._writing:
             if lines := list(self._new_lines()):
-                await self._sink.append(lines)
+                await self._sink.append_alone(lines)
 
     def _new_lines(self) -> Iterator[bytes]:
         for rollout_id, session in list(self._changed.items()):

@@ -15,7 +15,7 @@ from quiesce.participants.data_plane.log_lines import JOURNAL, json_line
 from quiesce.participants.data_plane.log_sink import LogSink
 from quiesce.participants.gym.protocol.log_keys import journal_key
 from quiesce.storage.disk.appender import GroupCommit
-from quiesce.storage.journal.journal import Record
+from quiesce.storage.journal.journal import REPLY, Record
 from quiesce.storage.parts.shared_log import id_of
 
 
@@ -27,6 +27,22 @@ class _Logged:
     version: int
     lines: int
     line_id: str
+
+
+def adds_only_model_call(before: Record, now: Record) -> bool:
+    """Return whether the agent has only received recorded replies since, and called the model.
+
+    A replay of `before` then makes that call at once, so the log does not need it (F14.1).
+    """
+    return (
+        len(now.entries) == len(before.entries) + 1
+        and now.entries[-1].call is not None
+        and now.entries[:-1] == before.entries
+        and all(event.kind == REPLY for event in now.events[len(before.events) :])
+        and now.unrecorded == before.unrecorded
+        and now.handovers == before.handovers
+        and now.suspects == before.suspects
+    )
 
 
 class JournalLog:
@@ -45,6 +61,10 @@ class JournalLog:
         logged = self._logged.get(run)
         return logged is None or logged.version != run.state_to_save().journal.version
 
+    def lacks_only_model_call(self, run: ServerRun) -> bool:
+        logged = self._logged.get(run)
+        return logged is not None and adds_only_model_call(logged.record, run.record())
+
     async def write(self, run: ServerRun) -> None:
         """Return once the run's journal is durable."""
         if self._lifetime is None:
@@ -58,7 +78,7 @@ class JournalLog:
             return
         pieces = {run: self._next_line(run) for run in dict.fromkeys(runs) if self.is_behind(run)}
         if pieces:
-            await self._sink.append([line for line, _ in pieces.values()])
+            await self._sink.append_alone([line for line, _ in pieces.values()])
         self._logged.update({run: logged for run, (_, logged) in pieces.items()})
 
     def _next_line(self, run: ServerRun) -> tuple[bytes, _Logged]:

@@ -57,6 +57,7 @@ class ServerRun:
         if plan.journal is not None and plan.cause != "forked":
             unanswered = (entry for entry in plan.journal.entries if entry.outcome is None)
             self.interrupted_calls.update(entry.call for entry in unanswered if entry.call)
+        self.is_from_log = bool(request.logged)
         self.refusal: Refused | None = None  # why it was cancelled, if it was
         self.plan, self.with_journal = plan, request.with_journal
         self.during_pause = request.during_pause
