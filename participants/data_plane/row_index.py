@@ -7,7 +7,13 @@ from collections.abc import Collection, Iterable
 
 from attrs import define, field
 
-from quiesce.participants.data_plane.log_lines import LineHead, ParsedLine, RowSummary, parse_line
+from quiesce.participants.data_plane.log_lines import (
+    JOURNAL,
+    LineHead,
+    ParsedLine,
+    RowSummary,
+    parse_line,
+)
 from quiesce.storage.parts.shared_log import LogSegment, OpenSegment, Place, read_lines
 
 
@@ -99,8 +105,7 @@ class RowIndex:
 
     def put(self, partition: str, row: LoggedRow) -> None:
         key = row.summary.key
-        if (replaced := self.rows[partition].pop(key, None)) is not None:
-            self._replaced[partition, key].append(replaced)  # Later lines may use its tokens.
+        replaced = self.rows[partition].pop(key, None)
         self.rows[partition][key] = row
         self.ids[partition][key] = row.id
         self._changed[partition].add(key)
@@ -111,13 +116,19 @@ class RowIndex:
                 self.live[line.id] = line
                 self._occupy(line)
                 needed += line.sources
+        if replaced is not None and partition == JOURNAL:  # A line builds only on the last one.
+            self._release([replaced])
+        elif replaced is not None:
+            self._replaced[partition, key].append(replaced)  # Later lines may use its tokens.
 
     def pop(self, partition: str, key: str) -> None:
         if (row := self.rows[partition].pop(key, None)) is None:
             return
         del self.ids[partition][key]
         self._changed[partition].add(key)
-        released = [row, *self._replaced.pop((partition, key), ())]
+        self._release([row, *self._replaced.pop((partition, key), ())])
+
+    def _release(self, released: list[LoggedRow]) -> None:
         for line in released:
             line.uses -= 1
             if not line.uses:

@@ -7,6 +7,7 @@ from quiesce.participants.data_plane.log_lines import JOURNAL, head_of, json_lin
 from quiesce.participants.data_plane.log_plane import LogDataPlane
 from quiesce.participants.data_plane.log_tail import LedgerChange, SavedTail
 from quiesce.participants.data_plane.plane import CAPTURE
+from quiesce.storage.parts.shared_log import id_of
 
 
 def change(number, *, incarnation=1, step=0, published=1):
@@ -70,6 +71,13 @@ async def test_a_tail_is_empty_if_its_first_line_is_not_where_the_snapshot_saw_i
     await write(plane, journal("a"))
     position = msgspec.structs.replace(start.position, line_id="0" * 32)
     assert read(plane, msgspec.structs.replace(start, position=position)) == ([], [])
+
+
+async def test_a_session_retains_only_the_lines_that_its_last_one_builds_on(plane):
+    old_state, state = (json_line(JOURNAL, "session", b"%d" % number) for number in range(2))
+    more = json_line(JOURNAL, "session", b"2", [id_of(state)])
+    await write(plane, old_state, state, more)
+    assert [*plane.index.live] == [id_of(state), id_of(more)]
 
 
 async def test_dead_segments_stay_until_a_later_snapshot_is_published(plane):
