@@ -25,29 +25,34 @@ def output(places: Iterable[Any], text: Any) -> Output:
     ids, logprobs, prompts = list[Any](), list[Any](), list[Any]()
     spans, experts = list[Any](), list[Any]()
     for place in filter(None, map(mapping, places)):
-        for holder in (place, mapping(place.get("meta_info"))):
+        # This runs at every turn, and a place has few of the names. So absent ones cost no call.
+        meta = place.get("meta_info")
+        for holder in (place, meta) if isinstance(meta, dict) else (place,):
             spans.append(holder.get("weight_versions"))
             experts.append(holder.get("routed_experts"))
-        tokens = tokens_of(place.get("logprobs"))
-        meta_ids, meta_logprobs = _meta_tokens(place.get("meta_info"))
+        tokens = tokens_of(place["logprobs"]) if "logprobs" in place else []
+        meta_ids, meta_logprobs = _meta_tokens(meta) if meta else (None, None)
+        raw_ids, raw_prompt = None, None
+        if "output_messages" in place or "input_messages" in place:  # vLLM's raw messages
+            raw_ids = joined(mappings(place.get("output_messages")), "tokens")
+            raw_prompt = joined(mappings(place.get("input_messages")), "tokens")
         ids += [
             place.get("token_ids"),
             place.get("generation_token_ids"),  # NeMo Gym
             place.get("response_token_ids"),  # SGLang's chat
             place.get("output_ids"),  # SGLang's /generate
             meta_ids,
-            joined(mappings(place.get("output_messages")), "tokens"),  # vLLM's raw messages
-            _complete(map(_id_of, tokens)) or None,
+            raw_ids,
+            _complete(map(_id_of, tokens)) if tokens else None,
         ]
         logprobs += [
             place.get("generation_log_probs"),
             meta_logprobs,
             [token.get("logprob") for token in tokens],
         ]
-        raw_prompt = joined(mappings(place.get("input_messages")), "tokens")
         prompts += [place.get("prompt_token_ids"), raw_prompt]
     found = first_ids(ids)
-    lists = [numbers for numbers in map(_logprobs, logprobs) if numbers is not None]
+    lists = [numbers for numbers in map(_logprobs, filter(None, logprobs)) if numbers is not None]
     fitting = [numbers for numbers in lists if found is not None and len(numbers) == len(found)]
     best = next(iter([*fitting, *lists]), None)
     versions = reported_spans(next(filter(None, spans), None), len(found or ()))
