@@ -118,7 +118,10 @@ class Subtask:
 
     @property
     def root(self) -> Subtask:
-        return [*self.lineage()][-1]
+        subtask = self
+        while subtask.parent is not None:
+            subtask = subtask.parent
+        return subtask
 
     @property
     def is_running(self) -> bool:

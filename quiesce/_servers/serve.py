@@ -79,8 +79,12 @@ def served(
     names: Iterable[str] = (),
     stop_signal: int | None = None,
     grace_s: Duration = 30.0,
+    runs_user_code: bool = True,
 ) -> Iterator[asyncio.Runner]:
-    """Do what `serve` does, and run the block before the remaining tasks are cancelled."""
+    """Do what `serve` does, and run the block before the remaining tasks are cancelled.
+
+    A server without user code gets asyncio's own event loop, whose callbacks cost less.
+    """
     import uvicorn
 
     from quiesce._servers.http.header_limits import configuration
@@ -107,7 +111,7 @@ def served(
     for name in ("uvicorn.error", "asyncio"):
         logger(name)  # they log an app's exceptions, so escape control characters there too
     _reuse_large_blocks()
-    runs = asyncio.Runner(loop_factory=RunAwareLoop)
+    runs = asyncio.Runner(loop_factory=RunAwareLoop if runs_user_code else None)
     with listener, hidden_from_children(), runs as runner, stalls.watching(runner.get_loop()):
         server = uvicorn.Server(config)
         if stop_signal is not None:

@@ -251,7 +251,8 @@ class ServerSupervisor:
             self._report(f"The server {spec.name} could not start: {type(error).__name__}: {error}")
             return os.EX_CONFIG
         self._channel.close()
-        with served(*self._network.listener_of(spec.name, app), stop_signal=STOP) as runner:
+        address = self._network.listener_of(spec.name, app)
+        with served(*address, stop_signal=STOP, runs_user_code=runs_user_code) as runner:
             if runner.run(freeze_saved_runs()):
                 _exit(0)
         return 0

@@ -83,7 +83,8 @@ def sampling_in(fields: Any, renamed: Renamed) -> dict[str, Any]:
     """
     objects = list(map(mapping, fields if isinstance(fields, list) else [fields]))
     found = {}
-    for name in NEUTRAL:
+    present = set().union(*objects)
+    for name in [name for name in NEUTRAL if (renamed.get(name) or name) in present]:
         values = [one.get(renamed.get(name) or name) for one in objects]
         if name == "top_k":
             values = [ALL_TOKENS if value == 0 else value for value in values]

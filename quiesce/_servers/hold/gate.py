@@ -209,7 +209,7 @@ class ServerGate:
         The delay starts once calls in flight have ended, or, with drain="none", as the pause
         begins.
         """
-        return self.drained or (self.closed and self.drain_mode == "none")
+        return self.closed and (self.drain_mode == "none" or self.drained)
 
     def seen_by(self, during_pause: str) -> GateView:
         """Return the pause state as one run sees it (U12).

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Container, Iterator, Mapping
+from collections.abc import Callable, Container, Mapping
 from functools import partial
 from typing import Any, TypeVar
 
@@ -110,14 +110,14 @@ def with_capture_fields(request: LoopRequest, wanted: Mapping[str, Any]) -> Mode
     unchanged = ModelRequest([request.body], api, request.parser)
     if options is None:
         return unchanged
-    own, more = frozenset(_set_fields(options)), _merged(options, wanted)
-    if not (added := frozenset(_set_fields(more)) - own):
+    own = _set_fields(options)
+    more = _merged(options, wanted)
+    if not (added := _set_fields(more) - own):
         return unchanged
-    brought = api.brought.items()
-    extra = frozenset(name for name, causes in brought if causes & added and not causes & own)
-    names = frozenset(name for field_name in added for name in field_name.split(":"))
+    extra = {name for name, causes in api.brought.items() if causes & added and not causes & own}
+    names = frozenset(":".join(added).split(":"))
     changed = {name: value for name, value in more.items() if value is not options.get(name)}
-    return ModelRequest(request.body_with(changed), api, request.parser, extra, names)
+    return ModelRequest(request.body_with(changed), api, request.parser, frozenset(extra), names)
 
 
 def _merged(own: Any, wanted: Any) -> Any:
@@ -136,18 +136,20 @@ def _merged(own: Any, wanted: Any) -> Any:
     return own if _is_set(own) else wanted
 
 
-def _set_fields(request: Mapping[str, Any]) -> Iterator[str]:
-    """Yield the names of the options that a request turns on.
+def _set_fields(request: Mapping[str, Any]) -> set[str]:
+    """Return the names of the options that a request turns on.
 
     For example, `{"stream": True, "include": ["usage"]}` gives `stream` and `include:usage`.
     """
+    names = set()
     for name, value in request.items():
         if isinstance(value, list):
-            yield from (f"{name}:{item}" for item in value if isinstance(item, str))
+            names |= {f"{name}:{item}" for item in value if isinstance(item, str)}
         elif isinstance(value, dict):
-            yield from (f"{name}:{item}" for item in value if _is_set(value[item]))
+            names |= {f"{name}:{item}" for item in value if _is_set(value[item])}
         elif _is_set(value):
-            yield name
+            names.add(name)
+    return names
 
 
 def _is_set(value: Any) -> bool:
