@@ -111,10 +111,10 @@ def siblings_are_kept(job: Workload) -> Cost:
     return _cost(job, lambda ends, at_s: at_s if ends[-1] > at_s else 0.0)
 
 
-def turns_are_kept(job: Workload, interval_s: float) -> Cost:
+def turns_are_kept(job: Workload, interval_s: float, *, has_log: bool = False) -> Cost:
     """Estimate the time lost to crashes and pauses with a save every `interval_s` seconds.
 
-    After a crash, each rollout continues from its last turn in the latest snapshot.
+    After a crash, each rollout continues from its last turn in the latest snapshot, or in the log.
     """
     draw = random.Random(2)
 
@@ -122,7 +122,7 @@ def turns_are_kept(job: Workload, interval_s: float) -> Cost:
         """Return the seconds lost in a crash at `at_s` by a rollout whose turns end at `ends`."""
         if ends[-1] <= at_s:
             return 0.0  # the loss is counted for the rollout that replaced it
-        saved_at_s = at_s - draw.uniform(0, interval_s)
+        saved_at_s = at_s if has_log else at_s - draw.uniform(0, interval_s)
         saved = bisect_right(ends, saved_at_s)
         # If it began after the snapshot, the rollouts that ran in its place before are lost too.
         return at_s - (ends[saved - 1] if saved else min(0.0, saved_at_s))

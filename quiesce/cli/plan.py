@@ -37,8 +37,12 @@ def _arguments(parser: argparse.ArgumentParser) -> None:
         "--mtbf", required=True, metavar="TIME", help="mean time between crashes, such as 8h"
     )
     parser.add_argument(
+        "--for", dest="saver", choices=("job", "engine"), default="engine",
+        help="describe a Job or a run, or find an interval for an Engine (default: %(default)s)",
+    )  # fmt: skip
+    parser.add_argument(
         "--drain", choices=get_args(Drain), default=DEFAULTS.drain,
-        help="your Config's drain: whether a save waits for model calls (default: %(default)s)",
+        help="the Engine's drain: whether a save waits for model calls (default: %(default)s)",
     )  # fmt: skip
     parser.add_argument(
         "--rollouts", type=at_least(1, most=10**6), default=1000, metavar="N",
@@ -61,6 +65,9 @@ def _arguments(parser: argparse.ArgumentParser) -> None:
 
 def _run(args: argparse.Namespace) -> int:
     """Run `quiesce plan`, and return its exit code."""
+    if args.saver == "job":
+        args.drain = "none"
+        return _describe_job(args, _job(args))
     job = _job(args)
     best_s = _best_interval_s(job)
     others_s = (each for each in OTHERS_S if each > job.pause_s and each != round(best_s))
@@ -76,11 +83,7 @@ def _run(args: argparse.Namespace) -> int:
             f"{job.turn_s:g} s and pauses of {job.pause_s:.4g} s; check the units",
             USAGE,
         )
-    strategies = {
-        "prompts start over": planning.prompts_start_over(job),
-        SIBLINGS_KEPT: planning.siblings_are_kept(job),
-        **saving,
-    }
+    strategies = _without_quiesce(job) | saving
     pauses = {name: {"pause_s": variant.pause_s} for name, (variant, _) in saves.items()}
     facts = {  # all keys but `strategies` are keys of Config
         "snapshot_attempt_interval_s": round(best_s),
@@ -95,6 +98,41 @@ def _run(args: argparse.Namespace) -> int:
         args, facts, [head, _assumption(args, job), "", *table, *_notes(args, job, strategies)]
     )
     return OK
+
+
+def _describe_job(args: argparse.Namespace, job: Workload) -> int:
+    """Print what crashes cost a `Job`, which chooses its own interval."""
+    from quiesce.jobs.lifecycle.engine import RARE_SAVE_S
+
+    cheap_s = planning.mean_pause_delay_s(job) / DEFAULTS.max_lost_share - job.pause_s
+    interval_s = min(max(1.0, cheap_s), DEFAULTS.max_backoff_s)
+    logged = planning.turns_are_kept(job, max(interval_s, RARE_SAVE_S), has_log=True)
+    strategies = _without_quiesce(job) | {
+        "Job, with its log": logged,
+        f"Job, saving every {interval_s:.0f} s": planning.turns_are_kept(job, interval_s),
+    }
+    facts = {
+        "snapshot_attempt_interval_s": "auto",
+        **({} if args.pause else {"drain": args.drain}),
+        "ways": {name: asdict(cost) for name, cost in strategies.items()},
+    }
+    lines = [
+        'snapshot_attempt_interval_s = "auto", which is the default',
+        _assumption(args, job),
+        "",
+        *_table(strategies, args.gpus),
+        "note: the last row is for a job that cannot use its log, or restarts from a bucket",
+        *_notes(args, job, strategies),
+    ]
+    print_result(args, facts, lines)
+    return OK
+
+
+def _without_quiesce(job: Workload) -> dict[str, Cost]:
+    return {
+        "prompts start over": planning.prompts_start_over(job),
+        SIBLINGS_KEPT: planning.siblings_are_kept(job),
+    }
 
 
 def _best_interval_s(job: Workload) -> float:

@@ -171,3 +171,14 @@ def test_fewer_groups_give_about_the_same_estimate(monkeypatch: pytest.MonkeyPat
     full = siblings_are_kept(JOB).lost
     monkeypatch.setattr(planning, "_FLEET_TURNS", 10 * JOB.turns * JOB.siblings)
     assert 0 < abs(siblings_are_kept(JOB).lost / full - 1) < 0.15
+
+
+def test_a_job_with_its_log_redoes_only_the_turn_in_flight(
+    capsys: pytest.CaptureFixture[str],
+) -> None:
+    given = ("--for", "job", "--calls", "30", "--turns", "40", "--mtbf", "8h", "--json")
+    facts = json.loads(planned(capsys, *given))
+    assert (facts["snapshot_attempt_interval_s"], facts["drain"]) == ("auto", "none")
+    logged, saved = (facts["ways"][f"Job, {way}"] for way in ("with its log", "saving every 1 s"))
+    assert logged["redone_s"] < saved["redone_s"] < JOB.turn_s
+    assert logged["lost"] < saved["lost"] < 0.01
