@@ -97,6 +97,7 @@ nav:
           - reference/rows.md
           - reference/weights.md
           - reference/failures.md
+          - reference/settings.md
           - reference/configuration.md
       - The command:
           - reference/cli.md

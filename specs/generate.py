@@ -1,8 +1,9 @@
 """Fills the generated parts of the specs from the code: `python specs/generate.py [--check]`.
 
 A generated part sits between `<!-- KIND:NAME -->` and `<!-- end -->`. KIND is `table` or `diagram`
-(NAME is a table of the engine), `messages` (of HOLD), `rooms` (the source folders) or `features`
-(of rollouts). `openapi.json` is generated whole. --check writes nothing and fails on drift.
+(NAME is a table of the engine), `messages` (of HOLD), `rooms` (the source folders), `features`
+(of rollouts), `causes` (of failures) or `settings` (of both entry points). `openapi.json` is
+generated whole. --check writes nothing and fails on drift.
 """
 
 from __future__ import annotations
@@ -17,13 +18,14 @@ sys.path.insert(0, str(Path(__file__).parents[1]))  # `specs` is not installed
 from quiesce.fsm.checking.diagram import markdown, mermaid
 from quiesce.fsm.checking.explore import EVERY_TABLE
 from quiesce.fsm.tables.hold import HOLD, MESSAGES
+from quiesce.jobs.shared_settings import REQUIRED, SHARED
 from quiesce.storage.journal.recorder import RECORDERS
 from specs import openapi
 from tests.jobs import causes
 
 TABLES = {table.name: table for table in EVERY_TABLE}
 PART = re.compile(
-    r"(<!-- (table|diagram|messages|rooms|features|causes):(\w+) -->\n).*?(<!-- end -->)",
+    r"(<!-- (table|diagram|messages|rooms|features|causes|settings):(\w+) -->\n).*?(<!-- end -->)",
     re.DOTALL,
 )
 HERE = Path(__file__).parent
@@ -33,6 +35,7 @@ FILES = [
     HERE.parent / "docs" / "reference" / "ways.md",
     HERE.parent / "docs" / "guide" / "concepts.md",
     HERE.parent / "docs" / "reference" / "failures.md",
+    HERE.parent / "docs" / "reference" / "settings.md",
     HERE.parent / "docs" / "contributing" / "architecture.md",
 ]
 FEATURES = {
@@ -54,7 +57,13 @@ def filled(text: str) -> str:
 
     def part(match: re.Match[str]) -> str:
         head, kind, name, end = match.groups()
-        parts = {"messages": messages, "rooms": rooms, "features": features, "causes": causes.table}
+        parts = {
+            "messages": messages,
+            "rooms": rooms,
+            "features": features,
+            "causes": causes.table,
+            "settings": settings,
+        }
         if build := parts.get(kind):
             return head + build() + end
         table = TABLES[name]
@@ -86,6 +95,22 @@ def features() -> str:
         for why in one.lacks.values()
     }
     return "".join(f"| {' | '.join(row)} |\n" for row in rows) + "\n" + "".join(sorted(reasons))
+
+
+def settings() -> str:
+    def shown(default: object) -> str:
+        return {REQUIRED: "required", None: "none"}.get(default, f"`{default}`")
+
+    rows = [["`Job`", "`quiesce run`", "Meaning", "Default"], ["---"] * 4]
+    for flag, setting in SHARED.items():
+        argument = "=".join(filter(None, [setting.argument, setting.example]))
+        option = f"{flag} {setting.metavar}".strip()
+        meaning = setting.meaning[0].upper() + setting.meaning[1:]
+        default = shown(setting.job_default)
+        if setting.run_default != setting.job_default:
+            default = f"`Job`: {default}. Run: {shown(setting.run_default)}"
+        rows.append([f"`{argument}`", f"[`{option}`]({setting.page})", meaning, default])
+    return "".join(f"| {' | '.join(row)} |\n" for row in rows)
 
 
 def rooms() -> str:

@@ -58,7 +58,9 @@ ROLLOUT = StateTable("rollout", "queued", EVENTS, (
 # fmt: on
 
 # The kinds of failure that the agent or its task causes. Sampling them again biases the results.
-OWN_FAILURES = frozenset({"agent_error", "timeout", "crash", "task_error", "bad_result"})
+OWN_FAILURES = frozenset(
+    {"agent_error", "timeout", "max_turns", "crash", "task_error", "bad_result"}
+)
 
 
 @frozen
@@ -90,6 +92,6 @@ class ErrorPolicy:
 
 # These are the values of `Job(on_error=...)`.
 POLICIES = {
-    "retry": ErrorPolicy(frozenset({"timeout"}), GIVE_UP, compares=True),
+    "retry": ErrorPolicy(frozenset({"timeout", "max_turns"}), GIVE_UP, compares=True),
     "return": ErrorPolicy(OWN_FAILURES, REPORT, compares=True, trusts_samples=True),
 }

@@ -318,7 +318,7 @@ class RolloutDriver:
     async def _compare(self, run: _Run) -> str:
         evidence = self.evidence
         error = run.error
-        if not self.policy.compares or run.reply is None or error.kind == ends.TIMEOUT:
+        if not self.policy.compares or run.reply is None or error.kind in ends.LIMITS:
             return OK
         if run.reply.is_outage:
             return self._compare_outage(run, run.reply.turns)

@@ -31,6 +31,7 @@ from quiesce.jobs.results import Group
 from quiesce.participants.controller.restoring import GAVE_UP
 from quiesce.participants.controller.steps import Task
 from quiesce.participants.controller.training_rows import digest
+from quiesce.participants.gym.protocol.ends import LIMITS
 from quiesce.storage.journal.tagged_values import task_as_json
 
 log = logger("quiesce.job")
@@ -280,7 +281,7 @@ class _Training:
         """Raise `SetupError` if group after group has no usable rollout."""
         # A weak policy may cause many timeouts, and many failures after a turn.
         has_failed = not any(
-            rollout.end == "timeout" or (is_written and (rollout.error is None or rollout.turns))
+            rollout.end in LIMITS or (is_written and (rollout.error is None or rollout.turns))
             for rollout, is_written in zip(group, written, strict=True)
         )
         names = self._in_flight.copy().values()

@@ -107,6 +107,9 @@ class Settings:
             # verl resets the prefix caches itself, and its servers have no route for that.
             "policy_options": {"reset_cache": False, **options.get("policy_options", {})},
         }
+        recipe = [job_options["sampling"], *(_get(config, path) for path in _RECIPE)]
+        if options.get("max_turns"):  # Without it, the groups of earlier releases still fit.
+            recipe.append(options["max_turns"])
         return cls(
             mode=mode,
             job_options=job_options,
@@ -115,9 +118,7 @@ class Settings:
             validation_group_size=rollout["val_kwargs"]["n"],
             prompt_length=rollout["prompt_length"],
             response_length=rollout["response_length"],
-            recipe=digest(
-                task_as_json([job_options["sampling"], *(_get(config, path) for path in _RECIPE)])
-            ),
+            recipe=digest(task_as_json(recipe)),
             filter_metric=filter_groups.get("metric") if filter_groups.get("enable") else None,
             failed_reward=failed_reward,
             fresh_rollouts=fresh_rollouts,

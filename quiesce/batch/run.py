@@ -21,6 +21,7 @@ from quiesce.batch.console import Console, open_console
 from quiesce.batch.misread import MisreadTasks
 from quiesce.batch.progress import StatusLine
 from quiesce.batch.results_file import ResultsFile
+from quiesce.batch.saved_files import SavedFiles
 from quiesce.batch.selection import ChosenTasks, TaskSelection, line_of
 from quiesce.batch.settings import BatchSettings
 from quiesce.batch.summary import BatchSummary
@@ -144,6 +145,7 @@ class BatchRun:
         retry_failed: bool = False,
         keep_going: bool = False,
         archive: Archive | None = None,
+        bucket: str | None = None,
         config: Mapping[str, object] | None = None,
         show: Callable[[list[str]], object] = lambda _: None,
     ) -> None:
@@ -152,11 +154,12 @@ class BatchRun:
         self._tasks, self._settings = tasks, settings
         self._concurrency, self._retry_failed = concurrency, retry_failed
         self._selection = selection
-        store = FolderStore(folder)
+        store = _store_of(folder, bucket)
         self._retention = ArchiveRetention(archive or Archive(), store)
         specs = settings.specs(workers, may_use_log=can_hold_log(store))
         self._runtime = Runtime(store, specs, config_of(config), cluster)
         self.folder: Path = self._runtime.root
+        self._saved_files = SavedFiles(self.folder) if bucket else None
         self.summary = BatchSummary(settings.samples, pass_reward, settings.failed_reward)
         self.summary.skipped = tasks.skipped
         self.costs: dict[str, float] = {}
@@ -219,11 +222,15 @@ class BatchRun:
             self._runtime, tasks, self._settings, self._errors.add, keep_going=self._keep_going
         )
         self._agent_digest = collector.agent_digest
-        engine = await self._runtime.open(collector.rl)
+        participants = [self._saved_files] if self._saved_files else []
+        engine = await self._runtime.open(collector.rl, participants=participants)
         self._settings.write(self.folder)
         await self._runtime.launcher.start()
         self._show(scan.describe())
         restored = await self._restore(engine)
+        if self._saved_files and await to_daemon(self._saved_files.install):
+            self._check_folder()
+            self._settings.write(self.folder)
         self._announce_long_read()
         results = await to_daemon(
             lambda: ResultsFile(
@@ -359,6 +366,14 @@ class BatchRun:
         )
         if behind:
             log.info("%d more go back to their sandbox's last save point, or to its start.", behind)
+
+
+def _store_of(folder: str, bucket: str | None) -> FolderStore:
+    if not bucket:
+        return FolderStore(folder)
+    from quiesce.object_store import BucketStore
+
+    return BucketStore(bucket, staging=folder)
 
 
 def refuse_foreign_folder(folder: Path) -> None:

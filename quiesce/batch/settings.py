@@ -100,7 +100,7 @@ class BatchSettings:
             agent=self._agent(), model=self.models, tools=self._tools(), workers=workers,
             api_key=self.api_key(), timeout_s=self.timeout_s, clock=self.clock,
             trained_models=self.trained().names, sampling=checked_sampling(self.sampling),
-            agent_options=agent_options,
+            agent_options=agent_options, max_turns=self.max_turns,
             policy_options={
                 "tokens": tokens, "model_name": self.model_name, "_refuses_turns": rescores
             },
@@ -253,8 +253,8 @@ class BatchSettings:
                 "--reward-key and --verifier-error-reward apply only to a folder of Harbor tasks."
             )
         if self.agent is not None:
-            if self.check or self.read_only or self.env or self.max_turns:
-                flags = "--check, --read-only, --env and --max-turns"
+            if self.check or self.read_only or self.env:
+                flags = "--check, --read-only and --env"
                 raise ValueError(f"{flags} can be used only with --command, not with --agent.")
             if not self.has_sandbox:
                 return self.agent
@@ -272,7 +272,7 @@ class BatchSettings:
             check_timeout_s=self.check_timeout_s, sandbox=self.sandbox, clean_copy=self.clean_copy,
             forkable=SANDBOX in self.forkable, reward_key=self.reward_key,
             verifier_error_reward=self.verifier_error_reward,
-            options={"env": self.env, "max_turns": self.max_turns, "max_active_s": self.timeout_s},
+            options={"env": self.env, "max_active_s": self.timeout_s},
         )  # fmt: skip
 
     def _tools(self) -> dict[str, Tool]:

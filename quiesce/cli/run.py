@@ -13,7 +13,7 @@ import shlex
 import signal
 from collections.abc import Iterator
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, cast
 
 from attrs import evolve, fields_dict
 
@@ -30,6 +30,7 @@ from quiesce.fsm.ports.secrets import redacted_url
 from quiesce.jobs.cluster.settings import cluster_of
 from quiesce.jobs.errors import Preempted
 from quiesce.jobs.lifecycle.archiving import Archive
+from quiesce.jobs.shared_settings import SHARED
 
 if TYPE_CHECKING:
     from quiesce.batch.run import BatchRun
@@ -37,6 +38,7 @@ if TYPE_CHECKING:
 
 SOME_FAILED = 3  # exit status
 REPEATS_EFFECTS = 4  # exit status of a drill
+SANDBOX_CONCURRENCY = 4
 DRILL_TASKS = 4
 # A URL, even a mistyped one. Names such as `gpt-4.1`, `llama3:8b` and `openai/gpt-4o` do not match.
 _ADDRESS = re.compile(
@@ -71,6 +73,11 @@ def _model_urls(given: tuple[str, ...]) -> tuple[str, ...]:
     if urls := given or tuple(filter(None, [users_value(BASE_URL)])):
         return urls
     raise Failed(f"Give the base URL of the model server with --model, or in {BASE_URL}.", USAGE)
+
+
+def _concurrency(args: argparse.Namespace, settings: BatchSettings) -> int:
+    default = SANDBOX_CONCURRENCY if settings.has_sandbox else SHARED["--concurrency"].run_default
+    return cast("int", args.concurrency or default)
 
 
 def _run(args: argparse.Namespace) -> int:
@@ -108,7 +115,7 @@ def _run(args: argparse.Namespace) -> int:
         while seen != (seen := _stamp(tasks)):
             run = BatchRun(
                 tasks, args.out, settings, workers=args.workers, pass_reward=args.pass_reward,
-                concurrency=args.concurrency or (4 if settings.has_sandbox else 32),
+                concurrency=_concurrency(args, settings), bucket=args.bucket,
                 retry_failed=retry_failed, cluster=cluster_of(args.ray), keep_going=args.keep_going,
                 archive=archive, selection=selection, show=print_lines,
                 config=dict(args.config or ()),
@@ -191,7 +198,7 @@ def _rescore(args: argparse.Namespace, tasks: TaskFile, settings: BatchSettings)
         tasks,
         args.out,
         settings,
-        concurrency=args.concurrency or (4 if settings.has_sandbox else 32),
+        concurrency=_concurrency(args, settings),
         workers=args.workers,
         pass_reward=args.pass_reward,
         reruns_tools=args.rerun_tools,

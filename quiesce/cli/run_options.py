@@ -4,9 +4,11 @@ from __future__ import annotations
 
 import argparse
 import sys
+from typing import Any
 
 from quiesce.batch import task_files
 from quiesce.cli.command import age_s, at_least, duration_s, finite_number, size_bytes
+from quiesce.jobs.shared_settings import REQUIRED, SHARED
 
 
 def add_run_arguments(parser: argparse.ArgumentParser) -> None:
@@ -71,24 +73,28 @@ def _keep_abbreviations(parser: argparse.ArgumentParser, shortest: dict[str, str
             actions[option[:length]] = actions[option]
 
 
+def _add_shared(group: argparse._ArgumentGroup, flag: str, *aliases: str, **parsing: Any) -> None:
+    """Add an option that `Job` has too, as the table of shared settings describes it."""
+    setting = SHARED[flag]
+    text = setting.meaning
+    if parsing.get("action") == "append":
+        text += "; repeatable"
+    if setting.metavar and setting.run_default not in (None, REQUIRED):
+        text += f" (default: {setting.run_default})"
+    parsing |= {"metavar": setting.metavar} if setting.metavar else {"action": "store_true"}
+    group.add_argument(flag, *aliases, help=text, **parsing)
+
+
 def _add_basics(parser: argparse.ArgumentParser) -> None:
     group = parser.add_argument_group("what a run needs")
     _add_agent_and_url(group)
-    group.add_argument(
-        "--out", metavar="FOLDER", help="where the results go; use it again to continue"
-    )
+    _add_shared(group, "--out")
+    _add_shared(group, "--bucket")
 
 
 def _add_agent_and_url(group: argparse._ArgumentGroup) -> None:
-    add = group.add_argument
-    add("--agent", metavar="MODULE:FUNCTION", help="a function of a task, async or blocking")
-    add(
-        "--model",
-        dest="models",
-        action="append",
-        metavar="URL",
-        help="the base URL of the model server; repeat it for several (default: OPENAI_BASE_URL)",
-    )
+    _add_shared(group, "--agent")
+    _add_shared(group, "--model", dest="models", action="append")
 
 
 def _add_selection(parser: argparse.ArgumentParser) -> None:
@@ -126,40 +132,24 @@ def _add_trials(parser: argparse.ArgumentParser) -> None:
 
 
 def _add_model(parser: argparse.ArgumentParser) -> None:
-    add = parser.add_argument_group("the model").add_argument
-    add("--model-name", metavar="NAME", help="replace the model's name in the agent's calls")
-    add(
-        "--sampling",
-        action="append",
-        type=_parse_name_number,
-        metavar="NAME=NUMBER",
-        help="replace a parameter in the agent's calls, such as temperature=0; repeat it for more",
-    )
-    add(
-        "--trained-model",
-        dest="trained_models",
-        action="append",
-        metavar="NAME",
-        help="the agent's name for the model under test, if it also calls a judge; repeatable",
-    )
-    add("--api-key-env", metavar="NAME", help="the variable with its key (default: OPENAI_API_KEY)")
+    group = parser.add_argument_group("the model")
+    add = group.add_argument
+    _add_shared(group, "--model-name")
+    _add_shared(group, "--sampling", action="append", type=_parse_name_number)
+    _add_shared(group, "--trained-model", dest="trained_models", action="append")
+    _add_shared(group, "--api-key-env")
     add(
         "--keep-openai-key",
         action="store_true",
         help="do not put that key into OPENAI_API_KEY for the processes that the agent starts",
     )
-    add(
-        "--no-call-retries",
-        action="store_true",
-        help="give the agent the errors of models, judges and tools, instead of waiting",
-    )
+    _add_shared(group, "--no-call-retries")
 
 
 def _add_scores(parser: argparse.ArgumentParser) -> None:
-    add = parser.add_argument_group("results and failures").add_argument
-    add(
-        "--samples", "-n", type=at_least(1), metavar="N", help="rollouts for each task (default: 1)"
-    )
+    group = parser.add_argument_group("results and failures")
+    add = group.add_argument
+    _add_shared(group, "--samples", "-n", type=at_least(1))
     add(
         "--pass-reward",
         type=float,
@@ -167,18 +157,9 @@ def _add_scores(parser: argparse.ArgumentParser) -> None:
         metavar="R",
         help="the least reward that passes, for pass@k (default: 1)",
     )
-    add(
-        "--failed-reward",
-        type=finite_number,
-        metavar="R",
-        help="what a failed rollout counts as in the mean (default: 0)",
-    )
+    _add_shared(group, "--failed-reward", type=finite_number)
     add("--retry-failed", action="store_true", help="play the failed rollouts again")
-    add(
-        "--rescore",
-        action="store_true",
-        help="compute the results again from the model's recorded replies",
-    )
+    _add_shared(group, "--rescore")
     add(
         "--rerun-tools",
         action="store_true",
@@ -189,41 +170,19 @@ def _add_scores(parser: argparse.ArgumentParser) -> None:
 
 
 def _add_limits(parser: argparse.ArgumentParser) -> None:
-    add = parser.add_argument_group("speed and time").add_argument
-    add(
-        "--concurrency",
-        type=at_least(1),
-        metavar="N",
-        help="rollouts at once (default: 32, or 4 with a sandbox)",
-    )
-    add(
-        "--timeout",
-        dest="timeout_s",
-        type=duration_s,
-        metavar="TIME",
-        help="a function that takes longer has failed; a program is ended and checked",
-    )
-    add(
-        "--config",
-        type=_parse_name_value,
-        action="append",
-        metavar="KEY=VALUE",
-        help="change how it saves, such as keep_latest=3 or snapshot_attempt_interval_s=1m",
-    )
-    add("--workers", type=at_least(1), default=1, metavar="N", help="processes that run agents")
-    add("--ray", metavar="ADDRESS", help="run them on a Ray cluster: auto, or the head's HOST:PORT")
+    group = parser.add_argument_group("speed and limits")
+    _add_shared(group, "--concurrency", type=at_least(1))
+    _add_shared(group, "--timeout", dest="timeout_s", type=duration_s)
+    _add_shared(group, "--max-turns", type=at_least(1))
+    _add_shared(group, "--config", action="append", type=_parse_name_value)
+    _add_shared(group, "--workers", type=at_least(1), default=1)
+    _add_shared(group, "--ray")
 
 
 def _add_tools(parser: argparse.ArgumentParser) -> None:
-    add = parser.add_argument_group("the agent's tools").add_argument
-    add(
-        "--tool",
-        dest="tools",
-        action="append",
-        type=_parse_name_value,
-        metavar="NAME=APP",
-        help="a name or URL that the agent calls, and MODULE:APP or a running server's URL",
-    )
+    group = parser.add_argument_group("the agent's tools")
+    add = group.add_argument
+    _add_shared(group, "--tool", dest="tools", action="append", type=_parse_name_value)
     add(
         "--tool-mode",
         dest="tool_modes",
@@ -245,16 +204,8 @@ def _add_tools(parser: argparse.ArgumentParser) -> None:
         metavar="NAME",
         help="let one rollout's calls to this tool overlap",
     )
-    add(
-        "--replay-effects",
-        action="store_true",
-        help="after a crash, repeat the ids and times of an agent that runs commands or adds files",
-    )
-    add(
-        "--clock",
-        choices=("active", "real"),
-        help="'real' shows the agent the true time; by default its clocks leave out downtime",
-    )
+    _add_shared(group, "--replay-effects")
+    _add_shared(group, "--clock", choices=("active", "real"))
 
 
 def _add_sandbox(parser: argparse.ArgumentParser) -> None:
@@ -309,7 +260,6 @@ def _add_program(parser: argparse.ArgumentParser) -> None:
     )
     _add_env(group)
     add("--read-only", action="append", metavar="PATH", help="a further path that it sees")
-    add("--max-turns", type=at_least(1), metavar="N", help="end it after so many model calls")
 
 
 def _add_env(group: argparse._ArgumentGroup) -> None:

@@ -131,6 +131,8 @@ class Job:
         timeout_s: The time limit of each rollout, in seconds or as in "30m". Pauses and waits for a
             server do not count. A step returns a rollout that exceeds it as failed, whatever
             `on_error` is.
+        max_turns: The most turns of each rollout. A function that calls the model again gets status
+            403, and fails like one that runs out of time. A program is ended and checked.
         clock: With "active", the clocks that the agent reads leave out pauses and downtime. With
             "real", they show the true time, as signatures, leases and shared rate limiters need.
         on_error: With "return", a rollout that fails is returned with its tokens, and without a
@@ -184,6 +186,7 @@ class Job:
         data_plane: DataPlane | DataPlanePart | None = None,
         api_key: str | None = None,
         timeout_s: Duration | None = None,
+        max_turns: int | None = None,
         clock: ClockKind = "active",
         on_error: OnError = "retry",
         failed_reward: float = 0.0,
@@ -209,6 +212,7 @@ class Job:
             raise ValueError(f"failed_reward must be a finite number, not {failed_reward!r:.80}.")
         self._failed_reward = float(failed_reward)
         timeout_s = None if timeout_s is None else _time_limit_s(timeout_s)
+        max_turns = None if max_turns is None else _at_least(1, "max_turns", max_turns)
         trained = TrainedModels.of(trained_models)
         parameters = checked_sampling(sampling)
         participants = list(participants)
@@ -224,7 +228,7 @@ class Job:
             agent=agent, model=model, tools={} if tools is None else tools, api_key=api_key,
             workers=_at_least(1, "workers", workers), trained_models=trained.names,
             agent_options=agent_options, policy_options=policy_options, timeout_s=timeout_s,
-            sampling=parameters, clock=clock,
+            sampling=parameters, clock=clock, max_turns=max_turns,
         )  # fmt: skip
         self._check_replicas = partial(check_replicas, model, api_key)
         cluster = cluster_of(cluster)
@@ -260,6 +264,7 @@ class Job:
                 agent_options={**agent_options, "write_ahead": False},
                 policy_options={**policy_options, **REFUSING_TURNS},
                 timeout_s=timeout_s,
+                max_turns=max_turns,
                 sampling=parameters,
                 clock=clock,
             )

@@ -84,9 +84,9 @@ class Rollout:
     def end(self) -> str:
         """How it ended. Only "result" has a reward.
 
-        The agent's own failures are "agent_error", "timeout", "crash" and "bad_result". After
-        "task_error" a server has refused its request or its image, and after "lost" its servers
-        kept failing.
+        The agent's own failures are "agent_error", "timeout", "max_turns", "crash" and
+        "bad_result". After "task_error" a server has refused its request or its image, and after
+        "lost" its servers kept failing.
         """
         return str(self.packed_row.get("end", "result"))
 

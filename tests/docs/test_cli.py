@@ -12,6 +12,7 @@ from quiesce._query.locations import INTERRUPTED, OK, REFUSED, USAGE
 from quiesce.cli import COMMANDS, command
 from quiesce.cli.command import parsers
 from quiesce.cli.run import SOME_FAILED
+from quiesce.jobs.shared_settings import SHARED
 from tests.docs import nights
 from tests.fresh import REPOSITORY
 
@@ -27,7 +28,9 @@ def options(text: str) -> set[str]:
 @pytest.mark.parametrize("name", [each.name for each in COMMANDS if each.name != "demo"])
 def test_a_command_has_a_section_with_exactly_its_options(name: str) -> None:
     """The demo is excluded because it has its own page."""
-    assert options(SECTIONS[name]) == set(parsers(COMMANDS)[1][name].options()) - options(COMMON)
+    shared = options(" ".join(SHARED)) if name == "run" else set()
+    documented = options(SECTIONS[name]) | shared
+    assert documented == set(parsers(COMMANDS)[1][name].options()) - options(COMMON)
 
 
 def test_the_exit_codes_are_listed() -> None:

@@ -1,36 +1,255 @@
 """A setting that both entry points have takes the same text, and has the same effect."""
 
 import asyncio
+import inspect
+import json
+import shutil
+from itertools import groupby
+from types import SimpleNamespace
 
 import pytest
+from attrs import asdict
 
 from quiesce import Job
+from quiesce._replay.context import current_run
+from quiesce._replay.executing import current_watch
+from quiesce.batch.settings import BatchSettings
+from quiesce.cli import COMMANDS, main
+from quiesce.cli.command import parsers
+from quiesce.jobs.lifecycle.runtime import BACKEND
+from quiesce.jobs.shared_settings import REQUIRED, SHARED
+from quiesce.object_store import BucketStore
+from tests.jobs import agents
+from tests.jobs.model import Model, until
 from tests.jobs.run_folder import Folder
+from tests.jobs.support import saved_turns
 
-AGENT = "tests.jobs.test_shared_settings:sleeper"
+# One start has all settings, because a start for each would take minutes.
+pytestmark = pytest.mark.xdist_group("shared_settings")
+ENTRY_POINTS = ["job", "run"]
+MAX_TURNS = 2
+AGENT = """
+from tests.jobs.test_shared_settings import probe
+
+async def play(task):
+    return {{"reward": {reward}, **await probe(task)}}
+"""
+TASKS = [{"name": "stops", "turns": MAX_TURNS}, {"name": "goes on", "turns": MAX_TURNS + 1}]
 
 
-async def sleeper(task):
-    await asyncio.sleep(task["sleep_s"])
-    return 1.0
+def request_for(task, turn, model="policy"):
+    messages = [{"role": "user", "content": agents.prompt_of(task)}] * (2 * turn + 1)
+    return {
+        "url": "http://policy/v1/chat/completions",
+        "json": {"model": model, "messages": messages},
+    }
 
 
-@pytest.mark.parametrize("entry_point", ["job", "run"])
-async def test_durations_and_configuration_keys(tmp_path, model, entry_point):
+async def probe(task):
+    """Ignore all errors, call a judge and a tool after the last turn, and report the settings."""
+    for turn in range(task["turns"]):
+        await agents.client.post(**request_for(task, turn))
+    await agents.client.post(**request_for(task, 9, "judge"))
+    run = current_run()
+    return {
+        "tool": (await agents.client.post("http://counter/add", json={"n": 7})).json(),
+        "limit_s": current_watch()._progress.limit_s,
+        "has_real_clock": run.has_real_clock,
+        "replays_effects": run.replays_effects,
+        "retries_calls": run.transport._router.retries.repeats,
+    }
+
+
+def never_stops(task):
+    turn = 0
+    while True:
+        turn += agents.blocking_client.post(**request_for(task, turn)).is_success
+
+
+async def never_stops_async(task):
+    turn = 0
+    while True:
+        turn += (await agents.client.post(**request_for(task, turn))).is_success
+
+
+def cluster_given(start):
+    """Return the cluster that reaches the backend, without starting anything."""
+
+    def refuse(store, root, specs, cluster):
+        raise LookupError(cluster)
+
+    token = BACKEND.set(refuse)
+    try:
+        with pytest.raises(LookupError) as raised:
+            start()
+    finally:
+        BACKEND.reset(token)
+    return raised.value.args[0]
+
+
+async def play_job(folder, bucket, *, rescore):
+    job = Job(
+        BucketStore(bucket, staging=folder.out),
+        agent=f"{folder.path}/graded.py:play",
+        model=folder.model.url,
+        api_key="the-models-key",
+        policy_options={"model_name": "policy-2"},
+        trained_models="policy*",
+        sampling={"temperature": 0.25},
+        agent_options={"call_retries": False, "replay_effects": True},
+        tools={"counter": "tests.jobs.agents:counter"},
+        clock="real",
+        group_size=2,
+        timeout_s="30m",
+        max_turns=MAX_TURNS,
+        failed_reward=-3,
+        rescore=rescore,
+        concurrency=1,
+        workers=2,
+        config={"keep_latest": "7"},
+    )
+    async with job:
+        rollouts = [rollout for group in await job.play(1, TASKS) for rollout in group]
+        rows = [(it.end, it.turns, it.attempts, it.result) for it in rollouts]
+        return rows, job.metrics()["reward/mean"]
+
+
+async def play_run(folder, bucket, *, rescore):
+    line = (
+        f"--bucket {bucket} --api-key-env KEY --model-name policy-2 --trained-model policy* "
+        "--sampling temperature=0.25 --no-call-retries --replay-effects "
+        "--tool counter=tests.jobs.agents:counter --clock real --samples 2 --timeout 30m "
+        f"--max-turns {MAX_TURNS} --failed-reward -3 --con 1 --workers 2 --config keep_latest=7"
+    ) + " --rescore" * rescore
+    options = {"agent": ("--agent", "graded.py:play"), "env": {"KEY": "the-models-key"}}
+    code, _, err = await asyncio.to_thread(folder.run, *line.split(), **options)
+    assert code == 3, err
+    rows = [
+        (row["end"], row["turns"], row["attempts"], json.loads(row["result"]))
+        for row in folder.results()
+    ]
+    return rows, json.loads((folder.out / "summary.json").read_text())["mean_reward"]
+
+
+@pytest.fixture(scope="module", params=ENTRY_POINTS)
+def seen(request, tmp_path_factory):
+    path = tmp_path_factory.mktemp(request.param)
+    bucket = path / "bucket"
+    bucket.mkdir()
+    play = play_job if request.param == "job" else play_run
+    with Model().running() as model:
+        folder = Folder(path, model)
+        folder.write(TASKS)
+        (path / "graded.py").write_text(AGENT.format(reward=1))
+        rows, mean = asyncio.run(play(folder, bucket.as_uri(), rescore=False))
+        (path / "graded.py").write_text(AGENT.format(reward=1.5))
+        rescored, _ = asyncio.run(play(folder, bucket.as_uri(), rescore=True))
+    out = str(path / "other")
+    line = f"run {path}/tasks.jsonl --agent os:getenv --model {model.url} --out {out} --ray head:1"
+    starts = {
+        "job": lambda: Job(out, agent="os:getenv", model=model.url, cluster="head:1"),
+        "run": lambda: main(line.split()),
+    }
+    calls = [(headers, body) for _, headers, body in model.requests if body["model"] != "judge"]
+    return SimpleNamespace(
+        **rows[0][-1],
+        rows=rows,
+        mean=mean,
+        rescored=rescored,
+        out=folder.out,
+        manifest=json.loads(max((bucket / "snapshots").iterdir()).read_text()),
+        headers=calls[0][0],
+        bodies=[body for _, body in calls],
+        cluster=cluster_given(starts[request.param]),
+    )
+
+
+EFFECTS = {
+    "--out": lambda seen: list(seen.out.glob("snapshot_*")),
+    "--bucket": lambda seen: seen.manifest["files"],
+    "--agent": lambda seen: seen.reward == 1,
+    "--model": lambda seen: len(seen.bodies) == 4 * MAX_TURNS,
+    "--api-key-env": lambda seen: seen.headers["authorization"] == "Bearer the-models-key",
+    "--model-name": lambda seen: seen.bodies[0]["model"] == "policy-2",
+    "--trained-model": lambda seen: seen.rows[0][:2] == ("result", MAX_TURNS),
+    "--sampling": lambda seen: seen.bodies[0]["temperature"] == 0.25,
+    "--no-call-retries": lambda seen: not seen.retries_calls,
+    "--tool": lambda seen: seen.tool == {"total": 7},
+    "--replay-effects": lambda seen: seen.replays_effects,
+    "--clock": lambda seen: seen.has_real_clock,
+    "--samples": lambda seen: len(seen.rows) == 2 * len(TASKS),
+    "--timeout": lambda seen: seen.limit_s == 1800,
+    "--max-turns": lambda seen: seen.rows[2:] == [("max_turns", MAX_TURNS, 1, None)] * 2,
+    "--failed-reward": lambda seen: seen.mean == -1,
+    "--rescore": lambda seen: (
+        seen.rescored[0][-1]["reward"] == 1.5 and seen.rescored[2:] == seen.rows[2:]
+    ),
+    "--concurrency": lambda seen: (
+        len(list(groupby(body["messages"][0]["content"] for body in seen.bodies))) == 4
+    ),
+    "--workers": lambda seen: "agent/1" in json.dumps(seen.manifest),
+    "--ray": lambda seen: seen.cluster.address == "head:1",
+    "--config": lambda seen: seen.manifest["config"]["keep_latest"] == 7,
+}
+
+
+@pytest.mark.parametrize("flag", SHARED)
+def test_a_setting_has_the_same_effect_under_both(seen, flag):
+    assert EFFECTS[flag](seen), seen
+
+
+def test_the_table_has_the_defaults_of_both():
+    arguments = inspect.signature(Job).parameters
+    actions = parsers(COMMANDS)[1]["run"]._option_string_actions
+    stored = asdict(BatchSettings())
+    for flag, setting in SHARED.items():
+        default = arguments[setting.argument].default
+        if flag != "--bucket":
+            expected = REQUIRED if default is inspect.Parameter.empty else default
+            assert setting.job_default == (None if expected == {} else expected), flag
+        if isinstance(setting.run_default, int | float) and flag != "--concurrency":
+            assert setting.run_default == stored.get(actions[flag].dest, actions[flag].default)
+
+
+@pytest.mark.parametrize(
+    ("entry_point", "agent"), [("job", never_stops), ("run", never_stops_async)]
+)
+async def test_turns_count_across_a_restore_from_a_bucket(tmp_path, model, entry_point, agent):
     folder = Folder(tmp_path, model)
-    tasks = [{"sleep_s": 3600}]
+    (tmp_path / "bucket").mkdir()
+    bucket = (tmp_path / "bucket").as_uri()
+    name = f"{__name__}:{agent.__name__}"
+    tasks = [{"name": "early"}, {"name": "late"}]
+    folder.write(tasks)
+    flags = "--bucket", bucket, "--max-turns", "3"
+    model.holds = lambda prompt, turn: (prompt, turn) == ("late/0", 2)
+
+    def job():
+        store = BucketStore(bucket, staging=folder.out)
+        return Job(store, agent=name, model=model.url, max_turns=3)
+
+    def is_halfway():
+        return model.held and saved_turns(folder.out) == [2]
+
     if entry_point == "job":
-        settings = {"timeout_s": "0.01m", "config": {"keep_latest": "1"}}
-        async with Job(folder.out, agent=AGENT, model=model.url, **settings) as job:
-            [[rollout]] = await job.play(1, tasks)
-        error = rollout.error
-        with pytest.raises(ValueError, match="keep_latest"):
-            Job(folder.out, agent=AGENT, model=model.url, config={"keep_latest": "0"})
+        async with job() as first:
+            playing = asyncio.create_task(first.play(1, tasks))
+            await until(is_halfway)
+            playing.cancel()
     else:
-        folder.write(tasks)
-        flags = "--timeout", "0.01m", "--config", "keep_latest=1", "--con", "1"
-        await asyncio.to_thread(folder.run, *flags, agent=("--agent", AGENT))
-        error = folder.results()[0]["error"]
-        code, _, err = await asyncio.to_thread(folder.run, "--config", "keep_latest=0")
-        assert (code, "keep_latest" in err) == (2, True)
-    assert "0.6 s" in error
+        with folder.start(*flags, agent=("--agent", name)) as process:
+            await until(lambda: is_halfway() and folder.results())
+            process.terminate()
+            await asyncio.to_thread(process.communicate)
+    shutil.rmtree(folder.out)
+    model.release()
+
+    if entry_point == "job":
+        async with job() as second:
+            ended = [(it.end, it.turns, it.attempts) for [it] in await second.play(1, tasks)]
+    else:
+        code, _, err = await asyncio.to_thread(folder.run, *flags, agent=("--agent", name))
+        assert code == 3, err
+        ended = [(row["end"], row["turns"], row["attempts"]) for row in folder.results()]
+    assert ended == [("max_turns", 3, 1)] * 2
+    assert (len(model.calls), model.repeated) == (6, set())

@@ -83,5 +83,8 @@ ROWS = (
     Safeguard(f"{CONTROLLER}/costs.py", "max(count, self._counts.get(key, 0))", "count",
               "W52: a restore does not reset the recorded costs",
               f"{OF_COSTS}::test_costs_outlive_a_crash"),
+    Safeguard(f"{SERVERS}/agent/turn_limit.py", "self._turns >= self._max_turns", "self._turns > self._max_turns",
+              "O6: a rollout gets no turn beyond its limit, even after a restore",
+              "tests/jobs/test_shared_settings.py::test_turns_count_across_a_restore_from_a_bucket"),
 )
 # fmt: on

@@ -14,10 +14,20 @@ Cause = Literal["sandbox", "tool_server", "model_server"]
 End = Literal["result", "agent_error", Cause]
 # Why a run has no result. `End` calls all but the outages "agent_error".
 ErrorKind = Literal[
-    "agent_error", "timeout", "crash", "task_error", "setup_error", "bad_result", "lost", Cause
+    "agent_error",
+    "timeout",
+    "max_turns",
+    "crash",
+    "task_error",
+    "setup_error",
+    "bad_result",
+    "lost",
+    Cause,
 ]
 AGENT_ERROR: Final = "agent_error"  # The agent raised.
 TIMEOUT: Final = "timeout"  # It exceeded its time limit.
+MAX_TURNS: Final = "max_turns"  # It called the model after its last turn.
+LIMITS = (TIMEOUT, MAX_TURNS)  # Such a failure is always the policy's own, and final.
 CRASH: Final = "crash"  # It killed its worker or its sandbox, as by exhausting the memory.
 TASK_ERROR: Final = "task_error"  # This task cannot be played, although others can.
 BAD_RESULT: Final = "bad_result"  # What the agent returned cannot be stored.

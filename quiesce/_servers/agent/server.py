@@ -41,6 +41,7 @@ from quiesce._servers.agent.partners import PartnerRun, PartnerTransport
 from quiesce._servers.agent.runs import LoopRun
 from quiesce._servers.agent.transport import JournalTransport
 from quiesce._servers.agent.trials import Trials
+from quiesce._servers.agent.turn_limit import TurnLimit
 from quiesce._servers.agent.watchdog import Watchdog
 from quiesce._servers.agent.withholding import (
     can_withhold,
@@ -90,6 +91,7 @@ from quiesce.storage.journal.journal import Record, ReplayMismatch
 from quiesce.storage.journal.records import decode_journal
 from quiesce.storage.journal.resume import ResumePlan
 from quiesce.storage.journal.tagged_values import untagged
+from quiesce.storage.journal.trained_models import TrainedModels
 from quiesce.storage.journal.unrecorded import DIVERGED, rerun_reason, side_effect
 
 log = logger("quiesce.gym.agent")
@@ -109,6 +111,7 @@ class AgentSettings(RunSettings):
             (L19, L21).
         log: The job's row log, which takes the place of the files of `write_ahead` (F14).
         repeated_tools: The tools whose calls a restore makes again, for the forecast (W80).
+        max_turns: The most turns of a rollout, which are its calls to `trained_models` (O6).
     """
 
     loop: Loop
@@ -127,6 +130,8 @@ class AgentSettings(RunSettings):
     supervision: tuple[ActivityRecord, Findings] | None = None
     log: LogSink | None = None
     repeated_tools: frozenset[str] = frozenset()
+    max_turns: int | None = None
+    trained_models: Sequence[str] = ()
 
 
 class AgentServerCore(RunServer[LoopRun]):
@@ -405,6 +410,11 @@ class AgentServerCore(RunServer[LoopRun]):
         transport.calls.model_users = self._model_users
         if not isinstance(run, PartnerRun):
             transport.calls.journal_log = self._journal_log
+        limit = None
+        if self._settings.max_turns is not None:
+            trained = TrainedModels(tuple(self._settings.trained_models))
+            limit = TurnLimit(run.journal, self._settings.max_turns, trained)
+        transport.turn_limit = limit
         run.scheduler.transport = transport
         run.scheduler.adopt_this_task()
         GUARD.set(control_messages)
@@ -415,17 +425,18 @@ class AgentServerCore(RunServer[LoopRun]):
                 with watchdog.watching(run, scope) if watchdog else contextlib.nullcontext():
                     result = await self._loop(untagged(run.task), http)
                     await callers.let_subtasks_end(run.scheduler)
-                    return result, None
+                    ending: Ending = result, None
         except (asyncio.CancelledError, ThreadCancelled):
-            return None, RunError(AGENT_ERROR, "CancelledError")
+            ending = None, RunError(AGENT_ERROR, "CancelledError")
         except RunFailed as failure:
-            return None, failure.error
+            ending = None, failure.error
         except Exception as error:  # noqa: BLE001  # the loop is user code
-            if not (run.scheduler.over or open_files.is_shortage(error)):
+            if not (run.scheduler.over or open_files.is_shortage(error) or (limit and limit.error)):
                 log_raised(raised_log, f"the loop of {run.rollout_id}", error)
-            return None, outages.error_of(error)
+            ending = None, outages.error_of(error)
         finally:
             transport.end_calls()
+        return (None, limit.error) if limit and limit.error else ending
 
     def _new_transport(self, run: LoopRun, router: ServiceRouter) -> JournalTransport:
         """Create the httpx transport that records and replays this run's calls."""

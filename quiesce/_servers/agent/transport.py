@@ -11,6 +11,7 @@ replayed links and redirects. Calls to it go to the current address.
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import functools
 import hashlib
 import os
@@ -37,6 +38,7 @@ from quiesce._servers.agent.calls import (
     response_of,
 )
 from quiesce._servers.agent.runs import LoopRun, rebuild_transport_error
+from quiesce._servers.agent.turn_limit import TurnLimit
 from quiesce._servers.hold.gate import GateView
 from quiesce._servers.runs import rollout_states
 from quiesce._servers.runs.call_errors import verdict_on
@@ -181,6 +183,7 @@ class JournalTransport(httpx.AsyncBaseTransport):
 
     records_requests = True
     holds_images = False  # whether rows may leave their images to the journal
+    turn_limit: TurnLimit | None = None
     _shared_calls: tuple[int, ...] = ()  # those that other runs needed when the agent returned
 
     def __init__(
@@ -318,6 +321,9 @@ class JournalTransport(httpx.AsyncBaseTransport):
             )
         except Refused as refusal:
             raise httpx.ConnectError(f"{server}: {refusal.detail}", request=request) from None
+        limit = self._limit_on(server, request.method, route, body)
+        if limit and limit.is_used_up:
+            return response_of(await limit.refuse())
         entry = self._issue(server, route, request, body)
         self.calls.store_request(entry, url, request, body)
         begin = functools.partial(self.calls.begin, entry, url, request, body)
@@ -328,7 +334,8 @@ class JournalTransport(httpx.AsyncBaseTransport):
         if subtask.kind == "task" and JOB.get() is None and self._is_repeatable(entry, request):
             self._calls_of_tasks[entry.number] = subtask
         try:
-            outcome = await self._outcome_of(entry, begin)
+            with limit.counting(entry) if limit else contextlib.nullcontext():
+                outcome = await self._outcome_of(entry, begin)
         except _RunFinished:
             subtask.may_retry = False  # Other runs may use the reply, so they must be marked.
             note_direct_post(url)
@@ -348,6 +355,10 @@ class JournalTransport(httpx.AsyncBaseTransport):
                 outcome, self._router.url_for(server, self._run.rollout_id, b"/")
             )
         return response_of(outcome)
+
+    def _limit_on(self, server: str, method: str, route: bytes, body: bytes) -> TurnLimit | None:
+        limit = self.turn_limit if server == self._router.policy else None
+        return limit if limit and limit.applies_to(method, route, body) else None
 
     def _is_repeatable(self, entry: Entry, request: httpx.Request) -> bool:
         if entry.is_other_host:

@@ -118,7 +118,7 @@ def recovered_state(
     )
     if request.after_repair and isinstance(state, RetainedResult):
         # Even a run without an error has failed if the trainer could not store its result.
-        is_final = state.reply.error_kind == ends.TIMEOUT
+        is_final = state.reply.error_kind in ends.LIMITS
         return state if is_final else _before_failure(state.reply, request)
     return state
 

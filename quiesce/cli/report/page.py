@@ -41,6 +41,7 @@ ENDS = {
     "resampled": "Failed, and was played again",
     "agent_error": "The agent raised an error",
     "timeout": "Ran out of time",
+    "max_turns": "Ran out of turns",
     "crash": "Crashed its worker or sandbox",
     "task_error": "The task could not be played",
     "bad_result": "Returned an invalid result",

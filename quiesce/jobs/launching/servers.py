@@ -289,6 +289,19 @@ def _with_clock(agent: Agent, options: Mapping[str, Any], clock: ClockKind) -> M
     return options if isinstance(agent, CommandAgent) else {**options, "clock": clock}
 
 
+def _with_turns(
+    agent: Agent, options: Mapping[str, Any], max_turns: int | None, trained_models: Sequence[str]
+) -> Mapping[str, Any]:
+    """Tell the agent server which calls are turns, and how many a rollout may have."""
+    if trained_models:
+        options = {**options, "trained_models": trained_models}
+    if max_turns is None:
+        return options
+    if "max_turns" in options or (isinstance(agent, CommandAgent) and "max_turns" in agent.options):
+        raise ValueError("max_turns is given twice. Pass it only to the job itself.")
+    return {**options, "max_turns": max_turns}
+
+
 def server_specs(
     *,
     agent: Agent,
@@ -297,6 +310,7 @@ def server_specs(
     workers: int = 1,
     api_key: str | None = None,
     timeout_s: float | None = None,
+    max_turns: int | None = None,
     trained_models: Sequence[str] = (),
     sampling: Mapping[str, float] = {},
     agent_options: Mapping[str, Any] = {},
@@ -333,8 +347,7 @@ def server_specs(
     agent_options = _with_clock(agent, agent_options, clock)
     if trained_models:
         policy_options = {**policy_options, "trained_models": trained_models}
-        if isinstance(agent, CommandAgent):
-            agent_options = {**agent_options, "trained_models": trained_models}
+    agent_options = _with_turns(agent, agent_options, max_turns, trained_models)
 
     serializer = Serializer()
     dumps = serializer.dumps
