@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import inspect
 import itertools
 from collections import Counter, defaultdict
 from collections.abc import Awaitable, Callable, Iterator, Sequence
@@ -12,6 +13,7 @@ from typing import Any
 
 import ray
 import transfer_queue as tq
+import verl
 from attrs import evolve
 from hydra.utils import instantiate
 from omegaconf import OmegaConf
@@ -24,7 +26,8 @@ from verl.utils.checkpoint.checkpoint_manager import find_latest_ckpt_path
 from quiesce._verl.failures import FailureStreak
 from quiesce._verl.job import BlockingSubmittingJob
 from quiesce._verl.rows import UNCUT, Output, outputs_of
-from quiesce._verl.settings import GREEDY, Settings
+from quiesce._verl.settings import GREEDY, Settings, warn_if_untested
+from quiesce._verl.updates import FixedUpdates
 from quiesce.fsm.ports.logs import logger
 from quiesce.jobs.errors import SetupError
 from quiesce.jobs.results import Group
@@ -39,7 +42,7 @@ log = logger("quiesce.job")
 Prompt = dict[str, Any]  # a row of the data set, with the fields that verl adds
 # These differ from one start to the next, or are no part of the data.
 _NOT_IN_TASK = ("uid", "global_steps", "validate", "dummy_tensor", "__rollout_n__", "__do_sample__")
-_COUNTS = ("rollouts", "failed", "left_out", "truncated")
+_COUNTS = ("rollouts", "rows", "failed", "left_out", "truncated")
 _PARTITION = "quiesce"
 _POSITIONS = "positions"
 # verl needs one poll to see the last group that has finished, and another for its replacements.
@@ -54,6 +57,7 @@ class JobManager(AgentLoopManagerTQ):  # type: ignore[misc]
     """
 
     def __init__(self, config: Any, *others: Any, **named: Any) -> None:
+        warn_if_untested(verl.__version__)
         options = instantiate(config.get("quiesce") or {}, _convert_="all")
         resolved: Any = OmegaConf.to_container(config, resolve=True)
         self._settings = Settings.of(resolved, options)
@@ -154,6 +158,7 @@ class _Training:
         )
         with job.new_weights():  # verl has loaded them already
             pass
+        FixedUpdates(trainer)
         _wrap(trainer, "on_sample_end", self._sample_end)
         _wrap(trainer, "on_step_end", self._step_end)
         _wrap(trainer.checkpoint_callback, "on_save", self._checkpoint_saved)
@@ -272,6 +277,7 @@ class _Training:
         if is_training:
             self._counts.update(
                 rollouts=len(group),
+                rows=sum(map(len, itertools.compress(rollouts, written))),
                 failed=sum(rollout.error is not None for rollout in group),
                 left_out=written.count(False),
                 truncated=sum(rows[0]["extra_fields"]["truncated"] for rows in rollouts if rows),
@@ -369,6 +375,9 @@ class RowWriter:
         """Write a group's rows, and return whether each rollout has any."""
         hidden = ("validate", "__rollout_n__", "__do_sample__")
         fields = {name: value for name, value in prompt.items() if name not in hidden}
+        score = self._worker._compute_score
+        if "validate" in inspect.signature(score).parameters:  # after verl 0.9.1
+            score = partial(score, validate=partition == "val")
 
         async def put(member: int, outputs: Sequence[Output]) -> bool:
             if not outputs:
@@ -381,7 +390,7 @@ class RowWriter:
             extra_info = {**(row.get("extra_info") or {}), "result": scored.extra_fields["result"]}
             try:
                 # verl scores only the last output, and would pad its text to fit the others.
-                await self._worker._compute_score([scored], row | {"extra_info": extra_info})
+                await score([scored], kwargs=row | {"extra_info": extra_info})
             except ray.exceptions.RayTaskError as error:
                 name = outputs[0]["extra_fields"]["rollout"]
                 log.warning("%s is left out, because verl could not score it: %s", name, error)

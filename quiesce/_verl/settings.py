@@ -11,6 +11,7 @@ from typing import Any, Literal
 from attrs import frozen
 
 from quiesce.fsm.ports.config import Duration, seconds
+from quiesce.fsm.ports.logs import logger
 from quiesce.fsm.ports.parsing import check_choice
 from quiesce.jobs.job import Job
 from quiesce.participants.controller.training_rows import digest
@@ -18,6 +19,9 @@ from quiesce.storage.journal.json_values import finite
 from quiesce.storage.journal.sampling import NEUTRAL, Parameters, checked_sampling
 from quiesce.storage.journal.tagged_values import task_as_json
 
+log = logger("quiesce.job")
+
+TESTED_RELEASE = "0.9.1"
 ROLLOUT = "actor_rollout_ref.rollout"
 MODEL = "actor_rollout_ref.model"
 VLLM = f"{ROLLOUT}.engine_kwargs.vllm"
@@ -138,6 +142,16 @@ class Settings:
                 path.parent.mkdir(parents=True, exist_ok=True)
 
 
+def warn_if_untested(release: str) -> None:
+    if release != TESTED_RELEASE:
+        log.warning(
+            "quiesce.verl is tested with verl %s, and this is %s. It relies on private methods of "
+            "verl's trainer, and would ignore newer rollout settings. Install verl==%s, or compare "
+            "a few steps with verl's own agent loop.",
+            *(TESTED_RELEASE, release, TESTED_RELEASE),
+        )
+
+
 def _get(config: Any, path: str) -> Any:
     for name in path.split("."):
         config = (config or {}).get(name)
@@ -168,6 +182,11 @@ def _check_supported(config: Mapping[str, Any]) -> None:
 
     mode = get("trainer.v1.trainer_mode")
     has_lora = get(f"{MODEL}.lora_rank") or get(f"{MODEL}.lora.rank")
+    served_names = get(f"{VLLM}.served_model_name")
+    served_names = [served_names] if isinstance(served_names, str) else served_names
+    monitored_name = (get(f"{ROLLOUT}.prometheus.served_model_name") or "").rpartition("/")[2]
+    is_renamed = served_names and monitored_name and list(served_names) != [monitored_name]
+    has_own_tokenizer = get(f"{MODEL}.tokenizer_path") not in (None, get(f"{MODEL}.path"))
     refusals = [
         (
             not get("trainer.use_v1"),
@@ -207,6 +226,28 @@ def _check_supported(config: Mapping[str, Any]) -> None:
             and not get(f"{VLLM}.default_chat_template_kwargs"),
             "vLLM would ignore data.apply_chat_template_kwargs. Set "
             f"{VLLM}.default_chat_template_kwargs too.",
+        ),
+        (
+            has_own_tokenizer and not get(f"{VLLM}.tokenizer"),
+            f"vLLM would ignore {MODEL}.tokenizer_path. Set {VLLM}.tokenizer too.",
+        ),
+        (
+            get(f"{ROLLOUT}.prometheus.enable") and is_renamed,
+            f"With {ROLLOUT}.prometheus.enable, the servers would call the model {monitored_name}, "
+            f"and refuse the agent's calls. Give {ROLLOUT}.prometheus.served_model_name and "
+            f"{VLLM}.served_model_name the same name, without a slash.",
+        ),
+        (
+            get(f"{ROLLOUT}.ignore_eos"),
+            f"HTTP calls would still stop at the end of a reply. Turn {ROLLOUT}.ignore_eos off.",
+        ),
+        (
+            get(f"{ROLLOUT}.full_determinism"),
+            f"HTTP calls get no seed and no fixed server. Turn {ROLLOUT}.full_determinism off.",
+        ),
+        (
+            get(f"{ROLLOUT}.topk_log_probs"),
+            f"The rows have only the sampled tokens' logprobs. Set {ROLLOUT}.topk_log_probs=0.",
         ),
         (
             get(f"{ROLLOUT}.enable_rollout_routing_replay"),

@@ -3,6 +3,7 @@
 import asyncio
 import json
 import sys
+from types import SimpleNamespace
 
 import pytest
 
@@ -11,9 +12,11 @@ from quiesce import JobError
 from quiesce._verl.failures import FailureStreak
 from quiesce._verl.job import BlockingSubmittingJob, SubmittingJob
 from quiesce._verl.rows import UNCUT, outputs_of
-from quiesce._verl.settings import MODEL, ROLLOUT, VLLM, Settings
+from quiesce._verl.settings import MODEL, ROLLOUT, VLLM, Settings, warn_if_untested
+from quiesce._verl.updates import FixedUpdates
 from quiesce.jobs.results import Rollout
 from quiesce.storage.journal.sampling import NEUTRAL
+from tests.fresh import REPOSITORY
 from tests.jobs.support import expected, options
 
 CONFIG = {
@@ -112,6 +115,18 @@ def test_saved_groups_fit_only_a_run_that_samples_and_batches_alike():
         ({f"{ROLLOUT}.enable_rollout_routing_replay": True}, {}),
         ({"trainer.v1.separate_async.hybrid_rollout.enable_switch": True}, {}),
         ({"distillation.enabled": True}, {}),
+        ({f"{ROLLOUT}.ignore_eos": True}, {}),
+        ({f"{ROLLOUT}.full_determinism": True}, {}),
+        ({f"{ROLLOUT}.topk_log_probs": 20}, {}),
+        ({f"{MODEL}.tokenizer_path": "other"}, {f"{VLLM}.tokenizer": "other"}),
+        (
+            {
+                f"{ROLLOUT}.prometheus.enable": True,
+                f"{ROLLOUT}.prometheus.served_model_name": "Qwen/Qwen3-8B",
+                f"{VLLM}.served_model_name": "policy",
+            },
+            {f"{ROLLOUT}.prometheus.served_model_name": "policy"},
+        ),
         ({f"{MODEL}.lora_rank": 8}, {f"{MODEL}.lora.merge": True}),
         ({f"{MODEL}.lora.rank": 8}, {f"{MODEL}.lora.merge": True}),
         ({f"{MODEL}.custom_chat_template": "t"}, {f"{VLLM}.chat_template": "t"}),
@@ -146,6 +161,46 @@ def test_an_unsupported_setting_is_refused_with_the_one_to_change(changes, remed
 def test_a_wrong_key_of_the_section_is_named(section):
     with pytest.raises(ValueError, match=f"quiesce.{next(iter(section))}"):
         settings(**section)
+
+
+def test_only_the_release_of_the_drill_gets_no_warning(caplog):
+    pins = (REPOSITORY / "examples/verl/requirements.txt").read_text()
+    warn_if_untested(pins.partition("verl==")[2].split()[0])
+    assert not caplog.records
+    warn_if_untested("0.10.0.dev")
+    assert "0.10.0.dev" in caplog.text
+
+
+class Batch(SimpleNamespace):
+    def reorder(self, order):
+        self.tags = [self.tags[index] for index in order]
+
+
+@pytest.mark.parametrize(("extra_rows", "size"), [(0, 4), (1, 8), (16, 8), (17, 12)])
+def test_extra_rows_enlarge_the_mini_batches_and_leave_none_empty(extra_rows, size):
+    def balance(batch):
+        padding = -len(batch.keys) % trainer._get_required_batch_multiple(1)
+        batch.tags = [{}] * len(batch.keys) + [{"is_padding": True}] * padding
+        return batch
+
+    def mini_batches(batch):
+        rows = batch.extra_info["mini_batch_size"]
+        return [batch.tags[start : start + rows] for start in range(0, len(batch.tags), rows)]
+
+    trainer = SimpleNamespace(
+        _balance_batch=balance,
+        _get_required_batch_multiple=lambda _: 4,
+        actor_rollout_wg=SimpleNamespace(update_actor=mini_batches),
+        use_critic=True,
+        critic_wg=SimpleNamespace(train_mini_batch=mini_batches),
+    )
+    FixedUpdates(trainer)
+    keys = [f"uid_{member}_0" for member in range(16)]
+    keys += [f"uid_0_{row + 1}" for row in range(extra_rows)]
+    batch = trainer._balance_batch(Batch(keys=keys))
+    for update in (trainer.actor_rollout_wg.update_actor, trainer.critic_wg.train_mini_batch):
+        batch.extra_info = {"mini_batch_size": 4}
+        assert [(len(tags), tags.count({}) >= 4) for tags in update(batch)] == [(size, True)] * 4
 
 
 def test_each_sequence_gets_the_reward_and_the_last_call_comes_last():

@@ -48,7 +48,7 @@ MODES = {
         f"reward.custom_reward_function.path={verl_agent.__file__}",
         "quiesce.failed_reward=null",
     ],
-    "colocate_async": [],
+    "colocate_async": ["actor_rollout_ref.actor.ppo_mini_batch_size=1"],  # two updates a step
     "separate_async": [],
 }
 # A program in a sandbox plays without a schedule, and verl drops groups whose rewards are equal.
@@ -218,6 +218,8 @@ def check_metrics(mode, life):
         totals.update(told["data"])
     epochs = STEPS * GROUPS // train.GAMES
     assert totals["quiesce/rollouts"] == STEPS * GROUPS * SIBLINGS
+    assert totals["quiesce/rows"] == sum(len(told["rows"]) for told in of("learns", life))
+    assert totals["quiesce/rows"] > totals["quiesce/rollouts"]
     assert totals["quiesce/failed"] == epochs
     assert totals["quiesce/left_out"] == (epochs if mode == "sync" else 0)
     assert totals["quiesce/truncated"] == epochs * SIBLINGS

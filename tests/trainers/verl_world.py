@@ -1,10 +1,12 @@
 """verl's own `main_ppo`, with stand-ins for its groups of GPU workers. Import it before Ray."""
 
 import copy
+import math
 import os
 import sys
 from functools import cached_property
 from importlib.metadata import version
+from itertools import compress
 from pathlib import Path
 from types import SimpleNamespace
 from unittest.mock import MagicMock
@@ -18,11 +20,14 @@ sys.path.insert(0, str(Path(__file__).parents[2] / "examples" / "verl"))
 
 import datasets
 import ray
+import torch
 import train
 import transfer_queue as tq
+from tensordict import TensorDict
 from verl.experimental.reward_loop import RewardLoopWorker
 from verl.trainer import main_ppo
 from verl.trainer.ppo.v1 import PPOTrainer, trainer_base, trainer_separate_async
+from verl.utils.tensordict_utils import make_iterator
 
 from tests.trainers import warm_workers
 
@@ -54,6 +59,20 @@ def weights_in(folder):
     return Path(folder, "w").absolute()
 
 
+def check_mini_batches(batch):
+    """Check that verl's workers would take the steps that they take with one row a rollout."""
+    is_real = torch.tensor([not tag.get("is_padding") for tag in batch.tags])
+    rollouts = {key.rpartition("_")[0] for key in compress(batch.keys, is_real)}
+    data = TensorDict({"is_real": is_real}, len(is_real))
+    steps = list(make_iterator(data, batch.extra_info["mini_batch_size"], epochs=1))
+    expected = math.ceil(len(rollouts) / batch.extra_info["global_batch_size"])
+    print(
+        f"{len(rollouts)} rollouts, {is_real.sum()} rows, {len(steps)} optimizer steps", flush=True
+    )
+    assert len(steps) == expected, f"{len(steps)} optimizer steps, and not {expected}"
+    assert all(step["is_real"].any() for step in steps)
+
+
 def stand_ins(gpus, servers, weights):
     """Return stand-ins for the GPU components of `PPOTrainer`, keyed by their imported names.
 
@@ -72,6 +91,7 @@ def stand_ins(gpus, servers, weights):
             for index, tag in enumerate(batch.tags)
             if not tag.get("is_padding")
         ]
+        check_mini_batches(batch)
         ray.get(gpus.learn.remote(rows))
         return {"metrics": {"mfu": [0.0]}}
 
