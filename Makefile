@@ -25,6 +25,7 @@ endif
 GYM_BIN := $(GYM_VENV)/bin
 
 # `make test VERSIONS=lowest` or `newest` tests one end of what pyproject.toml allows.
+# VERSIONS=py314 tests the locked versions on Python 3.14.
 VERSIONS :=
 TEST_ENV := .venv$(VERSIONS:%=-%)
 
@@ -102,21 +103,24 @@ test-integration: $(TEST_ENV)/test ## Run the other folders, which start process
 test-lowest test-newest: test-%: ## Run both with the lowest or the newest versions, not the locked
 	$(MAKE) --no-print-directory --keep-going --jobs 1 test test-integration VERSIONS=$*
 
+test-py314: ## Run both, and the installations, on Python 3.14; needs micromamba
+	$(MAKE) --no-print-directory --keep-going --jobs 1 test test-integration test-install VERSIONS=py314
+
 test-all: export SAMPLE = all
 test-all: ## Run every case of every suite except test-vllm and test-latest, which takes hours
 	$(MAKE) --no-print-directory --keep-going test test-integration test-faults test-http-faults test-agents \
 		test-environments test-libraries test-verifiers test-report \
 		mutants check docs types test-install test-stores test-nemo-gym slow test-trl test-trainers \
 		test-model-servers test-routers test-weight-updates test-vllm-release test-hosts test-cluster test-launchers \
-		test-nfs soak $(THEN) \
+		test-nfs test-py314 soak $(THEN) \
 	$(MAKE) --no-print-directory --keep-going test-programs test-terminal test-docker HARNESSES=all $(THEN) \
 	$(MAKE) --no-print-directory test-nemo-gym GYM=0.7 $(END)
 
 test-security: .venv/test ## Test the rules of SECURITY.md, and print case counts
 	$(BIN)/pytest tests/security --counts $(ARGS)
 
-test-install: .venv/test ## Install into empty environments, and run the README's examples there
-	$(BIN)/pytest -n 2 tests/integration/test_installed*.py $(ARGS)
+test-install: $(TEST_ENV)/test ## Install into empty environments, and run the README's examples there
+	$(TEST_ENV)/bin/pytest -n 2 tests/integration/test_installed*.py $(ARGS) $(if $(VERSIONS),$(END))
 
 test-faults: .venv/test ## Test power cuts, failing disks, killed processes and damaged folders
 	$(BIN)/pytest -n 2 --dist loadgroup tests/crashes -m "not slow" --counts $(ARGS)

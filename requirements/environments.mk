@@ -62,6 +62,18 @@ PYTHONS = $(or $(strip $(foreach v,3.11 3.12 3.13,$(shell \
 	$(BIN)/uv pip install --quiet --python $(@D) --dry-run --only-binary :all: -r $(@D)/lowest.txt
 	$(BIN)/uv pip install --quiet --python $(@D) -e '.[dev,excel]'
 
+# Python 3.14 comes from conda-forge, because few machines have it.
+.venv-python314/ready:
+	micromamba create --quiet --yes --prefix "$(CURDIR)/$(@D)" -c conda-forge 'python=3.14.*=*_cp314'
+	touch $@
+
+.venv-py314/test: VENV_PYTHON = .venv-python314/bin/python
+.venv-py314/test: requirements/test.txt pyproject.toml .venv-python314/ready .venv/bin/uv
+	$(CREATE)
+	$(INSTALL) -r $< uv
+	$(@D)/bin/python -m tests.quick_start
+	touch $@
+
 # Environments with torch. pip is slow to install it, so they begin as hard links to one base.
 
 WITH_TORCH := bench skyrl trainers trl vllm

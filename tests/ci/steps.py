@@ -46,6 +46,7 @@ REQUIRED, SLOW, RELEASE = Tier
 BASE = (
     "could not import '(ray|torch|tensordict|transfer_queue|nemo_gym)'|xllamacpp"
     "|make test-(nemo-gym|vllm|model-servers|routers)|needs root|no node here|no Chromium here"
+    "|needs Python 3.14"
 )
 FULL = "needs root|no node here|nemo_gym|make test-(model-servers|routers)"
 SHORT_DEMO = "--plain --rollouts 8 --crashes 1"
@@ -91,6 +92,7 @@ STEPS = (
     Step("test-nemo-gym", SLOW, 120, make="SHORT=1", skips="nemo_gym 0.4 has no"),
     Step("test-nemo-gym-newest", SLOW, 150, make=NEW_PYTHON, skips=""),
     Step("test-lowest", SLOW, 300, args="--one-in 8", skips=BASE),
+    Step("test-py314", SLOW, 360, args="--one-in 8", skips=BASE),
     Step("test-newest", RELEASE, 960, skips=BASE),
     Step("test-vllm", RELEASE, 600, skips=""),
     Step("test-latest", RELEASE, 2100, make=NEW_PYTHON),

@@ -29,7 +29,7 @@ from tests.latest.integrations import (
 
 OUTPUT = REPOSITORY / "build" / "latest"
 PASSED = "passed"
-NEWEST_PYTHON = "3.13.99"  # The newest that quiesce supports, so that no release is skipped.
+NEWEST_PYTHON = "3.13.99"  # The newest that the integrations are tried on.
 
 
 def newest_release(integration: Integration, log: IO[str]) -> str:

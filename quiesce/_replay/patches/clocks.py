@@ -173,6 +173,9 @@ def _stdlib_patches() -> Iterator[tuple[Any, str, Wrap]]:
     yield os, "urandom", _urandom
     yield random, "_urandom", _urandom  # used by SystemRandom and secrets
     yield uuid, "uuid1", _patch_with(_uuid1)
+    if sys.version_info >= (3, 14):  # These continue from the process's last id, whoever drew it.
+        yield uuid, "uuid6", _patch_with(_uuid6)
+        yield uuid, "uuid7", _patch_with(_uuid7)
     yield asyncio.tasks, "as_completed", _as_completed
     yield asyncio, "as_completed", _as_completed
 
@@ -463,3 +466,20 @@ def _uuid1(
         (clock_seq >> 8) & 0x3F, clock_seq & 0xFF, node,
     )  # fmt: skip
     return uuid.UUID(fields=fields, version=1)
+
+
+def _uuid6(
+    sources: ClockAndRandom, node: int | None = None, clock_seq: int | None = None
+) -> uuid.UUID:
+    first = _uuid1(sources, node, clock_seq)
+    return _time_ordered_uuid(first.time, first.bytes[8:], version=6)
+
+
+def _uuid7(sources: ClockAndRandom) -> uuid.UUID:
+    """Order the ids of one millisecond by its fraction, in place of a counter (RFC 9562, 6.2)."""
+    return _time_ordered_uuid((_wall_us(sources) << 12) // 1000, os.urandom(8), version=7)
+
+
+def _time_ordered_uuid(stamp: int, tail: bytes, version: int) -> uuid.UUID:
+    high, low = divmod(stamp, 1 << 12)
+    return uuid.UUID(int=high << 80 | low << 64 | int.from_bytes(tail), version=version)

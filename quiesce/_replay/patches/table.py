@@ -67,7 +67,7 @@ PATCHES = (
             "numpy.random": "*",
             "numpy.random.bit_generator": "randbits",
             "os": "urandom",
-            "uuid": "uuid1",
+            "uuid": "uuid1 uuid6 uuid7",
         },
     ),
     PatchGroup(

@@ -48,7 +48,7 @@ def test_each_of_n_slow_suites_has_a_turn_in_n_rounds(count: int) -> None:
 
 
 def test_every_suite_of_the_makefile_is_a_step() -> None:
-    rules = re.findall(r"(?m)^([a-z][a-z -]*):", (REPOSITORY / "Makefile").read_text())
+    rules = re.findall(r"(?m)^([a-z][a-z0-9 -]*):", (REPOSITORY / "Makefile").read_text())
     targets = set(" ".join(rules).split())
     names = {step.name for step in STEPS}
     assert names <= targets

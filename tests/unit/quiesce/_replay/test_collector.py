@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import gc
 import itertools
+import sys
 import weakref
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 from contextlib import asynccontextmanager
@@ -272,7 +273,8 @@ def test_a_run_has_few_tracked_objects_and_a_turn_adds_none(tmp_path: Path) -> N
         async with agents.playing(rollouts):
             begun = tracked()
             await asyncio.sleep(turns)
-            assert (begun - before) / rollouts < 310
+            # From 3.14 on, Python also tracks dicts that hold only plain values.
+            assert (begun - before) / rollouts < (310 if sys.version_info < (3, 14) else 380)
             assert (tracked() - begun) / rollouts / turns < 0.5
 
     virtual_time.run(main())

@@ -344,6 +344,7 @@ async def randomness(task, http):
             random.SystemRandom().random(), secrets.token_hex(), os.urandom(4).hex(),
             str(uuid.uuid1()), str(uuid.uuid4()), numpy.random.rand(),
             numpy.random.default_rng().random(),
+            *(str(getattr(uuid, name, uuid.uuid4)()) for name in ("uuid6", "uuid7")),
         ]  # fmt: skip
         said.append(await ask(http, f"{seen}"))
     return said

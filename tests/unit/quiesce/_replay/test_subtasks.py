@@ -4,6 +4,7 @@ import asyncio
 import concurrent.futures
 import contextlib
 import contextvars
+import inspect
 import itertools
 import queue
 import subprocess
@@ -626,7 +627,7 @@ def runs_process_meanwhile(slow):
 
 async def reply_after(wait, server, root):
     async def agent(_):
-        await (wait if asyncio.iscoroutinefunction(wait) else blocking(wait))(Slow(server))
+        await (wait if inspect.iscoroutinefunction(wait) else blocking(wait))(Slow(server))
 
     (reply,) = await play(agent, server.url, root)
     return reply

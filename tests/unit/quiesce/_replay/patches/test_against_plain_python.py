@@ -15,6 +15,7 @@ import pickle
 import queue
 import random
 import signal
+import sys
 import tempfile
 import threading
 import time
@@ -183,6 +184,19 @@ def threads():
 )
 def test_a_program_gives_the_same_result(work, plain):
     assert in_a_rollout(lambda: repr(work())) == [repr(plain)] * 2
+
+
+@pytest.mark.skipif(sys.version_info < (3, 14), reason="needs Python 3.14")
+@pytest.mark.parametrize("version", [6, 7])
+def test_time_ordered_uuids_have_the_time_and_are_ordered(version):
+    def work():
+        return [str(getattr(uuid, f"uuid{version}")()) for _ in range(20)]
+
+    before = uuid.UUID(work()[0])
+    for ids in in_a_rollout(work):
+        assert ids == sorted(set(ids))
+        assert uuid.UUID(ids[0]).version == version
+        assert uuid.UUID(ids[0]).time == pytest.approx(before.time, rel=1e-4)
 
 
 # -- HTTP clients ----------------------------------------------------------------------------------

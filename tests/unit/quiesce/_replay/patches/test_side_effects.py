@@ -4,6 +4,7 @@ import asyncio
 import ctypes.util
 import dbm
 import importlib
+import inspect
 import logging
 import multiprocessing
 import os
@@ -48,7 +49,7 @@ def noted(tmp_path, monkeypatch):
 
     async def play(code):
         async def loop(task, http):
-            await (code() if asyncio.iscoroutinefunction(code) else asyncio.to_thread(code))
+            await (code() if inspect.iscoroutinefunction(code) else asyncio.to_thread(code))
             return dict(CURRENT.get().journal.unrecorded)
 
         reply = await GymHarness(tmp_path, loop).run()
