@@ -21,7 +21,7 @@ from quiesce.batch.console import Console, open_console
 from quiesce.batch.misread import MisreadTasks
 from quiesce.batch.progress import StatusLine
 from quiesce.batch.results_file import ResultsFile
-from quiesce.batch.saved_files import SavedFiles
+from quiesce.batch.saved_files import FOLDER_ID_FILE, SavedFiles
 from quiesce.batch.selection import ChosenTasks, TaskSelection, line_of
 from quiesce.batch.settings import BatchSettings
 from quiesce.batch.summary import BatchSummary
@@ -228,7 +228,7 @@ class BatchRun:
         await self._runtime.launcher.start()
         self._show(scan.describe())
         restored = await self._restore(engine)
-        if self._saved_files and await to_daemon(self._saved_files.install):
+        if self._saved_files is not None and await to_daemon(self._saved_files.install):
             self._check_folder()
             self._settings.write(self.folder)
         self._announce_long_read()
@@ -319,6 +319,8 @@ class BatchRun:
         if earlier is None:
             refuse_foreign_folder(self.folder)
             return
+        if self._saved_files is None and (self.folder / FOLDER_ID_FILE).exists():
+            raise JobError(f"{self.folder} is saved to a bucket. Pass the same --bucket again.")
         if earlier.samples != self._settings.samples:
             raise JobError(
                 f"{self.folder} has {earlier.samples} samples of each task, and that number "

@@ -211,6 +211,7 @@ def test_the_table_has_the_defaults_of_both():
             assert setting.run_default == stored.get(actions[flag].dest, actions[flag].default)
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize(
     ("entry_point", "agent"), [("job", never_stops), ("run", never_stops_async)]
 )

@@ -42,3 +42,15 @@ def test_a_jobs_arguments_reach_the_settings_of_its_servers(tmp_path):
     assert settings["agent/0"].unsaved_tools == {"search"}
     assert settings["search/0"].agents_rerun
     assert all(one.saves_often for one in settings.values())
+
+
+@needs_bubblewrap
+def test_a_jobs_turn_limit_reaches_a_program_unless_that_has_its_own(tmp_path):
+    def specs(**options):
+        agent = CommandAgent("true", image=tmp_path, options=options)
+        return server_specs(agent=agent, model="http://127.0.0.1:9", tools={}, max_turns=3)
+
+    app = specs()[-1].build(ServerContext(tmp_path / "root", mock.Mock(), "t" * 32))
+    assert app.gate.settings.max_turns == 3
+    with pytest.raises(ValueError, match="max_turns"):
+        specs(max_turns=5)
