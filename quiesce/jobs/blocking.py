@@ -270,3 +270,7 @@ def _wait_for_one(*futures: Future[Any]) -> None:
     """Block until any of the futures is done, waking regularly so that signals are handled."""
     while not any(future.done() for future in futures):
         wait(futures, timeout=SIGNALS_EVERY_S, return_when="FIRST_COMPLETED")
+
+
+def async_job_of(job: Job | BlockingJob) -> Job:
+    return job._job if isinstance(job, BlockingJob) else job

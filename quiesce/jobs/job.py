@@ -208,9 +208,7 @@ class Job:
         step = None if step is None else _at_least(0, "step", step)
         check_choice("on_error", on_error, OnError)
         self._on_error = on_error
-        if finite(to_builtins(failed_reward)) is None:
-            raise ValueError(f"failed_reward must be a finite number, not {failed_reward!r:.80}.")
-        self._failed_reward = float(failed_reward)
+        self._failed_reward = _finite("failed_reward", failed_reward)
         timeout_s = None if timeout_s is None else _time_limit_s(timeout_s)
         max_turns = None if max_turns is None else _at_least(1, "max_turns", max_turns)
         trained = TrainedModels.of(trained_models)
@@ -846,6 +844,12 @@ class Job:
         return self._running
 
 
+def _finite(name: str, value: float) -> float:
+    if finite(to_builtins(value)) is None:
+        raise ValueError(f"{name} must be a finite number, not {value!r:.80}.")
+    return float(value)
+
+
 def _at_least(least: int, name: str, argument: object) -> int:
     """Return `argument` as an int of at least `least`, or raise a ValueError that cites `name`."""
     value = to_builtins(argument)
@@ -854,6 +858,11 @@ def _at_least(least: int, name: str, argument: object) -> int:
             f"{name} must be a whole number of at least {least}, not {argument!r:.80}."
         )
     return value
+
+
+def servers_of(job: Job) -> tuple[Sequence[ServerSpec], Sequence[str]]:
+    """Return the servers that a job would start, and the names of its trained models."""
+    return job._runtime.specs, job._settings.trained.names
 
 
 def _belongs_to_checkpoint(participant: object) -> bool:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import json
+import re
 from collections.abc import Iterator
 
 import httpx
@@ -17,6 +18,12 @@ from quiesce.storage.journal.reply import Reply
 from quiesce.storage.journal.trained_models import TrainedModels, model_of
 
 MAX_REFUSALS = 10  # An agent that has ignored as many may go on trying for ever.
+
+
+def limit_in(error: str | None) -> int | None:
+    """Return the limit that has ended a kept rollout, of whose error only the text is stored."""
+    found = re.search(r"after its last turn \(max_turns=(\d+)\)\.$", error or "")
+    return int(found[1]) if found else None
 
 
 class TurnLimit:

@@ -204,14 +204,7 @@ class ResourceServerCore(Part[ResourceSession]):
         self._used, self._generation = False, next(self._generations)
         self._watches_effects = settings.watches_effects and self.mode == "replay"
         if self._watches_effects:
-            self._part.forecast_key = forecast.key_of_replayed_tool(
-                placement.service_of(self.name),
-                outlives_job=getattr(settings.app, "is_proxy", False) and not self._forkable,
-            )
-        if self._watches_effects and self._forkable:
-            # What the app has named after the rollout header may outlive this process.
-            self._generations = itertools.count(int.from_bytes(os.urandom(5)))
-            self._generation = next(self._generations)
+            self._prepare_for_outside_state()
         self.gate = ServerGate(self, settings)
         self._recovery_cache = RecoveryCache[ResourceSession](
             self.gate, self._on_recall, self._is_worth_caching
@@ -239,6 +232,16 @@ class ResourceServerCore(Part[ResourceSession]):
         if settings.middleware is not None:
             serve = settings.middleware(serve)
         self.app = ControlPlane(serve, self.gate, self.capabilities, settings.token, extra)
+
+    def _prepare_for_outside_state(self) -> None:
+        self._part.forecast_key = forecast.key_of_replayed_tool(
+            placement.service_of(self.name),
+            outlives_job=getattr(self._settings.app, "is_proxy", False) and not self._forkable,
+        )
+        if self._forkable:
+            # What the app has named after the rollout header may outlive this process.
+            self._generations = itertools.count(int.from_bytes(os.urandom(5)))
+            self._generation = next(self._generations)
 
     def _app(self, rollout_id: str) -> App:
         """Return the wrapped app, as this rollout's calls reach it."""

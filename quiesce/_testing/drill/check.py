@@ -11,10 +11,10 @@ from quiesce._testing.drill.playing import Drill, all_of, drilling, model_calls
 from quiesce._testing.drill.report import Crash, DrilledTask, DrillReport, Interruption
 from quiesce._testing.drill.servers import Play
 from quiesce.fsm.ports.config import Duration, seconds
-from quiesce.jobs.blocking import BlockingJob
+from quiesce.jobs.blocking import BlockingJob, async_job_of
 from quiesce.jobs.checks.model_check import describe_mismatch
 from quiesce.jobs.errors import JobError
-from quiesce.jobs.job import Job
+from quiesce.jobs.job import Job, servers_of
 from quiesce.jobs.launching.servers import ServerSpec
 from quiesce.jobs.playing.task_reader import task_list
 from quiesce.participants.controller.steps import Task
@@ -53,13 +53,12 @@ def check_job(
         ValueError: There are no tasks.
     """
     __tracebackhide__ = True  # pytest then shows the caller's line
-    job = job._job if isinstance(job, BlockingJob) else job
+    specs, trained = servers_of(async_job_of(job))
     if not (chosen := dict(enumerate(task_list(tasks)))):
         raise ValueError("check_job needs at least one task.")
     downtime_s = 0.0 if downtime_s == 0 else seconds("downtime_s", downtime_s)
-    trained = job._settings.trained.names
     try:
-        report = asyncio.run(run_drill(job._runtime.specs, chosen, trained, downtime_s))
+        report = asyncio.run(run_drill(specs, chosen, trained, downtime_s))
     except JobError as error:
         raise AssertionError(f"The job cannot be checked. {error}") from None
     if report.has_failed:

@@ -23,7 +23,6 @@ import httpx
 from attrs import evolve, field, frozen
 
 from quiesce._replay.clock_and_random import ClockAndRandom
-from quiesce._replay.context import CURRENT
 from quiesce._servers.agent.calls import OutgoingCalls
 from quiesce._servers.agent.partners import PartnerRun
 from quiesce._servers.agent.runs import LoopRun
@@ -263,6 +262,9 @@ def _replace_seeds() -> dict[str, str]:
     return replacements
 
 
+_RUN = ContextVar[LoopRun]("quiesce_drilled_run")
+
+
 class _AgentServer(AgentServerCore):
     def __init__(self, settings: AgentSettings, servers: DrillServers) -> None:
         super().__init__(evolve(settings, loop=self._play_and_stop))
@@ -271,6 +273,7 @@ class _AgentServer(AgentServerCore):
         self._seeds = _replace_seeds()
 
     def _new_transport(self, run: LoopRun, router: ServiceRouter) -> JournalTransport:
+        _RUN.set(run)  # This is the task that calls the agent.
         self._seeds[run.journal.seed] = self._servers.play_of(run.rollout_id).seed
         if sources := run.scheduler.current_clock_and_random():
             sources.seed(run.journal.seed)
@@ -281,8 +284,7 @@ class _AgentServer(AgentServerCore):
         )
 
     async def _play_and_stop(self, task: dict[str, Any], http: httpx.AsyncClient) -> Any:
-        scheduler: Any = CURRENT.get()
-        run = scheduler.transport._run
+        run = _RUN.get()
         result = await self._agent(task, http)
         if self._servers.has_mark(run.rollout_id, "stop_at_end"):
             reply = Context().run(build_run_reply, run, result, None)
