@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import threading
+import weakref
 from collections.abc import Coroutine
 from concurrent.futures import Future
 from contextvars import ContextVar
@@ -53,6 +54,8 @@ SCOPE: ContextVar[Any] = ContextVar("quiesce_scope", default=None)
 FOR_BLOCKING_CODE: ContextVar[bool] = ContextVar("quiesce_for_blocking_code", default=False)
 # The event loops on whose thread a run is blocking, each with its BlockingWaits, outermost first.
 BLOCKED: dict[Any, list[Any]] = {}
+# Tasks that only wait. Their cancellation shows that the process has begun to cancel its runs.
+LIFETIMES = weakref.WeakSet[asyncio.Task[Any]]()
 
 
 def current_run() -> Any:

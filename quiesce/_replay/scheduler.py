@@ -23,7 +23,7 @@ from attrs import define
 
 from quiesce._replay.clock_and_random import ClockAndRandom
 from quiesce._replay.collector import GC_SCHEDULER
-from quiesce._replay.context import CURRENT, JOB
+from quiesce._replay.context import CURRENT, JOB, LIFETIMES
 from quiesce._replay.drawn_ids import looks_generated
 from quiesce._replay.run_clock import RunClock
 from quiesce._replay.seeding import SeededGenerators
@@ -924,7 +924,7 @@ async def freeze_saved_runs() -> bool:
     if not any(run._is_frozen for run in runs):
         return False
     others = [run._root for run in runs if run._root is not None and not run._is_frozen]
-    for task in others:
+    for task in (*LIFETIMES, *others):
         task.cancel()
     if others:
         await asyncio.wait(others)

@@ -1,10 +1,12 @@
 """Agents and tools as a user writes them. They know nothing of quiesce."""
 
 import asyncio
+import contextlib
 import multiprocessing
 import os
 import subprocess
 import sys
+import tempfile
 import time
 import uuid
 
@@ -175,9 +177,12 @@ async def add_up_with_noise(task, *, model):
     return await add_up({**task, "name": uuid.uuid4().hex}, model=model)
 
 
-async def add_up_and_clean(task, *, model):
+async def add_up_and_clean(task, *, model, with_files):
+    """A stop cancels the generations that have a temporary file, and only freezes the others."""
+    has_file = task["generation"] in with_files
     try:
-        return await add_up(task, model=model)
+        with tempfile.TemporaryDirectory() if has_file else contextlib.nullcontext():
+            return await add_up(task, model=model)
     finally:
         await client.post(f"{TOOL}/add", json={"n": 0})
 

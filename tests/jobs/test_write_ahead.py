@@ -334,13 +334,14 @@ async def test_a_new_worker_continues_from_the_log(model, tmp_path):
     assert {turn for _, turn in model.repeated} <= {2}
 
 
+@pytest.mark.parametrize("with_files", [(0,), (0, 1)], ids=["some", "all"])
 async def test_the_log_stays_if_the_last_save_fails_and_has_no_cleanup_calls(
-    model, tmp_path, monkeypatch
+    model, tmp_path, monkeypatch, with_files
 ):
     async def fail(*_):
         raise OSError("The disk is gone.")
 
-    agent = partial(agents.add_up_and_clean, model=f"{model.url}/v1")
+    agent = partial(agents.add_up_and_clean, model=f"{model.url}/v1", with_files=with_files)
     with monkeypatch.context() as patch:
         async with job_in(tmp_path, model, agent=agent) as job, playing(job, model):
             patch.setattr(LogPart, "cut", fail)

@@ -39,6 +39,13 @@ ROWS = (
         test=STAYS,
     ),
     Safeguard(
+        file="quiesce/_replay/scheduler.py",
+        line="(*LIFETIMES, *others)",
+        without="others",
+        protects="F14.1: nor does one that cancels only some of its runs",
+        test=STAYS,
+    ),
+    Safeguard(
         file="storage/parts/shared_log.py",
         line="if (content := _checked(line)) is None:\n                return",
         without="if (content := _checked(line)) is None:\n                continue",

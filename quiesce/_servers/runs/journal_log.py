@@ -9,6 +9,7 @@ from weakref import WeakKeyDictionary
 
 from attrs import frozen
 
+from quiesce._replay.context import LIFETIMES
 from quiesce._servers.runs.rollout_states import ServerRun
 from quiesce._servers.runs.saved import journal_line
 from quiesce.participants.data_plane.log_lines import JOURNAL, json_line
@@ -69,6 +70,7 @@ class JournalLog:
         """Return once the run's journal is durable."""
         if self._lifetime is None:
             self._lifetime = asyncio.create_task(asyncio.Event().wait(), context=Context())
+            LIFETIMES.add(self._lifetime)
         await self._commit([run])
 
     async def _write(self, runs: Sequence[ServerRun]) -> None:
