@@ -80,7 +80,7 @@ def checkpointed(
         raise ValueError(
             'mode="attach" and `close` need one object for each session, not `session`.'
         )
-    options = Options(methods, left_out, session, complete or mode == "attach", mode, close)
+    options = Declaration(methods, left_out, session, complete or mode == "attach", mode, close)
     wrappers: list[Function] = []
 
     def wrap(kind: Any, *, inherited_init: bool = False) -> None:
@@ -127,7 +127,7 @@ def checkpointed(
 
 
 @frozen
-class Options:
+class Declaration:
     """The arguments of `checkpointed`."""
 
     methods: tuple[str, ...]
@@ -264,7 +264,7 @@ class Method:
 
     name: str
     signature: inspect.Signature
-    options: Options
+    options: Declaration
 
     def call(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> _Call | None:
         """Prepare a call, with its saved outcome if there is one.

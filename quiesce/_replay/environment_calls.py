@@ -45,7 +45,7 @@ from quiesce.participants.local.fingerprints import Fingerprint
 from quiesce.participants.local.libraries import has_own_setstate
 from quiesce.participants.local.playing import digest
 from quiesce.participants.local.run import warn_once
-from quiesce.participants.local.sessions import Arguments, Function, Method, Options
+from quiesce.participants.local.sessions import Arguments, Declaration, Function, Method
 from quiesce.participants.local.states import StateExporter, Untrusted
 from quiesce.storage.journal.journal import Failure
 from quiesce.storage.journal.reply import Reply
@@ -119,7 +119,7 @@ async def await_method(method: Method, function: Function, args: Any, kwargs: An
         return call.result(outcome)
 
 
-def _add(run: Any, options: Options, state: StateExporter, origin: Origin) -> Environment:
+def _add(run: Any, options: Declaration, state: StateExporter, origin: Origin) -> Environment:
     if run.environments is None:
         run.environments = Environments(run)
     environments: Environments = run.environments

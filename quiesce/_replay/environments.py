@@ -24,7 +24,7 @@ from quiesce.fsm.ports.logs import logger
 from quiesce.participants.local import libraries, pickles, sharing
 from quiesce.participants.local.pickles import Holder
 from quiesce.participants.local.run import warn_once
-from quiesce.participants.local.sessions import Options
+from quiesce.participants.local.sessions import Declaration
 from quiesce.participants.local.states import Export, StateExporter, Untrusted
 from quiesce.storage.journal import binary_deltas
 from quiesce.storage.journal.credentials import known_keys
@@ -90,7 +90,7 @@ class Environments:
         self.open_calls: set[Any] = set()
         self._counts = Counter[str]()
 
-    def add(self, options: Options, state: StateExporter, origin: Origin) -> Environment:
+    def add(self, options: Declaration, state: StateExporter, origin: Origin) -> Environment:
         kind = state.holder.kind
         self._counts[kind] += 1
         prefix = ATTACHED_OBJECT if options.mode == "attach" else PICKLED_OBJECT
@@ -147,7 +147,7 @@ class Environment:
     """
 
     def __init__(
-        self, run: Any, name: str, options: Options, state: StateExporter, origin: Origin
+        self, run: Any, name: str, options: Declaration, state: StateExporter, origin: Origin
     ) -> None:
         self.run = run
         self.name = name

@@ -11,15 +11,13 @@ import pytest
 from attrs import asdict
 
 from quiesce import Job
-from quiesce._replay.context import current_run
-from quiesce._replay.executing import current_watch
 from quiesce.batch.settings import BatchSettings
 from quiesce.cli import COMMANDS, main
 from quiesce.cli.command import parsers
 from quiesce.jobs.lifecycle.runtime import BACKEND
 from quiesce.jobs.shared_settings import REQUIRED, SHARED
 from quiesce.object_store import BucketStore
-from tests.jobs import agents
+from tests.jobs.limited_agents import never_stops, never_stops_async
 from tests.jobs.model import Model, until
 from tests.jobs.run_folder import Folder
 from tests.jobs.support import saved_turns
@@ -29,47 +27,12 @@ pytestmark = pytest.mark.xdist_group("shared_settings")
 ENTRY_POINTS = ["job", "run"]
 MAX_TURNS = 2
 AGENT = """
-from tests.jobs.test_shared_settings import probe
+from tests.jobs.limited_agents import probe
 
 async def play(task):
     return {{"reward": {reward}, **await probe(task)}}
 """
 TASKS = [{"name": "stops", "turns": MAX_TURNS}, {"name": "goes on", "turns": MAX_TURNS + 1}]
-
-
-def request_for(task, turn, model="policy"):
-    messages = [{"role": "user", "content": agents.prompt_of(task)}] * (2 * turn + 1)
-    return {
-        "url": "http://policy/v1/chat/completions",
-        "json": {"model": model, "messages": messages},
-    }
-
-
-async def probe(task):
-    """Ignore all errors, call a judge and a tool after the last turn, and report the settings."""
-    for turn in range(task["turns"]):
-        await agents.client.post(**request_for(task, turn))
-    await agents.client.post(**request_for(task, 9, "judge"))
-    run = current_run()
-    return {
-        "tool": (await agents.client.post("http://counter/add", json={"n": 7})).json(),
-        "limit_s": current_watch()._progress.limit_s,
-        "has_real_clock": run.has_real_clock,
-        "replays_effects": run.replays_effects,
-        "retries_calls": run.transport._router.retries.repeats,
-    }
-
-
-def never_stops(task):
-    turn = 0
-    while True:
-        turn += agents.blocking_client.post(**request_for(task, turn)).is_success
-
-
-async def never_stops_async(task):
-    turn = 0
-    while True:
-        turn += (await agents.client.post(**request_for(task, turn))).is_success
 
 
 def cluster_given(start):
@@ -219,7 +182,7 @@ async def test_turns_count_across_a_restore_from_a_bucket(tmp_path, model, entry
     folder = Folder(tmp_path, model)
     (tmp_path / "bucket").mkdir()
     bucket = (tmp_path / "bucket").as_uri()
-    name = f"{__name__}:{agent.__name__}"
+    name = f"{agent.__module__}:{agent.__name__}"
     tasks = [{"name": "early"}, {"name": "late"}]
     folder.write(tasks)
     flags = "--bucket", bucket, "--max-turns", "3"

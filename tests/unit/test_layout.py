@@ -18,7 +18,11 @@ SERVERS = "quiesce/_servers"
 # Where each third-party package may be imported: optional extras, and packages with a single use.
 PLACES = {
     "botocore": ("storage/bucket/requests",),
-    "cloudpickle": ("participants/transfer_queue", "quiesce/jobs/launching/serializing"),
+    "cloudpickle": (
+        "participants/transfer_queue",
+        "quiesce/jobs/launching/serializing",
+        "quiesce/jobs/session_dict",
+    ),
     "obstore": ("storage/bucket",),
     "ray": (
         "participants/transfer_queue",

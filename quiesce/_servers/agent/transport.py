@@ -11,7 +11,6 @@ replayed links and redirects. Calls to it go to the current address.
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import functools
 import hashlib
 import os
@@ -334,8 +333,8 @@ class JournalTransport(httpx.AsyncBaseTransport):
         if subtask.kind == "task" and JOB.get() is None and self._is_repeatable(entry, request):
             self._calls_of_tasks[entry.number] = subtask
         try:
-            with limit.counting(entry) if limit else contextlib.nullcontext():
-                outcome = await self._outcome_of(entry, begin)
+            waiting = self._outcome_of(entry, begin)
+            outcome = await (limit.count(entry, waiting) if limit else waiting)
         except _RunFinished:
             subtask.may_retry = False  # Other runs may use the reply, so they must be marked.
             note_direct_post(url)

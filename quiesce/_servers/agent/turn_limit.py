@@ -3,15 +3,14 @@
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import json
 import re
-from collections.abc import Iterator
+from collections.abc import Awaitable
 
 import httpx
 
 from quiesce.participants.gym.protocol.ends import MAX_TURNS, RunError
-from quiesce.storage.journal.journal import Entry, Journal
+from quiesce.storage.journal.journal import Entry, Failure, Journal
 from quiesce.storage.journal.json_values import json_of, mapping
 from quiesce.storage.journal.model_apis import UNKNOWN, api_of
 from quiesce.storage.journal.reply import Reply
@@ -62,12 +61,11 @@ class TurnLimit:
     def is_used_up(self) -> bool:
         return self._turns >= self._max_turns
 
-    @contextlib.contextmanager
-    def counting(self, call: Entry) -> Iterator[None]:
+    async def count(self, call: Entry, outcome: Awaitable[Reply | Failure]) -> Reply | Failure:
         """Count a call as a turn, until it turns out to have failed or been abandoned."""
         self._turns += 1
         try:
-            yield
+            return await outcome
         finally:
             ended = self._journal.entry(call.number)
             if ended.abandoned or not (ended.committed or ended.supplied):

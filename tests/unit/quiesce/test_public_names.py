@@ -21,7 +21,7 @@ PUBLIC = {
         "Saved SavedPart Skip SkipReason Skipped SnapshotRejected TooManyFailures "
         "Unavailable Unresolved Unresponsive "
         "ActivePause BlockingPause NotPaused Pause PauseFailed Paused "
-        "Estimate Preemption Signal ray_drain "
+        "Estimate Preemption Signal ray_drain SessionDict call_id checkpointed step "
         "BlockingJob CommandAgent Job JobError Preempted Rollout RolloutsFailed SetupError Tool "
         "Archive CommandResult Terminal TerminalAgent VerifiersAgent "
         "AgentOptions ConfigOptions PolicyOptions"
@@ -48,7 +48,7 @@ PUBLIC = {
     "quiesce.testing": (
         "BarrierConformance CaptureSinkConformance Conformance DataPlaneConformance IN_PROCESS "
         "LoopReport ProgramReport RlStateConformance SandboxConformance ServerConformance "
-        "ToolCall Verdict check_local_loop check_loop check_program check_sessions replay"
+        "ToolCall Verdict check_job check_local_loop check_loop check_program check_sessions replay"
     ),
     "quiesce.transfer_queue": (
         "TransferQueue TransferQueuePlane TransferQueueRows TransferQueueSink connect start stop"

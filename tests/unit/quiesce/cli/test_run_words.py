@@ -29,6 +29,8 @@ EXEMPT = {
     "steps, checkpoints, pauses and training rows": (
         "quiesce/_engine/failures.py:_WITH_CHECKPOINTS",
         "quiesce/jobs/job.py:Job.__init__",
+        "quiesce/jobs/job.py:Job._restore",
+        "quiesce/jobs/lifecycle/checkpoint_state.py:*",
         "quiesce/jobs/playing/controllers.py:SourceKind.OTHER",
         "quiesce/jobs/playing/side_rollouts.py:SideRollouts.submit",
         "participants/controller/controller.py:RlController.mask",
