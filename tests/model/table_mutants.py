@@ -2,17 +2,17 @@
 
 from __future__ import annotations
 
-import copy
 from collections.abc import Iterator
 
-from attrs import evolve
+from attrs import asdict, evolve
 
 from quiesce.fsm.tables.table import Row, StateTable, TableState
 
 
 def _with_row(table: StateTable, row: Row, target: str | None) -> StateTable:
     """Return a copy of the table with one row dropped or redirected, skipping its validation."""
-    mutant = copy.copy(table)
+    mutant = object.__new__(StateTable)  # A copy would have the original's cached states.
+    vars(mutant).update(asdict(table, recurse=False))
     lines = tuple(_changed(line, row, target) for line in table.lines)
     object.__setattr__(mutant, "lines", lines)
     return mutant
