@@ -458,7 +458,9 @@ class Conformance(ConformanceBase):
                 """Collect the participant's files and folders that have not been fsynced."""
                 (draft,) = self.root.glob("tmp_*")
                 part = draft / bench.participant.name
-                below = [part, *part.rglob("*")] if part.is_dir() else []
+                files = [path for path in part.rglob("*") if not path.is_dir()]
+                # A folder that has only folders may have no writer. The seal fsyncs it (F1.2).
+                below = sorted({*files, *(path.parent for path in files)})
                 unsynced.extend(str(p.relative_to(draft)) for p in below if not synced.has(p))
 
             bench.proxy.after[_writing_hook(bench)] = record
