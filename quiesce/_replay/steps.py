@@ -218,7 +218,7 @@ class StepCall:
     identity: str = ""
     clock: Any = None
     _number: int = 0
-    _key: str = ""
+    _key: str = field(default="", repr=False)
     _is_unsafe: bool = False  # whether the lost run may have left a server in an unknown state
     _is_marked: bool = False
     _shared_flags: mmap.mmap | None = None  # with its process: has it the true time, a connection?

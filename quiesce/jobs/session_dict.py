@@ -31,9 +31,9 @@ class _Owners:
             has the other calls that were open then, one of which may yet name it.
     """
 
-    by_key: dict[Any, str]
-    keys: defaultdict[str, set[Any]] = field(factory=lambda: defaultdict(set))
-    doubts: dict[str, dict[Any, set[object]]] = field(factory=dict)
+    by_key: dict[Any, str] = field(repr=False)
+    keys: defaultdict[str, set[Any]] = field(factory=lambda: defaultdict(set), repr=False)
+    doubts: dict[str, dict[Any, set[object]]] = field(factory=dict, repr=False)
     open_calls: set[object] = field(factory=set)
 
     def add(self, key: Any, rollout_id: str) -> None:
