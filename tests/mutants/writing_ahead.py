@@ -113,7 +113,7 @@ ROWS = (
         line="await self._send_logged_sessions(server, message.among)",
         without="pass",
         protects="F14.7: a tool gets its sessions back from the log",
-        test=f"{JOBS}::test_a_session_comes_back_from_the_log_with_its_hidden_state[tool-None]",
+        test=f"{JOBS}::test_a_session_comes_back_from_the_log_with_its_hidden_state[tool-puzzle_codec]",
     ),
     Safeguard(
         file="quiesce/jobs/lifecycle/runtime.py",
