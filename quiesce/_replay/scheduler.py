@@ -221,6 +221,7 @@ class Scheduler(RunState):
     has_absent_peers = False  # whether it may wait for runs that this process has yet to replay
     has_met_peers = False  # whether it has woken another run, or been woken by one
     has_skipped_step = False  # whether it has taken the outcome of a user's step from its journal
+    has_attached_tool = False  # whether it has called a tool whose session outlives a crash (H54)
     # After a crash, this replaces it with a rerun. The flag says whether that executes its steps.
     on_rerun: Callable[[str, bool], object] | None = None
     step_marks: StepMarks | None = None  # created at its first step
@@ -450,7 +451,8 @@ class Scheduler(RunState):
 
     @property
     def has_attached_sessions(self) -> bool:
-        return self.environments is not None and self.environments.have_sessions
+        has_objects = self.environments is not None and self.environments.have_sessions
+        return has_objects or self.has_attached_tool
 
     @property
     def may_need_what_it_holds(self) -> bool:

@@ -5,7 +5,8 @@ their call numbers, which is synced before they begin. A run continues on what t
 up only if its journal has all their outcomes. A missing file proves nothing, so errors are ignored.
 
 A step that asks for its key adds a line with that key and a digest of its inputs. The next run may
-then repeat it, but must do so before any other step (H51).
+then repeat it, but must do so before any other step (H51). Calls to an attached tool are noted in
+the same way (H54).
 """
 
 from __future__ import annotations
@@ -102,7 +103,9 @@ class StepMarks:
         except OSError:
             return False
         ended = {
-            b"%d" % each.number for each in saved.entries if is_user_step(each) and each.outcome
+            b"%d" % each.number
+            for each in saved.entries
+            if (is_user_step(each) and each.outcome) or each.revision is not None
         }
         keyed = {
             found[1]: ((int(found[1]), found[3].decode()), found[2].decode())

@@ -185,14 +185,17 @@ def call_id() -> str:
     """Return a key for the step or checkpointed method that is executing.
 
     If a crash interrupts that call, the restored rollout repeats it with the same key, and
-    continues in the same session. No other call has this key. Outside such a call, each key is new.
+    continues in the same session. No other call has this key. Outside such a call, each key is new,
+    and a replay repeats it. Send that as `Idempotency-Key` to a tool with `mode="attach"`.
 
     Asking for the key declares that the call is safe to repeat with it. So have the service store
     the call's result under the key, and return that result for a repeat.
     """
-    call = STEP_CALL.get() if CURRENT.get() is None else None
-    key: str = os.urandom(16).hex() if call is None else call.key()
-    return key
+    run = CURRENT.get()
+    if run is None and (call := STEP_CALL.get()) is not None:
+        return str(call.key())
+    sources = run and run.current_clock_and_random()
+    return str((sources or os).urandom(16).hex())
 
 
 @define(eq=False)

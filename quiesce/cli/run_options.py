@@ -189,7 +189,8 @@ def _add_tools(parser: argparse.ArgumentParser) -> None:
         action="append",
         type=_parse_name_value,
         metavar="NAME=MODE",
-        help="how a tool is saved: replay (the default for an app), stateless or restart_only",
+        help="how a tool is saved: replay (the default for an app), stateless, attach or "
+        "restart_only",
     )
     add(
         "--forkable",

@@ -34,6 +34,7 @@ OPEN_CALLS = "x-quiesce-open-calls"
 # On a session's first call: a lost run may have made it, with the same ids (H48).
 REPLAYED = "x-quiesce-replayed"
 RESCORED = "x-quiesce-rescored"  # on a resource call: its session is rebuilt for a new score (B8)
+SESSION = "x-quiesce-session"  # on an attached tool's reply: the rollout header that it got (H54)
 NO_REVISION = "999999999"  # No session is ever at it.
 # A server that does not know the first header refuses the request, because of the others (W23).
 REBUILD_HEADERS = {REBUILD: "yes", REQUEST: "rebuild", EXPECT_REVISION: NO_REVISION}

@@ -26,6 +26,7 @@ from quiesce._replay import other_hosts
 from quiesce._replay.event_loop import yielding_chunks
 from quiesce._replay.fast_forward import FastForward
 from quiesce._replay.work_time import EPSILON_S, POLL_S, OpenCall, Work
+from quiesce._servers.agent.attached_tools import AttachedSessions
 from quiesce._servers.agent.rebuilding import (
     CallsOverlapped,
     CannotAlign,
@@ -225,6 +226,7 @@ class OutgoingCalls(CallSender):
         )
         self._rebuilder = SessionRebuilder(run, self._send_with_retries) if run.recovering else None
         self._restored = dict(run.journal.revisions)  # the sessions that may need a rebuild
+        self._attached = AttachedSessions(run, router.attached) if router.attached else None
         self._live = run.scheduler.may_send  # calls are sent once this is set
         if not run.aligned:
             self._live = asyncio.Event()
@@ -617,14 +619,20 @@ class OutgoingCalls(CallSender):
         if entry.server in self._unrestorable:
             raise await self._run_again_in_new_session(entry)
         may_overlap = entry.server in self._parallel and not request.extensions.get(PIPELINED)
+        attached = self._attached if entry.server in self._router.attached else None
         try:
             async with (
                 contextlib.nullcontext() if may_overlap else self._server_lock(entry, request)
             ):
+                if attached is not None:
+                    self._move(entry, RETRY)
+                    await attached.before_call(entry, request)
                 await self._wait_at_gate(entry, lambda: not self._gate.holds_replies)
                 self._sent.add(entry.number)
                 with self._noting_overlap(entry):
                     outcome = await self._session_call(entry, request)
+                if attached is not None:
+                    attached.after_call(entry, outcome)
         except TimeoutError:
             outcome = Failure(
                 "PoolTimeout", f"An earlier call to {entry.server} is still in flight."
@@ -805,6 +813,8 @@ class OutgoingCalls(CallSender):
             ) from None
         if entry.server in self._parallel and code_of(outcome) == wire.RESTART_ONLY:
             raise await self._run_again_in_new_session(entry)
+        if entry.server in self._router.attached and code_of(outcome) == wire.RESTART_ONLY:
+            raise await self._run_again_in_new_session(entry, "has lost track of its session")
         return outcome
 
     @contextlib.asynccontextmanager
@@ -872,6 +882,10 @@ class OutgoingCalls(CallSender):
             if isinstance(outcome, Reply) or outcome.kind == UNSENDABLE:
                 return outcome
             maybe_applied, kind = maybe_applied or not never_sent, outcome.kind
+            # A restarted server would refuse any later call, but cannot tell that it had this one.
+            is_first = not self._run.journal.revisions.get(entry.server)
+            if maybe_applied and is_first and entry.server in self._router.unsaved:
+                raise await self._run_again_in_new_session(entry, "has lost a response")
             if maybe_applied and not extra_headers:
                 request.extensions[_IS_REPEAT] = self._run.journal.entry(entry.number).last_overlap
             if kind in _OPEN_FAILURES and not extra_headers:  # The transport has its own timeout.

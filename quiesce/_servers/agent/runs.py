@@ -290,9 +290,20 @@ class LoopRun(ServerRun):
 
     def note_step(self, entry: Entry) -> None:
         """Note that the loop calls one of the user's steps."""
-        scheduler = self.scheduler
         self.has_steps |= not entry.route.startswith((PICKLED_OBJECT, ATTACHED_OBJECT))
-        scheduler.has_skipped_step |= entry.outcome is not None
+        self.scheduler.has_skipped_step |= entry.outcome is not None
+        self.open_step_marks()
+
+    def note_attached_tool(self, server: str) -> None:
+        """Note that the loop calls a tool whose session outlives a crash (H54)."""
+        scheduler = self.scheduler
+        scheduler.has_attached_tool = True
+        scheduler.has_skipped_step |= server in self.journal.revisions and self.is_behind
+        self.open_step_marks()
+
+    def open_step_marks(self) -> StepMarks | None:
+        """Return the record of the rollout's calls that have begun, unless the run needs none."""
+        scheduler = self.scheduler
         if scheduler.step_marks is None and self.root is not None and not self.over:
             scheduler.step_marks = StepMarks(
                 self.root,
@@ -301,6 +312,7 @@ class LoopRun(ServerRun):
                 self.plan.journal,
                 skips_steps=self.follows_lost_run and self.plan.way != "rerun_with_steps",
             )
+        return scheduler.step_marks
 
     def note_unsaved_tool(self, server: str) -> None:
         """Note a call to a tool whose session is not saved. Raises ReplayMismatch in a replay."""

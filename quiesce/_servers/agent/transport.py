@@ -418,7 +418,9 @@ class JournalTransport(httpx.AsyncBaseTransport):
         is_tool = not model and other_hosts.SENDER not in request.extensions
         inputs = self._inputs_of_tool_call(server, request, body) if is_tool else ""
         try:
-            if server in self._router.unsaved:
+            if server in self._router.attached:
+                self._run.note_attached_tool(server)
+            elif server in self._router.unsaved:
                 self._run.note_unsaved_tool(server)
             number = self._run.number_for(*kind, inputs)
             patch, holds_images = self._patch_of(body, number or journal.issued + 1)

@@ -134,16 +134,18 @@ class RequestIdentity:
         return f"{self.digest} {self.revision} {self.chain}"
 
 
-def scope_with_unique_rollout(
-    request: ToolRequest, rollout_id: str, session: ResourceSession, generation: int
-) -> dict[str, Any]:
-    """Return the ASGI scope, with a rollout header that is unique to this session.
+def unique_name(rollout_id: str, session: ResourceSession, generation: int) -> str:
+    """Return a value for the rollout header that is unique to this session.
 
-    The header's value changes when the rollout starts over, is restored (`generation`) or is
+    It changes when the rollout starts over, is restored (`generation`) or is
     rewound. The app then sees a new rollout, and does not reuse stale state.
     """
     name = f"{rollout_id}.{session.log.name}" + f".{generation}" * bool(generation)
-    name += f".r{session.rewind}" * bool(session.rewind)
+    return name + f".r{session.rewind}" * bool(session.rewind)
+
+
+def scope_with_rollout(request: ToolRequest, name: str) -> dict[str, Any]:
+    """Return the ASGI scope, with this value in the rollout header."""
     marked = wire.ROLLOUT.encode()
     headers = [pair for pair in request.scope["headers"] if pair[0] != marked]
     return {**request.scope, "headers": [*headers, (marked, name.encode())]}

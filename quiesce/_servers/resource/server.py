@@ -52,7 +52,8 @@ from quiesce._servers.resource.calls import (
     ToolRequest,
     at_revision,
     headers_in,
-    scope_with_unique_rollout,
+    scope_with_rollout,
+    unique_name,
 )
 from quiesce._servers.resource.codec_queue import CodecQueue, is_async
 from quiesce._servers.resource.effects import EffectWatch
@@ -113,6 +114,7 @@ class ResourceSettings(ServerSettings):
 
     Attributes:
         agents_rerun: Whether a restored agent sends all its calls again, to a new session (H26).
+        attaches: Whether a session keeps its name in the app after a restore (H54).
         watches_effects: Whether a replayed session is replaced before it repeats an effect (H48).
         clock: With "real", the clocks of replayed sessions count the downtime.
         models: The URLs of the model. The app's own calls to them stay out of weight updates (U6).
@@ -130,6 +132,7 @@ class ResourceSettings(ServerSettings):
     forkable: bool = False
 
     agents_rerun: bool = False
+    attaches: bool = False
     watches_effects: bool = False
     clock: ClockKind = "active"
     models: Sequence[str] = ()
@@ -812,7 +815,12 @@ class ResourceServerCore(Part[ResourceSession]):
                 EffectWatch.install()
         if self._codec is not None:
             return request.scope
-        return scope_with_unique_rollout(request, rollout_id, session, self._generation)
+        return scope_with_rollout(request, self._name_in_app(rollout_id, session))
+
+    def _name_in_app(self, rollout_id: str, session: ResourceSession) -> str:
+        if self._settings.attaches and session.revision:
+            return session.last_name
+        return unique_name(rollout_id, session, self._generation)
 
     async def _replay_requests(self, rollout_id: str, session: ResourceSession, scope: Any) -> None:
         """Replay a restored session's logged requests. If that fails, give up the session."""
@@ -871,6 +879,9 @@ class ResourceServerCore(Part[ResourceSession]):
         elif self._settings.agents_rerun and _is_model_error(scope["path"], body, reply):
             # It has changed nothing, and the agent server may send the call again (W84).
             return at_revision(with_chain(reply, session.chain), session.revision)
+        if self._settings.attaches:
+            name = recovery.SESSION, self._name_in_app(rollout_id, session)
+            reply = evolve(reply, headers=(*reply.headers, name))
         identity, reply = identity.on(session), chained(session.chain, digest, reply)
         # A restore reads the chain from the last response, so that stays until this replaces it.
         if expected is not None:

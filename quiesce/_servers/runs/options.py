@@ -7,3 +7,4 @@ import httpx
 
 Mode = Literal["export", "restart_only"]
 Loop = Callable[[dict[str, Any], httpx.AsyncClient], Awaitable[Any]]
+Attach = Callable[[httpx.Request], object]  # It raises if the session of that request is gone.

@@ -33,7 +33,7 @@ from quiesce._servers.http.asgi import (
 )
 from quiesce._servers.runs import outages
 from quiesce._servers.runs.journal_log import JournalLog
-from quiesce._servers.runs.options import Mode
+from quiesce._servers.runs.options import Attach, Mode
 from quiesce._servers.runs.resume import expected_state, logged_state, plan_for, recovered_state
 from quiesce._servers.runs.retries import Retries
 from quiesce._servers.runs.rollout_states import (
@@ -82,6 +82,8 @@ class RunSettings(ServerSettings):
         irreversible_tools: With retries, the tools whose state can neither go back nor be built
             anew (W88).
         unsaved_tools: The tools whose sessions a restored loop builds anew, by running again (H26).
+        attached_tools: Those of them in whose sessions a replay may continue, each with the
+            function that checks a session, if it has one (H54).
         parallel_tools: For each tool whose calls may overlap, whether a codec exports it (W97).
         max_blocked_s: By tool, how long another call or its codec may block it (L23, H45).
         locate: Returns where a policy server runs. At another place, it counts as another (L10).
@@ -98,6 +100,7 @@ class RunSettings(ServerSettings):
     waits_for_tools: bool = True
     irreversible_tools: frozenset[str] = frozenset()
     unsaved_tools: frozenset[str] = frozenset()
+    attached_tools: Mapping[str, Attach | None] = field(factory=dict)
     parallel_tools: Mapping[str, bool] = field(factory=dict)
     max_blocked_s: Mapping[str, float] = field(factory=dict)
     locate: Callable[[str], object] | None = None
@@ -115,6 +118,7 @@ def _router_for(settings: RunSettings, own_app: App | None) -> ServiceRouter:
         settings.policy,
         None if own_app is None else (settings.name, own_app),
         unsaved=settings.unsaved_tools,
+        attached=settings.attached_tools,
         irreversible=settings.irreversible_tools if settings.call_retries else frozenset(),
         parallel=settings.parallel_tools,
         max_blocked_s=settings.max_blocked_s,

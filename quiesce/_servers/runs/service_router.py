@@ -12,6 +12,7 @@ from contextvars import Context
 import httpx
 
 from quiesce._servers.http.asgi import App, join_url
+from quiesce._servers.runs.options import Attach
 from quiesce._servers.runs.retries import Retries
 from quiesce.participants.cancellation import CallCanceller
 from quiesce.participants.gym.client.connections import ConnectionPool
@@ -50,6 +51,7 @@ class ServiceRouter:
         itself: tuple[str, App] | None = None,
         *,
         unsaved: frozenset[str] = frozenset(),
+        attached: Mapping[str, Attach | None] = {},
         irreversible: frozenset[str] = frozenset(),
         parallel: Mapping[str, bool] = {},
         max_blocked_s: Mapping[str, float] = {},
@@ -71,6 +73,7 @@ class ServiceRouter:
         self.reached, self.canceller = set[str](), CallCanceller()
         self.max_blocked_s = max_blocked_s
         self.unsaved = unsaved
+        self.attached = attached
         self.irreversible = irreversible
         self.parallel = parallel
         self.retries = retries or Retries(repeats=False)

@@ -26,6 +26,7 @@ from quiesce._servers.http.asgi import App, encoded
 from quiesce._servers.policy.model_time import TIMER
 from quiesce._servers.policy.options import TokenMode
 from quiesce._servers.runs import call_errors, retries
+from quiesce._servers.runs.options import Attach
 from quiesce._servers.terminal.options import SERVICE as TERMINAL
 from quiesce.fsm.ports.logs import logger
 from quiesce.fsm.ports.parsing import check_choice
@@ -369,13 +370,13 @@ def server_specs(
     unsaved = frozenset(
         name
         for name, tool in named.items()
-        if (tool.mode, tool.isolation) == ("restart_only", "per_session")
-        and not isinstance(agent, CommandAgent)
+        if tool.mode in ("restart_only", "attach") and tool.isolation == "per_session"
     )
+    attached = {name: tool.attach for name, tool in named.items() if tool.mode == "attach"}
     logs_journals = may_use_log and _can_follow_log(agent, named.values(), agent_options)
     for name, tool in named.items():
         _check_codec(name, tool, serializer)
-        logs_sessions = logs_journals and name not in unsaved
+        logs_sessions = logs_journals and (name not in unsaved or name in attached)
         builder = dumps(
             _Resource(tool, models, name in unsaved, timeout_s, clock, logs_sessions),
             f"the tool {name}",
@@ -406,6 +407,7 @@ def server_specs(
             options=agent_options,
             timeout_s=timeout_s,
             unsaved_tools=unsaved,
+            attached_tools=attached,
             needs_tokens=needs_tokens,
             outside_urls=outside,
             waits_for_start=waits_for_start,
@@ -548,7 +550,8 @@ class _Resource:
             name=name,
             app=app_of(tool),
             codec=tool.codec,
-            mode=tool.mode,
+            mode="restart_only" if tool.mode == "attach" else tool.mode,
+            attaches=tool.mode == "attach",
             isolation=tool.isolation,
             format_version=tool.format_version,
             reads=tool.reads,
@@ -604,6 +607,7 @@ class _Agent:
     options: Mapping[str, Any]
     timeout_s: float | None
     unsaved_tools: frozenset[str]
+    attached_tools: Mapping[str, Attach | None]
     needs_tokens: bool
     outside_urls: Sequence[str]
     waits_for_start: bool
@@ -637,6 +641,7 @@ class _Agent:
             "waits_for_tools": self.waits_for_tools,
             "irreversible_tools": self.irreversible_tools,
             "unsaved_tools": self.unsaved_tools,
+            "attached_tools": self.attached_tools,
             "parallel_tools": self.parallel_tools,
             "locate": context.locate,
             **self.options,

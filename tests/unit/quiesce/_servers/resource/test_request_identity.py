@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from quiesce._servers.resource.calls import ToolRequest, scope_with_unique_rollout
+from quiesce._servers.resource.calls import unique_name
 from quiesce._servers.resource.request_log import RequestLog
 from quiesce._servers.resource.sessions import ResourceSession
 from quiesce.participants.gym.protocol.wire import RunId
@@ -13,8 +13,6 @@ def test_a_rewound_session_never_has_the_name_of_one_that_was_dropped():
         session = ResourceSession(RunId(1, 0), 0)
         session.log = RequestLog(seed="the same seed")
         session.note_rewind()
-        return scope_with_unique_rollout(
-            ToolRequest({"headers": []}, {}, b""), "p0_g0", session, 0
-        )["headers"]
+        return unique_name("p0_g0", session, 0)
 
     assert name_after_a_rewind() != name_after_a_rewind()

@@ -1,0 +1,117 @@
+"""An agent whose tool is a running server. Each of that server's replies has a new id."""
+
+import asyncio
+import json
+import sys
+import uuid
+from collections import Counter
+
+import httpx
+from starlette.applications import Starlette
+from starlette.responses import JSONResponse
+from starlette.routing import Route
+
+import quiesce
+
+TURNS = 4
+KILLED_AT = 2
+# A kind's words say how it finds its session, and what happens to it. A "lenient" one calls a
+# server that starts an unknown session without an error, and so has an `attach` function.
+KINDS = [
+    "id",
+    "id keyed in_call",
+    "id in_call",
+    "id expires",
+    "header",
+    "header keyed in_call",
+    "header in_call",
+    "header expires",
+    "header lenient",
+    "header lenient expires",
+    "header lenient refused",
+]
+client = httpx.AsyncClient(timeout=None)
+
+
+class Service:
+    """Finds sessions by the agent's own id or the rollout header, and caches results by key."""
+
+    def __init__(self):
+        self.sessions, self.by_key, self.hanging, self.hangs = {}, {}, set(), True
+        self.calls = Counter()
+        self.app = Starlette(routes=[Route("/{verb}", self._serve, methods=["POST"])])
+
+    async def _serve(self, request):
+        verb, call = request.path_params["verb"], await request.json()
+        kind = call["kind"]
+        name = kind, call["id"] or request.headers["x-quiesce-rollout"]
+        if verb == "open" or ("lenient" in kind and verb != "exists"):
+            self.sessions.setdefault(name, [])
+        if (held := self.sessions.get(name)) is None:
+            return JSONResponse(None, 404)
+        if verb == "close":
+            del self.sessions[name]
+        if verb != "act":
+            return JSONResponse(held)
+        if (key := request.headers.get("idempotency-key") or uuid.uuid4().hex) not in self.by_key:
+            held.append(call["action"])
+            self.calls[kind] += 1
+            self.by_key[key] = uuid.uuid4().hex
+            while self.hangs and "in_call" in kind and len(held) > KILLED_AT:
+                self.hanging.add(kind)
+                await asyncio.sleep(0.01)
+        return JSONResponse(self.by_key[key], 422 if "refused" in kind else 200)
+
+
+async def agent(task):
+    kind = task["kind"]
+    session = {"kind": kind, "id": uuid.uuid4().hex if "id" in kind.split() else None}
+
+    async def call(verb, **fields):
+        headers = {"idempotency-key": quiesce.call_id()} if "keyed" in kind else {}
+        reply = await client.post(f"{task['tool']}/{verb}", json=session | fields, headers=headers)
+        return reply.json()
+
+    messages = [{"role": "user", "content": kind}]
+    await call("open")
+    try:
+        for _ in range(TURNS):
+            reply = await client.post(task["model"], json={"messages": messages})
+            messages.append(reply.json()["choices"][0]["message"])
+            seen = await call("act", action=messages[-1]["content"])
+            messages.append({"role": "user", "content": str(seen)})
+        return float(await call("read") == [message["content"] for message in messages[1::2]])
+    finally:
+        await call("close")
+
+
+def attach(request):
+    headers = {"x-quiesce-rollout": request.headers["x-quiesce-rollout"]}
+    url = request.url.join("exists")
+    httpx.post(url, content=request.content, headers=headers).raise_for_status()
+
+
+def new_job(folder, model, strict, lenient, **options):
+    tools = {
+        "strict": quiesce.Tool(url=strict, mode="attach"),
+        "lenient": quiesce.Tool(url=lenient, mode="attach", attach=attach),
+    }
+    return quiesce.Job(folder, agent=agent, model=model, tools=tools, on_error="return", **options)
+
+
+def tasks(model, strict, lenient, kinds=KINDS):
+    chat = f"{model}/v1/chat/completions"
+    return [
+        {"kind": k, "model": chat, "tool": lenient if "lenient" in k else strict} for k in kinds
+    ]
+
+
+async def train(*urls):
+    async with new_job("job", *urls) as job:
+        groups = await job.play(1, tasks(*urls))
+    rows = [[str(one.error) if one.error else one.reward, one.ran_again] for [one] in groups]
+    print(json.dumps(dict(zip(KINDS, rows, strict=True))))
+
+
+def main():
+    asyncio.run(train(*sys.argv[1:]))
