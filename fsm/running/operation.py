@@ -20,6 +20,7 @@ from quiesce.fsm.ports.outcome import (
     Unavailable,
 )
 from quiesce.fsm.ports.participant import Participant, overridden_hook, ranks
+from quiesce.fsm.ports.shielding import shield
 from quiesce.fsm.ports.store import MANIFEST_BYTES, TOO_LONG, Fence
 from quiesce.fsm.ports.strict import encoded
 from quiesce.fsm.running.timing import SaveBudget
@@ -201,7 +202,7 @@ class Operation:
         """
         future = asyncio.get_running_loop().run_in_executor(DAEMONS, function)
         self.left_behind("", future)  # the thread keeps running if the caller is cancelled
-        return await asyncio.shield(future)
+        return await shield(future)
 
     # -- calling participants ------------------------------------------------------------------
 

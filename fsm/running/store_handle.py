@@ -6,6 +6,7 @@ import asyncio
 from typing import Any
 
 from quiesce.fsm.ports.logs import logger
+from quiesce.fsm.ports.shielding import shield
 from quiesce.fsm.ports.store import Fence, SavedSnapshot, Store
 from quiesce.fsm.running.operation import SLOW_STORE
 
@@ -31,7 +32,7 @@ class StoreHandle:
         if not self.is_open:
             if self._task is None:
                 self._task = asyncio.ensure_future(self._open())
-            await asyncio.shield(self._task)
+            await shield(self._task)
 
     async def take_over(self, fence: Fence, snapshot: str | None) -> SavedSnapshot | None:
         """Open the store to finish another process's restore of `snapshot`. Call `close` first.
@@ -48,7 +49,7 @@ class StoreHandle:
                 self._task = None
 
         self._task = task = asyncio.ensure_future(take())
-        return await asyncio.shield(task)
+        return await shield(task)
 
     async def close(self) -> None:
         """Wait for any opening in progress, then close the store if it is open."""

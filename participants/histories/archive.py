@@ -19,6 +19,7 @@ from attrs import define
 
 from quiesce.fsm.ports.daemons import DAEMONS
 from quiesce.fsm.ports.logs import logger
+from quiesce.fsm.ports.shielding import shield
 from quiesce.participants.error_log import ThrottledLog
 from quiesce.participants.histories.archive_format import encode_line
 from quiesce.participants.histories.history import History
@@ -138,7 +139,7 @@ class RolloutArchive:
         try:
             async with asyncio.timeout(self._limit_s):
                 await self._write_lock.acquire()
-                await asyncio.shield(self._begin(append))
+                await shield(self._begin(append))
         except TimeoutError:
             self._overdue = self._write_lock.locked()
             raise too_slow from None

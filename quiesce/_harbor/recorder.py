@@ -34,6 +34,7 @@ from quiesce._servers.terminal.session import (
     log,
 )
 from quiesce.fsm.ports.daemons import to_daemon
+from quiesce.fsm.ports.shielding import shield
 from quiesce.participants.local.playing import recorded
 
 T = TypeVar("T")
@@ -196,7 +197,7 @@ class TrialRecorder:
         if self._limit and not self._limit[0].expired():
             self._limit[0].reschedule(None)
         try:
-            await asyncio.shield(saving)
+            await shield(saving)
         finally:
             self._set_elapsed(elapsed_s)
         return self._now_s() - since_s

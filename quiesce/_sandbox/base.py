@@ -33,6 +33,7 @@ from quiesce._sandbox.scratch import LockedFolder, Scratch
 from quiesce._sandbox.workspace import Layout, Workspace
 from quiesce.fsm.ports.daemons import to_daemon
 from quiesce.fsm.ports.logs import logger
+from quiesce.fsm.ports.shielding import shield
 
 log = logger("quiesce.sandbox")
 Opened = TypeVar("Opened")
@@ -285,7 +286,7 @@ class BaseSandbox(ABC, Generic[Opened, Running]):
         self._started[launch.name] = started = _Started[Opened, Running](claim, stack, opening)
         # If this were cancelled, a thread or service would still create the sandbox, and nothing
         # could remove it (P12).
-        opened = await asyncio.shield(opening)
+        opened = await shield(opening)
         started.program = await self._begin(opened, launch, state, contents)
         return started.program
 

@@ -16,6 +16,7 @@ from quiesce._sandbox.port import (
     State,
 )
 from quiesce.fsm.ports.logs import logger
+from quiesce.fsm.ports.shielding import shield
 
 log = logger("quiesce.sandbox")
 
@@ -118,5 +119,5 @@ async def start_sandbox(
             if (pause_s := next(pauses_s, None)) is None:
                 raise
             log.warning("A sandbox did not start. Retrying in %g s. %s", pause_s, error)
-        await asyncio.shield(sandbox.stop(launch.name))
+        await shield(sandbox.stop(launch.name))
         await asyncio.sleep(pause_s)

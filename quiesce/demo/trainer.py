@@ -38,6 +38,7 @@ from quiesce.demo.options import (
 )
 from quiesce.demo.spec import Spec, write_atomically
 from quiesce.fsm.ports.outcome import Anchor
+from quiesce.fsm.ports.shielding import shield
 from quiesce.gym import receiving
 from quiesce.participants.controller.controller import RlController
 from quiesce.participants.controller.ledger import RolloutLedger
@@ -323,7 +324,7 @@ class TrainPump:
             """Write the checkpoint in a thread, and wait for it even if cancelled."""
             writing = asyncio.ensure_future(asyncio.to_thread(self.anchors.write, step, body))
             try:
-                self.anchor = await asyncio.shield(writing)
+                self.anchor = await shield(writing)
             finally:
                 await asyncio.wait({writing})  # No checkpoint may appear after a cancellation.
 

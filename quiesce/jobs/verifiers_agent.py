@@ -23,6 +23,7 @@ from quiesce._servers.agent.external import (
 from quiesce._servers.http.asgi import to_response
 from quiesce._servers.http.listening import serving
 from quiesce.fsm.ports.logs import logger
+from quiesce.fsm.ports.shielding import shield
 from quiesce.participants.gym.protocol import ends
 from quiesce.storage.journal.json_values import json_of, mapping, mappings
 
@@ -261,7 +262,7 @@ class _ModelRelay:
 
     async def url(self) -> str:
         """Wait until the servers have started, and return the endpoint's URL."""
-        return await asyncio.shield(self._url)
+        return await shield(self._url)
 
     @contextlib.contextmanager
     def route_to(self, player: _Player) -> Iterator[str]:

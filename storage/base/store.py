@@ -22,6 +22,7 @@ from attrs import asdict, evolve
 
 from quiesce.fsm.ports.logs import logger
 from quiesce.fsm.ports.outcome import Anchor, SnapshotRejected
+from quiesce.fsm.ports.shielding import shield
 from quiesce.fsm.ports.store import (
     NEWEST,
     Draft,
@@ -429,7 +430,7 @@ class BaseStore(Store, Generic[D]):
             own.publishing = asyncio.ensure_future(self._publish(own))
             self._publishing.add(own.publishing)
             own.publishing.add_done_callback(self._publishing.discard)
-        return await asyncio.shield(own.publishing)
+        return await shield(own.publishing)
 
     async def _publish(self, draft: D) -> Publication:
         """Publish the draft and, if that succeeds, make it the next snapshot's parent."""

@@ -21,6 +21,7 @@ from typing import Any, TypeVar
 
 from quiesce.fsm.ports.daemons import to_daemon
 from quiesce.fsm.ports.logs import logger
+from quiesce.fsm.ports.shielding import shield
 from quiesce.fsm.ports.store import Fence, LogAccess, Publication
 from quiesce.storage.base.store import BaseStore
 from quiesce.storage.disk import durable, tree
@@ -69,7 +70,7 @@ class DiskExecutor:
         task.set_name(name.strip("_"))
         self._running.add(task)
         task.add_done_callback(self._untrack_finished)
-        return await asyncio.shield(task)
+        return await shield(task)
 
     async def end(self, others: Iterable[asyncio.Task[Any]], within_s: float) -> list[str]:
         """Cancel snapshot writes, and wait up to `within_s` for disk work and the tasks `others`.

@@ -44,22 +44,21 @@ class RecordBatch:
     keys: list[str] = field(factory=list)
     versions: list[Any] = field(factory=list)
     lengths: list[int] = field(factory=list)
-    _data: BytesIO = field(factory=BytesIO)
+    size_bytes: int = 0
+    _data: bytearray = field(factory=bytearray)
 
     def add(self, key: str, version: Any, line: bytes) -> None:
         """Append an encoded record to the buffer, and track its key and version."""
         self.keys.append(key)
         self.versions.append(version)
-        self.lengths.append(self._data.write(line))
-
-    @property
-    def size_bytes(self) -> int:
-        return self._data.tell()
+        self.lengths.append(len(line))
+        self._data[self.size_bytes : self.size_bytes + len(line)] = line
+        self.size_bytes += len(line)
 
     @property
     def data(self) -> memoryview:
         """A view of the buffer, which must be released before the next `add`."""
-        return self._data.getbuffer()[: self.size_bytes]
+        return memoryview(self._data)[: self.size_bytes]
 
     def lines(self) -> Iterator[tuple[str, bytes]]:
         """Yield each key with a copy of its record."""
@@ -69,7 +68,7 @@ class RecordBatch:
         """Empty the batch but keep its buffer, since allocating takes longer than filling it."""
         for column in (self.keys, self.versions, self.lengths):
             column.clear()
-        self._data.seek(0)
+        self.size_bytes = 0
 
 
 class _Segment:

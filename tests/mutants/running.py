@@ -123,7 +123,7 @@ ROWS = (
               "S6: no attempt starts until all participants confirm the last release",
               f"{OF_ENGINE}::test_a_failed_release_stays_pending_and_is_retried_before_the_next_save"),
 
-    Safeguard(OPENING, "await asyncio.shield(self._task)", "await self._task",
+    Safeguard(OPENING, "await shield(self._task)", "await self._task",
               "F6.1: a cancelled open does not leave the root locked",
               f"{OF_OUTSIDE}::test_cancelling_while_the_store_opens_does_not_lock_the_engine_out"),
 )

@@ -48,7 +48,7 @@ ROWS = (
     Safeguard(f"{SANDBOX}/base.py", "            await self._remove_abandoned()", "            pass",
               "P12: a dead server's sandboxes are removed",
               f"{OF_CLEANUP}::test_the_next_start_removes_a_dead_servers_sandboxes_and_no_others[overlay]"),
-    Safeguard(f"{SANDBOX}/base.py", "await asyncio.shield(opening)", "await opening",
+    Safeguard(f"{SANDBOX}/base.py", "await shield(opening)", "await opening",
               "P12: a sandbox created by a cancelled start is removed",
               f"{OF_CLEANUP}::test_a_container_that_arrives_after_the_cancellation_is_removed"),
     Safeguard(f"{SANDBOX}/base.py", "if proc.key not in self._inits]", "if False]",

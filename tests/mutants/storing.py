@@ -170,7 +170,7 @@ ROWS = (
     Safeguard(STORE, "if own.publishing is None:", "if True:",
               "S2: publishing again is the same rename",
               f"{OF_PUBLISH}::test_a_failed_fsync_of_the_parent_is_published_but_not_durable"),
-    Safeguard(STORE, "await asyncio.shield(own.publishing)", "await own.publishing",
+    Safeguard(STORE, "await shield(own.publishing)", "await own.publishing",
               "S2: cancelling the caller does not affect the rename",
               f"{OF_FOLDER}::test_a_cancelled_save_leaves_the_thread_to_finish"),
     Safeguard(STORE, "if publication.durable:", "if True:",

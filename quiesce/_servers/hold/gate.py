@@ -31,6 +31,7 @@ from quiesce._servers.hold.writing import Syncing, Writer
 from quiesce.fsm.ports import strict
 from quiesce.fsm.ports.logs import logger
 from quiesce.fsm.ports.outcome import Refused
+from quiesce.fsm.ports.shielding import shield
 from quiesce.fsm.ports.store import Fence
 from quiesce.fsm.running import gc_control
 from quiesce.fsm.running.machine import Machine
@@ -392,7 +393,7 @@ class ServerGate:
                 f"This server has captured no state for {message.label}. "
                 "Send `capture` before `sync`.",
             )
-        return self._report(wire.Report("", files=await asyncio.shield(syncing)))
+        return self._report(wire.Report("", files=await shield(syncing)))
 
     async def stage(self, message: wire.Stage) -> wire.Report:
         """Load and validate this server's snapshot files, without using the state yet (R1, H10)."""
@@ -436,7 +437,7 @@ class ServerGate:
                 wire.CONFLICT,
                 f"{name} was sent before with other arguments. A retry must repeat the same ones.",
             )
-        return await asyncio.shield(recorded.task)
+        return await shield(recorded.task)
 
     async def _perform(self, name: str, message: M, work: Work[M]) -> wire.Report:
         """Run `work(message)`, or raise Refused if the message is no longer allowed."""

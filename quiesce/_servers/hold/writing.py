@@ -28,6 +28,7 @@ from quiesce._servers.hold.part import (
 from quiesce.fsm.ports.daemons import DAEMONS, to_daemon
 from quiesce.fsm.ports.logs import logger
 from quiesce.fsm.ports.outcome import BadValue, Refused
+from quiesce.fsm.ports.shielding import shield
 from quiesce.fsm.ports.store import FileEntry, RestoredRecords
 from quiesce.fsm.running import gc_control
 from quiesce.fsm.running.timing import now_s
@@ -132,7 +133,7 @@ class Writer:
         """
         task = asyncio.create_task(self._precopy(message))
         task.add_done_callback(lambda task: task.cancelled() or task.exception())
-        return await asyncio.shield(task)
+        return await shield(task)
 
     async def _precopy(self, message: wire.Precopy) -> wire.Report:
         """Write the changed records of idle rollouts before a pause, and return the report."""

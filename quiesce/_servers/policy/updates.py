@@ -21,6 +21,7 @@ from quiesce._servers.policy.model_servers import (
 from quiesce.fsm.ports.daemons import to_daemon
 from quiesce.fsm.ports.logs import logger
 from quiesce.fsm.ports.outcome import Refused
+from quiesce.fsm.ports.shielding import shield
 from quiesce.fsm.ports.store import Fence
 from quiesce.participants.error_log import ThrottledLog
 from quiesce.participants.gym.client.client import gather_all
@@ -305,7 +306,7 @@ class Freezer:
         """
         freeze.evaluations += change
         if self._is_held(freeze.fence):
-            await asyncio.shield(self._enqueue(partial(self._adjust, freeze)))
+            await shield(self._enqueue(partial(self._adjust, freeze)))
 
     # -- routes --------------------------------------------------------------------------------
 

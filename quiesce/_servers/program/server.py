@@ -66,6 +66,7 @@ from quiesce._servers.runs.server import RunServer, RunSettings
 from quiesce.fsm.ports.daemons import to_daemon
 from quiesce.fsm.ports.outcome import Refused
 from quiesce.fsm.ports.parsing import check_choice
+from quiesce.fsm.ports.shielding import shield
 from quiesce.fsm.ports.store import Fence
 from quiesce.fsm.tables.hold import CLOSING
 from quiesce.participants.gym.protocol import placement, wire
@@ -552,7 +553,7 @@ class ProgramServerCore(RunServer[ProgramRun]):
                     "Could not stop the sandbox %s, so it may be left behind: %r", name, error
                 )
 
-        await asyncio.shield(self._track(asyncio.create_task(stop())))
+        await shield(self._track(asyncio.create_task(stop())))
 
     def _track(self, task: asyncio.Task[Any]) -> asyncio.Task[Any]:
         """Make `aclose` wait for this task, and return the task."""

@@ -80,6 +80,7 @@ from quiesce._servers.resource.shared_calls import SharedCalls
 from quiesce.fsm.ports.logs import logger
 from quiesce.fsm.ports.outcome import Refused
 from quiesce.fsm.ports.parsing import check_choice
+from quiesce.fsm.ports.shielding import shield
 from quiesce.fsm.tables import hold
 from quiesce.participants.data_plane.log_sink import LogSink
 from quiesce.participants.gym.protocol import (
@@ -347,7 +348,7 @@ class ResourceServerCore(Part[ResourceSession]):
         )
         self._tasks.add(task)
         task.add_done_callback(self._on_call_ended)
-        return await asyncio.shield(task)
+        return await shield(task)
 
     async def _serve_beside_others(self, caller: CallingRun, request: ToolRequest) -> Response:
         """Serve a call that may overlap the other open calls of its run (W97).
@@ -368,7 +369,7 @@ class ResourceServerCore(Part[ResourceSession]):
             if reply is None and joins and group.is_open:
                 reply = self._start_in_group(caller.rollout_id, session, group, request)
             if reply is not None:
-                return to_response(await asyncio.shield(reply))
+                return to_response(await shield(reply))
         if not (joins or request.id == request.open_calls[0]):
             raise _deferred()
         started = asyncio.Future[asyncio.Task[Reply]]()
@@ -385,7 +386,7 @@ class ResourceServerCore(Part[ResourceSession]):
         either: list[asyncio.Future[Any]] = [holding, started]
         await asyncio.wait(either, return_when=asyncio.FIRST_COMPLETED)
         if started.done():  # Its response does not wait for the calls that join it.
-            return to_response(await asyncio.shield(started.result()))
+            return to_response(await shield(started.result()))
         return holding.result()
 
     def _start_in_group(
@@ -621,7 +622,7 @@ class ResourceServerCore(Part[ResourceSession]):
         if writing := self._log.take_over(rollout_id, session):
             if recovery.MAY_DEFER in request.headers:
                 raise _deferred()
-            await asyncio.shield(writing)
+            await shield(writing)
 
     @contextlib.contextmanager
     def _replacing_after_effect(self, rollout_id: str, session: ResourceSession) -> Iterator[None]:

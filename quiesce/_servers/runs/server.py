@@ -49,6 +49,7 @@ from quiesce._servers.runs.service_router import ServiceRouter
 from quiesce._servers.runs.write_ahead import WriteAhead
 from quiesce.fsm.ports.logs import logger
 from quiesce.fsm.ports.outcome import Refused
+from quiesce.fsm.ports.shielding import shield
 from quiesce.participants.gym.protocol import branching, recovery, wire
 from quiesce.participants.gym.protocol.deltas import TrackedDict
 from quiesce.participants.gym.protocol.ends import AGENT_ERROR, RunError
@@ -325,7 +326,7 @@ class RunServer(Part[SavedRun | RetainedResult], Generic[R]):
     ) -> wire.RunReply:
         """Return the run's reply, or raise its refusal once another server may take over (H31)."""
         try:
-            return await asyncio.shield(reply)
+            return await shield(reply)
         except Refused as refusal:
             if self._journal_log is not None and self._journal_log.is_behind(run):
                 await self._journal_log.write(run)  # It is suspended, and may have gone back.

@@ -26,6 +26,7 @@ from quiesce._servers.terminal import commands
 from quiesce._servers.terminal.harbor_verifier import failure
 from quiesce._servers.terminal.options import SERVICE
 from quiesce._servers.terminal.session import TerminalCall
+from quiesce.fsm.ports.shielding import shield
 from quiesce.participants.gym.protocol import work
 from quiesce.participants.gym.protocol.ends import CRASH, SANDBOX, Outage, RunFailed
 
@@ -142,7 +143,7 @@ class TerminalConnection:
         await self._lock.acquire()
         sending = asyncio.ensure_future(self._send(call, binary=binary))
         sending.add_done_callback(self._on_sent)
-        return await asyncio.shield(sending)
+        return await shield(sending)
 
     def _on_sent(self, sending: asyncio.Future[CommandResult]) -> None:
         self._lock.release()

@@ -57,6 +57,7 @@ from quiesce._servers.terminal.saved import (
 from quiesce._servers.terminal.session import CommandsLost, TerminalSession, log
 from quiesce.fsm.ports.daemons import to_daemon
 from quiesce.fsm.ports.outcome import Refused
+from quiesce.fsm.ports.shielding import shield
 from quiesce.fsm.ports.store import Fence
 from quiesce.participants.gym.protocol import branching, ends, forecast, recovery, wire, work
 from quiesce.participants.gym.protocol.deltas import TrackedDict
@@ -280,7 +281,7 @@ class TerminalServer(Part[SavedTerminal]):
         if self._archive and request.after.isalnum():
             for other in set(self._open.values()) - {terminal}:  # a fork's parent may be saving
                 if other.saving and _last_id(other.session.log) == request.after:
-                    await asyncio.shield(other.saving)
+                    await shield(other.saving)
             if saved := await to_daemon(SavedTerminal.read, self._archive, request.after):
                 session.saved = saved
                 return
@@ -309,7 +310,7 @@ class TerminalServer(Part[SavedTerminal]):
 
         async def save_in_turn() -> None:
             for terminal in terminals:
-                await asyncio.shield(self._spawn(self._save_if_idle(terminal)))
+                await shield(self._spawn(self._save_if_idle(terminal)))
 
         if self._saved_for != message.fence == self.gate.fence:
             self._saved_for = message.fence

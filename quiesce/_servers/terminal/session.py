@@ -54,6 +54,7 @@ from quiesce._servers.terminal.saved import (
 from quiesce._servers.terminal.shell_state import ShellStuck, restore_shell, save_shell
 from quiesce.fsm.ports.daemons import to_daemon
 from quiesce.fsm.ports.logs import logger
+from quiesce.fsm.ports.shielding import shield
 from quiesce.fsm.running.machine import Machine
 from quiesce.fsm.tables import sandbox as table
 
@@ -408,6 +409,6 @@ class TerminalSession:
             self._restored_by = ""
             name = self._name
         try:
-            await asyncio.shield(self._sandbox.stop(name))
+            await shield(self._sandbox.stop(name))
         except Exception as error:  # noqa: BLE001  this must not lose the result
             log.warning("%s: the sandbox %s may be left behind: %r", self._label, name, error)

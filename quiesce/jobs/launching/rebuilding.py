@@ -48,8 +48,7 @@ def reduce_as_new(value: Any) -> Any:
     if kind is threading.Condition:
         raise TypeError("processes cannot share a queue, an event or a condition")
     if kind is ThreadPoolExecutor:
-        initializer = value._initializer, value._initargs
-        return kind, (value._max_workers, value._thread_name_prefix, *initializer)
+        return kind, (value._max_workers, value._thread_name_prefix, *_initializer_of(value))
     if issubclass(kind, ssl.SSLContext):
         context = getattr(value, "_ctx", value)  # truststore wraps the real context.
         settings = {name: getattr(context, name) for name in _TLS_SETTINGS}
@@ -59,6 +58,13 @@ def reduce_as_new(value: Any) -> Any:
         empty = {name: type(getattr(value, name))() for name in ("_connections", "_requests")}
         return copyreg.__newobj__, (kind,), vars(value) | empty  # type: ignore[attr-defined]
     return None
+
+
+def _initializer_of(pool: Any) -> tuple[Any, Any]:
+    if hasattr(pool, "_initializer"):  # before Python 3.14
+        return pool._initializer, pool._initargs
+    worker = pool._create_worker_context()
+    return worker.initializer, worker.initargs
 
 
 def _tls_context(

@@ -313,7 +313,7 @@ def quiesce(*given: str, stdout: Any) -> subprocess.CompletedProcess[str]:
         (["prune", "a", "--keep", "two"], "'two' is not a whole number"),
         (["prune", "a", "--keep", "1.5"], "'1.5' is not a whole number"),
         (["prune", "a", "--keep", "1", "--older-than", "7"], "'7' needs a unit, such as 7h or 7d"),
-        (["prune", "a", "--left", "-1d"], "expected one argument"),
+        (["prune", "a", "--left"], "expected one argument"),
         (["prune", "a", "--left", "1y"], "'1y' is not an age"),
         (["prune", "a", "--older-than", "7d"], "--older-than needs --keep N"),
         (["diagram"], "required: table"),

@@ -83,7 +83,7 @@ def test_values_are_strict_json(files, template, text, value) -> None:
         ("null", "object or a string"),
         ("12", "object or a string"),
         ("\0\0\0", "NUL"),
-        pytest.param('{"a":' * 50_000 + "1" + "}" * 50_000, "nested", id="deep"),
+        pytest.param('{"a":' + "[" * 500_000 + "]" * 500_000 + "}", "nested", id="deep"),
     ],
 )
 def test_a_bad_task_is_reported_with_its_line(files, template, bad, cause) -> None:
