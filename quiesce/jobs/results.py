@@ -157,6 +157,11 @@ class Rollout:
         return bool(self.packed_row.get("uncertain_times_at"))
 
     @property
+    def uncertain_session(self) -> bool:
+        """Whether its session on a server may have expired in a crash, or be the lost run's."""
+        return bool(self.packed_row.get("uncertain_session_at"))
+
+    @property
     def old_code(self) -> bool:
         """Whether its result may come from an earlier version of the agent or of a tool."""
         return bool(self.packed_row.get("old_code"))
@@ -169,7 +174,8 @@ class Rollout:
     @property
     def doubtful(self) -> bool:
         """Whether its tokens or its reward may be wrong. Leave such a rollout out of a batch."""
-        return self.uncertain_turns or self.uncertain_times or self.repeated_effects
+        is_uncertain = self.uncertain_turns or self.uncertain_times or self.uncertain_session
+        return is_uncertain or self.repeated_effects
 
 
 Group = list[Rollout]

@@ -2,6 +2,7 @@
 
 import asyncio
 import json
+import random
 import sys
 import uuid
 from collections import Counter
@@ -22,6 +23,7 @@ KINDS = [
     "id keyed in_call",
     "id in_call",
     "id expires",
+    "number in_call",
     "header",
     "header keyed in_call",
     "header in_call",
@@ -65,7 +67,9 @@ class Service:
 
 async def agent(task):
     kind = task["kind"]
-    session = {"kind": kind, "id": uuid.uuid4().hex if "id" in kind.split() else None}
+    session = {"kind": kind, "id": None}
+    if not kind.startswith("header"):
+        session["id"] = uuid.uuid4().hex if kind.startswith("id") else random.randint(1, 10**9)
 
     async def call(verb, **fields):
         headers = {"idempotency-key": quiesce.call_id()} if "keyed" in kind else {}
@@ -109,7 +113,8 @@ def tasks(model, strict, lenient, kinds=KINDS):
 async def train(*urls):
     async with new_job("job", *urls) as job:
         groups = await job.play(1, tasks(*urls))
-    rows = [[str(one.error) if one.error else one.reward, one.ran_again] for [one] in groups]
+    fields = "reward", "ran_again", "doubtful"
+    rows = [{name: getattr(one, name) for name in fields} for [one] in groups]
     print(json.dumps(dict(zip(KINDS, rows, strict=True))))
 
 

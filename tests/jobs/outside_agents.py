@@ -109,7 +109,7 @@ async def train(kind, model, server):
                 Path("save").unlink()  # noqa: ASYNC240
             await asyncio.sleep(0.01)
         [[rollout]] = await playing
-        print(json.dumps([rollout.result, rollout.ran_again, rollout.attempts]))
+        print(json.dumps([rollout.result, rollout.ran_again, rollout.attempts, rollout.doubtful]))
 
 
 def main(*, has_log):

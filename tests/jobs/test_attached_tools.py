@@ -14,7 +14,8 @@ from tests.jobs.support import descendants, finish, python, wait_until_gone
 
 pytestmark = pytest.mark.xdist_group("attached_tools")
 
-RUN_AGAIN = {"id in_call", "header in_call", *(kind for kind in KINDS if "expires" in kind)}
+SAME_NAME = "number in_call"  # It runs again, and names its session after the same random number.
+RUN_AGAIN = {"id in_call", "header in_call", SAME_NAME, *(k for k in KINDS if "expires" in k)}
 
 
 @pytest.fixture(scope="module", params=[signal.SIGKILL, signal.SIGTERM], ids=["kill", "stop"])
@@ -43,13 +44,13 @@ def played(request, tmp_path_factory):
     return SimpleNamespace(rows=json.loads(out), service=service, repeated=repeated, log=err)
 
 
-def test_every_reward_is_right(played):
-    rewards = {kind: reward for kind, (reward, _) in played.rows.items()}
-    assert rewards == dict.fromkeys(KINDS, 1), played.log
+def test_every_reward_is_right_or_marked(played):
+    rewards = {kind: row["reward"] for kind, row in played.rows.items() if not row["doubtful"]}
+    assert rewards == dict.fromkeys(set(KINDS) - {SAME_NAME}, 1), played.log
 
 
 def test_only_a_session_that_cannot_follow_runs_again(played):
-    assert {kind for kind, (_, ran_again) in played.rows.items() if ran_again} == RUN_AGAIN
+    assert {kind for kind, row in played.rows.items() if row["ran_again"]} == RUN_AGAIN
 
 
 def test_no_other_rollout_repeats_a_call_or_leaves_a_session(played):

@@ -19,7 +19,7 @@ async def crash(model, tmp_path):
         model.holds = lambda prompt, now: now == turn
         wait_until(lambda: ("go", turn) in model.held)
 
-    def play(kind, *, saved, killed, expires=False, has_log=True):
+    def play(kind, *, saved, killed, expires=False, has_log=True, is_doubtful=None):
         script = f"import {outside.__name__} as it; it.main(has_log={has_log})"
         line = "-c", script, kind, model.url, server
         model.holds = lambda prompt, turn: True
@@ -38,7 +38,8 @@ async def crash(model, tmp_path):
         with python(*line, cwd=tmp_path) as process:
             code, out, err = finish(process)
         assert code == 0, err
-        result, ran_again, attempts = json.loads(out)
+        result, ran_again, attempts, doubtful = json.loads(out)
+        assert is_doubtful in (None, doubtful)
         assert (result, attempts) == ({"reward": 1}, 1), err
         assert [turn for _, turn in model.repeated if turn < saved] == []
         return ran_again
@@ -59,12 +60,12 @@ async def test_a_step_after_the_last_save_is_not_applied_twice(crash, kind, save
     assert await crash(kind, saved=saved, killed=3, has_log=False)
 
 
-async def test_a_logged_step_is_not_executed_again(crash):
-    assert not await crash("step", saved=0, killed=3)
+async def test_a_logged_step_is_not_executed_again_but_its_session_is_in_doubt(crash):
+    assert not await crash("step", saved=0, killed=3, is_doubtful=True)
 
 
 async def test_a_repeatable_step_is_repeated_alone(crash):
-    assert not await crash("repeatable", saved=2, killed=3, has_log=False)
+    assert not await crash("repeatable", saved=2, killed=3, has_log=False, is_doubtful=False)
 
 
 async def test_a_session_that_expired_is_not_scored(crash):

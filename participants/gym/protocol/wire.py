@@ -157,6 +157,7 @@ REGENERATED = "regenerated"
 SERVER_ERROR = "server_error"
 UNCERTAIN_TURNS = "uncertain_turns"
 UNCERTAIN_TIMES = "uncertain_times"
+UNCERTAIN_SESSION = "uncertain_session"
 # The ways in which a run continues a history after something has interrupted it.
 RESUMPTIONS = (
     "restored",
@@ -170,6 +171,7 @@ RESUMPTIONS = (
     SERVER_ERROR,
     UNCERTAIN_TURNS,
     UNCERTAIN_TIMES,
+    UNCERTAIN_SESSION,
 )
 
 # Why a rollout starts over (`Restart.reason`), worded for users who know neither the source nor the

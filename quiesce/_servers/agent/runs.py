@@ -344,6 +344,7 @@ class LoopRun(ServerRun):
         skips_calls = self.saved_calls is not None or not scheduler.replayed.is_set()
         scheduler.clock.is_uncertain |= skips_calls and scheduler.has_read_real_clock
         self._note_uncertain_times()
+        self._note_uncertain_session()
         sources = scheduler.current_clock_and_random()
         if sources is not None and not scheduler.has_real_clock:
             date_ns = sources.clock.peek_ns() + sources.clock.epoch_ns
@@ -361,6 +362,15 @@ class LoopRun(ServerRun):
             clock.is_uncertain |= lag_us >= MIN_LAG_S * 1e6
         if clock.is_uncertain:
             self.note_doubt(wire.UNCERTAIN_TIMES)
+
+    def _note_uncertain_session(self) -> None:
+        scheduler = self.scheduler
+        # A rerun draws the same numbers, after which the lost run may have named its session.
+        seeded = scheduler.seeded
+        has_same_numbers = self.plan.way != "replay" and seeded is not None and seeded.is_used
+        may_share_name = has_same_numbers and scheduler.has_attached_sessions
+        if scheduler.has_unchecked_session or may_share_name:
+            self.note_doubt(wire.UNCERTAIN_SESSION)
 
     def _stop(self) -> None:
         """End the scheduler and cancel the loop's task."""
@@ -397,6 +407,7 @@ class LoopRun(ServerRun):
         """Return the journal's contents, with the loop's latest clock and random reads."""
         self.scheduler.save_reads()
         self._note_uncertain_times()  # A replay would not find that out again.
+        self._note_uncertain_session()
         return super().record()
 
     def is_draining(self, since_s: float) -> bool:
