@@ -132,7 +132,8 @@ class Job:
             server do not count. A step returns a rollout that exceeds it as failed, whatever
             `on_error` is.
         max_turns: The most turns of each rollout. A function that calls the model again gets status
-            403, and fails like one that runs out of time. A program is ended and checked.
+            403, and fails like one that runs out of time. A program, or an agent whose task has a
+            verifier, is ended and checked.
         clock: With "active", the clocks that the agent reads leave out pauses and downtime. With
             "real", they show the true time, as signatures, leases and shared rate limiters need.
         on_error: With "return", a rollout that fails is returned with its tokens, and without a
@@ -281,6 +282,7 @@ class Job:
             archive=self._runtime.root / FOLDER if keep_rollouts else None,
             trained=trained,
             sampling=parameters,
+            max_turns=max_turns,
             checkpoint_step=step,
             code=code.digest,
             rescore=rescoring,

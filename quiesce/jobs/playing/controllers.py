@@ -89,6 +89,7 @@ class ControllerSettings:
     Attributes:
         archive: The folder for the histories of finished runs, if they are retained.
         sampling: The job's sampling parameters. Snapshots record them, to notice a change.
+        max_turns: The job's turn limit, which they record for the same reason.
         checkpoint_step: The step of the trainer's checkpoint, if the trainer has said so. It is
             ahead of the snapshot after a crash between the two.
         code: The digest of the agent's code. Snapshots record it too.
@@ -103,6 +104,7 @@ class ControllerSettings:
     archive: Path | None = None
     trained: TrainedModels = field(factory=TrainedModels)
     sampling: Parameters = field(factory=dict)
+    max_turns: int | None = None
     checkpoint_step: int | None = None
     code: str = ""
     rescore: Callable[[JobController], Awaitable[None]] | None = None
@@ -301,6 +303,7 @@ class JobController(RlController):
         self._source = source
         self._sink = sink
         self._saved_sampling: Parameters = {}
+        self._saved_max_turns: int | None = None
         self._sent_mark = SentMark(source.position_of)
         self.finished_journals = FinishedJournals(self.archive.folder) if self.archive else None
         self._start_overs = Counter[str]()
@@ -484,6 +487,8 @@ class JobController(RlController):
         records |= self.old_code.records(self.ledger)
         if self.settings.sampling:
             records["sampling"] = [self.settings.sampling]
+        if self.settings.max_turns:
+            records["limits"] = [{"max_turns": self.settings.max_turns}]
         if self.side_batches:
             records["side_batches"] = LazyRecords(self.side_batches)
         return evolve(cut, records={**records, **self._source.records(self)})
@@ -638,6 +643,8 @@ class JobController(RlController):
         batches = [strict.read(SideBatch, record, "an evaluation or fork") for record in records]
         [record] = saved.get("sampling", [{}])
         sampling = checked_sampling(record)
+        [limits] = saved.get("limits", [{}])
+        max_turns = limits.get("max_turns")
         discards = Discards(saved)
         old_code = OldCode(self.settings.code, saved)
         with self._source.loading(self, saved, found):
@@ -647,9 +654,10 @@ class JobController(RlController):
         self.old_code = old_code
         old_code.note_restored(self.ledger, GymPart.read(found.gym).finished if found else ())
         self.discards = discards
-        if sampling != self.settings.sampling:
+        if sampling != self.settings.sampling or max_turns != self.settings.max_turns:
             discards.forget_groups()
         self._saved_sampling = sampling
+        self._saved_max_turns = max_turns
         self.side_batches = {batch.name: batch for batch in batches}
         restored = found.data_plane.get("_train", ()) if found else ()
         others = (key for key in self._source.other_rows() if key in restored)
@@ -681,6 +689,8 @@ class JobController(RlController):
             yield self.waiting_groups(), "trained_models has changed"
         if self._saved_sampling != self.settings.sampling:
             yield self.waiting_groups(), "sampling has changed"
+        if self._saved_max_turns != self.settings.max_turns:
+            yield self.waiting_groups(), "max_turns has changed"
 
     async def _has_other_models(self) -> bool:
         keys = [entry.row_key for entry in self.ledger.entries() if entry.state == "sealed"]

@@ -265,6 +265,8 @@ class SideRollouts:
         # Without parameters, a call keeps the name under which earlier releases saved it.
         if sampling := {**rl.settings.sampling, **members[0].sampling}:
             arguments = [arguments, sampling]
+        if rl.settings.max_turns:
+            arguments = [arguments, rl.settings.max_turns]
         if self.recipe:
             arguments = [arguments, self.recipe]
         call = digest([arguments, self._step, self._version, rl.model_check.trained.names])
