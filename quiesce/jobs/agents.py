@@ -18,6 +18,7 @@ import httpx
 from attrs import field, frozen
 
 from quiesce._replay import executing
+from quiesce._replay.context import current_run
 from quiesce._replay.thread_clock import count_as_users
 from quiesce._sandbox.port import CommandSandbox
 from quiesce._servers.program.command_line import Command, arguments_of
@@ -25,7 +26,7 @@ from quiesce._servers.runs.options import Loop
 from quiesce._servers.terminal.options import SandboxKind
 from quiesce.fsm.ports.importing import import_object
 from quiesce.fsm.ports.parsing import check_choice
-from quiesce.participants.gym.protocol.ends import TIMEOUT, RunFailed, describe_timeout
+from quiesce.participants.gym.protocol.ends import MAX_TURNS, TIMEOUT, RunFailed, describe_timeout
 from quiesce.storage.journal.json_values import to_builtins
 from quiesce.storage.journal.tagged_values import task_as_json
 
@@ -212,8 +213,18 @@ def _terminal_loop(agent: TerminalAgent, timeout_s: float | None) -> Loop:
         terminal = Terminal(connection, harbor.get("user"))
         tool = terminal if inspect.iscoroutinefunction(function) else BlockingTerminal(terminal)
         limit_s = timeout_s or harbor.get("timeout_s")
+        run = current_run()
+        turn_limit = run.transport.turn_limit if run and harbor else None
+        ending = {}
         async with connection.time_limit(limit_s) as limit, executing.enforcing(limit, limit_s):
-            result = _with_reward(to_builtins(await _call(function, task, tool)))
+            playing = _call(function, task, tool)
+            try:
+                returned = await (turn_limit.enforce(playing) if turn_limit else playing)
+                result = _with_reward(to_builtins(returned))
+            except RunFailed as failed:
+                if failed.error.kind != MAX_TURNS:
+                    raise
+                ending = {"limit": MAX_TURNS}
         connection.has_agent_ended = True
         if not isinstance(result, Mapping):
             result = {} if result is None else {"answer": result}
@@ -223,7 +234,8 @@ def _terminal_loop(agent: TerminalAgent, timeout_s: float | None) -> Loop:
             result |= scoring.scored(verified)
         elif limit.expired():
             raise RunFailed(TIMEOUT, describe_timeout(timeout_s))
-        ending = {"limit": "max_active_s"} if limit.expired() else {}
+        if limit.expired():
+            ending = {"limit": "max_active_s"}
         return {**result, **ending, "sandbox_restores": connection.restores}
 
     return loop_of(play)

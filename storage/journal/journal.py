@@ -361,6 +361,8 @@ class Record(IncrementalHistory[Entry]):
         earlier: For a part, the entries before it, whose replies it may quote.
         unrecorded: What the rollout did outside the journal.
         suspects: The evidence that its calls have caused an outage, as its server encodes it (W93).
+        max_turns: The limit of its newest run, if that had one (O6).
+        trained_models: The models whose calls counted towards that limit, if not all did.
     """
 
     addresses: tuple[Address, ...] = ()
@@ -372,6 +374,8 @@ class Record(IncrementalHistory[Entry]):
     handovers: tuple[Handover, ...] = ()
     unrecorded: tuple[Unrecorded, ...] = ()
     suspects: str = ""
+    max_turns: int | None = None
+    trained_models: tuple[str, ...] = ()
 
     def _fields_since(self, before: Self) -> dict[str, Any] | None:
         fields = super()._fields_since(before)
@@ -395,6 +399,8 @@ class Record(IncrementalHistory[Entry]):
             handovers=self.handovers + part.handovers,
             unrecorded=part.unrecorded,
             suspects=part.suspects,
+            max_turns=part.max_turns,
+            trained_models=part.trained_models,
         )
 
 
@@ -426,6 +432,8 @@ class Journal:
         self.handovers = list(record.handovers)
         self.unrecorded = list(record.unrecorded)
         self.suspects = record.suspects
+        self.max_turns = record.max_turns
+        self.trained_models = record.trained_models
         self.delivered = 0  # events delivered to this run so far
         # The number of entries before the first model call in flight, and the turns among them.
         # They are cached so that each turn does not scan all earlier ones.
@@ -774,6 +782,8 @@ class Journal:
             handovers=tuple(self.handovers),
             unrecorded=tuple(self.unrecorded),
             suspects=self.suspects,
+            max_turns=self.max_turns,
+            trained_models=self.trained_models,
         )
 
     def committed(self) -> list[Entry]:

@@ -65,6 +65,8 @@ def encode_journal(record: Record, *, binary: bool = False) -> dict[str, Any]:
         **({"handovers": list(map(tuple, record.handovers))} if record.handovers else {}),
         **({"unrecorded": list(map(tuple, record.unrecorded))} if record.unrecorded else {}),
         **({"suspects": record.suspects} if record.suspects else {}),
+        **({"max_turns": record.max_turns} if record.max_turns else {}),
+        **({"trained_models": record.trained_models} if record.trained_models else {}),
     }
 
 
@@ -172,6 +174,8 @@ def decode_journal(
             saved.handovers,
             saved.unrecorded,
             saved.suspects,
+            saved.max_turns,
+            saved.trained_models,
         )
     except (msgspec.ValidationError, ValueError) as problem:
         raise ValueError(f"a journal is damaged: {problem}") from None
@@ -318,4 +322,6 @@ class _Journal(Struct, gc=False):
     handovers: tuple[Handover, ...] = ()
     unrecorded: tuple[Unrecorded, ...] = ()
     suspects: str = ""
+    max_turns: int | None = None
+    trained_models: tuple[str, ...] = ()
     readings: dict[str, str] = msgspec.field(default_factory=dict)

@@ -17,10 +17,15 @@ from quiesce.cli.command import parsers
 from quiesce.jobs.lifecycle.runtime import BACKEND
 from quiesce.jobs.shared_settings import REQUIRED, SHARED
 from quiesce.object_store import BucketStore
-from tests.jobs.limited_agents import never_stops, never_stops_async
+from tests.jobs.limited_agents import (
+    catches_everything,
+    judged_at_each_turn,
+    never_stops,
+    never_stops_async,
+)
 from tests.jobs.model import Model, until
 from tests.jobs.run_folder import Folder
-from tests.jobs.support import saved_turns
+from tests.jobs.support import finish, python, saved_turns
 
 # One start has all settings, because a start for each would take minutes.
 pytestmark = pytest.mark.xdist_group("shared_settings")
@@ -217,3 +222,37 @@ async def test_turns_count_across_a_restore_from_a_bucket(tmp_path, model, entry
         ended = [(row["end"], row["turns"], row["attempts"]) for row in folder.results()]
     assert ended == [("max_turns", 3, 1)] * 2
     assert (len(model.calls), model.repeated) == (6, set())
+
+
+@pytest.mark.parametrize("places", [["agent", "subtask", "new tasks", "thread"], ["event loop"]])
+async def test_the_turn_limit_ends_an_agent_that_catches_everything(tmp_path, model, capfd, places):
+    tasks = [{"name": name} for name in (*places, "stops")]
+    options = {"max_turns": 2, "workers": 1}
+    async with Job(tmp_path, agent=catches_everything, model=model.url, **options) as job:
+        ended = [(it.end, it.turns) for [it] in await job.play(1, tasks)]
+        [[later]] = await job.play(2, [{"name": "later"}])
+    assert ended == [("max_turns", 2)] * len(places) + [("result", 1)]
+    assert later.reward == 1
+    assert ("Restarting" in capfd.readouterr().err) == (places == ["event loop"])
+
+
+async def test_saved_rollouts_follow_a_changed_turn_limit_and_replay_with_their_own(
+    tmp_path, model
+):
+    tasks = [{"name": "task"}]
+    agent = f"{judged_at_each_turn.__module__}:{judged_at_each_turn.__name__}"
+    options = {"trained_models": "policy", "keep_rollouts": True}
+    ended = []
+    for max_turns in (2, 2, 3):
+        async with Job(
+            tmp_path, agent=agent, model=model.url, max_turns=max_turns, **options
+        ) as job:
+            [[rollout]] = await job.play(1, tasks)
+        ended.append((rollout.end, rollout.turns, len(model.requests)))
+        if len(ended) == 1:
+            line = "-m", "quiesce", "replay", ".", "--loop", agent, "--json"
+            with python(*line, cwd=tmp_path) as replay:
+                code, out, err = await asyncio.to_thread(finish, replay)
+            assert (code, "same_result" in out) == (0, True), out + err
+    assert ended[0] == ended[1]
+    assert [each[:2] for each in ended[1:]] == [("max_turns", 2), ("result", 3)]

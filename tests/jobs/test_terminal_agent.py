@@ -8,12 +8,13 @@ import signal
 
 import pytest
 
-from quiesce import Job, QuiesceError, Refused, Saved, TerminalAgent
+from quiesce import Job, QuiesceError, Refused, Saved, TerminalAgent, harbor
 from quiesce.cli import main
-from tests.jobs import terminal_agents
+from tests.jobs import limited_agents, terminal_agents
 from tests.jobs.model import until
 from tests.jobs.support import descendants, finish, python, wait_until_gone
 from tests.sandboxes import needs_bubblewrap
+from tests.terminal.tasks import write_task
 
 pytestmark = needs_bubblewrap
 RANDOM = "cat /proc/sys/kernel/random/uuid"
@@ -205,6 +206,19 @@ async def test_a_crash_or_a_missing_image_ends_an_agent_that_catches_errors(mode
     ends = [(rollout.end, rollout.turns) for rollout in rollouts]
     assert ends == [("crash", 2), ("task_error", 1), ("result", 1)]
     assert (repeated(model), len(rollouts[0].trajectories)) == ([], 1)
+
+
+async def test_an_agent_is_verified_at_the_turn_limit(model, tmp_path):
+    (tmp_path / "image").mkdir()
+    for way in ("raise", "agent", "thread"):
+        write_task(tmp_path / "tasks" / way, {"instruction.md": way})
+    # An overlay has no room for the tests, so this is the reward that their verifier gives.
+    options = {"image": tmp_path / "image", "verifier_error_reward": 0.5}
+    agent = TerminalAgent(limited_agents.works_and_retries, **options)
+    async with Job(tmp_path / "job", agent=agent, model=model.url, workers=1, max_turns=2) as job:
+        groups = await job.play(1, harbor.tasks(tmp_path / "tasks"))
+    ended = [(it.end, it.turns, it.reward, it.result["limit"]) for [it] in groups]
+    assert ended == [("result", 2, 0.5, "max_turns")] * 3
 
 
 async def test_a_rollout_keeps_its_turn_while_the_engine_is_repaired(model, tmp_path):

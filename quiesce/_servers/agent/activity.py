@@ -49,6 +49,7 @@ class RunProgress(msgspec.Struct, frozen=True):
         rows: The keys of its captured turns, or None if a slot is too small for them.
         began_s: When it began, on the host's monotonic clock.
         is_over: Whether it has ended, so that only what it left behind can execute.
+        error: How it ends, if the worker has given up on it for another reason than its time.
     """
 
     history: HistoryId
@@ -57,6 +58,7 @@ class RunProgress(msgspec.Struct, frozen=True):
     began_s: float
     limit_s: float | None
     is_over: bool
+    error: RunError | None = None
 
     def encoded(self) -> bytes:
         data = msgspec.msgpack.encode(self)

@@ -411,8 +411,10 @@ class AgentServerCore(RunServer[LoopRun]):
         if not isinstance(run, PartnerRun):
             transport.calls.journal_log = self._journal_log
         limit = None
+        run.journal.max_turns = self._settings.max_turns
         if self._settings.max_turns is not None:
             trained = TrainedModels(tuple(self._settings.trained_models))
+            run.journal.trained_models = trained.names
             limit = TurnLimit(run.journal, self._settings.max_turns, trained)
         transport.turn_limit = limit
         run.scheduler.transport = transport
@@ -423,7 +425,8 @@ class AgentServerCore(RunServer[LoopRun]):
         try:
             async with httpx.AsyncClient(transport=transport, timeout=None) as http, scope:
                 with watchdog.watching(run, scope) if watchdog else contextlib.nullcontext():
-                    result = await self._loop(untagged(run.task), http)
+                    playing = self._loop(untagged(run.task), http)
+                    result = await (limit.enforce(playing) if limit else playing)
                     await callers.let_subtasks_end(run.scheduler)
                     ending: Ending = result, None
         except (asyncio.CancelledError, ThreadCancelled):
@@ -431,12 +434,12 @@ class AgentServerCore(RunServer[LoopRun]):
         except RunFailed as failure:
             ending = None, failure.error
         except Exception as error:  # noqa: BLE001  # the loop is user code
-            if not (run.scheduler.over or open_files.is_shortage(error) or (limit and limit.error)):
+            if not (run.scheduler.over or open_files.is_shortage(error)):
                 log_raised(raised_log, f"the loop of {run.rollout_id}", error)
             ending = None, outages.error_of(error)
         finally:
             transport.end_calls()
-        return (None, limit.error) if limit and limit.error else ending
+        return ending
 
     def _new_transport(self, run: LoopRun, router: ServiceRouter) -> JournalTransport:
         """Create the httpx transport that records and replays this run's calls."""

@@ -279,6 +279,8 @@ class JournalTransport(httpx.AsyncBaseTransport):
     async def _handle_or_unwind(self, request: httpx.Request) -> httpx.Response:
         """Handle a request, but unwind a thread whose run is over (H31)."""
         scheduler = self._run.scheduler
+        if self.turn_limit and self.turn_limit.is_ignored and self._run.over:
+            await self.turn_limit.stop_caller()
         was_live = not scheduler.over
         try:
             return await self._handle(request)

@@ -3,13 +3,18 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import json
-import re
-from collections.abc import Awaitable
+from collections import Counter
+from collections.abc import Awaitable, Callable, Generator
+from typing import Any, NoReturn
 
 import httpx
 
-from quiesce.participants.gym.protocol.ends import MAX_TURNS, RunError
+from quiesce._replay import executing
+from quiesce._replay.context import BLOCKED, FOR_BLOCKING_CODE, JOB
+from quiesce._replay.thread_jobs import ThreadCancelled
+from quiesce.participants.gym.protocol.ends import MAX_TURNS, RunError, RunFailed
 from quiesce.storage.journal.journal import Entry, Failure, Journal
 from quiesce.storage.journal.json_values import json_of, mapping
 from quiesce.storage.journal.model_apis import UNKNOWN, api_of
@@ -17,12 +22,40 @@ from quiesce.storage.journal.reply import Reply
 from quiesce.storage.journal.trained_models import TrainedModels, model_of
 
 MAX_REFUSALS = 10  # An agent that has ignored as many may go on trying for ever.
+MAX_CANCELS = 5  # of one task or thread
+MAX_ALL_CANCELS = 200  # An agent may start a new task for each attempt.
+
+# Collecting this code would raise GeneratorExit in it, which it would catch like everything else.
+_SUSPENDED = set[object]()
 
 
-def limit_in(error: str | None) -> int | None:
-    """Return the limit that has ended a kept rollout, of whose error only the text is stored."""
-    found = re.search(r"after its last turn \(max_turns=(\d+)\)\.$", error or "")
-    return int(found[1]) if found else None
+class _Suspendable(Generator[Any, Any, Any]):
+    """Awaits an agent, but returns once that is suspended.
+
+    The agent gets no task of its own, because subtasks are suspected of serving other rollouts.
+    """
+
+    def __init__(self, call: Awaitable[Any]) -> None:
+        self._call = call
+        self._steps = call.__await__()
+
+    def __await__(self) -> Generator[Any, Any, Any]:
+        return self
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._call, name)  # `cr_frame` and `cr_await` show where the agent waits.
+
+    def send(self, value: Any) -> Any:
+        return self._resume(self._steps.send, value)
+
+    def throw(self, *error: Any) -> Any:
+        return self._resume(self._steps.throw, *error)
+
+    def _resume(self, step: Callable[..., Any], *arguments: Any) -> Any:
+        awaited = None if self in _SUSPENDED else step(*arguments)
+        if self in _SUSPENDED:
+            raise StopIteration
+        return awaited
 
 
 class TurnLimit:
@@ -30,26 +63,45 @@ class TurnLimit:
 
     A replay makes its calls and gets their outcomes in the recorded order. So it is refused at the
     same call, although the journal has neither the count nor the refusals.
-
-    Create it in the agent's task.
     """
 
     def __init__(self, journal: Journal, max_turns: int, trained: TrainedModels) -> None:
         self._journal = journal
         self._max_turns = max_turns
         self._trained = trained
-        self._agent = asyncio.current_task()
+        self._message = f"The agent called the model after its last turn (max_turns={max_turns})."
+        self._agent: _Suspendable | None = None
+        self._task: Any = None  # the one that executes `_agent`
         self._turns = 0
         self._refusals = 0
+        self._cancels = Counter[object]()  # by task or thread
 
-    @property
-    def error(self) -> RunError | None:
-        """How the run ends, whatever the agent has made of a refusal. None if there was none."""
-        return RunError(MAX_TURNS, self._message) if self._refusals else None
+    async def enforce(self, call: Awaitable[Any]) -> Any:
+        """Return the agent's result. If calls are nested, only the innermost is the agent.
 
-    @property
-    def _message(self) -> str:
-        return f"The agent called the model after its last turn (max_turns={self._max_turns})."
+        Raises:
+            RunFailed: It was refused a turn, whatever it has made of that.
+        """
+        agent = self._agent = _Suspendable(call)
+        task = self._task = asyncio.current_task()
+        assert task is not None
+        result = None
+        try:
+            result = await agent
+        except (Exception, asyncio.CancelledError, ThreadCancelled):
+            if not (self._refusals and self._agent is agent):
+                raise
+        finally:
+            has_failed = self._refusals and self._agent is agent
+            self._agent = None
+        if not has_failed:
+            return result
+        if task.cancelling():  # Our cancellations must not reach what follows, such as a verifier.
+            with contextlib.suppress(asyncio.CancelledError):
+                await asyncio.sleep(0)
+            while task.uncancel():
+                pass
+        raise RunFailed(MAX_TURNS, self._message)
 
     def applies_to(self, method: str, route: bytes, body: bytes) -> bool:
         """Return whether this request to the policy would be a turn if it succeeded."""
@@ -60,6 +112,10 @@ class TurnLimit:
     @property
     def is_used_up(self) -> bool:
         return self._turns >= self._max_turns
+
+    @property
+    def is_ignored(self) -> bool:
+        return self._refusals > MAX_REFUSALS
 
     async def count(self, call: Entry, outcome: Awaitable[Reply | Failure]) -> Reply | Failure:
         """Count a call as a turn, until it turns out to have failed or been abandoned."""
@@ -74,9 +130,33 @@ class TurnLimit:
     async def refuse(self) -> Reply:
         """Return the reply to a call beyond the limit, as a program's gateway does (P16)."""
         self._refusals += 1
-        if self._refusals > MAX_REFUSALS and self._agent is not None:
-            self._agent.cancel()
-            await asyncio.sleep(0)
+        if self.is_ignored:
+            await self.stop_caller()
         error = {"type": "permission_error", "code": "limit_reached", "message": self._message}
         body = json.dumps({"type": "error", "error": error}).encode()
         return Reply(httpx.codes.FORBIDDEN.value, (("content-type", "application/json"),), body)
+
+    async def stop_caller(self) -> NoReturn:
+        """Cancel the caller and the agent. If they keep catching that, suspend both for ever."""
+        caller = JOB.get() or asyncio.current_task()
+        self._cancels[caller] += 1
+        if self._cancels[caller] > MAX_CANCELS or self._cancels.total() > MAX_ALL_CANCELS:
+            self._suspend_agent()
+            never = asyncio.Future[None]()
+            _SUSPENDED.add(never)
+            await never
+        if self._agent is not None:
+            self._task.cancel()
+            if caller is self._task:
+                await asyncio.sleep(0)
+        raise ThreadCancelled if FOR_BLOCKING_CODE.get() else asyncio.CancelledError
+
+    def _suspend_agent(self) -> None:
+        watch = executing.current_watch()
+        blocks = BLOCKED.get(self._task.get_loop(), ())
+        if watch is not None and any(block.scope.watch is watch for block in blocks):
+            watch.give_up(RunError(MAX_TURNS, self._message))  # It is on the event loop's stack.
+        if self._agent is not None:
+            _SUSPENDED.add(self._agent)
+            if (awaited := self._task._fut_waiter) is not None:
+                asyncio.Future.cancel(awaited)  # A task's own method only asks its code to end.

@@ -30,6 +30,7 @@ from quiesce._servers.agent.activity import (
     RunProgress,
 )
 from quiesce._servers.agent.runs import LoopRun
+from quiesce.participants.gym.protocol.ends import RunError
 
 HEARTBEAT_S = 0.5
 MIN_STALL_S = 0.25
@@ -121,6 +122,11 @@ class RunWatch:
         else:
             limit.reschedule(None)
             limit._on_timeout()
+
+    def give_up(self, error: RunError) -> NoReturn:
+        """Exit, and have the next worker end the run with this error."""
+        self._update(error=error)
+        self._watchdog._give_up(self)
 
     def enter(self) -> None:
         watchdog = self._watchdog

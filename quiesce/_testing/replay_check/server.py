@@ -17,7 +17,6 @@ from quiesce._servers.agent.calls import OutcomeOrError, OutgoingCalls
 from quiesce._servers.agent.runs import LoopRun
 from quiesce._servers.agent.server import AgentServerCore, AgentSettings
 from quiesce._servers.agent.transport import JournalTransport
-from quiesce._servers.agent.turn_limit import limit_in
 from quiesce._servers.hold.gate import ServerGate
 from quiesce._servers.runs.options import Loop
 from quiesce._servers.runs.service_router import ServiceRouter
@@ -270,7 +269,8 @@ class ReplayServer(AgentServerCore):
             sources=agent.sources,
             app=agent.app,
             inner=nowhere,
-            max_turns=limit_in(history.error),
+            max_turns=history.journal.max_turns,
+            trained_models=history.journal.trained_models,
         )
         super().__init__(settings)
         self._history = history

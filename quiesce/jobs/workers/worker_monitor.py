@@ -189,6 +189,14 @@ class WorkerMonitor:
         if len(suspects) > 1:
             return self._suspect(suspects)
         progress = suspects[0]
+        if progress.error is not None:
+            log.warning(
+                "Only a restart of %s can stop the code of %s. %s",
+                self._name,
+                progress.history.rollout_id,
+                progress.error.message,
+            )
+            return self._convict(progress, progress.error)
         log.warning(
             "%s has exceeded its time limit, and only a restart of %s can stop its code. If "
             "that code loads something on first use, load it when its module is imported instead.",
