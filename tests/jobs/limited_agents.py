@@ -78,7 +78,7 @@ async def works_and_retries(task, terminal):
     await terminal.exec("true")
     if task["instruction"] == "raise":
         await judged_at_each_turn(task)
-    await catches_everything({**task, "name": task["instruction"]})
+    await never_stops_async({**task, "name": task["instruction"]})
 
 
 async def judged_at_each_turn(task):

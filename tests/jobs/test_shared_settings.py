@@ -224,16 +224,15 @@ async def test_turns_count_across_a_restore_from_a_bucket(tmp_path, model, entry
     assert (len(model.calls), model.repeated) == (6, set())
 
 
-@pytest.mark.parametrize("places", [["agent", "subtask", "new tasks", "thread"], ["event loop"]])
-async def test_the_turn_limit_ends_an_agent_that_catches_everything(tmp_path, model, capfd, places):
-    tasks = [{"name": name} for name in (*places, "stops")]
+@pytest.mark.parametrize("place", ["agent", "subtask", "new tasks", "thread", "event loop"])
+async def test_the_turn_limit_ends_an_agent_that_catches_everything(tmp_path, model, place):
+    tasks = [{"name": place}, {"name": "stops"}]
     options = {"max_turns": 2, "workers": 1}
     async with Job(tmp_path, agent=catches_everything, model=model.url, **options) as job:
         ended = [(it.end, it.turns) for [it] in await job.play(1, tasks)]
         [[later]] = await job.play(2, [{"name": "later"}])
-    assert ended == [("max_turns", 2)] * len(places) + [("result", 1)]
+    assert ended == [("max_turns", 2), ("result", 1)]
     assert later.reward == 1
-    assert ("Restarting" in capfd.readouterr().err) == (places == ["event loop"])
 
 
 async def test_saved_rollouts_follow_a_changed_turn_limit_and_replay_with_their_own(

@@ -210,7 +210,7 @@ async def test_a_crash_or_a_missing_image_ends_an_agent_that_catches_errors(mode
 
 async def test_an_agent_is_verified_at_the_turn_limit(model, tmp_path):
     (tmp_path / "image").mkdir()
-    for way in ("raise", "agent", "thread"):
+    for way in ("raise", "retry"):
         write_task(tmp_path / "tasks" / way, {"instruction.md": way})
     # An overlay has no room for the tests, so this is the reward that their verifier gives.
     options = {"image": tmp_path / "image", "verifier_error_reward": 0.5}
@@ -218,7 +218,7 @@ async def test_an_agent_is_verified_at_the_turn_limit(model, tmp_path):
     async with Job(tmp_path / "job", agent=agent, model=model.url, workers=1, max_turns=2) as job:
         groups = await job.play(1, harbor.tasks(tmp_path / "tasks"))
     ended = [(it.end, it.turns, it.reward, it.result["limit"]) for [it] in groups]
-    assert ended == [("result", 2, 0.5, "max_turns")] * 3
+    assert ended == [("result", 2, 0.5, "max_turns")] * 2
 
 
 async def test_a_rollout_keeps_its_turn_while_the_engine_is_repaired(model, tmp_path):

@@ -6,13 +6,13 @@ import asyncio
 import contextlib
 import json
 from collections import Counter
-from collections.abc import Awaitable, Callable, Generator
+from collections.abc import Awaitable
 from typing import Any, NoReturn
 
 import httpx
 
 from quiesce._replay import executing
-from quiesce._replay.context import BLOCKED, FOR_BLOCKING_CODE, JOB
+from quiesce._replay.context import FOR_BLOCKING_CODE, JOB
 from quiesce._replay.thread_jobs import ThreadCancelled
 from quiesce.participants.gym.protocol.ends import MAX_TURNS, RunError, RunFailed
 from quiesce.storage.journal.journal import Entry, Failure, Journal
@@ -24,38 +24,6 @@ from quiesce.storage.journal.trained_models import TrainedModels, model_of
 MAX_REFUSALS = 10  # An agent that has ignored as many may go on trying for ever.
 MAX_CANCELS = 5  # of one task or thread
 MAX_ALL_CANCELS = 200  # An agent may start a new task for each attempt.
-
-# Collecting this code would raise GeneratorExit in it, which it would catch like everything else.
-_SUSPENDED = set[object]()
-
-
-class _Suspendable(Generator[Any, Any, Any]):
-    """Awaits an agent, but returns once that is suspended.
-
-    The agent gets no task of its own, because subtasks are suspected of serving other rollouts.
-    """
-
-    def __init__(self, call: Awaitable[Any]) -> None:
-        self._call = call
-        self._steps = call.__await__()
-
-    def __await__(self) -> Generator[Any, Any, Any]:
-        return self
-
-    def __getattr__(self, name: str) -> Any:
-        return getattr(self._call, name)  # `cr_frame` and `cr_await` show where the agent waits.
-
-    def send(self, value: Any) -> Any:
-        return self._resume(self._steps.send, value)
-
-    def throw(self, *error: Any) -> Any:
-        return self._resume(self._steps.throw, *error)
-
-    def _resume(self, step: Callable[..., Any], *arguments: Any) -> Any:
-        awaited = None if self in _SUSPENDED else step(*arguments)
-        if self in _SUSPENDED:
-            raise StopIteration
-        return awaited
 
 
 class TurnLimit:
@@ -70,8 +38,8 @@ class TurnLimit:
         self._max_turns = max_turns
         self._trained = trained
         self._message = f"The agent called the model after its last turn (max_turns={max_turns})."
-        self._agent: _Suspendable | None = None
-        self._task: Any = None  # the one that executes `_agent`
+        self._agent: asyncio.Task[Any] | None = None  # while it is inside `enforce`
+        self._watch: Any = None
         self._turns = 0
         self._refusals = 0
         self._cancels = Counter[object]()  # by task or thread
@@ -82,17 +50,17 @@ class TurnLimit:
         Raises:
             RunFailed: It was refused a turn, whatever it has made of that.
         """
-        agent = self._agent = _Suspendable(call)
-        task = self._task = asyncio.current_task()
+        task = self._agent = asyncio.current_task()
         assert task is not None
+        self._watch = executing.current_watch()
         result = None
         try:
-            result = await agent
+            result = await call
         except (Exception, asyncio.CancelledError, ThreadCancelled):
-            if not (self._refusals and self._agent is agent):
+            if not (self._refusals and self._agent):
                 raise
         finally:
-            has_failed = self._refusals and self._agent is agent
+            has_failed = self._refusals and self._agent
             self._agent = None
         if not has_failed:
             return result
@@ -137,26 +105,14 @@ class TurnLimit:
         return Reply(httpx.codes.FORBIDDEN.value, (("content-type", "application/json"),), body)
 
     async def stop_caller(self) -> NoReturn:
-        """Cancel the caller and the agent. If they keep catching that, suspend both for ever."""
+        """Cancel the caller and the agent. If they keep catching that, restart the worker (L19)."""
         caller = JOB.get() or asyncio.current_task()
         self._cancels[caller] += 1
-        if self._cancels[caller] > MAX_CANCELS or self._cancels.total() > MAX_ALL_CANCELS:
-            self._suspend_agent()
-            never = asyncio.Future[None]()
-            _SUSPENDED.add(never)
-            await never
+        is_futile = self._cancels[caller] > MAX_CANCELS or self._cancels.total() > MAX_ALL_CANCELS
+        if is_futile and self._watch is not None:
+            self._watch.give_up(RunError(MAX_TURNS, self._message))
         if self._agent is not None:
-            self._task.cancel()
-            if caller is self._task:
+            self._agent.cancel()
+            if caller is self._agent:
                 await asyncio.sleep(0)
         raise ThreadCancelled if FOR_BLOCKING_CODE.get() else asyncio.CancelledError
-
-    def _suspend_agent(self) -> None:
-        watch = executing.current_watch()
-        blocks = BLOCKED.get(self._task.get_loop(), ())
-        if watch is not None and any(block.scope.watch is watch for block in blocks):
-            watch.give_up(RunError(MAX_TURNS, self._message))  # It is on the event loop's stack.
-        if self._agent is not None:
-            _SUSPENDED.add(self._agent)
-            if (awaited := self._task._fut_waiter) is not None:
-                asyncio.Future.cancel(awaited)  # A task's own method only asks its code to end.
