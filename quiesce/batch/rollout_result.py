@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import json
+from collections.abc import Iterable
 from itertools import compress
 from typing import Any
 
 import msgspec
 
+from quiesce.jobs.launching.user_code import is_same_code
 from quiesce.jobs.reporting.scores import OUTAGE_ENDS
 from quiesce.participants.gym.protocol.ends import LOST, TASK_ERROR
 
@@ -32,6 +34,14 @@ NEWER_COLUMNS = {
 }
 # Retries and rescoring change these marks, so they follow from other columns and are not stored.
 DERIVED_MARKS = ("failed", "started_over", "resampled")
+
+
+def distinct_values(column: str, values: Iterable[str]) -> list[str]:
+    """Return the values of a provenance column, without those that an earlier release left open."""
+    known = list(filter(None, values))
+    if column != "agent_digest":
+        return known
+    return [old for old in known if not any(is_same_code(old, new) for new in {*known} - {old})]
 
 
 class RolloutResult(msgspec.Struct, kw_only=True):
@@ -98,7 +108,7 @@ class RolloutResult(msgspec.Struct, kw_only=True):
         self.attempts = max(self.attempts, earlier.attempts + 1)
         could_not_start = earlier.end == TASK_ERROR and not earlier.turns
         # The failure of other code says nothing about this one, and the summary shows the mix.
-        if earlier.agent_digest in ("", self.agent_digest):
+        if is_same_code(earlier.agent_digest, self.agent_digest):
             was_sample = not could_not_start and earlier.end not in OUTAGE_ENDS
             self.resampled += earlier.resampled + was_sample
         self.replies += earlier.replies

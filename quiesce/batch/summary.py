@@ -8,8 +8,9 @@ from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
-from quiesce.batch.rollout_result import PROVENANCE, RolloutResult
+from quiesce.batch.rollout_result import PROVENANCE, RolloutResult, distinct_values
 from quiesce.fsm.ports.logs import counted
+from quiesce.jobs.launching.user_code import is_same_code
 from quiesce.jobs.reporting.scores import OUTAGE_ENDS, Samples, TaskMean, gives_rewards, mean_of
 
 SUMMARY_FILE = "summary.json"
@@ -103,11 +104,11 @@ class BatchSummary:
 
     def known_values(self, column: str) -> list[str]:
         """Return the values of a provenance column. The lines of an earlier release have none."""
-        return list(filter(None, self.provenance[column]))
+        return distinct_values(column, self.provenance[column])
 
     def scored_by_other_code(self, digest: str) -> int:
         counts = self.provenance["agent_digest"]
-        return sum(counts[value] for value in counts.keys() - {"", OTHERS, digest})
+        return sum(counts[it] for it in counts.keys() - {OTHERS} if not is_same_code(it, digest))
 
     def _count_named_rewards(self, result: RolloutResult) -> None:
         named = result.verifier_field("rewards")
@@ -275,7 +276,8 @@ class BatchSummary:
             if len(counts) == 1:
                 yield f"{label:<12} {printed(*counts)}"
             elif len(known := self.known_values(column)) == 1:
-                yield f"{label:<12} {printed(*known)} (not recorded for {counts['']:,} rollouts)"
+                unknown = f" (not recorded for {counts['']:,} rollouts)" if counts[""] else ""
+                yield f"{label:<12} {printed(*known)}{unknown}"
             elif counts:
                 shown = counts.most_common(SHOWN_VALUES)
                 values = "; ".join(f"{printed(value)} in {count:,}" for value, count in shown)
