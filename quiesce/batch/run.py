@@ -30,7 +30,7 @@ from quiesce.batch.task_files.overview import TaskOverview
 from quiesce.batch.task_log import TaskLog
 from quiesce.fsm.ports.daemons import to_daemon
 from quiesce.fsm.ports.logs import counted, logger
-from quiesce.fsm.ports.outcome import DAMAGED, Restored, SnapshotRejected
+from quiesce.fsm.ports.outcome import DAMAGED, Restored, Saved, SnapshotRejected
 from quiesce.jobs.checks.replica_check import check_replicas
 from quiesce.jobs.cluster.settings import RayCluster
 from quiesce.jobs.errors import JobError
@@ -199,6 +199,35 @@ class BatchRun:
             if chosen is not None:
                 chosen.close()
 
+    async def sync(self, *, has_new_results: bool) -> None:
+        """Give the folder and the bucket the same results, and play nothing (F9.10).
+
+        Afterwards this folder has written the newest snapshot, so no start replaces its files.
+
+        Raises:
+            JobError: The save has failed, or the bucket's results would replace the new ones.
+        """
+        assert self._saved_files is not None
+        async with self._runtime as runtime:
+            tasks = TaskLog(self._tasks, self.folder)
+            rl = ResultCollector(
+                runtime, tasks, self._settings, self._errors.add, keep_going=True
+            ).rl
+            engine = await runtime.open(rl, participants=[self._saved_files])
+            await runtime.launcher.start()
+            await self._restore(engine)
+            if has_new_results and self._saved_files.is_from_elsewhere():
+                raise JobError(
+                    "Another machine has continued the run meanwhile, so the new results were not "
+                    "uploaded. Stop it, and rescore again."
+                )
+            await to_daemon(self._saved_files.install)
+            await runtime.gym.restore_logged_sessions()
+            async with self._retention.running(rl.archive if has_new_results else None):
+                outcome = await engine.save_in_turn()
+        if not isinstance(outcome, Saved):
+            raise JobError(f"Could not save to the bucket: {outcome}. Run the same command again.")
+
     def lines(self) -> Iterator[str]:
         """Yield what is printed at the end of the run."""
         stale = self.summary.scored_by_other_code(self._agent_digest)
@@ -319,8 +348,8 @@ class BatchRun:
         if earlier is None:
             refuse_foreign_folder(self.folder)
             return
-        if self._saved_files is None and (self.folder / FOLDER_ID_FILE).exists():
-            raise JobError(f"{self.folder} is saved to a bucket. Pass the same --bucket again.")
+        if self._saved_files is None:
+            refuse_folder_of_bucket(self.folder)
         if earlier.samples != self._settings.samples:
             raise JobError(
                 f"{self.folder} has {earlier.samples} samples of each task, and that number "
@@ -376,6 +405,12 @@ def _store_of(folder: str, bucket: str | None) -> FolderStore:
     from quiesce.object_store import BucketStore
 
     return BucketStore(bucket, staging=folder)
+
+
+def refuse_folder_of_bucket(folder: Path) -> None:
+    """Raise JobError if a run is saved to a bucket, which would miss a change of the folder."""
+    if (folder / FOLDER_ID_FILE).exists():
+        raise JobError(f"{folder} is saved to a bucket. Pass the same --bucket again.")
 
 
 def refuse_foreign_folder(folder: Path) -> None:

@@ -50,12 +50,16 @@ class SavedFiles(Participant):
     async def restore(self, restore: Restore) -> None:
         self._saved = restore.saved()
 
+    def is_from_elsewhere(self) -> bool:
+        """Return whether another folder has written the restored snapshot."""
+        return self._saved is not None and self._saved.document("folder") != self._folder_id()
+
     def install(self) -> bool:
         """Replace the folder's files by the restored ones, and return whether it did.
 
         The folder that wrote the snapshot keeps its own, because they may be newer.
         """
-        if self._saved is None or self._saved.document("folder") == self._folder_id():
+        if self._saved is None or not self.is_from_elsewhere():
             return False
         with ExitStack() as stack:
             copies = {name: stack.enter_context(TemporaryFile(dir=self._folder)) for name in FILES}

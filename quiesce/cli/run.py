@@ -194,6 +194,8 @@ def _rescore(args: argparse.Namespace, tasks: TaskFile, settings: BatchSettings)
         )
     if args.limit or args.only:
         print_problem("run", "--rescore takes all results, whatever --limit and --only choose.")
+    if stopped := _sync_bucket(args, tasks, settings, has_new_results=False):
+        return stopped
     rescoring = Rescoring(
         tasks,
         args.out,
@@ -210,7 +212,38 @@ def _rescore(args: argparse.Namespace, tasks: TaskFile, settings: BatchSettings)
         print_problem("run", "Stopped. The results are as they were.")
         return INTERRUPTED
     print_lines(rescoring.lines())
+    if stopped := _sync_bucket(args, tasks, settings, has_new_results=True):
+        return stopped
     return SOME_FAILED if rescoring.summary.failed or rescoring.left else OK
+
+
+def _sync_bucket(
+    args: argparse.Namespace, tasks: TaskFile, settings: BatchSettings, *, has_new_results: bool
+) -> int | None:
+    """Exchange results with the run's bucket. Return an exit status if Ctrl-C stopped that."""
+    from quiesce.batch.run import BatchRun, refuse_folder_of_bucket
+
+    folder = Path(args.out).expanduser()
+    if not args.bucket:
+        refuse_folder_of_bucket(folder)
+    elif earlier := settings.read(folder):  # Otherwise the rescoring refuses the folder.
+        run = BatchRun(
+            tasks,
+            args.out,
+            evolve(settings, samples=earlier.samples, forkable=earlier.forkable),
+            concurrency=_concurrency(args, settings),
+            selection=TaskSelection((), None, None),
+            workers=args.workers,
+            archive=Archive(bucket=args.archive_url),
+            bucket=args.bucket,
+            config=dict(args.config or ()),
+        )
+        try:
+            asyncio.run(run.sync(has_new_results=has_new_results))
+        except KeyboardInterrupt:
+            print_problem("run", "Stopped before the bucket was saved. Run the same command again.")
+            return INTERRUPTED
+    return None
 
 
 def _play(run: BatchRun) -> int | None:
