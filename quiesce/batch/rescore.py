@@ -320,7 +320,9 @@ class Rescoring:
             reward = None
             reply = evolve(reply, result=None, error=str(error), error_kind=BAD_RESULT)
         new = rescored_history(old, reply)
-        if (new.result, new.error, new.turns) != (old.result, old.error, old.turns):
+        has_changed = (new.result, new.error, new.turns) != (old.result, old.error, old.turns)
+        # Even with the same reward, the next rescoring must not get the old results of tools.
+        if self._reruns_tools or has_changed:
             await self._archive.keep(new, newest.incarnation)
         self._errors.add(reply)
         failure = wire.error_in(reply)

@@ -119,8 +119,8 @@ class Job:
         fresh_rollouts: Whether to play the tasks of all saved rollouts again. Set it when you go
             back to an earlier `step` on purpose, and do not want what the abandoned weights played.
         rescore: Whether to compute the results of saved rollouts again, from the model's recorded
-            replies, if the code of the agent or of a tool has changed. "rerun_tools" also executes
-            their tools and steps again. By default they keep their results, marked `old_code`.
+            replies. "rerun_tools" also executes their tools and steps again. By default they keep
+            their results, marked `old_code` if the code of the agent or of a tool has changed.
         concurrency: The maximum number of training rollouts that play at once.
         workers: How many processes run agents.
         cluster: "ray" runs the servers on the Ray cluster of this node. The head's address, or a

@@ -2,6 +2,7 @@
 
 import json
 import re
+import shutil
 import sys
 from functools import partial
 
@@ -31,6 +32,11 @@ async def run(task):
     name = task["name"]
     if name == "step":
         return graded_in_a_step(await ask(name)) + 0 * await ask("more")
+    if name == "sign":  # Every positive factor gives the same reward, until the task wants more.
+        graded = graded_in_a_step(await ask(name)) + 0 * await ask("more")
+        return graded if os.path.exists("exact") else 1
+    if name == "key":
+        return await ask(name) * int(open("key.txt").read())
     if name == "prompt":
         await ask(f"prompt {grade(1)}")
     number = await ask(name)
@@ -109,7 +115,33 @@ def test_a_fix_in_a_step_needs_its_calls_again(tmp_path, model):
     again(1)
     assert again(10, rescore=True)[0] == {"step": [number("step"), True]}
     assert again(10, rescore="rerun_tools")[0] == {"step": [10 * number("step"), False]}
+    # A later rescoring never goes back to the first result of the step.
+    assert again(20, rescore=True)[0] == {"step": [20 * number("step"), False]}
     assert not model.repeated
+
+
+@pytest.mark.parametrize("entry_point", ["job", "run"])
+def test_a_step_stays_replaced_even_if_the_reward_was_the_same(tmp_path, model, entry_point):
+    folder = Folder(tmp_path, model)
+    folder.write([{"name": "sign"}])
+
+    def reward(factor, rescore, *flags):
+        if entry_point == "job":
+            return train(tmp_path, model, factor, ["sign"], rescore=rescore)[0]["sign"][0]
+        run(folder, factor, *flags)
+        return folder.results()[0]["reward"]
+
+    assert reward(1, False) == reward(10, "rerun_tools", "--rescore", "--rerun-tools") == 1
+    (tmp_path / "exact").touch()
+    assert reward(10, True, "--rescore") == 10 * number("sign")
+
+
+def test_a_fix_that_no_digest_sees_is_rescored_too(tmp_path, model):
+    for key in (1, 10):
+        (tmp_path / "key.txt").write_text(str(key))
+        ends, _ = train(tmp_path, model, 1, ["key"], rescore=True)
+        assert ends == {"key": [key * number("key"), False]}
+    assert model.calls.total() == 1
 
 
 @pytest.mark.parametrize("rescore", [False, "rerun_tools"])
@@ -127,21 +159,60 @@ def test_a_continued_rollout_is_marked_only_for_an_old_step(tmp_path, model, res
     }
 
 
+def run(folder, factor, *more):
+    """Return the scores that `quiesce run` prints, and whether it names --rescore."""
+    write_code(folder.path, factor)
+    env = {"MODEL": folder.model.url, "PYTHONDONTWRITEBYTECODE": "1"}
+    code, out, err = folder.run(*more, agent=("--agent", "agent:run"), env=env)
+    assert code == 0, err
+    return re.findall(r"mean reward +(\d+)", out), "--rescore" in out
+
+
 def test_a_finished_run_names_rescore_in_place_of_its_old_score(tmp_path, model):
     folder = Folder(tmp_path, model)
     folder.write([{"name": "plain"}])
+    assert run(folder, 1) == ([f"{number('plain')}"], False)
+    assert run(folder, 10) == ([], True)
+    run(folder, 10, "--rescore")
+    assert run(folder, 10) == ([f"{10 * number('plain')}"], False)
+
+
+def test_rescored_results_reach_the_bucket(tmp_path, model):
+    folder = Folder(tmp_path, model)
+    folder.write([{"name": "plain"}])
+    (tmp_path / "bucket").mkdir()
+    bucket = "--bucket", (tmp_path / "bucket").as_uri()
+    run(folder, 1, *bucket)
+    run(folder, 1, *bucket, "--out", "second")  # This folder has now written the newest snapshot.
+    assert folder.run("--rescore", agent=("--agent", "agent:run"))[0] == 1
+    run(folder, 10, *bucket, "--rescore")
+    for out in ("second", "out"):
+        assert run(folder, 10, *bucket, "--out", out) == ([f"{10 * number('plain')}"], False)
+    assert model.calls.total() == 1
+
+
+def test_a_rescoring_leaves_the_unfinished_rollouts_in_the_bucket(tmp_path, model):
+    folder = Folder(tmp_path, model)
+    folder.write([{"name": "plain"}, {"name": "slow"}])
+    (tmp_path / "bucket").mkdir()
+    bucket = "--bucket", (tmp_path / "bucket").as_uri()
+    model.holds = lambda prompt, turn: prompt == "more"
+    write_code(tmp_path, 1)
     env = {"MODEL": model.url, "PYTHONDONTWRITEBYTECODE": "1"}
-
-    def run(factor, *more):
-        write_code(tmp_path, factor)
-        code, out, err = folder.run(*more, agent=("--agent", "agent:run"), env=env)
-        assert code == 0, err
-        return re.findall(r"mean reward +(\d+)", out), "--rescore" in out
-
-    assert run(1) == ([f"{number('plain')}"], False)
-    assert run(10) == ([], True)
-    run(10, "--rescore")
-    assert run(10) == ([f"{10 * number('plain')}"], False)
+    with folder.start(*bucket, agent=("--agent", "agent:run"), env=env) as process:
+        wait_until(lambda: model.held and folder.results())
+        process.terminate()
+        finish(process)
+    model.release()
+    run(folder, 10, *bucket, "--rescore")
+    assert len(model.requests) == 3
+    shutil.rmtree(folder.out)
+    run(folder, 10, *bucket)
+    assert [one["reward"] for one in folder.results()] == [
+        10 * number("plain"),
+        10 * number("slow"),
+    ]
+    assert model.calls["slow", 0] == 1
 
 
 DIGESTS = """

@@ -65,7 +65,7 @@ ROWS = (
               "R16: a rejection since the checkpoint is given again",
               "tests/jobs/test_recipes.py::test_a_sampler_gets_each_verdict_once_through_two_restarts"),
     Safeguard("quiesce/jobs/playing/old_code.py",
-              "if old == self._digest or not self._digest:", "if True:",
+              "if (old == self._digest and not rescores) or not self._digest:", "if True:",
               "R17: the results of other code are marked",
               "tests/jobs/test_old_code.py::test_old_rewards_are_marked_until_they_are_rescored[play]"),
     Safeguard("quiesce/jobs/playing/old_code.py",

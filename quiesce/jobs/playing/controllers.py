@@ -93,7 +93,7 @@ class ControllerSettings:
         checkpoint_step: The step of the trainer's checkpoint, if the trainer has said so. It is
             ahead of the snapshot after a crash between the two.
         code: The digest of the agent's code. Snapshots record it too.
-        rescore: Gives new results to the rollouts of other code, before any row is read.
+        rescore: Gives new results to the restored rollouts, before any row is read.
     """
 
     group_size: int = 1
@@ -652,7 +652,8 @@ class JobController(RlController):
                 found = evolve(found, anchor_step=self.settings.checkpoint_step)
             loaded = await self._load_with_journals(state, found)
         self.old_code = old_code
-        old_code.note_restored(self.ledger, GymPart.read(found.gym).finished if found else ())
+        with_results = GymPart.read(found.gym).finished if found else ()
+        old_code.note_restored(self.ledger, with_results, rescores=bool(self.settings.rescore))
         self.discards = discards
         if sampling != self.settings.sampling or max_turns != self.settings.max_turns:
             discards.forget_groups()

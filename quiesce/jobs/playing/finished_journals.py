@@ -80,5 +80,9 @@ def _history_in(line: ArchivedLine, entry: LedgerEntry, depth: Depth) -> History
         history = decode_line(*archive_files.read_line(line), depth).history
     except ValueError:
         return None
-    digest = digest_of({"result": history.result, "error": history.error})
-    return history if digest == entry.result_digest and history.journal != NO_JOURNAL else None
+    has_result = result_digest_of(history) == entry.result_digest
+    return history if has_result and history.journal != NO_JOURNAL else None
+
+
+def result_digest_of(history: History) -> str:
+    return digest_of({"result": history.result, "error": history.error})

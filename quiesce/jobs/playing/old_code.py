@@ -28,6 +28,7 @@ class _Versions:
         scored_by: The digest of the code that has computed its result.
         tools_by: That of the code that has computed its recorded results of tools and steps.
         rescored: The columns that replace those of its row, as JSON, or "".
+        recording: The run number and result digest of the history that a rescoring has archived.
     """
 
     rollout: str
@@ -35,6 +36,7 @@ class _Versions:
     scored_by: str = ""
     tools_by: str = ""
     rescored: str = field(default="", repr=False)
+    recording: tuple[int, str] | None = None
 
 
 class OldCode:
@@ -48,13 +50,15 @@ class OldCode:
         versions = (strict.read(_Versions, record, "a rollout's code") for record in records)
         self._by_rollout = {one.rollout: one for one in versions}
 
-    def note_restored(self, ledger: RolloutLedger, with_results: Collection[str]) -> None:
-        """Attribute the restored rollouts to the snapshot's code, if that has changed.
+    def note_restored(
+        self, ledger: RolloutLedger, with_results: Collection[str], *, rescores: bool
+    ) -> None:
+        """Attribute the restored rollouts to the snapshot's code, to mark or to rescore them.
 
         `with_results` has the rollouts whose results the servers have saved.
         """
         old = self._saved_digest
-        if old == self._digest or not self._digest:
+        if (old == self._digest and not rescores) or not self._digest:
             return
         for entry in ledger.entries():
             if entry.starts_fresh or entry.is_closed or entry.reason == MASKED:
@@ -62,7 +66,8 @@ class OldCode:
             name = entry.rollout_id
             known = self._of(entry) or _Versions(name, entry.lineage)
             if entry.unfinished and name not in with_results:
-                self._by_rollout[name] = evolve(known, tools_by=SEVERAL if known.tools_by else old)
+                tools_by = old if known.tools_by in ("", old) else SEVERAL
+                self._by_rollout[name] = evolve(known, tools_by=tools_by)
             else:
                 self._by_rollout[name] = evolve(
                     known, scored_by=known.scored_by or old, tools_by=known.tools_by or old
@@ -76,27 +81,38 @@ class OldCode:
         if not has_tool_results(History.of_reply(reply).journal):
             del self._by_rollout[entry.rollout_id]
 
-    def note_rescored(self, entry: LedgerEntry, columns: str, *, reuses_tools: bool) -> None:
+    def note_rescored(
+        self, entry: LedgerEntry, columns: str, recording: tuple[int, str], *, reuses_tools: bool
+    ) -> None:
         if known := self._of(entry):
             tools_by = known.tools_by if reuses_tools else ""
             self._by_rollout[entry.rollout_id] = evolve(
-                known, scored_by="", tools_by=tools_by, rescored=columns
+                known, scored_by="", tools_by=tools_by, rescored=columns, recording=recording
             )
+
+    def recording_of(self, entry: LedgerEntry) -> LedgerEntry:
+        """Return the entry with the run and the result of the rollout's newest history."""
+        known = self._of(entry)
+        if known is None or known.recording is None:
+            return entry
+        run, result_digest = known.recording
+        return evolve(entry, attempt_index=run, result_digest=result_digest)
 
     def forget(self, rollout_ids: Iterable[str]) -> None:
         for name in rollout_ids:
             self._by_rollout.pop(name, None)
 
     def is_marked(self, entry: LedgerEntry) -> bool:
-        return bool(self._other_digest(entry, with_tools=True))
+        return bool(self._other_digest(entry))
 
     def finished(self, ledger: RolloutLedger, *, with_tools: bool) -> list[LedgerEntry]:
-        """Return the finished rollouts that other code has scored, or also run tools for."""
+        """Return the finished rollouts that an earlier start has scored, or run tools for."""
         entries = filter(None, map(ledger.get, self._by_rollout))
         return [
             entry
             for entry in entries
-            if entry.needs_row and self._other_digest(entry, with_tools=with_tools)
+            if entry.needs_row and (known := self._of(entry))
+            if known.scored_by or (with_tools and known.tools_by)
         ]
 
     def current_row(self, entry: LedgerEntry | None, row: PackedRow) -> PackedRow:
@@ -107,7 +123,7 @@ class OldCode:
         if known.rescored:
             current.pop("reward", None)  # The new result may have none.
             current |= json.loads(known.rescored)
-        if digest := self._other_digest(entry, with_tools=True):
+        if digest := self._other_digest(entry):
             current[COLUMN] = digest
         return current
 
@@ -124,7 +140,7 @@ class OldCode:
         known = self._by_rollout.get(entry.rollout_id)
         return known if known and known.lineage == entry.lineage and not entry.is_closed else None
 
-    def _other_digest(self, entry: LedgerEntry, *, with_tools: bool) -> str:
+    def _other_digest(self, entry: LedgerEntry) -> str:
         known = self._of(entry) or _Versions("", 0)
-        digests = (known.scored_by, known.tools_by if with_tools else "")
+        digests = (known.scored_by, known.tools_by)
         return next((digest for digest in digests if digest not in ("", self._digest)), "")

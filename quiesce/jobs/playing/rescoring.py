@@ -23,6 +23,7 @@ from quiesce.jobs.launching.launcher import START_TIMEOUT_S
 from quiesce.jobs.launching.local_launcher import LocalLauncher
 from quiesce.jobs.launching.servers import ServerSpec
 from quiesce.jobs.playing.controllers import JobController
+from quiesce.jobs.playing.finished_journals import result_digest_of
 from quiesce.jobs.results import assemble
 from quiesce.jobs.sandboxes import SAVE_POINTS
 from quiesce.participants.controller.ledger import LedgerEntry
@@ -190,8 +191,9 @@ def rescored_history(old: History, reply: wire.RunReply) -> History:
 
 
 class JobRescoring:
-    """Gives new results to the finished rollouts of a job that other code has scored (R17).
+    """Gives new results to the finished rollouts that a job has restored (R17).
 
+    It takes them all, because the fix may be in something that no digest covers.
     It uses servers of its own, so that no snapshot sees its runs.
 
     Args:
@@ -227,12 +229,13 @@ class JobRescoring:
 
     async def _rescore_all(self, rl: JobController, entries: Sequence[LedgerEntry]) -> None:
         left = Counter[str]()
+        reused: list[bool] = []
         remaining = iter(entries)
 
         async def work(replayer: Replayer) -> None:
             for entry in remaining:
                 try:
-                    await self._rescore(rl, replayer, entry)
+                    reused.append(await self._rescore(rl, replayer, entry))
                 except NotRescored as why:
                     left[why.reason] += 1
                 self._tried.add(entry.rollout_id)
@@ -249,22 +252,25 @@ class JobRescoring:
                     workers.create_task(work(replayer))
         for reason, rollouts in left.items():
             log.warning(
-                "Could not rescore %s, because %s. They keep their results, marked old_code. To "
-                "play their tasks again, pass fresh_rollouts=True.",
+                "Could not rescore %s, because %s. They keep their results, marked old_code if "
+                "the code has changed. To play their tasks again, pass fresh_rollouts=True.",
                 counted(rollouts, "rollout"),
                 reason,
             )
-        if reused := sum(map(rl.old_code.is_marked, entries)) - left.total():
+        if any(reused):
             log.warning(
                 "The rescoring of %s has used recorded results of tools or steps, so they stay "
-                'marked old_code. If your fix is in one of those, pass rescore="rerun_tools".',
-                counted(reused, "rollout"),
+                "marked old_code if the code has changed. If your fix is in one of those, pass "
+                'rescore="rerun_tools".',
+                counted(sum(reused), "rollout"),
             )
 
-    async def _rescore(self, rl: JobController, replayer: Replayer, entry: LedgerEntry) -> None:
+    async def _rescore(self, rl: JobController, replayer: Replayer, entry: LedgerEntry) -> bool:
+        """Rescore a rollout, and return whether it got recorded results of tools or steps."""
         old = None
         if rl.finished_journals is not None:
-            old = await to_daemon(rl.finished_journals.history_of, entry, rl.ledger)
+            recording = rl.old_code.recording_of(entry)
+            old = await to_daemon(rl.finished_journals.history_of, recording, rl.ledger)
         if old is None or rl.archive is None:
             raise NotRescored(NO_RECORDING)
         reply, reuses_tools = await replayer.replay(
@@ -278,12 +284,20 @@ class JobRescoring:
         except ValueError:
             raise NotRescored(NOW_FAILS) from None
         columns = {name: row[name] for name in _RESULT_COLUMNS if name in row}
-        if wire.UNCERTAIN_TIMES in reply.resumptions and reply.result != old.result:
+        new = rescored_history(old, reply)
+        digest = result_digest_of(new)
+        if wire.UNCERTAIN_TIMES in reply.resumptions and digest != entry.result_digest:
             columns["uncertain_times_at"] = row["uncertain_times_at"]
-        if (reply.result, reply.error) != (old.result, old.error):
-            await rl.archive.keep(rescored_history(old, reply), rl.incarnation)
+        run = old.run
+        # Even with the same reward, the next rescoring must not get the old results of tools.
+        if self._reruns_tools or digest != result_digest_of(old):
+            await rl.archive.keep(new, rl.incarnation)
+            run = new.run
         async with rl.mutation("finish"):  # Otherwise the next save would find nothing new.
-            rl.old_code.note_rescored(entry, json.dumps(columns), reuses_tools=reuses_tools)
+            rl.old_code.note_rescored(
+                entry, json.dumps(columns), (run, digest), reuses_tools=reuses_tools
+            )
+        return reuses_tools
 
 
 @contextlib.asynccontextmanager
