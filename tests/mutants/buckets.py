@@ -73,7 +73,7 @@ ROWS = (
     Safeguard("storage/bucket/tails.py", "(offset, digest.hexdigest()) != (file.size_bytes, file.sha256)", "False",
               "F9.2: a tail is stored only after the bytes that it continues",
               f"{OF_UPLOADS}::test_any_series_of_changes_can_be_restored"),
-    Safeguard("quiesce/batch/saved_files.py", ' or self._saved.document("folder") == self._folder_id()', "",
+    Safeguard("quiesce/batch/saved_files.py", ' or not self.is_from_elsewhere()', "",
               "F9.10: the folder that wrote a snapshot keeps its newer results",
               "tests/unit/quiesce/batch/test_saved_files.py::test_only_another_folder_gets_the_saved_files"),
 )
