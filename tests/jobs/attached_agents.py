@@ -77,6 +77,8 @@ async def agent(task):
         return reply.json()
 
     messages = [{"role": "user", "content": kind}]
+    if "late" in kind:
+        await client.post(task["model"], json={"messages": [{"role": "user", "content": "plan"}]})
     await call("open")
     try:
         for _ in range(TURNS):

@@ -60,15 +60,16 @@ def test_no_other_rollout_repeats_a_call_or_leaves_a_session(played):
     assert not {kind for kind, _ in played.service.sessions} & exact
 
 
-async def test_a_fork_never_gets_its_parents_session(tmp_path, model):
+@pytest.mark.parametrize(("kind", "turn"), [("id", 2), ("id late", 0)])
+async def test_a_fork_never_gets_its_parents_session(tmp_path, model, kind, turn):
     service = agents.Service()
     with served(service.app) as strict, served(service.app) as lenient:
         urls = model.url, strict, lenient
         async with agents.new_job(tmp_path, *urls) as job:
-            [[parent]] = await job.play(1, agents.tasks(*urls, ["id"]))
+            [[parent]] = await job.play(1, agents.tasks(*urls, [kind]))
             with pytest.raises(quiesce.Refused):
-                await job.fork(parent, 2, n=1)
-    assert service.calls == {"id": TURNS}
+                await job.fork(parent, turn, n=1)
+    assert service.calls == {kind: TURNS}
 
 
 @pytest.mark.parametrize(

@@ -38,13 +38,18 @@ class AttachedSessions:
         self._tools = tools
         # The sessions of an earlier run, until they are known to exist.
         self._unconfirmed = tools.keys() & run.journal.revisions.keys()
+        self._repeats: set[int] = set()  # the calls that an earlier run may have sent too
 
     async def before_call(self, entry: Entry, request: httpx.Request) -> None:
         """Check that the session is where the journal has left it, and note that a call begins."""
         run = self._run
+        if run.journal.forks:  # Even before its first call, it may have drawn its parent's ids.
+            raise run.diverge(f"it could share its parent's session in {entry.server}")
         marks = run.open_step_marks()
         identity = self._identity_with_key(entry, request)
         is_repeat = marks is not None and marks.take_key(entry.number, identity[:16])
+        if is_repeat:
+            self._repeats.add(entry.number)
         if marks is not None and marks.forbids_new_step and not is_repeat:
             raise run.diverge(f"{entry.server} may have had a call that the journal lacks")
         if entry.server in self._unconfirmed:
@@ -58,10 +63,11 @@ class AttachedSessions:
                 await asyncio.to_thread(marks.add_key, entry.number, identity, identity[:16])
 
     def after_call(self, entry: Entry, outcome: Outcome) -> None:
-        """Without an `attach` function, only a call that succeeds shows that its session exists."""
+        """Without an `attach` function, only a new call that succeeds shows the session exists."""
         if entry.server in self._unconfirmed and not outcome.good:
             raise self._run.diverge(f"its session in {entry.server} may have expired")
-        self._unconfirmed.discard(entry.server)
+        if entry.number not in self._repeats:  # A cached response can outlast its session.
+            self._unconfirmed.discard(entry.server)
 
     def _identity_with_key(self, entry: Entry, request: httpx.Request) -> str:
         """Return a digest of a call that is safe to repeat, or "" for any other."""
