@@ -294,7 +294,7 @@ class RunClock(WorkClock):
         super().close_call(number, is_delivered=is_delivered)
         if is_delivered and call is not None and call.last_try.untimed_s:
             self.is_uncertain |= call.may_have_timed_out
-            self._leave_untimed(call.last_try.untimed_s)
+            self.leave_untimed(call.last_try.untimed_s)
 
     def mark_delivered(self) -> None:
         """Note that the loop has reacted to all timers and replies that were released."""
@@ -442,13 +442,14 @@ class RunClock(WorkClock):
         if run is None or not self._watch.is_running:
             return
         if self.has_own_connection and not self.calls:
-            self._leave_untimed(held_s)
+            self.leave_untimed(held_s)
         # It may poll for its work until a deadline, which the work has passed unseen.
         has_process = any(action.kind == PROCESS for action in run.journal.unrecorded)
         if self.has_slept and not self.calls and (has_process or run.jobs.working_jobs()):
             self.is_uncertain |= self._is_sleeping()
 
-    def _leave_untimed(self, untimed_s: float) -> None:
+    def leave_untimed(self, untimed_s: float) -> None:
+        """Note a time that the clock leaves out, although the run's work may have gone on."""
         self.untimed_s += untimed_s
         self.is_uncertain |= any(timer.may_be_overdue for timer in self.timers.values())
         self._doubt_readings()
