@@ -7,7 +7,7 @@ from typing import Literal
 
 from msgspec import Struct, structs
 
-from tests.simulation.jobs.cases import JobSetup, job_setup
+from tests.simulation.jobs.cases import JobSetup, job_setup, with_service
 
 
 class Setup(Struct, omit_defaults=True, frozen=True, tag="parts"):
@@ -88,6 +88,7 @@ JOB_ROUTES = (
     *("prepare", "capture", "commit", "resume", "restore", "acknowledge"),
     *("/run", "completions", "reset_prefix_cache"),
 )
+SERVICE_ROUTES = ("/open", "/execute") * 4
 
 
 def case_of(seed: int) -> Case:
@@ -102,17 +103,26 @@ def is_job_seed(seed: int) -> bool:
 def job_case(seed: int) -> Case:
     dice = random.Random(seed)
     setup = job_setup(dice)
-    count = dice.choice([0, 1, 1, 2, 3, 4])
+    events = _job_events(dice, setup, dice.choice([0, 1, 1, 2, 3, 4]), JOB_ROUTES)
+    if setup.writes_ahead and setup.entry != "run":
+        setup = structs.replace(setup, saves_often=dice.random() < 0.4)
+    if setup.tool == "replay" and dice.random() < 0.35:
+        setup = with_service(setup, dice)
+        events = _job_events(dice, setup, dice.randint(1, 4), JOB_ROUTES + SERVICE_ROUTES)
+    return Case(setup, events, seed)
+
+
+def _job_events(
+    dice: random.Random, setup: JobSetup, count: int, routes: tuple[str, ...]
+) -> tuple[Event, ...]:
     events = []
     at_s = 1.0
     for kind in dice.choices(list(setup.faults), list(setup.faults.values()), k=count):
         at_s += dice.uniform(0, dice.choice([4, 12, 12 + setup.longest_tool_s]))
-        timing = _timing(dice, JOB_ROUTES)
+        timing = _timing(dice, routes)
         for_s = dice.choice([1, 5, 20])
         events.append(Event(round(at_s, 3), kind, for_s=for_s, pick=dice.randrange(60), **timing))
-    if setup.writes_ahead and setup.entry != "run":
-        setup = structs.replace(setup, saves_often=dice.random() < 0.4)
-    return Case(setup, tuple(events), seed)
+    return tuple(events)
 
 
 def parts_case(seed: int) -> Case:

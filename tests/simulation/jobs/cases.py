@@ -38,6 +38,8 @@ FAULTS = {
 }
 # These apply only to a tool that runs outside the job.
 TOOL_FAULTS = {"tool_broken": 2, "tool_unreachable": 2, "tool_reports_outage": 2}
+# With a service, more faults are kills. After the last two, its sessions expire in the downtime.
+SERVICE_FAULTS = {"crash": 12, "kill_server": 8, "crash_and_expire": 5, "preempt_and_expire": 3}
 # What a bad sample makes a healthy server do. The agent raises on a "malformed" one.
 MODEL_FLAWS = ("model_400", "model_500", "model_timeout")
 TOOL_FLAWS = ("tool_500", "tool_502", "tool_504", "tool_timeout")
@@ -62,6 +64,8 @@ class JobSetup(Struct, omit_defaults=True, frozen=True, tag="job"):
     Attributes:
         tool: "replay" and "codec" are apps that the job serves. "stateless" and "server" already
             run, and the latter has sessions. "function" and "step" run in the agent's process.
+            "attached" and "client" reach a service with `mode="attach"`, as a `Tool` and through a
+            `checkpointed` class.
         tool_error: The status with which the tool answers some commands, after their effect.
         bad_task: What the model does with the second task. It rejects an "overflow" with 400 from
             the second turn, and an "oversized" prompt with 429.
@@ -72,10 +76,16 @@ class JobSetup(Struct, omit_defaults=True, frozen=True, tag="job"):
         expired_token: The model that answers 401 until the agent renews its token.
         has_timeout: `quiesce run` gets a `--timeout` that no rollout reaches without quiesce.
         saves_often: A `Job` takes a snapshot every second, even if it writes ahead.
+        has_keys: The agent sends `call_id()` with each command to a service.
+        has_attach: The job has a function that checks a session of the service.
+        finds_by_header: The agent sends no id, and so the service reads the rollout header.
+        parallel_calls: The option of an attached tool.
     """
 
     entry: Literal["play", "stream", "run"] = "play"
-    tool: Literal["replay", "codec", "stateless", "server", "function", "step"] = "replay"
+    tool: Literal[
+        "replay", "codec", "stateless", "server", "function", "step", "attached", "client"
+    ] = "replay"
     has_slow_tools: bool = False
     tool_error: Literal[422, 500] = 422
     habits: tuple[str, ...] = ()
@@ -96,6 +106,25 @@ class JobSetup(Struct, omit_defaults=True, frozen=True, tag="job"):
     forks: bool = False
     has_timeout: bool = False
     saves_often: bool = False
+    has_keys: bool = False
+    has_attach: bool = False
+    finds_by_header: bool = False
+    parallel_calls: bool = False
+
+    @property
+    def has_service(self) -> bool:
+        return self.tool in ("attached", "client")
+
+    @property
+    def proxies_sessions(self) -> bool:
+        """Whether the job forwards calls to a running server that has sessions."""
+        return self.tool in ("server", "attached")
+
+    @property
+    def may_repeat_slow_command(self) -> bool:
+        """Whether a command that exceeds its limit may meet it when its key is repeated."""
+        is_limited = "limits_tool" in self.habits and self.has_slow_tools
+        return self.has_keys and (is_limited or self.flaw == "tool_timeout")
 
     @property
     def writes_ahead(self) -> bool:
@@ -113,7 +142,8 @@ class JobSetup(Struct, omit_defaults=True, frozen=True, tag="job"):
 
     @property
     def faults(self) -> dict[str, float]:
-        return FAULTS | (TOOL_FAULTS if self.tool in ("stateless", "server") else {})
+        of_tool = TOOL_FAULTS if self.tool == "stateless" or self.proxies_sessions else {}
+        return FAULTS | of_tool | (SERVICE_FAULTS if self.has_service else {})
 
     @property
     def longest_tool_s(self) -> float:
@@ -141,9 +171,10 @@ class JobSetup(Struct, omit_defaults=True, frozen=True, tag="job"):
         """Return a task. It lists the commands of each turn, for each rollout of its group."""
         dice = random.Random(f"{seed} {name}")
 
-        def commands() -> list[dict]:
+        def commands(turn: int) -> list[dict]:
             return [
                 {
+                    **({"turn": turn} if self.has_service else {}),
                     "terminal": terminal,
                     "takes_s": dice.choice(SLOW_TOOL_S if self.has_slow_tools else QUICK_TOOL_S),
                     "status": self.tool_error if dice.random() < 0.2 else 200,
@@ -151,7 +182,9 @@ class JobSetup(Struct, omit_defaults=True, frozen=True, tag="job"):
                 for terminal in range(2 if "parallel_tools" in self.habits else 1)
             ]
 
+        of_service = {"has_keys": self.has_keys, "finds_by_header": self.finds_by_header}
         return {
+            **(of_service if self.has_service else {}),
             "name": name,
             "habits": list(self.habits),
             "tool": self.tool,
@@ -160,7 +193,7 @@ class JobSetup(Struct, omit_defaults=True, frozen=True, tag="job"):
             if self.judge == "undeclared"
             else JUDGE_URLS[self.judge],
             "timeouts_s": {self.flaw.removesuffix("_timeout"): self.flaw_s} if self.flaw_s else {},
-            "commands": [[commands() for _ in range(self.turns + n)] for n in range(GROUP_SIZE)],
+            "commands": [list(map(commands, range(self.turns + n))) for n in range(GROUP_SIZE)],
         }
 
     def tasks(self, seed: int) -> list[dict]:
@@ -207,4 +240,19 @@ def job_setup(dice: random.Random) -> JobSetup:
         flaw=dice.choice(flaws) if dice.random() < 0.6 else "",
         first_judge=first_judge if has_judge and "falls_back" in setup.habits else "works",
         expired_token=one_of(none=10, policy=1, judge=3 * has_judge),
+    )
+
+
+def with_service(setup: JobSetup, dice: random.Random) -> JobSetup:
+    """Replace the tool with a service that survives the job. Its sessions cannot be forked."""
+    setup = structs.replace(setup, forks=False, has_keys=dice.random() < 0.6)
+    if dice.random() < 0.3:  # The job does not see the statuses that a client class gets.
+        flaw = "" if setup.flaw in TOOL_FLAWS else setup.flaw
+        return structs.replace(setup, tool="client", has_attach=True, tool_error=422, flaw=flaw)
+    return structs.replace(
+        setup,
+        tool="attached",
+        has_attach=setup.entry != "run" and dice.random() < 0.6,
+        finds_by_header=dice.random() < 0.5,
+        parallel_calls="parallel_tools" in setup.habits and dice.random() < 0.5,
     )

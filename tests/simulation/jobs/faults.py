@@ -29,6 +29,16 @@ async def preempt(machine: Machine, _: Event) -> None:
     trainer.kill()
 
 
+async def crash_and_expire(machine: Machine, event: Event) -> None:
+    await crash(machine, event)
+    machine.service.expire()
+
+
+async def preempt_and_expire(machine: Machine, event: Event) -> None:
+    await preempt(machine, event)
+    machine.service.expire()
+
+
 async def kill_server(machine: Machine, event: Event) -> Process:
     victim = _server(machine, event)
     victim.kill()
@@ -77,5 +87,7 @@ OF_PROVIDERS = {
     "tool_unreachable": partial(_refuse, "tool", "unreachable"),
     "tool_reports_outage": partial(_refuse, "tool", "reported"),
 }
-KILLS = {it.__name__: it for it in (crash, preempt, kill_server)}
+KILLS = {
+    it.__name__: it for it in (crash, preempt, crash_and_expire, preempt_and_expire, kill_server)
+}
 ALL = KILLS | OF_PROVIDERS | {it.__name__: it for it in (block_server, block_trainer)}

@@ -52,8 +52,18 @@ def _case(*events: Event, seed=0, **setup) -> Case:
 KNOWN_FAULTS = [
     KnownFault(
         "a rollout's calls to one session run one at a time",
-        ["has_slow_tools", "parallel_tools limits_tool", "tool=replay tool=codec tool=server"],
+        [
+            "has_slow_tools",
+            "parallel_tools limits_tool",
+            "tool=replay tool=codec tool=server tool=attached",
+        ],
         ["slow job"],
         _case(has_slow_tools=True, habits=("parallel_tools",)),
+    ),
+    KnownFault(
+        "a rerun does not see that a saved 401 was overcome, and runs once more",
+        ["expired_token=policy expired_token=judge", "tool=attached tool=client"],
+        ["repeated work: session", "slow job"],
+        _case(Event(4, "crash_and_expire"), tool="attached", expired_token="policy"),
     ),
 ]

@@ -11,6 +11,7 @@ from tests.simulation.jobs.execution import Execution
 from tests.simulation.jobs.outages import PROBE_LAG_S, Outage
 from tests.simulation.jobs.programs import PUSH_S
 from tests.simulation.jobs.provider import Completion
+from tests.simulation.jobs.user_code import TOOL_LIMIT_S
 
 AT_RISK_S = 3.0  # A kill may lose the replies of this long before it.
 NOTICE_S = 1.0  # A fault may take this long to reach a call.
@@ -28,12 +29,27 @@ def may_start_over(reply: Completion, job: Execution) -> bool:
         raising = {"malformed", *(() if "catches" in setup.habits else MODEL_FLAWS)}
         if any(it.flaw in raising for it in _from(reply, job)):
             return True
+    if missed_tool_limit(reply, job):
+        return True
     # A call can safely be repeated if its tool has no state, or if it has never arrived.
     return any(
         _refusals_s(outage, reply, job)
         for outage in job.machine.outages
         if outage.server == "tool"
-        if outage.error == "reported" or (setup.tool == "server" and outage.error != "unreachable")
+        if outage.error == "reported" or (setup.proxies_sessions and outage.error != "unreachable")
+    )
+
+
+def missed_tool_limit(reply: Completion, job: Execution) -> bool:
+    """Return whether a repeated key has spared the rollout a timeout, and it then ran again."""
+    sessions = [it for it in job.machine.service.sessions.values() if it.caller == reply.caller]
+    return job.machine.case.setup.may_repeat_slow_command and any(
+        call.began_s <= kill.ended_s and kill.began_s <= min(call.ended_s, reply.began_s)
+        for session in sessions[:-1]
+        for call in session.calls
+        if call.command["takes_s"] > min(call.command["timeout_s"], TOOL_LIMIT_S)
+        for kill in job.faults
+        if kill.kind in faults.KILLS
     )
 
 

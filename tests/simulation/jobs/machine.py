@@ -15,6 +15,7 @@ from unittest import mock
 
 import httpx
 
+from quiesce._replay import step_marks
 from quiesce.gym import GymServer
 from quiesce.jobs.launching.launcher import START_TIMEOUT_S, Launcher
 from quiesce.jobs.launching.servers import (
@@ -35,6 +36,7 @@ from tests.simulation.cases import Case
 from tests.simulation.cluster import TOKEN, Wire
 from tests.simulation.jobs.outages import Outage, SecondProbes, caller_of
 from tests.simulation.jobs.provider import Completion, Provider
+from tests.simulation.jobs.service import Service
 from tests.simulation.story import Story
 from tests.simulation.trainer import until_death
 
@@ -80,7 +82,10 @@ class Machine:
         self._second_probes = SecondProbes()
         for name in ("model", "judge", "backup"):
             wire.hosts[name] = Host(self.outside, self.provider.app)
-        wire.hosts["shell"] = Host(self.outside, self.import_user_code().app)
+        user = self.import_user_code()
+        self.service = Service(story, user.respond)
+        tool = self.service.app if case.setup.has_service else user.app
+        wire.hosts["shell"] = Host(self.outside, tool)
 
     def import_user_code(self):
         """Import the user's module as a new process would."""
@@ -110,10 +115,14 @@ class Machine:
         context.run(BACKEND.set, self._backend)
         with (
             mock.patch.object(asyncio, "run", self._run),
+            mock.patch.object(step_marks, "time", self._now_s),
             mock.patch.object(ConnectionPool, "handle_async_request", self.send),
             mock.patch.object(httpx.AsyncHTTPTransport, "handle_async_request", self.send),
         ):
             return context.run(program)
+
+    def _now_s(self) -> float:
+        return self.loop._now_s
 
     async def send(self, request: httpx.Request) -> httpx.Response:
         caller = caller_of(await request.aread())

@@ -11,10 +11,16 @@ from attrs import evolve
 
 from quiesce._servers.agent import withholding
 from quiesce._servers.runs import retries
-from tests.simulation.jobs import faults
+from tests.simulation.jobs import faults, sessions
 from tests.simulation.jobs.cases import FORKED
 from tests.simulation.jobs.execution import RESTART_S, Execution
-from tests.simulation.jobs.losses import AT_RISK_S, followed_refusal, is_explained, may_start_over
+from tests.simulation.jobs.losses import (
+    AT_RISK_S,
+    followed_refusal,
+    is_explained,
+    may_start_over,
+    missed_tool_limit,
+)
 from tests.simulation.jobs.programs import PUSH_S, TRAIN_S, Record, Sample
 from tests.simulation.jobs.provider import PROBE_S, Completion
 from tests.simulation.jobs.user_code import OVERRUN_S
@@ -45,6 +51,7 @@ def check(job: Execution, reference: Callable[[Record], Execution]) -> None:
     case = job.machine.case
     is_blocked = any(event.kind == "block_server" for event in case.events)
     may_miss_limit = is_blocked and case.setup.flaw == "model_timeout"
+    may_miss_limit |= case.setup.may_repeat_slow_command
     for count, sample in enumerate(received, 1):
         right = expected
         if sample.result != latest[sample.name].result:  # A crash has undone it.
@@ -59,6 +66,7 @@ def check(job: Execution, reference: Callable[[Record], Execution]) -> None:
                 failures += differences
     for sample in received:
         failures += [*_tokens(sample, job), *_errors(sample, job)]
+    failures += sessions.check(job, lost)
     names = sorted(sample.name for sample in job.record.final())
     if len(set(names)) < len(names):
         failures.append(("samples are repeated", names))
@@ -158,7 +166,7 @@ def _requests(job: Execution, plain: Execution, lost: list[Completion]) -> Failu
     for request in sorted(ours.keys() ^ theirs.keys()):
         reply = (ours.get(request) or theirs[request])[0]
         is_discarded = any(map(reply.follows, lost)) or followed_refusal(reply, job)
-        if request in theirs or not is_discarded:
+        if request in theirs or not (is_discarded or missed_tool_limit(reply, job)):
             yield "other requests: model", request
 
     lost_values = {(it.caller, it.text) for it in lost}
@@ -182,7 +190,7 @@ def _may_repeat_commands(job: Execution) -> set[str]:
     if setup.tool == "function":  # A rollout that goes back replays its own code.
         return {caller for it in outages for caller, _ in it.refused if caller}
     refused = {caller for it in outages if it.server == "tool" for caller, _ in it.refused}
-    callers = refused - {None} if setup.tool == "server" else set()
+    callers = refused - {None} if setup.proxies_sessions else set()
     if None in refused:  # A refused probe also excuses a command that has failed by itself.
         samples = job.machine.provider.samples()
         callers |= {it.caller for it in samples if it.flaw or "limits_tool" in setup.habits}
@@ -234,12 +242,13 @@ def _speed(job: Execution, plain: Execution, lost: list[Completion]) -> Failures
         allowed_s += setup.flaw_s if reply.flaw else 0
     # An agent whose session has met an outage ends, waits, and then repeats its commands (W88).
     going_back_s = withholding.FIRST_PAUSE_S + setup.turns * (MODEL_S + 2 * command_s)
-    allowed_s += going_back_s if setup.tool == "server" and _may_repeat_commands(job) else 0
+    allowed_s += going_back_s if setup.proxies_sessions and _may_repeat_commands(job) else 0
     for fault in job.faults:
         # Retries back off, so they may notice the end of a fault only after as long again.
         allowed_s += 2 * max(0, min(fault.ended_s, job.took_s) - fault.began_s) + RECOVERY_S
         if fault.kind in faults.KILLS:
-            commands = setup.turns + 1 if setup.tool == "replay" else 1
+            may_repeat = setup.tool in ("replay", "server") or setup.has_service
+            commands = setup.turns + 1 if may_repeat else 1
             allowed_s += RESTART_S + AT_RISK_S + MODEL_S + commands * command_s
             allowed_s += setup.checkpoint_every * (TRAIN_S + PUSH_S)
     if job.took_s > allowed_s:

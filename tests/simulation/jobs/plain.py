@@ -121,8 +121,8 @@ class PlainJob(contextlib.nullcontext):
 
 async def _rollout(user, task, generation) -> Sample:
     name = f"{task['name']}.{generation}"
-    try:
-        result = await user.agent({**task, "generation": generation})
+    try:  # Nothing sends the rollout header here, so the agent has to name its session.
+        result = await user.agent({**task, "generation": generation, "finds_by_header": False})
     except Exception:  # noqa: BLE001  The agent's own exception is an outcome.
         return Sample(name, task, None, None)
     return Sample(name, task, result, result["reward"])

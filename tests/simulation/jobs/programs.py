@@ -112,6 +112,11 @@ def new_job(machine: Machine) -> quiesce.Job:
         "codec": quiesce.Tool(user.app_by_header, codec=user.codec, forkable=setup.forks),
         "stateless": quiesce.Tool(mode="stateless"),
         "server": TOOL_URL,
+        "attached": quiesce.Tool(
+            mode="attach",
+            attach=user.attach if setup.has_attach else None,
+            parallel_calls=setup.parallel_calls,
+        ),
     }.get(setup.tool)
     tools = {TOOL_URL: tool} if tool else {}
     if setup.judge == "declared":
@@ -198,8 +203,10 @@ def quiesce_run(machine: Machine, record: Record, timeout_s: float) -> None:
     options = [
         f"--agent {USER_CODE}:agent --model {MODEL_URL} -n {GROUP_SIZE} --workers {setup.workers}",
         f"--tool shell={USER_CODE}:app" * (setup.tool == "replay"),
-        f"--tool shell={TOOL_URL}" * (setup.tool in ("stateless", "server")),
+        f"--tool shell={TOOL_URL}" * (setup.tool == "stateless" or setup.proxies_sessions),
+        "--tool-mode shell=attach" * (setup.tool == "attached"),
         "--tool-mode shell=stateless" * (setup.tool == "stateless"),
+        "--parallel-calls shell" * setup.parallel_calls,
         "--tool judge=http://judge --tool-mode judge=stateless" * (setup.judge == "declared"),
         "--trained-model policy" * (setup.judge == "on_policy_server"),
         f"--timeout {timeout_s:.1f}s" * setup.has_timeout,

@@ -18,7 +18,7 @@ from starlette.applications import Starlette
 from starlette.responses import JSONResponse
 from starlette.routing import Route
 
-from quiesce.gym import step
+from quiesce import call_id, checkpointed, step
 
 MODEL_URL = "http://model/v1"
 TOOL_URL = "http://shell"
@@ -50,6 +50,12 @@ async def agent(task):
         random.seed(task["name"])
         messages.append({"role": "user", "content": f"Your number is {random.randrange(1000)}."})
     session = uuid.uuid4().hex
+    if task["tool"] == "client":
+        session = Shell(name, has_keys=task["has_keys"])
+        await session.open()
+    elif task["tool"] == "attached":
+        session = "" if task["finds_by_header"] else session
+        (await post("open", session, {"caller": name}, task["has_keys"])).raise_for_status()
     headers = {"authorization": "Bearer first-token"}
     seen = []
     reply_ids = []
@@ -107,11 +113,11 @@ async def ask_judges(task, question, headers):
 
 
 async def chat(url, body, headers, timeout_s):
-    post = partial(client.post, f"{url}/chat/completions", json=body, timeout=timeout_s)
-    response = await post(headers=headers)
+    send = partial(client.post, f"{url}/chat/completions", json=body, timeout=timeout_s)
+    response = await send(headers=headers)
     if response.status_code == 401:
         headers["authorization"] = "Bearer renewed-token"
-        response = await post(headers=headers)
+        response = await send(headers=headers)
     response.raise_for_status()
     if not body.get("stream"):
         received.add(response.json()["id"])
@@ -128,15 +134,51 @@ async def use_tool(task, session, request):
                 return await execute([], request)
             if task["tool"] == "step":
                 return await step(execute)([], request)
-            query = {} if task["tool"] == "stateless" else {"session": session}
-            timeout_s = timeout_of(task, "tool")
-            body = {**request, "timeout_s": timeout_s}
-            response = await client.post(
-                f"{TOOL_URL}/execute", params=query, json=body, timeout=timeout_s
-            )
+            body = {**request, "timeout_s": timeout_of(task, "tool")}
+            if task["tool"] == "client":
+                return await session.execute(body)
+            session = "" if task["tool"] == "stateless" else session
+            response = await post("execute", session, body, task.get("has_keys"))
             return response.raise_for_status().json()
     except (TimeoutError, httpx.HTTPError) as error:
         return describe(error)
+
+
+async def post(verb, session, body, has_key=False):
+    return await client.post(
+        f"{TOOL_URL}/{verb}",
+        params={"session": session} if session else {},
+        json=body,
+        headers={"idempotency-key": call_id()} if has_key else {},
+        timeout=body.get("timeout_s", CLIENT_LIMIT_S),
+    )
+
+
+async def attach(request):
+    headers = {"x-quiesce-rollout": request.headers["x-quiesce-rollout"]}
+    url = request.url.copy_with(path="/exists")
+    (await client.post(url, content=request.content, headers=headers)).raise_for_status()
+
+
+@checkpointed("open", "execute", mode="attach", close="close")
+class Shell:
+    def __init__(self, caller, *, has_keys):
+        self.caller = caller
+        self.has_keys = has_keys
+
+    async def open(self):
+        self.id = uuid.uuid4().hex
+        await post("open", self.id, {"caller": self.caller})
+
+    async def execute(self, command):
+        response = await post("execute", self.id, command, self.has_keys)
+        return response.json() if response.is_success else f"status {response.status_code}"
+
+    async def attach(self):
+        (await post("exists", self.id, {})).raise_for_status()
+
+    async def close(self):
+        await post("close", self.id, {})
 
 
 # -- the tool --------------------------------------------------------------------------------------
@@ -158,16 +200,20 @@ def flaw_of(value):
     return next((flaw for flaw, code in THOUSANDS.items() if code == value // 1000), "")
 
 
+async def respond(history, body):
+    flaw = flaw_of(body["value"]) if body["terminal"] == 0 else ""
+    if flaw == "tool_timeout":
+        body["takes_s"] = body["timeout_s"] + OVERRUN_S
+    elif flaw.startswith("tool"):
+        body["status"] = THOUSANDS[flaw]
+    return JSONResponse(await execute(history, body), body["status"])
+
+
 def app_with(session_of):
     async def serve(request):
         body = await request.json()
         history = sessions.setdefault(session_of(request), []) if request.query_params else []
-        flaw = flaw_of(body["value"]) if body["terminal"] == 0 else ""
-        if flaw == "tool_timeout":
-            body["takes_s"] = body["timeout_s"] + OVERRUN_S
-        elif flaw.startswith("tool"):
-            body["status"] = THOUSANDS[flaw]
-        return JSONResponse(await execute(history, body), body["status"])
+        return await respond(history, body)
 
     return Starlette(routes=[Route("/execute", serve, methods=["POST"])])
 

@@ -1,0 +1,97 @@
+"""Checks what a job has done to the sessions of a service that survives it (H51, H52, H54)."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterator
+
+from tests.simulation.jobs import faults
+from tests.simulation.jobs.execution import Execution, Fault
+from tests.simulation.jobs.losses import may_start_over
+from tests.simulation.jobs.provider import Completion
+from tests.simulation.jobs.service import Session
+from tests.simulation.jobs.user_code import TOOL_LIMIT_S
+
+
+def check(job: Execution, lost: list[Completion]) -> Iterator[tuple[str, object]]:
+    """Check that no call applies twice, and that a rollout needs a cause to leave its session."""
+    sessions = list(job.machine.service.sessions.values())
+    job.machine.story.counts["sessions of services"] += len(sessions)
+    for index, session in enumerate(sessions):
+        detail = f"{session.caller}, opened at {session.opened_s:.3f} s"
+        places = Counter((it.command["turn"], it.command["terminal"]) for it in session.calls)
+        if max(places.values(), default=0) > 1:
+            yield "a call applies twice", detail
+        successor = next((it for it in sessions[index + 1 :] if it.caller == session.caller), None)
+        kills = [
+            it
+            for it in job.faults
+            if it.kind in faults.KILLS and session.opened_s <= it.ended_s + 0.1
+            if successor is None or it.began_s <= successor.opened_s
+        ]
+        if successor and session.calls and not _may_be_left(session, kills, job, lost):
+            yield "repeated work: session", detail
+        if _must_be_closed(session, kills, job) and not (session.is_closed or session.has_expired):
+            yield "a session is left open", detail
+        if successor is None and session.calls:
+            is_hit = any(it.began_s < session.calls[-1].began_s for it in kills)
+            job.machine.story.counts["sessions continued"] += is_hit
+
+
+def _may_be_left(
+    session: Session, kills: list[Fault], job: Execution, lost: list[Completion]
+) -> bool:
+    caller = session.caller
+    refused = {
+        it for outage in job.machine.outages if outage.server == "tool" for it, _ in outage.refused
+    }
+    return (
+        session.has_expired
+        or bool(refused & {caller, None})
+        or (caller.startswith("test") and job.record.outdated_extras > 0)
+        or any(it.caller == caller and may_start_over(it, job) for it in lost)
+        or any(_may_lose_track(session, kill, job) for kill in kills)
+    )
+
+
+def _may_lose_track(session: Session, kill: Fault, job: Execution) -> bool:
+    """Return whether the manual lets this kill cost a rollout its session."""
+    setup = job.machine.case.setup
+    if not setup.writes_ahead:  # The session may be ahead of the snapshot.
+        return True
+    first = next(it for it in job.machine.service.sessions.values() if it.caller == session.caller)
+    # The ids of a rollout that runs again are not recorded, and neither is the order of such calls.
+    if setup.tool == "attached" and (session is not first or setup.parallel_calls):
+        return True
+    if kill.victim is not None and kill.victim.name.startswith("shell"):  # It had the name.
+        return True
+    is_slow = any(it.command["takes_s"] > TOOL_LIMIT_S for it in session.calls)
+    if setup.tool == "client" and "limits_tool" in setup.habits and is_slow:
+        return True  # The state after a cancelled call is not saved.
+    if not setup.has_attach and _may_fail_after(session, kill):
+        return True
+    return not setup.has_keys and not _is_idle(session, kill, job)
+
+
+def _may_fail_after(session: Session, kill: Fault) -> bool:
+    """Return whether a call after the kill has failed, so that the session counts as gone."""
+    later = [it.command for it in session.calls if it.ended_s + 0.1 >= kill.began_s]
+    return any(it["status"] >= 400 or it["takes_s"] > it["timeout_s"] for it in later)
+
+
+def _is_idle(session: Session, kill: Fault, job: Execution) -> bool:
+    """Return whether the rollout was waiting for a model, and for no command, during the kill."""
+    if any(it.began_s <= kill.ended_s and kill.began_s <= it.ended_s + 0.1 for it in session.calls):
+        return False
+    return any(
+        it.caller == session.caller and it.began_s <= kill.began_s and kill.ended_s < it.ended_s
+        for it in job.machine.provider.completions.values()
+    )
+
+
+def _must_be_closed(session: Session, kills: list[Fault], job: Execution) -> bool:
+    setup = job.machine.case.setup
+    if setup.tool != "client" or job.took_s is None:
+        return False
+    is_continued = not (session.caller.startswith("test") and job.record.outdated_extras)
+    return not kills or (setup.writes_ahead and bool(session.calls) and is_continued)
