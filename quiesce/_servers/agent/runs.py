@@ -321,8 +321,9 @@ class LoopRun(ServerRun):
         """
         marks = self.scheduler.step_marks
         if marks is not None and (age_s := marks.age_s(entry.number)):
-            self.clock.leave_untimed(age_s)
-            self.clock.is_uncertain |= limit_s is not None and age_s >= limit_s
+            clock = self.scheduler.clock
+            clock.leave_untimed(age_s)
+            clock.is_uncertain |= limit_s is not None and age_s >= limit_s
 
     def note_unsaved_tool(self, server: str) -> None:
         """Note a call to a tool whose session is not saved. Raises ReplayMismatch in a replay."""
