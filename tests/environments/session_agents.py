@@ -1,6 +1,7 @@
 """A job with one rollout on each example in examples/sessions."""
 
 import asyncio
+import inspect
 import json
 import os
 import sys
@@ -24,7 +25,7 @@ MAKERS = {
 
 
 async def call(method, *arguments):
-    if asyncio.iscoroutinefunction(method):
+    if inspect.iscoroutinefunction(method):
         return await method(*arguments)
     return await asyncio.to_thread(method, *arguments)
 

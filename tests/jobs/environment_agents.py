@@ -2,6 +2,7 @@
 
 import asyncio
 import importlib
+import inspect
 import json
 import os
 import sqlite3
@@ -365,7 +366,7 @@ def play_blocking(task):
 
 async def agent(task):
     kind = KINDS[task["kind"]]
-    if task["kind"] != "on_loop" and not asyncio.iscoroutinefunction(kind.act):
+    if task["kind"] != "on_loop" and not inspect.iscoroutinefunction(kind.act):
         return await asyncio.to_thread(play_blocking, task)
 
     async def awaited(value):

@@ -40,7 +40,8 @@ try:
     for name in "abc":
         group.start(name, "http.server", "0", env={})
     print(group.mark, flush=True)
-    time.sleep(600)
+    for _ in range(6000):  # A signal that comes just before a sleep does not end it.
+        time.sleep(0.1)
 finally:
     group.kill()
 """

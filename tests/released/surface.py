@@ -135,7 +135,7 @@ def _members(kind: type) -> list[str]:
 
 @functools.cache
 def _own(kind: type) -> set[str]:
-    found = {*vars(kind), *vars(kind).get("__annotations__", ())}
+    found = {*vars(kind), *inspect.get_annotations(kind)}
     with suppress(OSError, TypeError):  # A class that is implemented in C has no source.
         tree = ast.parse(textwrap.dedent(inspect.getsource(kind)))
         found |= {

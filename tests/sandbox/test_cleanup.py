@@ -10,6 +10,7 @@ from pathlib import Path
 
 import pytest
 
+from quiesce.fsm.ports.shielding import shield
 from quiesce.sandbox import SandboxError
 from tests.fresh import REPOSITORY
 from tests.sandboxes import Containers, Lab, needs_containers, on_both, opened, processes_with
@@ -110,7 +111,7 @@ async def test_stop_ends_a_program_whose_exec_cannot_be_cancelled(tmp_path):
         async def exec(self, *call):
             task = asyncio.create_task(super().exec(*call))
             try:
-                return await asyncio.shield(task)
+                return await shield(task)
             finally:
                 await asyncio.gather(task, return_exceptions=True)
 
