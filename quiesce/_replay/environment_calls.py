@@ -309,6 +309,10 @@ class EnvironmentCall(StepCall):
             environment.run_again(doubt)
         if not environment.origin.shares_arguments:  # Otherwise that waits for the end.
             await environment.close_predecessor(self._in_thread)
+        is_rerun = self.run.transport.calls.fast_forward is not None
+        if environment.attaches and is_rerun and not environment.replayed_calls:
+            # Its new session may have the old one's name, as after its task or a random number.
+            self.run.has_unchecked_session |= not environment.has_ended_predecessor
         try:
             await environment.revive(self._in_thread)
         except Exception as error:  # noqa: BLE001  # the hooks are user code

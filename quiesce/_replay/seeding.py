@@ -42,8 +42,6 @@ os.register_at_fork(after_in_child=lambda: _FORKS.append(None))
 class SeededGenerators:
     """The seeded generators of one run or tool session, which `journal` records."""
 
-    is_used = False  # whether the run has used any generator, seeded or not
-
     def __init__(self, journal: Journal) -> None:
         self._journal = journal
         self._forks = len(_FORKS)
@@ -61,7 +59,6 @@ class SeededGenerators:
 
     def of(self, library: Library) -> SharedGenerator:
         """Return the library's generator. A fork has a new one from its fork point on (B5)."""
-        self.is_used = True
         name = f"{library} {self._journal.seed[:16]}"
         if name not in self._generators:
             self._generators.setdefault(name, SharedGenerator(name, library, self._journal))

@@ -369,11 +369,11 @@ class StepCall:
         run = self.run
         if not self.has_connected or run.over or self.name in run.connected_steps:
             return
-        if run.on_rerun is not None and run.has_skipped_step:
-            if has_failed:
+        if run.has_skipped_step:
+            if has_failed and run.on_rerun is not None:
                 run.run_again(EXPIRED, with_steps=True)
             # The function may have caught the error, and returned it as a text.
-            run.has_unchecked_session |= not self.is_repeatable
+            run.has_unchecked_session |= run.has_noted(STEP_CONNECTION)
         if not has_failed:
             run.connected_steps[self.name] = None
 

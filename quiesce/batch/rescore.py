@@ -327,8 +327,9 @@ class Rescoring:
         self._errors.add(reply)
         failure = wire.error_in(reply)
         marks = row.marks.split()
-        if wire.UNCERTAIN_TIMES in reply.resumptions.keys() - marks and reward != row.reward:
-            marks.append(wire.UNCERTAIN_TIMES)
+        for mark in wire.DOUBTS_OF_A_RESCORING:
+            if mark in reply.resumptions.keys() - marks and reward != row.reward:
+                marks.append(mark)
         return replace(
             row,
             marks=" ".join(marks),

@@ -45,8 +45,8 @@ def played(request, tmp_path_factory):
 
 
 def test_every_reward_is_right_or_marked(played):
-    rewards = {kind: row["reward"] for kind, row in played.rows.items() if not row["doubtful"]}
-    assert rewards == dict.fromkeys(set(KINDS) - {SAME_NAME}, 1), played.log
+    assert {kind for kind, row in played.rows.items() if row["reward"] != 1} == {SAME_NAME}
+    assert {kind for kind, row in played.rows.items() if row["doubtful"]} == RUN_AGAIN
 
 
 def test_only_a_session_that_cannot_follow_runs_again(played):

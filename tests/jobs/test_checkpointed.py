@@ -74,6 +74,10 @@ def test_a_session_that_cannot_follow_runs_again(played):
     assert {kind for kind, row in played.rows.items() if row["ran_again"]} == RUN_AGAIN
 
 
+def test_a_session_that_is_checked_or_closed_leaves_no_doubt(played):
+    assert not [kind for kind, row in played.rows.items() if row["uncertain_session"]]
+
+
 def test_state_that_cannot_be_pickled_is_announced_and_keeps_its_replies(played):
     assert "whose state is not saved" in played.first_log
     assert "unpicklable" not in played.repeated

@@ -57,7 +57,7 @@ ROWS = (
     Safeguard("quiesce/_servers/agent/attached_tools.py", "marks.forbids_new_step and not is_repeat", "False",
               "H54: a call without a key is not applied twice",
               "tests/jobs/test_attached_tools.py::test_every_reward_is_right_or_marked[kill]"),
-    Safeguard("quiesce/_replay/steps.py", "run.has_unchecked_session |= not self.is_repeatable", "pass",
+    Safeguard("quiesce/_replay/steps.py", "run.has_unchecked_session |= run.has_noted(STEP_CONNECTION)", "pass",
               "H47: a session that may have expired is marked",
               "tests/jobs/test_outside_state.py::test_a_logged_step_is_not_executed_again_but_its_session_is_in_doubt"),
     Safeguard("quiesce/_servers/resource/server.py", "if self._settings.attaches and session.revision:", "if False:",

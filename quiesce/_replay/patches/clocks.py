@@ -336,7 +336,6 @@ def _numpy_seed(real: Any) -> Any:
     def randbits(count: int) -> Any:
         if (sources := _entropy_sources() or _sources_of_step()) is None:
             return real(count)
-        sources.seeded.is_used = True
         size = (count + 7) // 8
         return int.from_bytes(sources.random.randbytes(size)) >> (size * 8 - count)
 
@@ -448,10 +447,7 @@ def _seed(real: Any) -> Any:
 
     def seed(self: Any, a: Any = None, version: int = 2) -> None:
         sources = (_entropy_sources() or _sources_of_step()) if a is None else None
-        if sources is not None:
-            sources.seeded.is_used = True
-            a = sources.random.getrandbits(256)
-        real(self, a, version)
+        real(self, a if sources is None else sources.random.getrandbits(256), version)
 
     return seed
 

@@ -298,6 +298,8 @@ class LoopRun(ServerRun):
         """Note that the loop calls a tool whose session outlives a crash (H54)."""
         scheduler = self.scheduler
         scheduler.has_attached_tool = True
+        # A rerun may give its session the old one's name, as after its task or a random number.
+        scheduler.has_unchecked_session |= self.plan.way != "replay"
         scheduler.has_skipped_step |= server in self.journal.revisions and self.is_behind
         self.open_step_marks()
 
@@ -375,12 +377,7 @@ class LoopRun(ServerRun):
             self.note_doubt(wire.UNCERTAIN_TIMES)
 
     def _note_uncertain_session(self) -> None:
-        scheduler = self.scheduler
-        # A rerun draws the same numbers, after which the lost run may have named its session.
-        seeded = scheduler.seeded
-        has_same_numbers = self.plan.way != "replay" and seeded is not None and seeded.is_used
-        may_share_name = has_same_numbers and scheduler.has_attached_sessions
-        if scheduler.has_unchecked_session or may_share_name:
+        if self.scheduler.has_unchecked_session:
             self.note_doubt(wire.UNCERTAIN_SESSION)
 
     def _stop(self) -> None:

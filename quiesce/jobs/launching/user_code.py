@@ -331,7 +331,7 @@ def _project_of(folder: Path) -> Path:
 
 
 def _python_files(folder: Path, levels_left: int = _LEVELS_WITHOUT_CODE) -> Iterator[Path]:
-    """Yield the source files below a folder, except in hidden folders and environments."""
+    """Yield the source files below a folder, except in hidden folders, mounts and environments."""
     try:
         with os.scandir(folder) as listing:
             entries = [entry for entry in listing if not entry.name.startswith(".")]
@@ -342,5 +342,6 @@ def _python_files(folder: Path, levels_left: int = _LEVELS_WITHOUT_CODE) -> Iter
     yield from files
     if levels_left := _LEVELS_WITHOUT_CODE if files else levels_left - 1:
         for name in folders:
-            if not any(os.path.exists(folder / name / sign) for sign in _NOT_SOURCE):
+            is_source = not any(os.path.exists(folder / name / sign) for sign in _NOT_SOURCE)
+            if is_source and not os.path.ismount(folder / name):
                 yield from _python_files(folder / name, levels_left)

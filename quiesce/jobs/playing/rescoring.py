@@ -286,8 +286,9 @@ class JobRescoring:
         columns = {name: row[name] for name in _RESULT_COLUMNS if name in row}
         new = rescored_history(old, reply)
         digest = result_digest_of(new)
-        if wire.UNCERTAIN_TIMES in reply.resumptions and digest != entry.result_digest:
-            columns["uncertain_times_at"] = row["uncertain_times_at"]
+        for mark in wire.DOUBTS_OF_A_RESCORING:
+            if mark in reply.resumptions and digest != entry.result_digest:
+                columns[f"{mark}_at"] = row[f"{mark}_at"]
         run = old.run
         # Even with the same reward, the next rescoring must not get the old results of tools.
         if self._reruns_tools or digest != result_digest_of(old):
