@@ -105,10 +105,12 @@ async def test_a_sampler_gets_each_verdict_once_through_two_restarts(model, tmp_
 async def test_a_background_checkpoint_lacks_what_the_next_step_teaches(model, tmp_path):
     pools = Pools()
     judged = []
+    is_writing = asyncio.Event()
 
     async def keep(group):
         judged.append(group)
         if len(judged) == 3:
+            await is_writing.wait()
             await asyncio.sleep(1.5)
         return True
 
@@ -119,8 +121,9 @@ async def test_a_background_checkpoint_lacks_what_the_next_step_teaches(model, t
             if job.step == 2:
                 break
             await push(job)
-            await until(lambda: len(judged) == 3)
+            await until(lambda: len(judged) >= 3)
             writing = asyncio.create_task(job.checkpoint(step=job.step))
+            is_writing.set()
         await writing
     pools = Pools()
     async with Job(tmp_path, **options(model.url, tasks=pools)) as job:
@@ -146,7 +149,7 @@ async def test_a_checkpoint_ends_although_keep_waits_for_its_caller(model, tmp_p
         stream = job.stream(1, keep=keep)
         async with lock:
             await anext(stream)
-            await until(lambda: len(judged) == 2)
+            await until(lambda: len(judged) >= 2)
             await job.checkpoint()
         await anext(stream)
     pools = Pools()
