@@ -20,6 +20,7 @@ from quiesce.fsm.ports.logs import counted, logger
 from quiesce.fsm.tables.rollout import POLICIES
 from quiesce.jobs.checks.model_check import describe_mismatch
 from quiesce.jobs.errors import JobError
+from quiesce.jobs.launching.loaded_code import CodeVersion
 from quiesce.jobs.lifecycle.runtime import Runtime
 from quiesce.jobs.playing import old_code
 from quiesce.jobs.playing.controllers import (
@@ -114,8 +115,8 @@ class ResultCollector(ResultSink):
         *,
         keep_going: bool,
     ) -> None:
-        self.agent_digest = settings.agent_digest()
-        result_row = partial(_result_row, self.agent_digest)
+        self.code = settings.code_version(runtime.root)
+        result_row = partial(_result_row, self.code)
         super().__init__(training_rows.takes_packed_rows(result_row))
         policy = evolve(
             POLICIES["return"], stops=not keep_going, waits_for_start=False, trusts_samples=False
@@ -131,7 +132,7 @@ class ResultCollector(ResultSink):
                 policy=policy,
                 archive=runtime.root / archive.FOLDER,
                 trained=settings.trained(),
-                code=self.agent_digest,
+                code=self.code,
             ),
         )
         self._tasks = tasks
@@ -351,7 +352,7 @@ def _is_false_start(reply: RunReply) -> bool:
     return reply.error is None and not reply.turns and bool(reply.other_models)
 
 
-def _result_row(agent_digest: str, calls: Sequence[Row], reply: RunReply) -> dict[str, Any]:
+def _result_row(code: CodeVersion, calls: Sequence[Row], reply: RunReply) -> dict[str, Any]:
     """Build a rollout's row for the results file: reward, error, token counts and result."""
     history = History.of_reply(reply)
     counts: Mapping[str, Any] = tokens(history)
@@ -369,7 +370,7 @@ def _result_row(agent_digest: str, calls: Sequence[Row], reply: RunReply) -> dic
         "model": json.dumps([call["model"] for call in calls]),
         _MODEL_NAMES: models_of(calls, history),
         "sampling": sampling_of(calls),
-        "agent_digest": agent_digest,
+        "agent_digest": code.digest,
         "other_models": json.dumps(reply.other_models),
         **{mark: mark in reply.resumptions for mark in MARKS},
     }

@@ -135,7 +135,7 @@ class Rescoring:
         self._concurrency = concurrency
         self._reruns_tools = reruns_tools
         self._bucket = None if archive_url is None else BucketArchive(archive_url)
-        self._digest = settings.agent_digest()
+        self._code = settings.code_version(self._folder)
         self._archive = archive.RolloutArchive(self._folder / archive.FOLDER, waits=True)
         self._slots = asyncio.Semaphore(concurrency)
         self._recordings = defaultdict[str, list[FoundRun]](list)
@@ -158,6 +158,7 @@ class Rescoring:
                 await self._store.open()
             except BlockingIOError:
                 raise JobError(f"A run is using {self._folder}. Stop it, or wait for it.") from None
+            await to_daemon(self._code.compare)
             await to_daemon(self._find_recordings)
             await to_daemon(self._check_trained_models)
             # From here on, the archive may have answers from the new addresses.
@@ -338,7 +339,7 @@ class Rescoring:
             end=failure.kind if failure else "result",
             error=failure.message.encode(errors="replace").decode() if failure else "",
             turns=new.turns,
-            agent_digest=self._digest,
+            agent_digest=self._code.digest,
             task=json.dumps(task),
             result=result_text(reply.result),
         )

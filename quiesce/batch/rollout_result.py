@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Iterable
 from itertools import compress
 from typing import Any
 
@@ -34,14 +33,6 @@ NEWER_COLUMNS = {
 }
 # Retries and rescoring change these marks, so they follow from other columns and are not stored.
 DERIVED_MARKS = ("failed", "started_over", "resampled")
-
-
-def distinct_values(column: str, values: Iterable[str]) -> list[str]:
-    """Return the values of a provenance column, without those that an earlier release left open."""
-    known = list(filter(None, values))
-    if column != "agent_digest":
-        return known
-    return [old for old in known if not any(is_same_code(old, new) for new in {*known} - {old})]
 
 
 class RolloutResult(msgspec.Struct, kw_only=True):

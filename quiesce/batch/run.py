@@ -250,13 +250,13 @@ class BatchRun:
         collector = ResultCollector(
             self._runtime, tasks, self._settings, self._errors.add, keep_going=self._keep_going
         )
-        self._agent_digest = collector.agent_digest
         participants = [self._saved_files] if self._saved_files else []
         engine = await self._runtime.open(collector.rl, participants=participants)
         self._settings.write(self.folder)
         await self._runtime.launcher.start()
         self._show(scan.describe())
         restored = await self._restore(engine)
+        self._agent_digest = collector.code.digest
         if self._saved_files is not None and await to_daemon(self._saved_files.install):
             self._check_folder()
             self._settings.write(self.folder)

@@ -19,8 +19,9 @@ from quiesce.fsm.ports.secrets import redacted_url
 from quiesce.jobs.agents import Agent, CommandAgent, TerminalAgent
 from quiesce.jobs.checks.capacity import Capacity
 from quiesce.jobs.errors import JobError
+from quiesce.jobs.launching.loaded_code import CodeVersion
 from quiesce.jobs.launching.servers import ServerSpec, model_urls, server_specs
-from quiesce.jobs.launching.user_code import code_digest
+from quiesce.jobs.launching.user_code import sources_of
 from quiesce.jobs.tools import Tool
 from quiesce.jobs.workers.variables import (
     BASE_URL,
@@ -142,12 +143,11 @@ class BatchSettings:
     def _is_other_server(self, url: str) -> bool:
         return bool(url) and url.rstrip("/").removesuffix("/v1") not in model_urls(self.models)
 
-    def agent_digest(self) -> str:
-        """Return a digest of the code of the agent, its tools and its check."""
+    def code_version(self, folder: Path) -> CodeVersion:
+        """Return the version of the code of the agent, its tools and its check."""
         apps = [app for app in self.tools.values() if "://" not in app]
-        return code_digest(
-            filter(None, [self.agent, *apps]), filter(None, [self.command, self.check])
-        )
+        command_lines = filter(None, [self.command, self.check])
+        return CodeVersion(sources_of(filter(None, [self.agent, *apps]), command_lines), folder)
 
     def trained(self) -> TrainedModels:
         return TrainedModels.of(self.trained_models or None)

@@ -8,7 +8,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
-from quiesce.batch.rollout_result import PROVENANCE, RolloutResult, distinct_values
+from quiesce.batch.rollout_result import PROVENANCE, RolloutResult
 from quiesce.fsm.ports.logs import counted
 from quiesce.jobs.launching.user_code import is_same_code
 from quiesce.jobs.reporting.scores import OUTAGE_ENDS, Samples, TaskMean, gives_rewards, mean_of
@@ -104,7 +104,7 @@ class BatchSummary:
 
     def known_values(self, column: str) -> list[str]:
         """Return the values of a provenance column. The lines of an earlier release have none."""
-        return distinct_values(column, self.provenance[column])
+        return list(filter(None, self.provenance[column]))
 
     def scored_by_other_code(self, digest: str) -> int:
         counts = self.provenance["agent_digest"]

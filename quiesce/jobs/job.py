@@ -35,6 +35,7 @@ from quiesce.jobs.agents import Agent
 from quiesce.jobs.checks.capacity import Capacity
 from quiesce.jobs.checks.replica_check import check_replicas
 from quiesce.jobs.cluster.settings import RayCluster, cluster_of
+from quiesce.jobs.launching.loaded_code import CodeVersion
 from quiesce.jobs.launching.servers import ServerSpec, server_specs, writes_ahead
 from quiesce.jobs.launching.user_code import WorkerCode
 from quiesce.jobs.lifecycle.archiving import Archive, ArchiveRetention
@@ -284,7 +285,7 @@ class Job:
             sampling=parameters,
             max_turns=max_turns,
             checkpoint_step=step,
-            code=code.digest,
+            code=CodeVersion(code.sources, self._runtime.root),
             rescore=rescoring,
         )
         self._keep_rollouts, self._if_diverged = keep_rollouts, if_diverged

@@ -34,6 +34,7 @@ from quiesce.fsm.ports import portable, strict
 from quiesce.fsm.ports.logs import logger
 from quiesce.fsm.ports.secrets import redacted_urls
 from quiesce.fsm.running import gc_control
+from quiesce.jobs.launching.code_recorder import record_loaded_code
 from quiesce.jobs.launching.interpreter import InterpreterSettings
 from quiesce.jobs.launching.servers import ServerContext, ServerSpec
 from quiesce.jobs.workers.worker_monitor import WorkerMonitor, describe_exit
@@ -93,6 +94,7 @@ class ServerSupervisor:
             for spec in specs
             if spec.kind != "policy" and not context.is_interactive
         }
+        self._started_ns = time.time_ns()
         self._all_were_up = False
         self._signal_reader, self._signal_writer = socket.socketpair()
 
@@ -243,6 +245,8 @@ class ServerSupervisor:
             if spec.kind == "agent":
                 install_clocks()
             runs_user_code = spec.kind != "policy"
+            if runs_user_code and context.loaded_code is not None:
+                record_loaded_code(context.loaded_code, self._started_ns)
             with self._interpreter.adopting() if runs_user_code else contextlib.nullcontext():
                 app = spec.build(context)
         except Exception as error:

@@ -9,6 +9,7 @@ from pathlib import Path
 import httpx
 import pytest
 
+from quiesce.jobs.launching import loaded_code
 from tests.cluster_jobs.nodes import APPENDER, GCS_PORT, RELAY, Trainer
 from tests.fresh import REPOSITORY
 from tests.jobs.agents import TOOL
@@ -162,6 +163,7 @@ def test_quiesce_run_continues_after_a_kill(cluster, model, worker):
     assert sorted(line["reward"] for line in lines) == sorted(it["reward"] for it in RESULTS)
     assert not model.repeated
     assert not list(worker.disk.glob("quiesce-relays-*/*"))
+    assert "agents.py" in loaded_code.read_list(folder / "run" / loaded_code.FILE)
 
 
 @pytest.mark.parametrize("store", ["disk", "bucket"])

@@ -231,7 +231,7 @@ agents = {
     "tool": ("json:loads", {"tool": tool.app}),
     "named_tool": ("json:loads", {"tool": "tool:app"}),
 }
-print(json.dumps({name: WorkerCode(*code).digest for name, code in agents.items()}))
+print(json.dumps({name: WorkerCode(*code).sources.digest() for name, code in agents.items()}))
 """
 
 
@@ -270,7 +270,7 @@ def test_the_digest_of_a_command_has_its_check(tmp_path):
         CommandAgent([sys.executable, "-V"], image=tmp_path, check=check)
         for check in ("true", "true", "false")
     ]
-    first, same, other = (WorkerCode(agent, {}).digest for agent in agents)
+    first, same, other = (WorkerCode(agent, {}).sources.digest() for agent in agents)
     assert first == same != other
 
 

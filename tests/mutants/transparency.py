@@ -21,7 +21,7 @@ ROWS = (
     Safeguard(f"{PATCHES}/sockets.py", "if _begins_call(connection, head):", "if False:",
               "W76: a request on a blocking socket is recorded",
               f"tests/unit/{PATCHES}/test_sockets.py::test_a_pooled_connection_serves_whichever_rollout_writes_to_it"),
-    Safeguard(f"{PATCHES}/side_effects.py", "sys.addaudithook(_on_audit_event)", "pass",
+    Safeguard(f"{PATCHES}/side_effects.py", "in _HANDLERS.items():", "in ():",
               "H29: a process is noticed",
               f"tests/unit/{PATCHES}/test_side_effects.py::test_a_note_names_the_program_without_its_arguments"),
     Safeguard(f"{PATCHES}/clocks.py", "module.bit_generator.randbits = _numpy_seed(real)", "pass",

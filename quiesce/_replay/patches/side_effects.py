@@ -16,7 +16,6 @@ import multiprocessing.process
 import os
 import re
 import socket
-import sys
 import threading
 from collections.abc import Callable
 from concurrent.futures import ProcessPoolExecutor
@@ -25,6 +24,7 @@ from functools import partial
 from typing import Any
 
 from quiesce._replay.context import environment_call
+from quiesce._replay.patches import audit_events
 from quiesce._replay.patches.attribution import (
     acting_run,
     is_housekeeping,
@@ -75,7 +75,8 @@ _SQL_WRITE = re.compile(
 @functools.cache
 def install() -> None:
     """Add the audit hook, which Python cannot remove again, and the patches."""
-    sys.addaudithook(_on_audit_event)
+    for event, handler in _HANDLERS.items():
+        audit_events.listen(event, partial(_observe, handler))
     replace(
         (multiprocessing.process.BaseProcess, "start", partial(_observed, _on_child)),
         (multiprocessing.pool.Pool, "_check_running", partial(_observed, _on_pool)),
@@ -94,12 +95,6 @@ def install() -> None:
             replace((importlib.import_module(name), "open", partial(_observed, _on_dbm)))
     with contextlib.suppress(ImportError):
         _patch_sqlite(importlib.import_module("sqlite3"))
-
-
-def _on_audit_event(event: str, args: tuple[Any, ...]) -> None:
-    # Python calls this for every `id()`, so other events must cost no more than one lookup.
-    if event in _HANDLERS:
-        _observe(_HANDLERS[event], *args)
 
 
 def _observe(handler: Callable[..., None], /, *args: Any, **kwargs: Any) -> None:

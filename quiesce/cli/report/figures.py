@@ -14,7 +14,7 @@ from typing import Any
 from attrs import asdict, evolve, frozen
 
 from quiesce._query.locations import USAGE, Failed
-from quiesce.batch.rollout_result import RolloutResult, distinct_values
+from quiesce.batch.rollout_result import RolloutResult
 from quiesce.batch.summary import BatchSummary
 from quiesce.cli.report.folders import Folder, PlayedTask
 from quiesce.fsm.ports.logs import counted
@@ -319,7 +319,7 @@ def _score_lines(name: str, score: Score) -> Iterator[str]:
 
 def _notices(folder: Folder) -> Iterator[str]:
     for column, counts in folder.measured.items():
-        if len(distinct_values(column, counts)) > 1:
+        if len(counts.keys() - {""}) > 1:
             yield f"The score mixes rollouts that differ in {MEASURED[column].lower()}."
     yield from folder.notices
     results = (one.result for task in folder.all_tasks() for one in task.rollouts)

@@ -37,6 +37,7 @@ from quiesce.jobs.cluster.relay import Relay, RelayDirectory, RelaySettings, act
 from quiesce.jobs.cluster.settings import RayCluster
 from quiesce.jobs.cluster.transfer import RelayConnection, RelayTransfer
 from quiesce.jobs.errors import JobError
+from quiesce.jobs.launching import loaded_code
 from quiesce.jobs.launching.launcher import START_TIMEOUT_S, Launcher
 from quiesce.jobs.launching.servers import (
     TRAINER,
@@ -338,7 +339,8 @@ class RayLauncher(Launcher):
                     if not shard.started.done():
                         shard.started.set_result(None)
                     failures = 0
-                    await relay.wait_for_failure()
+                    while True:
+                        await self._add_loaded_code(relay.watch())
             except Exception as error:  # noqa: BLE001  Ray and the user's code raise anything.
                 failures, usable = failures + 1, ()
                 may_pass = isinstance(error, Unavailable) and failures < FIRST_START_ATTEMPTS
@@ -371,10 +373,13 @@ class RayLauncher(Launcher):
             try:
                 if was_open:
                     with contextlib.suppress(Exception):  # It may be dead, and is killed anyway.
-                        await asyncio.wait_for(relay.stop(), STOP_TIMEOUT_S)
+                        await asyncio.wait_for(self._add_loaded_code(relay.stop()), STOP_TIMEOUT_S)
             finally:
                 ray.kill(actor)
                 await to_daemon(connection.cache.remove)
+
+    async def _add_loaded_code(self, report: Awaitable[dict[str, str]]) -> None:
+        await to_daemon(loaded_code.add_from_node, self.root / loaded_code.FILE, await report)
 
     def _actor_options(self, shard: _Shard, usable: Sequence[str]) -> dict[str, Any]:
         """Return Ray's options for a shard's relay, preferring the node with the fewest servers."""

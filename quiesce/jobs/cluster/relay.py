@@ -26,6 +26,7 @@ from quiesce.fsm.ports.store import FileEntry
 from quiesce.jobs.cluster import rows
 from quiesce.jobs.cluster.network import NodeNetwork, ServerAddress
 from quiesce.jobs.errors import JobError
+from quiesce.jobs.launching import loaded_code
 from quiesce.jobs.launching.interpreter import InterpreterSettings
 from quiesce.jobs.launching.local_launcher import SupervisorProcess
 from quiesce.jobs.launching.servers import ServerContext, ServerSpec, SinkFactory, placeholder_url
@@ -43,6 +44,7 @@ if TYPE_CHECKING:
     from quiesce.storage.bucket.direct import BucketAddress
 
 POLL_S = 0.05
+CODE_POLL_S = 0.2
 
 
 @frozen
@@ -94,6 +96,7 @@ class Relay:
     def __init__(self) -> None:
         self._stack = contextlib.AsyncExitStack()
         self._table_version = -1
+        self._sent_code_bytes = 0
         self._in_use_until_s: dict[str, float] = {}  # by received snapshot
         self._failures = asyncio.Queue[OSError]()
         self._directory = RelayDirectory()
@@ -109,6 +112,8 @@ class Relay:
         self._stack.push_async_callback(to_daemon, folder.remove)
         self._root = folder.path / "root"
         self._root.mkdir(0o700)
+        self._code_list = folder.path / loaded_code.FILE
+        self._code_list.touch(0o600)
         self._cache = FileCache(self._root, relay_id)
         self._network = NodeNetwork(folder.path, relay_id, settings.token)
         self._clients = {
@@ -130,6 +135,7 @@ class Relay:
             is_on_cluster=True,
             sink_factory=sink_factory,
             locate=None if settings.queue is None else unused.relay_of,
+            loaded_code=self._code_list,
         )
         self._supervisor = SupervisorProcess(specs, context, settings.interpreter)
         self._stack.push_async_callback(self._supervisor.stop)
@@ -173,13 +179,23 @@ class Relay:
         """Return whether this server is alive, but blocked by an agent's code (L20)."""
         return worker_monitor.is_busy(self._network.folder, server)
 
-    async def wait_for_failure(self) -> None:
-        """Raise when this relay must be replaced. If it dies, Ray fails this call."""
-        raise await self._failures.get()
+    async def watch(self) -> dict[str, str]:
+        """Return the workers' list of loaded code once it has grown.
 
-    async def stop(self) -> None:
-        """Stop the servers, and delete their files."""
+        Raises when this relay must be replaced. If it dies, Ray fails this call.
+        """
+        while (size_bytes := self._code_list.stat().st_size) == self._sent_code_bytes:
+            if not self._failures.empty():
+                raise self._failures.get_nowait()
+            await asyncio.sleep(CODE_POLL_S)
+        self._sent_code_bytes = size_bytes
+        return loaded_code.read_list(self._code_list)
+
+    async def stop(self) -> dict[str, str]:
+        """Stop the servers, delete their files, and return their list of loaded code."""
+        loaded = loaded_code.read_list(self._code_list)
         await self._stack.aclose()
+        return loaded
 
     # -- control messages ----------------------------------------------------------------------
 

@@ -25,6 +25,7 @@ from quiesce._servers.http.listening import UNIX, serving
 from quiesce.fsm.ports.daemons import to_daemon
 from quiesce.fsm.ports.logs import logger
 from quiesce.jobs.errors import JobError
+from quiesce.jobs.launching import loaded_code
 from quiesce.jobs.launching.interpreter import InterpreterSettings
 from quiesce.jobs.launching.launcher import START_TIMEOUT_S, Launcher
 from quiesce.jobs.launching.servers import (
@@ -47,11 +48,21 @@ ALL_UP = b"."
 
 
 class LocalLauncher(Launcher):
-    """Runs each server in a process of its own, under a supervisor."""
+    """Runs each server in a process of its own, under a supervisor.
+
+    Args:
+        job_folder: The folder whose results the servers compute, if that is not `root`.
+    """
 
     def __init__(
-        self, specs: Sequence[ServerSpec], root: Path, *, is_interactive: bool = False
+        self,
+        specs: Sequence[ServerSpec],
+        root: Path,
+        *,
+        is_interactive: bool = False,
+        job_folder: Path | None = None,
     ) -> None:
+        self._loaded_code = (job_folder or root).absolute() / loaded_code.FILE
         self._is_interactive = is_interactive
         self.root = root
         self._specs = specs
@@ -73,6 +84,7 @@ class LocalLauncher(Launcher):
                 token,
                 is_interactive=self._is_interactive,
                 sink_factory=sink_factory_of(sink),
+                loaded_code=self._loaded_code,
             )
             if context.sink_factory is None:
                 from quiesce._servers.policy.sink import receiver

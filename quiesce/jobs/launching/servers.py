@@ -192,6 +192,7 @@ class ServerContext:
         locate: Returns where a server runs. It is needed if the data plane cannot refuse the rows
             of a policy server that has been replaced.
         create: Creates a server from its class and its settings. A drill substitutes its own.
+        loaded_code: The list to which workers append the files of the user's code.
     """
 
     root: Path
@@ -204,6 +205,7 @@ class ServerContext:
     sink_factory: SinkFactory | None = None
     locate: Callable[[str], object] | None = None
     create: Callable[[Any, Any], Any] = operator.call
+    loaded_code: Path | None = None
 
     def common_settings(self) -> dict[str, Any]:
         """Return the fields of `ServerSettings` that all servers on this host share."""

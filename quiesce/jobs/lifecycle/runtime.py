@@ -28,9 +28,8 @@ from quiesce.jobs.launching.local_launcher import LocalLauncher
 from quiesce.jobs.launching.servers import ServerSpec, writes_ahead
 from quiesce.jobs.lifecycle.engine import JobEngine
 from quiesce.jobs.lifecycle.growth import DiskWarning
-from quiesce.jobs.playing.controllers import JobController
+from quiesce.jobs.playing.controllers import JobController, JobControllerPart
 from quiesce.jobs.playing.ledger_log import LedgerLog, QueueingBarrier
-from quiesce.participants.controller.participant import Controller
 from quiesce.participants.data_plane.log_participant import LogPart
 from quiesce.participants.data_plane.log_plane import LogDataPlane
 from quiesce.participants.data_plane.memory import MemoryDataPlane
@@ -167,7 +166,7 @@ class Runtime:
         checkpoint, and `kept_anchors` the training steps whose snapshots must be retained.
         """
         self._gym_part = self.launcher.participant()
-        ours = [self._gym_part, self._plane_part, Controller(rl)]
+        ours = [self._gym_part, self._plane_part, JobControllerPart(rl)]
         engine = JobEngine(
             self._config,
             self._store,

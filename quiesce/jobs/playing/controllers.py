@@ -27,10 +27,12 @@ from quiesce.fsm.ports import strict
 from quiesce.fsm.ports.daemons import to_daemon
 from quiesce.fsm.ports.logs import logger
 from quiesce.fsm.ports.outcome import Anchor, Refused
+from quiesce.fsm.ports.participant import Attempt, Facts
 from quiesce.fsm.ports.store import Fence
 from quiesce.fsm.tables.rollout import GIVE_UP, OWN_FAILURES, POLICIES, ErrorPolicy
 from quiesce.jobs.checks.model_check import ModelCheck
 from quiesce.jobs.errors import SetupError
+from quiesce.jobs.launching.loaded_code import CodeVersion
 from quiesce.jobs.playing.finished_journals import FinishedJournals
 from quiesce.jobs.playing.ledger_log import LedgerLog
 from quiesce.jobs.playing.logged_journals import LoggedJournals, as_recoveries, outdated
@@ -48,6 +50,7 @@ from quiesce.participants.controller.delivery import RunDelivery
 from quiesce.participants.controller.dispatch import DispatchGate, GymCalls
 from quiesce.participants.controller.ledger import BAD_RESULT, MASKED, LedgerEntry
 from quiesce.participants.controller.loader import Loader, OtherDataSet
+from quiesce.participants.controller.participant import Controller
 from quiesce.participants.controller.pumps import RolloutPump
 from quiesce.participants.controller.restoring import (
     GAVE_UP,
@@ -92,7 +95,7 @@ class ControllerSettings:
         max_turns: The job's turn limit, which they record for the same reason.
         checkpoint_step: The step of the trainer's checkpoint, if the trainer has said so. It is
             ahead of the snapshot after a crash between the two.
-        code: The digest of the agent's code. Snapshots record it too.
+        code: The version of the agent's code. Snapshots record it too.
         rescore: Gives new results to the restored rollouts, before any row is read.
     """
 
@@ -106,8 +109,19 @@ class ControllerSettings:
     sampling: Parameters = field(factory=dict)
     max_turns: int | None = None
     checkpoint_step: int | None = None
-    code: str = ""
+    code: CodeVersion | None = None
     rescore: Callable[[JobController], Awaitable[None]] | None = None
+
+
+class JobControllerPart(Controller):
+    """Saves a `JobController`, with the files of the user's code that workers have loaded."""
+
+    rl: JobController
+
+    async def cut(self, attempt: Attempt) -> Facts:
+        if self.rl.settings.code is not None:
+            await attempt.in_thread(self.rl.settings.code.update_records)
+        return await super().cut(attempt)
 
 
 class SourceKind(enum.Enum):
@@ -333,6 +347,8 @@ class JobController(RlController):
         if is_signed:  # A journal can run code, and the archive is not signed.
             self.finished_journals = None
         self._sent_mark.open(root, mode)
+        if self.settings.code is not None:
+            self.settings.code.create_list(mode)
         with contextlib.closing(self._sent_mark):
             yield
 
@@ -646,6 +662,8 @@ class JobController(RlController):
         [limits] = saved.get("limits", [{}])
         max_turns = limits.get("max_turns")
         discards = Discards(saved)
+        if self.settings.code is not None:
+            await to_daemon(self.settings.code.compare, saved.get("loaded_code", ()))
         old_code = OldCode(self.settings.code, saved)
         with self._source.loading(self, saved, found):
             if found is not None and self.settings.checkpoint_step is not None:

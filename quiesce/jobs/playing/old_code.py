@@ -8,6 +8,7 @@ from collections.abc import Collection, Iterable
 from attrs import evolve, field, frozen
 
 from quiesce.fsm.ports import strict
+from quiesce.jobs.launching.loaded_code import CodeVersion
 from quiesce.participants.controller.bookkeeping import LazyRecords
 from quiesce.participants.controller.ledger import MASKED, LedgerEntry, RolloutLedger
 from quiesce.participants.controller.state import Records
@@ -40,12 +41,13 @@ class _Versions:
 
 
 class OldCode:
-    """The rollouts that began before the code had this digest. Without a digest, there are none."""
+    """The rollouts that began before the code had this version. Without one, there are none."""
 
-    def __init__(self, digest: str, saved: Records) -> None:
-        self._digest = digest
+    def __init__(self, code: CodeVersion | None, saved: Records) -> None:
+        self._code = code
+        self._digest = "" if code is None else code.digest
         # An earlier release has saved no digest, and that is no change.
-        [self._saved_digest] = saved.get("code") or [digest]
+        [self._saved_digest] = saved.get("code") or [self._digest]
         records = saved.get("old_code", ())
         versions = (strict.read(_Versions, record, "a rollout's code") for record in records)
         self._by_rollout = {one.rollout: one for one in versions}
@@ -132,8 +134,11 @@ class OldCode:
         for name in list(self._by_rollout):
             if (entry := ledger.get(name)) is None or not self._of(entry):
                 del self._by_rollout[name]
+        if self._code is None:
+            return {}
         versions = {"old_code": LazyRecords(self._by_rollout)} if self._by_rollout else {}
-        return {"code": [self._digest], **versions} if self._digest else {}
+        loaded = {"loaded_code": self._code.records} if self._code.records else {}
+        return {"code": [self._digest], **versions, **loaded}
 
     def _of(self, entry: LedgerEntry) -> _Versions | None:
         """Return a rollout's record, unless it has started over or left the job since."""

@@ -308,7 +308,7 @@ async def scratch_servers(
     """Start servers that share only the retained sandbox states with the run in `folder`."""
     with tempfile.TemporaryDirectory(prefix="quiesce-fork-") as root:
         _share_sandbox_states(folder, Path(root))
-        async with LocalLauncher(specs, Path(root)).connected(plane) as servers:
+        async with LocalLauncher(specs, Path(root), job_folder=folder).connected(plane) as servers:
             await servers.start()
             yield servers
 

@@ -6,7 +6,7 @@ import sys
 import pytest
 
 from quiesce.batch.provenance import sampling_of
-from quiesce.jobs.launching.user_code import WorkerCode, code_digest
+from quiesce.jobs.launching.user_code import sources_of
 
 FILES = {
     "my_agent.py": "import json, httpx\nfrom my_kit import tools\ndef run():\n  import my_grader",
@@ -19,6 +19,10 @@ FILES = {
     "check.sh": "",
 }
 UNUSED = ["my_kit/unused.py", "notes.py"]
+
+
+def code_digest(*arguments):
+    return sources_of(*arguments).digest()
 
 
 @pytest.mark.parametrize("agent", ["my_agent:run", "./my_agent.py:run"])
@@ -35,49 +39,6 @@ def test_the_digest_covers_exactly_the_code_that_the_agent_can_import(tmp_path, 
             changed_by.append(name)
     assert changed_by == list(FILES)
     assert not [name for name in sys.modules if name.startswith("my_")]
-
-
-CARDS = {"graders/__init__.py", "graders/cards.py"}
-LIB = {"lib/my_grader.py", "lib/my_rules/__init__.py", "lib/my_rules/aces.py"}
-OWN = {*CARDS, *LIB, "graders/dice.py", "notes.py"}
-
-
-@pytest.mark.parametrize(
-    ("source", "reached"),
-    [
-        ("importlib.import_module('graders.cards')", CARDS),
-        ("import_module(f'graders.{name}')", {*CARDS, "graders/dice.py"}),
-        ("__import__('graders.' + name)", {*CARDS, "graders/dice.py"}),
-        ("sys.path.insert(0, lib)\nfrom my_grader import grade", LIB),
-        ("import_module(task['grader'])", OWN),
-        ("from importlib import import_module as load", OWN),
-        ("spec_from_file_location('grader', path)", OWN),
-        ("from runpy import run_path", OWN),
-        ("run_path = 1\nimport my_grader", set()),
-    ],
-)
-def test_the_digest_covers_code_that_is_found_at_run_time(tmp_path, monkeypatch, source, reached):
-    monkeypatch.chdir(tmp_path)
-    monkeypatch.delenv("PYTHONPATH", raising=False)
-    imports = {
-        "lib/my_grader.py": "import my_rules",
-        "lib/my_rules/__init__.py": "from . import aces",
-    }
-    never = ["out/root.json", "out/my_grader.py", "env/pyvenv.cfg", "env/lib.py", ".cache/one.py"]
-    for name in [*OWN, *never, "pyproject.toml"]:
-        (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
-        (tmp_path / name).write_text(imports.get(name, ""))
-    (tmp_path / "my_agent.py").write_text(source)
-    changed_by = set()
-    for name in [*OWN, *never]:
-        before = code_digest(["my_agent:run"])
-        (tmp_path / name).write_text(imports.get(name, "") + f"\n# {name}")
-        after = code_digest(["my_agent:run"])
-        assert after == WorkerCode("my_agent:run", {}).digest
-        assert after.partition("-")[0] == before.partition("-")[0]  # what a release has saved
-        if after != before:
-            changed_by.add(name)
-    assert changed_by == reached
 
 
 def test_the_digest_tells_functions_and_commands_apart():
