@@ -5,6 +5,7 @@ It imports no server code, because the conformance suites must work without the 
 
 from __future__ import annotations
 
+import json
 from collections.abc import Mapping, Sequence
 from itertools import zip_longest
 from typing import Any
@@ -40,6 +41,14 @@ def first_difference(
     """Return the first index at which two sequences differ and both items there, or None."""
     pairs = enumerate(zip_longest(ones, others))
     return next(((at, one, other) for at, (one, other) in pairs if one != other), None)
+
+
+def json_or_text(body: bytes) -> Any:
+    """Parse a body as JSON, or else decode it as text."""
+    try:
+        return json.loads(body)
+    except ValueError:
+        return body.decode(errors="replace")
 
 
 def _short_repr(value: Any) -> str:

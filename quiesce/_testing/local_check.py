@@ -2,24 +2,18 @@
 
 from __future__ import annotations
 
-import json
-import os
-import pickle
-import subprocess
-import sys
-import tempfile
-from collections.abc import Awaitable, Callable
-from pathlib import Path
+from collections.abc import Awaitable, Callable, Iterable
+from contextlib import closing
 from typing import Any
 
-from quiesce._testing.loop_check.report import (
-    STARTED_OVER,
-    WRONG,
-    LoopReport,
-    RestoreResult,
-)
+from attrs import evolve
+
+from quiesce._testing.driver import Compared, Restore, Trial
+from quiesce._testing.forks import CheckFailed, ForkServer
+from quiesce._testing.local_runs import RunResult, Runs
+from quiesce._testing.loop_check.report import LoopReport, has_failed
 from quiesce.fsm.ports.config import Duration, seconds
-from quiesce.fsm.ports.logs import plain
+from quiesce.participants.local.history import LocalHistory, Truncated
 
 
 def check_local_loop(
@@ -49,29 +43,68 @@ def check_local_loop(
         ValueError: A new process could not import the loop.
     """
     __tracebackhide__ = True  # pytest then shows the caller's line
-    function = getattr(loop, "func", loop)
-    name = getattr(function, "__qualname__", type(function).__qualname__)
-    if not callable(loop) or "<" in name or function.__module__ == "__main__":
-        raise ValueError(
-            f"{loop!r} must be a module-level function outside the main script, because new "
-            "processes import it"
-        )
-    with tempfile.TemporaryDirectory(prefix="quiesce-local-") as folder:
-        path = Path(folder, "verdicts.json")
-        module = "quiesce._testing.local_runs"
-        ended = subprocess.run(
-            [sys.executable, "-m", module, str(path), str(seconds("limit_s", limit_s))],
-            input=pickle.dumps(loop),
-            env=os.environ | {"PYTHONPATH": os.pathsep.join(sys.path)},
-            stderr=subprocess.PIPE,
-            check=False,
-        )
-        if ended.returncode:
-            stderr = plain(ended.stderr.decode(errors="replace")[-4000:], lines=True)
-            raise AssertionError(f"{name} cannot be checked:\n{stderr}")
-        report = LoopReport(
-            name, tuple(RestoreResult(*verdict) for verdict in json.loads(path.read_text())), 0
-        )
-    if report.count(WRONG) or (report.count(STARTED_OVER) and not may_start_over):
+    with closing(ForkServer(loop, Runs, seconds("limit_s", limit_s))) as forks:
+        try:
+            # It never waits, so it needs no event loop, and the caller may have a running one.
+            _Check(forks).verdicts().send(None)
+        except StopIteration as end:
+            report = LoopReport(forks.name, end.value, 0)
+    if has_failed(report.cuts, may_start_over):
         raise AssertionError(str(report))
     return report
+
+
+class _Check(Trial[Compared]):
+    """Restores the loop after each call of a session."""
+
+    def __init__(self, forks: ForkServer) -> None:
+        super().__init__(name=forks.name)
+        self._forks = forks
+        self._first: RunResult
+
+    async def play(self) -> Compared:
+        try:
+            if self.undisturbed:
+                # A new environment may seed itself, so only runs from one saved state must agree.
+                point = min(self.suspects())
+                one = self._in_fork("run", self._history_at(point), self._first.is_seeded)
+                return self._finish(one, point).run or Compared()
+            first: RunResult = self._in_fork("run", None, False)
+        except CheckFailed as failure:
+            return Compared(error=str(failure))
+        if not first.history.calls and not first.histories:
+            raise AssertionError(f"{self.name} saves nothing. Use `recorded` and `checkpointed`.")
+        self._earlier = first.histories or [first.history]
+        new_calls = first.new_calls - first.history.call_count  # A restore replays the others.
+        self._first = evolve(first, histories=[], new_calls=new_calls)
+        return Compared()
+
+    def points(self) -> Iterable[int]:
+        return range(len(self._earlier))
+
+    async def interrupt(self, point: int) -> Restore[Compared]:
+        return self._finish(self._first, point)
+
+    def compare(self, run: Compared) -> str:
+        return run.difference
+
+    def _history_at(self, point: int) -> LocalHistory:
+        """Return the first run's history, with its environments rewound to this point."""
+        earlier, history = self._earlier[point], self._first.history
+        calls = earlier.session_calls
+        cut = history.after(Truncated(name, len(calls.get(name, ()))) for name in history.states)
+        return evolve(cut, states=earlier.states)
+
+    def _finish(self, expected: RunResult, point: int) -> Restore[Compared]:
+        turn = sum(map(len, self._earlier[point].session_calls.values()))
+        saved = self._history_at(point)
+        try:
+            return Restore(turn, *self._in_fork("finish", saved, self._first.is_seeded, expected))
+        except CheckFailed as failure:
+            return Restore(turn, run=Compared(error=str(failure)))
+
+    def _in_fork(self, method: str, *arguments: Any) -> Any:
+        try:
+            return self._forks.begin().call(method, *arguments)
+        finally:
+            self._forks.end_forks()

@@ -1,49 +1,35 @@
-"""The subprocess that runs `check_local_loop`.
-
-It only imports the user's module. Each run happens in a fork of it, which has no more state than a
-process that was restarted after a crash.
-"""
+"""The runs of `check_local_loop`, each of which has a fork of its own."""
 
 from __future__ import annotations
 
 import asyncio
-import json
-import multiprocessing
 import os
 import pickle
 import random
 import reprlib
-import signal
-import sys
-import traceback
 import zlib
 from collections import defaultdict
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextlib import suppress
-from functools import partial, wraps
+from functools import wraps
 from importlib import import_module
-from multiprocessing.connection import Connection
-from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 from unittest import mock
 
-from attrs import evolve, frozen
+from attrs import frozen
 
+from quiesce._testing.driver import Compared
+from quiesce._testing.loop_check.report import EXACT, STARTED_OVER, Verdict
 from quiesce.participants.local import pickles
 from quiesce.participants.local.catch_up import Schedule
-from quiesce.participants.local.history import Appended, Change, LocalHistory, Truncated
+from quiesce.participants.local.history import Appended, Change, LocalHistory
 from quiesce.participants.local.history_store import HistoryStore
 from quiesce.participants.local.playing import play
 from quiesce.participants.local.run import LiveSession, SessionCall
 from quiesce.storage.journal.pickled import pickles_in
 
-T = TypeVar("T")
 Loop = Callable[[], Awaitable[Any]]
 GROUP, NAME = "check", "check/0"
-
-
-class _RunFailed(Exception):
-    """A run in a forked process raised, timed out or died."""
 
 
 @frozen
@@ -55,6 +41,7 @@ class RunResult:
         result: The loop's pickled result.
         new_calls: How many recorded calls were made instead of replayed.
         rerun: Whether saved calls of a session were made again.
+        is_seeded: Whether the loop seeds a global generator.
     """
 
     history: LocalHistory
@@ -62,6 +49,7 @@ class RunResult:
     result: bytes
     new_calls: int
     rerun: bool
+    is_seeded: bool
 
 
 class StateRecorder(HistoryStore):
@@ -143,81 +131,43 @@ class SharedGenerators:
         mock.patch.object(LiveSession, "begin", seeded).start()
 
 
-def run(loop: Loop, saved: LocalHistory | None) -> RunResult:
-    """Play the loop to its end, from `saved` or from scratch, and return the record of the run."""
+class Runs:
+    """The operations that the test calls in a fork."""
 
-    async def main() -> RunResult:
+    def __init__(self, pickled: bytes) -> None:
+        self._generators = SharedGenerators()  # before the user's module can import `seed`
+        self._loop: Loop = pickle.loads(pickled)
+
+    def start(self) -> None:
+        os.setsid()  # The loop's processes then end with the fork.
+
+    def run(self, saved: LocalHistory | None, is_seeded: bool) -> RunResult:
+        """Play the loop to its end, from `saved` or from scratch."""
+        self._generators.control(is_seeded=is_seeded)
+        return asyncio.run(self._play(saved))
+
+    async def _play(self, saved: LocalHistory | None) -> RunResult:
         store = StateRecorder(saved)
-        result = pickles.dumps(await play(store, GROUP, 0, loop), {})
+        result = pickles.dumps(await play(store, GROUP, 0, self._loop), {})
         rerun = store.counts()["sessions_rerun"] > 0
-        return RunResult(store.current, store.histories, result, store.new_calls, rerun)
+        seeded = self._generators.are_seeded
+        return RunResult(store.current, store.histories, result, store.new_calls, rerun, seeded)
 
-    return asyncio.run(main())
-
-
-def in_fork(function: Callable[[], T], limit_s: float) -> T:
-    """Call the function in a fork, then kill the fork's process group.
-
-    Raises:
-        _RunFailed: The function raised or timed out, or its process died.
-    """
-
-    def child(pipe: Connection) -> None:
-        """Start a new process group, call the function, and send back its result or error."""
-        os.setsid()
-        try:
-            pipe.send(function())
-        except Exception:  # noqa: BLE001  the author's code may raise anything
-            pipe.send(_RunFailed(traceback.format_exc(limit=-3)))
-
-    receiving, sending = multiprocessing.Pipe(duplex=False)
-    if not (pid := os.fork()):
-        try:
-            child(sending)
-        finally:
-            os._exit(0)
-    sending.close()
-    try:
-        if not receiving.poll(limit_s):
-            raise _RunFailed(f"it did not end within {limit_s:g} s")
-        answer: T | _RunFailed = receiving.recv()
-    except EOFError:
-        raise _RunFailed("the loop's process ended before it reported a result") from None
-    finally:
-        for kill in (os.killpg, os.kill):
-            with suppress(ProcessLookupError):
-                kill(pid, signal.SIGKILL)
-        os.waitpid(pid, 0)
-        receiving.close()
-    if isinstance(answer, _RunFailed):
-        raise answer
-    return answer
-
-
-def judge(reference: RunResult, restored_run: RunResult) -> tuple[str, str]:
-    """Compare a restored run with the uninterrupted run `reference`.
-
-    Returns:
-        "exact", "started over" or "wrong", and the reason, which may be "".
-    """
-    if restored_run.history.started_over:
-        return "started over", restored_run.history.started_over
-    problem = next(_other_replies(reference.history, restored_run.history), "")
-    if not problem and restored_run.new_calls > reference.new_calls - reference.history.call_count:
-        problem = "the model gets a request that the undisturbed run did not send"
-    if problem := problem or _difference("the result", restored_run.result, reference.result):
-        return "wrong", problem
-    reasons = [saved.rerun for saved in restored_run.history.states.values() if saved.rerun]
-    return "exact", f"its calls were made again, because {reasons[0]}" if restored_run.rerun else ""
-
-
-def _with_sessions_of(earlier: LocalHistory, reference: LocalHistory) -> LocalHistory:
-    """Return the history `reference` with its environments rewound to their state in `earlier`."""
-    calls = earlier.session_calls
-    truncated = reference.after(
-        Truncated(name, len(calls.get(name, ()))) for name in reference.states
-    )
-    return evolve(truncated, states=earlier.states)
+    def finish(
+        self, saved: LocalHistory, is_seeded: bool, first: RunResult
+    ) -> tuple[Verdict, str, Compared | None]:
+        """Finish the loop from `saved`, and compare it with `first`, whose values load here."""
+        restored = self.run(saved, is_seeded)
+        if restored.history.started_over:
+            return STARTED_OVER, restored.history.started_over, None
+        problem = next(_other_replies(first.history, restored.history), "")
+        # All model replies are recorded, so a run that sends a new request has diverged.
+        if not problem and restored.new_calls > first.new_calls:
+            problem = "the model gets a request that the undisturbed run did not send"
+        problem = problem or _difference("the result", restored.result, first.result)
+        reasons = [each.rerun for each in restored.history.states.values() if each.rerun]
+        why = f"its calls were made again, because {reasons[0]}" if restored.rerun else ""
+        return EXACT, why, Compared(problem)
 
 
 def _session_replies(history: LocalHistory) -> dict[str, list[tuple[str, bytes]]]:
@@ -263,44 +213,3 @@ def _difference(what: str, data: bytes, expected: bytes, *, is_reply: bool = Fal
     short.maxstring = short.maxother = 120
     shown = [short.repr(value[0] if is_reply else value) for value in (ours, theirs)]
     return f"{what} is {shown[0]}, not {shown[1]}"
-
-
-def main() -> None:
-    """Test the agent loop pickled on stdin, by restoring it after each environment call.
-
-    The command's arguments are the JSON file for the results, and each run's time limit in seconds.
-    """
-    path, limit_s = Path(sys.argv[1]), float(sys.argv[2])
-    generators = SharedGenerators()  # before the user's module can import the unpatched `seed`
-    loop: Loop = pickle.load(sys.stdin.buffer)
-
-    def undisturbed() -> tuple[RunResult, bool]:
-        """Run the loop without a restore. Also return whether it seeded a global generator."""
-        generators.control(is_seeded=False)
-        return run(loop, None), generators.are_seeded
-
-    try:
-        reference, is_seeded = in_fork(undisturbed, limit_s)
-    except _RunFailed as failure:
-        sys.exit(f"The loop fails without any restore: {failure}")
-    if not reference.history.calls and not reference.histories:
-        sys.exit("The loop saves nothing. Use `recorded` and `checkpointed` in it.")
-
-    def restored(earlier: LocalHistory) -> tuple[str, str]:
-        """Finish the loop from these sessions, and return the verdict and its reason."""
-        generators.control(is_seeded=is_seeded)
-        # All model replies are recorded, so a run that sends a new request has diverged.
-        return judge(reference, run(loop, _with_sessions_of(earlier, reference.history)))
-
-    verdicts = []
-    for earlier in reference.histories or [reference.history]:
-        calls = sum(map(len, earlier.session_calls.values()))
-        try:
-            verdicts.append((calls, *in_fork(partial(restored, earlier), limit_s)))
-        except _RunFailed as failure:
-            verdicts.append((calls, "wrong", f"the restored loop failed: {failure}"))
-    path.write_text(json.dumps(verdicts))
-
-
-if __name__ == "__main__":
-    main()

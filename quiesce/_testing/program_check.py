@@ -7,21 +7,22 @@ import inspect
 import re
 import tempfile
 from collections import Counter
-from collections.abc import Collection, Mapping
+from collections.abc import Awaitable, Collection, Iterable, Mapping
 from itertools import zip_longest
 from pathlib import Path
 from typing import Any
 
-from attrs import define, field, frozen
+from attrs import define, frozen
 
 from quiesce._sandbox.port import Sandbox, saves_processes
 from quiesce._servers.policy.server import PolicyServer
 from quiesce._servers.program.command_line import Command, arguments_of
 from quiesce._servers.program.server import Finished, ProgramServer
 from quiesce._testing.differences import difference
+from quiesce._testing.driver import Restore, Trial
 from quiesce._testing.in_process import InProcess
 from quiesce._testing.loop_check.model import Model, ScriptedModel, numbered
-from quiesce._testing.loop_check.report import EXACT, STARTED_OVER, WRONG, RestoreResult
+from quiesce._testing.loop_check.report import EXACT, STARTED_OVER, WRONG, RestoreResult, has_failed
 from quiesce._testing.one_rollout import TIMED, TOKEN, Reports, SingleRolloutTrainer
 from quiesce.fsm.ports.outcome import Refused
 from quiesce.fsm.ports.store import Fence
@@ -155,10 +156,10 @@ def check_program(
     """
     with tempfile.TemporaryDirectory(prefix="quiesce-program-") as folder:
         check = _Check(command, task or {}, {**options, "sandbox": sandbox}, model, Path(folder))
-        cuts = asyncio.run(check.every_cut(limit_s))
-    report = ProgramReport(Path(arguments_of(command)[0]).name, tuple(cuts))
-    bad = (WRONG,) if may_start_over else (WRONG, STARTED_OVER)
-    if any(cut.verdict in bad for cut in cuts):
+        check.name = Path(arguments_of(command)[0]).name
+        check.limit_s = check.restore_limit_s = limit_s
+        report = ProgramReport(check.name, asyncio.run(check.verdicts()))
+    if has_failed(report.cuts, may_start_over):
         raise AssertionError(str(report))
     return report
 
@@ -190,12 +191,13 @@ class _CheckedRun(SingleRolloutTrainer):
     Attributes:
         requests: The model's requests, by call number.
         saves: The servers' reports of each save, by the number of the call that was in flight.
+        fixed_calls: How many requests were in the snapshot from which it was restored.
     """
 
     def __init__(self, check: _Check, *, saves: bool = False) -> None:
         self.requests: dict[int, Request] = {}
         self.saves: dict[int, Reports] = {}
-        self.turns = 0
+        self.fixed_calls = 0
         self.script, self._saving = ScriptedModel(check.model), asyncio.Lock() if saves else None
         model = InProcess(ScriptedModel(self._respond))
         policy = PolicyServer(
@@ -223,94 +225,60 @@ class _CheckedRun(SingleRolloutTrainer):
         answer = self.script.answer(request, number)
         return await answer if inspect.isawaitable(answer) else answer
 
-    async def finish(self, limit_s: float, work: Any) -> wire.RunReply:
-        """Await `work`, the running rollout, for up to `limit_s`. Close the server in any case."""
+    async def finish(self, work: Awaitable[wire.RunReply]) -> None:
+        """Await `work`, the running rollout. Close the server in any case."""
         try:
-            reply: wire.RunReply = await asyncio.wait_for(work, limit_s)
+            self.reply = await work
         finally:
             await self.server.aclose()
-        self.turns = reply.turns
-        return reply
+        self.error = (self._saving and self.script.problem) or self.reply.error
 
 
-@define
-class _Check:
-    """The implementation of `check_program`."""
+@define(slots=False, eq=False)
+class _Check(Trial[_CheckedRun]):
+    """Restores the snapshots that the reference run has taken at its model calls."""
 
     command: Command
     task: dict[str, Any]
     options: dict[str, Any]
     model: Model
     folder: Path
-    _second: _CheckedRun | None = field(default=None, init=False)
 
-    async def every_cut(self, limit_s: float) -> list[RestoreResult]:
-        """Save at every model call of one run, then restore each snapshot and judge it."""
-        baseline = _CheckedRun(self, saves=True)
-        reply = await baseline.finish(limit_s, baseline.run(0, expect="fresh"))
-        problem = baseline.script.problem or reply.error
-        assert problem is None, f"the program fails without any restore: {problem}"
-        cuts = []
-        for sequence, (number, saved) in enumerate(baseline.saves.items(), start=1):
-            resumed = _CheckedRun(self)
-            await resumed.restore(saved, Fence("root", 1, sequence))
-            try:
-                restored = await resumed.finish(limit_s, resumed.finish_restored(saved))
-            except Refused as refusal:
-                cuts.append(RestoreResult(number, STARTED_OVER, refusal.detail))
-            except TimeoutError:
-                cuts.append(RestoreResult(number, WRONG, f"it did not end within {limit_s:g} s"))
-            else:
-                problem = (
-                    restored.error
-                    or await self._compare_requests(baseline, resumed, restored, limit_s)
-                    or await self._compare_files(baseline, resumed, limit_s)
-                    or difference(restored.result, reply.result, "result")
-                )
-                cuts.append(
-                    RestoreResult(number, WRONG, problem)
-                    if problem
-                    else _passing_result(number, resumed)
-                )
-        return cuts
+    async def play(self) -> _CheckedRun:
+        run = _CheckedRun(self, saves=not self.undisturbed)
+        await run.finish(run.run(0, expect="fresh"))
+        return run
 
-    async def _second_run(self, limit_s: float) -> _CheckedRun:
-        """Return a second uninterrupted run, which shows what varies even without a restore."""
-        if self._second is None:
-            self._second = _CheckedRun(self)
-            await self._second.finish(limit_s, self._second.run(0, expect="fresh"))
-        return self._second
+    def points(self) -> Iterable[int]:
+        return self.reference.saves
 
-    async def _compare_requests(
-        self, baseline: _CheckedRun, resumed: _CheckedRun, restored: wire.RunReply, limit_s: float
-    ) -> str:
-        """Describe how the restored run's model requests differ from `baseline`'s, or return ""."""
-        if restored.turns != baseline.turns:
-            return f"it took {restored.turns} turns, not {baseline.turns}"
+    async def interrupt(self, point: int) -> Restore[_CheckedRun]:
+        saves = self.reference.saves
+        run = _CheckedRun(self)
+        await run.restore(saves[point], Fence("root", 1, list(saves).index(point) + 1))
+        try:
+            await run.finish(run.finish_restored(saves[point]))
+        except Refused as refusal:
+            return Restore(point, STARTED_OVER, refusal.detail)
+        counts = run.server.counts
         # The request in flight is saved too, unless the run fell back to an earlier save point.
-        saved = restored.replayed + (not resumed.server.counts["fell_back"])
-        if not first_unexpected(resumed.requests, baseline.requests, baseline.requests, saved):
-            return ""
-        second = await self._second_run(limit_s)
-        return first_unexpected(resumed.requests, baseline.requests, second.requests, saved)
+        run.fixed_calls = run.reply.replayed + (not counts["fell_back"])
+        if counts["by_handoff"]:
+            return Restore(point, EXACT, BY_HANDOFF, run)
+        if counts["by_replay"] or counts["by_memory"]:
+            return Restore(point, run=run)
+        return Restore(point, STARTED_OVER, "it had no save point yet; the log says why", run)
 
-    async def _compare_files(
-        self, baseline: _CheckedRun, resumed: _CheckedRun, limit_s: float
-    ) -> str:
-        """Name the final files that differ only because of the restore, or return ""."""
-        if differ := _differing(baseline, resumed):
-            differ -= _differing(baseline, await self._second_run(limit_s))
-        return f"other files at the end: {', '.join(sorted(differ)[:5])}" if differ else ""
-
-
-def _passing_result(number: int, run: _CheckedRun) -> RestoreResult:
-    """Classify a restored run that showed no difference as "exact" or "started over"."""
-    counts = run.server.counts
-    if counts["by_handoff"]:
-        return RestoreResult(number, EXACT, BY_HANDOFF)
-    if counts["by_replay"] or counts["by_memory"]:
-        return RestoreResult(number, EXACT)
-    return RestoreResult(number, STARTED_OVER, "it had no save point yet; the log says why")
+    def compare(self, run: _CheckedRun) -> str:
+        first, second = self.reference, self.undisturbed[-1]
+        if run.reply.turns != first.reply.turns:
+            return f"it took {run.reply.turns} turns, not {first.reply.turns}"
+        files = sorted(_differing(first, run) - _differing(first, second))
+        return (
+            first_unexpected(run.requests, first.requests, second.requests, run.fixed_calls)
+            or (f"other files at the end: {', '.join(files[:5])}" if files else "")
+            or difference(run.reply.result, first.reply.result, "result")
+        )
 
 
 def _differing(one: _CheckedRun, other: _CheckedRun) -> set[str]:

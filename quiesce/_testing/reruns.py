@@ -2,15 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping, Sequence
-from typing import Any
+from collections.abc import Iterator
 
 from attrs import frozen
 
-from quiesce._testing.differences import difference, first_difference
+from quiesce._testing.differences import first_difference
 from quiesce._testing.replay_check.causes import ACT_RETURNS, describe, explain_bodies
 from quiesce._testing.replay_check.verdict import Act
-from quiesce.participants.gym.protocol.wire import RunReply
 from quiesce.participants.histories.history import requests_of, turns_of
 from quiesce.storage.journal.journal import Entry, Record
 from quiesce.storage.journal.unrecorded import possible_rerun_reason
@@ -98,21 +96,3 @@ def describe_loss(saved: Record, finished: Record) -> str:
     if found := first_rerun_difference(saved, finished):
         return f"{summary}, and differs in " + "\n  ".join(found.lines())
     return summary if kept < turns else ""
-
-
-def result_difference(reply: RunReply, results: Sequence[Any]) -> str:
-    """Describe how a restored run's end differs from the last of the uninterrupted runs' `results`.
-
-    Fields that vary among those, such as a duration, are not compared, except for the reward.
-    """
-    if reply.error is not None:
-        return f"the restored loop failed: {reply.error}"
-    if not results:
-        return ""
-    compared = [reply.result, results[-1]]
-    if all(isinstance(result, Mapping) for result in (reply.result, *results)):
-        pairs = (pair for result in results for pair in result.items())
-        varying = {key for key, value in pairs if results[-1].get(key) != value}
-        ignored = (varying - {"reward"}) | {"sandbox_restores"}
-        compared = [{key: each[key] for key in each if key not in ignored} for each in compared]
-    return difference(compared[0], compared[1], "result")

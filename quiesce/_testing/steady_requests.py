@@ -19,6 +19,7 @@ from quiesce.participants.gym.protocol import wire
 from quiesce.participants.gym.protocol.recovery import REBUILD_HEADERS
 from quiesce.storage.journal.journal import Beginning, Reads
 
+MakeResource = Callable[[Path, str], ResourceServer]
 AT_US, WALL_US = 1_000_000, 1_700_000_000_000_000
 STEP_US = 1_000_000  # how far the wall clock advances per request
 
@@ -36,9 +37,7 @@ class DeterministicRequest:
         return self._clock_and_random
 
 
-def deterministic(
-    make: Callable[[Path, str], ResourceServer],
-) -> Callable[[Path, str], ResourceServer]:
+def deterministic(make: MakeResource) -> MakeResource:
     """Wrap a server factory so that each request's number determines its clock and randomness."""
 
     def made(root: Path, token: str) -> ResourceServer:

@@ -11,7 +11,6 @@ restored into a new process. Every response must match that of a run without res
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import importlib.metadata
 import itertools
 import json
@@ -26,8 +25,9 @@ import httpx
 from attrs import asdict
 
 from quiesce._servers.nemo.inventory import DICTIONARIES, REPLAYED
+from quiesce._testing.forks import CheckFailed
 from quiesce._testing.session_check import _Check
-from quiesce._testing.session_check.processes import ForkServer, SessionCheckFailed
+from quiesce._testing.session_check.processes import ServerForks
 from quiesce._testing.session_check.rollout import ComparingTransport
 from quiesce.storage.journal.model_apis import responses
 from quiesce.storage.journal.model_apis.api import Generation
@@ -165,7 +165,7 @@ def _arguments(call: dict[str, Any]) -> Any:
         return {}
 
 
-def look(name: str, lives: ForkServer, folder: Path) -> Found:
+def look(name: str, lives: ServerForks, folder: Path) -> Found:
     """Find the first way of saving sessions that gives the same responses as without a crash."""
     if name in READ:
         how, why = READ[name]
@@ -182,7 +182,7 @@ def look(name: str, lives: ForkServer, folder: Path) -> Found:
         print(name, "keeps", (folder / KEPT).read_text())
     # Existing snapshots store the REPLAYED servers as requests, which no other way could read.
     for sessions, how in WAYS[-1 if name in REPLAYED.split() else keeps :]:
-        problem = _tried(lives, folder, name, sessions, lambda: _Check(lives).run(recorded.play))
+        problem = _tried(lives, folder, name, sessions, _Check(lives, recorded.play).check)
         if not problem:
             return Found(name, how, recorded.good)
         if TOO_SLOW in problem:
@@ -191,7 +191,7 @@ def look(name: str, lives: ForkServer, folder: Path) -> Found:
 
 
 def _tried(
-    lives: ForkServer, folder: Path, name: str, sessions: Any, work: Callable[[], None]
+    lives: ServerForks, folder: Path, name: str, sessions: Any, work: Callable[[], None]
 ) -> str:
     """Run `work` and return a description of its failure, or "" if it succeeded."""
     for told in (RAISED, KEPT):
@@ -200,15 +200,13 @@ def _tried(
     try:
         work()
     except Exception as problem:  # noqa: BLE001  # One server's error must not end the survey.
-        return str(problem) if isinstance(problem, SessionCheckFailed) else repr(problem)
+        return str(problem) if isinstance(problem, CheckFailed) else repr(problem)
     finally:
-        while lives.processes:
-            with contextlib.suppress(ProcessLookupError):  # It has already exited.
-                lives.processes.pop().end()
+        lives.end_forks()
     return ""
 
 
-def _once(lives: ForkServer, recorded: Recorded) -> None:
+def _once(lives: ServerForks, recorded: Recorded) -> None:
     """Play once without a crash, to check that the server works here at all.
 
     This also finds the missing routes, so that later runs start no new process for them.
@@ -223,13 +221,13 @@ def main() -> None:
     known = {name: found for name, found in known.items() if found["how"] != Found(name).how}
     names = sorted(path.parent.name for path in folder_of("blackjack").parent.glob("*/app.py"))
     # Equal sessions need not have equal pickles, so compare only the responses.
-    with tempfile.TemporaryDirectory() as folder, patch(f"{_Check.__module__}._state", bool):
-        lives = ForkServer(make, Path(folder), LIMIT_S)
+    with tempfile.TemporaryDirectory() as folder, patch(f"{ServerForks.__module__}._state", bool):
+        lives = ServerForks(make, Path(folder), LIMIT_S)
         for name in sys.argv[1:] or [name for name in names if name not in known]:
             known[name] = asdict(look(name, lives, Path(folder)))
             print(known[name], flush=True)
             STATE.write_text(json.dumps(known))
-        lives.end()
+        lives.close()
     version = importlib.metadata.version("nemo-gym")
     found = [Found(**known.get(name, {"name": name})) for name in names]
     PAGES[version].write_text(page(found, version))

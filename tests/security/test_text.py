@@ -26,9 +26,9 @@ from quiesce import Config, Engine, FolderStore, cli
 from quiesce._query import inspection
 from quiesce._servers.http.listening import allowed_host, configure_tokenless_access
 from quiesce._testing.conformance.rules import ConformanceFailure
+from quiesce._testing.forks import CheckFailed
 from quiesce._testing.loop_check.report import WRONG, LoopReport, RestoreResult
 from quiesce._testing.memory import Fault, MemoryParticipant
-from quiesce._testing.session_check.processes import SessionCheckFailed
 from quiesce.fsm.ports import outcome
 from quiesce.fsm.ports.logs import logger, plain
 from quiesce.storage.folder.reader import read_manifest
@@ -467,7 +467,7 @@ def test_reports_of_the_checking_tools_escape_control_characters(text: str) -> N
     """These reports quote agent loops, models and servers, and span several lines."""
     cut = RestoreResult(1, WRONG, text)
     for found in (
-        SessionCheckFailed(f"one\n{text}"),
+        CheckFailed(f"one\n{text}"),
         ConformanceFailure(f"one\n{text}"),
         LoopReport("loop", (cut,), 0),
     ):

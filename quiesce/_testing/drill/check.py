@@ -5,11 +5,10 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Iterable, Mapping, Sequence
 
-from attrs import frozen
-
-from quiesce._testing.drill.playing import Drill, all_of, drilling, model_calls
-from quiesce._testing.drill.report import Crash, DrilledTask, DrillReport, Interruption
-from quiesce._testing.drill.servers import Play
+from quiesce._testing.drill.playing import Crashed, Drill, all_of, drilling, model_calls, running
+from quiesce._testing.drill.report import Crash, DrillReport, Interruption
+from quiesce._testing.drill.servers import POLL_S, Play
+from quiesce._testing.driver import Restore, Trial, result_difference
 from quiesce.fsm.ports.config import Duration, seconds
 from quiesce.jobs.blocking import BlockingJob, async_job_of
 from quiesce.jobs.checks.model_check import describe_mismatch
@@ -27,6 +26,16 @@ from quiesce.storage.journal.seeds import new_seed
 
 LATEST_CALL = 4  # SIGKILL comes at this model call, unless the rollout is shorter.
 EQUAL_RESULTS = 8  # So many undisturbed results must agree before a crash is blamed.
+INTERRUPTIONS = list(Interruption)
+REPLAY_REMEDY = (
+    "The result depends on state that a replay does not rebuild, such as a change that a step "
+    "makes, a global variable or generator, or a file. Return changes from steps, and create "
+    "generators inside the agent."
+)
+CRASH_REMEDY = (
+    "Look for state that the killed run leaves behind or that expires, and for a call that is "
+    "applied twice. Name sessions with uuid4(), because `random` repeats after a crash."
+)
 
 
 def check_job(
@@ -78,95 +87,134 @@ async def run_drill(
         JobError: A task fails without a crash, or no rollout can be interrupted.
     """
     async with drilling(specs, tasks) as drill:
-        seeds = {index: new_seed() for index in tasks}
-        replies = await all_of(drill.play(Play(*pair, "record")) for pair in seeds.items())
-        drilled = [
-            DrilledTask(index, seeds[index], [reply])
-            for index, reply in zip(tasks, replies, strict=True)
-        ]
-        for index, reply in zip(tasks, replies, strict=True):
-            if reply.error is not None:
-                raise JobError(f"Task {index} fails even without a crash: {reply.error}")
+        trials = [_DrilledTask(drill, index) for index in tasks]
+        await all_of(trial.play_undisturbed() for trial in trials)
+        for trial in trials:
+            if (error := trial.reference.error) is not None:
+                raise JobError(f"Task {trial.index} fails even without a crash: {error}")
+        replies = [trial.reference for trial in trials]
         others = {model for reply in replies for model in reply.other_models}
         if others and not any(reply.turns for reply in replies):
             raise JobError(describe_mismatch(trained_models, others))
         if not any(map(model_calls, replies)):
             raise JobError("The agent made no call to the model's URL.")
-        await _Comparison(drill, drilled, downtime_s).run()
-    if not any(task.crashes for task in drilled):
+        await _run_together(drill, trials, downtime_s)
+    if not (crashes := [crash for trial in trials for crash in trial.crashes.values()]):
         raise JobError(
             "No rollout could be interrupted. The agent must wait for the model's reply."
         )
-    return DrillReport(drilled)
+    failures = {trial.index: trial.failure() for trial in trials}
+    doubts = {trial.index: doubt for trial in trials if (doubt := trial.doubt())}
+    return DrillReport(crashes, failures, doubts)
 
 
-@frozen
-class _Comparison:
-    """Interrupts tasks whose replies are recorded, and finds out why results differ."""
+async def _run_together(drill: Drill, trials: Sequence[_DrilledTask], downtime_s: float) -> None:
+    """Run the trials. They share the servers, so a crash is made when all of them wait for one."""
+    async with running(trial.verdicts() for trial in trials) as runs:
+        while len(ended := [run.result() for run in runs if run.done()]) < len(runs):
+            waiting = [trial.request for trial in trials if trial.request]
+            if len(ended) + len(waiting) == len(runs):
+                first = min(point for point, _, _ in waiting)
+                due = {play: future for point, play, future in waiting if point == first}
+                outcome = await drill.crash(INTERRUPTIONS[first], list(due), downtime_s)
+                for future in due.values():
+                    future.set_result(outcome)
+            await asyncio.sleep(POLL_S)
 
-    drill: Drill
-    tasks: Sequence[DrilledTask]
-    downtime_s: float
 
-    async def run(self) -> None:
-        for interruption in Interruption:
-            for task, crash in await self._crash(interruption, self.tasks):
-                task.crashes.append(crash)
-            if interruption is Interruption.END:
-                await all_of(map(self._drop_harmful_seed, self.tasks))
-        await all_of(map(self._look_for_variation, self.tasks))
-        for interruption in Interruption:
-            suspected = [
-                task
-                for task in self.tasks
-                if task.is_suspected
-                if any(crash.interruption is interruption for crash in task.suspects())
-            ]
-            for task, crash in await self._crash(interruption, suspected):
-                if task.difference(crash.reply) and not task.variation():
-                    task.confirmed = crash
+class _DrilledTask(Trial[RunReply]):
+    """A task whose first rollout records the replies. Its points are indexes of `INTERRUPTIONS`.
 
-    async def _crash(
-        self, interruption: Interruption, tasks: Sequence[DrilledTask]
-    ) -> list[tuple[DrilledTask, Crash]]:
-        plays = [
-            _next_play(task, call)
-            for task in tasks
-            if (call := _call_to_stop_at(interruption, task.undisturbed[0]))
-        ]
-        if not plays:
-            return []
-        crashes, undisturbed = await self.drill.crash(interruption, plays, self.downtime_s)
-        by_index = {task.index: task for task in tasks}
-        for index, reply in undisturbed.items():
-            by_index[index].undisturbed.append(reply)
-        return [(by_index[crash.task], crash) for crash in crashes]
+    Attributes:
+        crashes: The first crash at each point.
+        request: The point and rollout of the crash that it waits for, and the future outcome.
+    """
 
-    async def _look_for_variation(self, task: DrilledTask) -> None:
-        """If a task's result has differed, play it until that happens without a crash too."""
-        # A rollout in this later process also shows which other fields vary, such as a pid.
-        is_due = bool(task.suspects() or task.failure())
-        while is_due:
-            task.undisturbed.append(await self.drill.play(_next_play(task)))
-            await self._drop_harmful_seed(task)
-            is_due = task.is_suspected and len(task.undisturbed) < EQUAL_RESULTS
+    def __init__(self, drill: Drill, index: int) -> None:
+        super().__init__(max_undisturbed=EQUAL_RESULTS, confirms=True)
+        self.index = index
+        self.crashes: dict[int, Crash] = {}
+        self.request: tuple[int, Play, asyncio.Future[Crashed]] | None = None
+        self._drill = drill
+        self._seed = new_seed()
 
-    async def _drop_harmful_seed(self, task: DrilledTask) -> None:
+    async def play(self) -> RunReply:
+        return await self._drill.play(self._next_play())
+
+    def points(self) -> Iterable[int]:
+        return range(len(INTERRUPTIONS))
+
+    async def interrupt(self, point: int) -> Restore[RunReply] | None:
+        if not (call := _call_to_stop_at(INTERRUPTIONS[point], self.reference)):
+            return None
+        outcome = asyncio.Future[Crashed]()
+        self.request = point, self._next_play(call), outcome
+        crashes, undisturbed = await outcome
+        self.request = None
+        if reply := undisturbed.get(self.index):
+            self.undisturbed.append(reply)
+        is_first = not self.crashes
+        if crash := crashes.get(self.index):
+            self.crashes.setdefault(point, crash)
+        if is_first and INTERRUPTIONS[point] is Interruption.END:
+            await self._drop_harmful_seed()
+        return Restore(point, run=crash.reply) if crash else None
+
+    def compare(self, run: RunReply, expected: RunReply | None = None) -> str:
+        replies = [*self.undisturbed, expected or self.reference]
+        return result_difference(run.result, [one.result for one in replies if one.error is None])
+
+    def failure(self) -> list[str]:
+        head = f"task {self.index}"
+        for crash in self.crashes.values():
+            if crash.is_complete_replay and (
+                found := crash.reply.error or self.compare(crash.reply, crash.lost_reply)
+            ):
+                return [f"{head} has another result in a replay: {found}", f"  {REPLAY_REMEDY}"]
+        if self.confirmed:
+            point, reply = self.confirmed
+            after = f"{INTERRUPTIONS[point].value}: {self.difference(reply)}"
+            return [f"{head} has another result after {after}", f"  {CRASH_REMEDY}"]
+        if all(reply.error is None for reply in self.undisturbed):
+            for crash in self.crashes.values():
+                if crash.reply.error is not None:
+                    after = f"{crash.interruption.value}: {crash.reply.error:.300}"
+                    return [f"{head} failed after {after}", f"  {CRASH_REMEDY}"]
+        return []
+
+    def doubt(self) -> str:
+        """Return why it is unknown whether a crash changes its result, or ""."""
+        if self.failure():
+            return ""
+        if not self.crashes:
+            return "it always ended before it could be interrupted"
+        if variation := self.variation():
+            return f"its result varies even without a crash: {variation:.300}"
+        found = next(iter(self.suspects().values()), "")
+        return found and f"its result differed, but not when the crash was repeated: {found}"
+
+    async def play_undisturbed(self) -> None:
+        await super().play_undisturbed()
+        if len(self.undisturbed) > 1:
+            await self._drop_harmful_seed()
+
+    async def _drop_harmful_seed(self) -> None:
         """Give each rollout its own seed, if only the shared one makes the result vary.
 
         A rollout may find a session that an earlier one has named after the same random number.
         """
-        if task.seed and task.variation() and not task.failure():
-            reply = await self.drill.play(Play(task.index, "", "reuse"))
-            if not task.difference(reply):
-                task.seed = ""
-                task.undisturbed[1:] = [reply]
+        if self._seed and self.variation() and not self.failure():
+            reply = await self._drill.play(Play(self.index, "", "reuse"))
+            if not self.difference(reply):
+                self._seed = ""
+                self.undisturbed[1:] = [reply]
 
-
-def _next_play(task: DrilledTask, call: int = 0) -> Play:
-    # Replies that quote an id of the first rollout may make the others fail.
-    has_failed = any(reply.error for reply in task.undisturbed)
-    return Play(task.index, task.seed, "live" if has_failed else "reuse", call)
+    def _next_play(self, call: int = 0) -> Play:
+        if not self.undisturbed:
+            return Play(self.index, self._seed, "record")
+        # Replies that quote an id of the first rollout may make the others fail.
+        has_failed = any(reply.error for reply in self.undisturbed)
+        return Play(self.index, self._seed, "live" if has_failed else "reuse", call)
 
 
 def _call_to_stop_at(interruption: Interruption, undisturbed: RunReply) -> int:

@@ -39,6 +39,7 @@ from quiesce.storage.folder.store import FolderStore
 from quiesce.storage.journal.reply import call_number
 
 T = TypeVar("T")
+Crashed = tuple[dict[int, Crash], dict[int, RunReply]]
 
 SAVE_S = 120.0
 MAX_OUTAGES = 2  # of one rollout
@@ -136,11 +137,11 @@ class Drill:
 
     async def crash(
         self, interruption: Interruption, plays: Sequence[Play], downtime_s: float = 0.0
-    ) -> tuple[list[Crash], dict[int, RunReply]]:
+    ) -> Crashed:
         """Interrupt these rollouts, restore them in new processes, and play them to their end.
 
         Returns:
-            The crashes, and by task each result that an agent returned before them.
+            By task, the crashes, and each result that an agent returned before them.
 
         Raises:
             JobError: The servers cannot play or save them.
@@ -162,7 +163,7 @@ class Drill:
         saved = {history.rollout_id: history for history in histories}
         await asyncio.sleep(downtime_s)
         await self.start()
-        crashes = []
+        crashes = {}
         for reply in await all_of(map(self._rollouts.play, live)):
             name = reply.rollout_id
             entry = self._rl.ledger.get(name)
@@ -172,7 +173,7 @@ class Drill:
             turns = len(keys[name]) if reason else before.turns
             task = names[name].task
             lost_reply = undisturbed.get(task)
-            crashes.append(Crash(interruption, task, before, turns, reply, reason, lost_reply))
+            crashes[task] = Crash(interruption, task, before, turns, reply, reason, lost_reply)
         return crashes, undisturbed
 
     async def _add(self, play: Play) -> str:
@@ -184,7 +185,7 @@ class Drill:
         """Bring rollouts to the point of their interruption, with a snapshot at or before it."""
         servers = self._servers
         servers.stop(names, at_end=interruption is Interruption.END)
-        async with _running(map(self._rollouts.play, names)) as tasks:
+        async with running(map(self._rollouts.play, names)) as tasks:
             playing = dict(zip(names, tasks, strict=True))
             patience_s = math.inf if interruption is Interruption.END else PATIENCE_S
             await _until_stopped(playing, servers.has_stopped, patience_s)
@@ -237,12 +238,12 @@ def model_calls(reply: RunReply) -> int:
 
 async def all_of(work: Iterable[Coroutine[Any, Any, T]]) -> list[T]:
     """Run coroutines at once and return their results. The first error cancels the others."""
-    async with _running(work) as tasks:
+    async with running(work) as tasks:
         return await asyncio.gather(*tasks)
 
 
 @contextlib.asynccontextmanager
-async def _running(work: Iterable[Coroutine[Any, Any, T]]) -> AsyncIterator[list[asyncio.Task[T]]]:
+async def running(work: Iterable[Coroutine[Any, Any, T]]) -> AsyncIterator[list[asyncio.Task[T]]]:
     """Run coroutines until the block ends."""
     tasks = [asyncio.create_task(coroutine) for coroutine in work]
     try:

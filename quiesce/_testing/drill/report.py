@@ -4,17 +4,16 @@ from __future__ import annotations
 
 import enum
 from collections import Counter
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from functools import cached_property
 
-from attrs import define, field, frozen
+from attrs import field, frozen
 
 from quiesce._monitoring.forecast import START_OVER, Forecast, ForecastReason
 from quiesce._testing.reruns import (
     RerunDifference,
     first_rerun_difference,
     kept_turns,
-    result_difference,
     why_run_again,
 )
 from quiesce.fsm.ports.logs import plain
@@ -27,15 +26,6 @@ from quiesce.storage.journal.unrecorded import side_effect
 EFFECTS_REMEDY = (
     "A repeated effect can change a reward, so such results are marked in repeated_effects. It is "
     "harmless if each run works in a new temporary folder. A sandbox (--image) restores files."
-)
-REPLAY_REMEDY = (
-    "The result depends on state that a replay does not rebuild, such as a change that a step "
-    "makes, a global variable or generator, or a file. Return changes from steps, and create "
-    "generators inside the agent."
-)
-CRASH_REMEDY = (
-    "Look for state that the killed run leaves behind or that expires, and for a call that is "
-    "applied twice. Name sessions with uuid4(), because `random` repeats after a crash."
 )
 
 
@@ -112,100 +102,37 @@ class Crash:
         return found
 
 
-@define
-class DrilledTask:
-    """The results of one task, with and without crashes.
-
-    Attributes:
-        seed: What its rollouts draw their random numbers from, or "" if each has its own.
-        undisturbed: The results without a crash. The first one got its replies from the model.
-        confirmed: A crash whose result differed when it was repeated too.
-    """
-
-    index: int
-    seed: str
-    undisturbed: list[wire.RunReply]
-    crashes: list[Crash] = field(factory=list)
-    confirmed: Crash | None = None
-
-    def difference(self, reply: wire.RunReply, expected: wire.RunReply | None = None) -> str:
-        """Describe how a result differs from `expected`, which is the first one by default."""
-        replies = [*self.undisturbed, expected or self.undisturbed[0]]
-        return result_difference(reply, [each.result for each in replies if each.error is None])
-
-    def variation(self) -> str:
-        """Describe how the results differ even without a crash, or return ""."""
-        found = (reply.error or self.difference(reply) for reply in self.undisturbed)
-        return next(filter(None, found), "")
-
-    def suspects(self) -> list[Crash]:
-        """Return the crashes after which the result differed, which chance may explain."""
-        return [crash for crash in self.crashes if self.difference(crash.reply)]
-
-    @property
-    def is_suspected(self) -> bool:
-        """Whether a result has differed, and neither a crash nor chance is known as the cause."""
-        return bool(self.suspects()) and not (self.variation() or self.failure())
-
-    def failure(self) -> list[str]:
-        """Return the lines that say which crash has changed the result, if one has."""
-        head = f"task {self.index}"
-        for crash in self.crashes:
-            if crash.is_complete_replay and (
-                found := self.difference(crash.reply, crash.lost_reply)
-            ):
-                return [f"{head} has another result in a replay: {found}", f"  {REPLAY_REMEDY}"]
-        if confirmed := self.confirmed:
-            after = f"{confirmed.interruption.value}: {self.difference(confirmed.reply)}"
-            return [f"{head} has another result after {after}", f"  {CRASH_REMEDY}"]
-        if all(reply.error is None for reply in self.undisturbed):
-            for crash in self.crashes:
-                if crash.reply.error is not None:
-                    after = f"{crash.interruption.value}: {crash.reply.error:.300}"
-                    return [f"{head} failed after {after}", f"  {CRASH_REMEDY}"]
-        return []
-
-    def doubt(self) -> str:
-        """Return why its results cannot be compared, or ""."""
-        if not self.crashes:
-            return "it always ended before it could be interrupted"
-        if variation := self.variation():
-            return f"its result varies even without a crash: {variation:.300}"
-        if suspects := self.suspects():
-            found = self.difference(suspects[0].reply)
-            return f"its result differed, but not when the crash was repeated: {found}"
-        return ""
-
-
 @frozen
 class DrillReport:
-    """The result of a drill. Print it to see what each kind of crash did."""
+    """The result of a drill. Print it to see what each kind of crash did.
 
-    tasks: Sequence[DrilledTask] = field(repr=False)
+    Attributes:
+        failures: For each task's index, the lines that say which crash has changed its result.
+        doubts: Why a task's results cannot be compared, by its index.
+    """
+
+    crashes: Sequence[Crash] = field(repr=False)
+    failures: Mapping[int, Sequence[str]]
+    doubts: Mapping[int, str]
 
     @property
     def has_failed(self) -> bool:
         """Whether a crash has changed a result or lost a reply."""
-        loses_work = any(crash.loses_work for crash in self._crashes)
-        return loses_work or any(task.failure() for task in self.tasks)
+        return any(self.failures.values()) or any(crash.loses_work for crash in self.crashes)
 
     @property
     def repeats_effects(self) -> bool:
         """Whether a rollout may have repeated a command, a write or a call."""
-        return any(REPEAT_EFFECTS in crash.outcomes() for crash in self._crashes)
+        return any(REPEAT_EFFECTS in crash.outcomes() for crash in self.crashes)
 
     @property
     def not_compared(self) -> list[int]:
         """The indexes of the tasks whose results vary for other reasons than a crash."""
-        return [task.index for task in self.tasks if task.doubt() and not task.failure()]
-
-    @property
-    def _crashes(self) -> list[Crash]:
-        return [crash for task in self.tasks for crash in task.crashes]
+        return list(self.doubts)
 
     def lines(self) -> Iterator[str]:
         """Yield the counts of `quiesce status` as they were observed, and what to do about them."""
-        crashes = self._crashes
+        crashes = self.crashes
         for interruption in Interruption:
             heading = f"after {interruption.value}"
             outcomes = [crash.outcomes() for crash in crashes if crash.interruption is interruption]
@@ -220,15 +147,14 @@ class DrillReport:
                 break
         if self.repeats_effects:
             yield EFFECTS_REMEDY
-        changed = sum(bool(task.failure()) for task in self.tasks)
-        unknown = self.not_compared
-        same = len(self.tasks) - changed - len(unknown)
-        yield f"task results: {same} exactly the same, {changed} changed, {len(unknown)} unknown"
-        failures = [line for task in self.tasks for line in task.failure()]
+        changed = sum(map(bool, self.failures.values()))
+        unknown = len(self.doubts)
+        same = len(self.failures) - changed - unknown
+        yield f"task results: {same} exactly the same, {changed} changed, {unknown} unknown"
+        failures = [line for lines in self.failures.values() for line in lines]
         yield from reversed(dict.fromkeys(reversed(failures)))  # Each remedy is given once.
-        for task in self.tasks:
-            if task.index in unknown:
-                yield f"task {task.index} cannot be compared, because {task.doubt()}"
+        for index, doubt in self.doubts.items():
+            yield f"task {index} cannot be compared, because {doubt}"
 
     def __str__(self) -> str:
         return plain("\n".join(self.lines()), lines=True)

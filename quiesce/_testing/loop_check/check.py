@@ -5,29 +5,28 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import inspect
-from collections.abc import AsyncIterator, Sequence
+from collections.abc import AsyncIterator, Iterable, Sequence
 from typing import Any
 
-from attrs import evolve, field, frozen
+from attrs import evolve
 
 from quiesce._servers.http.listening import serving
 from quiesce._servers.runs.options import Loop
 from quiesce._testing.drill.playing import drilling, model_calls
-from quiesce._testing.drill.report import Crash, Interruption
+from quiesce._testing.drill.report import Interruption
 from quiesce._testing.drill.servers import CALL_HEADER, Play
+from quiesce._testing.driver import Restore, Trial, result_difference
 from quiesce._testing.loop_check.in_process import LoopCheck
 from quiesce._testing.loop_check.model import Model, ScriptedModel, numbered
 from quiesce._testing.loop_check.report import (
     EXACT,
     RAN_AGAIN,
     STARTED_OVER,
-    WRONG,
     LoopReport,
-    RestoreResult,
+    has_failed,
 )
-from quiesce._testing.loop_check.servers import MakeResource
-from quiesce._testing.reruns import describe_loss, result_difference
-from quiesce._testing.steady_requests import deterministic
+from quiesce._testing.reruns import describe_loss
+from quiesce._testing.steady_requests import MakeResource, deterministic
 from quiesce.fsm.ports.importing import import_object
 from quiesce.fsm.ports.logs import logger
 from quiesce.jobs.agents import Agent, CommandAgent, TerminalAgent, loop_of
@@ -37,7 +36,7 @@ from quiesce.jobs.playing.controllers import with_generation
 from quiesce.jobs.tools import Tools
 from quiesce.jobs.verifiers_agent import VerifiersAgent
 from quiesce.participants.gym.protocol.forecast import RUN_AGAIN
-from quiesce.participants.gym.protocol.wire import describe_reason
+from quiesce.participants.gym.protocol.wire import RunReply, describe_reason
 
 log = logger("quiesce.job")
 
@@ -101,9 +100,10 @@ def check_loop(
                 f"{name} is checked in worker processes, which cannot use `servers`. Pass `tools`, "
                 "as you do to a Job."
             )
-        drill = _DrillCheck(name, loop, tools or {}, model, url, depends_on_time, limit_s)
+        compares = not (depends_on_time or isinstance(model, str))
+        specs = _specs(loop, tools or {}, model, url)
         try:
-            report = asyncio.run(drill.run(task or {}))
+            report = asyncio.run(_InWorkers(name, limit_s, compares).report(specs, task or {}))
         except JobError as error:
             raise AssertionError(f"{name} cannot be checked. {error}") from None
     else:
@@ -115,14 +115,14 @@ def check_loop(
             model,
             [deterministic(make) for make in servers],
             depends_on_time,
-            limit_s,
+            limit_s=limit_s,
             model_url=url,
             keep_replies=needs_job,
         )
         report = check.run()
         is_lenient = takes_http and check.needs_new_ids and not strict
         if is_lenient and _fails(report, may_start_over):
-            replayed = evolve(check, ignores_effects=True).run()
+            replayed = evolve(check, ignores_effects=True, references=1).run()
             if not _fails(replayed, may_start_over):
                 log.warning(
                     "This loop differs when it runs again, and fails with strict=True. %s", report
@@ -134,8 +134,7 @@ def check_loop(
 
 
 def _fails(report: LoopReport, may_start_over: bool) -> bool:
-    loses_work = report.count(STARTED_OVER) > 0 and not may_start_over
-    return not report.cuts or report.count(WRONG) > 0 or loses_work
+    return not report.cuts or has_failed(report.cuts, may_start_over)
 
 
 class _Task(dict[str, Any]):
@@ -168,67 +167,62 @@ def _takes_http(agent: Any) -> bool:
     return default is None or default is inspect.Parameter.empty
 
 
-@frozen
-class _DrillCheck:
+class _InWorkers(Trial[RunReply]):
     """Kills a job's real servers at each model call of an agent."""
 
-    name: str
-    agent: Agent
-    tools: Tools
-    model: Model
-    model_url: str = field(repr=False)
-    depends_on_time: bool
-    limit_s: float
+    def __init__(self, name: str, limit_s: float, compares: bool) -> None:
+        super().__init__(name=name, limit_s=limit_s, restore_limit_s=2 * limit_s)
+        self._compares = compares
+        # A second run shows which fields of a result vary.
+        self.references = self.max_undisturbed = 1 + compares
 
-    async def run(self, task: dict[str, Any]) -> LoopReport:
-        compares = not (self.depends_on_time or isinstance(self.model, str))
-        async with self._specs() as specs, drilling(specs, {0: task}) as drill:
-            results = []
-            for _ in range(1 + compares):  # A second run shows which fields of a result vary.
-                whole = await asyncio.wait_for(drill.play(Play(0)), self.limit_s)
-                if whole.error is not None:
-                    raise JobError(f"It fails even without a save or restore: {whole.error}")
-                results.append(whole.result)
-            rows = drill.captured(whole.rollout_id)
-            cuts = []
-            for call in range(1, model_calls(whole) + 1):
-                crashing = drill.crash(Interruption.MODEL_CALL, [Play(0, call=call)])
-                try:
-                    crashes, _ = await asyncio.wait_for(crashing, 2 * self.limit_s)
-                except TimeoutError:
-                    why = f"it did not end within {2 * self.limit_s:g} s"
-                    cuts.append(RestoreResult(call - 1, WRONG, why))
-                    break
-                cuts += [_judge(crash, results if compares else []) for crash in crashes]
-        without_tokens = sum(not row.get("token_ids") for row in rows)
-        return LoopReport(self.name, tuple(cuts), without_tokens)
+    async def report(
+        self, specs: contextlib.AbstractAsyncContextManager[list[ServerSpec]], task: dict[str, Any]
+    ) -> LoopReport:
+        async with specs as servers, drilling(servers, {0: task}) as self._drill:
+            cuts = await self.verdicts()
+        return LoopReport(self.name, cuts, sum(not row.get("token_ids") for row in self._rows))
 
-    @contextlib.asynccontextmanager
-    async def _specs(self) -> AsyncIterator[list[ServerSpec]]:
-        """Yield the job's servers, with policy servers that call `model` and not `model_url`."""
-        async with contextlib.AsyncExitStack() as stack:
-            if isinstance(self.model, str):
-                upstream = self.model
-            else:
-                app = numbered(ScriptedModel(self.model), CALL_HEADER)
-                upstream = await stack.enter_async_context(serving(app, 0))
-            options = {"token_mode": "off"}
-            ours = server_specs(agent=self.agent, model=upstream, tools={}, policy_options=options)
-            theirs = server_specs(
-                agent=self.agent, model=self.model_url, tools=self.tools, waits_for_start=False
-            )
-            policies = [spec for spec in ours if spec.kind == "policy"]
-            yield policies + [spec for spec in theirs if spec.kind != "policy"]
+    async def play(self) -> RunReply:
+        reply = await self._drill.play(Play(0))
+        if reply.error is not None:
+            raise JobError(f"It fails even without a save or restore: {reply.error}")
+        self._rows = self._drill.captured(reply.rollout_id)
+        return reply
+
+    def points(self) -> Iterable[int]:
+        return range(model_calls(self.reference))
+
+    async def interrupt(self, point: int) -> Restore[RunReply] | None:
+        crashes, _ = await self._drill.crash(Interruption.MODEL_CALL, [Play(0, call=point + 1)])
+        if not (crash := crashes.get(0)):
+            return None
+        if crash.start_over_reason:
+            return Restore(crash.turns, STARTED_OVER, describe_reason(crash.start_over_reason))
+        if crash.loses_work:
+            loss = describe_loss(crash.saved.journal, crash.journal)
+            return Restore(crash.turns, STARTED_OVER, loss)
+        why = crash.outcomes().get(RUN_AGAIN, "")
+        return Restore(crash.turns, RAN_AGAIN if why else EXACT, why, crash.reply)
+
+    def compare(self, run: RunReply) -> str:
+        results = [reply.result for reply in self.undisturbed]
+        return result_difference(run.result, results) if self._compares else ""
 
 
-def _judge(crash: Crash, results: Sequence[Any]) -> RestoreResult:
-    if crash.start_over_reason:
-        return RestoreResult(crash.turns, STARTED_OVER, describe_reason(crash.start_over_reason))
-    if crash.loses_work:
-        return RestoreResult(
-            crash.turns, STARTED_OVER, describe_loss(crash.saved.journal, crash.journal)
-        )
-    if problem := result_difference(crash.reply, results):
-        return RestoreResult(crash.turns, WRONG, problem)
-    why = crash.outcomes().get(RUN_AGAIN, "")
-    return RestoreResult(crash.turns, RAN_AGAIN if why else EXACT, why)
+@contextlib.asynccontextmanager
+async def _specs(
+    agent: Agent, tools: Tools, model: Model, model_url: str
+) -> AsyncIterator[list[ServerSpec]]:
+    """Yield a job's servers, with policy servers that call `model` and not `model_url`."""
+    async with contextlib.AsyncExitStack() as stack:
+        if isinstance(model, str):
+            upstream = model
+        else:
+            app = numbered(ScriptedModel(model), CALL_HEADER)
+            upstream = await stack.enter_async_context(serving(app, 0))
+        options = {"token_mode": "off"}
+        ours = server_specs(agent=agent, model=upstream, tools={}, policy_options=options)
+        theirs = server_specs(agent=agent, model=model_url, tools=tools, waits_for_start=False)
+        policies = [spec for spec in ours if spec.kind == "policy"]
+        yield policies + [spec for spec in theirs if spec.kind != "policy"]

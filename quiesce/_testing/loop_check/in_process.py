@@ -1,17 +1,12 @@
-"""Implements `check_loop` for a loop that can run in this process.
-
-The loop first runs without interruption. Then, for each turn, it is saved at that turn, restored
-into new servers and finished. Each restored run must match the uninterrupted one.
-"""
+"""Implements `check_loop` for a loop that can run in this process."""
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
-import json
 import secrets
 import tempfile
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Sequence
 from pathlib import Path
 from typing import Any, Self
 
@@ -32,18 +27,12 @@ from quiesce._servers.http.asgi import App
 from quiesce._servers.resource.request_log import is_replaying
 from quiesce._servers.runs.options import Loop
 from quiesce._servers.runs.service_router import ServiceRouter
-from quiesce._testing.differences import difference, first_difference
+from quiesce._testing.differences import difference, first_difference, json_or_text
+from quiesce._testing.driver import Restore, Trial, result_difference
 from quiesce._testing.in_process import read_body, started
 from quiesce._testing.loop_check.model import Model, ScriptedModel
-from quiesce._testing.loop_check.report import (
-    EXACT,
-    RAN_AGAIN,
-    STARTED_OVER,
-    WRONG,
-    LoopReport,
-    RestoreResult,
-)
-from quiesce._testing.loop_check.servers import InProcessServers, MakeResource
+from quiesce._testing.loop_check.report import RAN_AGAIN, STARTED_OVER, WRONG, LoopReport
+from quiesce._testing.loop_check.servers import InProcessServers
 from quiesce._testing.one_rollout import (
     RESTORED,
     ROLLOUT,
@@ -52,7 +41,8 @@ from quiesce._testing.one_rollout import (
     Reports,
     SingleRolloutTrainer,
 )
-from quiesce._testing.reruns import describe_loss, result_difference, why_run_again
+from quiesce._testing.reruns import describe_loss, why_run_again
+from quiesce._testing.steady_requests import MakeResource
 from quiesce.fsm.ports.outcome import Refused
 from quiesce.participants.data_plane.memory import MemoryDataPlane
 from quiesce.participants.gym.protocol import wire
@@ -105,7 +95,7 @@ class ObservedTransport(JournalTransport):
     def _issue(self, server: str, route: bytes, request: httpx.Request, body: bytes) -> Entry:
         """Append the request to the trace, and return its journal entry."""
         what = f"{request.method} {server}{route.decode('ascii')}"
-        self.trace.append(TracedCall(what, _json_or_text(body)))
+        self.trace.append(TracedCall(what, json_or_text(body)))
         return super()._issue(server, route, request, body)
 
     def _issue_step(self, name: str, digest: str, inputs: str) -> Entry:
@@ -201,7 +191,7 @@ def _record_effects(server: str, app: App, effects: list[TracedCall]) -> App:
         body = await read_body(receive)
         query = f"?{scope['query_string'].decode()}" if scope["query_string"] else ""
         what = f"{scope['method']} {server}{scope['path']}{query}"
-        effects.append(TracedCall(what, _json_or_text(body)))
+        effects.append(TracedCall(what, json_or_text(body)))
         pieces = iter([{"type": "http.request", "body": body, "more_body": False}])
 
         async def again() -> Any:
@@ -219,14 +209,6 @@ def _format_outcome(outcome: Reply | Failure) -> str:
     if isinstance(outcome, Failure):
         return f"{outcome.kind}: {outcome.message}"
     return f"{outcome.status} {outcome.body.decode(errors='replace')}"
-
-
-def _json_or_text(body: bytes) -> Any:
-    """Parse a body as JSON, or else decode it as text."""
-    try:
-        return json.loads(body)
-    except ValueError:
-        return body.decode(errors="replace")
 
 
 # -- a deterministic event loop --------------------------------------------------------------------
@@ -283,7 +265,7 @@ class DeterministicMixin(RunAwareMixin):
     """
 
     _awaited_job: ThreadJob | None = None
-    _patient_until_s = 0.0
+    _wait_until_s = 0.0
 
     def choose_event(
         self, pending: Sequence[PendingEvent], scheduler: Scheduler
@@ -323,6 +305,7 @@ class RunTrace:
     """The reply, trace and side effects of a run from its start to its end."""
 
     reply: wire.RunReply
+    error: str | None
     trace: Trace
     effects: list[TracedCall]
 
@@ -389,8 +372,8 @@ class ServerSet(SingleRolloutTrainer):
         await self.close()
 
 
-@define
-class LoopCheck:
+@define(slots=False, eq=False)
+class LoopCheck(Trial[RunTrace]):
     """The implementation of `check_loop`. `event_loop` creates the event loop for all runs."""
 
     loop: Loop
@@ -398,7 +381,7 @@ class LoopCheck:
     model: Model
     resources: Sequence[MakeResource]
     depends_on_time: bool = False
-    limit_s: float = 60.0
+    limit_s: float = field(default=60.0, kw_only=True)
     event_loop: Callable[[], asyncio.AbstractEventLoop] = field(default=DeterministicLoop)
     model_url: str | None = field(default=None, kw_only=True, repr=False)
     keep_replies: bool = field(default=False, kw_only=True)
@@ -406,53 +389,43 @@ class LoopCheck:
     ignores_effects: bool = field(default=False, kw_only=True)
     # With the same uuids, a run would find the files that an earlier one has named after them.
     needs_new_ids: bool = field(default=False, init=False)
-    _results: list[Any] = field(factory=list, init=False)  # of the uninterrupted runs
 
     def run(self) -> LoopReport:
         """Return the report of all restores. Raise AssertionError if the loop fails by itself."""
+        self.name = getattr(self.loop, "__name__", type(self.loop).__name__)
+        self.restore_limit_s = 2 * self.limit_s
         with (
-            tempfile.TemporaryDirectory(prefix="quiesce-loop-") as folder,
+            tempfile.TemporaryDirectory(prefix="quiesce-loop-") as self._folder,
             asyncio.Runner(loop_factory=self.event_loop) as runner,
         ):
-            return runner.run(self._check_every_turn(Path(folder)))
+            return LoopReport(self.name, runner.run(self.verdicts()), self._rows_without_tokens)
 
-    async def _check_every_turn(self, folder: Path) -> LoopReport:
-        """Run the loop uninterrupted, then test a save and restore at each model call."""
-        name = getattr(self.loop, "__name__", type(self.loop).__name__)
+    async def play(self) -> RunTrace:
         model = ScriptedModel(self.model)
-        servers = await ServerSet(self, folder / "whole", model).begin()
-        async with asyncio.timeout(self.limit_s):
-            reply = await servers.run(0, expect="fresh")
+        folder = Path(self._folder, f"whole{len(self.undisturbed)}")
+        servers = await ServerSet(self, folder, model).begin()
+        reply = await servers.run(0, expect="fresh")
         await servers.close()
-        self._results.append(reply.result)
-        if rerun_reason(History.of_reply(reply).journal.unrecorded) and not self.needs_new_ids:
+        if not self.undisturbed and rerun_reason(History.of_reply(reply).journal.unrecorded):
             self.needs_new_ids = True
-            return await self._check_every_turn(folder)
-        problem = model.problem or reply.error
-        assert problem is None, f"{name} fails even without a save or restore: {problem}"
-        baseline = RunTrace(reply, servers.trace, servers.effects)
-        turns = range(1, model.asked + 1)
-        cuts = [await self._check_turn(folder / str(turn), turn, baseline) for turn in turns]
-        (policy,), status = servers.client.of("policy"), wire.Control(fence=SAVED, **TIMED)
-        counts = (await servers.client.operate("status", policy, status)).counts
-        return LoopReport(name, tuple(filter(None, cuts)), counts["rows_without_tokens"])
+            self.references = 2
+        if len(self.undisturbed) < self.references:
+            (policy,), status = servers.client.of("policy"), wire.Control(fence=SAVED, **TIMED)
+            counts = (await servers.client.operate("status", policy, status)).counts
+            self._rows_without_tokens = counts["rows_without_tokens"]
+            self._turns = model.asked
+        return RunTrace(reply, model.problem or reply.error, servers.trace, servers.effects)
 
-    async def _check_turn(
-        self, folder: Path, turn: int, baseline: RunTrace
-    ) -> RestoreResult | None:
-        """Save and restore at this turn. Return None if a time-dependent loop ended before it."""
+    def points(self) -> Iterable[int]:
+        return range(1, self._turns + 1)
+
+    async def interrupt(self, point: int) -> Restore[RunTrace] | None:
         try:
-            async with asyncio.timeout(2 * self.limit_s):
-                return await self._save_and_restore(folder, turn, baseline)
-        except TimeoutError:
-            return RestoreResult(turn, WRONG, f"it did not end within {2 * self.limit_s:g} s")
+            return await self._save_and_restore(Path(self._folder, str(point)), point)
         except Refused as refusal:
-            return RestoreResult(turn, WRONG, f"the save or restore was refused: {refusal}")
+            return Restore(point, WRONG, f"the save or restore was refused: {refusal}")
 
-    async def _save_and_restore(
-        self, folder: Path, turn: int, baseline: RunTrace
-    ) -> RestoreResult | None:
-        """Save at this model call, restore into new servers, and compare it with `baseline`."""
+    async def _save_and_restore(self, folder: Path, turn: int) -> Restore[RunTrace] | None:
         model = ScriptedModel(self.model, hold_from=turn)
         first = await ServerSet(self, folder, model).begin()
         running = first.run(0, expect="fresh")
@@ -461,69 +434,51 @@ class LoopCheck:
         if not reached.done():
             reached.cancel()
             await first.close()
-            return self._ended_early(turn, await running)
+            reply = await running
+            end = f"failed: {reply.error}" if reply.error else f"returned {reply.result!r}"
+            why = f"the loop {end} before this turn's save, unlike in the first run"
+            return None if self.depends_on_time else Restore(turn, WRONG, why)
         saved = await first.save(model)
         trace, effects = list(first.trace), list(first.effects)
         why = first.why_not_saved(saved)
         await first.end(running)
         if why:
-            return RestoreResult(turn, STARTED_OVER, why)
+            return Restore(turn, STARTED_OVER, why)
         second = await ServerSet(self, folder, model).begin()
         await second.restore(saved)
         try:
             reply = await second.finish_restored(saved)
         except Refused as refusal:
-            return RestoreResult(
-                turn, STARTED_OVER, _describe_refusal(refusal, trace, second.trace)
-            )
+            return Restore(turn, STARTED_OVER, _describe_refusal(refusal, trace, second.trace))
         finally:
             await second.close()
-        if wire.RAN_AGAIN in reply.resumptions:
-            assert second.agent.restored is not None
-            return self._judge_rerun(turn, second.agent.restored, reply)
         later = _without_interrupted_steps(second.effects, effects, second.agent.restored)
-        restored = RunTrace(reply, second.trace, effects + later)
-        if saved[second.agent.name].finished:
-            restored.trace[:] = trace
-        problem = _replay_mismatch(trace, restored) or self._describe_difference(baseline, restored)
-        return RestoreResult(turn, WRONG if problem else EXACT, problem)
-
-    def _judge_rerun(self, turn: int, saved: Record, reply: wire.RunReply) -> RestoreResult:
-        """Judge a loop that ran again by whether it has kept its replies and its result."""
+        whole = trace if saved[second.agent.name].finished else second.trace
+        restored = RunTrace(reply, reply.error, whole, effects + later)
+        if wire.RAN_AGAIN not in reply.resumptions:
+            problem = _replay_mismatch(trace, restored)
+            return Restore(turn, WRONG, problem) if problem else Restore(turn, run=restored)
+        journal = second.agent.restored
+        assert journal is not None
         if self.ignores_effects:
-            return RestoreResult(turn, STARTED_OVER, why_run_again(saved))
-        if loss := describe_loss(saved, History.of_reply(reply).journal):
-            return RestoreResult(turn, STARTED_OVER, loss)
-        if problem := result_difference(reply, [] if self.depends_on_time else self._results):
-            return RestoreResult(turn, WRONG, f"{problem} ({why_run_again(saved)})")
-        return RestoreResult(turn, RAN_AGAIN, why_run_again(saved))
+            return Restore(turn, STARTED_OVER, why_run_again(journal))
+        if loss := describe_loss(journal, History.of_reply(reply).journal):
+            return Restore(turn, STARTED_OVER, loss)
+        return Restore(turn, RAN_AGAIN, why_run_again(journal), restored)
 
-    def _ended_early(self, turn: int, reply: wire.RunReply) -> RestoreResult | None:
-        """Return a failing result for a loop that ended before the save planned at `turn`.
-
-        Return None if the user set `depends_on_time`, which allows runs to differ in length.
-        """
+    def compare(self, run: RunTrace) -> str:
+        calls = _calls_in(run.trace)
+        ran_again = wire.RAN_AGAIN in run.reply.resumptions
+        duplicate = "" if ran_again else _duplicate_effect(run.effects, calls)
         if self.depends_on_time:
-            return None
-        end = f"failed: {reply.error}" if reply.error else f"returned {reply.result!r}"
-        return RestoreResult(
-            turn, WRONG, f"the loop {end} before this turn's save, unlike in the first run"
-        )
-
-    def _describe_difference(self, baseline: RunTrace, restored: RunTrace) -> str:
-        """Describe how the restored run differs from the uninterrupted one, or return ""."""
-        if restored.reply.error is not None:
-            return f"the restored loop failed: {restored.reply.error}"
-        calls = _calls_in(restored.trace)
-        if self.depends_on_time:
-            return _duplicate_effect(restored.effects, calls)
-        if self.needs_new_ids:
-            duplicate = _duplicate_effect(restored.effects, calls)
-            return duplicate or result_difference(restored.reply, self._results)
+            return duplicate
+        if ran_again or self.needs_new_ids:
+            results = [each.reply.result for each in self.undisturbed[: self.references]]
+            return duplicate or result_difference(run.reply.result, results)
         return (
-            _first_different_call("call", _calls_in(baseline.trace), calls)
-            or _first_different_call("effect", baseline.effects, restored.effects)
-            or difference(restored.reply.result, baseline.reply.result, "result")
+            _first_different_call("call", _calls_in(self.reference.trace), calls)
+            or _first_different_call("effect", self.reference.effects, run.effects)
+            or difference(run.reply.result, self.reference.reply.result, "result")
         )
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from typing import Literal
 
 from attrs import frozen
@@ -31,6 +32,11 @@ class RestoreResult:
     def __str__(self) -> str:
         line = f"  turn {self.turn}: {self.verdict}{self.why and ': '}{self.why}"
         return plain(line, lines=True)
+
+
+def has_failed(cuts: Iterable[RestoreResult], may_start_over: bool) -> bool:
+    bad = (WRONG,) if may_start_over else (WRONG, STARTED_OVER)
+    return any(cut.verdict in bad for cut in cuts)
 
 
 @frozen

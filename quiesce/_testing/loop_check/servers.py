@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Iterable, Mapping
 from pathlib import Path
 from typing import Any
 
@@ -11,14 +11,12 @@ import httpx
 from quiesce._servers.agent.server import AgentServerCore, AgentSettings
 from quiesce._servers.http.asgi import App
 from quiesce._servers.policy.server import PolicyServerCore, PolicySettings
-from quiesce._servers.resource.server import ResourceServer
 from quiesce._servers.runs.options import Loop
 from quiesce._testing.in_process import InProcess
 from quiesce._testing.loop_check.model import numbered
 from quiesce._testing.one_rollout import TOKEN
+from quiesce._testing.steady_requests import MakeResource
 from quiesce.participants.data_plane.plane import CaptureSink
-
-MakeResource = Callable[[Path, str], ResourceServer]
 
 
 class InProcessServers:

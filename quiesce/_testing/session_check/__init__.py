@@ -5,26 +5,24 @@ from __future__ import annotations
 import asyncio
 import json
 import tempfile
+from collections.abc import Callable, Iterable
+from contextlib import closing
+from itertools import takewhile
 from pathlib import Path
-from typing import Any
 
 import httpx
 
-from quiesce._testing.differences import difference
-from quiesce._testing.session_check.processes import (
-    ForkServer,
-    Make,
-    ServerProcess,
-    SessionCheckFailed,
-)
+from quiesce._testing.driver import Compared, Restore, Trial
+from quiesce._testing.forks import CheckFailed, Fork
+from quiesce._testing.loop_check.report import WRONG
+from quiesce._testing.session_check.processes import ServerForks
 from quiesce._testing.session_check.rollout import ComparingTransport, Play
+from quiesce._testing.steady_requests import MakeResource
 
-RESTART_LINEAGE = (
-    1_000_000  # the lineage of the rollout that starts over, higher than all earlier runs
-)
+RESTART_LINEAGE = 1_000_000  # of the rollout that starts over, higher than all earlier runs
 
 
-def check_sessions(make: Make, play: Play, *, limit_s: float = 60.0) -> None:
+def check_sessions(make: MakeResource, play: Play, *, limit_s: float = 60.0) -> None:
     """Test that an environment's session is the same after a crash and a restore.
 
     `play` runs three times. The first run uses one server process. The second restores the session
@@ -44,72 +42,72 @@ def check_sessions(make: Make, play: Play, *, limit_s: float = 60.0) -> None:
     """
     __tracebackhide__ = True  # pytest then shows the caller's line
     with tempfile.TemporaryDirectory() as folder:
-        forks = ForkServer(make, Path(folder), limit_s)
         try:
-            _Check(forks).run(play)
-        except SessionCheckFailed as problem:
+            with closing(ServerForks(make, Path(folder), limit_s)) as forks:
+                _Check(forks, play).check()
+        except CheckFailed as problem:
             raise AssertionError(str(problem)) from None
-        finally:
-            forks.end()
 
 
-class _Check:
-    def __init__(self, forks: ForkServer) -> None:
+class _Check(Trial[Compared]):
+    """Restores a session in a new process (point 0), and then in the first one (point 1)."""
+
+    def __init__(self, forks: ServerForks, play: Play) -> None:
+        super().__init__()
         self._forks = forks
+        self._play = play
 
-    def run(self, play: Play) -> None:
-        """Play the rollout with and without restores. Fail the check if a response differs."""
-        first = self._forks.begin()
-        if first.mode == "restart_only":
-            raise SessionCheckFailed(
+    def check(self) -> None:
+        for cut in asyncio.run(self.verdicts()):
+            if cut.verdict == WRONG:
+                raise CheckFailed(cut.why)
+
+    async def play(self) -> Compared:
+        process = self._forks.begin()
+        if self.undisturbed:
+            return await self._play_again(lambda: process, "in another process")
+        self._mode = process.call("mode")
+        if self._mode == "restart_only":
+            raise CheckFailed(
                 "the server has no codec and no mode, so every rollout that uses it starts over "
                 "after a restore. Give the server a codec so that its sessions can be saved"
             )
-        baseline = ComparingTransport(lambda: first)
-        asyncio.run(baseline.play(play))
-        if first.mode == "replay":
-            self._check_replay_mode(first, baseline)
-            return
-        when = "from a new process, into which the session was restored"
-        asyncio.run(ComparingTransport(self._migrate_session, baseline.exchanges, when).play(play))
-        when = "when the rollout starts over in the same process"
-        again = ComparingTransport(lambda: first, baseline.exchanges, when, lineage=RESTART_LINEAGE)
-        asyncio.run(again.play(play))
+        self._first = process
+        self._baseline = ComparingTransport(lambda: process)
+        await self._baseline.play(self._play)
+        return Compared()
 
-    def _migrate_session(self) -> ServerProcess:
-        """Move the session into a new process and return it. The first process is left running."""
-        if len(self._forks.processes) == 1:
-            return self._forks.begin()
-        records = self._forks.processes[-1].export()
-        self._forks.processes.pop().end()
-        new = self._forks.begin()
-        new.restore(records)
-        if found := difference(_state(new.export()), _state(records)):
-            raise SessionCheckFailed(
-                "after import_session, export_session gives another state than the one that was "
-                f"imported: {found}"
-            )
-        return new
+    def points(self) -> Iterable[int]:
+        return takewhile(lambda _: not self.suspects(), range(2))
 
-    def _check_replay_mode(self, first: ServerProcess, baseline: ComparingTransport) -> None:
-        """Check that the server can rebuild a session by replaying its saved requests.
+    async def interrupt(self, point: int) -> Restore[Compared]:
+        if self._mode == "replay":
+            run = self._rebuild(in_first=bool(point))
+        elif point:
+            when = "when the rollout starts over in the same process"
+            run = await self._play_again(lambda: self._first, when, RESTART_LINEAGE)
+        else:
+            when = "from a new process, into which the session was restored"
+            run = await self._play_again(self._forks.migrate_session, when)
+        return Restore(point, run=run)
 
-        A dummy request triggers the replay, both in a new process and in `first`, the process that
-        served the uninterrupted run `baseline`.
-        """
-        records = first.export()
-        for process, where in (
-            (self._forks.begin(), "a new process"),
-            (first, "the process that kept running"),
-        ):
-            process.restore(records)
-            reply = process.send(
-                baseline.with_identity(httpx.Request("GET", "http://environment/"))
-            )
-            if reply.status == httpx.codes.CONFLICT:
-                raise SessionCheckFailed(f"in {where}: {json.loads(reply.body)['error']['detail']}")
+    def compare(self, run: Compared) -> str:
+        return run.difference
 
+    async def _play_again(self, where: Callable[[], Fork], when: str, lineage: int = 0) -> Compared:
+        again = ComparingTransport(where, self._baseline.exchanges, when, lineage)
+        try:
+            await again.play(self._play)
+        except CheckFailed as problem:
+            return Compared(str(problem))
+        return Compared()
 
-def _state(records: list[Any]) -> Any:
-    """Return the saved state of the only rollout, or None."""
-    return records[0]["state"] if records else None
+    def _rebuild(self, *, in_first: bool) -> Compared:
+        """Make a process replay the session's saved requests, which a dummy request triggers."""
+        process = self._first if in_first else self._forks.begin()
+        process.call("restore", self._first.call("export"))
+        dummy = self._baseline.with_identity(httpx.Request("GET", "http://environment/"))
+        if (reply := process.call("send", dummy)).status != httpx.codes.CONFLICT:
+            return Compared()
+        where = "the process that kept running" if in_first else "a new process"
+        return Compared(f"in {where}: {json.loads(reply.body)['error']['detail']}")

@@ -7,7 +7,6 @@ an earlier run.
 from __future__ import annotations
 
 import asyncio
-import json
 from collections.abc import Awaitable, Callable, Sequence
 from typing import Any
 
@@ -15,8 +14,8 @@ import httpx
 from attrs import frozen
 
 from quiesce._servers.agent.calls import NO_SUBSCRIPTION, response_of
-from quiesce._testing.differences import difference
-from quiesce._testing.session_check.processes import ServerProcess, SessionCheckFailed
+from quiesce._testing.differences import difference, json_or_text
+from quiesce._testing.forks import CheckFailed, Fork
 from quiesce.participants.gym.protocol import wire
 from quiesce.storage.journal.model_apis import sse
 from quiesce.storage.journal.model_apis.sse import is_stream, subscribes
@@ -47,7 +46,7 @@ class ComparingTransport(httpx.AsyncBaseTransport):
 
     def __init__(
         self,
-        where: Callable[[], ServerProcess],
+        where: Callable[[], Fork],
         before: Sequence[Exchange] = (),
         when: str = "",
         lineage: int = 0,
@@ -79,7 +78,7 @@ class ComparingTransport(httpx.AsyncBaseTransport):
             return response_of(NO_SUBSCRIPTION)
         try:
             return response_of(self._send_and_check(request))
-        except SessionCheckFailed as problem:
+        except CheckFailed as problem:
             self._failure.set_exception(problem)
             # Block instead of raising, because some clients would catch the error and continue.
             return await asyncio.Future[httpx.Response]()
@@ -90,11 +89,11 @@ class ComparingTransport(httpx.AsyncBaseTransport):
         line = f"{request.method} {request.url.path} {request.content.decode(errors='replace')}"
         what = f"request {number}, {line[:200].rstrip()},"
         try:
-            reply = self._next_process().send(self.with_identity(request))
-        except SessionCheckFailed as problem:
-            raise SessionCheckFailed(f"before {what} {problem}") from None
+            reply: Reply = self._next_process().call("send", self.with_identity(request))
+        except CheckFailed as problem:
+            raise CheckFailed(f"before {what} {problem}") from None
         if reply.status >= httpx.codes.INTERNAL_SERVER_ERROR:
-            raise SessionCheckFailed(
+            raise CheckFailed(
                 f"{what} is answered with {reply.status}. Fix the app or the request, because "
                 "a server error shows nothing about the session"
             )
@@ -123,26 +122,19 @@ class ComparingTransport(httpx.AsyncBaseTransport):
             return
         before = self._before[number - 1] if number <= len(self._before) else None
         if before is None or before.request != self.exchanges[-1].request:
-            raise SessionCheckFailed(
+            raise CheckFailed(
                 f"{what} was not sent in the first run. Make `play` send the same requests each "
                 "time"
             )
         now = self.exchanges[-1]
         found = difference(now.status, before.status) or difference(now.body, before.body)
         if found:
-            raise SessionCheckFailed(f"{what} gets a different response {self._when}: {found}")
+            raise CheckFailed(f"{what} gets a different response {self._when}: {found}")
 
 
 def _parse_response(reply: Reply) -> Any:
     """Parse the response's body, or its stream events without pings, which depend on timing."""
     if is_stream(httpx.Headers(list(reply.headers))):
-        return [_read(text) for text in map(sse.text_of, sse.split_events(reply.body)) if text]
-    return _read(reply.body)
-
-
-def _read(text: bytes) -> Any:
-    """Parse the bytes as JSON, or else decode them as text."""
-    try:
-        return json.loads(text)
-    except ValueError:
-        return text.decode(errors="replace")
+        texts = map(sse.text_of, sse.split_events(reply.body))
+        return [json_or_text(text) for text in texts if text]
+    return json_or_text(reply.body)

@@ -10,7 +10,8 @@ from typing import Any
 
 from quiesce._servers.runs.options import Loop
 from quiesce._testing.loop_check.model import Model, ScriptedModel
-from quiesce._testing.loop_check.servers import InProcessServers, MakeResource
+from quiesce._testing.loop_check.servers import InProcessServers
+from quiesce._testing.steady_requests import MakeResource
 from quiesce.participants.data_plane.memory import MemoryDataPlane
 from quiesce.participants.gym.protocol import wire
 from quiesce.participants.histories.history import History

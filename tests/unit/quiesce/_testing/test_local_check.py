@@ -1,4 +1,5 @@
 import asyncio
+import os
 import random
 from functools import partial
 
@@ -50,6 +51,15 @@ async def scores_a_global():
     return len(STEPS)
 
 
+async def scores_its_pid():
+    await named("ordinary")
+    return os.getpid()
+
+
+async def exits():
+    os._exit(1)
+
+
 async def fails():
     raise KeyError("no such task")
 
@@ -71,7 +81,9 @@ def test_a_correct_loop_passes(loop, cuts, note):
     [
         (partial(named, "false InGlobal"), "turn 1: wrong: the reply of call 2, .* is 1, not 2"),
         (partial(named, "false InSeededGenerator"), "turn 1: wrong: the reply of call 2"),
-        (scores_a_global, "turn 3: wrong: the result is 0, not 3"),
+        (scores_a_global, "turn 3: wrong: the result is 0, not 3$"),
+        (scores_its_pid, "wrong: the result is .* played alike differ too"),
+        (exits, "ended unexpectedly"),
         (partial(game, Throws), "turn 1: started over: Throws.step gave another reply"),
         (fails, "(?s)fails without any restore.*no such task"),
     ],
@@ -83,6 +95,11 @@ def test_a_faulty_loop_fails_with_the_reason(loop, said):
 
 def test_a_start_over_may_be_accepted():
     assert check_local_loop(partial(game, Throws), may_start_over=True).count("started over") == 3
+
+
+@pytest.mark.anyio
+async def test_it_can_be_called_from_an_async_test():
+    assert check_local_loop(cart_pole).count("exact") == 4
 
 
 def test_a_loop_that_no_process_can_import_is_refused():

@@ -73,6 +73,15 @@ def test_a_loop_that_depends_on_process_memory_starts_over():
     assert check_loop(remembers, model=MODEL, may_start_over=True).count("started over") == 2
 
 
+def test_a_result_that_never_repeats_fails_and_is_not_blamed_on_the_restore():
+    runs = itertools.count()
+
+    async def drifts(task, http):
+        return [await ask(http, "a"), next(runs)]
+
+    assert "played alike differ too" in failure(drifts, model=MODEL)
+
+
 def test_a_call_to_an_unknown_server_is_reported_with_its_address(monkeypatch):
     async def calls_elsewhere(task, http):
         async with httpx.AsyncClient(transport=httpx.AsyncHTTPTransport()) as own:
@@ -129,6 +138,7 @@ def test_a_codec_that_loses_state_is_detected():
     said = failure(counts, model=MODEL, servers=[forgetful])
     assert "3 cuts: 1 exact, 0 started over, 2 wrong" in said
     assert "turn 1: wrong: call 5, POST policy/v1/chat/completions: body" in said
+    assert "played alike" not in said
 
 
 def test_a_changed_reply_in_the_replay_is_detected(monkeypatch):

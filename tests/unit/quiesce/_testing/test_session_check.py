@@ -12,7 +12,7 @@ from typing import Any
 import httpx
 import pytest
 
-from quiesce._testing.session_check.processes import ForkServer
+from quiesce._testing.session_check.processes import ServerForks
 from quiesce.testing import check_loop, check_sessions
 from tests.unit.quiesce._testing import shop
 
@@ -87,14 +87,14 @@ def test_a_faulty_server_fails_with_the_reason(make: Any, play: Any, said: str) 
 
 
 def test_the_fork_server_shuts_down_after_its_child_has_died(tmp_path) -> None:
-    forks = ForkServer(shop.right, tmp_path, 60.0)
+    forks = ServerForks(shop.right, tmp_path, 60.0)
     try:
-        pid = forks.begin()._pid
+        pid = forks.begin().pid
         os.kill(pid, signal.SIGKILL)
         while os.path.exists(f"/proc/{pid}"):
             time.sleep(0.01)
     finally:
-        forks.end()
+        forks.close()
     assert forks._parent.returncode is not None
 
 
