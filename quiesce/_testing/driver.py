@@ -156,8 +156,8 @@ def result_difference(result: Any, results: Sequence[Any]) -> str:
     """
     compared = [result, results[-1]]
     if all(isinstance(each, Mapping) for each in (result, *results)):
-        pairs = (pair for each in results for pair in each.items())
-        varying = {key for key, value in pairs if results[-1].get(key) != value}
+        keys = {key for each in results for key in each}
+        varying = {key for key in keys for each in results if each.get(key) != results[-1].get(key)}
         ignored = (varying - {"reward"}) | {"sandbox_restores"}
         compared = [{key: each[key] for key in each if key not in ignored} for each in compared]
     return difference(compared[0], compared[1], "result")

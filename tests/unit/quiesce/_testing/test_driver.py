@@ -49,3 +49,10 @@ async def test_a_difference_is_confirmed_only_if_chance_does_not_explain_it(
     await trial.verdicts()
     assert len(trial.undisturbed) == plays
     assert (bool(trial.confirmed), bool(trial.variation())) == (is_confirmed, varies)
+
+
+@pytest.mark.parametrize("results", [[WON | {"warm_up_s": 3}, WON], [WON, WON | {"warm_up_s": 3}]])
+async def test_a_field_that_only_some_results_have_hides_no_changed_reward(results):
+    trial = Scripted(results, [LOST, LOST], max_undisturbed=8, confirms=True)
+    await trial.verdicts()
+    assert trial.confirmed
