@@ -44,11 +44,11 @@ def first_difference(
 
 
 def json_or_text(body: bytes) -> Any:
-    """Parse a body as JSON, or else decode it as text."""
+    """Parse a body as JSON, or else decode it as text in which binary bodies stay distinct."""
     try:
         return json.loads(body)
     except ValueError:
-        return body.decode(errors="replace")
+        return body.decode(errors="backslashreplace")
 
 
 def _short_repr(value: Any) -> str:

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import asyncio
 import random
+import struct
 import subprocess
 import time
 import uuid
@@ -15,7 +16,7 @@ from typing import Any
 
 from starlette.applications import Starlette
 from starlette.requests import Request
-from starlette.responses import JSONResponse
+from starlette.responses import JSONResponse, Response
 from starlette.routing import Route
 
 from quiesce._servers.resource.server import ResourceServer
@@ -37,6 +38,11 @@ async def pay(request: Request) -> JSONResponse:
     return JSONResponse({"sum": prices.get(request.headers[wire.ROLLOUT], 0)})
 
 
+async def score(request: Request) -> Response:
+    """Return 1.0 or 0.5 as a binary float. They differ only in a byte that is not UTF-8."""
+    return Response(struct.pack("<d", 1.0 if prices.get(request.headers[wire.ROLLOUT]) else 0.5))
+
+
 async def count(request: Request) -> JSONResponse:
     handled.append("")
     return JSONResponse(len(handled))
@@ -54,6 +60,7 @@ async def run_code(request: Request) -> JSONResponse:
 
 
 PATHS = {"/add": add, "/pay": pay, "/count": count, "/break": broken, "/run-code": run_code}
+PATHS["/score"] = score
 app = Starlette(routes=[Route(path, answer, methods=["POST"]) for path, answer in PATHS.items()])
 
 

@@ -86,6 +86,15 @@ def test_a_faulty_server_fails_with_the_reason(make: Any, play: Any, said: str) 
         check_sessions(make, play)
 
 
+def test_a_reward_that_differs_in_a_binary_response_is_found() -> None:
+    async def scores(http: httpx.AsyncClient) -> None:
+        await http.post("/add", json={"item": "tea"})
+        await http.post("/score")
+
+    with pytest.raises(AssertionError, match="POST /score, gets a different response"):
+        check_sessions(shop.forgets_the_price, scores)
+
+
 def test_the_fork_server_shuts_down_after_its_child_has_died(tmp_path) -> None:
     forks = ServerForks(shop.right, tmp_path, 60.0)
     try:
