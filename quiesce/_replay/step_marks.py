@@ -4,9 +4,9 @@ A snapshot cannot show what a run did afterwards. So each rollout with such step
 their call numbers, which is synced before they begin. A run continues on what those steps have set
 up only if its journal has all their outcomes. A missing file proves nothing, so errors are ignored.
 
-A step that asks for its key adds a line with that key, a digest of its inputs and the time. The
-next run may then repeat it, but must do so before any other step (H51). Calls to an attached tool
-are noted in the same way (H54).
+A step that asks for its key adds a line with that key and a digest of its inputs. The next run may
+then repeat it, but must do so before any other step (H51). Calls to an attached tool are noted in
+the same way (H54).
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ from quiesce.storage.journal.saved_calls import is_user_step
 FOLDER = ".steps"
 MAX_AGE_S = 7 * 24 * 3600  # for the file of a killed rollout that no job has continued
 MAX_BYTES = 1 << 20
-_KEY_LINE = re.compile(rb"(\d+):([0-9a-f]{32}):([0-9a-f]{16}|)(?::(\d+))?")
+_KEY_LINE = re.compile(rb"(\d+):([0-9a-f]{32}):([0-9a-f]{16}|)")
 
 
 class StepMarks:
@@ -50,12 +50,10 @@ class StepMarks:
         self._lock = threading.Lock()
         self._exists = self._is_closed = False
         self._keys: dict[tuple[int, str], str] = {}  # of the steps to repeat, by number and inputs
-        self._began_s: dict[int, float] = {}  # when an earlier run first began each of them
         if saved is not None:
             self._exists = skips_steps and Context().run(self._has_only_steps_of, saved)
             if not self._exists:
                 self._keys.clear()
-                self._began_s.clear()
                 Context().run(self._remove)
         self.may_lack_step = skips_steps and not self._exists
 
@@ -68,17 +66,13 @@ class StepMarks:
         """Return the key of the interrupted step that this one repeats, or ""."""
         return self._keys.pop((number, inputs), "")
 
-    def age_s(self, number: int) -> float:
-        """Return how long ago an earlier run began the step that this one repeats, or 0."""
-        return max(0.0, time() - self._began_s[number]) if number in self._began_s else 0.0
-
     def add(self, number: int) -> None:
         """Durably note that a step begins. This blocks."""
         self._add_line(f"{number}", syncs=True)
 
     def add_key(self, number: int, key: str, inputs: str) -> None:
         """Note a step's key. If a power cut loses that, the step only counts as having none."""
-        self._add_line(f"{number}:{key}:{inputs}:{time() * 1000:.0f}", syncs=False)
+        self._add_line(f"{number}:{key}:{inputs}", syncs=False)
 
     def _add_line(self, line: str, *, syncs: bool) -> None:
         with self._lock:
@@ -119,8 +113,6 @@ class StepMarks:
             found[1]: ((int(found[1]), found[3].decode()), found[2].decode())
             for found in interrupted
         }
-        for found in interrupted:
-            self._began_s.setdefault(int(found[1]), int(found[4] or 0) / 1000)
         # A step that the journal lacks is known only by its inputs, and its successors not at all.
         unknown = [inputs for (n, inputs), _ in keyed.values() if n > len(saved.entries)]
         if unknown and (len(keyed) > 1 or not unknown[0]):

@@ -189,7 +189,8 @@ def call_id() -> str:
     and a replay repeats it. Send that as `Idempotency-Key` to a tool with `mode="attach"`.
 
     Asking for the key declares that the call is safe to repeat with it. So have the service store
-    the call's result under the key, and return that result for a repeat.
+    the call's result under the key, and return that result for a repeat. A rollout with such a
+    repeat is marked `uncertain_times`, because no time limit has counted the downtime.
     """
     run = CURRENT.get()
     if run is None and (call := STEP_CALL.get()) is not None:
@@ -321,6 +322,8 @@ class StepCall:
         if (marks := self.run.step_marks) is not None:
             self._key = marks.take_key(self._number, self._name_and_inputs)
             self._is_unsafe = not self._key and marks.forbids_new_step
+            if self._key:  # Its server has had the downtime, which no limit in it counts (H51).
+                self.run.clock.is_uncertain = True
         return not self.is_repeatable and bool(self.run.has_noted(STEP_CONNECTION))
 
     @property

@@ -403,7 +403,7 @@ async def train(model, service):
         kind: {"error": str(one.error)}
         if one.error
         else {**one.result, "ran_again": one.ran_again, "turns": one.turns}
-        | {"uncertain_session": one.uncertain_session}
+        | {"uncertain_session": one.uncertain_session, "uncertain_times": one.uncertain_times}
         for kind, [one] in zip(KINDS, groups, strict=True)
     }
     print(json.dumps(rows))

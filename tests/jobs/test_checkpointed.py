@@ -78,6 +78,11 @@ def test_a_session_that_is_checked_or_closed_leaves_no_doubt(played):
     assert not [kind for kind, row in played.rows.items() if row["uncertain_session"]]
 
 
+def test_a_call_that_is_repeated_with_its_key_may_have_beaten_its_timeout(played):
+    marked = {kind for kind, row in played.rows.items() if row["uncertain_times"]}
+    assert marked == {"keyed", "async_attached"}
+
+
 def test_state_that_cannot_be_pickled_is_announced_and_keeps_its_replies(played):
     assert "whose state is not saved" in played.first_log
     assert "unpicklable" not in played.repeated

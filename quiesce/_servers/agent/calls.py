@@ -504,7 +504,6 @@ class OutgoingCalls(CallSender):
                 worked_s = min(worked_s, call.estimate.worked_s)
             call.finish(worked_s)
             await tool.finish()
-        self._run.note_repeat(entry)
         if extras is not None:
             outcome = await extras.finish()
         await self._until_due(entry)
@@ -633,7 +632,6 @@ class OutgoingCalls(CallSender):
                 with self._noting_overlap(entry):
                     outcome = await self._session_call(entry, request)
                 if attached is not None:
-                    self._run.note_repeat(entry, request.extensions.get(TIMEOUT_S))
                     attached.after_call(entry, outcome)
         except TimeoutError:
             outcome = Failure(

@@ -316,17 +316,6 @@ class LoopRun(ServerRun):
             )
         return scheduler.step_marks
 
-    def note_repeat(self, entry: Entry, limit_s: float | None = None) -> None:
-        """Doubt the time limits of a call that is repeated with its key, if this is one (H51).
-
-        Its server has worked on it since before the crash, for a time that nobody has measured.
-        """
-        marks = self.scheduler.step_marks
-        if marks is not None and (age_s := marks.age_s(entry.number)):
-            clock = self.scheduler.clock
-            clock.leave_untimed(age_s)
-            clock.is_uncertain |= limit_s is not None and age_s >= limit_s
-
     def note_unsaved_tool(self, server: str) -> None:
         """Note a call to a tool whose session is not saved. Raises ReplayMismatch in a replay."""
         what = f"calls the tool {server}, whose state is not saved"
