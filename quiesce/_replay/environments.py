@@ -144,7 +144,7 @@ class Environment:
             waits until the state is needed.
         is_plain: Whether its calls are not recorded, and so run again in a replay as any code does.
         is_unsaved: Whether a state is missing, so that a restore has to make all calls again.
-        has_ended_predecessor: Whether the session of the run that this one replaces is closed.
+        has_ended_predecessor: Whether it has closed the session of the run that its own replaces.
     """
 
     def __init__(
@@ -385,7 +385,6 @@ class Environment:
             if saved.delta is not None:
                 state = binary_deltas.decode(saved.delta, state)
             is_closed = saved.is_closed
-        self.has_ended_predecessor |= is_closed and bool(state)
         if is_closed or self.options.close is None or self.origin.make is None:
             return
         was_attached = False
@@ -397,7 +396,6 @@ class Environment:
             await _call_hook(old, self.options.close, in_thread)
             self.has_ended_predecessor = True
         except Exception as error:  # noqa: BLE001  # the hooks are user code
-            self.has_ended_predecessor = not was_attached
             self._report_unclosed(error, was_attached=was_attached)
 
     def _report_unclosed(self, error: Exception, *, was_attached: bool) -> None:

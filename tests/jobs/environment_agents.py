@@ -33,10 +33,18 @@ class Service:
 
     def __init__(self):
         self.sessions, self.by_key, self.hanging, self.hangs = {}, {}, set(), ()
+        self.is_down = False  # until the next session is opened, for the kind "outage"
         self.app = Starlette(routes=[Route("/{verb}", self._serve, methods=["POST"])])
 
     async def _serve(self, request):
         verb, call = request.path_params["verb"], await request.json()
+        if call["kind"] == "outage":  # Its session is named after its task.
+            self.is_down &= verb != "open"
+            if self.is_down:
+                return JSONResponse(None, 503)
+            if verb == "open":
+                self.sessions.setdefault("outage", [])
+                return JSONResponse("outage")
         if verb == "open":
             name = f"{call['kind']} {uuid.uuid4()}"
             self.sessions[name] = call.get("held", [])
@@ -335,6 +343,7 @@ KINDS = {
     "keyed": Attached,
     "without_key": Attached,
     "expired": Attached,
+    "outage": Attached,
     "async_attached": AsyncAttached,
     "calls_model": CallsModel,
     "times_out": TimesOut,

@@ -18,7 +18,7 @@ pytestmark = pytest.mark.xdist_group("checkpointed")
 
 IN_A_CALL = {"keyed", "without_key", "async_attached", "undeclared"}
 RUN_AGAIN = {"unpicklable", "without_key", "expired", "calls_model", "times_out"}
-RUN_AGAIN |= {"undeclared", "shares", "calls_back"}
+RUN_AGAIN |= {"undeclared", "shares", "calls_back", "outage"}
 
 
 @pytest.fixture(scope="module", params=[signal.SIGKILL, signal.SIGTERM], ids=["kill", "stop"])
@@ -44,6 +44,7 @@ def played(request, tmp_path_factory):
         model.release()
         [expired] = [name for name in service.sessions if name.startswith("expired")]
         del service.sessions[expired]
+        service.is_down = True
         with python(*line, cwd=folder, env=env) as process:
             code, out, err = finish(process)
     os.close(service.tally)
@@ -59,9 +60,9 @@ def played(request, tmp_path_factory):
     )
 
 
-def test_every_reward_is_right(played):
+def test_every_reward_is_right_unless_a_session_is_reused(played):
     rewards = {kind: row.get("reward", row) for kind, row in played.rows.items()}
-    assert rewards == dict.fromkeys(KINDS, 1), played.log
+    assert rewards == dict.fromkeys(KINDS, 1) | {"outage": 0}, played.log
 
 
 def test_no_finished_call_or_reply_is_repeated(played):
@@ -74,8 +75,9 @@ def test_a_session_that_cannot_follow_runs_again(played):
     assert {kind for kind, row in played.rows.items() if row["ran_again"]} == RUN_AGAIN
 
 
-def test_a_session_that_is_checked_or_closed_leaves_no_doubt(played):
-    assert not [kind for kind, row in played.rows.items() if row["uncertain_session"]]
+def test_only_a_session_that_is_checked_or_closed_leaves_no_doubt(played):
+    marked = {kind for kind, row in played.rows.items() if row["uncertain_session"]}
+    assert marked == {"expired", "outage"}
 
 
 def test_a_call_that_is_repeated_with_its_key_may_have_beaten_its_timeout(played):
