@@ -287,6 +287,9 @@ class Environment:
         """Take the state that a saved call has left, and return its ending if the state has it."""
         self.replayed_calls += 1
         self.is_closed = saved.is_closed
+        self.run.unconfirmed_sessions.discard(self.name)
+        if self.attaches and not self.is_closed:
+            self.run.unconfirmed_sessions.add(self.name)
         if saved.folder:
             if not self.run.temporary_files.reclaim(saved.folder):
                 raise Untrusted("its temporary folder is in use, or has another path here")
@@ -357,6 +360,7 @@ class Environment:
                     self.phase = "ready"
                     if not self.is_closed:
                         await _call_hook(self.target, "attach", in_thread)
+                        self.run.unconfirmed_sessions.discard(self.name)
 
     # -- closing ---------------------------------------------------------------------------------
 

@@ -270,6 +270,7 @@ class Scheduler(RunState):
         self._numbers = itertools.count(1)
         self._step_calls: dict[str, int] = {}  # by name
         self.connected_steps: dict[str, None] = {}  # those that have used a connection and returned
+        self.unconfirmed_sessions: set[str] = set()  # an earlier run's, until known to exist (H51)
         self._clocks_and_random: dict[str, ClockAndRandom] = {}
         self.has_real_clock = clock == "real"
         self.readings = ReadingCount()

@@ -36,8 +36,8 @@ class AttachedSessions:
     def __init__(self, run: LoopRun, tools: Mapping[str, Attach | None]) -> None:
         self._run = run
         self._tools = tools
-        # The sessions of an earlier run, until they are known to exist.
-        self._unconfirmed = tools.keys() & run.journal.revisions.keys()
+        self._unconfirmed = run.scheduler.unconfirmed_sessions
+        self._unconfirmed |= tools.keys() & run.journal.revisions.keys()
         self._repeats: set[int] = set()  # the calls that an earlier run may have sent too
 
     async def before_call(self, entry: Entry, request: httpx.Request) -> None:

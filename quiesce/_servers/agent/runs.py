@@ -9,6 +9,7 @@ from functools import cache, partial
 from pathlib import Path
 
 import httpx
+from attrs import evolve
 
 from quiesce._replay.blocking import is_held
 from quiesce._replay.callers import Caller
@@ -33,6 +34,7 @@ from quiesce.fsm.ports.outcome import Refused
 from quiesce.fsm.tables.run import CANCEL, FINISH
 from quiesce.participants import open_files
 from quiesce.participants.gym.protocol import branching, wire
+from quiesce.participants.histories.rescoring import has_tool_results
 from quiesce.storage.journal.credentials import recorded_route
 from quiesce.storage.journal.journal import Entry, Journal, Record, ReplayMismatch
 from quiesce.storage.journal.resume import ResumePlan
@@ -334,6 +336,16 @@ class LoopRun(ServerRun):
             is_marked = ("repeated_effects", turns) in journal.resumptions
             if kind in (*_AFTER_A_CRASH, "forked") and not is_marked:
                 journal.note_resumption("repeated_effects", turns)
+
+    def note_unconfirmed_sessions(self) -> None:
+        """Mark the sample if a step or tool may have used a session that has since ended (H51)."""
+        if sessions := self.scheduler.unconfirmed_sessions:
+            record = self.journal.record()
+            first_run = min((e.attempt_index for e in record.entries if e.outcome), default=0)
+            later = (e for e in record.entries if e.attempt_index > first_run)
+            others = tuple(entry for entry in later if entry.route not in sessions)
+            if has_tool_results(evolve(record, entries=others)):
+                self.note_doubt(wire.UNCERTAIN_SESSION)
 
     def note_doubt(self, mark: str) -> None:
         """Give the sample a mark such as `uncertain_turns`, unless it has that (W77, H39)."""

@@ -373,6 +373,7 @@ class AgentServerCore(RunServer[LoopRun]):
                 run.diverge(str(mismatch))
         if run.scheduler.environments is not None and not run.over:
             await run.scheduler.environments.close()  # The job may end with this result.
+        run.note_unconfirmed_sessions()
         run.note_repeated_effects()
         if run.lacked_files:  # The loop may have caught the error.
             error = outages.OUT_OF_FILES

@@ -1,0 +1,62 @@
+"""An agent whose grader reads its session, and scores a missing one as 0."""
+
+import uuid
+
+import httpx
+from starlette.applications import Starlette
+from starlette.responses import JSONResponse
+from starlette.routing import Route
+
+import quiesce
+
+sessions = set()
+client = httpx.AsyncClient(timeout=None)
+
+
+async def serve(request):
+    verb, name = request.path_params["verb"], await request.json()
+    status = 200 if verb == "open" or name in sessions else 404
+    if verb == "open":
+        sessions.add(name)
+    return JSONResponse(None, status)
+
+
+app = Starlette(routes=[Route("/{verb}", serve, methods=["POST"])])
+
+
+async def open_session(url, kind):
+    await client.post(f"{url}/open", json=(name := f"{kind} {uuid.uuid4()}"))
+    return name
+
+
+@quiesce.step(repeatable=True)
+async def grade(url, name):
+    return float((await client.post(f"{url}/read", json=name)).is_success)
+
+
+@quiesce.checkpointed("open", "touch", mode="attach")
+class Session:
+    async def open(self, url, kind):
+        self.url = url
+        self.name = await open_session(url, kind)
+        return self.name
+
+    async def touch(self):
+        pass
+
+    async def attach(self):
+        (await client.post(f"{self.url}/read", json=self.name)).raise_for_status()
+
+
+async def agent(task):
+    kind, url = task["kind"], task["service"]
+    if kind == "step":
+        name = await quiesce.step(open_session)(url, kind)
+    elif kind == "tool":
+        name = await open_session(task["tool"], kind)
+    else:
+        name = await (session := Session()).open(url, kind)
+    await client.post(task["model"], json={"messages": [{"role": "user", "content": kind}]})
+    if kind == "attached":
+        await session.touch()
+    return 1.0 if kind == "no_grader" else await grade(url, name)

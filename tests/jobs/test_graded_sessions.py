@@ -1,0 +1,69 @@
+"""A grader that may have met an ended session leaves a mark (H47, H51)."""
+
+import asyncio
+from functools import partial
+
+import pytest
+
+import quiesce
+from tests.jobs import graded_sessions as agents
+from tests.jobs.model import served, until
+from tests.jobs.run_folder import Folder
+
+KINDS = ["step", "object", "tool", "no_grader"]
+RIGHT = dict.fromkeys(KINDS, (1, False))
+ENDED = dict.fromkeys(KINDS, (0, True)) | {"no_grader": (1, False)}
+
+
+@pytest.fixture
+def tasks(model):
+    with served(agents.app) as service, served(agents.app) as tool:
+        urls = {"model": f"{model.url}/v1/chat/completions", "service": service, "tool": tool}
+        yield [{"kind": kind, **urls} for kind in KINDS]
+
+
+@pytest.fixture
+def new_job(model, tasks, tmp_path):
+    tools = {"shop": quiesce.Tool(url=tasks[0]["tool"], mode="attach")}
+    return partial(quiesce.Job, tmp_path, agent=agents.agent, model=model.url, tools=tools)
+
+
+async def play(job, tasks):
+    async with job:
+        groups = await job.play(1, tasks)
+    return {one.task["kind"]: (one.reward, one.uncertain_session) for [one] in groups}
+
+
+async def interrupt(job, tasks, model):
+    model.holds = lambda prompt, turn: True
+    async with job:
+        playing = asyncio.create_task(job.play(1, tasks))
+        await until(lambda: len(model.held) == len(tasks))
+        playing.cancel()
+    await until(lambda: not model.held)
+    model.release()
+
+
+async def test_a_session_that_expired_before_its_grader_is_marked(model, new_job, tasks):
+    attached = tasks[0] | {"kind": "attached"}  # It finds its session again before its grader.
+    await interrupt(new_job(), [*tasks, attached], model)
+    agents.sessions -= {name for name in agents.sessions if not name.startswith("attached")}
+    assert await play(new_job(), [*tasks, attached]) == ENDED | {"attached": (1, False)}
+
+
+async def test_a_rescoring_marks_the_rewards_that_an_ended_session_changes(new_job, tasks):
+    assert await play(new_job(), tasks) == RIGHT
+    assert await play(new_job(rescore=True), tasks) == RIGHT
+    agents.sessions.clear()
+    assert await play(new_job(rescore=True), tasks) == ENDED
+
+
+def test_the_rescoring_of_a_task_file_marks_them_too(model, tasks, tmp_path):
+    folder = Folder(tmp_path, model)
+    folder.write(tasks[:1])
+    agent = "--agent", f"{agents.__name__}:agent"
+    for flags in (), ("--rescore",):
+        agents.sessions.clear()
+        code, _, err = folder.run(*flags, agent=agent)
+        assert code == 0, err
+    assert {(row["reward"], row["marks"]) for row in folder.results()} == {(0, "uncertain_session")}
