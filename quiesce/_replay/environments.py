@@ -36,7 +36,7 @@ from quiesce.storage.journal.unrecorded import EVENT, STEP_FILES, Unrecorded
 log = logger("quiesce.gym.agent")
 
 STATE_HEADER = "x-quiesce-state"
-CLOSE_TIMEOUT_S = 60.0
+HOOK_TIMEOUT_S = 60.0
 ADVICE = (
     "Name what holds no state in `leave_out`, or define __getstate__ and __setstate__ and pass "
     'complete=True. For a session on a server, pass mode="attach".'
@@ -371,7 +371,7 @@ class Environment:
         if self.options.close is None or self.is_closed or not has_session:
             return
         try:
-            async with asyncio.timeout(CLOSE_TIMEOUT_S):
+            async with asyncio.timeout(HOOK_TIMEOUT_S):
                 await self.revive(in_thread)
                 self.is_closed = True
                 with self.executing():
@@ -414,7 +414,8 @@ async def _call_hook(target: object, name: str, in_thread: InThread) -> None:
     if (method := getattr(type(target), name, None)) is None:
         return
     if inspect.iscoroutinefunction(method):
-        await method(target)
+        async with asyncio.timeout(HOOK_TIMEOUT_S):  # No time limit of the run counts it.
+            await method(target)
     else:
         await in_thread(functools.partial(method, target))
 

@@ -1,5 +1,6 @@
 """An agent whose grader reads its session, and scores a missing one as 0."""
 
+import asyncio
 import uuid
 
 import httpx
@@ -8,6 +9,7 @@ from starlette.responses import JSONResponse
 from starlette.routing import Route
 
 import quiesce
+from quiesce._replay import environments
 
 sessions = set()
 client = httpx.AsyncClient(timeout=None)
@@ -45,6 +47,8 @@ class Session:
         pass
 
     async def attach(self):
+        if self.name.startswith("silent"):
+            await asyncio.Event().wait()
         (await client.post(f"{self.url}/read", json=self.name)).raise_for_status()
 
 
@@ -57,6 +61,8 @@ async def agent(task):
     else:
         name = await (session := Session()).open(url, kind)
     await client.post(task["model"], json={"messages": [{"role": "user", "content": kind}]})
-    if kind == "attached":
+    if kind == "silent":
+        environments.HOOK_TIMEOUT_S = 0
+    if kind in ("attached", "silent"):
         await session.touch()
     return 1.0 if kind == "no_grader" else await grade(url, name)

@@ -51,6 +51,12 @@ async def test_a_session_that_expired_before_its_grader_is_marked(model, new_job
     assert await play(new_job(), [*tasks, attached]) == ENDED | {"attached": (1, False)}
 
 
+async def test_a_session_that_never_answers_is_replaced(model, new_job, tasks):
+    silent = [tasks[0] | {"kind": "silent"}]
+    await interrupt(new_job(), silent, model)
+    assert await play(new_job(), silent) == {"silent": (1, True)}
+
+
 async def test_a_rescoring_marks_the_rewards_that_an_ended_session_changes(new_job, tasks):
     assert await play(new_job(), tasks) == RIGHT
     assert await play(new_job(rescore=True), tasks) == RIGHT
