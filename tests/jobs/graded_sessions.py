@@ -12,6 +12,7 @@ import quiesce
 from quiesce._replay import environments
 
 sessions = set()
+failed = set()
 client = httpx.AsyncClient(timeout=None)
 
 
@@ -61,6 +62,9 @@ async def agent(task):
     else:
         name = await (session := Session()).open(url, kind)
     await client.post(task["model"], json={"messages": [{"role": "user", "content": kind}]})
+    if task.get("fails_once") and kind not in failed:
+        failed.add(kind)
+        raise ValueError(kind)
     if kind == "silent":
         environments.HOOK_TIMEOUT_S = 0
     if kind in ("attached", "silent"):

@@ -1,4 +1,4 @@
-"""A grader that may have met an ended session leaves a mark (H47, H51)."""
+"""A rollout that may have met an ended or a used session is marked (H32, H47, H51)."""
 
 import asyncio
 from functools import partial
@@ -55,6 +55,13 @@ async def test_a_session_that_never_answers_is_replaced(model, new_job, tasks):
     silent = [tasks[0] | {"kind": "silent"}]
     await interrupt(new_job(), silent, model)
     assert await play(new_job(), silent) == {"silent": (1, True)}
+
+
+async def test_a_rollout_that_starts_over_may_find_its_old_session(new_job, tasks):
+    retried = [task | {"fails_once": True} for task in tasks if task["kind"] in ("object", "tool")]
+    async with new_job(workers=1) as job:
+        groups = await job.play(1, [*retried, tasks[-1]])
+    assert [one.repeated_effects for [one] in groups] == [True, True, False]
 
 
 async def test_a_rescoring_marks_the_rewards_that_an_ended_session_changes(new_job, tasks):

@@ -155,6 +155,10 @@ class LoopRun(ServerRun):
             self.scheduler.release()
 
     @property
+    def has_effects(self) -> bool:
+        return super().has_effects or self.scheduler.has_attached_sessions
+
+    @property
     def is_reproduction(self) -> bool:
         """Whether it only repeats a sample's actions, and so can have no result (W93)."""
         return self.saved_calls is not None and self.saved_calls.has_stood_in

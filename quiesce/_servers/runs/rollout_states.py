@@ -82,6 +82,11 @@ class ServerRun:
         """Whether the run has finished or was cancelled."""
         return self.reply.done()
 
+    @property
+    def has_effects(self) -> bool:
+        """Whether it may have met what a discarded run of its rollout has left behind (H32)."""
+        return side_effect(self.journal.unrecorded) is not None
+
     def finish(self, reply: wire.RunReply) -> None:
         """End the run with this result."""
         self.reply.set_result(reply)
@@ -195,7 +200,7 @@ def build_run_reply(run: ServerRun, result: Any, failure: RunError | None) -> wi
         frames=failure.frames if failure else "",
         journal=journal_to_send(run.record(), is_wanted=run.with_journal),
         resumptions=wire.resumptions_by_kind(run.journal.resumptions),
-        has_effects=side_effect(run.journal.unrecorded) is not None,
+        has_effects=run.has_effects,
         clock_lag_s=run.clock_lag_s,
     )
 
