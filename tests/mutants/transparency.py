@@ -54,7 +54,7 @@ ROWS = (
     Safeguard("quiesce/_replay/steps.py", "self.run.clock.is_uncertain = True", "pass",
               "H51: a method that is repeated with its key is marked",
               "tests/jobs/test_checkpointed.py::test_a_call_that_is_repeated_with_its_key_may_have_beaten_its_timeout[kill]"),
-    Safeguard("quiesce/_servers/agent/attached_tools.py", "run.clock.is_uncertain = True", "pass",
+    Safeguard("quiesce/_servers/agent/attached_tools.py", "run.scheduler.clock.is_uncertain = True", "pass",
               "H51: a tool call that is repeated with its key is marked",
               "tests/jobs/test_attached_tools.py::test_every_reward_is_right_or_marked[kill]"),
     Safeguard("quiesce/_replay/environment_calls.py", "|= not environment.has_ended_predecessor", "|= False",

@@ -50,7 +50,7 @@ class AttachedSessions:
         is_repeat = marks is not None and marks.take_key(entry.number, identity[:16])
         if is_repeat:
             self._repeats.add(entry.number)
-            run.clock.is_uncertain = True  # The server had the downtime to work on it.
+            run.scheduler.clock.is_uncertain = True  # Its server has had the downtime (H51).
         if marks is not None and marks.forbids_new_step and not is_repeat:
             raise run.diverge(f"{entry.server} may have had a call that the journal lacks")
         if entry.server in self._unconfirmed:
