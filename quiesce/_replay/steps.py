@@ -113,8 +113,9 @@ def step(
         process: Call the function in a forked process, also outside a rollout. It has a main thread
             and real randomness there, and a crash raises `StepFailed`.
         timeout_s: Kill that process after this many seconds, and raise `StepFailed`.
-        repeatable: Declare that calling the function twice does no harm, as with a search. If a
-            crash interrupts any other step that uses a connection, its rollout runs again.
+        repeatable: Declare that calling the function twice does no harm, and that it opens no
+            session, as with a search. If a crash interrupts any other step that uses a connection,
+            its rollout runs again.
 
     Returns:
         A function that takes the same arguments as `work`, or a decorator if `work` is omitted.

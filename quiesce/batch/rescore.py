@@ -329,7 +329,7 @@ class Rescoring:
         failure = wire.error_in(reply)
         marks = row.marks.split()
         for mark in wire.DOUBTS_OF_A_RESCORING:
-            if mark in reply.resumptions.keys() - marks and reward != row.reward:
+            if mark in reply.resumptions.keys() - marks:
                 marks.append(mark)
         return replace(
             row,

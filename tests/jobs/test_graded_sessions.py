@@ -64,11 +64,15 @@ async def test_a_rollout_that_starts_over_may_find_its_old_session(new_job, task
     assert [one.repeated_effects for [one] in groups] == [True, True, False]
 
 
-async def test_a_rescoring_marks_the_rewards_that_an_ended_session_changes(new_job, tasks):
+async def test_a_rescoring_marks_the_rewards_that_need_an_old_session(new_job, tasks, monkeypatch):
     assert await play(new_job(), tasks) == RIGHT
-    assert await play(new_job(rescore=True), tasks) == RIGHT
+    # An equal reward proves nothing, because the old one may have been wrong too.
+    marked = {kind: (1, is_marked) for kind, (_, is_marked) in ENDED.items()}
+    assert await play(new_job(rescore=True), tasks) == marked
     agents.sessions.clear()
     assert await play(new_job(rescore=True), tasks) == ENDED
+    monkeypatch.setenv("SKIPS_GRADER", "1")
+    assert await play(new_job(rescore=True), tasks) == marked
 
 
 def test_the_rescoring_of_a_task_file_marks_them_too(model, tasks, tmp_path):
