@@ -169,7 +169,7 @@ class Rescoring:
             results.open()
             self._task_copies = stack.enter_context(self._scratch_file())
             self._places = await to_daemon(self._copy_tasks, results)
-            servers = scratch_servers(self._folder, self._specs, MemoryDataPlane())
+            servers = scratch_servers(self._folder, self._specs, MemoryDataPlane(), rescores=True)
             self._replayer = Replayer(
                 (await stack.enter_async_context(servers)).gym,
                 self._settings.trained(),

@@ -1,14 +1,15 @@
 """A fix is noticed in whatever file the workers had loaded, however they found it (R17)."""
 
 import json
-import os
+import runpy
 import shutil
 import site
+from functools import partial
 
 import pytest
 
 from quiesce.jobs.launching.loaded_code import FILE, CodeVersion
-from quiesce.jobs.launching.user_code import sources_of
+from quiesce.jobs.launching.user_code import WorkerCode, sources_of
 from tests.jobs.model import wait_until
 from tests.jobs.run_folder import Folder
 from tests.jobs.support import finish, python
@@ -25,15 +26,20 @@ LOADS = {
     "script": "subprocess.run([sys.executable, 'script.py'])",
     "of_script": "subprocess.run([sys.executable, 'script.py'])",
     "lib/in_folder": "subprocess.run(f'{sys.executable} in_folder.py;:', cwd='lib', shell=True)",
-    "module": "subprocess.run([sys.executable, '-m', 'module'])",
+    "lib/after_cd": "os.system(f'cd lib && {sys.executable} after_cd.py')",
+    "lib/module": "subprocess.run([sys.executable, '-m', 'module'], cwd='lib')",
+    "lib/of_shell": "subprocess.run(['sh', 'lib/grade.sh', sys.executable])",
 }
 OTHERS = {
     "unused": "",
     "written": "open('written.py', 'w').close(); runpy.run_path('written.py')",
+    "edited": "text = open('edited.py').read(); open('edited.py', 'w').write(text)",
+    "replaced": "runpy.run_path('replaced.py'); open('new', 'w'); os.replace('new', 'replaced.py')",
+    "../../temporary": "runpy.run_path('../../temporary.py')",
     ".cache/copy": "runpy.run_path('.cache/copy.py')",
 }
 WORKER = """
-import importlib, pathlib, pkgutil, py_compile, runpy, subprocess, sys, time
+import importlib, os, pathlib, pkgutil, py_compile, runpy, subprocess, sys, time
 from quiesce.jobs.launching.code_recorder import record_loaded_code
 py_compile.compile("cached.py")
 started_ns = time.time_ns()
@@ -50,11 +56,13 @@ def digest(root, agent="my_agent:run"):
 
 
 def test_the_digest_covers_exactly_the_files_that_were_loaded(tmp_path, monkeypatch):
-    project = tmp_path / "project"
+    monkeypatch.setenv("TMPDIR", str(tmp_path))
+    project = tmp_path / "checkout/project"
     files = {name: project / f"{name}.py" for name in [*LOADS, *OTHERS, "my_agent"]}
     for name, file in files.items():
         file.parent.mkdir(parents=True, exist_ok=True)
         file.write_text("import of_script" if name == "script" else GRADER)
+    (project / "lib/grade.sh").write_text('"$1" "$(dirname "$0")/of_shell.py"')
     monkeypatch.chdir(project)
     first = digest(tmp_path)
     loads = "\n".join([*LOADS.values(), *OTHERS.values(), "import my_agent"])
@@ -72,10 +80,25 @@ def test_the_digest_covers_exactly_the_files_that_were_loaded(tmp_path, monkeypa
         file.write_text(source)
     assert changed_by == list(LOADS)
 
+    monkeypatch.chdir(tmp_path)
+    assert digest(tmp_path, f"{files['my_agent']}:run") == first
     monkeypatch.chdir(shutil.copytree(project, tmp_path / "moved"))
     assert digest(tmp_path) == first
-    os.remove("by_exec.py")
+    (tmp_path / "moved/by_exec.py").write_text("")
     assert digest(tmp_path) != first
+
+
+def test_the_digest_covers_a_function_that_the_trainer_has_loaded_by_path(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+
+    def digest_with(reward):
+        (tmp_path / "grader.py").write_text(f"def score(): return {reward}")
+        agent = partial(json.loads, score=runpy.run_path("grader.py")["score"])
+        code = CodeVersion(WorkerCode(agent, {}).sources, tmp_path)
+        code.compare()
+        return code.digest
+
+    assert digest_with(0) == digest_with(0) != digest_with(1)
 
 
 def test_the_digest_covers_all_of_an_installed_agents_package(tmp_path, monkeypatch):
@@ -93,7 +116,7 @@ def test_the_digest_covers_all_of_an_installed_agents_package(tmp_path, monkeypa
 def test_a_damaged_line_of_the_list_costs_no_other(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     first = digest(tmp_path)
-    (tmp_path / FILE).write_bytes(b'["torn\n\xff\x00\n{}\n[1]\n["gone.py", "0"]')
+    (tmp_path / FILE).write_bytes(b'["torn\n\xff\x00\n{}\n[1]\n["gone.py", "/gone.py", "0"]')
     assert digest(tmp_path) != first
 
 

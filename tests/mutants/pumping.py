@@ -73,7 +73,7 @@ ROWS = (
               "R17: the mark stays after recorded results of tools",
               "tests/jobs/test_old_code.py::test_a_fix_in_a_step_needs_its_calls_again"),
     Safeguard("quiesce/jobs/launching/loaded_code.py",
-              "if changes := sorted(now.items() - first.items()):", "if changes := []:",
+              "(digest != file.digest)", "0",
               "R17: a file that a worker has loaded counts",
               "tests/jobs/test_loaded_code.py::test_a_job_marks_the_rewards_of_a_grader_that_it_had_loaded[finished]"),
 )

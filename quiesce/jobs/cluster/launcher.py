@@ -39,6 +39,7 @@ from quiesce.jobs.cluster.transfer import RelayConnection, RelayTransfer
 from quiesce.jobs.errors import JobError
 from quiesce.jobs.launching import loaded_code
 from quiesce.jobs.launching.launcher import START_TIMEOUT_S, Launcher
+from quiesce.jobs.launching.loaded_code import LoadedFile
 from quiesce.jobs.launching.servers import (
     TRAINER,
     ServerSpec,
@@ -378,7 +379,7 @@ class RayLauncher(Launcher):
                 ray.kill(actor)
                 await to_daemon(connection.cache.remove)
 
-    async def _add_loaded_code(self, report: Awaitable[dict[str, str]]) -> None:
+    async def _add_loaded_code(self, report: Awaitable[dict[str, LoadedFile]]) -> None:
         await to_daemon(loaded_code.add_from_node, self.root / loaded_code.FILE, await report)
 
     def _actor_options(self, shard: _Shard, usable: Sequence[str]) -> dict[str, Any]:

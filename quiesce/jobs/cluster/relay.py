@@ -28,6 +28,7 @@ from quiesce.jobs.cluster.network import NodeNetwork, ServerAddress
 from quiesce.jobs.errors import JobError
 from quiesce.jobs.launching import loaded_code
 from quiesce.jobs.launching.interpreter import InterpreterSettings
+from quiesce.jobs.launching.loaded_code import LoadedFile
 from quiesce.jobs.launching.local_launcher import SupervisorProcess
 from quiesce.jobs.launching.servers import ServerContext, ServerSpec, SinkFactory, placeholder_url
 from quiesce.jobs.workers import worker_monitor
@@ -179,7 +180,7 @@ class Relay:
         """Return whether this server is alive, but blocked by an agent's code (L20)."""
         return worker_monitor.is_busy(self._network.folder, server)
 
-    async def watch(self) -> dict[str, str]:
+    async def watch(self) -> dict[str, LoadedFile]:
         """Return the workers' list of loaded code once it has grown.
 
         Raises when this relay must be replaced. If it dies, Ray fails this call.
@@ -191,7 +192,7 @@ class Relay:
         self._sent_code_bytes = size_bytes
         return loaded_code.read_list(self._code_list)
 
-    async def stop(self) -> dict[str, str]:
+    async def stop(self) -> dict[str, LoadedFile]:
         """Stop the servers, delete their files, and return their list of loaded code."""
         loaded = loaded_code.read_list(self._code_list)
         await self._stack.aclose()

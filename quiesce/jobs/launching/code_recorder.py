@@ -6,24 +6,21 @@ import contextlib
 import itertools
 import os
 import re
-import stat
-import tempfile
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from functools import partial
 from pathlib import Path
 from types import CodeType
 from typing import Any
 
-import quiesce.fsm
-import quiesce.participants
-import quiesce.storage
 from quiesce._replay.patches import audit_events
+from quiesce.fsm.ports.logs import logger
 from quiesce.jobs.launching import loaded_code
-from quiesce.jobs.launching.user_code import Sources, library_folders
+from quiesce.jobs.launching.user_code import Sources, is_users_file
 
-_OWN_PACKAGES = quiesce, quiesce.fsm, quiesce.participants, quiesce.storage
+log = logger("quiesce.job")
+
 _SCRIPT_SUFFIXES = ".py", ".sh"
-_SHELL_WORD = re.compile(r"""[^\s'";|&<>()=:]+""")
+_SHELL_WORD = re.compile(r"""[^\s'"`;|&<>(){}=:]+""")
 
 
 def record_loaded_code(path: Path, started_ns: int) -> None:
@@ -33,22 +30,31 @@ def record_loaded_code(path: Path, started_ns: int) -> None:
         started_ns: When the job's servers were started. A newer file counts as generated, as the
             programs that a model writes are.
     """
-    with contextlib.suppress(OSError):  # The job's saves report a failing disk.
+    try:
         recorder = _Recorder(path, started_ns)
-        listeners: dict[str, Callable[..., None]] = {
-            "exec": recorder.on_exec,
-            "import": recorder.on_import,
-            "open": recorder.on_open,
-            "os.posix_spawn": lambda _, words, __: recorder.on_command(words),
-            "os.system": lambda line: recorder.on_command([line]),
-            "subprocess.Popen": lambda _, words, cwd, __: recorder.on_command(words, cwd),
-        }
-        for event, listener in listeners.items():
-            audit_events.listen(event, partial(_without_errors, listener))
+    except OSError as error:
+        log.warning(
+            "Cannot write %s (%s), so a restart may miss a change in your code. Make it a "
+            "writable file, or delete it.",
+            *(path, error.strerror),
+        )
+        return
+    listeners: dict[str, Callable[..., None]] = {
+        "exec": recorder.on_exec,
+        "import": recorder.on_import,
+        "open": recorder.on_open,
+        "os.posix_spawn": lambda _, words, __: recorder.on_command(words),
+        "os.remove": recorder.on_change,
+        "os.rename": lambda _, target, __, dir_fd: recorder.on_change(target, dir_fd),
+        "os.system": lambda line: recorder.on_command([line]),
+        "subprocess.Popen": lambda _, words, cwd, __: recorder.on_command(words, cwd),
+    }
+    for event, listener in listeners.items():
+        audit_events.listen(event, partial(_without_errors, listener))
 
 
 def _without_errors(listener: Callable[..., None], *args: Any) -> None:
-    with contextlib.suppress(OSError, TypeError, ValueError):  # The real function reports them.
+    with contextlib.suppress(Exception):  # The user's call must end as it would without quiesce.
         listener(*args)
 
 
@@ -60,11 +66,8 @@ class _Recorder:
         self._listed = loaded_code.read_list(path)
         self._started_ns = started_ns
         self._search_path = loaded_code.SearchPath()
-        own = [Path(package.__path__[0]).resolve() for package in _OWN_PACKAGES]
-        self._libraries = tuple(f"{folder}/" for folder in [*library_folders(), *own])
-        self._temporary = f"{tempfile.gettempdir()}/"
         self._noted: set[str] = set()
-        self._followed: set[str] = set()  # scripts and modules of other processes
+        self._followed: set[str] = set()  # the scripts of other processes
 
     def on_exec(self, code: CodeType) -> None:
         if not code.co_filename.startswith("<"):  # An import may read only the cached bytecode.
@@ -74,51 +77,63 @@ class _Recorder:
         if extension_file is not None:
             self._note(extension_file)
 
-    def on_open(self, path: Any, _mode: str, flags: int) -> None:
-        is_read = not isinstance(path, int) and flags & os.O_ACCMODE == os.O_RDONLY
-        if is_read and (path := os.fsdecode(path)).endswith(".py"):
+    def on_open(self, path: Any, mode: str | None, flags: int) -> None:
+        if isinstance(path, int) or not (path := os.fsdecode(path)).endswith(_SCRIPT_SUFFIXES):
+            return
+        if flags & os.O_ACCMODE == os.O_RDONLY:
             self._note(path)
+        elif mode is not None:  # The event of `os.open` does not say where its path begins.
+            self.on_change(path)
+
+    def on_change(self, path: Any, dir_fd: int = -1) -> None:
+        """Take a file off the list that the agent works on."""
+        path = os.path.abspath(os.fsdecode(path))
+        if dir_fd == -1 and path.endswith(_SCRIPT_SUFFIXES) and (name := self._name_of(path)):
+            self._append(loaded_code.LoadedFile(name, path, loaded_code.GENERATED))
 
     def on_command(self, arguments: Any, cwd: Any = None) -> None:
-        """Note the scripts that a command names, and the modules that they import."""
         texts = [os.fsdecode(argument) for argument in arguments]
-        words = [word for text in texts for word in _SHELL_WORD.findall(text)]
-        folder = os.path.abspath(os.fsdecode(cwd or ""))
-        for script in (word for word in {*texts, *words} if word.endswith(_SCRIPT_SUFFIXES)):
-            if self._note(path := os.path.join(folder, script)) and path.endswith(".py"):
-                self._follow(path)
-        for flag, module in itertools.pairwise(words):
-            if flag == "-m" and module.replace(".", "").isidentifier():
-                self._follow(f"{module}.__main__")
+        self._note_scripts(texts, [os.path.abspath(os.fsdecode(cwd or ""))])
 
-    def _follow(self, source: str) -> None:
-        """Read a script or module and all that it imports, so that `on_open` notes those files."""
-        if source not in self._followed:
-            self._followed.add(source)
-            if source.endswith(".py"):
-                Sources().add_entry_point(source)
-            else:
-                Sources().add_modules([source])
+    def _note_scripts(self, texts: Sequence[str], folders: Sequence[str]) -> None:
+        """Note the scripts that a command names, and those that they name or import in turn."""
+        words = [word for text in texts for word in _SHELL_WORD.findall(text)]
+        # A variable before a path may stand for any of the folders.
+        names = {re.sub(r"^(\$\w+)?/", "", word) for word in words}.union(texts, words)
+        folders = list(folders)
+        for before, word in itertools.pairwise(words):
+            if before == "cd":
+                folders.append(os.path.join(folders[0], word))
+            elif before == "-m":
+                module = word.replace(".", "/")
+                names |= {f"{module}.py", f"{module}/__main__.py"}
+        scripts = [name for name in names if name.endswith(_SCRIPT_SUFFIXES)]
+        for folder, script in itertools.product(folders, scripts):
+            path = os.path.abspath(os.path.join(folder, script))
+            if path not in self._followed and self._note(path):
+                self._followed.add(path)
+                if path.endswith(".py"):
+                    Sources().add_entry_point(path)  # It reads each import, and `on_open` sees it.
+                else:
+                    text = Path(path).read_text(errors="replace")
+                    self._note_scripts(text.splitlines(), [*folders, os.path.dirname(path)])
 
     def _note(self, path: str) -> bool:
         """List a file if it is the user's own code, and return whether it is."""
         path = os.path.abspath(path)
-        if path in self._noted:
-            return True
-        if not self._is_users(path):
-            return False
-        name = self._search_path.name_of(path)
-        if ".cache" in name.split("/") or name.startswith(self._temporary):
-            return False
-        self._noted.add(path)  # Reading it comes back here.
-        # A forked process may have closed the descriptor, and given its number to another file.
-        if name not in self._listed and os.path.samestat(os.fstat(self._fd), self._identity):
-            os.write(self._fd, loaded_code.LoadedFile(name, loaded_code.digest_of(path)).line())
-        return True
+        if path not in self._noted and (name := self._name_of(path)):
+            self._noted.add(path)  # Reading it comes back here.
+            if name not in self._listed:
+                self._append(loaded_code.LoadedFile(name, path, loaded_code.digest_of(path)))
+        return path in self._noted
 
-    def _is_users(self, path: str) -> bool:
-        if path.startswith(self._libraries) or "-packages/" in path or not os.path.exists(path):
-            return False
-        status = os.stat(path)
-        is_older = stat.S_ISREG(status.st_mode) and status.st_ctime_ns < self._started_ns
-        return is_older and not os.path.realpath(path).startswith(self._libraries)
+    def _name_of(self, path: str) -> str:
+        """Return a file's name in the list, or "" if it is a library's or is generated."""
+        if is_users_file(path) and os.stat(path).st_ctime_ns < self._started_ns:
+            return self._search_path.name_of(path)
+        return ""
+
+    def _append(self, file: loaded_code.LoadedFile) -> None:
+        # A forked process may have closed the descriptor, and given its number to another file.
+        if os.path.samestat(os.fstat(self._fd), self._identity):
+            os.write(self._fd, file.line())

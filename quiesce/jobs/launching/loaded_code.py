@@ -15,57 +15,69 @@ from collections.abc import Iterable
 from pathlib import Path
 
 import msgspec
+from msgspec.structs import astuple, replace
 
-from quiesce.fsm.ports import strict
 from quiesce.jobs.launching.user_code import DIGEST_CHARS, Sources
 from quiesce.storage.disk import durable
 
 FILE = ".loaded_code"
-APPENDING = os.O_WRONLY | os.O_APPEND | os.O_CREAT | os.O_NOFOLLOW
+APPENDING = os.O_WRONLY | os.O_APPEND | os.O_CREAT | os.O_NOFOLLOW | os.O_NONBLOCK
+GENERATED = "generated"  # in place of the digest of a file that a worker has changed
 
 
 class LoadedFile(msgspec.Struct, frozen=True, array_like=True):
     """A line of the list.
 
     Attributes:
-        name: What `SearchPath` calls the file.
+        name: Its path relative to the working folder or `sys.path`, since a checkout may move.
+        path: Its absolute path, since the working folder may change.
         digest: That of its content when it was loaded.
         is_restored: Whether it is from a snapshot, and so overrides the lines before it.
     """
 
     name: str
+    path: str
     digest: str
     is_restored: bool = False
 
     def line(self) -> bytes:
         # The newline comes first, so that a torn line does not spoil the next one.
-        return b"\n" + json.dumps(msgspec.structs.astuple(self)).encode()
+        return b"\n" + json.dumps(astuple(self)).encode()
 
 
-def read_list(path: Path) -> dict[str, str]:
-    """Return, by name, the digest that each file had when it was first loaded."""
-    digests: dict[str, str] = {}
+def read_list(path: Path) -> dict[str, LoadedFile]:
+    """Return each file as it was first loaded, by its name."""
+    files = []
     with contextlib.suppress(OSError):
         for line in durable.read_file(path, sys.maxsize).splitlines():
             with contextlib.suppress(ValueError):
-                file = msgspec.convert(json.loads(line), LoadedFile)
-                if file.is_restored or file.name not in digests:
-                    digests[file.name] = file.digest
-    return digests
+                files.append(msgspec.convert(json.loads(line), LoadedFile))
+    return _by_name(files)
 
 
-def append_to_list(path: Path, files: Iterable[LoadedFile]) -> None:
-    if lines := b"".join(file.line() for file in files):
+def _by_name(files: Iterable[LoadedFile]) -> dict[str, LoadedFile]:
+    found: dict[str, LoadedFile] = {}
+    for file in files:
+        earlier = found.setdefault(file.name, file)
+        if earlier.digest != GENERATED and (file.is_restored or file.digest == GENERATED):
+            found[file.name] = file
+    return found
+
+
+def _add_to_list(path: Path, files: Iterable[LoadedFile]) -> dict[str, LoadedFile]:
+    """Append those of the files that change the list, and return the new list."""
+    old = read_list(path)
+    new = _by_name([*old.values(), *files])
+    if lines := b"".join(file.line() for file in new.values() if file != old.get(file.name)):
         # A job whose disk fails must still start, and its saves report the disk.
         with contextlib.suppress(OSError), durable.closing(os.open(path, APPENDING, 0o600)) as fd:
             os.write(fd, lines)
+    return new
 
 
-def add_from_node(path: Path, digests: dict[str, str]) -> None:
+def add_from_node(path: Path, files: dict[str, LoadedFile]) -> None:
     """Add the list of a cluster's node, without the files that this machine could not compare."""
-    search_path = SearchPath()
-    names = filter(search_path.find, digests.keys() - read_list(path).keys())
-    append_to_list(path, (LoadedFile(name, digests[name]) for name in names))
+    _add_to_list(path, filter(SearchPath().find, files.values()))
 
 
 def digest_of(path: str) -> str:
@@ -78,19 +90,31 @@ def digest_of(path: str) -> str:
 
 
 class SearchPath:
-    """Names files relative to the working folder or `sys.path`, since a checkout may move."""
+    """The working folder and `sys.path`, as they are when this object is created."""
 
     def __init__(self) -> None:
         self._folders = [os.path.abspath(folder) for folder in ("", *map(str, sys.path))]
 
     def name_of(self, path: str) -> str:
-        near = (folder for folder in self._folders if os.path.commonpath([folder, path]) != "/")
-        names = [os.path.relpath(path, folder) for folder in near]
-        names.sort(key=lambda name: name.count("../"))
-        return next((name for name in names if self.find(name) == path), path)
+        """Return a file's name in the list, or "" if it is in a cache or is temporary."""
+        # `tempfile` would settle on its folder before the user's code has chosen one.
+        temporary = os.path.abspath(os.environ.get("TMPDIR") or "/tmp")
+        outside = temporary if path.startswith(f"{temporary}/") else "/"
+        names = [
+            os.path.relpath(path, folder)
+            for folder in self._folders
+            if len(os.path.commonpath([folder, path])) > len(outside) or folder == temporary
+        ]
+        names.sort(key=lambda name: (name.count("../"), len(name)))
+        name = next((name for name in names if self._search(name) == path), path)
+        is_temporary = outside == temporary and not names
+        return "" if is_temporary or ".cache" in name.split("/") else name
 
-    def find(self, name: str) -> str:
-        """Return the path of the file with this name, or "" if there is none."""
+    def find(self, file: LoadedFile) -> str:
+        """Return where a listed file is now, or "" if it is gone."""
+        return self._search(file.name) or self._search(file.path)
+
+    def _search(self, name: str) -> str:
         paths = (os.path.normpath(os.path.join(folder, name)) for folder in self._folders)
         return next(filter(os.path.isfile, paths), "")
 
@@ -108,10 +132,10 @@ class CodeVersion:
         self._sources = sources
         self._path = root / FILE
         self._search_path = SearchPath()
-        self._is_other: dict[str, bool] = {}
         self._first_part = sources.digest()
+        self._listed: dict[str, LoadedFile] = {}
         self.digest = self._first_part
-        self.records: list[dict[str, str]] = []
+        self.records: list[list[tuple[object, ...]]] = []
 
     def create_list(self, mode: int) -> None:
         """Give a new list the job's permissions. The caller must hold the root's lock."""
@@ -121,31 +145,34 @@ class CodeVersion:
 
     def compare(self, saved_records: Iterable[object] = ()) -> None:
         """Set `digest`. A snapshot's records count too, since it may be from another machine."""
-        listed = read_list(self._path)
-        new = [
-            LoadedFile(self._search_path.name_of(path), digest_of(path))
-            for path in self._sources.installed_files()
+        files = [
+            LoadedFile(name, path, digest_of(path))
+            for path in self._sources.files_beyond_digest()
+            if (name := self._search_path.name_of(path))
         ]
-        new = [file for file in new if file.name not in listed]
         for record in saved_records:
-            saved = strict.read(dict[str, str], record, "the list of loaded code")
-            new += [LoadedFile(*item, is_restored=True) for item in saved.items() - listed.items()]
-        append_to_list(self._path, new)
-        first = self._others(listed | {file.name: file.digest for file in new})
-        now = {name: digest_of(self._search_path.find(name)) for name in first}
-        self.digest = self._first_part
-        if changes := sorted(now.items() - first.items()):
-            content = json.dumps(changes).encode()
-            self.digest += f"-{hashlib.sha256(content).hexdigest()[:DIGEST_CHARS]}"
-        self.records = [first] if first else []
+            saved = msgspec.convert(record, list[LoadedFile])
+            files += [replace(file, is_restored=True) for file in saved]
+        changes = []
+        for file in self._set_records(_add_to_list(self._path, files)):
+            if file.digest != GENERATED:
+                digest = digest_of(self._search_path.find(file))
+                changes += [(file.name, digest)] * (digest != file.digest)
+        second_part = hashlib.sha256(repr(sorted(changes)).encode()).hexdigest()[:DIGEST_CHARS]
+        self.digest = f"{self._first_part}-{second_part}" if changes else self._first_part
 
     def update_records(self) -> None:
-        if new := self._others(read_list(self._path)):
-            self.records = [new | next(iter(self.records), {})]
+        listed = _by_name([*self._listed.values(), *read_list(self._path).values()])
+        if listed != self._listed:
+            self._set_records(listed)
 
-    def _others(self, digests: dict[str, str]) -> dict[str, str]:
-        """Return the files that the digest of the sources does not cover."""
-        for name in digests.keys() - self._is_other.keys():
-            path = Path(self._search_path.find(name)).resolve()
-            self._is_other[name] = path not in self._sources.digests
-        return {name: digest for name, digest in digests.items() if self._is_other[name]}
+    def _set_records(self, listed: dict[str, LoadedFile]) -> list[LoadedFile]:
+        """Return the files that the digest of the sources does not cover, which snapshots save."""
+        others = [
+            file
+            for file in listed.values()
+            if Path(self._search_path.find(file)).resolve() not in self._sources.digests
+        ]
+        self._listed = listed
+        self.records = [list(map(astuple, others))] if others else []
+        return others

@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import ast
+import functools
 import hashlib
+import os
 import shlex
 import site
 import sys
@@ -71,10 +73,12 @@ class WorkerCode:
     def _add_sent_code(self) -> None:
         sent = self._serializer.sent.values()
         modules = {*self._serializer.imported_modules, *map(_module_of, sent)}
+        codes = [value for value in sent if type(value) is types.CodeType]
+        files = {os.path.abspath(code.co_filename) for code in codes}
+        self.sources.sent_files += filter(is_users_file, sorted(files))
         if MAIN in modules and _script():
             self.sources.add_entry_point(_script())
         elif MAIN in modules:  # A notebook's functions have no file.
-            codes = [value for value in sent if type(value) is types.CodeType]
             self.sources.texts += sorted(set(map(_instructions_of, codes)))
         self.sources.add_modules(sorted(modules - {MAIN, ""}))
 
@@ -124,7 +128,23 @@ def is_same_code(earlier: str, digest: str) -> bool:
     return earlier in ("", digest)
 
 
-def library_folders() -> list[Path]:
+def is_users_file(path: str) -> bool:
+    """Return whether this is an existing file of neither Python, a library nor quiesce."""
+    others = _folders_of_others()
+    if path.startswith(others) or "-packages/" in path or not os.path.isfile(path):
+        return False
+    return not os.path.realpath(path).startswith(others)
+
+
+@functools.cache
+def _folders_of_others() -> tuple[str, ...]:
+    # In a checkout, these packages are folders of their own.
+    packages = ("quiesce", "quiesce.fsm", "quiesce.participants", "quiesce.storage")
+    own = (Path(sys.modules[name].__path__[0]).resolve() for name in packages)
+    return tuple(f"{folder}/" for folder in [*_library_folders(), *own])
+
+
+def _library_folders() -> list[Path]:
     folders = [sysconfig.get_path("stdlib"), *site.getsitepackages(), site.getusersitepackages()]
     return [Path(folder).resolve() for folder in folders]
 
@@ -134,24 +154,25 @@ class Sources:
 
     def __init__(self) -> None:
         self.texts: list[str] = []  # what counts besides the files
+        self.sent_files: list[str] = []  # of functions that workers get as pickles, and never open
         self.modules: set[str] = set()
         self.digests: dict[Path, bytes] = {}
         self._search_path = [str(Path.cwd()), *sys.path]
         self._entry_packages: set[str] = set()
         self._seen: set[str] = set()
-        self._libraries = library_folders()
+        self._libraries = _library_folders()
 
     def digest(self) -> str:
         texts = [text.encode(errors="replace") + b"\0" for text in self.texts]
         content = b"".join([*texts, *sorted(self.digests.values())])
         return hashlib.sha256(content).hexdigest()[:DIGEST_CHARS]
 
-    def installed_files(self) -> list[str]:
-        """Return the source of the agent's own packages if they are installed, as libraries are."""
+    def files_beyond_digest(self) -> list[str]:
+        """Return `sent_files`, and the agent's own packages if they are installed as libraries."""
         specs = filter(None, map(self._find, sorted(self._entry_packages - {"quiesce"})))
         folders = [Path(it) for spec in specs for it in spec.submodule_search_locations or ()]
         installed = filter(self._is_library, folders)
-        return [str(file) for folder in installed for file in folder.rglob("*.py")]
+        return [*self.sent_files, *(str(file) for it in installed for file in it.rglob("*.py"))]
 
     def _is_library(self, file: Path) -> bool:
         return any(map(file.resolve().is_relative_to, self._libraries))

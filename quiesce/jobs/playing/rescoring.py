@@ -240,7 +240,8 @@ class JobRescoring:
                     left[why.reason] += 1
                 self._tried.add(entry.rollout_id)
 
-        async with scratch_servers(self._root, self._specs, MemoryDataPlane()) as servers:
+        scratch = scratch_servers(self._root, self._specs, MemoryDataPlane(), rescores=True)
+        async with scratch as servers:
             replayer = Replayer(
                 servers.gym,
                 rl.settings.trained,
@@ -305,12 +306,16 @@ class JobRescoring:
 
 @contextlib.asynccontextmanager
 async def scratch_servers(
-    folder: Path, specs: Sequence[ServerSpec], plane: MemoryDataPlane
+    folder: Path, specs: Sequence[ServerSpec], plane: MemoryDataPlane, *, rescores: bool = False
 ) -> AsyncIterator[LocalLauncher]:
-    """Start servers that share only the retained sandbox states with the run in `folder`."""
+    """Start servers that share the retained sandbox states with the run in `folder`.
+
+    With `rescores`, the code that they load counts as that run's.
+    """
     with tempfile.TemporaryDirectory(prefix="quiesce-fork-") as root:
         _share_sandbox_states(folder, Path(root))
-        async with LocalLauncher(specs, Path(root), job_folder=folder).connected(plane) as servers:
+        launcher = LocalLauncher(specs, Path(root), job_folder=folder if rescores else None)
+        async with launcher.connected(plane) as servers:
             await servers.start()
             yield servers
 
