@@ -11,6 +11,7 @@ import marshal
 import weakref
 from collections.abc import Collection, Iterator, Mapping
 from enum import Enum
+from functools import partial
 from hashlib import sha256
 from types import MappingProxyType, NoneType
 from typing import Any
@@ -46,6 +47,7 @@ class Fingerprint:
     Attributes:
         unreadable: Describes the first part that the digest does not cover, if there is one.
         handle: Describes the first process, connection or open file, if there is one.
+        is_partial: Whether the digest lacks any part besides those.
         classes: The classes of the instances that were read.
     """
 
@@ -53,6 +55,7 @@ class Fingerprint:
         self, value: Any, named: Mapping[str, object] | None = None, max_objects: int = MAX_OBJECTS
     ) -> None:
         self.unreadable = self.handle = ""
+        self.is_partial = False
         self.classes: set[type] = set()
         self._hash, self._budget = sha256(), max_objects
         # The objects stay referenced, so that no id is used twice.
@@ -88,7 +91,8 @@ class Fingerprint:
             return self._members(obj)
         if libraries.is_handle(kind):
             self.handle = self.handle or _described(obj)
-            return self._cannot_read(obj)
+            self.unreadable = self.unreadable or self.handle
+            return []
         return self._parts(obj)
 
     def _parts(self, obj: Any) -> list[Any]:
@@ -151,6 +155,7 @@ class Fingerprint:
         """
         if objects > self._budget:
             self.unreadable = self.unreadable or "more data than can be compared after each call"
+            self.is_partial = True
             return False
         self._budget -= objects
         return True
@@ -158,7 +163,40 @@ class Fingerprint:
     def _cannot_read(self, obj: Any) -> list[Any]:
         """Note that the digest does not cover this object, and return no parts to visit."""
         self.unreadable = self.unreadable or _described(obj)
+        self.is_partial = True
         return []
+
+
+class _InProcess(Fingerprint):
+    """Holds in one process only. It uses the cached hashes of texts, however long they are."""
+
+    def _add(self, plain: Any) -> None:
+        if type(plain) is list:
+            plain = [hash(part) if type(part) in (str, bytes) else part for part in plain]
+        super()._add(plain)
+
+
+class Given:
+    """What a call is given, as it was when the call began. A skipped call would not change it.
+
+    Attributes:
+        has_handle: Whether a value holds a process, a connection or an open file.
+        is_partial: Whether any other part of a value is too large or cannot be read.
+    """
+
+    def __init__(
+        self, values: Mapping[str, object], session: object = None, max_objects: int = MAX_OBJECTS
+    ) -> None:
+        self._read = partial(_InProcess, named={"session": session}, max_objects=max_objects)
+        found = {name: self._read(value) for name, value in values.items()}
+        self._digests = {name: each.digest for name, each in found.items()}
+        self.has_handle = any(each.handle for each in found.values())
+        self.is_partial = any(each.is_partial for each in found.values())
+
+    def find_changed(self, values: Mapping[str, object]) -> str:
+        """Return the name of a value that differs by now, or ""."""
+        before = self._digests.items()
+        return next((name for name, old in before if self._read(values[name]).digest != old), "")
 
 
 def _captured(routine: Any) -> list[Any]:

@@ -13,7 +13,7 @@ from attrs import define, frozen
 
 from quiesce.fsm.ports.parsing import check_choice
 from quiesce.participants import environment_host
-from quiesce.participants.local.fingerprints import Fingerprint
+from quiesce.participants.local.fingerprints import MAX_OBJECTS, Fingerprint, Given
 from quiesce.participants.local.libraries import has_own_setstate
 from quiesce.participants.local.outside_state import OutsideState
 from quiesce.participants.local.pickles import Holder
@@ -204,13 +204,14 @@ class _Call:
     def recording(self) -> Iterator[None]:
         """Wrap the real call, which the block makes, and record its result or exception."""
         number = self.session.begin(self.call)
+        given = self.arguments.as_given()
         try:
             with recording_to(None):
                 yield
         except Exception as error:  # noqa: BLE001  re-raised to the loop
             self.outcome = Outcome(error, raised=True)
         assert self.outcome is not None, "the block sets it"
-        if name := self.arguments.find_changed():  # a skipped call would not change it (E12)
+        if name := given.find_changed(self.arguments.values):  # (E12)
             self.session.note_changed_argument(name)
         self.session.record(number, self.outcome)
         # An exception is saved with the next call, and so only if the loop survives it.
@@ -251,11 +252,11 @@ class Arguments:
         )
         return f"{{{', '.join(members)}}}".encode()
 
-    def find_changed(self) -> str:
-        """Return the name of an argument that has changed since the call began, or ""."""
-        now = Arguments(self.values, self._holder)
-        texts, new_texts = self.as_json | self.digests, now.as_json | now.digests
-        return next((name for name in texts if texts[name] != new_texts[name]), "")
+    def as_given(self) -> Given:
+        """Begin to watch the arguments that are data. Those that are JSON are read in full."""
+        names = [name for name, text in self.as_json.items() if text or name in self.digests]
+        size = sum(len(text or "") for text in self.as_json.values())
+        return Given({name: self.values[name] for name in names}, self._holder, MAX_OBJECTS + size)
 
 
 @frozen

@@ -44,25 +44,12 @@ def of_headers(headers: Iterable[tuple[bytes, bytes]]) -> str:
 def of_step(call: partial[Any]) -> str:
     """Return a digest of the plain values in a step's arguments, object, closure and defaults."""
     return _digest(
-        [text for value in _inputs(call) for text in plain_values([value, _fields(value)])]
+        [text for value in given_to(call) for text in plain_values([value, _fields(value)])]
     )
 
 
-def state_of_step(call: partial[Any]) -> list[bytes]:
-    """Return those values, except private texts and numbers, which libraries set on first use."""
-    found: list[bytes] = []
-    for value in _inputs(call):
-        fields = _fields(value)
-        state = [
-            field
-            for name, field in (list(fields.items()) if isinstance(fields, dict) else ())
-            if isinstance(field, dict | list) or not str(name).startswith("_")
-        ]
-        found.extend(plain_values([value, state]))
-    return found
-
-
-def _inputs(call: partial[Any]) -> list[object]:
+def given_to(call: partial[Any]) -> list[object]:
+    """Return a step's arguments, and its object or else its defaults and closure."""
     function: Any = call
     inputs: list[object] = []
     while isinstance(function, partial):
@@ -95,7 +82,7 @@ def exchanges_time(call: partial[Any], result: object, times_s: Collection[float
     return any(
         isinstance(item, date)
         or (isinstance(item, int | float) and any(low < item < high for low, high in ranges))
-        for value in (*_inputs(call), result)
+        for value in (*given_to(call), result)
         for item in _leaves([value, _fields(value)])
     )
 

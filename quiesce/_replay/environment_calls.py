@@ -41,7 +41,7 @@ from quiesce._replay.file_changes import Listing, listing_before
 from quiesce._replay.step_values import Ending
 from quiesce._replay.steps import StepCall, release_generators
 from quiesce.participants.local import sharing
-from quiesce.participants.local.fingerprints import Fingerprint
+from quiesce.participants.local.fingerprints import Given
 from quiesce.participants.local.libraries import has_own_setstate
 from quiesce.participants.local.playing import digest
 from quiesce.participants.local.run import warn_once
@@ -222,7 +222,7 @@ class EnvironmentCall(StepCall):
         self._in_thread: InThread = _here
         self._files_before: Listing = {}
         self._has_session = True
-        self._given: dict[str, str] = {}
+        self._given = Given({})
         self.was_closed = False
         self._task: asyncio.Task[Any] | None = None
         self._is_cancelled = False
@@ -338,16 +338,13 @@ class EnvironmentCall(StepCall):
     def _note_state_before(self) -> None:
         try:
             self._files_before = listing_before(self.run.temporary_files.roots())
-            self._given = self._digests_of_given()
+            self._given = Given(self._passed_in(), self.environment.target)
             self.environment.state.begin_calls()
         except Exception as error:  # noqa: BLE001  # user classes may raise anything
             self.environment.stop_saving(f"it cannot be read ({_described(error)})")
 
-    def _digests_of_given(self) -> dict[str, str]:
-        """Digest what the agent has passed in. A skipped call would not change any of it."""
-        given = {**self.environment.origin.arguments, **self._arguments.values}
-        named = {"session": self.environment.target}
-        return {name: Fingerprint(value, named).digest for name, value in given.items()}
+    def _passed_in(self) -> dict[str, object]:
+        return {**self.environment.origin.arguments, **self._arguments.values}
 
     async def _work(self) -> Reply | Failure:
         """Call the method. Its outcome is encoded later, in `finish`."""
@@ -408,7 +405,7 @@ class EnvironmentCall(StepCall):
             environment.is_unsaved = True
             return outcome
         try:
-            for name, _ in self._given.items() - self._digests_of_given().items():
+            if name := self._given.find_changed(self._passed_in()):
                 raise Untrusted(f"a method changes its argument {name!r}")
             saved = environment.export(self, ending, self._files_before)
             if outcome is step_values.UNSAVED and not (saved.has_reply or saved.reply):

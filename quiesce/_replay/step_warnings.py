@@ -1,14 +1,9 @@
-"""Warns of the mistakes in a recorded step that would otherwise change a sample in silence."""
+"""Warns if JSON changes or refuses the result of a recorded step."""
 
 from __future__ import annotations
 
-import contextlib
-from collections.abc import Iterator
 from contextvars import Context
-from functools import partial
-from typing import Any
 
-from quiesce._replay import call_inputs
 from quiesce._replay.step_values import CHANGED_TYPE
 from quiesce.fsm.ports.logs import logger
 from quiesce.fsm.ports.outcome import BadValue
@@ -17,12 +12,6 @@ from quiesce.storage.journal.reply import Reply
 
 log = logger("quiesce.gym.agent")
 
-CHANGED = (
-    "The arguments, object or closure of the step %s changed during its call. A restore skips "
-    "the step, and so loses that change. If the agent or its reward reads it later, the sample is "
-    "WRONG after a crash. Return the new values from the step and apply them outside it, or do not "
-    "make this function a step."
-)
 NOT_JSON = (
     "The step %s returned a value that is not JSON, so it raises StepFailed. A framework may show "
     "that error to the model as the tool's result. Use `@step(exact=True)`, or return dicts, "
@@ -33,18 +22,6 @@ CONVERTED = (
     "Use `@step(exact=True)` to get the function's own values and exceptions."
 )
 _warned: set[tuple[str, str]] = set()
-
-
-@contextlib.contextmanager
-def watching(name: str, call: partial[Any]) -> Iterator[None]:
-    """Warn if what the step was given changes within the block."""
-    if (CHANGED, name) in _warned:
-        yield
-        return
-    before = call_inputs.state_of_step(call)
-    yield
-    if call_inputs.state_of_step(call) != before:
-        _warn_once(CHANGED, name)
 
 
 def check_outcome(name: str, outcome: Reply | Failure) -> None:

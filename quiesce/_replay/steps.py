@@ -1,14 +1,14 @@
 """Recorded steps, which run once in the agent's process and store their result in the journal.
 
 Use a step for work that a replay should not repeat, such as a search, a costly computation or
-direct I/O. Do not use one to change memory that the loop reads later, because a replay returns the
-result without doing the work. Calls through `http` need no step, because they are already
-journaled.
+direct I/O. A replay returns the result without doing the work, so a step should change no memory
+that the loop reads later. Calls through `http` need no step, because they are already journaled.
 """
 
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import functools
 import hashlib
 import inspect
@@ -17,7 +17,7 @@ import json
 import mmap
 import os
 import threading
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Iterator
 from contextvars import Context, copy_context
 from time import monotonic
 from typing import Any, ClassVar, ParamSpec, TypeVar, overload
@@ -42,10 +42,12 @@ from quiesce._replay.context import (
 from quiesce._replay.seeding import SeededGenerators
 from quiesce._replay.step_process import outcome_in_process
 from quiesce._replay.step_values import Ending
+from quiesce.participants.local.fingerprints import Given
 from quiesce.storage.journal.journal import Failure
 from quiesce.storage.journal.reply import Reply
 from quiesce.storage.journal.unrecorded import (
     CONNECTION,
+    STEP_CHANGE,
     STEP_CONNECTION,
     STEP_FILES,
     STEP_FILES_ADVICE,
@@ -55,8 +57,14 @@ from quiesce.storage.journal.unrecorded import (
 P = ParamSpec("P")
 T = TypeVar("T")
 
+MAX_COMPARED = 2_000  # objects in a step's inputs, which are read before and after each call
 INTERRUPTED = Unrecorded(CONNECTION, "has a step with a connection, which a crash has interrupted")
 EXPIRED = Unrecorded(CONNECTION, "has a step with a connection, which has failed after a crash")
+_CHANGES = (
+    "A restore skips the step, and so loses any change that it makes. The reward may then be "
+    "wrong, so the row is marked `uncertain_session`. Return the new values from the step, or use "
+    "`checkpointed`. Keep counters, caches and large data in globals."
+)
 
 
 class StepFailed(Exception):
@@ -105,6 +113,9 @@ def step(
     array becomes a list. If the function raises, or its result is not JSON, the call raises
     `StepFailed`.
 
+    A restore skips the function, so it should change no memory that the agent reads later. If it
+    changes its arguments, object or closure, a restored rollout is marked `uncertain_session`.
+
     Args:
         work: The function, which sees the real clock and real ids. A coroutine function stays
             one. Any other function blocks the event loop or thread that calls it.
@@ -148,8 +159,7 @@ def step(
         inputs = _inputs(run, bound)
         digest = _digest(args, kwargs)
         call.identity = digest and digest + inputs
-        with step_warnings.watching(name, bound):
-            return (await call.record(digest, outcome, inputs)).result()
+        return (await call.record(digest, outcome, inputs)).result()
 
     @functools.wraps(work)
     def blocking(*args: P.args, **kwargs: P.kwargs) -> Any:
@@ -168,16 +178,11 @@ def step(
         if process:
             in_process = call.record(digest, lambda: call.await_process(bound, timeout_s), inputs)
             return call_blocking(in_process, run).result()
-        with step_warnings.watching(name, bound):
-            if run.loop.is_this_thread():
-                outcome = run.transport.step_now(
-                    name, digest, lambda: call.call_here(bound), inputs
-                )
-                return call.ending(outcome).result()
-            in_thread = call.record(
-                digest, lambda: asyncio.to_thread(call.call_here, bound), inputs
-            )
-            return call_blocking(in_thread, run).result()
+        if run.loop.is_this_thread():
+            outcome = run.transport.step_now(name, digest, lambda: call.call_here(bound), inputs)
+            return call.ending(outcome).result()
+        in_thread = call.record(digest, lambda: asyncio.to_thread(call.call_here, bound), inputs)
+        return call_blocking(in_thread, run).result()
 
     return asynchronous if inspect.iscoroutinefunction(work) else blocking
 
@@ -209,6 +214,7 @@ class StepCall:
         own: With `is_exact`, how the function has ended, if it was called.
         random: What its unseeded generators draw from.
         has_connected: Whether the function has used a connection.
+        has_handle: Whether it is given a connection, a process or an open file.
         identity: A digest of all that the function is given, or "" if there is none.
         clock: What the user's code in it reads, or None for the true time.
     """
@@ -220,6 +226,7 @@ class StepCall:
     is_repeatable: bool
     own: Ending | None = None
     has_connected: bool = False
+    has_handle: bool = False
     identity: str = ""
     clock: Any = None
     _number: int = 0
@@ -256,7 +263,8 @@ class StepCall:
         if self._begin():
             await asyncio.to_thread(self._mark)
         try:
-            ending = Ending(await bound())
+            with self._watching(bound):
+                ending = Ending(await bound())
         except Exception as error:  # noqa: BLE001  # every error is passed on to the loop
             ending = Ending(error=error)
         finally:
@@ -268,7 +276,8 @@ class StepCall:
     def call_here(self, bound: Callable[[], Any]) -> Reply | Failure:
         if self._begin():
             self._mark()
-        ending = _call(bound)
+        with self._watching(bound):
+            ending = _call(bound)
         self._check_session(has_failed=ending.error is not None)
         self._note_times(bound, ending.value)
         return self._keep(ending, self._encode(ending))
@@ -313,6 +322,28 @@ class StepCall:
             return Failure("PicklingError", "The step's outcome cannot be copied from its process.")
         self._check_session(has_failed=ending.error is not None)
         return self._keep(ending, outcome)
+
+    # -- changes to what it is given (H55) -------------------------------------------------------
+
+    @contextlib.contextmanager
+    def _watching(self, bound: Any) -> Iterator[None]:
+        """Note if what the function is given changes within the block, or cannot be compared."""
+        if self.run.has_noted(STEP_CHANGE):
+            yield
+            return
+        given = Context().run(Given, {"inputs": call_inputs.given_to(bound)}, None, MAX_COMPARED)
+        self.has_handle = given.has_handle
+        if given.is_partial:
+            self.note_change("inputs are too large or opaque to compare")
+        try:
+            yield
+        finally:
+            now = {"inputs": call_inputs.given_to(bound)}
+            if not self.run.has_noted(STEP_CHANGE) and Context().run(given.find_changed, now):
+                self.note_change("arguments, object or closure change during it")
+
+    def note_change(self, what: str) -> None:
+        self.run.note_unrecorded(STEP_CHANGE, f"has the step {self.name}, whose {what}", _CHANGES)
 
     # -- connections (H47) -----------------------------------------------------------------------
 

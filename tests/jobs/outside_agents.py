@@ -61,6 +61,16 @@ def post_blocking(url, call):
     return httpx.post(url, json=call).raise_for_status().json()
 
 
+class Sender:
+    def __init__(self):
+        self.turns = []
+
+    @step(repeatable=True)
+    async def post(self, url, call):
+        self.turns.append(call["turn"])
+        return await post(url, call)
+
+
 SENDERS = {
     "step": step(post),
     "repeatable": step(post, repeatable=True),
@@ -69,7 +79,7 @@ SENDERS = {
 
 
 async def agent(task, kind, model, server):
-    send = SENDERS.get(kind, post)
+    send = {**SENDERS, "counted": Sender().post}.get(kind, post)
     name, secret = "header" if kind == "forkable" else uuid.uuid4().hex, ""
     if kind == "disk":
         name, secret = await post(f"{server}/new", {})

@@ -131,6 +131,8 @@ async def meet(task):
     meeting = MEETINGS[way]
     if "effects" in task:
         append(task["effects"], name)
+    if "changes" in task:
+        step([].append)(name)
     if way.startswith("thread"):
         return await asyncio.to_thread(meet_blocking, meeting, way, name)
     if "steps" in task:

@@ -163,12 +163,12 @@ async def test_a_batchers_call_outlives_the_rollout_that_started_it(new_job, mod
             assert rewards(await playing) == [[int(reply_to([it])) for it in ("owner", "judge")]]
 
 
-@pytest.mark.parametrize("obstacle", ["effects", "no_archive", "signed"])
+@pytest.mark.parametrize("obstacle", ["effects", "changes", "no_archive", "signed"])
 async def test_a_group_that_cannot_be_replayed_starts_over_in_new_memory(
     new_job, model, tmp_path, obstacle
 ):
     ways = ["event", "polling", "thread_barrier"]
-    fields = {"effects": str(tmp_path / "effects")} if obstacle == "effects" else {}
+    fields = {obstacle: str(tmp_path / obstacle)} if obstacle in ("effects", "changes") else {}
     limit = "stuck_s" if obstacle == "signed" else "deadlock_s"
     tasks = [{"way": way, limit: 2, **fields} for way in ways]
 

@@ -23,7 +23,7 @@ from contextvars import Context
 from functools import partial
 from typing import Any
 
-from quiesce._replay.context import environment_call
+from quiesce._replay.context import STEP_CALL, environment_call
 from quiesce._replay.patches import audit_events
 from quiesce._replay.patches.attribution import (
     acting_run,
@@ -293,6 +293,8 @@ def _patch_sqlite(sqlite: Any) -> None:
         with contextlib.suppress(sqlite.Error):
             if connection.total_changes != changes_before or _SQL_WRITE.search(args[0]):
                 files = execute(sqlite.Cursor(connection), "PRAGMA database_list").fetchall()
+                if (call := STEP_CALL.get()) and call.has_handle and not files[0][-1]:
+                    call.note_change("database in memory changes")  # No fingerprint reads it.
                 for path in filter(None, (row[-1] for row in files)):
                     _on_path(run, path)
                     # A name's looks are judged from its last slash on.

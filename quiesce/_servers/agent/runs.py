@@ -46,7 +46,13 @@ from quiesce.storage.journal.saved_calls import (
     has_replayed_step,
     is_user_step,
 )
-from quiesce.storage.journal.unrecorded import CONNECTION, DIVERGED, STEP_CONNECTION, side_effect
+from quiesce.storage.journal.unrecorded import (
+    CONNECTION,
+    DIVERGED,
+    STEP_CHANGE,
+    STEP_CONNECTION,
+    side_effect,
+)
 
 log = logger("quiesce.gym.agent")
 
@@ -296,8 +302,12 @@ class LoopRun(ServerRun):
 
     def note_step(self, entry: Entry) -> None:
         """Note that the loop calls one of the user's steps."""
-        self.has_steps |= not entry.route.startswith((PICKLED_OBJECT, ATTACHED_OBJECT))
-        self.scheduler.has_skipped_step |= entry.outcome is not None
+        scheduler = self.scheduler
+        is_skipped = entry.outcome is not None
+        if not entry.route.startswith((PICKLED_OBJECT, ATTACHED_OBJECT)):
+            self.has_steps = True
+            scheduler.has_unchecked_session |= is_skipped and scheduler.has_noted(STEP_CHANGE)
+        scheduler.has_skipped_step |= is_skipped
         self.open_step_marks()
 
     def note_attached_tool(self, server: str) -> None:

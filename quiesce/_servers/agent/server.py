@@ -92,7 +92,7 @@ from quiesce.storage.journal.records import decode_journal
 from quiesce.storage.journal.resume import ResumePlan
 from quiesce.storage.journal.tagged_values import untagged
 from quiesce.storage.journal.trained_models import TrainedModels
-from quiesce.storage.journal.unrecorded import DIVERGED, rerun_reason, side_effect
+from quiesce.storage.journal.unrecorded import DIVERGED, STEP_CHANGE, rerun_reason, side_effect
 
 log = logger("quiesce.gym.agent")
 raised_log = logger("quiesce.gym.agent.raised")  # `quiesce run` shows tracebacks in its place.
@@ -484,6 +484,8 @@ class AgentServerCore(RunServer[LoopRun]):
                 group.has_met |= journal is not None and was_woken_by_peer(journal)
             if journal is None or side_effect(journal.unrecorded) or self.mode == "restart_only":
                 continue
+            if any(each.kind == STEP_CHANGE for each in journal.unrecorded):
+                continue  # It might pass a wrong value on.
             if self._trials is not None and self._trials.distrusts(partner.rollout_id):
                 continue
             run = PartnerRun(

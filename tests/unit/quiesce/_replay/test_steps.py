@@ -136,61 +136,14 @@ async def test_a_journal_in_an_older_format_is_rejected_with_a_clear_error(tmp_p
         )
 
 
-class Held:
-    def __init__(self, **fields):
-        vars(self).update(fields)
-
-
-@pytest.mark.parametrize("kind", ["async", "blocking", "thread"])
-@pytest.mark.parametrize(
-    ("change", "warns"),
-    [
-        (lambda held: held.state["basket"].append("egg"), True),
-        (lambda held: held._data.update(basket=["egg"]), True),
-        (lambda held: setattr(held, "money", held.money - 1), True),
-        (lambda held: setattr(held, "_platform", "Linux"), False),
-        (lambda held: len(held.state), False),
-    ],
-)
-async def test_a_step_that_changes_its_argument_is_named_once(
-    tmp_path, caplog, *, kind, change, warns
-):
-    def blocking(held):
-        change(held)
-
-    async def asynchronous(held):
-        change(held)
-
-    work = asynchronous if kind == "async" else blocking
-    work.__qualname__ = f"buy_{uuid.uuid4().hex}"
-
-    async def loop(task, http):
-        for _ in range(2):
-            held = Held(state={"basket": []}, _data={}, money=5, _platform=None)
-            done = asyncio.to_thread(step(work), held) if kind == "thread" else step(work)(held)
-            if done is not None:
-                await done
-
-    assert (await GymHarness(tmp_path, loop).run()).error is None
-    assert caplog.text.count(f"{work.__qualname__} changed during its call") == warns
-
-
-async def test_a_step_that_changes_its_closure_or_returns_no_json_is_named(tmp_path, caplog):
-    basket = []
-
-    @step
-    def buy():
-        basket.append("egg")
-
+async def test_a_step_that_returns_no_json_is_named(tmp_path, caplog):
     @step
     def quote():
-        return Held()
+        return object()
 
     async def loop(task, http):
-        buy()
         with pytest.raises(StepFailed):
             quote()
 
     assert (await GymHarness(tmp_path, loop).run()).error is None
-    assert "buy changed during its call" in caplog.text
     assert "quote returned a value that is not JSON" in caplog.text
