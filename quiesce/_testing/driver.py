@@ -31,7 +31,7 @@ class Compared:
 
 
 @frozen
-class Restore(Generic[Run]):
+class InterruptedPlay(Generic[Run]):
     """An interrupted play. Its verdict holds unless it has a `run` that differs."""
 
     turn: int
@@ -41,7 +41,7 @@ class Restore(Generic[Run]):
 
 
 @define(slots=False, eq=False, kw_only=True)
-class Trial(ABC, Generic[Run]):
+class TaskTrial(ABC, Generic[Run]):
     """The plays of one task. A subclass says how to play, interrupt and compare its kind of run.
 
     Attributes:
@@ -60,7 +60,7 @@ class Trial(ABC, Generic[Run]):
     max_undisturbed: int = 2
     confirms: bool = False
     undisturbed: list[Run] = field(factory=list, init=False)
-    restores: dict[int, Restore[Run]] = field(factory=dict, init=False)
+    restores: dict[int, InterruptedPlay[Run]] = field(factory=dict, init=False)
     confirmed: tuple[int, Run] | None = field(default=None, init=False)
 
     @abstractmethod
@@ -72,7 +72,7 @@ class Trial(ABC, Generic[Run]):
         """Return the points of the reference run at which to interrupt, usually its turns."""
 
     @abstractmethod
-    async def interrupt(self, point: int) -> Restore[Run] | None:
+    async def interrupt(self, point: int) -> InterruptedPlay[Run] | None:
         """Interrupt a play at this point and finish it, or return None if it ends before that."""
 
     @abstractmethod
@@ -105,7 +105,7 @@ class Trial(ABC, Generic[Run]):
                         self.restores[point] = restore
             except timeouts:
                 why = f"it did not end within {self.restore_limit_s:g} s"
-                self.restores[point] = Restore(point, WRONG, why)
+                self.restores[point] = InterruptedPlay(point, WRONG, why)
                 break
         # Even after a known failure, one more run shows which other fields vary, such as a pid.
         is_due = bool(self.suspects() or self.failure())
@@ -134,7 +134,7 @@ class Trial(ABC, Generic[Run]):
     def _is_suspected(self) -> bool:
         return bool(self.suspects()) and not (self.variation() or self.failure())
 
-    def _judge(self, restore: Restore[Run]) -> RestoreResult:
+    def _judge(self, restore: InterruptedPlay[Run]) -> RestoreResult:
         if not (restore.run and (why := self.difference(restore.run))):
             return RestoreResult(restore.turn, restore.verdict, restore.why)
         if restore.verdict == RAN_AGAIN:

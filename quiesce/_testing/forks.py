@@ -52,7 +52,7 @@ class ForkServer:
                 "new processes import it"
             )
         pickled = pickle.dumps(function)
-        self.processes: list[Fork] = []  # the running ones
+        self.processes: list[ForkedChild] = []  # the running ones
         self._limit_s = limit_s
         self._pipe, theirs = Pipe()
         with theirs:
@@ -64,11 +64,11 @@ class ForkServer:
             )
         self._pipe.send((create, pickled))
 
-    def begin(self) -> Fork:
+    def begin(self) -> ForkedChild:
         ours, theirs = Pipe()
-        with theirs, contextlib.suppress(ConnectionError):  # `Fork` reports a dead parent.
+        with theirs, contextlib.suppress(ConnectionError):  # `ForkedChild` reports a dead parent.
             send_handle(self._pipe, theirs.fileno(), self._parent.pid)
-        self.processes.append(fork := Fork(ours, self._limit_s))
+        self.processes.append(fork := ForkedChild(ours, self._limit_s))
         fork.call("start")
         return fork
 
@@ -83,7 +83,7 @@ class ForkServer:
         self._pipe.close()
 
 
-class Fork:
+class ForkedChild:
     """One fork. Its exceptions, its exit and a timeout are raised here as `CheckFailed`."""
 
     def __init__(self, pipe: Connection, limit_s: float) -> None:

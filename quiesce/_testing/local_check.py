@@ -8,7 +8,7 @@ from typing import Any
 
 from attrs import evolve
 
-from quiesce._testing.driver import Compared, Restore, Trial
+from quiesce._testing.driver import Compared, InterruptedPlay, TaskTrial
 from quiesce._testing.forks import CheckFailed, ForkServer
 from quiesce._testing.local_runs import RunResult, Runs
 from quiesce._testing.loop_check.report import LoopReport, has_failed
@@ -54,7 +54,7 @@ def check_local_loop(
     return report
 
 
-class _Check(Trial[Compared]):
+class _Check(TaskTrial[Compared]):
     """Restores the loop after each call of a session."""
 
     def __init__(self, forks: ForkServer) -> None:
@@ -82,7 +82,7 @@ class _Check(Trial[Compared]):
     def points(self) -> Iterable[int]:
         return range(len(self._earlier))
 
-    async def interrupt(self, point: int) -> Restore[Compared]:
+    async def interrupt(self, point: int) -> InterruptedPlay[Compared]:
         return self._finish(self._first, point)
 
     def compare(self, run: Compared) -> str:
@@ -95,13 +95,15 @@ class _Check(Trial[Compared]):
         cut = history.after(Truncated(name, len(calls.get(name, ()))) for name in history.states)
         return evolve(cut, states=earlier.states)
 
-    def _finish(self, expected: RunResult, point: int) -> Restore[Compared]:
+    def _finish(self, expected: RunResult, point: int) -> InterruptedPlay[Compared]:
         turn = sum(map(len, self._earlier[point].session_calls.values()))
         saved = self._history_at(point)
         try:
-            return Restore(turn, *self._in_fork("finish", saved, self._first.is_seeded, expected))
+            return InterruptedPlay(
+                turn, *self._in_fork("finish", saved, self._first.is_seeded, expected)
+            )
         except CheckFailed as failure:
-            return Restore(turn, run=Compared(error=str(failure)))
+            return InterruptedPlay(turn, run=Compared(error=str(failure)))
 
     def _in_fork(self, method: str, *arguments: Any) -> Any:
         try:

@@ -19,7 +19,7 @@ from quiesce._servers.policy.server import PolicyServer
 from quiesce._servers.program.command_line import Command, arguments_of
 from quiesce._servers.program.server import Finished, ProgramServer
 from quiesce._testing.differences import difference
-from quiesce._testing.driver import Restore, Trial
+from quiesce._testing.driver import InterruptedPlay, TaskTrial
 from quiesce._testing.in_process import InProcess
 from quiesce._testing.loop_check.model import Model, ScriptedModel, numbered
 from quiesce._testing.loop_check.report import EXACT, STARTED_OVER, WRONG, RestoreResult, has_failed
@@ -235,7 +235,7 @@ class _CheckedRun(SingleRolloutTrainer):
 
 
 @define(slots=False, eq=False)
-class _Check(Trial[_CheckedRun]):
+class _Check(TaskTrial[_CheckedRun]):
     """Restores the snapshots that the reference run has taken at its model calls."""
 
     command: Command
@@ -252,22 +252,24 @@ class _Check(Trial[_CheckedRun]):
     def points(self) -> Iterable[int]:
         return self.reference.saves
 
-    async def interrupt(self, point: int) -> Restore[_CheckedRun]:
+    async def interrupt(self, point: int) -> InterruptedPlay[_CheckedRun]:
         saves = self.reference.saves
         run = _CheckedRun(self)
         await run.restore(saves[point], Fence("root", 1, list(saves).index(point) + 1))
         try:
             await run.finish(run.finish_restored(saves[point]))
         except Refused as refusal:
-            return Restore(point, STARTED_OVER, refusal.detail)
+            return InterruptedPlay(point, STARTED_OVER, refusal.detail)
         counts = run.server.counts
         # The request in flight is saved too, unless the run fell back to an earlier save point.
         run.fixed_calls = run.reply.replayed + (not counts["fell_back"])
         if counts["by_handoff"]:
-            return Restore(point, EXACT, BY_HANDOFF, run)
+            return InterruptedPlay(point, EXACT, BY_HANDOFF, run)
         if counts["by_replay"] or counts["by_memory"]:
-            return Restore(point, run=run)
-        return Restore(point, STARTED_OVER, "it had no save point yet; the log says why", run)
+            return InterruptedPlay(point, run=run)
+        return InterruptedPlay(
+            point, STARTED_OVER, "it had no save point yet; the log says why", run
+        )
 
     def compare(self, run: _CheckedRun) -> str:
         first, second = self.reference, self.undisturbed[-1]

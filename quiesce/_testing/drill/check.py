@@ -8,7 +8,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from quiesce._testing.drill.playing import Crashed, Drill, all_of, drilling, model_calls, running
 from quiesce._testing.drill.report import Crash, DrillReport, Interruption
 from quiesce._testing.drill.servers import POLL_S, Play
-from quiesce._testing.driver import Restore, Trial, result_difference
+from quiesce._testing.driver import InterruptedPlay, TaskTrial, result_difference
 from quiesce.fsm.ports.config import Duration, seconds
 from quiesce.jobs.blocking import BlockingJob, async_job_of
 from quiesce.jobs.checks.model_check import describe_mismatch
@@ -122,7 +122,7 @@ async def _run_together(drill: Drill, trials: Sequence[_DrilledTask], downtime_s
             await asyncio.sleep(POLL_S)
 
 
-class _DrilledTask(Trial[RunReply]):
+class _DrilledTask(TaskTrial[RunReply]):
     """A task whose first rollout records the replies. Its points are indexes of `INTERRUPTIONS`.
 
     Attributes:
@@ -144,7 +144,7 @@ class _DrilledTask(Trial[RunReply]):
     def points(self) -> Iterable[int]:
         return range(len(INTERRUPTIONS))
 
-    async def interrupt(self, point: int) -> Restore[RunReply] | None:
+    async def interrupt(self, point: int) -> InterruptedPlay[RunReply] | None:
         if not (call := _call_to_stop_at(INTERRUPTIONS[point], self.reference)):
             return None
         outcome = asyncio.Future[Crashed]()
@@ -158,7 +158,7 @@ class _DrilledTask(Trial[RunReply]):
             self.crashes.setdefault(point, crash)
         if is_first and INTERRUPTIONS[point] is Interruption.END:
             await self._drop_harmful_seed()
-        return Restore(point, run=crash.reply) if crash else None
+        return InterruptedPlay(point, run=crash.reply) if crash else None
 
     def compare(self, run: RunReply, expected: RunReply | None = None) -> str:
         replies = [*self.undisturbed, expected or self.reference]

@@ -15,7 +15,7 @@ from quiesce._servers.runs.options import Loop
 from quiesce._testing.drill.playing import drilling, model_calls
 from quiesce._testing.drill.report import Interruption
 from quiesce._testing.drill.servers import CALL_HEADER, Play
-from quiesce._testing.driver import Restore, Trial, result_difference
+from quiesce._testing.driver import InterruptedPlay, TaskTrial, result_difference
 from quiesce._testing.loop_check.in_process import LoopCheck
 from quiesce._testing.loop_check.model import Model, ScriptedModel, numbered
 from quiesce._testing.loop_check.report import (
@@ -167,7 +167,7 @@ def _takes_http(agent: Any) -> bool:
     return default is None or default is inspect.Parameter.empty
 
 
-class _InWorkers(Trial[RunReply]):
+class _InWorkers(TaskTrial[RunReply]):
     """Kills a job's real servers at each model call of an agent."""
 
     def __init__(self, name: str, limit_s: float, compares: bool) -> None:
@@ -193,17 +193,19 @@ class _InWorkers(Trial[RunReply]):
     def points(self) -> Iterable[int]:
         return range(model_calls(self.reference))
 
-    async def interrupt(self, point: int) -> Restore[RunReply] | None:
+    async def interrupt(self, point: int) -> InterruptedPlay[RunReply] | None:
         crashes, _ = await self._drill.crash(Interruption.MODEL_CALL, [Play(0, call=point + 1)])
         if not (crash := crashes.get(0)):
             return None
         if crash.start_over_reason:
-            return Restore(crash.turns, STARTED_OVER, describe_reason(crash.start_over_reason))
+            return InterruptedPlay(
+                crash.turns, STARTED_OVER, describe_reason(crash.start_over_reason)
+            )
         if crash.loses_work:
             loss = describe_loss(crash.saved.journal, crash.journal)
-            return Restore(crash.turns, STARTED_OVER, loss)
+            return InterruptedPlay(crash.turns, STARTED_OVER, loss)
         why = crash.outcomes().get(RUN_AGAIN, "")
-        return Restore(crash.turns, RAN_AGAIN if why else EXACT, why, crash.reply)
+        return InterruptedPlay(crash.turns, RAN_AGAIN if why else EXACT, why, crash.reply)
 
     def compare(self, run: RunReply) -> str:
         results = [reply.result for reply in self.undisturbed]

@@ -28,7 +28,7 @@ from quiesce._servers.resource.request_log import is_replaying
 from quiesce._servers.runs.options import Loop
 from quiesce._servers.runs.service_router import ServiceRouter
 from quiesce._testing.differences import difference, first_difference, json_or_text
-from quiesce._testing.driver import Restore, Trial, result_difference
+from quiesce._testing.driver import InterruptedPlay, TaskTrial, result_difference
 from quiesce._testing.in_process import read_body, started
 from quiesce._testing.loop_check.model import Model, ScriptedModel
 from quiesce._testing.loop_check.report import RAN_AGAIN, STARTED_OVER, WRONG, LoopReport
@@ -373,7 +373,7 @@ class ServerSet(SingleRolloutTrainer):
 
 
 @define(slots=False, eq=False)
-class LoopCheck(Trial[RunTrace]):
+class LoopCheck(TaskTrial[RunTrace]):
     """The implementation of `check_loop`. `event_loop` creates the event loop for all runs."""
 
     loop: Loop
@@ -419,13 +419,13 @@ class LoopCheck(Trial[RunTrace]):
     def points(self) -> Iterable[int]:
         return range(1, self._turns + 1)
 
-    async def interrupt(self, point: int) -> Restore[RunTrace] | None:
+    async def interrupt(self, point: int) -> InterruptedPlay[RunTrace] | None:
         try:
             return await self._save_and_restore(Path(self._folder, str(point)), point)
         except Refused as refusal:
-            return Restore(point, WRONG, f"the save or restore was refused: {refusal}")
+            return InterruptedPlay(point, WRONG, f"the save or restore was refused: {refusal}")
 
-    async def _save_and_restore(self, folder: Path, turn: int) -> Restore[RunTrace] | None:
+    async def _save_and_restore(self, folder: Path, turn: int) -> InterruptedPlay[RunTrace] | None:
         model = ScriptedModel(self.model, hold_from=turn)
         first = await ServerSet(self, folder, model).begin()
         running = first.run(0, expect="fresh")
@@ -437,19 +437,21 @@ class LoopCheck(Trial[RunTrace]):
             reply = await running
             end = f"failed: {reply.error}" if reply.error else f"returned {reply.result!r}"
             why = f"the loop {end} before this turn's save, unlike in the first run"
-            return None if self.depends_on_time else Restore(turn, WRONG, why)
+            return None if self.depends_on_time else InterruptedPlay(turn, WRONG, why)
         saved = await first.save(model)
         trace, effects = list(first.trace), list(first.effects)
         why = first.why_not_saved(saved)
         await first.end(running)
         if why:
-            return Restore(turn, STARTED_OVER, why)
+            return InterruptedPlay(turn, STARTED_OVER, why)
         second = await ServerSet(self, folder, model).begin()
         await second.restore(saved)
         try:
             reply = await second.finish_restored(saved)
         except Refused as refusal:
-            return Restore(turn, STARTED_OVER, _describe_refusal(refusal, trace, second.trace))
+            return InterruptedPlay(
+                turn, STARTED_OVER, _describe_refusal(refusal, trace, second.trace)
+            )
         finally:
             await second.close()
         later = _without_interrupted_steps(second.effects, effects, second.agent.restored)
@@ -457,14 +459,18 @@ class LoopCheck(Trial[RunTrace]):
         restored = RunTrace(reply, reply.error, whole, effects + later)
         if wire.RAN_AGAIN not in reply.resumptions:
             problem = _replay_mismatch(trace, restored)
-            return Restore(turn, WRONG, problem) if problem else Restore(turn, run=restored)
+            return (
+                InterruptedPlay(turn, WRONG, problem)
+                if problem
+                else InterruptedPlay(turn, run=restored)
+            )
         journal = second.agent.restored
         assert journal is not None
         if self.ignores_effects:
-            return Restore(turn, STARTED_OVER, why_run_again(journal))
+            return InterruptedPlay(turn, STARTED_OVER, why_run_again(journal))
         if loss := describe_loss(journal, History.of_reply(reply).journal):
-            return Restore(turn, STARTED_OVER, loss)
-        return Restore(turn, RAN_AGAIN, why_run_again(journal), restored)
+            return InterruptedPlay(turn, STARTED_OVER, loss)
+        return InterruptedPlay(turn, RAN_AGAIN, why_run_again(journal), restored)
 
     def compare(self, run: RunTrace) -> str:
         calls = _calls_in(run.trace)

@@ -12,8 +12,8 @@ from pathlib import Path
 
 import httpx
 
-from quiesce._testing.driver import Compared, Restore, Trial
-from quiesce._testing.forks import CheckFailed, Fork
+from quiesce._testing.driver import Compared, InterruptedPlay, TaskTrial
+from quiesce._testing.forks import CheckFailed, ForkedChild
 from quiesce._testing.loop_check.report import WRONG
 from quiesce._testing.session_check.processes import ServerForks
 from quiesce._testing.session_check.rollout import ComparingTransport, Play
@@ -49,7 +49,7 @@ def check_sessions(make: MakeResource, play: Play, *, limit_s: float = 60.0) -> 
             raise AssertionError(str(problem)) from None
 
 
-class _Check(Trial[Compared]):
+class _Check(TaskTrial[Compared]):
     """Restores a session in a new process (point 0), and then in the first one (point 1)."""
 
     def __init__(self, forks: ServerForks, play: Play) -> None:
@@ -80,7 +80,7 @@ class _Check(Trial[Compared]):
     def points(self) -> Iterable[int]:
         return takewhile(lambda _: not self.suspects(), range(2))
 
-    async def interrupt(self, point: int) -> Restore[Compared]:
+    async def interrupt(self, point: int) -> InterruptedPlay[Compared]:
         if self._mode == "replay":
             run = self._rebuild(in_first=bool(point))
         elif point:
@@ -89,12 +89,14 @@ class _Check(Trial[Compared]):
         else:
             when = "from a new process, into which the session was restored"
             run = await self._play_again(self._forks.migrate_session, when)
-        return Restore(point, run=run)
+        return InterruptedPlay(point, run=run)
 
     def compare(self, run: Compared) -> str:
         return run.difference
 
-    async def _play_again(self, where: Callable[[], Fork], when: str, lineage: int = 0) -> Compared:
+    async def _play_again(
+        self, where: Callable[[], ForkedChild], when: str, lineage: int = 0
+    ) -> Compared:
         again = ComparingTransport(where, self._baseline.exchanges, when, lineage)
         try:
             await again.play(self._play)

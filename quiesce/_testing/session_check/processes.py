@@ -5,16 +5,16 @@ from pathlib import Path
 from typing import Any
 
 from quiesce._testing.differences import difference
-from quiesce._testing.forks import CheckFailed, Fork, ForkServer
-from quiesce._testing.session_check.served import Served
+from quiesce._testing.forks import CheckFailed, ForkedChild, ForkServer
+from quiesce._testing.session_check.served import ServedTool
 from quiesce._testing.steady_requests import MakeResource
 
 
 class ServerForks(ForkServer):
     def __init__(self, make: MakeResource, folder: Path, limit_s: float) -> None:
-        super().__init__(make, partial(Served, folder), limit_s)
+        super().__init__(make, partial(ServedTool, folder), limit_s)
 
-    def migrate_session(self) -> Fork:
+    def migrate_session(self) -> ForkedChild:
         """Move the session into a new process and return it. The first process is left running."""
         if len(self.processes) == 1:
             return self.begin()

@@ -15,7 +15,7 @@ from attrs import frozen
 
 from quiesce._servers.agent.calls import NO_SUBSCRIPTION, response_of
 from quiesce._testing.differences import difference, json_or_text
-from quiesce._testing.forks import CheckFailed, Fork
+from quiesce._testing.forks import CheckFailed, ForkedChild
 from quiesce.participants.gym.protocol import wire
 from quiesce.storage.journal.model_apis import sse
 from quiesce.storage.journal.model_apis.sse import is_stream, subscribes
@@ -46,7 +46,7 @@ class ComparingTransport(httpx.AsyncBaseTransport):
 
     def __init__(
         self,
-        where: Callable[[], Fork],
+        where: Callable[[], ForkedChild],
         before: Sequence[Exchange] = (),
         when: str = "",
         lineage: int = 0,

@@ -23,7 +23,7 @@ TOKEN = "of-a-check"
 POLL_S = 0.01
 
 
-class Served:
+class ServedTool:
     """The operations that the test calls in a fork."""
 
     def __init__(self, root: Path, pickled: bytes) -> None:

@@ -5,13 +5,13 @@ from types import SimpleNamespace
 
 import pytest
 
-from quiesce._testing.driver import Restore, Trial, result_difference
+from quiesce._testing.driver import InterruptedPlay, TaskTrial, result_difference
 
 pytestmark = pytest.mark.anyio
 WON, LOST = {"reward": 1}, {"reward": 0}
 
 
-class Scripted(Trial):
+class Scripted(TaskTrial):
     """Has one point. Its plays return the given results, and then the last one again."""
 
     def __init__(self, undisturbed, restored, **options):
@@ -26,7 +26,7 @@ class Scripted(Trial):
         return [1]
 
     async def interrupt(self, point):
-        return Restore(point, run=SimpleNamespace(result=next(self._restored), error=None))
+        return InterruptedPlay(point, run=SimpleNamespace(result=next(self._restored), error=None))
 
     def compare(self, run):
         return result_difference(run.result, [one.result for one in self.undisturbed[::-1]])
