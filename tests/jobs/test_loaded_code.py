@@ -1,7 +1,6 @@
 """A fix is noticed in whatever file the workers had loaded, however they found it (R17)."""
 
 import json
-import runpy
 import shutil
 import site
 from functools import partial
@@ -29,17 +28,25 @@ LOADS = {
     "lib/after_cd": "os.system(f'cd lib && {sys.executable} after_cd.py')",
     "lib/module": "subprocess.run([sys.executable, '-m', 'module'], cwd='lib')",
     "lib/of_shell": "subprocess.run(['sh', 'lib/grade.sh', sys.executable])",
+    "on_sys_path": "subprocess.run([sys.executable, '-m', 'on_sys_path'], cwd='lib')",
+    "my folder/quoted": """os.system(f"{sys.executable} 'my folder/quoted.py'")""",
+    "ml-packages/grader": "runpy.run_path('ml-packages/grader.py')",
+    "allowed": "os.chmod('allowed.py', 0o755); runpy.run_path('allowed.py')",
+    "opened": "runpy.run_path('opened.py'); open('opened.py', 'a').close()",
+    "a/of_task": "subprocess.run(['sh', '../task.sh', sys.executable], cwd='a')",
+    "b/of_task": "subprocess.run(['sh', '../task.sh', sys.executable], cwd='b')",
 }
 OTHERS = {
     "unused": "",
     "written": "open('written.py', 'w').close(); runpy.run_path('written.py')",
     "edited": "text = open('edited.py').read(); open('edited.py', 'w').write(text)",
     "replaced": "runpy.run_path('replaced.py'); open('new', 'w'); os.replace('new', 'replaced.py')",
+    "work/removed": "runpy.run_path('work/removed.py'); shutil.rmtree('work')",
     "../../temporary": "runpy.run_path('../../temporary.py')",
     ".cache/copy": "runpy.run_path('.cache/copy.py')",
 }
 WORKER = """
-import importlib, os, pathlib, pkgutil, py_compile, runpy, subprocess, sys, time
+import importlib, os, pathlib, pkgutil, py_compile, runpy, shutil, subprocess, sys, time
 from quiesce.jobs.launching.code_recorder import record_loaded_code
 py_compile.compile("cached.py")
 started_ns = time.time_ns()
@@ -63,6 +70,7 @@ def test_the_digest_covers_exactly_the_files_that_were_loaded(tmp_path, monkeypa
         file.parent.mkdir(parents=True, exist_ok=True)
         file.write_text("import of_script" if name == "script" else GRADER)
     (project / "lib/grade.sh").write_text('"$1" "$(dirname "$0")/of_shell.py"')
+    (project / "task.sh").write_text('"$1" of_task.py')
     monkeypatch.chdir(project)
     first = digest(tmp_path)
     loads = "\n".join([*LOADS.values(), *OTHERS.values(), "import my_agent"])
@@ -70,6 +78,8 @@ def test_the_digest_covers_exactly_the_files_that_were_loaded(tmp_path, monkeypa
         code, _, err = finish(process)
     assert code == 0, err
 
+    files["work/removed"].parent.mkdir()
+    files["work/removed"].touch()
     changed_by = []
     for name, file in files.items():
         assert digest(tmp_path) == first
@@ -88,12 +98,14 @@ def test_the_digest_covers_exactly_the_files_that_were_loaded(tmp_path, monkeypa
     assert digest(tmp_path) != first
 
 
-def test_the_digest_covers_a_function_that_the_trainer_has_loaded_by_path(tmp_path, monkeypatch):
+@pytest.mark.parametrize("file_name", ["grader.py", "<string>"])
+def test_the_digest_covers_a_function_that_the_trainer_has_loaded(tmp_path, monkeypatch, file_name):
     monkeypatch.chdir(tmp_path)
 
     def digest_with(reward):
         (tmp_path / "grader.py").write_text(f"def score(): return {reward}")
-        agent = partial(json.loads, score=runpy.run_path("grader.py")["score"])
+        exec(compile((tmp_path / "grader.py").read_text(), file_name, "exec"), names := {})
+        agent = partial(json.loads, score=names["score"])
         code = CodeVersion(WorkerCode(agent, {}).sources, tmp_path)
         code.compare()
         return code.digest

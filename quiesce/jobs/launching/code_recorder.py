@@ -21,6 +21,8 @@ log = logger("quiesce.job")
 
 _SCRIPT_SUFFIXES = ".py", ".sh"
 _SHELL_WORD = re.compile(r"""[^\s'"`;|&<>(){}=:]+""")
+_QUOTED = re.compile(r"""(?<=['"])[^'"\n]+(?=['"])""")
+MAX_FOLDERS = 16  # in which the scripts of one command are looked for
 
 
 def record_loaded_code(path: Path, started_ns: int) -> None:
@@ -43,10 +45,12 @@ def record_loaded_code(path: Path, started_ns: int) -> None:
         "exec": recorder.on_exec,
         "import": recorder.on_import,
         "open": recorder.on_open,
+        "os.chmod": recorder.on_chmod,
         "os.posix_spawn": lambda _, words, __: recorder.on_command(words),
         "os.remove": recorder.on_change,
         "os.rename": lambda _, target, __, dir_fd: recorder.on_change(target, dir_fd),
         "os.system": lambda line: recorder.on_command([line]),
+        "shutil.rmtree": recorder.on_rmtree,
         "subprocess.Popen": lambda _, words, cwd, __: recorder.on_command(words, cwd),
     }
     for event, listener in listeners.items():
@@ -67,7 +71,7 @@ class _Recorder:
         self._started_ns = started_ns
         self._search_path = loaded_code.SearchPath()
         self._noted: set[str] = set()
-        self._followed: set[str] = set()  # the scripts of other processes
+        self._followed: set[tuple[str, str]] = set()  # scripts and modules, with their folders
 
     def on_exec(self, code: CodeType) -> None:
         if not code.co_filename.startswith("<"):  # An import may read only the cached bytecode.
@@ -82,8 +86,19 @@ class _Recorder:
             return
         if flags & os.O_ACCMODE == os.O_RDONLY:
             self._note(path)
-        elif mode is not None:  # The event of `os.open` does not say where its path begins.
+        # The event of `os.open` has no mode, and does not say where its path begins.
+        elif mode is not None and flags & os.O_TRUNC and os.access(path, os.W_OK):
             self.on_change(path)
+
+    def on_chmod(self, path: Any, *_: object) -> None:
+        if (path := os.fsdecode(path)).endswith(_SCRIPT_SUFFIXES):  # It will look generated.
+            self._note(path)
+
+    def on_rmtree(self, folder: Any, dir_fd: int | None) -> None:
+        prefix = f"{os.path.abspath(os.fsdecode(folder))}/"
+        for path in list(self._noted):
+            if dir_fd is None and path.startswith(prefix):
+                self.on_change(path)
 
     def on_change(self, path: Any, dir_fd: int = -1) -> None:
         """Take a file off the list that the agent works on."""
@@ -99,24 +114,30 @@ class _Recorder:
         """Note the scripts that a command names, and those that they name or import in turn."""
         words = [word for text in texts for word in _SHELL_WORD.findall(text)]
         # A variable before a path may stand for any of the folders.
-        names = {re.sub(r"^(\$\w+)?/", "", word) for word in words}.union(texts, words)
+        names = {re.sub(r"^(\$\w+)?/", "", word) for word in words}
+        names.update(texts, words, *map(_QUOTED.findall, texts))
         folders = list(folders)
         for before, word in itertools.pairwise(words):
-            if before == "cd":
-                folders.append(os.path.join(folders[0], word))
-            elif before == "-m":
-                module = word.replace(".", "/")
-                names |= {f"{module}.py", f"{module}/__main__.py"}
+            if before == "cd" and len(folders) < MAX_FOLDERS:
+                inner = {os.path.normpath(os.path.join(folder, word)) for folder in folders}
+                folders += filter(os.path.isdir, sorted(inner.difference(folders)))
+            elif before == "-m" and self._is_new(word, folders[0]):
+                Sources(folders).add_modules([f"{word}.__main__"])
         scripts = [name for name in names if name.endswith(_SCRIPT_SUFFIXES)]
         for folder, script in itertools.product(folders, scripts):
             path = os.path.abspath(os.path.join(folder, script))
-            if path not in self._followed and self._note(path):
-                self._followed.add(path)
-                if path.endswith(".py"):
-                    Sources().add_entry_point(path)  # It reads each import, and `on_open` sees it.
-                else:
-                    text = Path(path).read_text(errors="replace")
-                    self._note_scripts(text.splitlines(), [*folders, os.path.dirname(path)])
+            if not self._note(path):
+                continue
+            if path.endswith(".py") and self._is_new(path, ""):
+                Sources().add_entry_point(path)  # It reads each import, and `on_open` sees that.
+            elif path.endswith(".sh") and self._is_new(path, folders[0]):
+                lines = Path(path).read_text(errors="replace").splitlines()
+                self._note_scripts(lines, list(dict.fromkeys([*folders, os.path.dirname(path)])))
+
+    def _is_new(self, script: str, folder: str) -> bool:
+        is_new = (script, folder) not in self._followed
+        self._followed.add((script, folder))
+        return is_new
 
     def _note(self, path: str) -> bool:
         """List a file if it is the user's own code, and return whether it is."""

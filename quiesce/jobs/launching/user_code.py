@@ -74,12 +74,15 @@ class WorkerCode:
         sent = self._serializer.sent.values()
         modules = {*self._serializer.imported_modules, *map(_module_of, sent)}
         codes = [value for value in sent if type(value) is types.CodeType]
+        # What attrs generates has a hash in it, which differs in each process.
+        codes = [code for code in codes if not code.co_filename.startswith("<attrs")]
         files = {os.path.abspath(code.co_filename) for code in codes}
         self.sources.sent_files += filter(is_users_file, sorted(files))
-        if MAIN in modules and _script():
-            self.sources.add_entry_point(_script())
-        elif MAIN in modules:  # A notebook's functions have no file.
-            self.sources.texts += sorted(set(map(_instructions_of, codes)))
+        if _script():  # In a notebook, no function has a file that lasts.
+            codes = [code for code in codes if not os.path.isfile(code.co_filename)]
+            if MAIN in modules:
+                self.sources.add_entry_point(_script())
+        self.sources.texts += sorted(set(map(_instructions_of, codes)))
         self.sources.add_modules(sorted(modules - {MAIN, ""}))
 
 
@@ -131,7 +134,8 @@ def is_same_code(earlier: str, digest: str) -> bool:
 def is_users_file(path: str) -> bool:
     """Return whether this is an existing file of neither Python, a library nor quiesce."""
     others = _folders_of_others()
-    if path.startswith(others) or "-packages/" in path or not os.path.isfile(path):
+    is_installed = "/site-packages/" in path or "/dist-packages/" in path
+    if is_installed or path.startswith(others) or not os.path.isfile(path):
         return False
     return not os.path.realpath(path).startswith(others)
 
@@ -152,12 +156,12 @@ def _library_folders() -> list[Path]:
 class Sources:
     """Follows import statements, also those inside functions, through the user's own modules."""
 
-    def __init__(self) -> None:
+    def __init__(self, folders: Iterable[str] = ()) -> None:
         self.texts: list[str] = []  # what counts besides the files
         self.sent_files: list[str] = []  # of functions that workers get as pickles, and never open
         self.modules: set[str] = set()
         self.digests: dict[Path, bytes] = {}
-        self._search_path = [str(Path.cwd()), *sys.path]
+        self._search_path = [*folders, str(Path.cwd()), *sys.path]
         self._entry_packages: set[str] = set()
         self._seen: set[str] = set()
         self._libraries = _library_folders()

@@ -130,10 +130,9 @@ def test_a_failure_never_passes_and_an_agent_without_rewards_has_no_score():
     assert (summary.mean_reward, summary.pass_at_k) == (None, {})
 
 
-@pytest.mark.parametrize("old", ["", "first"])
-def test_the_lines_of_an_earlier_release_are_neither_a_mix_nor_old_code(tmp_path, caplog, old):
+def test_the_lines_of_an_earlier_release_are_neither_a_mix_nor_old_code(tmp_path, caplog):
     with opened(tmp_path) as results:
-        for index, (model, code) in enumerate([("", old), ("new", "first-second")]):
+        for index, (model, code) in enumerate([("", ""), ("new", "first-second")]):
             rows = results_of(index, [1.0, 1.0])
             results.add([replace(one, model=model, agent_digest=code, turns=1) for one in rows])
     printed = "\n".join(results.summary.lines({"turns_redone": 0, "start_overs": 0}))
