@@ -7,13 +7,14 @@ from __future__ import annotations
 
 import copyreg
 import inspect
+import io
 import marshal
 import weakref
-from collections.abc import Collection, Iterator, Mapping
+from collections.abc import Collection, Iterable, Iterator, Mapping
 from enum import Enum
 from functools import partial
 from hashlib import sha256
-from types import MappingProxyType, NoneType
+from types import FunctionType, MappingProxyType, NoneType
 from typing import Any
 
 from quiesce.participants.local import libraries
@@ -23,6 +24,8 @@ MAX_OBJECTS = 20_000  # bounds the time that one call of a session spends here
 _SCALARS_PER_OBJECT, _BYTES_PER_OBJECT = 16, 512  # each costs about as much time as one object
 _MARSHAL_VERSION = 2  # later versions depend on reference counts and interning
 _CONTAINERS = (dict, MappingProxyType, list, tuple, set, frozenset)
+_APP_TRANSPORTS = ("ASGITransport", "WSGITransport")  # Their server is in this process.
+_OPAQUE_HANDLES = ("multiprocessing.sharedctypes", "shelve")
 
 
 def attributes(obj: Any) -> dict[str, Any]:
@@ -170,6 +173,40 @@ class Fingerprint:
 class _InProcess(Fingerprint):
     """Holds in one process only. It uses the cached hashes of texts, however long they are."""
 
+    def has_any(self, ids: Iterable[int]) -> bool:
+        return not self._seen.keys().isdisjoint(ids)
+
+    def _visit(self, obj: Any) -> list[Any]:
+        kind = type(obj)
+        if kind in (str, bytes):
+            self._add([obj])
+            return []
+        if kind is bytearray and not self._spend(len(obj) // _BYTES_PER_OBJECT):
+            return []
+        if libraries.package_of(kind) == "tenacity":  # It only counts its attempts.
+            return []
+        if id(obj) in self._seen or not (kind is FunctionType or libraries.is_handle(kind)):
+            return super()._visit(obj)
+        if kind is FunctionType:  # It may be in its own closure.
+            self._seen[id(obj)] = len(self._seen), obj
+            return [obj.__name__, *_captured(obj), obj.__defaults__, obj.__kwdefaults__]
+        return [*super()._visit(obj), *self._local_state(obj)]
+
+    def _local_state(self, handle: Any) -> list[Any]:
+        """Return what a handle has besides the state of its server or file."""
+        kind = type(handle)
+        if libraries.is_stateless(kind):
+            return []
+        if isinstance(handle, io.IOBase):
+            return [handle.tell()] if not handle.closed and handle.readable() else []
+        module = libraries.module_of(kind)
+        has_app = type(attributes(handle).get("_transport")).__name__ in _APP_TRANSPORTS
+        is_cursor = "cursor" in kind.__name__.lower()
+        if has_app or is_cursor or libraries.is_within(module, _OPAQUE_HANDLES):
+            return self._cannot_read(handle)
+        is_subclass = not libraries.is_within(module, libraries.EXTERNAL)
+        return [sorted_attributes(handle)] if is_subclass else []
+
     def _add(self, plain: Any) -> None:
         if type(plain) is list:
             plain = [hash(part) if type(part) in (str, bytes) else part for part in plain]
@@ -193,10 +230,13 @@ class Given:
         self.has_handle = any(each.handle for each in found.values())
         self.is_partial = any(each.is_partial for each in found.values())
 
-    def find_changed(self, values: Mapping[str, object]) -> str:
-        """Return the name of a value that differs by now, or ""."""
-        before = self._digests.items()
-        return next((name for name, old in before if self._read(values[name]).digest != old), "")
+    def find_changed(self, values: Mapping[str, object], returned: Collection[int] = ()) -> str:
+        """Return the name of a value that differs by now, or has one of these ids in it, or ""."""
+        for name, digest in self._digests.items():
+            now = self._read(values[name])
+            if now.digest != digest or now.has_any(returned):
+                return name
+        return ""
 
 
 def _captured(routine: Any) -> list[Any]:

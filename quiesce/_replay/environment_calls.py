@@ -319,6 +319,7 @@ class EnvironmentCall(StepCall):
             if not may_lack_session:
                 environment.run_again(f"its session is lost ({_described(error)})")
             self._has_session = False
+            self.run.has_lost_session = True
             environment.is_closed = True
         if must_mark:
             await self._off_loop(self._mark)
@@ -407,6 +408,8 @@ class EnvironmentCall(StepCall):
         try:
             if name := self._given.find_changed(self._passed_in()):
                 raise Untrusted(f"a method changes its argument {name!r}")
+            if self._given.is_partial and not environment.options.complete:
+                raise Untrusted("an argument is too large or opaque to see if a method changes it")
             saved = environment.export(self, ending, self._files_before)
             if outcome is step_values.UNSAVED and not (saved.has_reply or saved.reply):
                 raise Untrusted("a call's outcome has a key, or pickle does not copy all of it")

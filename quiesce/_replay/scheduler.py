@@ -222,6 +222,7 @@ class Scheduler(RunState):
     has_met_peers = False  # whether it has woken another run, or been woken by one
     has_skipped_step = False  # whether it has taken the outcome of a user's step from its journal
     has_attached_tool = False  # whether it has called a tool whose session outlives a crash (H54)
+    has_lost_session = False  # whether it has closed a session that it could not find again (H51)
     has_unchecked_session = False  # whether it may have expired, or lacks or repeats calls (H47)
     # After a crash, this replaces it with a rerun. The flag says whether that executes its steps.
     on_rerun: Callable[[str, bool], object] | None = None

@@ -42,6 +42,7 @@ from quiesce._replay.context import (
 from quiesce._replay.seeding import SeededGenerators
 from quiesce._replay.step_process import outcome_in_process
 from quiesce._replay.step_values import Ending
+from quiesce.participants.local import sharing
 from quiesce.participants.local.fingerprints import Given
 from quiesce.storage.journal.journal import Failure
 from quiesce.storage.journal.reply import Reply
@@ -263,8 +264,9 @@ class StepCall:
         if self._begin():
             await asyncio.to_thread(self._mark)
         try:
-            with self._watching(bound):
-                ending = Ending(await bound())
+            with self._watching(bound) as results:
+                results.append(await bound())
+            ending = Ending(results[0])
         except Exception as error:  # noqa: BLE001  # every error is passed on to the loop
             ending = Ending(error=error)
         finally:
@@ -276,8 +278,9 @@ class StepCall:
     def call_here(self, bound: Callable[[], Any]) -> Reply | Failure:
         if self._begin():
             self._mark()
-        with self._watching(bound):
+        with self._watching(bound) as results:
             ending = _call(bound)
+            results.append(ending.value)
         self._check_session(has_failed=ending.error is not None)
         self._note_times(bound, ending.value)
         return self._keep(ending, self._encode(ending))
@@ -326,21 +329,27 @@ class StepCall:
     # -- changes to what it is given (H55) -------------------------------------------------------
 
     @contextlib.contextmanager
-    def _watching(self, bound: Any) -> Iterator[None]:
-        """Note if what the function is given changes within the block, or cannot be compared."""
+    def _watching(self, bound: Any) -> Iterator[list[object]]:
+        """Note if what the function is given changes within the block, or cannot be compared.
+
+        The block adds the function's result to the yielded list.
+        """
+        results: list[object] = []
         if self.run.has_noted(STEP_CHANGE):
-            yield
+            yield results
             return
-        given = Context().run(Given, {"inputs": call_inputs.given_to(bound)}, None, MAX_COMPARED)
+        given = Context().run(Given, _watched_inputs(bound), None, MAX_COMPARED)
         self.has_handle = given.has_handle
         if given.is_partial:
             self.note_change("inputs are too large or opaque to compare")
         try:
-            yield
+            yield results
         finally:
-            now = {"inputs": call_inputs.given_to(bound)}
-            if not self.run.has_noted(STEP_CHANGE) and Context().run(given.find_changed, now):
-                self.note_change("arguments, object or closure change during it")
+            # The agent could change an input through the result, but not through a replay's copy.
+            ids = sharing.mutable_ids(results[0]) if results and self.is_exact else ()
+            is_due = not self.run.has_noted(STEP_CHANGE)
+            if is_due and Context().run(given.find_changed, _watched_inputs(bound), ids):
+                self.note_change("arguments, object or closure change during it, or are returned")
 
     def note_change(self, what: str) -> None:
         self.run.note_unrecorded(STEP_CHANGE, f"has the step {self.name}, whose {what}", _CHANGES)
@@ -473,6 +482,11 @@ def release_generators() -> None:
     if (generators := STEP_GENERATORS.get()) is not None:
         seeded, name = generators
         seeded.end_step(name)
+
+
+def _watched_inputs(bound: Any) -> dict[str, object]:
+    keyword_defaults = getattr(bound.func, "__kwdefaults__", None)
+    return {"inputs": [*call_inputs.given_to(bound), keyword_defaults]}
 
 
 def _call(bound: Callable[[], Any]) -> Ending:

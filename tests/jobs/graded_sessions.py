@@ -54,6 +54,21 @@ class Session:
         (await client.post(f"{self.url}/read", json=self.name)).raise_for_status()
 
 
+@quiesce.checkpointed("open", mode="attach", close="close")
+class ClosedSession(Session):
+    async def close(self):
+        pass
+
+
+async def grades_and_closes(task):
+    name = await (session := ClosedSession()).open(task["service"], "closed")
+    await client.post(task["model"], json={"messages": [{"role": "user", "content": "first"}]})
+    reward = await grade(task["service"], name)
+    await session.close()
+    await client.post(task["model"], json={"messages": [{"role": "user", "content": "last"}]})
+    return reward
+
+
 async def agent(task):
     kind, url = task["kind"], task["service"]
     if kind == "step":

@@ -34,8 +34,8 @@ async def play(job, tasks):
     return {one.task["kind"]: (one.reward, one.uncertain_session) for [one] in groups}
 
 
-async def interrupt(job, tasks, model):
-    model.holds = lambda prompt, turn: True
+async def interrupt(job, tasks, model, at=None):
+    model.holds = lambda prompt, turn: at in (None, prompt)
     async with job:
         playing = asyncio.create_task(job.play(1, tasks))
         await until(lambda: len(model.held) == len(tasks))
@@ -49,6 +49,14 @@ async def test_a_session_that_expired_before_its_grader_is_marked(model, new_job
     await interrupt(new_job(), [*tasks, attached], model)
     agents.sessions -= {name for name in agents.sessions if not name.startswith("attached")}
     assert await play(new_job(), [*tasks, attached]) == ENDED | {"attached": (1, False)}
+
+
+async def test_that_mark_outlasts_a_close_and_another_crash(model, new_job, tasks):
+    closing = partial(new_job, agent=agents.grades_and_closes)
+    await interrupt(closing(), tasks[:1], model)
+    agents.sessions.clear()
+    await interrupt(closing(), tasks[:1], model, at="last")
+    assert await play(closing(), tasks[:1]) == {"step": (0, True)}
 
 
 async def test_a_session_that_never_answers_is_replaced(model, new_job, tasks):

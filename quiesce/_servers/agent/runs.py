@@ -392,6 +392,8 @@ class LoopRun(ServerRun):
             self.note_doubt(wire.UNCERTAIN_TIMES)
 
     def _note_uncertain_session(self) -> None:
+        if self.scheduler.has_lost_session:  # The next replay would take it for properly closed.
+            self.note_unconfirmed_sessions()
         if self.scheduler.has_unchecked_session:
             self.note_doubt(wire.UNCERTAIN_SESSION)
 

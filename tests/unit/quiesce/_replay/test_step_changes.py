@@ -11,7 +11,7 @@ import httpx
 import numpy as np
 import pytest
 
-from quiesce._replay.steps import step
+from quiesce import checkpointed, step
 from quiesce.storage.journal.unrecorded import PROCESS
 from tests.unit.quiesce._replay.crashing import Crashes, chat
 
@@ -54,6 +54,30 @@ def write_to_memory(_):
         step(lambda: database.execute("insert into items values (1)").rowcount)()
 
 
+class Shop(httpx.Client):
+    def __init__(self, held):
+        self.held = held
+
+    def buy(self):
+        add(self.held)
+
+
+@checkpointed("take")
+class Hand:
+    def take(self, deck):
+        return next(deck)
+
+
+def read_from_file(_):
+    with open(__file__) as file:
+        step(file.readline)()
+
+
+def read_from_cursor(_):
+    with contextlib.closing(sqlite3.connect(":memory:")) as database:
+        step(database.execute("select 1").fetchone)()
+
+
 def add_by_rebinding(held):
     items = frozenset(held.world.items)
 
@@ -77,8 +101,27 @@ def add_by_rebinding(held):
         lambda held: step(held.world.items.add)(0),
         lambda held: step(add)(held, ["long text" * 1000] * 10_000),
         add_by_rebinding,
+        lambda held: step(lambda *, given=held: add(given))(),
+        lambda held: step(lambda call: call())(lambda given=held: add(given)),
+        lambda held: step(lambda: held.world, exact=True)().items.add(0),
+        lambda held: step(Shop(held).buy)(),
+        read_from_file,
     ],
-    ids=["argument", "async", "raises", "thread", "closure", "self", "texts", "nonlocal"],
+    ids=[
+        "argument",
+        "async",
+        "raises",
+        "thread",
+        "closure",
+        "self",
+        "texts",
+        "nonlocal",
+        "default",
+        "helper",
+        "returned",
+        "subclass",
+        "file",
+    ],
 )
 def test_a_lost_change_is_marked(tmp_path, act):
     assert play(tmp_path, act)[1] == {"uncertain_session"}
@@ -95,13 +138,17 @@ def test_a_rollout_without_a_crash_is_not_marked(tmp_path):
 
 
 def test_a_step_that_only_uses_its_clients_and_locks_is_not_marked(tmp_path):
-    @step
+    def depth(level):
+        return level and depth(level - 1)
+
+    @step(exact=True)
     def use(lock, log, *_):
         with lock:
             log.debug("used")
+        return [depth(2), {}]
 
     with httpx.Client() as client:
-        given = threading.Lock(), logging.getLogger("used"), client, np.zeros(1000)
+        given = threading.Lock(), logging.getLogger("used"), client, np.zeros(1000), "x" * 10**7
         assert play(tmp_path, lambda _: use(*given)) == (0, set())
 
 
@@ -111,8 +158,19 @@ def test_a_step_that_only_uses_its_clients_and_locks_is_not_marked(tmp_path):
         lambda held: step(next)(add(held) for _ in range(1)),
         lambda _: step(np.zeros(10**7).fill)(1),
         write_to_memory,
+        read_from_cursor,
+        lambda _: step(len)(bytearray(10**8)),
+        lambda _: step(bool)(httpx.AsyncClient(transport=httpx.ASGITransport(print))),
     ],
-    ids=["opaque", "large", "database"],
+    ids=["opaque", "large", "database", "cursor", "bytes", "app"],
 )
 def test_a_change_that_cannot_be_read_is_marked(tmp_path, act):
     assert play(tmp_path, act)[1] == {"uncertain_session"}
+
+
+def test_a_method_is_called_again_if_its_argument_cannot_be_compared(tmp_path):
+    async def agent(http, _):
+        hand, deck = Hand(), (card for card in range(3))
+        return [(hand.take(deck), await chat(http, turn))[0] for turn in range(3)]
+
+    assert Crashes(tmp_path, agent, 15, kind=None).reply.result == [0, 1, 2]
