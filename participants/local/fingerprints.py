@@ -218,7 +218,7 @@ class Given:
 
     Attributes:
         has_handle: Whether a value holds a process, a connection or an open file.
-        is_partial: Whether any other part of a value is too large or cannot be read.
+        unread: The name of a value of which any other part is too large or opaque, or "".
     """
 
     def __init__(
@@ -228,7 +228,7 @@ class Given:
         found = {name: self._read(value) for name, value in values.items()}
         self._digests = {name: each.digest for name, each in found.items()}
         self.has_handle = any(each.handle for each in found.values())
-        self.is_partial = any(each.is_partial for each in found.values())
+        self.unread = next((name for name, each in found.items() if each.is_partial), "")
 
     def find_changed(self, values: Mapping[str, object], returned: Collection[int] = ()) -> str:
         """Return the name of a value that differs by now, or has one of these ids in it, or ""."""

@@ -252,11 +252,15 @@ class Arguments:
         )
         return f"{{{', '.join(members)}}}".encode()
 
+    @property
+    def max_objects(self) -> int:
+        """A limit for `Given` that lets it read all arguments that are JSON in full."""
+        return MAX_OBJECTS + sum(len(text or "") for text in self.as_json.values())
+
     def as_given(self) -> Given:
-        """Begin to watch the arguments that are data. Those that are JSON are read in full."""
+        """Begin to watch the arguments that are data."""
         names = [name for name, text in self.as_json.items() if text or name in self.digests]
-        size = sum(len(text or "") for text in self.as_json.values())
-        return Given({name: self.values[name] for name in names}, self._holder, MAX_OBJECTS + size)
+        return Given({name: self.values[name] for name in names}, self._holder, self.max_objects)
 
 
 @frozen

@@ -339,7 +339,9 @@ class EnvironmentCall(StepCall):
     def _note_state_before(self) -> None:
         try:
             self._files_before = listing_before(self.run.temporary_files.roots())
-            self._given = Given(self._passed_in(), self.environment.target)
+            self._given = Given(
+                self._passed_in(), self.environment.target, self._arguments.max_objects
+            )
             self.environment.state.begin_calls()
         except Exception as error:  # noqa: BLE001  # user classes may raise anything
             self.environment.stop_saving(f"it cannot be read ({_described(error)})")
@@ -408,8 +410,8 @@ class EnvironmentCall(StepCall):
         try:
             if name := self._given.find_changed(self._passed_in()):
                 raise Untrusted(f"a method changes its argument {name!r}")
-            if self._given.is_partial and not environment.options.complete:
-                raise Untrusted("an argument is too large or opaque to see if a method changes it")
+            if (name := self._given.unread) and not environment.options.complete:
+                raise Untrusted(f"the argument {name!r} is too large or opaque to compare")
             saved = environment.export(self, ending, self._files_before)
             if outcome is step_values.UNSAVED and not (saved.has_reply or saved.reply):
                 raise Untrusted("a call's outcome has a key, or pickle does not copy all of it")

@@ -17,7 +17,7 @@ import json
 import mmap
 import os
 import threading
-from collections.abc import Awaitable, Callable, Iterator
+from collections.abc import Awaitable, Callable, Iterable, Iterator
 from contextvars import Context, copy_context
 from time import monotonic
 from typing import Any, ClassVar, ParamSpec, TypeVar, overload
@@ -340,15 +340,14 @@ class StepCall:
             return
         given = Context().run(Given, _watched_inputs(bound), None, MAX_COMPARED)
         self.has_handle = given.has_handle
-        if given.is_partial:
+        if given.unread:
             self.note_change("inputs are too large or opaque to compare")
         try:
             yield results
         finally:
-            # The agent could change an input through the result, but not through a replay's copy.
-            ids = sharing.mutable_ids(results[0]) if results and self.is_exact else ()
+            returned = results if self.is_exact else ()
             is_due = not self.run.has_noted(STEP_CHANGE)
-            if is_due and Context().run(given.find_changed, _watched_inputs(bound), ids):
+            if is_due and Context().run(_has_changed, given, bound, returned):
                 self.note_change("arguments, object or closure change during it, or are returned")
 
     def note_change(self, what: str) -> None:
@@ -487,6 +486,15 @@ def release_generators() -> None:
 def _watched_inputs(bound: Any) -> dict[str, object]:
     keyword_defaults = getattr(bound.func, "__kwdefaults__", None)
     return {"inputs": [*call_inputs.given_to(bound), keyword_defaults]}
+
+
+def _has_changed(given: Given, bound: Any, results: Iterable[object]) -> bool:
+    try:
+        # The agent could change an input through the result, but not through a replay's copy.
+        ids = {found for result in results for found in sharing.mutable_ids(result)}
+    except Exception:  # noqa: BLE001  # user classes may raise anything
+        return True
+    return bool(given.find_changed(_watched_inputs(bound), ids))
 
 
 def _call(bound: Callable[[], Any]) -> Ending:

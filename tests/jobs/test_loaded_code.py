@@ -32,7 +32,7 @@ LOADS = {
     "my folder/quoted": """os.system(f"{sys.executable} 'my folder/quoted.py'")""",
     "ml-packages/grader": "runpy.run_path('ml-packages/grader.py')",
     "allowed": "os.chmod('allowed.py', 0o755); runpy.run_path('allowed.py')",
-    "opened": "runpy.run_path('opened.py'); open('opened.py', 'a').close()",
+    "opened": "exec(open('opened.py', 'r+').read())",
     "a/of_task": "subprocess.run(['sh', '../task.sh', sys.executable], cwd='a')",
     "b/of_task": "subprocess.run(['sh', '../task.sh', sys.executable], cwd='b')",
 }
@@ -40,6 +40,7 @@ OTHERS = {
     "unused": "",
     "written": "open('written.py', 'w').close(); runpy.run_path('written.py')",
     "edited": "text = open('edited.py').read(); open('edited.py', 'w').write(text)",
+    "appended": "text = open('appended.py').read(); open('appended.py', 'a').write(text)",
     "replaced": "runpy.run_path('replaced.py'); open('new', 'w'); os.replace('new', 'replaced.py')",
     "work/removed": "runpy.run_path('work/removed.py'); shutil.rmtree('work')",
     "../../temporary": "runpy.run_path('../../temporary.py')",

@@ -84,10 +84,10 @@ class _Recorder:
     def on_open(self, path: Any, mode: str | None, flags: int) -> None:
         if isinstance(path, int) or not (path := os.fsdecode(path)).endswith(_SCRIPT_SUFFIXES):
             return
-        if flags & os.O_ACCMODE == os.O_RDONLY:
+        if not flags & (os.O_TRUNC | os.O_APPEND):
             self._note(path)
         # The event of `os.open` has no mode, and does not say where its path begins.
-        elif mode is not None and flags & os.O_TRUNC and os.access(path, os.W_OK):
+        elif mode is not None and os.access(path, os.W_OK):
             self.on_change(path)
 
     def on_chmod(self, path: Any, *_: object) -> None:

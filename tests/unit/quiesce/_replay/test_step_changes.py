@@ -5,6 +5,7 @@ import contextlib
 import logging
 import sqlite3
 import threading
+import weakref
 from types import SimpleNamespace
 
 import httpx
@@ -131,6 +132,11 @@ def test_a_rerun_that_skips_the_change_is_marked(tmp_path):
     result, marks = play(tmp_path, step(add), kind=PROCESS)
     assert result != 3
     assert "uncertain_session" in marks
+
+
+def test_a_result_that_cannot_be_read_does_not_fail_its_step(tmp_path):
+    work = step(lambda: [weakref.proxy(Hand())], exact=True)
+    assert play(tmp_path, lambda _: len(work()), crash_after_s=1000) == (0, set())
 
 
 def test_a_rollout_without_a_crash_is_not_marked(tmp_path):
