@@ -202,8 +202,9 @@ class LogPart(DataPlanePart):
         snapshot = restore.snapshot
         assert snapshot is not None
         step = snapshot.anchor.step if snapshot.anchor else None
+        folder = self.plane.writer.folder
         tail = await restore.in_thread(
-            partial(SavedTail, self.plane.writer.folder, start, snapshot.fence.incarnation, step)
+            partial(SavedTail, folder, start, snapshot.fence.incarnation, step, self.plane.root_key)
         )
         keys = defaultdict[str, set[str]](set)
 

@@ -44,6 +44,7 @@ from quiesce.storage.parts.shared_log import (
     LogWriter,
     Place,
     id_of,
+    key_of_log,
     read_lines,
 )
 
@@ -77,12 +78,21 @@ class LogDataPlane:
         index: The rows. Only the event loop may use it.
         end: The last line that has been indexed.
         tail: With `writes_ahead`, what a restore needs of the log besides a snapshot (F14).
+        root_key: The key of a signed root. Lines that it has not signed are ignored (F14.10).
     """
 
     def __init__(
-        self, root: Path, segment_bytes: int = SEGMENT_BYTES, *, writes_ahead: bool = False
+        self,
+        root: Path,
+        segment_bytes: int = SEGMENT_BYTES,
+        *,
+        writes_ahead: bool = False,
+        root_key: bytes | None = None,
     ) -> None:
-        self.writer = LogWriter(root.absolute() / FOLDER, secrets.token_hex(5), segment_bytes)
+        self.root_key = root_key
+        name = secrets.token_hex(5)
+        key = key_of_log(root_key, name)
+        self.writer = LogWriter(root.absolute() / FOLDER, name, segment_bytes, key)
         self.reader = LogReader(self.writer)
         self.index = RowIndex()
         self.end = LogPosition(self.writer.name)

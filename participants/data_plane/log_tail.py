@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import contextlib
 from collections.abc import Iterator
+from functools import partial
 from itertools import islice
 from pathlib import Path
 from typing import Any
@@ -91,14 +92,18 @@ class SavedTail:
     """
 
     def __init__(
-        self, folder: Path, start: TailStart, incarnation: int, checkpoint_step: int | None
+        self,
+        folder: Path,
+        start: TailStart,
+        incarnation: int,
+        checkpoint_step: int | None,
+        root_key: bytes | None,
     ) -> None:
-        self._folder = folder
-        self._position = start.position
+        self._read = partial(lines_after, folder, start.position, root_key)
         self._count = 0
         self.changes: list[Any] = []
         has_ended = False
-        for _, content in lines_after(folder, start.position):
+        for _, content in self._read():
             change = _change_in(content)
             if change and (change.published > start.change or change.incarnation > incarnation):
                 self._count = 0
@@ -114,7 +119,7 @@ class SavedTail:
 
     def lines(self) -> Iterator[tuple[str, bytes]]:
         """Yield the id and content of each line of a row or a journal, in order."""
-        lines = islice(lines_after(self._folder, self._position), self._count)
+        lines = islice(self._read(), self._count)
         return (line for line in lines if head_of(line[1]).partition != LEDGER)
 
 
@@ -122,7 +127,7 @@ def turns_after(folder: Path, position: LogPosition) -> dict[str, int]:
     """Return the tokens of each later model call, by its key, as far as the log can be read."""
     turns = {}
     with contextlib.suppress(OSError, ValueError):
-        for _, content in lines_after(folder, position):
+        for _, content in lines_after(folder, position, None):  # A count needs no signature.
             head = head_of(content)
             if head.partition == CAPTURE and f"/{SHARED}" not in head.summary.key:
                 turns[head.summary.key] = head.summary.tokens

@@ -185,8 +185,10 @@ def rollouts_in(
     root = snapshot.parent
     try:
         with _copied(manifest, root) if copies else contextlib.nullcontext(root) as source:
-            has_tail = with_tail and key is None and FACT in manifest.facts.get("data_plane", {})
-            return _Snapshot(manifest, source, forkable, root if has_tail else None).rollouts(warn)
+            parts = _our_parts(manifest, source)
+            has_tail = with_tail and FACT in manifest.facts.get("data_plane", {})
+            tail = LoggedWork(manifest, parts["data_plane"], root, key) if has_tail else None
+            return _Snapshot(manifest, parts, forkable, tail).rollouts(warn)
     except SnapshotRejected as error:
         raise error.of(manifest.id) from error
     except ValueError as error:
@@ -217,11 +219,15 @@ class _Snapshot:
     """Collects a snapshot's rollouts. Each `_add_` method merges in one source of information."""
 
     def __init__(
-        self, manifest: Manifest, root: Path, forkable: bool, log_root: Path | None
+        self,
+        manifest: Manifest,
+        parts: Mapping[str, SavedPart],
+        forkable: bool,
+        tail: LoggedWork | None,
     ) -> None:
         self._manifest, self._forkable = manifest, forkable
-        self._parts = _our_parts(manifest, root)
-        self._tail = log_root and LoggedWork(manifest, self._parts["data_plane"], log_root)
+        self._parts = parts
+        self._tail = tail
         self._advanced = set[str]()  # the rollouts of which the log has more than the snapshot
         self._entries: list[LedgerEntry] = []
         self._new = partial(

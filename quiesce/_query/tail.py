@@ -37,10 +37,10 @@ class LoggedWork:
         changes: The differences between the snapshot's ledger and the newest.
     """
 
-    def __init__(self, manifest: Manifest, plane: SavedPart, root: Path) -> None:
+    def __init__(self, manifest: Manifest, plane: SavedPart, root: Path, key: bytes | None) -> None:
         start = msgspec.convert(manifest.facts["data_plane"][FACT], TailStart)
         step = manifest.anchor.step if manifest.anchor else None
-        tail = SavedTail(root / FOLDER, start, manifest.fence.incarnation, step)
+        tail = SavedTail(root / FOLDER, start, manifest.fence.incarnation, step, key)
         self.changes = tail.changes
         self._saved = SavedRows(plane, INSPECTED)
         self._lines: dict[str, tuple[LineHead, bytes]] = {}

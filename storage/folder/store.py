@@ -273,3 +273,8 @@ class FolderStore(BaseStore[FolderDraft]):
         self._forget_logs()
         self._drop_spare()
         super()._begin_restore(chosen)
+
+
+def root_key_of(store: FolderStore) -> bytes | None:
+    """Return the store's signing key, which its public attributes do not show."""
+    return store._root.key

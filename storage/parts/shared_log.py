@@ -3,6 +3,8 @@
     <folder>/<name>/rows-<name>-000001.log    a segment, whose lines are `<id> <content> <nonce>`
 
 A line's id is the digest of its content. So a line can be verified alone, written twice, and moved.
+If the root has a key, a signature of the id stands on the line before. Only lines that no signed
+snapshot names need it.
 
 Writers take no lock, so one that is killed or stopped delays no other. `O_APPEND` orders the lines.
 Each line begins with a newline, which ends whatever a killed writer has left. A write counts only
@@ -14,6 +16,7 @@ from __future__ import annotations
 import contextlib
 import errno
 import hashlib
+import hmac
 import itertools
 import os
 import secrets
@@ -30,11 +33,13 @@ from quiesce.fsm.ports.store import FileEntry
 from quiesce.storage.disk import durable
 from quiesce.storage.disk.appender import append_durably
 from quiesce.storage.disk.tree import remove_tree
+from quiesce.storage.format.manifest import normalized
 from quiesce.storage.parts.part import PartFolder, SavedFolder
 
 SEGMENT_BYTES = 16 << 20
 _ID_CHARS = 32
 _NONCE_CHARS = 8
+_SIGNATURE_CHARS = 32
 _BLOCK_BYTES = 1 << 12
 _TRIAL_BYTES = 1 << 16
 
@@ -91,24 +96,37 @@ def id_of(line: bytes) -> str:
     return line[:_ID_CHARS].decode()
 
 
-class LogWriter:
-    """Appends lines to the log `name` in `folder`. It is thread-safe, and can be pickled."""
+def key_of_log(root_key: bytes | None, name: str) -> bytes:
+    """Return the key that signs this log's lines. Workers get it, so it signs nothing else."""
+    if root_key is None:
+        return b""
+    return hmac.digest(normalized(root_key), f"row log {name}".encode(), "sha256")
 
-    def __init__(self, folder: Path, name: str, segment_bytes: int = SEGMENT_BYTES) -> None:
+
+class LogWriter:
+    """Appends lines to the log `name` in `folder`. It is thread-safe, and can be pickled.
+
+    With a `key` from `key_of_log` it signs each line, and a `LogReader` takes no other lines.
+    """
+
+    def __init__(
+        self, folder: Path, name: str, segment_bytes: int = SEGMENT_BYTES, key: bytes = b""
+    ) -> None:
         self.folder = folder
         self.name = name
         self.segment_bytes = segment_bytes
+        self.key = key
         self._number = 0
         self._fd = -1
         self._close: Callable[[], object] = lambda: None
         self._lock = threading.Lock()
 
     def __reduce__(self) -> tuple[Any, ...]:
-        return LogWriter, (self.folder, self.name, self.segment_bytes)
+        return LogWriter, (self.folder, self.name, self.segment_bytes, self.key)
 
     def append(self, lines: Sequence[bytes]) -> None:
         """Durably write results of `line_of`. After an OSError, some of them may be in the log."""
-        data = _framed(lines)
+        data = _framed(lines, self.key)
         with self._lock:
             while data:
                 if self._fd < 0:
@@ -216,6 +234,7 @@ class LogReader:
         start = end = segment.file.size_bytes
         data = _read(self._fd, start - len(self._last_nonce), size_bytes)
         known = self._seen
+        key = self._log.key
         if data.startswith(self._last_nonce) and not segment.is_suspect:
             data = data[len(self._last_nonce) :]
         else:  # Lines were read before their fsync failed, and others may have taken their place.
@@ -225,10 +244,10 @@ class LogReader:
             segment.synced_bytes = 0
             self._rewind()
             # A line that was written twice may be known by the copy that has disappeared.
-            left = {(it, place.offset) for it, _, place in _intact_lines(data, segment, 0)}
+            left = {(it, place.offset) for it, _, place in _intact_lines(data, segment, 0, key)}
             moved = {it for it, _ in known - left}
             known = {pair for pair in known if pair[0] not in moved}
-        for line_id, content, place in _intact_lines(data, segment, start):
+        for line_id, content, place in _intact_lines(data, segment, start, key):
             if (line_id, place.offset) not in known:
                 on_line(line_id, content, place)
             self._seen.add((line_id, place.offset))
@@ -338,14 +357,32 @@ class LogReader:
                 self._log.folder.rmdir()
 
 
-def lines_after(folder: Path, position: LogPosition) -> Iterator[tuple[str, bytes]]:
-    """Yield the id and content of each later line, up to the first that is missing or damaged."""
+def lines_after(
+    folder: Path, position: LogPosition, root_key: bytes | None
+) -> Iterator[tuple[str, bytes]]:
+    """Yield the id and content of each later line, up to the first that is missing or damaged.
+
+    With a key, a line without its signature counts as damaged.
+    """
+    key = key_of_log(root_key, position.name)
     lines = _lines_from(LogWriter(folder, position.name), position)
-    if not position.line_id or next(lines, [""])[0] == position.line_id:
-        yield from lines
+    if position.line_id:  # The snapshot names this line, so it needs no signature.
+        first = next(lines, b"")
+        if not _checked(first) or id_of(first) != position.line_id:
+            return
+    signature = b""
+    for line in lines:
+        if len(line) == _SIGNATURE_CHARS and not signature:
+            signature = line
+            continue
+        content = _checked(line)
+        if content is None or not _is_signed(line, signature, key):
+            return
+        yield id_of(line), content
+        signature = b""
 
 
-def _lines_from(log: LogWriter, position: LogPosition) -> Iterator[tuple[str, bytes]]:
+def _lines_from(log: LogWriter, position: LogPosition) -> Iterator[bytes]:
     for number in itertools.count(position.segment):
         try:
             with log.opened_folder() as folder:
@@ -355,10 +392,7 @@ def _lines_from(log: LogWriter, position: LogPosition) -> Iterator[tuple[str, by
         with durable.closing(fd):
             size_bytes = os.fstat(fd).st_size
             data = _read(fd, position.offset if number == position.segment else 0, size_bytes)
-        for line in filter(None, data.split(b"\n")):
-            if (content := _checked(line)) is None:
-                return
-            yield id_of(line), content
+        yield from filter(None, data.split(b"\n"))
 
 
 def scan_saved(saved: SavedFolder, name: str, on_line: OnLine) -> LogSegment:
@@ -395,19 +429,32 @@ def _number_in(segment_name: str) -> str:
     return segment_name.rpartition("-")[2].removesuffix(".log")
 
 
-def _framed(lines: Iterable[bytes]) -> bytes:
+def _framed(lines: Iterable[bytes], key: bytes = b"") -> bytes:
     """Join lines for one write. The nonce lets the reader tell it from an earlier attempt."""
     nonce = secrets.token_hex(_NONCE_CHARS // 2).encode()
+    if key:
+        lines = (b"%b\n%b" % (_signature(line, key), line) for line in lines)
     return b"".join([b"\n%b %b\n" % (line, nonce) for line in lines])
 
 
+def _signature(line: bytes, key: bytes) -> bytes:
+    return hmac.digest(key, line[:_ID_CHARS], "sha256").hex()[:_SIGNATURE_CHARS].encode()
+
+
+def _is_signed(line: bytes, signature: bytes, key: bytes) -> bool:
+    return not key or hmac.compare_digest(signature, _signature(line, key))
+
+
 def _intact_lines(
-    data: bytes, segment: LogSegment, offset: int
+    data: bytes, segment: LogSegment, offset: int, key: bytes = b""
 ) -> Iterator[tuple[str, bytes, Place]]:
     start = 0
+    previous = b""
     while (stop := data.find(b"\n", start)) >= 0:
-        if content := _checked(line := data[start:stop]):
+        line = data[start:stop]
+        if (content := _checked(line)) and _is_signed(line, previous, key):
             yield id_of(line), content, Place(segment, offset + start, len(line))
+        previous = line
         start = stop + 1
 
 

@@ -3,6 +3,7 @@
 import asyncio
 import contextlib
 import os
+import re
 import shutil
 import signal
 from functools import partial
@@ -270,6 +271,21 @@ async def test_the_tail_ends_before_a_damaged_line(model, tmp_path):
     assert len(model.repeated) < 8
 
 
+@pytest.mark.parametrize("is_forged", [False, True])
+async def test_a_signed_job_continues_from_the_signed_lines_of_its_log(
+    model, tmp_path, monkeypatch, is_forged
+):
+    monkeypatch.setenv("QUIESCE_KEY", "a key that is long enough to sign snapshots")
+    async with job_in(tmp_path / "run", model) as job, playing(job, model):
+        folder = crash(tmp_path / "run")
+    if is_forged:  # A stranger can give a line its id, but not its signature.
+        [segment] = logs_of(folder)
+        segment.write_bytes(re.sub(rb"(?m)^[0-9a-f]{32}$", b"0" * 32, segment.read_bytes()))
+    assert [one.turns for one in read(folder)] == ([] if is_forged else [2] * 4)
+    assert results(await continued(folder, model)) == RESULTS
+    assert len(model.repeated) == (8 if is_forged else 0)
+
+
 async def test_an_older_snapshot_gets_no_tail(model, tmp_path):
     async with job_in(tmp_path / "run", model) as job, playing(job, model):
         newest = (await job.save()).snapshot
@@ -399,14 +415,12 @@ class Counter(quiesce.Participant):
 
 
 @pytest.mark.sampled(2)
-@pytest.mark.parametrize("obstacle", ["key", "participant", "judge", "shared state"])
+@pytest.mark.parametrize("obstacle", ["participant", "judge", "shared state"])
 async def test_a_job_whose_state_cannot_follow_the_log_uses_only_its_snapshots(
-    model, tmp_path, monkeypatch, obstacle
+    model, tmp_path, obstacle
 ):
     more = {}
-    if obstacle == "key":
-        monkeypatch.setenv("QUIESCE_KEY", "a key that is long enough to sign snapshots")
-    elif obstacle == "participant":
+    if obstacle == "participant":
         more["participants"] = [Counter()]
     elif obstacle == "judge":
         judge = quiesce.Tool(agents.counter, mode="stateless")

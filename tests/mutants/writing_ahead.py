@@ -95,11 +95,27 @@ ROWS = (
         test=STAYS,
     ),
     Safeguard(
-        file="quiesce/jobs/lifecycle/runtime.py",
-        line=" and not store.is_signed",
+        file="quiesce/jobs/job.py",
+        line=" and not self._participants",
         without="",
-        protects="F14.5: a signed job loads no unsigned tail",
-        test=f"{JOBS}::test_a_job_whose_state_cannot_follow_the_log_uses_only_its_snapshots[key]",
+        protects="F14.5: no rollout comes back newer than a participant",
+        test=f"{JOBS}::test_a_job_whose_state_cannot_follow_the_log_uses_only_its_snapshots"
+        "[participant]",
+    ),
+    Safeguard(
+        file="quiesce/jobs/lifecycle/runtime.py",
+        line=", root_key=key",
+        without="",
+        protects="F14.10: a signed job loads no unsigned tail",
+        test=f"{JOBS}::test_a_signed_job_continues_from_the_signed_lines_of_its_log",
+    ),
+    Safeguard(
+        file="storage/parts/shared_log.py",
+        line=" and _is_signed(line, previous, key)",
+        without="",
+        protects="F14.10: a running job indexes no unsigned line",
+        test="tests/unit/participants/data_plane/test_log_tail.py"
+        "::test_a_forged_line_is_never_indexed_and_ends_the_tail",
     ),
     Safeguard(
         file="quiesce/jobs/lifecycle/engine.py",

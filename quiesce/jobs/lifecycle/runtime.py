@@ -35,7 +35,7 @@ from quiesce.participants.data_plane.log_plane import LogDataPlane
 from quiesce.participants.data_plane.memory import MemoryDataPlane
 from quiesce.participants.data_plane.participant import DataPlanePart
 from quiesce.storage.folder.access import modes_for
-from quiesce.storage.folder.store import FolderStore
+from quiesce.storage.folder.store import FolderStore, root_key_of
 
 log = logger("quiesce.job")
 
@@ -74,8 +74,8 @@ def _saves_off_warning(config: EngineConfig) -> str:
 
 
 def can_hold_log(store: Store) -> bool:
-    """Return whether a restore may read the log in this store's folder, which no key signs."""
-    return isinstance(store, FolderStore) and not store.is_signed
+    """Return whether this store's snapshots can link the segments of a log."""
+    return isinstance(store, FolderStore)
 
 
 def default_backend(
@@ -93,7 +93,8 @@ def default_backend(
 
 def _default_rows(store: Store, root: Path, specs: Sequence[ServerSpec]) -> DataPlanePart:
     if isinstance(store, FolderStore):  # Another store cannot link the segments of a log.
-        return LogPart(LogDataPlane(root, writes_ahead=writes_ahead(specs)))
+        key = root_key_of(store)
+        return LogPart(LogDataPlane(root, writes_ahead=writes_ahead(specs), root_key=key))
     return DataPlanePart(MemoryDataPlane())
 
 

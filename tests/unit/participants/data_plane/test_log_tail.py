@@ -7,7 +7,9 @@ from quiesce.participants.data_plane.log_lines import JOURNAL, head_of, json_lin
 from quiesce.participants.data_plane.log_plane import LogDataPlane
 from quiesce.participants.data_plane.log_tail import LedgerChange, SavedTail
 from quiesce.participants.data_plane.plane import CAPTURE
-from quiesce.storage.parts.shared_log import id_of
+from quiesce.storage.parts.shared_log import LogWriter, id_of, key_of_log
+
+KEY = b"a key"
 
 
 def change(number, *, incarnation=1, step=0, published=1):
@@ -18,10 +20,10 @@ def journal(key):
     return json_line(JOURNAL, key, b"{}")
 
 
-@pytest.fixture
-async def plane(tmp_path):
+@pytest.fixture(params=[None, KEY], ids=["unsigned", "signed"])
+async def plane(tmp_path, request):
     """Every line fills a segment."""
-    plane = LogDataPlane(tmp_path, segment_bytes=64, writes_ahead=True)
+    plane = LogDataPlane(tmp_path, segment_bytes=64, writes_ahead=True, root_key=request.param)
     yield plane
     await plane.close()
 
@@ -37,8 +39,11 @@ def cut(plane, number):
     return plane.tail.cut(plane.end)
 
 
-def read(plane, start):
-    tail = SavedTail(plane.writer.folder, start, incarnation=1, checkpoint_step=0)
+def read(plane, start, key=None):
+    folder = plane.writer.folder
+    tail = SavedTail(
+        folder, start, incarnation=1, checkpoint_step=0, root_key=key or plane.root_key
+    )
     return tail.changes, [head_of(content).summary.key for _, content in tail.lines()]
 
 
@@ -99,3 +104,33 @@ async def test_a_job_that_does_not_write_ahead_indexes_no_journal(tmp_path):
     await write(plane, journal("a"))
     assert not plane.index.rows[JOURNAL]
     await plane.close()
+
+
+FORGERS = {
+    "no key": lambda _: b"",
+    "another key": lambda name: key_of_log(b"another key", name),
+    "another log's key": lambda _: key_of_log(KEY, "abc"),
+}
+
+
+@pytest.mark.parametrize("forger", FORGERS)
+@pytest.mark.parametrize("segment_bytes", [64, 1 << 20])
+async def test_a_forged_line_is_never_indexed_and_ends_the_tail(tmp_path, forger, segment_bytes):
+    plane = LogDataPlane(tmp_path, segment_bytes, writes_ahead=True, root_key=KEY)
+    ours = plane.writer
+    theirs = LogWriter(ours.folder, ours.name, segment_bytes, FORGERS[forger](ours.name))
+    start = cut(plane, 1)
+    await write(plane, journal("a"))
+    theirs.append([journal("forged")])
+    await write(plane, journal("b"))
+    assert [*plane.index.rows[JOURNAL]] == ["a", "b"]
+    assert read(plane, start) == ([], ["a"])
+    theirs.close()
+    await plane.close()
+
+
+async def test_a_tail_needs_the_key_that_has_signed_it(plane):
+    start = cut(plane, 1)
+    await write(plane, journal("a"))
+    assert read(plane, start, b"a new key") == ([], [])
+    assert read(plane, start, b' "a key"') == ([], ["a"] if plane.root_key else [])
