@@ -161,7 +161,7 @@ class OperationSteps:
         self.engine_context, self.operation = engine_context, operation
         self.post: Callable[[str, Cause | None], None] = lambda *_: None
         self.let_go = asyncio.Event()
-        every_s = engine_context.config.renew_every_s
+        every_s = min(engine_context.config.renew_every_s, operation.lease_s / 3)
         self.renewal = Renewal(operation, self.hook_context, every_s, self._hold_lost)
 
     def hook_context(self, participant: Participant) -> Attempt | Restore:

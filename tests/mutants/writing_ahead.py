@@ -119,6 +119,13 @@ ROWS = (
     ),
     Safeguard(
         file="quiesce/jobs/lifecycle/engine.py",
+        line="self._was_brief and self._is_periodic()",
+        without="self._is_periodic()",
+        protects="S22: a save that needs the whole lease gets it",
+        test="tests/jobs/test_blocked_trainer.py",
+    ),
+    Safeguard(
+        file="quiesce/jobs/lifecycle/engine.py",
         line="return min(RARE_SAVE_S, self.config.max_backoff_s)",
         without="return 0.0",
         protects="F14.6: snapshots are rare while the log has all work",

@@ -10,8 +10,10 @@ from typing import Any
 from quiesce._engine.engine import Engine
 from quiesce.fsm.ports.outcome import Saved, SaveOutcome, Skipped, SkipReason
 from quiesce.fsm.running.locks import OperationLock
+from quiesce.fsm.running.operation import Operation
 
 RARE_SAVE_S = 30.0  # If the log has all work, a snapshot only shortens the next restore.
+SHORT_LEASE_S = 20.0  # A shorter one would cut the time that blocked servers get (L17, L18).
 
 
 class JobEngine(Engine):
@@ -33,6 +35,7 @@ class JobEngine(Engine):
         self.logs_all_work: Callable[[], Awaitable[bool]] | None = None
         self._checkpoint_step: int | None = None  # of the checkpoint that is being written
         self._turn = OperationLock()
+        self._was_brief = False  # whether the last periodic save has held the rollouts briefly
         # It keeps a save from queueing for the engine's lock just as a checkpoint takes that.
         self._starting = asyncio.Lock()
 
@@ -89,6 +92,15 @@ class JobEngine(Engine):
         return 0.0
 
     async def _save_when_due(self) -> SaveOutcome:
-        if self._is_past_checkpoint:
-            return await self.save_in_turn()
-        return await super()._save_when_due()
+        save = self.save_in_turn if self._is_past_checkpoint else super()._save_when_due
+        outcome = await save()
+        if not isinstance(outcome, Skipped):
+            self._was_brief = isinstance(outcome, Saved) and outcome.pause_s < SHORT_LEASE_S / 4
+        return outcome
+
+    def _operation(self, kind: str) -> Operation:
+        """Limit how long rollouts wait for a trainer that blocks in a periodic save (S22)."""
+        operation = super()._operation(kind)
+        if self._was_brief and self._is_periodic():
+            operation.lease_s = min(operation.lease_s, SHORT_LEASE_S)
+        return operation
