@@ -47,8 +47,8 @@ ROWS = (
     ),
     Safeguard(
         file="storage/parts/shared_log.py",
-        line="if (content := _checked(line)) is None:\n                return",
-        without="if (content := _checked(line)) is None:\n                continue",
+        line="not _is_signed(line, signature, key):\n            return",
+        without="not _is_signed(line, signature, key):\n            continue",
         protects="F14.2: a tail ends before a damaged line",
         test=f"{JOBS}::test_the_tail_ends_before_a_damaged_line",
     ),
@@ -114,15 +114,15 @@ ROWS = (
         line=" and _is_signed(line, previous, key)",
         without="",
         protects="F14.10: a running job indexes no unsigned line",
-        test="tests/unit/participants/data_plane/test_log_tail.py"
-        "::test_a_forged_line_is_never_indexed_and_ends_the_tail",
+        test=f"{OF_TAIL}::test_a_forged_line_is_never_indexed_and_ends_the_tail",
     ),
     Safeguard(
         file="quiesce/jobs/lifecycle/engine.py",
         line="self._was_brief and self._is_periodic()",
         without="self._is_periodic()",
         protects="S22: a save that needs the whole lease gets it",
-        test="tests/jobs/test_blocked_trainer.py",
+        test="tests/jobs/test_blocked_trainer.py"
+        "::test_the_servers_resume_and_the_next_save_has_the_whole_lease",
     ),
     Safeguard(
         file="quiesce/jobs/lifecycle/engine.py",
