@@ -40,7 +40,8 @@ UNUSED = (
     "_sandbox.base",
     "_servers.program.server",
     "_servers.terminal.commands",
-    "participants.local",
+    "participants.local.run",
+    "participants.local.sessions",
 )
 ONLY_IN_SERVERS = (
     "_replay.scheduler",
