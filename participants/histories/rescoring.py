@@ -13,7 +13,7 @@ from quiesce.participants.histories.history import History, requests_of
 from quiesce.storage.journal.journal import REPLY, Entry, Record, as_unused, truncated
 from quiesce.storage.journal.json_values import json_of, mapping
 from quiesce.storage.journal.records import encode_journal
-from quiesce.storage.journal.saved_calls import FUTURE
+from quiesce.storage.journal.saved_calls import has_tool_results, is_model_call
 from quiesce.storage.journal.trained_models import TrainedModels, model_of
 from quiesce.storage.journal.unrecorded import EVENT, Unrecorded
 
@@ -45,26 +45,18 @@ def until_last_reply(
     outdated = {entry.number for entry in journal.entries if is_outdated(entry)} - turns
     issued = max(turns, default=0)
     for entry in journal.entries[issued:]:
-        is_answer = _is_model_call(entry) and entry.outcome and entry.outcome.good
+        is_answer = is_model_call(entry) and entry.outcome and entry.outcome.good
         if not is_answer or entry.number in outdated:
             break
         issued += 1
     journal = truncated(journal, issued, _events_needed(journal, issued))
     if reruns_tools:
-        outdated |= {entry.number for entry in journal.entries if not _is_model_call(entry)}
+        outdated |= {entry.number for entry in journal.entries if not is_model_call(entry)}
     if reruns_tools or any(number <= issued for number in outdated):
         entries = (as_unused(one) if one.number in outdated else one for one in journal.entries)
         reason = Unrecorded(EVENT, "executes its tools again for a new score")
         journal = evolve(journal, entries=tuple(entries), unrecorded=(*journal.unrecorded, reason))
     return {"journal": encode_journal(journal)}, has_tool_results(journal)
-
-
-def has_tool_results(journal: Record) -> bool:
-    """Return whether a replay would give the agent recorded results of tools or steps."""
-    return any(
-        not (_is_model_call(entry) or entry.unused or entry.route == FUTURE)
-        for entry in journal.entries
-    )
 
 
 def repeats_every_turn(replayed: Record, recorded: Record, trained: TrainedModels) -> bool:
@@ -93,10 +85,6 @@ def _policy_calls(journal: Record, trained: TrainedModels) -> list[Entry]:
         return calls
     models = {entry.number: _model_in(body) for entry, body in requests_of(journal) if entry.call}
     return [entry for entry in calls if trained.includes(models[entry.number])]
-
-
-def _is_model_call(entry: Entry) -> bool:
-    return entry.call is not None or entry.is_other_host
 
 
 def _events_needed(journal: Record, issued: int) -> int:

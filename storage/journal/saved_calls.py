@@ -35,6 +35,18 @@ def is_user_step(entry: Entry) -> bool:
     return entry.server == STEP and entry.route not in (FUTURE, UNTRAINED_CALL) and not entry.unused
 
 
+def is_model_call(entry: Entry) -> bool:
+    return entry.call is not None or entry.is_other_host
+
+
+def has_tool_results(journal: Record) -> bool:
+    """Return whether a replay would give the agent recorded results of tools or steps."""
+    return any(
+        not (is_model_call(entry) or entry.unused or entry.route == FUTURE)
+        for entry in journal.entries
+    )
+
+
 def can_rerun_objects(record: Record) -> bool:
     """Return whether a journal has calls of pickled objects, and they would do the same again."""
     calls = [e for e in record.entries if e.route.startswith(PICKLED_OBJECT) and not e.unused]

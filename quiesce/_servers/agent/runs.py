@@ -34,7 +34,6 @@ from quiesce.fsm.ports.outcome import Refused
 from quiesce.fsm.tables.run import CANCEL, FINISH
 from quiesce.participants import open_files
 from quiesce.participants.gym.protocol import branching, wire
-from quiesce.participants.histories.rescoring import has_tool_results
 from quiesce.storage.journal.credentials import recorded_route
 from quiesce.storage.journal.journal import Entry, Journal, Record, ReplayMismatch
 from quiesce.storage.journal.resume import ResumePlan
@@ -44,6 +43,7 @@ from quiesce.storage.journal.saved_calls import (
     SavedCalls,
     for_rerun,
     has_replayed_step,
+    has_tool_results,
     is_user_step,
 )
 from quiesce.storage.journal.unrecorded import (

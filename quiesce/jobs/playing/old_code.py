@@ -15,7 +15,7 @@ from quiesce.participants.controller.state import Records
 from quiesce.participants.data_plane.packed import PackedRow
 from quiesce.participants.gym.protocol.wire import RunReply
 from quiesce.participants.histories.history import History
-from quiesce.participants.histories.rescoring import has_tool_results
+from quiesce.storage.journal.saved_calls import has_tool_results
 
 COLUMN = "old_code"
 SEVERAL = "several"  # in place of a digest
