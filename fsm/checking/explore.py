@@ -22,6 +22,7 @@ from quiesce.fsm.checking.model.protocol import ProtocolModel as Servers
 from quiesce.fsm.checking.model.recovery import FAULTS, RecoveryModel
 from quiesce.fsm.checking.model.rollout import RolloutModel
 from quiesce.fsm.checking.model.run import RunModel
+from quiesce.fsm.checking.model.tail import TailModel
 from quiesce.fsm.checking.model.world import RESTORE_PROGRAMS, SAVE_PROGRAMS
 from quiesce.fsm.tables.hold import HOLD
 from quiesce.fsm.tables.pause import PAUSE
@@ -245,6 +246,7 @@ class Check:
         yield explore(run)
         yield explore(recovery)
         self.fired |= run.rows_fired | recovery.rows_fired
+        yield explore(TailModel())
         for failures in map(FailureModel, POLICIES):
             yield explore(failures)
             self.fired |= failures.rows_fired

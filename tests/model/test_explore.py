@@ -108,6 +108,7 @@ def test_every_table_passes_the_check_at_every_size(
     names = {"restore_in_two", *(table.name for table in TABLES)}
     assert {(name, *size) for name in names for size in ((4, 1), (2, 2))} < sizes
     assert ("one rollout", 1, 3) in sizes
+    assert ("the log's tail", 1, 2) in sizes
     assert all(result.worlds > 5_000 for result in results if result.name != "one run")
 
 
