@@ -400,7 +400,10 @@ class EnvironmentCall(StepCall):
     def _outcome_of(self, ending: Ending) -> Reply | Failure:
         environment = self.environment
         # `exact_outcome` loads a copy, whose hooks or finalizer could end the session.
-        has_object = id(environment.target) in sharing.mutable_ids(ending.value)
+        try:
+            has_object = id(environment.target) in sharing.mutable_ids(ending.value)
+        except Exception:  # noqa: BLE001  # The export fails likewise, and reports it.
+            has_object = True
         outcome = step_values.UNSAVED if has_object else step_values.exact_outcome(ending)
         if step_values.may_have_key(ending, outcome):
             outcome = step_values.UNSAVED

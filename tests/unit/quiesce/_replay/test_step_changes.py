@@ -139,6 +139,13 @@ def test_a_result_that_cannot_be_read_does_not_fail_its_step(tmp_path):
     assert play(tmp_path, lambda _: len(work()), crash_after_s=1000) == (0, set())
 
 
+def test_a_result_that_cannot_be_read_does_not_fail_its_method(tmp_path):
+    def take(_):
+        return Hand().take(iter([[weakref.proxy(Hand())]]))
+
+    assert play(tmp_path, take, crash_after_s=1000) == (0, set())
+
+
 def test_a_rollout_without_a_crash_is_not_marked(tmp_path):
     assert play(tmp_path, step(add), crash_after_s=1000) == (3, set())
 
