@@ -8,6 +8,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable
 from typing import Any
 
 from quiesce._engine.engine import Engine
+from quiesce.fsm.ports.config import EngineConfig
 from quiesce.fsm.ports.outcome import Saved, SaveOutcome, Skipped, SkipReason
 from quiesce.fsm.running.locks import OperationLock
 from quiesce.fsm.running.operation import Operation
@@ -101,6 +102,7 @@ class JobEngine(Engine):
     def _operation(self, kind: str) -> Operation:
         """Limit how long rollouts wait for a trainer that blocks in a periodic save (S22)."""
         operation = super()._operation(kind)
-        if self._was_brief and self._is_periodic():
+        is_raised = operation.lease_s > EngineConfig().lease_s
+        if self._was_brief and self._is_periodic() and not is_raised:
             operation.lease_s = min(operation.lease_s, SHORT_LEASE_S)
         return operation
