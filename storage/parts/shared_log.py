@@ -29,12 +29,15 @@ from typing import Annotated, Any
 import msgspec
 from attrs import define, evolve
 
+from quiesce.fsm.ports.logs import logger
 from quiesce.fsm.ports.store import FileEntry
 from quiesce.storage.disk import durable
 from quiesce.storage.disk.appender import append_durably
 from quiesce.storage.disk.tree import remove_tree
 from quiesce.storage.format.manifest import normalized
 from quiesce.storage.parts.part import PartFolder, SavedFolder
+
+_log = logger("quiesce.storage")
 
 SEGMENT_BYTES = 16 << 20
 _ID_CHARS = 32
@@ -375,8 +378,14 @@ def lines_after(
         if len(line) == _SIGNATURE_CHARS and not signature:
             signature = line
             continue
-        content = _checked(line)
-        if content is None or not _is_signed(line, signature, key):
+        if (content := _checked(line)) is None:
+            return
+        if not _is_signed(line, signature, key):
+            _log.warning(
+                "A line of the log in %s is not signed with this key, so the work from there on is "
+                "repeated. Unless you have added or changed the key, check who can write there.",
+                folder,
+            )
             return
         yield id_of(line), content
         signature = b""
