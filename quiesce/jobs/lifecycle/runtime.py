@@ -17,7 +17,14 @@ from quiesce._engine.preemption import Notice, Signal
 from quiesce.fsm.ports.config import EngineConfig
 from quiesce.fsm.ports.importing import missing_extra
 from quiesce.fsm.ports.logs import logger
-from quiesce.fsm.ports.outcome import Anchor, PauseFailed, Restored, RestoreFailed, Unavailable
+from quiesce.fsm.ports.outcome import (
+    Aborted,
+    Anchor,
+    PauseFailed,
+    Restored,
+    RestoreFailed,
+    Unavailable,
+)
 from quiesce.fsm.ports.participant import Participant
 from quiesce.fsm.ports.store import Store
 from quiesce.jobs.checks.queues import queue_part, reserving_queue
@@ -48,6 +55,7 @@ DEFAULTS = {
 }
 LAST_SAVE_S = 20.0
 RESTORE_RETRIES = 3
+FIRST_SAVE_TRIES = 3
 
 
 def config_of(config: EngineConfig | Mapping[str, Any] | None) -> EngineConfig:
@@ -210,7 +218,9 @@ class Runtime:
         engine.logs_all_work = self._logs_all_work
         engine.listen(ledger.note_outcome)
         await self.gym.restore_logged_sessions()
-        await engine.save_in_turn()
+        for _ in range(FIRST_SAVE_TRIES):  # After those, the periodic saves keep trying.
+            if not isinstance(await engine.save_in_turn(), Aborted):
+                break
         # Tools rebuild a session only after a recall, which each run would otherwise stop for.
         await self.gym.recover()
         async with ledger.running():
