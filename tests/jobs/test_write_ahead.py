@@ -192,6 +192,44 @@ async def test_a_rebuild_that_changes_what_a_read_has_shown_goes_back_to_it(
 
 
 @pytest.mark.parametrize("has_log", [True, False])
+async def test_a_session_whose_rebuild_a_crash_has_interrupted_is_compared_again(
+    model, tmp_path, monkeypatch, has_log
+):
+    hold = tmp_path / "hold"
+    more = puzzle_options(model, tmp_path, "puzzle_codec")
+    more["agent"] = partial(more["agent"], query=f"?hold={hold}")
+    async with job_in(tmp_path / "run", model, **more) as job, playing(job, model):
+        folder = crash(tmp_path / "run")
+    await until(lambda: not model.held)
+    monkeypatch.setattr(JobCoordinator, "recall_from_log", lambda *_: None)
+    async with job_in(folder, model, **more):  # Its snapshot has journals, but no sessions.
+        pass
+    if not has_log:
+        monkeypatch.setattr("quiesce.jobs.job.can_hold_log", lambda _: False)
+    hold.touch()
+    async with job_in(folder, model, **more) as job, playing(job, model, 1, lambda *_: False, 0):
+        await until(lambda: (tmp_path / "draws").read_text().count("drawn") == 8)
+        await job.save()
+        second = shutil.copytree(folder, tmp_path / "second")
+        hold.unlink()
+    assert results(await continued(second, model, **more)) == [[{"reward": 1.0}] * 2] * 2
+
+
+async def test_a_first_save_that_aborts_is_tried_again(model, tmp_path, monkeypatch):
+    cut = LogPart.cut
+
+    async def fail_once(*_):
+        monkeypatch.setattr(LogPart, "cut", cut)
+        raise OSError("The disk is busy.")
+
+    monkeypatch.setattr(LogPart, "cut", fail_once)
+    async with job_in(tmp_path / "run", model) as job, playing(job, model):
+        folder = crash(tmp_path / "run")
+    assert results(await continued(folder, model)) == RESULTS
+    assert model.repeated == set()
+
+
+@pytest.mark.parametrize("has_log", [True, False])
 async def test_snapshots_are_rare_only_if_the_log_has_all_work(model, tmp_path, has_log):
     more = {"config": {"max_lost_share": 0.99}, "participants": [] if has_log else [Counter()]}
     async with job_in(tmp_path, model, **more) as job, playing(job, model):

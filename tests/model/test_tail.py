@@ -24,6 +24,7 @@ WITHOUT = {  # For each removed guard: the number of faults needed, and the resu
     TailGuard.OLD_LOG: (2, GENERATED_AGAIN),
     TailGuard.LATER_RUN: (2, OTHER_SESSION),
     TailGuard.TAKEOVER: (2, OTHER_SESSION),
+    TailGuard.CONFIRM: (2, OTHER_SESSION),
 }
 
 
@@ -37,9 +38,3 @@ def test_a_job_loses_no_reply_and_can_always_finish() -> None:
 def test_each_guard_is_needed(guard: TailGuard) -> None:
     faults, problem = WITHOUT[guard]
     assert explore(TailModel(faults, ALL_GUARDS - {guard})).problem == problem
-
-
-def test_a_session_that_is_logged_before_its_reads_are_compared_breaks_l5() -> None:
-    result = explore(TailModel(logs_unchecked=True))
-    assert result.problem == OTHER_SESSION
-    assert "the resent draw gives 1, so the rollout goes back" in result.path

@@ -11,6 +11,7 @@ LEFT_BEHIND = f"{OF_TAIL}::test_a_snapshot_has_no_tail_once_the_job_has_left_it_
 JOBS = "tests/jobs/test_write_ahead.py"
 CATCHES_UP = f"{JOBS}::test_a_session_catches_up_with_its_logged_journal[True]"
 STAYS = f"{JOBS}::test_the_log_stays_if_the_last_save_fails_and_has_no_cleanup_calls"
+COMPARED_AGAIN = f"{JOBS}::test_a_session_whose_rebuild_a_crash_has_interrupted_is_compared_again"
 TOOL = "quiesce/_servers/resource/server.py"
 OF_TOOL = "tests/unit/quiesce/_servers/resource/test_session_log.py"
 VOIDS = f"{OF_TOOL}::test_a_later_run_voids_an_abandoned_copy_although_its_codec_lags"
@@ -47,8 +48,8 @@ ROWS = (
     ),
     Safeguard(
         file="storage/parts/shared_log.py",
-        line="not _is_signed(line, signature, key):\n            return",
-        without="not _is_signed(line, signature, key):\n            continue",
+        line="if (content := _checked(line)) is None:\n            return",
+        without="if (content := _checked(line)) is None:\n            continue",
         protects="F14.2: a tail ends before a damaged line",
         test=f"{JOBS}::test_the_tail_ends_before_a_damaged_line",
     ),
@@ -123,6 +124,13 @@ ROWS = (
         protects="S22: a save that needs the whole lease gets it",
         test="tests/jobs/test_blocked_trainer.py"
         "::test_the_servers_resume_and_the_next_save_has_the_whole_lease",
+    ),
+    Safeguard(
+        file="quiesce/_servers/agent/calls.py",
+        line="await self._rebuilder.confirm_reads(entry)",
+        without="pass",
+        protects="L5: a session from an interrupted rebuild is compared with its reads",
+        test=f"{COMPARED_AGAIN}[True]",
     ),
     Safeguard(
         file="quiesce/jobs/lifecycle/engine.py",

@@ -39,6 +39,7 @@ class TailGuard(Enum):
     OLD_LOG = "F14.4: the restored log stays until a snapshot is published"
     LATER_RUN = "F14.7: the session of a later run outranks one with more calls"
     TAKEOVER = "F14.8: a later run logs a session before it changes it"
+    CONFIRM = "L5: reads from before the previous run are compared again"
 
 
 ALL_GUARDS = frozenset(TailGuard)
@@ -61,6 +62,7 @@ class JournalLine(NamedTuple):
 class SessionLine(NamedTuple):
     run: int = 0
     puzzle: int | None = None
+    is_unchecked: bool = False  # whether a rebuild has drawn it, and the read will differ
 
 
 class LogLines(NamedTuple):
@@ -158,26 +160,14 @@ def _going_back(world: TailWorld, job: TailProcess) -> TailWorld:
 
 
 class TailModel:
-    """Models the log of one rollout through saves, crashes and restores.
-
-    Args:
-        logs_unchecked: Let a session be logged between a resent draw and the read that shows
-            another puzzle. Tools do that, and a crash just then breaks L5.
-    """
+    """Models the log of one rollout through saves, crashes and restores."""
 
     name, participants = "the log's tail", 1
 
-    def __init__(
-        self,
-        faults: int = FAULTS,
-        guards: frozenset[TailGuard] = ALL_GUARDS,
-        *,
-        logs_unchecked: bool = False,
-    ) -> None:
+    def __init__(self, faults: int = FAULTS, guards: frozenset[TailGuard] = ALL_GUARDS) -> None:
         self.faults = faults
         self.outcomes = Counter[str]()
         self._off = ALL_GUARDS - guards
-        self._logs_unchecked = logs_unchecked
 
     def start(self) -> TailWorld:
         """Return the first process, in an empty folder."""
@@ -287,6 +277,11 @@ class TailModel:
         if call == MODEL and world.received > len(outcomes):
             world = world._replace(broken="F14.1: a reply that was received is generated again")
         if call == USE and outcome != outcomes[0]:
+            # Only the last reads are compared, so the other guards must do without this one.
+            is_compared = job.session.is_unchecked and run > outcomes[0] + 1
+            if is_compared and TailGuard.CONFIRM not in self._off:
+                yield "the read differs, so the rollout goes back", _going_back(world, job)
+                return
             world = world._replace(broken="L5: a journal is paired with another session")
         job = job._replace(journal=JournalLine(run, (*outcomes, outcome)))
         yield f"the agent {call}, and gets {outcome}", world._replace(job=job)
@@ -311,7 +306,7 @@ class TailModel:
         else:
             same = job._replace(session=SessionLine(run, outcomes[0]))
             yield "the session catches up", world._replace(job=same)
-            back = _going_back(world, drawn if self._logs_unchecked else job)
+            back = _going_back(world, job._replace(session=SessionLine(run, run, True)))
             yield f"the resent draw gives {run}, so the rollout goes back", back
 
     # -- the folder ----------------------------------------------------------------------------

@@ -6,6 +6,8 @@ because replaying its loop has produced each of them again.
 
 from __future__ import annotations
 
+import asyncio
+from collections import defaultdict
 from collections.abc import Awaitable, Callable, Iterator, Mapping
 
 import httpx
@@ -62,7 +64,22 @@ class SessionRebuilder:
         self._journal, self._lineage, self._send = run.journal, run.lineage, send
         self._clock = run.scheduler.clock
         self._has_no_snapshot = run.plan.cause == "rescored"
+        self._attempt_index = run.run.attempt_index
+        self._confirming = defaultdict[str, asyncio.Lock](asyncio.Lock)  # by server
+        self._confirmed: set[str] = set()
         self.requests: dict[int, httpx.Request] = {}
+
+    async def confirm_reads(self, waiting: Entry) -> None:
+        """Before the run's first call to a session, resend its last reads that are in doubt.
+
+        Raises:
+            SessionDiverged: One of them got a different response.
+        """
+        server = waiting.server
+        async with self._confirming[server]:
+            if server not in self._confirmed and (revision := self._journal.revisions.get(server)):
+                await self._resend_calls(waiting, revision)
+            self._confirmed.add(server)
 
     async def outcome_of(self, entry: Entry, request: httpx.Request) -> Outcome:
         """Send a call, and rebuild the session if it does not match the journal.
@@ -72,7 +89,7 @@ class SessionRebuilder:
             CallsOverlapped: An earlier call cannot be resent.
         """
         outcome = await self._send(entry, request, {})
-        if code_of(outcome) != wire.REVISION_MISMATCH:
+        if code_of(outcome) != wire.REVISION_MISMATCH or self._has_own_read(entry.server):
             return outcome
         return await self._rebuild_and_send(entry, request, outcome)
 
@@ -148,8 +165,12 @@ class SessionRebuilder:
         mutations = list(self._mutations(waiting.server))
         if any(entry.last_overlap for entry, _, _ in mutations[since:]):
             raise CallsOverlapped(waiting.server)
+        return await self._resend_calls(waiting, since)
+
+    async def _resend_calls(self, waiting: Entry, since: int) -> bool:
         for entry, revision, chain in self._session_calls(waiting.server):
-            if (entry.revision or 0) > since or not since:
+            is_read_in_doubt = entry.revision == revision == since and self._runs_since(entry) > 1
+            if (entry.revision or 0) > since or not since or is_read_in_doubt:
                 original_headers = {
                     wire.REQUEST: request_id(self._lineage, entry),
                     wire.EXPECT_REVISION: str(revision),
@@ -162,6 +183,23 @@ class SessionRebuilder:
                 if not _matches_recorded(outcome, recorded):
                     raise SessionDiverged(entry)
         return True
+
+    def _runs_since(self, read: Entry) -> int:
+        """Return how many runs have begun since the one that received this read.
+
+        Any run in between may have rebuilt the session, and ended before it had compared the read.
+        The session then matches the journal, although its hidden state may be another.
+        """
+        if self._has_no_snapshot or read.last_overlap:
+            return 1
+        if self._journal.is_inherited(read.number):
+            return self._attempt_index - self._lineage + 1
+        return self._attempt_index - read.attempt_index
+
+    def _has_own_read(self, server: str) -> bool:
+        """Return whether a rebuild must be left to the next run, for `_runs_since` to count it."""
+        reads = (call for call, before, _ in self._session_calls(server) if call.revision == before)
+        return any(read.revision and not self._runs_since(read) for read in reads)
 
     def _mutations(self, server: str) -> Iterator[tuple[Entry, int, str]]:
         return (call for call in self._session_calls(server) if call[0].revision != call[1])
