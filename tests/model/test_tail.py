@@ -34,6 +34,7 @@ def test_a_job_loses_no_reply_and_can_always_finish() -> None:
     assert result.outcomes.keys() == {"restored with a tail", "restored without one"}
 
 
+@pytest.mark.sampled(3)
 @pytest.mark.parametrize("guard", TailGuard, ids=lambda guard: guard.name)
 def test_each_guard_is_needed(guard: TailGuard) -> None:
     faults, problem = WITHOUT[guard]
