@@ -60,6 +60,8 @@ async def _draw(request):
 async def _look(request):
     while os.path.exists(request.query_params.get("hold", "")):  # noqa: ASYNC110, ASYNC240
         await asyncio.sleep(0.02)
+    if "clock" in request.query_params:
+        return JSONResponse(time.time())
     return JSONResponse(puzzles[request.headers["x-quiesce-rollout"]])
 
 

@@ -215,6 +215,19 @@ async def test_a_session_whose_rebuild_a_crash_has_interrupted_is_compared_again
     assert results(await continued(second, model, **more)) == [[{"reward": 1.0}] * 2] * 2
 
 
+async def test_the_reads_of_a_session_that_was_never_rebuilt_need_not_repeat(model, tmp_path):
+    more = puzzle_options(model, tmp_path, "puzzle_codec")
+    more["agent"] = partial(more["agent"], query="?clock=1")
+    folder = tmp_path / "run"
+    for copy in ("first", "second"):
+        await until(lambda: not model.held)
+        async with job_in(folder, model, **more) as job, playing(job, model):
+            await until_sessions_are_logged(folder)
+            folder = shutil.copytree(folder, tmp_path / copy)
+    await continued(folder, model, **more)
+    assert model.repeated == set()
+
+
 async def test_a_first_save_that_aborts_is_tried_again(model, tmp_path, monkeypatch):
     cut = LogPart.cut
 

@@ -126,9 +126,9 @@ ROWS = (
         "::test_the_servers_resume_and_the_next_save_has_the_whole_lease",
     ),
     Safeguard(
-        file="quiesce/_servers/agent/calls.py",
-        line="await self._rebuilder.confirm_reads(entry)",
-        without="pass",
+        file="quiesce/_servers/agent/rebuilding.py",
+        line=" or is_in_doubt:",
+        without=":",
         protects="L5: a session from an interrupted rebuild is compared with its reads",
         test=f"{COMPARED_AGAIN}[True]",
     ),

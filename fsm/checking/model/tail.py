@@ -39,7 +39,7 @@ class TailGuard(Enum):
     OLD_LOG = "F14.4: the restored log stays until a snapshot is published"
     LATER_RUN = "F14.7: the session of a later run outranks one with more calls"
     TAKEOVER = "F14.8: a later run logs a session before it changes it"
-    CONFIRM = "L5: reads from before the previous run are compared again"
+    CONFIRM = "L5: the reads of a state that another rebuild has made are compared again"
 
 
 ALL_GUARDS = frozenset(TailGuard)
@@ -277,9 +277,7 @@ class TailModel:
         if call == MODEL and world.received > len(outcomes):
             world = world._replace(broken="F14.1: a reply that was received is generated again")
         if call == USE and outcome != outcomes[0]:
-            # Only the last reads are compared, so the other guards must do without this one.
-            is_compared = job.session.is_unchecked and run > outcomes[0] + 1
-            if is_compared and TailGuard.CONFIRM not in self._off:
+            if job.session.is_unchecked and TailGuard.CONFIRM not in self._off:
                 yield "the read differs, so the rollout goes back", _going_back(world, job)
                 return
             world = world._replace(broken="L5: a journal is paired with another session")

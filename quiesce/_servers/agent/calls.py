@@ -801,8 +801,6 @@ class OutgoingCalls(CallSender):
         if self._rebuilder is None:
             return await self._send_with_retries(entry, request, {})
         try:
-            if entry.server not in self._router.unsaved | self._router.irreversible:
-                await self._rebuilder.confirm_reads(entry)
             outcome = await self._rebuilder.outcome_of(entry, request)
         except CallsOverlapped:
             raise await self._run_again_in_new_session(entry) from None

@@ -2,12 +2,15 @@
 
 The journal stores no request headers. A recovered run or a branch can still resend its requests,
 because replaying its loop has produced each of them again.
+
+A resent change may get an equal response and still leave another hidden state, which only the reads
+after it show. So the session names the rebuild that has made its last change. If a run ends before
+it has compared those reads, the next one learns from that name that it must.
 """
 
 from __future__ import annotations
 
-import asyncio
-from collections import defaultdict
+import itertools
 from collections.abc import Awaitable, Callable, Iterator, Mapping
 
 import httpx
@@ -64,22 +67,9 @@ class SessionRebuilder:
         self._journal, self._lineage, self._send = run.journal, run.lineage, send
         self._clock = run.scheduler.clock
         self._has_no_snapshot = run.plan.cause == "rescored"
-        self._attempt_index = run.run.attempt_index
-        self._confirming = defaultdict[str, asyncio.Lock](asyncio.Lock)  # by server
-        self._confirmed: set[str] = set()
+        key = wire.capture_key(run.rollout_id, run.run.attempt_index)
+        self._names = (f"{key}/{number}" for number in itertools.count(1))
         self.requests: dict[int, httpx.Request] = {}
-
-    async def confirm_reads(self, waiting: Entry) -> None:
-        """Before the run's first call to a session, resend its last reads that are in doubt.
-
-        Raises:
-            SessionDiverged: One of them got a different response.
-        """
-        server = waiting.server
-        async with self._confirming[server]:
-            if server not in self._confirmed and (revision := self._journal.revisions.get(server)):
-                await self._resend_calls(waiting, revision)
-            self._confirmed.add(server)
 
     async def outcome_of(self, entry: Entry, request: httpx.Request) -> Outcome:
         """Send a call, and rebuild the session if it does not match the journal.
@@ -88,8 +78,11 @@ class SessionRebuilder:
             SessionDiverged: An earlier call got a different response when it was resent.
             CallsOverlapped: An earlier call cannot be resent.
         """
+        if read := self._last_read(entry):
+            request.headers[recovery.EXPECT_RESENT] = _resent_in(read.outcome)
         outcome = await self._send(entry, request, {})
-        if code_of(outcome) != wire.REVISION_MISMATCH or self._has_own_read(entry.server):
+        request.headers.pop(recovery.EXPECT_RESENT, None)
+        if code_of(outcome) != wire.REVISION_MISMATCH:
             return outcome
         return await self._rebuild_and_send(entry, request, outcome)
 
@@ -113,7 +106,7 @@ class SessionRebuilder:
             revision = revision_of(outcome)
             if revision is None or code_of(outcome) != wire.REVISION_MISMATCH:
                 break
-            if await self._resend_mutations(entry, revision):
+            if await self._resend_mutations(entry, revision, _resent_in(outcome)):
                 outcome = await self._send(entry, request, {})
             limit = min(limit, revision) - 1  # that state belonged to a different history
         return outcome
@@ -142,7 +135,7 @@ class SessionRebuilder:
                     raise CannotAlign(f"{server}: {_rewind_failure(outcome)}")
                 if chains.get(revision, "") in ("", chain_of(outcome)):
                     break
-            if not await self._resend_mutations(carrier, revision or 0):
+            if not await self._resend_mutations(carrier, revision or 0, _resent_in(outcome)):
                 raise Refused(
                     wire.SERVER_LOST, f"{server} lost the rollout's session while rebuilding it."
                 )
@@ -155,26 +148,26 @@ class SessionRebuilder:
         finally:
             self._clock.start()
 
-    async def _resend_mutations(self, waiting: Entry, since: int) -> bool:
+    async def _resend_mutations(self, waiting: Entry, since: int, resent: str) -> bool:
         """Resend the calls that changed the session, except for the first `since` of them.
 
         The reads among them are resent too, because only those may show what a change has done.
-        `waiting` is the call that needs the rebuilt session. Return False if the session's state
-        does not come from this journal's calls.
+        `waiting` is the call that needs the rebuilt session, and `resent` names the rebuild that
+        its present state is from. Return False if that does not come from this journal's calls.
         """
         mutations = list(self._mutations(waiting.server))
         if any(entry.last_overlap for entry, _, _ in mutations[since:]):
             raise CallsOverlapped(waiting.server)
-        return await self._resend_calls(waiting, since)
-
-    async def _resend_calls(self, waiting: Entry, since: int) -> bool:
+        name = next(self._names)
         for entry, revision, chain in self._session_calls(waiting.server):
-            is_read_in_doubt = entry.revision == revision == since and self._runs_since(entry) > 1
-            if (entry.revision or 0) > since or not since or is_read_in_doubt:
+            is_read = entry.revision == revision == since and _was_shown(entry)
+            is_in_doubt = is_read and _resent_in(entry.outcome) != resent
+            if (entry.revision or 0) > since or not since or is_in_doubt:
                 original_headers = {
                     wire.REQUEST: request_id(self._lineage, entry),
                     wire.EXPECT_REVISION: str(revision),
                     recovery.EXPECT_CHAIN: chain,
+                    recovery.RESENT: name,
                 }
                 outcome = await self._send(waiting, self.requests[entry.number], original_headers)
                 if revision_of(outcome) is None:
@@ -184,22 +177,15 @@ class SessionRebuilder:
                     raise SessionDiverged(entry)
         return True
 
-    def _runs_since(self, read: Entry) -> int:
-        """Return how many runs have begun since the one that received this read.
-
-        Any run in between may have rebuilt the session, and ended before it had compared the read.
-        The session then matches the journal, although its hidden state may be another.
-        """
-        if self._has_no_snapshot or read.last_overlap:
-            return 1
-        if self._journal.is_inherited(read.number):
-            return self._attempt_index - self._lineage + 1
-        return self._attempt_index - read.attempt_index
-
-    def _has_own_read(self, server: str) -> bool:
-        """Return whether a rebuild must be left to the next run, for `_runs_since` to count it."""
-        reads = (call for call, before, _ in self._session_calls(server) if call.revision == before)
-        return any(read.revision and not self._runs_since(read) for read in reads)
+    def _last_read(self, waiting: Entry) -> Entry | None:
+        """Return the last read that has shown the present state of this call's session, if any."""
+        revision = self._journal.revisions.get(waiting.server)
+        entries = map(self._journal.entry, range(self._journal.issued, 0, -1))
+        calls = (entry for entry in entries if entry.server == waiting.server and entry.revision)
+        of_state = itertools.takewhile(lambda entry: entry.revision == revision, calls)
+        # The earliest of them is the change itself.
+        reads = (later for later, _ in itertools.pairwise(of_state) if _was_shown(later))
+        return next(reads, None) if revision else None
 
     def _mutations(self, server: str) -> Iterator[tuple[Entry, int, str]]:
         return (call for call in self._session_calls(server) if call[0].revision != call[1])
@@ -220,6 +206,15 @@ class SessionRebuilder:
                 revision, chain = revision + 1, chain_of(entry.outcome)
             elif not (entry.abandoned or verdict_on(entry.outcome)):
                 yield entry, revision, chain
+
+
+def _was_shown(read: Entry) -> bool:
+    return isinstance(read.outcome, Reply) and not (read.abandoned or verdict_on(read.outcome))
+
+
+def _resent_in(outcome: Outcome | None) -> str:
+    headers = dict(outcome.headers) if isinstance(outcome, Reply) else {}
+    return headers.get(recovery.RESENT, recovery.NOT_RESENT)
 
 
 def revision_of(outcome: Outcome) -> int | None:

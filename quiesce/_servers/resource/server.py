@@ -75,6 +75,7 @@ from quiesce._servers.resource.sessions import (
     replace_state,
     rewind,
     with_chain,
+    with_resent,
 )
 from quiesce._servers.resource.shared_calls import SharedCalls
 from quiesce.fsm.ports.logs import logger
@@ -106,7 +107,13 @@ T = TypeVar("T")
 LOOKUP_TIMEOUT_S = 5.0
 DEFER_TIMEOUT_S = 30.0
 ORPHAN_TIMEOUT_S = 60.0  # for a call whose rollout is over, which may still be cleaning up
-_NOT_FOR_APP = recovery.MAY_DEFER.encode(), recovery.OPEN_CALLS.encode(), recovery.REPLAYED.encode()
+_NOT_FOR_APP = (
+    recovery.MAY_DEFER.encode(),
+    recovery.OPEN_CALLS.encode(),
+    recovery.REPLAYED.encode(),
+    recovery.RESENT.encode(),
+    recovery.EXPECT_RESENT.encode(),
+)
 
 
 @frozen(kw_only=True, repr=False)
@@ -267,7 +274,8 @@ class ResourceServerCore(Part[ResourceSession]):
             return
         request, headers = Request(scope, receive), headers_in(scope)
         marked = wire.ROLLOUT in headers
-        if recovery.MAY_DEFER in headers:  # An app may pass its headers on to another tool.
+        # An app may pass its headers on to another tool.
+        if recovery.MAY_DEFER in headers or recovery.RESENT in headers:
             scope["headers"] = [pair for pair in scope["headers"] if pair[0] not in _NOT_FOR_APP]
         is_tool_probe = wire.PROBE in headers and request.method != "POST"
         if is_tool_probe and not getattr(self.inner, "takes_probes", False):
@@ -580,6 +588,9 @@ class ResourceServerCore(Part[ResourceSession]):
             if answer := self._saved_response(rollout_id, session, identity):
                 return to_response(at_revision(answer.reply, answer.revision))
             session.check_state(identity.revision, identity.chain)
+            if request.headers.get(recovery.EXPECT_RESENT, session.resent) != session.resent:
+                detail = "The session was rebuilt after the caller's last read."
+                raise Refused(wire.REVISION_MISMATCH, detail)
             session.answers.pop(identity.request_id, None)  # the lost run may have used this id
         if session.group is not None and session.group.is_cancelled:
             raise Refused(wire.REVISION_MISMATCH, f"{rollout_id}: its last calls were cancelled.")
@@ -703,7 +714,8 @@ class ResourceServerCore(Part[ResourceSession]):
         session.check_state(identity.revision, identity.chain)
         scope = self._scope(rollout_id, session, request)
         reply, _ = await call_buffered(self._app(rollout_id), scope, request.body)
-        reply = at_revision(with_chain(reply, session.chain), session.revision)
+        reply = with_chain(with_resent(reply, session.resent), session.chain)
+        reply = at_revision(reply, session.revision)
         if group is None or not (group.has_overlapped or group.is_cancelled):
             self._reply_cache.put(rollout_id, identity.request_id, str(identity.on(session)), reply)
         return reply
@@ -781,6 +793,7 @@ class ResourceServerCore(Part[ResourceSession]):
                 session.note_rewind()
             response.headers[wire.REVISION] = str(session.revision)
             response.headers[recovery.CHAIN] = session.chain
+            response.headers[recovery.RESENT] = session.resent
         return response
 
     def _can_reset(self, session: ResourceSession) -> bool:
@@ -883,6 +896,7 @@ class ResourceServerCore(Part[ResourceSession]):
         if self._settings.attaches:
             name = recovery.SESSION, self._name_in_app(rollout_id, session)
             reply = evolve(reply, headers=(*reply.headers, name))
+        reply = with_resent(reply, request.headers.get(recovery.RESENT, recovery.NOT_RESENT))
         identity, reply = identity.on(session), chained(session.chain, digest, reply)
         # A restore reads the chain from the last response, so that stays until this replaces it.
         if expected is not None:

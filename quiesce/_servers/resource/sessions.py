@@ -58,7 +58,7 @@ _REWINDS = itertools.count(1)
 
 
 CHAIN_LETTERS = 16
-_VOLATILE_HEADERS = frozenset({"date", "content-length", recovery.CHAIN})
+_VOLATILE_HEADERS = frozenset({"date", "content-length", recovery.CHAIN, recovery.RESENT})
 
 
 @frozen
@@ -98,6 +98,7 @@ class ResourceSession:
         state: What its codec exported, until a restore has imported it.
         imported: With a log, the hash of that state.
         chain: A digest of its mutations and their responses, or "" before the first.
+        resent: The rebuild that has made its last change, if one has (L5).
         rewind: Identifies its last rewind, or is 0.
         lines: Its records in the snapshot that it was read from.
         group: Its latest calls, if they may overlap.
@@ -118,6 +119,7 @@ class ResourceSession:
     state: Any = None
     imported: int | None = None
     chain: str = ""
+    resent: str = recovery.NOT_RESENT
     rewind: int = 0
     lines: SavedIncrements[LoggedRequests] | None = None
     group: CallGroup | None = None
@@ -146,7 +148,9 @@ class ResourceSession:
         Also update `chain`, the hash of the session's changes so far, from the response's header.
         """
         self.answers[request_id] = response
-        self.chain = dict(response.reply.headers).get(recovery.CHAIN, "")
+        headers = dict(response.reply.headers)
+        self.chain = headers.get(recovery.CHAIN, "")
+        self.resent = headers.get(recovery.RESENT, recovery.NOT_RESENT)
         if len(self.answers) > MAX_ANSWERS:
             self.answers.popitem(last=False)
 
@@ -188,6 +192,7 @@ class ResourceSession:
         self.group = None
         self.pinned = None
         self.stays_pinned = False
+        self.resent = recovery.NOT_RESENT
         self.uncertain, self.log, self.chain = False, RequestLog(), ""
 
     def note_rewind(self) -> None:
@@ -624,6 +629,12 @@ def with_chain(reply: Reply, chain: str) -> Reply:
     return Reply(reply.status, (*headers, (recovery.CHAIN, chain)), reply.body)
 
 
+def with_resent(reply: Reply, resent: str) -> Reply:
+    if resent == recovery.NOT_RESENT:
+        return reply
+    return evolve(reply, headers=(*reply.headers, (recovery.RESENT, resent)))
+
+
 def rewind(
     rollout_id: str,
     session: ResourceSession,
@@ -662,5 +673,6 @@ def replace_state(
         rollout_id, copy.deepcopy(saved_session.state)
     ):
         session.revision, session.chain = saved_session.revision, saved_session.chain
+        session.resent = saved_session.resent
         session.answers.update(saved_session.answers)
         session.log = RequestLog(saved_session.log.record().saved())
