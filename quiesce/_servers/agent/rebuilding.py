@@ -67,8 +67,9 @@ class SessionRebuilder:
         self._journal, self._lineage, self._send = run.journal, run.lineage, send
         self._clock = run.scheduler.clock
         self._has_no_snapshot = run.plan.cause == "rescored"
-        key = wire.capture_key(run.rollout_id, run.run.attempt_index)
-        self._names = (f"{key}/{number}" for number in itertools.count(1))
+        name = f"{run.rollout_id}/{run.run}"
+        self._names = (f"{name}/{number}" for number in itertools.count(1))
+        self._compared_until: dict[str, int] = {}  # by server, the last call that a rebuild resent
         self.requests: dict[int, httpx.Request] = {}
 
     async def outcome_of(self, entry: Entry, request: httpx.Request) -> Outcome:
@@ -78,10 +79,11 @@ class SessionRebuilder:
             SessionDiverged: An earlier call got a different response when it was resent.
             CallsOverlapped: An earlier call cannot be resent.
         """
-        if read := self._last_read(entry):
-            request.headers[recovery.EXPECT_RESENT] = _resent_in(read.outcome)
+        read = self._last_read(entry)
+        if read is not None and read.number > self._compared_until.get(entry.server, 0):
+            request.headers[recovery.EXPECT_REBUILT_BY] = _rebuilt_by(read.outcome)
         outcome = await self._send(entry, request, {})
-        request.headers.pop(recovery.EXPECT_RESENT, None)
+        request.headers.pop(recovery.EXPECT_REBUILT_BY, None)
         if code_of(outcome) != wire.REVISION_MISMATCH:
             return outcome
         return await self._rebuild_and_send(entry, request, outcome)
@@ -106,7 +108,7 @@ class SessionRebuilder:
             revision = revision_of(outcome)
             if revision is None or code_of(outcome) != wire.REVISION_MISMATCH:
                 break
-            if await self._resend_mutations(entry, revision, _resent_in(outcome)):
+            if await self._resend_mutations(entry, revision, _rebuilt_by(outcome)):
                 outcome = await self._send(entry, request, {})
             limit = min(limit, revision) - 1  # that state belonged to a different history
         return outcome
@@ -135,7 +137,7 @@ class SessionRebuilder:
                     raise CannotAlign(f"{server}: {_rewind_failure(outcome)}")
                 if chains.get(revision, "") in ("", chain_of(outcome)):
                     break
-            if not await self._resend_mutations(carrier, revision or 0, _resent_in(outcome)):
+            if not await self._resend_mutations(carrier, revision or 0, _rebuilt_by(outcome)):
                 raise Refused(
                     wire.SERVER_LOST, f"{server} lost the rollout's session while rebuilding it."
                 )
@@ -148,26 +150,28 @@ class SessionRebuilder:
         finally:
             self._clock.start()
 
-    async def _resend_mutations(self, waiting: Entry, since: int, resent: str) -> bool:
+    async def _resend_mutations(self, waiting: Entry, since: int, rebuilt_by: str) -> bool:
         """Resend the calls that changed the session, except for the first `since` of them.
 
         The reads among them are resent too, because only those may show what a change has done.
-        `waiting` is the call that needs the rebuilt session, and `resent` names the rebuild that
-        its present state is from. Return False if that does not come from this journal's calls.
+        `waiting` is the call that needs the rebuilt session, and `rebuilt_by` is what the session
+        reports now. Return False if its state does not come from this journal's calls.
         """
         mutations = list(self._mutations(waiting.server))
         if any(entry.last_overlap for entry, _, _ in mutations[since:]):
             raise CallsOverlapped(waiting.server)
         name = next(self._names)
+        self._compared_until.pop(waiting.server, None)
+        last = 0
         for entry, revision, chain in self._session_calls(waiting.server):
             is_read = entry.revision == revision == since and _was_shown(entry)
-            is_in_doubt = is_read and _resent_in(entry.outcome) != resent
+            is_in_doubt = is_read and _rebuilt_by(entry.outcome) != rebuilt_by
             if (entry.revision or 0) > since or not since or is_in_doubt:
                 original_headers = {
                     wire.REQUEST: request_id(self._lineage, entry),
                     wire.EXPECT_REVISION: str(revision),
                     recovery.EXPECT_CHAIN: chain,
-                    recovery.RESENT: name,
+                    recovery.REBUILT_BY: name,
                 }
                 outcome = await self._send(waiting, self.requests[entry.number], original_headers)
                 if revision_of(outcome) is None:
@@ -175,6 +179,8 @@ class SessionRebuilder:
                 recorded = entry.outcome and self._journal.revealed(entry, entry.outcome)
                 if not _matches_recorded(outcome, recorded):
                     raise SessionDiverged(entry)
+                last = max(last, entry.number)
+        self._compared_until[waiting.server] = last
         return True
 
     def _last_read(self, waiting: Entry) -> Entry | None:
@@ -212,9 +218,9 @@ def _was_shown(read: Entry) -> bool:
     return isinstance(read.outcome, Reply) and not (read.abandoned or verdict_on(read.outcome))
 
 
-def _resent_in(outcome: Outcome | None) -> str:
+def _rebuilt_by(outcome: Outcome | None) -> str:
     headers = dict(outcome.headers) if isinstance(outcome, Reply) else {}
-    return headers.get(recovery.RESENT, recovery.NOT_RESENT)
+    return headers.get(recovery.REBUILT_BY, recovery.NOT_REBUILT)
 
 
 def revision_of(outcome: Outcome) -> int | None:

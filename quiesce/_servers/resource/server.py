@@ -75,7 +75,7 @@ from quiesce._servers.resource.sessions import (
     replace_state,
     rewind,
     with_chain,
-    with_resent,
+    with_rebuilt_by,
 )
 from quiesce._servers.resource.shared_calls import SharedCalls
 from quiesce.fsm.ports.logs import logger
@@ -111,8 +111,8 @@ _NOT_FOR_APP = (
     recovery.MAY_DEFER.encode(),
     recovery.OPEN_CALLS.encode(),
     recovery.REPLAYED.encode(),
-    recovery.RESENT.encode(),
-    recovery.EXPECT_RESENT.encode(),
+    recovery.REBUILT_BY.encode(),
+    recovery.EXPECT_REBUILT_BY.encode(),
 )
 
 
@@ -275,7 +275,7 @@ class ResourceServerCore(Part[ResourceSession]):
         request, headers = Request(scope, receive), headers_in(scope)
         marked = wire.ROLLOUT in headers
         # An app may pass its headers on to another tool.
-        if recovery.MAY_DEFER in headers or recovery.RESENT in headers:
+        if recovery.MAY_DEFER in headers or recovery.REBUILT_BY in headers:
             scope["headers"] = [pair for pair in scope["headers"] if pair[0] not in _NOT_FOR_APP]
         is_tool_probe = wire.PROBE in headers and request.method != "POST"
         if is_tool_probe and not getattr(self.inner, "takes_probes", False):
@@ -588,7 +588,7 @@ class ResourceServerCore(Part[ResourceSession]):
             if answer := self._saved_response(rollout_id, session, identity):
                 return to_response(at_revision(answer.reply, answer.revision))
             session.check_state(identity.revision, identity.chain)
-            if request.headers.get(recovery.EXPECT_RESENT, session.resent) != session.resent:
+            if request.headers.get(recovery.EXPECT_REBUILT_BY) not in (None, session.rebuilt_by):
                 detail = "The session was rebuilt after the caller's last read."
                 raise Refused(wire.REVISION_MISMATCH, detail)
             session.answers.pop(identity.request_id, None)  # the lost run may have used this id
@@ -714,8 +714,7 @@ class ResourceServerCore(Part[ResourceSession]):
         session.check_state(identity.revision, identity.chain)
         scope = self._scope(rollout_id, session, request)
         reply, _ = await call_buffered(self._app(rollout_id), scope, request.body)
-        reply = with_chain(with_resent(reply, session.resent), session.chain)
-        reply = at_revision(reply, session.revision)
+        reply = _with_state_of(session, reply)
         if group is None or not (group.has_overlapped or group.is_cancelled):
             self._reply_cache.put(rollout_id, identity.request_id, str(identity.on(session)), reply)
         return reply
@@ -793,7 +792,7 @@ class ResourceServerCore(Part[ResourceSession]):
                 session.note_rewind()
             response.headers[wire.REVISION] = str(session.revision)
             response.headers[recovery.CHAIN] = session.chain
-            response.headers[recovery.RESENT] = session.resent
+            response.headers[recovery.REBUILT_BY] = session.rebuilt_by
         return response
 
     def _can_reset(self, session: ResourceSession) -> bool:
@@ -892,11 +891,12 @@ class ResourceServerCore(Part[ResourceSession]):
             session.uncertain = True
         elif self._settings.agents_rerun and _is_model_error(scope["path"], body, reply):
             # It has changed nothing, and the agent server may send the call again (W84).
-            return at_revision(with_chain(reply, session.chain), session.revision)
+            return _with_state_of(session, reply)
         if self._settings.attaches:
             name = recovery.SESSION, self._name_in_app(rollout_id, session)
             reply = evolve(reply, headers=(*reply.headers, name))
-        reply = with_resent(reply, request.headers.get(recovery.RESENT, recovery.NOT_RESENT))
+        rebuilt_by = request.headers.get(recovery.REBUILT_BY, recovery.NOT_REBUILT)
+        reply = with_rebuilt_by(reply, rebuilt_by)
         identity, reply = identity.on(session), chained(session.chain, digest, reply)
         # A restore reads the chain from the last response, so that stays until this replaces it.
         if expected is not None:
@@ -1286,6 +1286,12 @@ def _joins(session: ResourceSession, caller: CallingRun, request: ToolRequest) -
     """Return whether another open call of the request's run has reached this session."""
     group = session.group
     return group is not None and group.has_any(caller.run, {*request.open_calls} - {request.id})
+
+
+def _with_state_of(session: ResourceSession, reply: Reply) -> Reply:
+    """Add headers that say which state a call has found, if it has changed nothing."""
+    reply = with_chain(with_rebuilt_by(reply, session.rebuilt_by), session.chain)
+    return at_revision(reply, session.revision)
 
 
 def _hash_of(saved_session: ResourceSession) -> int:

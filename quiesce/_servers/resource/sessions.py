@@ -58,7 +58,7 @@ _REWINDS = itertools.count(1)
 
 
 CHAIN_LETTERS = 16
-_VOLATILE_HEADERS = frozenset({"date", "content-length", recovery.CHAIN, recovery.RESENT})
+_VOLATILE_HEADERS = frozenset({"date", "content-length", recovery.CHAIN, recovery.REBUILT_BY})
 
 
 @frozen
@@ -98,7 +98,7 @@ class ResourceSession:
         state: What its codec exported, until a restore has imported it.
         imported: With a log, the hash of that state.
         chain: A digest of its mutations and their responses, or "" before the first.
-        resent: The rebuild that has made its last change, if one has (L5).
+        rebuilt_by: The rebuild that has made its last change, if one has (L5).
         rewind: Identifies its last rewind, or is 0.
         lines: Its records in the snapshot that it was read from.
         group: Its latest calls, if they may overlap.
@@ -119,7 +119,7 @@ class ResourceSession:
     state: Any = None
     imported: int | None = None
     chain: str = ""
-    resent: str = recovery.NOT_RESENT
+    rebuilt_by: str = recovery.NOT_REBUILT
     rewind: int = 0
     lines: SavedIncrements[LoggedRequests] | None = None
     group: CallGroup | None = None
@@ -150,7 +150,7 @@ class ResourceSession:
         self.answers[request_id] = response
         headers = dict(response.reply.headers)
         self.chain = headers.get(recovery.CHAIN, "")
-        self.resent = headers.get(recovery.RESENT, recovery.NOT_RESENT)
+        self.rebuilt_by = headers.get(recovery.REBUILT_BY, recovery.NOT_REBUILT)
         if len(self.answers) > MAX_ANSWERS:
             self.answers.popitem(last=False)
 
@@ -192,7 +192,7 @@ class ResourceSession:
         self.group = None
         self.pinned = None
         self.stays_pinned = False
-        self.resent = recovery.NOT_RESENT
+        self.rebuilt_by = recovery.NOT_REBUILT
         self.uncertain, self.log, self.chain = False, RequestLog(), ""
 
     def note_rewind(self) -> None:
@@ -629,10 +629,10 @@ def with_chain(reply: Reply, chain: str) -> Reply:
     return Reply(reply.status, (*headers, (recovery.CHAIN, chain)), reply.body)
 
 
-def with_resent(reply: Reply, resent: str) -> Reply:
-    if resent == recovery.NOT_RESENT:
+def with_rebuilt_by(reply: Reply, rebuilt_by: str) -> Reply:
+    if rebuilt_by == recovery.NOT_REBUILT:
         return reply
-    return evolve(reply, headers=(*reply.headers, (recovery.RESENT, resent)))
+    return evolve(reply, headers=(*reply.headers, (recovery.REBUILT_BY, rebuilt_by)))
 
 
 def rewind(
@@ -673,6 +673,6 @@ def replace_state(
         rollout_id, copy.deepcopy(saved_session.state)
     ):
         session.revision, session.chain = saved_session.revision, saved_session.chain
-        session.resent = saved_session.resent
+        session.rebuilt_by = saved_session.rebuilt_by
         session.answers.update(saved_session.answers)
         session.log = RequestLog(saved_session.log.record().saved())
