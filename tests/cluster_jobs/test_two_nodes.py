@@ -191,8 +191,7 @@ def test_a_program_gets_its_large_file_back(store, cluster, model, start, tmp_pa
 
 def test_a_blocked_workers_part_is_carried_although_only_the_bucket_has_it(cluster, model, start):
     options = f"agent=agent_with_large_journal, workers=2, {cluster.start_bucket('carried')}"
-    trainer = start(options)
-    trainer.call("save()")
+    trainer = start(options)  # Its first save lets the relays find the bucket.
     connections = "job._runtime.launcher._connections.values()"
     wait_until(lambda: trainer.call(f"all(it.uploads for it in {connections})"))
     play_two_turns(trainer, model)
