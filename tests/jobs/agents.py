@@ -100,7 +100,15 @@ class AsyncCodec(Codec):
         return super().export_session(rollout_id)
 
 
+class CodecThatMissesBonus(Codec):
+    async def export_session(self, rollout_id):
+        if self.sessions.get(rollout_id, 0) >= 100:
+            await asyncio.sleep(2)
+        return super().export_session(rollout_id)
+
+
 codec = Codec(totals)
+codec_that_misses_bonus = CodecThatMissesBonus(totals)
 async_codec = AsyncCodec(totals)
 puzzle_codec = Codec(puzzles)
 async_puzzle_codec = AsyncCodec(puzzles)
@@ -149,6 +157,19 @@ async def add_up(task, *, model=None):
         except StopIteration as end:
             return end.value
         reply = (await client.post(url, json=body, headers=headers)).raise_for_status().json()
+
+
+async def ask_judge(task, *, model, judge):
+    """Have a judge see the first of two turns. Its answers to a group may be far apart."""
+    sys.modules["quiesce._servers.runs.group_answers"].QUIET_S = 600
+    messages = [{"role": "user", "content": prompt_of(task)}]
+    for turn in range(2):
+        body = {"model": "m", "messages": messages}
+        reply = (await client.post(f"{model}/chat/completions", json=body)).json()
+        if turn == 0:
+            await client.post(f"{judge}/chat/completions", json={**body, "model": "judge"})
+        messages += [reply["choices"][0]["message"], {"role": "user", "content": "Go on."}]
+    return 1.0
 
 
 async def fail_once(task, *, model, folder):

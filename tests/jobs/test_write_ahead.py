@@ -17,7 +17,7 @@ from quiesce.participants.data_plane.log_participant import LogPart
 from quiesce.participants.gym.client.job_coordinator import JobCoordinator
 from quiesce.rollouts import read
 from tests.jobs import agents
-from tests.jobs.model import until
+from tests.jobs.model import Model, until
 from tests.jobs.support import WRITING_AHEAD, descendants, expected, options, tasks_of
 
 TASKS = tasks_of(1)
@@ -163,6 +163,12 @@ async def test_a_saved_session_of_an_abandoned_history_gives_way_to_the_logged_o
     assert results(await continued(folder, model, **more)) == [[{"reward": 1.0}] * 2] * 2
 
 
+async def give_bonus(job):
+    [tool] = job._runtime.gym._client.of("resource")
+    async with httpx.AsyncClient(transport=httpx.AsyncHTTPTransport(uds=tool.socket)) as http:
+        (await http.post(f"{tool.url}/bonus")).raise_for_status()
+
+
 @pytest.mark.sampled(1)
 @pytest.mark.parametrize("codec", ["codec", "async_codec"])
 @pytest.mark.parametrize("has_snapshot", [True, False])
@@ -171,13 +177,59 @@ async def test_a_change_by_a_call_without_a_rollout_survives(model, tmp_path, co
     async with job_in(tmp_path / "run", model, tools=tools) as job, playing(job, model):
         if has_snapshot:  # No journal advances after it.
             await job.save()
-        [tool] = job._runtime.gym._client.of("resource")
-        async with httpx.AsyncClient(transport=httpx.AsyncHTTPTransport(uds=tool.socket)) as http:
-            (await http.post(f"{tool.url}/bonus")).raise_for_status()
+        await give_bonus(job)
         folder = crash(tmp_path / "run")
     groups = await continued(folder, model, tools=tools)
     rewards = [one.reward for group in groups for one in group]
     assert rewards == [one["reward"] + 100 for group in RESULTS for one in group]
+    assert not any(one.doubtful for group in groups for one in group)
+
+
+@pytest.mark.sampled(2)
+@pytest.mark.parametrize("then", ["no crash", "crash", "save and crash"])
+async def test_such_a_change_that_a_slow_codec_misses_is_marked(model, tmp_path, then):
+    tools = {agents.TOOL: quiesce.Tool(agents.counter, codec=agents.codec_that_misses_bonus)}
+    async with job_in(tmp_path / "run", model, tools=tools) as job, playing(job, model) as play:
+        await give_bonus(job)
+        if then == "save and crash":
+            await job.save()
+        folder = crash(tmp_path / "run")
+        model.release()
+        groups = await play
+    if then != "no crash":
+        groups = await continued(folder, model, tools=tools)
+    assert {one.uncertain_session for group in groups for one in group} == {then != "no crash"}
+
+
+async def test_a_job_with_a_stateless_tool_repeats_no_reply(model, tmp_path):
+    tools = {agents.TOOL: agents.counter, "search": quiesce.Tool(agents.counter, mode="stateless")}
+    async with job_in(tmp_path / "run", model, tools=tools) as job, playing(job, model):
+        folder = crash(tmp_path / "run")
+    assert results(await continued(folder, model, tools=tools)) == RESULTS
+    assert model.repeated == set()
+
+
+@pytest.mark.parametrize("answered", [1, 2])
+async def test_the_log_has_all_answers_of_a_group_judge_or_none(model, tmp_path, answered):
+    with Model().running() as judge:
+        agent = partial(agents.ask_judge, model=f"{model.url}/v1", judge=f"{judge.url}/v1")
+        more = {"agent": agent, "tools": {judge.url: quiesce.Tool(mode="stateless")}}
+        judge.holds = lambda *_: True
+        async with (
+            job_in(tmp_path / "run", model, **more) as job,
+            playing(job, judge, holds=judge.holds),
+        ):
+            model.holds = lambda _, turn: turn == 1
+            judge.holds = lambda prompt, _: int(prompt[-1]) >= answered
+            await until(lambda: len(judge.held) == 4 - 2 * answered)
+            await (until(lambda: len(model.held) == 4) if answered == 2 else asyncio.sleep(0.5))
+            folder = crash(tmp_path / "run")
+        await until(lambda: not judge.held)
+        judge.release()
+        judge.requests.clear()
+        await continued(folder, model, **more)
+        asked = sum(body.get("model") == "judge" for *_, body in judge.requests)
+    assert asked == (0 if answered == 2 else 4)
 
 
 async def test_a_rebuild_that_changes_what_a_read_has_shown_goes_back_to_it(
@@ -466,16 +518,13 @@ class Counter(quiesce.Participant):
 
 
 @pytest.mark.sampled(2)
-@pytest.mark.parametrize("obstacle", ["participant", "judge", "shared state"])
+@pytest.mark.parametrize("obstacle", ["participant", "shared state"])
 async def test_a_job_whose_state_cannot_follow_the_log_uses_only_its_snapshots(
     model, tmp_path, obstacle
 ):
     more = {}
     if obstacle == "participant":
         more["participants"] = [Counter()]
-    elif obstacle == "judge":
-        judge = quiesce.Tool(agents.counter, mode="stateless")
-        more["tools"] = {agents.TOOL: agents.counter, "judge": judge}
     else:
         more["agent_options"] = {"isolation": "shared"}
     async with job_in(tmp_path / "run", model, **more) as job:

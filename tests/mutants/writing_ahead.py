@@ -189,6 +189,20 @@ ROWS = (
         test=f"{OF_TOOL}::test_a_call_without_a_rollout_returns_once_its_change_is_logged",
     ),
     Safeguard(
+        file="quiesce/_servers/resource/session_log.py",
+        line="await self._write_doubts(changes)",
+        without="pass",
+        protects="F14.9: a change that the log may lack is marked",
+        test=f"{JOBS}::test_such_a_change_that_a_slow_codec_misses_is_marked[crash]",
+    ),
+    Safeguard(
+        file="quiesce/_servers/agent/calls.py",
+        line="await calls.until_answers_end()",
+        without="pass",
+        protects="F14.11: a group judge's answers are logged together",
+        test=f"{JOBS}::test_the_log_has_all_answers_of_a_group_judge_or_none[1]",
+    ),
+    Safeguard(
         file="quiesce/jobs/job.py",
         line="await state.copy(trained)",
         without="state._copies[trained] = state._copies[min(state._copies)]",

@@ -25,7 +25,6 @@ def hang_one_command(isolation):
         return made
 
     JobSetup.task = task
-    JobSetup.writes_ahead = isolation != "shared"
     quiesce.Tool = partial(quiesce.Tool, isolation=isolation)
     shared_calls.MIN_LIMIT_S = 1.0
 

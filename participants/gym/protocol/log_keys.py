@@ -20,3 +20,8 @@ def journal_keys(rollout_id: str, lineage: int, last_run: int) -> Iterator[str]:
 
 def session_key(rollout_id: str, lineage: int, service: str) -> str:
     return f"{capture_key(rollout_id, lineage)}{SESSION}{service}"
+
+
+def unlogged_change_key(rollout_id: str, lineage: int) -> str:
+    """Return the key of the line which says that a session may lack a change (F14.9)."""
+    return session_key(rollout_id, lineage, "")

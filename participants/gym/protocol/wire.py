@@ -204,6 +204,11 @@ def describe_reason(reason: str) -> str:
     return f"{START_OVER[reason]} ({reason})" if reason in START_OVER else reason
 
 
+def group_of(rollout_id: str) -> str:
+    """Return `p7` for `p7_g2`. A rollout with another kind of id is a group of its own."""
+    return rollout_id.rpartition("_g")[0] or rollout_id
+
+
 def capture_key(rollout_id: str, attempt_index: int) -> str:
     """Return the key prefix of a run's token rows: `p7_g2` for run 0, `p7_g2-a1` for run 1."""
     return rollout_id if attempt_index == 0 else f"{rollout_id}-a{attempt_index}"

@@ -734,8 +734,22 @@ class OutgoingCalls(CallSender):
 
         Saves do not wait for the call, because the server may itself be waiting for a paused
         rollout (H21). The call is neither sent nor recorded during a pause. So if a judge answers
-        several rollouts of a group at once, a snapshot has all of those answers or none.
+        several rollouts of a group at once, a snapshot has all of those answers or none. So has
+        the log (F14.11).
         """
+        if self.journal_log is None:
+            outcome = await self._stateless_outcome(entry, request)
+        else:
+            answers = self.journal_log.group_answers
+            with answers.unanswered(self._run.rollout_id, entry.server) as calls:
+                outcome = await self._stateless_outcome(entry, request)
+            self._move(entry, RETRY)
+            await calls.until_answers_end()
+            await self._wait_at_gate(entry, lambda: not self._gate.closed)
+        self.settle(entry, outcome)
+        return outcome
+
+    async def _stateless_outcome(self, entry: Entry, request: httpx.Request) -> Outcome:
         await self._wait_at_gate(entry, lambda: not self._gate.closed)
         self._stateless.add(entry.number)
         try:
@@ -750,7 +764,6 @@ class OutgoingCalls(CallSender):
         if code_of(outcome) == wire.NEEDS_REPAIR:
             raise await self._run.suspend(wire.NEEDS_REPAIR, detail_of(outcome))
         await self._until_due(entry)
-        self.settle(entry, outcome)
         return outcome
 
     async def _other_host_call(self, entry: Entry, request: httpx.Request) -> Outcome:

@@ -178,7 +178,7 @@ class ModelUsers:
         """
         ended_s = now_s()
         took_s = tool.worked_s()
-        group = rollout_id.rpartition("_g")[0] or rollout_id
+        group = wire.group_of(rollout_id)
         answers = self._answered.setdefault(group, {})
         answers[rollout_id] = (ended_s, took_s)
         self._answered.move_to_end(group)

@@ -25,7 +25,7 @@ from quiesce.participants.data_plane.log_lines import JOURNAL, json_line
 from quiesce.participants.data_plane.log_sink import LogSink
 from quiesce.participants.gym.protocol import wire
 from quiesce.participants.gym.protocol.deltas import TrackedDict
-from quiesce.participants.gym.protocol.log_keys import session_key
+from quiesce.participants.gym.protocol.log_keys import session_key, unlogged_change_key
 from quiesce.participants.gym.saved.resources import LoggedRequests
 from quiesce.storage.disk.appender import GroupCommit
 from quiesce.storage.parts.shared_log import id_of
@@ -67,6 +67,10 @@ class SessionLog:
         self._task: asyncio.Task[None] | None = None
         self._commit_all = GroupCommit(self._write_all)
         self._next_all_s = -math.inf
+        # The value of `global_changes` as of which the log has each session.
+        self._logged_changes = WeakKeyDictionary[ResourceSession, int]()
+        self._doubts = WeakKeyDictionary[ResourceSession, str]()  # the keys that were logged
+        self._has_warned = False
 
     def note_change(self, rollout_id: str, session: ResourceSession) -> None:
         self._changed[rollout_id] = session
@@ -80,9 +84,8 @@ class SessionLog:
             self.note_change(rollout_id, session)
 
     async def write_all(self) -> None:
-        """Return once the log has every session as it is now, unless the codec is too slow."""
-        if now_s() >= self._next_all_s:
-            await self._commit_all(())
+        """Return once the log has every session as it is now, or says that it may not (F14.9)."""
+        await self._commit_all(())
 
     def take_over(self, rollout_id: str, session: ResourceSession) -> asyncio.Task[None] | None:
         """Log a session that a later run is about to change. Return that write until it has ended.
@@ -113,22 +116,38 @@ class SessionLog:
             await self._sink.append_alone([line])
 
     async def _write_all(self, _: Sequence[None]) -> None:
+        changes = self._part.global_changes
         began_s = now_s()
-        try:
-            async with asyncio.timeout(EXPORT_ALL_S):
-                await self._part.export_all()
-        except TimeoutError:
-            if self._next_all_s == -math.inf:
-                log.warning(
-                    "The tool %s got a call without the header %s, and its codec is too slow to "
-                    "log all sessions before the response. A crash may lose what such calls "
-                    "change. Pass that header on, or list the path in `reads`.",
-                    self._service,
-                    wire.ROLLOUT,
-                )
-            self._next_all_s = now_s() + (now_s() - began_s) / EXPORT_SHARE
+        if began_s >= self._next_all_s:
+            try:
+                async with asyncio.timeout(EXPORT_ALL_S):
+                    await self._part.export_all()
+            except TimeoutError:
+                self._next_all_s = now_s() + (now_s() - began_s) / EXPORT_SHARE
         self._changed.update(self._sessions.entries)
         await self._write_exportable()
+        await self._write_doubts(changes)
+
+    async def _write_doubts(self, changes: int) -> None:
+        """Log which sessions may lack one of the first `changes` calls without a rollout."""
+        lines = []
+        for rollout_id, session in self._sessions.entries.items():
+            key = unlogged_change_key(rollout_id, session.lineage)
+            if self._logged_changes.get(session, 0) < changes and self._doubts.get(session) != key:
+                self._doubts[session] = key
+                lines.append(json_line(JOURNAL, key, b"null"))
+        if not lines:
+            return
+        if not self._has_warned:
+            self._has_warned = True
+            log.warning(
+                "The tool %s got a call without the header %s, and could not export all sessions "
+                "before the response. A crash may lose what such calls change, so it marks those "
+                "rollouts `uncertain_session`. Pass that header on, or list the path in `reads`.",
+                self._service,
+                wire.ROLLOUT,
+            )
+        await self._sink.append_alone(lines)
 
     async def _write_changes(self) -> None:
         while self._changed:
@@ -150,8 +169,11 @@ class SessionLog:
                 continue
             del self._changed[rollout_id]
             boundary = self._part.newest_boundary(rollout_id, session)
+            if not (boundary and boundary.revision):
+                continue
+            self._logged_changes[session] = boundary.global_changes
             logged = self._logged.get(session)
-            if boundary and boundary.revision and boundary.content != (logged and logged.content):
+            if boundary.content != (logged and logged.content):
                 yield self._next_line(rollout_id, session, boundary)
 
     def _next_line(self, rollout_id: str, session: ResourceSession, boundary: Boundary) -> bytes:

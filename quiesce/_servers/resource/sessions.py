@@ -82,6 +82,11 @@ class Boundary:
         """A value that differs for two copies of a session, unless they are equal."""
         return self.version[0], self.state
 
+    @property
+    def global_changes(self) -> int:
+        """The value of `SessionsPart.global_changes` when the copy was made."""
+        return int(self.version[1])
+
 
 @define(eq=False)
 class ResourceSession:

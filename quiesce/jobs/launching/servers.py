@@ -378,7 +378,8 @@ def server_specs(
     logs_journals = may_use_log and _can_follow_log(agent, named.values(), agent_options)
     for name, tool in named.items():
         _check_codec(name, tool, serializer)
-        logs_sessions = logs_journals and (name not in unsaved or name in attached)
+        has_sessions = tool.mode != "stateless" and (name not in unsaved or name in attached)
+        logs_sessions = logs_journals and has_sessions
         builder = dumps(
             _Resource(tool, models, name in unsaved, timeout_s, clock, logs_sessions),
             f"the tool {name}",
@@ -442,13 +443,10 @@ def server_specs(
 
 
 def _can_follow_log(agent: Agent, tools: Iterable[Tool], agent_options: Mapping[str, Any]) -> bool:
-    """Return whether each rollout can be logged at its own pace, apart from all others (F14.5).
-
-    A stateless judge may answer a whole group at once, and the log may have only some answers.
-    """
+    """Return whether each rollout can be logged at its own pace, apart from all others (F14.5)."""
     return not (
         isinstance(agent, CommandAgent | TerminalAgent)
-        or any(tool.mode == "stateless" or tool.isolation == "shared" for tool in tools)
+        or any(tool.isolation == "shared" for tool in tools)
         or agent_options.get("mode", "export") != "export"
         or agent_options.get("isolation") == "shared"
     )

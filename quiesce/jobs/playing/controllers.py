@@ -481,6 +481,8 @@ class JobController(RlController):
     def _extra_columns(self, entry: LedgerEntry, reply: RunReply) -> Mapping[str, Any]:
         columns = {**super()._extra_columns(entry, reply), **end_columns(reply, entry)}
         self.old_code.note_finished(entry, reply)
+        if self._journals is not None:
+            columns |= self._journals.doubt_columns(entry, reply)
         if reasons := self.discards.finish_reasons(entry):
             columns[DISCARDED_REASONS] = json.dumps(reasons)
         return {**columns, **self._source.columns(entry)}

@@ -17,8 +17,13 @@ from quiesce.participants.data_plane.log_lines import JOURNAL
 from quiesce.participants.data_plane.log_plane import LogDataPlane
 from quiesce.participants.data_plane.plane import owner_of
 from quiesce.participants.data_plane.row_index import RowsDamaged
-from quiesce.participants.gym.protocol.log_keys import SESSION, journal_keys, session_key
-from quiesce.participants.gym.protocol.wire import RunRequest
+from quiesce.participants.gym.protocol.log_keys import (
+    SESSION,
+    journal_keys,
+    session_key,
+    unlogged_change_key,
+)
+from quiesce.participants.gym.protocol.wire import UNCERTAIN_SESSION, RunReply, RunRequest
 
 MAX_JOURNAL_CHARS = CALL_BYTES // 2  # Its request also has the task, and escapes its quotes.
 BATCH_CHARS = 1 << 20  # of the sessions that are sent to a tool together
@@ -36,6 +41,15 @@ class LoggedJournals:
             return None
         keys = journal_keys(entry.rollout_id, entry.lineage, entry.attempt_index)
         return next(filter(self._plane.index.rows[JOURNAL].__contains__, keys), None)
+
+    def doubt_columns(self, entry: LedgerEntry, reply: RunReply) -> dict[str, list[int]]:
+        """Mark each crash of a rollout whose logged session may have lacked a change (F14.9)."""
+        key = unlogged_change_key(entry.rollout_id, entry.lineage)
+        if key not in self._plane.index.rows[JOURNAL]:
+            return {}
+        kinds = "restored", "recovered", UNCERTAIN_SESSION
+        turns = {turn for kind in kinds for turn in reply.resumptions.get(kind, ())}
+        return {f"{UNCERTAIN_SESSION}_at": sorted(turns)}
 
     def keep_only(self, entries: Iterable[LedgerEntry], others: Iterable[LedgerEntry] = ()) -> None:
         """Forget all but the newest journals of `entries`, and the sessions of both lists."""

@@ -80,7 +80,7 @@ def _replaced_s(reply: Completion, job: Execution) -> float:
 
 def _was_killed(reply: Completion, job: Execution) -> bool:
     """Return whether a process that held the reply died before a save was due."""
-    if job.machine.case.setup.writes_ahead and reply in job.machine.received():
+    if job.machine.writes_ahead and reply in job.machine.received():
         return False
     windows_s = [
         (it.began_s, it.ended_s)

@@ -78,6 +78,7 @@ class Machine:
         self.outside = Process("outside")
         self.trainer = Process(TRAINER, "dead")
         self.servers: list[str] = []
+        self.writes_ahead = True
         self._imports = []
         self._second_probes = SecondProbes()
         for name in ("model", "judge", "backup"):
@@ -159,7 +160,8 @@ class Machine:
         return await self.wire.handle_async_request(request)
 
     def _backend(self, store, root, specs, cluster):
-        plane = LogDataPlane(root, segment_bytes=8192, writes_ahead=writes_ahead(specs))
+        self.writes_ahead = writes_ahead(specs)
+        plane = LogDataPlane(root, segment_bytes=8192, writes_ahead=self.writes_ahead)
         return SimulatedLauncher(self, store, root, specs), LogPart(plane)
 
     def _run(self, main):

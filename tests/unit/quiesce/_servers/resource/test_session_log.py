@@ -107,5 +107,7 @@ async def test_such_a_call_does_not_wait_for_a_codec_that_hangs(tmp_path, monkey
     await tool.logged(calls=1)
     monkeypatch.setattr(session_log, "EXPORT_ALL_S", 0.01)
     monkeypatch.setattr(tool.server._part, "export_all", asyncio.Event().wait)
+    monkeypatch.setattr(tool.server._part, "until_next_export_s", lambda: 600)
     assert (await tool.http.post("/draw")).is_success
+    assert tool.lines[-1] is None  # This line says that the session may lack a change.
     assert wire.ROLLOUT in caplog.text
