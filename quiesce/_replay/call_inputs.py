@@ -8,11 +8,12 @@ from __future__ import annotations
 import contextlib
 import hashlib
 import inspect
-from collections.abc import Collection, Iterable, Iterator
+from collections.abc import Iterable, Iterator
 from datetime import date
 from functools import partial
 from itertools import islice
 from pathlib import PurePath
+from time import monotonic  # the real one: patches leave this package alone
 from typing import Any
 from uuid import UUID
 
@@ -76,13 +77,15 @@ def _fields(value: object) -> object:
         return None
 
 
-def exchanges_time(call: partial[Any], result: object, times_s: Collection[float]) -> bool:
-    """Return whether a step takes or returns a date, or a number like one of these readings."""
+def note_times(run: Any, values: Iterable[object]) -> None:
+    """Note a date, or a number like a reading, that passes to or from code with the true time."""
+    clock = run.clock.main
+    times_s = clock.last_ns / 1e9, monotonic(), (clock.last_ns + clock.epoch_ns) / 1e9
     ranges = [(at_s * per_s / 2, at_s * per_s * 2) for at_s in times_s for per_s in (1, 1e3, 1e9)]
-    return any(
+    run.readings.has_true_time |= any(
         isinstance(item, date)
         or (isinstance(item, int | float) and any(low < item < high for low, high in ranges))
-        for value in (*given_to(call), result)
+        for value in values
         for item in _leaves([value, _fields(value)])
     )
 

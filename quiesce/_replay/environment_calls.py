@@ -12,22 +12,17 @@ import functools
 import hashlib
 import inspect
 import os
-import threading
-from collections import deque
 from collections.abc import Callable, Coroutine, Iterator
-from concurrent.futures import Future, InvalidStateError
-from contextvars import Context, copy_context
+from contextvars import Context
 from time import monotonic, monotonic_ns  # the real ones: patches leave this package alone
 from typing import Any
 
-from quiesce._replay import call_inputs, executing, step_values, thread_time
+from quiesce._replay import call_inputs, step_values
 from quiesce._replay.context import (
     CURRENT,
     STEP_OF,
-    THIS_THREAD,
     TOOL_WORK,
     current_run,
-    submit_to_loop,
 )
 from quiesce._replay.environments import (
     BY_ID,
@@ -38,6 +33,7 @@ from quiesce._replay.environments import (
     SavedState,
 )
 from quiesce._replay.file_changes import Listing, listing_before
+from quiesce._replay.mailbox import Mailbox
 from quiesce._replay.step_values import Ending
 from quiesce._replay.steps import StepCall, release_generators
 from quiesce.participants.local import sharing
@@ -273,19 +269,12 @@ class EnvironmentCall(StepCall):
                 return outcome
 
     def record_from_thread(self) -> Reply | Failure:
-        """Record a call on the event loop, and meanwhile do its blocking work in this thread.
-
-        Objects such as SQLite's connections can be used only by the thread that has made them.
-        """
-        mailbox = _Mailbox()
+        """Record a call on the event loop, and meanwhile do its blocking work in this thread."""
+        mailbox = Mailbox()
         self._in_thread = mailbox.submit
-        recording = submit_to_loop(self.record_on_loop(), self.run.loop)
         try:
-            mailbox.serve_until(recording)
-            return recording.result()
+            return mailbox.call(self.record_on_loop(), self.run.loop)
         except BaseException as error:
-            if not self.run.loop.is_closed():
-                recording.cancel()
             if not isinstance(error, asyncio.CancelledError):  # That one ends the run.
                 self.environment.stop_saving("a call was interrupted")
             raise
@@ -376,7 +365,7 @@ class EnvironmentCall(StepCall):
         try:
             with self.environment.executing():
                 yield
-        except Exception as error:  # noqa: BLE001  # every error is passed on to the agent
+        except step_values.PASSED_ON as error:
             self.own = Ending(error=error)
         except asyncio.CancelledError:
             if not self._is_cancelled:
@@ -492,52 +481,3 @@ def _described(error: Exception) -> str:
 
 async def _here(work: Callable[[], Any]) -> Any:
     return work()
-
-
-class _Mailbox:
-    """Passes blocking work from the event loop to the thread that waits for the call."""
-
-    def __init__(self) -> None:
-        self._requests = deque[tuple[Callable[[], Any], Future[Any]]]()
-        self._has_news = threading.Event()
-        self._is_closed = False
-
-    async def submit(self, work: Callable[[], Any]) -> Any:
-        done = Future[Any]()
-        self._requests.append((functools.partial(copy_context().run, work), done))
-        self._has_news.set()
-        if self._is_closed:
-            done.cancel()
-        return await asyncio.wrap_future(done)
-
-    def serve_until(self, recording: Future[Any]) -> None:
-        """Do the submitted work. To the thread's own clock, all of this is one wait for a call."""
-        recording.add_done_callback(lambda _: self._has_news.set())
-        job, THIS_THREAD.job = THIS_THREAD.job, None
-        if job is not None:
-            job.time.begin_wait()
-        try:
-            while not recording.done():
-                with executing.code_of(None):
-                    self._has_news.wait()
-                self._has_news.clear()
-                Context().run(self._serve)  # What it sends to the event loop is not the run's.
-        finally:
-            self._is_closed = True
-            for _, done in self._requests.copy():
-                Context().run(done.cancel)
-            THIS_THREAD.job = job
-            if job is not None:
-                job.time.end_wait(thread_time.ON_EVENT_LOOP)
-
-    def _serve(self) -> None:
-        while self._requests:
-            work, done = self._requests[0]
-            with contextlib.suppress(InvalidStateError):  # The run may end meanwhile.
-                try:
-                    result = None if done.cancelled() else work()
-                except Exception as error:  # noqa: BLE001  # it is raised on the event loop
-                    done.set_exception(error)
-                else:
-                    done.set_result(result)
-            self._requests.popleft()

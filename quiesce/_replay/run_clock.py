@@ -454,6 +454,12 @@ class RunClock(WorkClock):
         self.is_uncertain |= any(timer.may_be_overdue for timer in self.timers.values())
         self._doubt_readings()
 
+    def note_expired_wait(self, began_s: float, limit_s: float) -> None:
+        """Doubt a thread's time limit if much of it was time that this clock leaves out."""
+        left_out_s = limit_s - (self.peek_s() - began_s)
+        if self._watch.is_running and left_out_s >= min(LONG_HOLD_S, max(limit_s / 2, SHORT_S)):
+            self.is_uncertain = True
+
     def _doubt_readings(self) -> None:
         """Note that a duration which spans this moment may be wrong, if the user measures any."""
         self.is_uncertain |= self.main.count.by_user and not isinstance(self.main, RealClock)

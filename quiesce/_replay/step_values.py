@@ -20,6 +20,8 @@ from quiesce.storage.journal.reply import Reply
 CHANGED_TYPE = "x-quiesce-changed"  # This header names what the conversion to JSON has changed.
 PICKLED = "content-type", "application/x-python-pickle"
 UNSAVED = Reply(200, (("x-quiesce-unsaved", "yes"),), b'"The outcome could not be saved."')
+# Code that a model has written may call `exit()`, which must not end the worker.
+PASSED_ON = Exception, SystemExit, KeyboardInterrupt
 _JSON_SCALARS = frozenset({str, int, float, bool, NoneType})
 _CREDENTIAL_HEADER = re.compile(rb"authorization|api-key", re.IGNORECASE)
 
@@ -28,7 +30,7 @@ class Ending(NamedTuple):
     """What a function has returned, or else what it has raised."""
 
     value: Any = None
-    error: Exception | None = None
+    error: BaseException | None = None
 
     def result(self) -> Any:
         if self.error is not None:
@@ -36,7 +38,7 @@ class Ending(NamedTuple):
         return self.value
 
 
-def failure_of(error: Exception) -> Failure:
+def failure_of(error: BaseException) -> Failure:
     """Convert an exception to the class name and message that the journal stores."""
     kind = open_files.FAILED_STEP if open_files.is_shortage(error) else type(error).__name__
     return Failure(kind, str(error))

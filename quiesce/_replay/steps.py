@@ -19,13 +19,13 @@ import os
 import threading
 from collections.abc import Awaitable, Callable, Iterable, Iterator
 from contextvars import Context, copy_context
-from time import monotonic
 from typing import Any, ClassVar, ParamSpec, TypeVar, overload
 
 from attrs import define, field
 
 from quiesce._moved import recorded_name
 from quiesce._replay import call_inputs, step_values, step_warnings
+from quiesce._replay.alarms import has_thread_alarm
 from quiesce._replay.blocking import call_blocking
 from quiesce._replay.callers import unrecorded_step
 from quiesce._replay.clock_and_random import ClockAndRandom
@@ -39,6 +39,7 @@ from quiesce._replay.context import (
     STEP_SLEEPS,
     current_run,
 )
+from quiesce._replay.mailbox import Mailbox
 from quiesce._replay.seeding import SeededGenerators
 from quiesce._replay.step_process import outcome_in_process
 from quiesce._replay.step_values import Ending
@@ -182,8 +183,14 @@ def step(
         if run.loop.is_this_thread():
             outcome = run.transport.step_now(name, digest, lambda: call.call_here(bound), inputs)
             return call.ending(outcome).result()
-        in_thread = call.record(digest, lambda: asyncio.to_thread(call.call_here, bound), inputs)
-        return call_blocking(in_thread, run).result()
+        here = functools.partial(call.call_here, bound)
+        # A plain step would turn its caller's alarm into `StepFailed`, and may run a loop itself.
+        if not exact and (has_thread_alarm() or asyncio._get_running_loop()):
+            elsewhere = call.record(digest, lambda: asyncio.to_thread(here), inputs)
+            return call_blocking(elsewhere, run).result()
+        mailbox = Mailbox()
+        recording = call.record(digest, lambda: mailbox.submit(here), inputs)
+        return mailbox.call(recording, run.loop).result()
 
     return asynchronous if inspect.iscoroutinefunction(work) else blocking
 
@@ -267,7 +274,7 @@ class StepCall:
             with self._watching(bound) as results:
                 results.append(await bound())
             ending = Ending(results[0])
-        except Exception as error:  # noqa: BLE001  # every error is passed on to the loop
+        except step_values.PASSED_ON as error:
             ending = Ending(error=error)
         finally:
             release_generators()
@@ -423,9 +430,7 @@ class StepCall:
     def _note_times(self, bound: Any, result: object) -> None:
         """Note if a time passes between the run's clock and the step's true one (H39)."""
         if (run := self.run) is not None and run.readings.by_step:
-            clock = run.clock.main
-            times_s = clock.last_ns / 1e9, monotonic(), (clock.last_ns + clock.epoch_ns) / 1e9
-            run.readings.has_true_time |= call_inputs.exchanges_time(bound, result, times_s)
+            call_inputs.note_times(run, [*call_inputs.given_to(bound), result])
 
     def _encode(self, ending: Ending) -> Reply | Failure:
         return (step_values.exact_outcome if self.is_exact else step_values.json_outcome)(ending)
@@ -500,7 +505,7 @@ def _has_changed(given: Given, bound: Any, results: Iterable[object]) -> bool:
 def _call(bound: Callable[[], Any]) -> Ending:
     try:
         return Ending(bound())
-    except Exception as error:  # noqa: BLE001  # every error is passed on to the loop
+    except step_values.PASSED_ON as error:
         return Ending(error=error)
     finally:
         release_generators()

@@ -45,7 +45,7 @@ class ReadingCount(Struct, gc=False):
         made: How many readings count against the limit.
         by_user: Whether any came from the user's code.
         by_step: Whether that code has read the true time in a step.
-        has_true_time: Whether it has done so in a plain thread, or such a step passed a time on.
+        has_true_time: Whether it has done so in a plain thread, or passed a time to such code.
     """
 
     made: int = 0

@@ -128,6 +128,25 @@ async def test_a_pause_uses_up_no_limit_around_a_call(model, tmp_path, clock):
     assert {one.clock_lag_s >= LIMIT_S for one in rollouts} == {clock == "active"}
 
 
+@pytest.mark.parametrize("clock", ["active", "real"])
+async def test_a_pause_extends_known_limits_beside_a_heartbeat_and_marks_others(
+    model, tmp_path, clock
+):
+    tasks = [{"way": way} for way in timed_agents.LIMITED]
+    model.holds = lambda prompt, turn: prompt == "held"
+    options = {"model": model.url, "clock": clock, "on_error": "return"}
+    async with Job(tmp_path, agent=timed_agents.limited, **options) as job:
+        playing = asyncio.create_task(job.play(1, tasks))
+        await until(lambda: len(model.requests) >= len(tasks) and model.held)
+        async with job.engine.paused("weights", generations="abort"):
+            await asyncio.sleep(timed_agents.LONG_LIMIT_S + LIMIT_S)
+        model.release()
+        rollouts = [one for [one] in await playing]
+    assert [one.reward for one in rollouts] == [1.0] * len(tasks)
+    marked = [one.task["way"] for one in rollouts if one.uncertain_times]
+    assert marked == (["thread", "process"] if clock == "active" else ["thread"])
+
+
 async def test_real_clocks_count_the_downtime_and_keep_the_turns(model, tmp_path):
     tasks = [{"reads": False}, {"reads": True}]
     options = {"model": model.url, "tools": {"tool": timed_agents.date_tool}, "clock": "real"}

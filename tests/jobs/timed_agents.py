@@ -224,6 +224,46 @@ async def caller(task):
     }
 
 
+LONG_LIMIT_S = 8.0
+
+
+def gives_up():
+    with contextlib.suppress(TimeoutError):
+        ThreadPoolExecutor().submit(blocking_client.send, _request("held")).result(LONG_LIMIT_S)
+
+
+async def passes_deadline():
+    await client.send(_request("held"))
+    with ProcessPoolExecutor(1, get_context("fork")) as pool:
+        await asyncio.get_running_loop().run_in_executor(pool, int, time.time() + 1)
+
+
+def with_client_limit():
+    request = _request("held")
+    request.extensions["timeout"] = httpx.Timeout(LONG_LIMIT_S).as_dict()
+    return request
+
+
+LIMITED = {
+    "asyncio": lambda: asyncio.wait_for(client.send(_request("held")), LONG_LIMIT_S),
+    "client": lambda: client.send(with_client_limit()),
+    "blocking client": lambda: asyncio.to_thread(blocking_client.send, with_client_limit()),
+    "thread": lambda: asyncio.to_thread(gives_up),
+    "process": passes_deadline,
+}
+
+
+async def limited(task):
+    """Make a call under a time limit, beside a heartbeat thread."""
+    stop = []
+    threading.Thread(target=beat, args=[stop]).start()
+    try:
+        await LIMITED[task["way"]]()
+    finally:
+        stop.append(True)
+    return 1.0
+
+
 async def date_tool(scope, receive, send):
     if scope["type"] == "http":
         await send({"type": "http.response.start", "status": 200, "headers": []})

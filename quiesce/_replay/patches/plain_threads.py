@@ -23,7 +23,7 @@ from typing import Any
 
 import httpx
 
-from quiesce._replay import callers, executing, subtasks
+from quiesce._replay import call_inputs, callers, executing, subtasks
 from quiesce._replay.callers import HELPER, STEP, Caller, Helper, QueueUsers
 from quiesce._replay.context import CURRENT, SCOPE, SUBTASK, THIS_THREAD
 from quiesce._replay.patches.replacing import replace
@@ -373,7 +373,7 @@ def _apply_async(real: Any) -> Any:
         if isinstance(self, ThreadPool):
             func = as_helper(func)
         else:
-            callers.note_use_of_process()
+            _note_work_for_process(func, *args, *kwargs.values())
         return real(self, func, *args, **kwargs)
 
     return apply_async
@@ -385,7 +385,7 @@ def _pool_tasks(real: Any) -> Any:
     def tasks(self: Pool, *args: Any) -> Iterator[Any]:
         items: Iterator[Any] = real(self, *args)
         if not isinstance(self, ThreadPool):
-            callers.note_use_of_process()
+            _note_work_for_process(*args[1:])
             return items
         origin = _origin()
         return ((job, index, as_helper(work, origin), *rest) for job, index, work, *rest in items)
@@ -394,11 +394,18 @@ def _pool_tasks(real: Any) -> Any:
 
 
 def _submit(real: Any) -> Any:
-    def submit(self: ProcessPoolExecutor, /, *args: Any, **kwargs: Any) -> Any:
-        callers.note_use_of_process()
-        return real(self, *args, **kwargs)
+    def submit(self: ProcessPoolExecutor, fn: Any, /, *args: Any, **kwargs: Any) -> Any:
+        _note_work_for_process(fn, *args, *kwargs.values())
+        return real(self, fn, *args, **kwargs)
 
     return submit
+
+
+def _note_work_for_process(work: Any, /, *args: Any) -> None:
+    callers.note_use_of_process()
+    run = CURRENT.get()
+    if run is not None and run.readings.by_user and callable(work):  # It may pass a deadline (H39).
+        call_inputs.note_times(run, call_inputs.given_to(functools.partial(work, *args)))
 
 
 def _popen(real: Any) -> Any:

@@ -85,8 +85,15 @@ class _WaitersLock:
             job.time.end_wait(self._waker)
         subtasks.note_resumed()
         if not is_acquired and limit_s > 0:  # A pool checks for an idle thread without waiting.
-            subtasks.note_timeout()
+            _note_timeout(limit_s)
         return is_acquired
+
+
+def _note_timeout(limit_s: float) -> None:
+    subtasks.note_timeout()
+    job = THIS_THREAD.job
+    if job is not None and not job.subtask.is_background:  # A heartbeat's wait always expires.
+        job.time.note_timeout(limit_s)
 
 
 def _join(real: Any) -> Any:
@@ -110,7 +117,7 @@ def _join(real: Any) -> Any:
                 job.time.resume(max(child.subtask.ended_ns for child in job.children))
         subtasks.note_resumed()
         if not has_ended:
-            subtasks.note_timeout()
+            _note_timeout(timeout or 0.0)
             if (subtask := subtask_of(self)) is not None:
                 subtask.is_cut_off = True
 

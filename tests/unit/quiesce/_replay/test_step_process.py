@@ -34,7 +34,8 @@ async def eventually(condition):
     [
         (lambda: 9**9**9, 0.05, "TimeoutError"),
         (lambda: signal.raise_signal(signal.SIGKILL), None, "signal 9"),
-        (lambda: sys.exit(0), None, "exit code 0"),
+        (lambda: os._exit(0), None, "exit code 0"),
+        (lambda: sys.exit(0), None, "SystemExit"),
         (lambda: 1 / 0, None, "ZeroDivisionError"),
     ],
 )

@@ -1,0 +1,43 @@
+"""Agents whose steps need their caller's thread, or try to end the process."""
+
+import sqlite3
+import sys
+import threading
+
+from quiesce.gym import StepFailed, step
+from tests.jobs.agents import blocking_client, client
+
+BODY = {"model": "m", "messages": [{"role": "user", "content": "go"}]}
+LOCAL = threading.local()
+LOCK = threading.RLock()
+
+
+def _query(database):
+    with LOCK:
+        return database.execute("select ?", [LOCAL.number]).fetchone()[0]
+
+
+def uses_own_thread(task, *, url):
+    blocking_client.post(url, json=BODY)
+    LOCAL.number = 1
+    database = sqlite3.connect(":memory:")
+    with LOCK:
+        reward = step(_query, exact=task["exact"])(database)
+    database.close()
+    return reward
+
+
+async def _exit(code):
+    sys.exit(code)
+
+
+async def exits(task, *, url):
+    await client.post(url, json=BODY)
+    try:
+        if task["is_async"]:
+            await step(_exit, exact=task["exact"])(1)
+        step(sys.exit, exact=task["exact"])(1)
+    except SystemExit as error:
+        return error.code
+    except StepFailed:
+        return 0
