@@ -366,6 +366,11 @@ class LoopRun(ServerRun):
         if all(kind != mark for kind, _ in self.journal.resumptions):
             self.journal.note_resumption(mark)
 
+    def note_shared_turn(self) -> None:
+        """Mark the sample now, because a replay may lack the other run of that turn (W77)."""
+        self.note_doubt(wire.UNCERTAIN_TURNS)
+        self._mark_dirty()
+
     def note_clock(self) -> None:
         """Note how far the loop's date lags, and whether it may have timed something wrongly."""
         scheduler = self.scheduler

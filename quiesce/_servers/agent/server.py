@@ -35,6 +35,7 @@ from quiesce._replay.thread_clock import ClockKind
 from quiesce._replay.thread_jobs import ThreadCancelled
 from quiesce._servers.agent import control_messages, external
 from quiesce._servers.agent.activity import ActivityRecord, Findings
+from quiesce._servers.agent.conversations import Conversations, WorkerTurns
 from quiesce._servers.agent.followers import FollowerWaits
 from quiesce._servers.agent.memory_waits import MemoryWaits
 from quiesce._servers.agent.partners import PartnerRun, PartnerTransport
@@ -167,6 +168,7 @@ class AgentServerCore(RunServer[LoopRun]):
         self._watchdog: Watchdog | None = None
         self._trials: Trials | None = None
         self._followers = FollowerWaits()
+        self._turns = WorkerTurns()
         self._waits = MemoryWaits(self._restart_soon)
         self._restarting: asyncio.Task[None] | None = None
         thread_pools.install()
@@ -418,6 +420,7 @@ class AgentServerCore(RunServer[LoopRun]):
             run.journal.trained_models = trained.names
             limit = TurnLimit(run.journal, self._settings.max_turns, trained)
         transport.turn_limit = limit
+        transport.conversations = Conversations(run, self._turns)
         run.scheduler.transport = transport
         run.scheduler.adopt_this_task()
         GUARD.set(control_messages)

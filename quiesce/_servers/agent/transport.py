@@ -36,6 +36,7 @@ from quiesce._servers.agent.calls import (
     outgoing_request,
     response_of,
 )
+from quiesce._servers.agent.conversations import Conversations
 from quiesce._servers.agent.runs import LoopRun, rebuild_transport_error
 from quiesce._servers.agent.turn_limit import TurnLimit
 from quiesce._servers.hold.gate import GateView
@@ -183,6 +184,7 @@ class JournalTransport(httpx.AsyncBaseTransport):
     records_requests = True
     holds_images = False  # whether rows may leave their images to the journal
     turn_limit: TurnLimit | None = None
+    conversations: Conversations  # set by the server before the loop starts
     _shared_calls: tuple[int, ...] = ()  # those that other runs needed when the agent returned
 
     def __init__(
@@ -326,6 +328,7 @@ class JournalTransport(httpx.AsyncBaseTransport):
         if limit and limit.is_used_up:
             return response_of(await limit.refuse())
         entry = self._issue(server, route, request, body)
+        prompt = self.conversations.note_request(body) if entry.call else None
         self.calls.store_request(entry, url, request, body)
         begin = functools.partial(self.calls.begin, entry, url, request, body)
         has_setback = self._run.rollout_id in self._router.retries.setbacks
@@ -351,6 +354,8 @@ class JournalTransport(httpx.AsyncBaseTransport):
             if sender:
                 raise sender.error_of(outcome)
             raise rebuild_transport_error(outcome.kind, outcome.message, request)
+        is_turn = self._run.journal.entry(entry.number).committed
+        self.conversations.note_reply(prompt, outcome.body, is_turn=is_turn)
         if request.url.host == server:  # addressed by service name, not by real address
             outcome = _rewrite_cookies(
                 outcome, self._router.url_for(server, self._run.rollout_id, b"/")

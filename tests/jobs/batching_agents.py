@@ -1,0 +1,114 @@
+"""Conversations whose turns another rollout makes, and ordinary ones that resemble them."""
+
+import asyncio
+import os
+from collections import defaultdict
+
+import httpx
+
+PLACE = asyncio.Semaphore()
+
+
+def user(text):
+    return {"role": "user", "content": text}
+
+
+def assistant(text):
+    return {"role": "assistant", "content": text}
+
+
+async def complete(messages):
+    url = f"{os.environ['MODEL_URL']}/v1/chat/completions"
+    async with httpx.AsyncClient(verify=False, timeout=None) as client:
+        reply = await client.post(url, json={"model": "policy", "messages": messages})
+    return reply.json()["choices"][0]["message"]
+
+
+class Batch:
+    """One turn of a pair, whose leader calls the model for both."""
+
+    def __init__(self):
+        self.request = None
+        self.reply = None
+        self.event = asyncio.Event()
+        self.condition = asyncio.Condition()
+        self.queue = asyncio.Queue()
+
+    async def lead(self, messages, way):
+        while self.request is None:  # noqa: ASYNC110
+            await asyncio.sleep(0.01)
+        own, self.reply = await asyncio.gather(complete(messages), complete(self.request))
+        if way == "event":
+            self.event.set()
+        elif way == "queue":
+            self.queue.put_nowait(self.reply)
+        elif way == "condition":
+            async with self.condition:
+                self.condition.notify()
+        return own
+
+    async def follow(self, messages, way):
+        self.request = messages
+        await getattr(self, f"by_{way}")()
+        return self.reply
+
+    async def by_event(self):
+        await self.event.wait()
+
+    async def by_condition(self):
+        async with self.condition:
+            await self.condition.wait_for(lambda: self.reply)
+
+    async def by_queue(self):
+        async def receive():
+            await self.queue.get()
+            self.event.set()
+
+        self.receiver = asyncio.create_task(receive())
+        await self.event.wait()
+
+    async def by_polling(self):
+        while self.reply is None:  # noqa: ASYNC110
+            await asyncio.sleep(0.01)
+
+
+BATCHES = defaultdict(Batch)
+BARRIERS = defaultdict(lambda: asyncio.Barrier(2))
+
+
+async def batched(task):
+    """Play a turn for each of `leaders`, where None means that each member makes its own call."""
+    member = task["generation"]
+    name = task["name"]
+    messages = task.setdefault("messages", [])
+    for turn, leader in enumerate(task["leaders"]):
+        messages.append(user(f"{name} {member} {turn}"))
+        if leader is None:
+            messages.append(await complete(messages))
+            continue
+        batch = BATCHES[name, turn]
+        play = batch.lead if leader == member else batch.follow
+        messages.append(await play(messages, task["way"]))
+    if task.get("ends_alone"):
+        await complete([user("alone")])
+    return 1
+
+
+async def ordinary(task):
+    """Play three turns. The members of a group send the same prompts and get the same replies."""
+    way = task["way"]
+    messages = [*task.get("history", ())]
+    if way == "few-shot":
+        messages += [user("barrier 0"), assistant("an example")]
+    for turn in range(3):
+        messages.append(user(f"{way} {turn}"))
+        if way == "barrier":
+            await BARRIERS[way].wait()
+        if way == "semaphore":
+            async with PLACE:
+                reply = await complete(messages)
+        else:
+            await asyncio.sleep(0.01)
+            reply = await complete(messages)
+        messages.append(reply)
+    return 1
