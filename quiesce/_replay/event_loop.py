@@ -23,7 +23,7 @@ from typing import TYPE_CHECKING, Any, cast
 from quiesce._replay import callers, subtasks
 from quiesce._replay.alarms import in_callers_scope
 from quiesce._replay.clock_and_random import wall_us
-from quiesce._replay.context import CURRENT, STEP_OF, SUBTASK, TOOL_WORK
+from quiesce._replay.context import CURRENT, FOR_BLOCKING_CODE, STEP_OF, SUBTASK, TOOL_WORK
 from quiesce._replay.run_clock import RunClock, Timer
 from quiesce._replay.scheduler import PendingEvent, Scheduler
 from quiesce._replay.subtasks import Subtask
@@ -61,6 +61,13 @@ def _sets_event(frame: FrameType) -> bool:
     return not str((frame.f_back or frame).f_globals.get("__name__")).startswith("anyio.")
 
 
+def _is_in_wait_for(frame: FrameType) -> bool:
+    """Return whether this frame starts the task that `wait_for` needs before Python 3.12."""
+    while frame.f_code.co_name.endswith("ensure_future") and frame.f_back is not None:
+        frame = frame.f_back
+    return frame.f_code is asyncio.wait_for.__code__
+
+
 def _note_plain_future(future: Any, waiter: Scheduler) -> None:
     """Note the result of an `asyncio.Future()`, which may be as old as the run that awaits it."""
     result = future._result
@@ -87,21 +94,13 @@ class _OfSubtask(asyncio.Future[Any] if TYPE_CHECKING else object):  # type: ign
         # `gather`, `wait` and task groups wait in this way. Other callbacks only clean up.
         module = getattr(getattr(callback, "func", callback), "__module__", None) or ""
         if module.startswith(_ASYNC_PACKAGES):
-            self.subtask.note_wait(callback)
+            self.subtask.note_wait()
         super().add_done_callback(callback, **options)
 
     def remove_done_callback(self, callback: Any, /) -> int:
         if not self.done() and CURRENT.get() is not None:
             self.subtask.note_wait_in_vain()
         return int(super().remove_done_callback(callback))
-
-    def done(self) -> bool:
-        if super().done():
-            return True
-        module = str(sys._getframe(1).f_globals.get("__name__"))
-        if not module.startswith((*_ASYNC_PACKAGES, "quiesce.")):
-            self.subtask.note_found_running()
-        return False
 
     def result(self) -> Any:
         if self.done() and not self.cancelled():
@@ -271,8 +270,7 @@ class RunAwareMixin(asyncio.BaseEventLoop):
             custom.subtask = Subtask("task", parent, weakref.ref(custom), awaited_at=subtasks.now())
             return cast("asyncio.Task[Any]", custom)
         task = RunTask(scheduler.next_number(), parent, coro, loop=self, **options)
-        if subtasks.current() is None:  # A thread makes its calls in this way.
-            parent.stop_pacing()
+        task.subtask.is_inline = FOR_BLOCKING_CODE.get() or _is_in_wait_for(sys._getframe(1))
         if not scheduler.replayed.is_set():
             running = (other for other in scheduler.replay_tasks if not other.done())
             scheduler.replay_tasks = (*running, task)
@@ -317,6 +315,8 @@ class RunAwareMixin(asyncio.BaseEventLoop):
     ) -> asyncio.Handle:
         """Schedule a callback. One from a run's worker thread is queued as an event."""
         scheduler = CURRENT.get()
+        if scheduler is not None or SUBTASK.get() is not None:
+            subtasks.note_waking()
         if scheduler is None:
             return super().call_soon_threadsafe(callback, *args, context=context)
         if self.is_this_thread():
@@ -342,7 +342,9 @@ class RunAwareMixin(asyncio.BaseEventLoop):
             return future
         submit: Any = functools.partial(super().run_in_executor, executor or _run_thread_pool())
         scoped = functools.partial(submit, in_callers_scope(operator.call))
-        return scheduler.jobs.start(scoped, functools.partial(func, *args))
+        outer = scheduler.jobs.start(scoped, functools.partial(func, *args))
+        outer.subtask.is_inline = sys._getframe(1).f_code is asyncio.to_thread.__code__
+        return outer
 
     create_connection = _unreplayable_io("create_connection", "opens a connection of its own to {}")
     create_datagram_endpoint = _unreplayable_io(

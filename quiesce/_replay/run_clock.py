@@ -130,8 +130,6 @@ class Timer(asyncio.TimerHandle):
         self._scheduler.clock.timers.pop(self.number, None)
         if self.setter is not None and self.is_time_limit:
             self.setter.note_timeout()
-        elif self.setter is not None:
-            self.setter.slept_at = subtasks.now()
         run_now(self)
 
 

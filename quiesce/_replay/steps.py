@@ -24,7 +24,7 @@ from typing import Any, ClassVar, ParamSpec, TypeVar, overload
 from attrs import define, field
 
 from quiesce._moved import recorded_name
-from quiesce._replay import call_inputs, step_values, step_warnings
+from quiesce._replay import call_inputs, step_values, step_warnings, subtasks
 from quiesce._replay.alarms import has_thread_alarm
 from quiesce._replay.blocking import call_blocking
 from quiesce._replay.callers import unrecorded_step
@@ -38,6 +38,7 @@ from quiesce._replay.context import (
     STEP_OF,
     STEP_SLEEPS,
     current_run,
+    submit_to_loop,
 )
 from quiesce._replay.mailbox import Mailbox
 from quiesce._replay.seeding import SeededGenerators
@@ -156,12 +157,15 @@ def step(
         if process:
             outcome = functools.partial(call.await_process, lambda: asyncio.run(bound()), timeout_s)
         if run is None:
-            with unrecorded_step():
+            with unrecorded_step(), subtasks.ignoring_timers():
                 return call.ending(await outcome()).result() if process else await bound()
         inputs = _inputs(run, bound)
         digest = _digest(args, kwargs)
         call.identity = digest and digest + inputs
-        return (await call.record(digest, outcome, inputs)).result()
+        recording = call.record(digest, outcome, inputs)
+        if run.loop.is_this_thread():
+            return (await recording).result()
+        return (await asyncio.wrap_future(submit_to_loop(recording, run.loop))).result()
 
     @functools.wraps(work)
     def blocking(*args: P.args, **kwargs: P.kwargs) -> Any:
@@ -170,7 +174,7 @@ def step(
         bound: Any = functools.partial(work, *args, **kwargs)
         call = StepCall(name, run, is_exact=exact, is_repeatable=repeatable)
         if run is None:
-            with unrecorded_step():
+            with unrecorded_step(), subtasks.ignoring_timers():
                 if not process:
                     return bound()
                 return call.ending(call.call_process(bound, timeout_s, threading.Event())).result()

@@ -3,18 +3,20 @@
 Everything here is an observation of the run, and times are positions in one sequence of such
 observations. A replay makes them again, so none is saved.
 
-A turn is in doubt if a timer has woken whatever started or awaited its subtask, because any timer
-may be a deadline. Only a sleep between the starts of subtasks is exempt, as that of a rate limiter.
+Any timer may be a deadline. So a subtask's turn is in doubt if, while it was at work, a timer has
+woken its starter, its waiter, or another subtask that does anything but sleep from then on.
 A turn is also in doubt if its subtask was left alone, and its result was never taken.
 """
 
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import itertools
 import traceback
 import weakref
 from collections.abc import Callable, Iterable, Iterator, Mapping
+from contextvars import ContextVar
 from numbers import Number
 from types import FrameType
 from typing import Any, Literal
@@ -32,6 +34,7 @@ from quiesce._replay.context import (
 from quiesce._replay.thread_clock import is_users
 
 now = itertools.count(1).__next__
+_IGNORES_TIMERS = ContextVar("quiesce_ignores_timers", default=False)
 _LOCK_MODULES = ("asyncio.locks", "threading", "anyio._backends._asyncio")
 _WAIT_MODULES = ("asyncio.locks", "asyncio.queues", "threading", "queue")
 
@@ -42,19 +45,14 @@ class Subtask:
 
     Attributes:
         id: When it began.
+        is_inline: Whether only its parent can wait for it, as for `asyncio.to_thread`.
         turns: How many turns it and its descendants have received.
         open_calls: How many calls of any kind they have in flight.
         last_turn_began_at: When the call of their latest turn was made.
         timed_out_at: When a time limit of its own last expired.
-        timed_out_children: Its children whose time limit has expired while they had no call open.
-        slept_at: When it last woke from a sleep, which may have been a wait for a descendant.
-        timer_at: When a timer last fired for it, or for a helper that has waited on its behalf.
-        woken_at: The last such time after which it has executed.
-        gave_up_at: The last such time that did more than pace the starts of its children.
-        last_child: The `id` of its last child, or 0 if it has made a call since.
-        last_awaited: The `id` of its last child that was awaited other than by a task group.
-        is_pacing: Whether its last child has a `paced_at`.
-        paced_at: Its parent's `woken_at`, if that lies between a sibling's start and its own.
+        timer_at: When a timer of any kind last woke it.
+        acted_on: Its `timer_at` when it or a descendant last made a call, woke another or ended.
+        sleepers: For the agent's own task, all others that a timer has woken.
         assigned_at: When its parent queued the item that it last took, if it was idle then.
         had_callbacks: In a thread's own loop, whether anything has waited for its task.
         checked_at: When it was last found to be unfinished.
@@ -72,21 +70,16 @@ class Subtask:
     parent: Subtask | None = None
     task: weakref.ref[asyncio.Task[Any]] | None = None
     id: int = field(factory=now)
+    is_inline: bool = False
     has_ended: bool = False
     has_called: bool = False
     turns: int = 0
     open_calls: int = 0
     last_turn_began_at: int = 0
     timed_out_at: int = 0
-    timed_out_children: tuple[Subtask, ...] = ()
-    slept_at: int = 0
     timer_at: int = 0
-    woken_at: int = 0
-    gave_up_at: int = 0
-    last_child: int = 0
-    last_awaited: int = 0
-    is_pacing: bool = False
-    paced_at: int = 0
+    acted_on: int = 0
+    sleepers: set[Subtask] = field(factory=set)
     assigned_at: int = 0
     had_callbacks: bool = False
     checked_at: int = 0
@@ -98,16 +91,6 @@ class Subtask:
     may_retry: bool = False
     inboxes: tuple[Any, ...] = ()
     ended_ns: int = 0
-
-    def __attrs_post_init__(self) -> None:
-        if (parent := self.parent) is None:
-            return
-        if parent.last_child <= parent.last_awaited:
-            parent.stop_pacing()
-        elif parent.woken_at > parent.last_child:
-            self.paced_at = parent.woken_at
-        parent.last_child = self.id
-        parent.is_pacing = bool(self.paced_at)
 
     def lineage(self) -> Iterator[Subtask]:
         """Yield this subtask and its ancestors, ending with the agent's own task."""
@@ -147,91 +130,51 @@ class Subtask:
         return False
 
     @property
-    def is_late(self) -> bool:
-        """Whether a timed wait that may have been for this subtask has expired."""
-        siblings = self.parent.timed_out_children if self.parent else ()
-        # One that goes on waiting is a heartbeat.
-        has_sibling_given_up = any(
-            not each.is_running or (each.has_called and not each.is_background)
-            for each in siblings
-            if each is not self and each.timed_out_at > self.id
-        )
-        return (
-            self.is_cut_off
-            or has_sibling_given_up
-            or any(
-                each.timed_out_at > self.id or each.deadline_at > max(self.id, self.assigned_at)
-                for each in filter(None, (self.parent, self.waiter))
-            )
-        )
+    def began_at(self) -> int:
+        """When it was started, or given its current item of work."""
+        return max(self.id, self.assigned_at)
 
     @property
-    def deadline_at(self) -> int:
-        """When it was last woken by a timer that may have been a deadline."""
-        # A loop that paces its starts may also sleep after the last one.
-        is_exempt = self.is_pacing or self.last_child > self.woken_at
-        return self.gave_up_at if is_exempt else self.woken_at
+    def is_late(self) -> bool:
+        """Whether it was cut off, or a timer has woken its starter or waiter during its work."""
+        waiters = filter(None, (self.parent, self.waiter))
+        return self.is_cut_off or any(each.timer_at > self.began_at for each in waiters)
 
     @property
     def is_passed_over(self) -> bool:
-        """Whether its parent was seen to go on without waiting for it."""
-        has_slept = self.parent is not None and self.parent.slept_at > self.id
-        return self.checked_at > self.awaited_at or (has_slept and not self.awaited_at)
+        """Whether it was found to be unfinished, and nothing has waited for it since."""
+        return self.checked_at > self.awaited_at
+
+    def note_timer(self) -> None:
+        """Note that a timer wakes this subtask. What a step waits for is declared to be work."""
+        if STEP_OF.get() is None and not _IGNORES_TIMERS.get():
+            self.timer_at = now()
+            if self.parent is not None:
+                self.root.sleepers.add(self)
 
     def note_timeout(self) -> None:
         self.timed_out_at = now()
-        parent = self.parent
-        if parent is not None and not self.open_calls and self not in parent.timed_out_children:
-            parent.timed_out_children += (self,)
+        self.note_timer()
 
-    def note_resumed(self) -> None:
-        """Note that this subtask executes, and so may act on a timer that has fired."""
-        if self.timer_at > self.woken_at:
-            if self.woken_at >= self.last_child:
-                self.gave_up_at = self.timer_at
-            self.woken_at = self.timer_at
-
-    def stop_pacing(self) -> None:
-        """Count its timers so far as deadlines, because it does more than start subtasks."""
-        self.gave_up_at = self.woken_at = self.timer_at
-        self.last_child = 0
-
-    def pass_timer_to(self, other: Subtask | None) -> None:
-        """Note that this subtask wakes another. Without calls, it may be that one's timer."""
-        at = max(self.timer_at, self.timed_out_at)
-        if at and other is not None and not self.has_called and other.root is self.root:
-            other.timer_at = max(other.timer_at, at)
+    def note_action(self) -> None:
+        """Note that it makes a call, wakes another subtask or ends, as no silent heartbeat does."""
+        for each in self.lineage():
+            each.acted_on = each.timer_at
 
     def note_end(self) -> None:
         self.has_ended = True
-        self.pass_timer_to(self.parent)
+        self.note_action()
         if self.kind == "job" and self.parent is not None and not self.has_called:
             # It may have done nothing but wait on its parent's behalf.
             self.parent.timed_out_at = max(self.parent.timed_out_at, self.timed_out_at)
 
-    def note_wait(self, callback: Any = None) -> None:
-        """Note that the caller begins to wait for this subtask's end, perhaps with a callback."""
+    def note_wait(self) -> None:
+        """Note that the caller begins to wait for this subtask's end."""
         if (waiter := current() or SUBTASK.get()) is not None:
             self.awaited_at = now()
             self.is_unread = False
-            self.note_callback(callback)
-            if callback is None:  # It may be the fallback for those that began before the sleep.
-                waiter.gave_up_at = max(waiter.gave_up_at, self.paced_at)
             if waiter is not self.parent:
                 self.waiter = waiter
-
-    def note_callback(self, callback: Any) -> None:
-        """Note what waits for it. A task group does so from the start, without blocking."""
-        if self.parent and not getattr(callback, "__qualname__", "").startswith("TaskGroup."):
-            self.parent.last_awaited = max(self.parent.last_awaited, self.id)
-
-    def note_found_running(self) -> None:
-        """Note that the caller finds this subtask unfinished, which after a timer is a deadline."""
-        checker = current()
-        if checker and checker.timer_at > self.id and self not in checker.lineage():
-            checker.stop_pacing()
-            if checker is not self.parent:
-                self.waiter = checker
 
     def note_wait_in_vain(self) -> None:
         self.checked_at = now()
@@ -297,20 +240,36 @@ def note_wait_of_step(frame: FrameType, is_open: Callable[[], bool]) -> None:
         run.subtasks.step_waits = (*(each for each in run.subtasks.step_waits if each()), is_open)
 
 
-def note_resumed(*, has_slept: bool = False) -> None:
-    """Note that the executing code continues after a blocking wait."""
+@contextlib.contextmanager
+def ignoring_timers() -> Iterator[None]:
+    """Ignore the timers of a step that is not recorded, such as one in a plain thread."""
+    before = _IGNORES_TIMERS.set(True)
+    try:
+        yield
+    finally:
+        _IGNORES_TIMERS.reset(before)
+
+
+def note_sleep() -> None:
+    """Note that a blocking sleep of the executing code has ended."""
+    note_timer_of_step(is_limit=False)
     if (subtask := current()) is not None:
-        if has_slept:
-            subtask.timer_at = now()
-        subtask.note_resumed()
-    if has_slept and (run := CURRENT.get()) is not None:
+        subtask.note_timer()
+    if (run := CURRENT.get()) is not None:
         run.subtasks.timer_at = now()
         run.subtasks.note_wait_expired(subtask, is_limit=False)
+
+
+def note_waking() -> None:
+    """Note that the executing code wakes another subtask."""
+    if (subtask := current()) is not None:
+        subtask.note_action()
 
 
 def note_sending(channel: Any) -> None:
     """Have a queue or a future carry the unread turns of the subtask that fills it."""
     if (sender := current()) is not None:
+        sender.note_action()
         for each in sender.lineage():
             if each.is_unread:
                 _CARRIED.setdefault(channel, {})[each] = each.turns
@@ -402,6 +361,8 @@ class Subtasks:
         self._model_calls = 0
         self._open: dict[int, tuple[Subtask, int]] = {}  # by call number, with when it was made
         self._has_late_turn = False
+        # The subtasks that a timer woke before another's turn, with when that one had begun.
+        self._suspects: dict[Subtask, int] = {}
 
     @property
     def has_called_model(self) -> bool:
@@ -409,7 +370,9 @@ class Subtasks:
 
     @property
     def has_unread_reply(self) -> bool:
-        return self._has_late_turn or any(each.is_unread for each in self.with_turns)
+        has_moved_on = any(each.acted_on > since for each, since in self._suspects.items())
+        is_unread = any(each.is_unread for each in self.with_turns)
+        return self._has_late_turn or has_moved_on or is_unread
 
     def executing(self) -> Subtask:
         """Return the subtask of this run on whose behalf the caller executes."""
@@ -424,7 +387,7 @@ class Subtasks:
 
     def begin_call(self, number: int, *, is_for_model: bool) -> None:
         subtask = self.executing()
-        subtask.stop_pacing()
+        subtask.note_action()
         self._open[number] = subtask, now()
         self._model_calls += is_for_model
         for each in subtask.lineage():
@@ -445,8 +408,17 @@ class Subtasks:
             each.last_turn_began_at = max(each.last_turn_began_at, began_at)
             if each is not self.root:
                 self.with_turns[each] = None
-                self._has_late_turn |= each.is_late
+                self._note_timers_before_turn(each)
                 each.is_unread = each.is_passed_over or (each.needs_taker and not each.awaited_at)
+
+    def _note_timers_before_turn(self, subtask: Subtask) -> None:
+        self._has_late_turn |= subtask.is_late
+        if subtask.is_inline:  # To all others, this is a call of its parent.
+            return
+        since = subtask.began_at
+        for other in self.root.sleepers.copy():
+            if other.timer_at > since and subtask not in other.lineage():
+                self._suspects[other] = min(since, self._suspects.get(other, since))
 
     def note_value_for(self, peer: Subtasks) -> None:
         """Note that this run completes a future of another run with a value."""

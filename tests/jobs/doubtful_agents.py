@@ -1,11 +1,12 @@
 """Agents whose turns may be unread or another rollout's, and ordinary ones that resemble them."""
 
 import asyncio
+import contextlib
 import queue
 import threading
 import time
 from collections import defaultdict
-from concurrent.futures import ThreadPoolExecutor
+from concurrent.futures import ThreadPoolExecutor, wait
 
 from quiesce._servers.agent import followers
 from quiesce.gym import step
@@ -113,40 +114,156 @@ def by_fallback_job(pool):
     pool.submit(chat_blocking, "instead").result()
 
 
-async def limits_in_tasks():
-    async def limited(number):
-        await asyncio.sleep(number * SHORT_S)
-        await chat("limited")
-        await poll()
-
-    asyncio.get_running_loop().call_later(SHORT_S, list)  # as a limiter does for other rollouts
-    for each in asyncio.as_completed([limited(number) for number in range(4)]):
-        await each
-
-
-async def paces_starts():
+async def hedges():
     may_call = asyncio.Event()
-    async with asyncio.TaskGroup() as group:
-        for is_slow in (True, False, True):
-            await by_callback(None)
-            await by_callback(None)  # A limiter finds that another rollout has taken the permit.
-            group.create_task(chat_after(may_call) if is_slow else asyncio.sleep(0))
-        may_call.set()
+    slow = asyncio.create_task(chat_after(may_call))
+    await asyncio.sleep(SHORT_S)
+    hedge = asyncio.create_task(chat("instead"))
+    may_call.set()
+    await asyncio.gather(slow, hedge)
 
 
-async def paces_pool():
-    def prompts():
-        for _ in range(3):
-            time.sleep(SHORT_S)
-            yield "paced"
-        may_call.set()
-
-    def main():
-        with ThreadPoolExecutor() as pool:
-            list(pool.map(lambda text: may_call.wait() and chat_blocking(text), prompts()))
-
+def hedges_in_threads():
     may_call = threading.Event()
-    await asyncio.to_thread(main)
+    with ThreadPoolExecutor() as pool:
+        slow = pool.submit(lambda: may_call.wait() and chat_blocking("slow"))
+        time.sleep(SHORT_S)
+        hedge = pool.submit(chat_blocking, "instead")
+        may_call.set()
+        wait([slow, hedge])
+
+
+async def until(condition):
+    while not condition():  # noqa: ASYNC110  # An event would show who wakes whom.
+        await asyncio.sleep(0.002)
+
+
+def beside(then, *, is_cancelled=False):
+    """Return an agent that gets a reply in one task after another has slept."""
+
+    async def main():
+        async def slow():
+            await until(lambda: slept)
+            await chat("slow")
+
+        async def sibling():
+            await asyncio.sleep(SHORT_S)
+            slept.append(True)
+            await then(tasks[0])
+
+        slept = []
+        tasks = [asyncio.create_task(slow()), asyncio.create_task(sibling())]
+        await tasks[0]
+        if is_cancelled:
+            tasks[1].cancel()
+        await tasks[1]
+
+    return main
+
+
+async def falls_back(_):
+    await chat("instead")
+
+
+async def ends_after_reply(slow):
+    await until(slow.done)
+
+
+async def beats(_):
+    with contextlib.suppress(asyncio.CancelledError):
+        while True:
+            await poll()
+
+
+async def calls_and_beats(slow):
+    await asyncio.wait_for(chat("instead"), 600)
+    await beats(slow)
+
+
+def beside_thread(pause, *, in_pool=False):
+    def main():
+        def slow():
+            may_call.wait()
+            chat_blocking("slow")
+
+        def sibling():
+            pause()
+            may_call.set()
+            chat_blocking("instead")
+
+        may_call = threading.Event()
+        if in_pool:
+            with ThreadPoolExecutor() as pool:
+                for future in [pool.submit(slow), pool.submit(sibling)]:
+                    future.result()
+            return
+        threads = [threading.Thread(target=slow), threading.Thread(target=sibling)]
+        for thread in threads:
+            thread.start()
+        for thread in threads:
+            thread.join()
+
+    return lambda: asyncio.to_thread(main)
+
+
+def nap():
+    time.sleep(SHORT_S)
+
+
+def beside_tool(pause):
+    async def main():
+        async def tool():
+            await pause()
+            may_call.set()
+
+        may_call = asyncio.Event()
+        await asyncio.gather(chat_after(may_call), tool())
+
+    return main
+
+
+async def takes_permit():
+    await by_callback(None)
+
+
+def paces_starts(pause):
+    async def main():
+        may_call = asyncio.Event()
+        async with asyncio.TaskGroup() as group:
+            for _ in range(3):
+                await pause()
+                group.create_task(chat_after(may_call))
+            may_call.set()
+
+    return main
+
+
+async def sleeps_between_calls():
+    for _ in range(2):
+        await takes_permit()
+        await asyncio.wait_for(asyncio.gather(chat("one"), chat("other")), 600)
+        await asyncio.create_task(poll())
+
+
+async def calls_beside_health_check():
+    async def check():
+        while True:
+            await asyncio.sleep(0.001)
+            await step(poll)()
+            checks.append(True)
+
+    async def chat_after_check():
+        before = len(checks)
+        await until(lambda: len(checks) > before + 1)
+        await chat("direct")
+
+    checks = []
+    checker = asyncio.create_task(check())
+    await chat_after_check()
+    if hasattr(asyncio.get_running_loop(), "is_this_thread"):  # not in a thread's own loop
+        await asyncio.wait_for(chat_after_check(), 600)
+        await asyncio.to_thread(lambda: nap() or chat_blocking("direct"))
+    checker.cancel()
 
 
 async def paces_worker():
@@ -164,25 +281,31 @@ async def paces_worker():
     await worker
 
 
-async def sleeps_beside_call():
-    async def tool():
-        await poll()
-        may_call.set()
-
-    may_call = asyncio.Event()
-    await asyncio.gather(tool(), chat_after(may_call))
-
-
 LATE = {name: drains_after(deadline) for name, deadline in DEADLINES.items()} | {
     "second turn": is_late_in_second_turn,
     "loser": leaves_loser,
     "time.sleep": joins_after(lambda _: time.sleep(SHORT_S)),
     "Timer": joins_after(by_timer_thread),
     "fallback job": joins_after(by_fallback_job),
+    "hedge": hedges,
+    "hedge in threads": lambda: asyncio.to_thread(hedges_in_threads),
+    "sibling falls back": beside(falls_back),
+    "sibling falls back and stays": beside(calls_and_beats, is_cancelled=True),
+    "sibling ends after the reply": beside(ends_after_reply),
+    "sibling thread falls back": beside_thread(nap),
+    "sibling job falls back": beside_thread(nap, in_pool=True),
+    "sleeping tool": beside_tool(poll),
+    "paced starts": paces_starts(takes_permit),
 }
 TIMELY = {
-    each.__name__: each
-    for each in (limits_in_tasks, paces_starts, paces_pool, paces_worker, sleeps_beside_call)
+    "silent heartbeat": beside(beats, is_cancelled=True),
+    "health check": calls_beside_health_check,
+    "sleeps between calls": sleeps_between_calls,
+    "paced worker": paces_worker,
+    "step in a thread": beside_thread(step(nap)),
+    "step in a job": beside_thread(step(nap), in_pool=True),
+    "step as a tool": beside_tool(step(poll)),
+    "permit in a step": paces_starts(step(takes_permit)),
 }
 
 

@@ -165,7 +165,6 @@ def _is_alive(real: Any) -> Any:
         if (subtask := subtask_of(self)) is not None and subtasks.current() is not None:
             if alive:
                 subtask.note_wait_in_vain()
-                subtask.note_found_running()
             else:
                 subtask.note_result_taken()
         return alive

@@ -23,7 +23,7 @@ def follow_callbacks(real: Any) -> Any:
         context = handle._context
         setter = context.get(SUBTASK) if is_threads_loop else getattr(handle, "setter", None)
         if is_threads_loop and setter is not None and _ends_wait_in_vain(handle):
-            _note_timeout(setter)
+            context.run(setter.note_timeout)
         if isinstance(handle, asyncio.TimerHandle):
             if (scheduler := context.get(CURRENT)) is not None:
                 scheduler.subtasks.timer_at = subtasks.now()
@@ -31,7 +31,7 @@ def follow_callbacks(real: Any) -> Any:
                     scheduler.subtasks.note_wait_expired(setter, is_limit=is_limit)
             elif context.get(STEP_OF) is not None:
                 context.run(subtasks.note_timer_of_step, is_limit=_ends_wait_in_vain(handle))
-            if setter is None:
+            if scheduler is None and (setter is None or context.get(STEP_OF) is not None):
                 real(handle)
             else:
                 _run_timer(real, handle, setter)
@@ -42,40 +42,46 @@ def follow_callbacks(real: Any) -> Any:
             subtask = (
                 context.run(_enter, task) if is_threads_loop else getattr(task, "subtask", None)
             )
-        if subtask is None or not subtask.timer_at:
+        if subtask is None or not subtask.root.sleepers:
             real(handle)
             return
-        subtask.note_resumed()
-        for callback in _scheduled_by(real, handle):
-            subtask.pass_timer_to(_woken_by(callback))
-        if task.done() and not task.cancelled():
-            subtask.pass_timer_to(subtask.parent)
+        has_woken_other = any(_is_foreign(each, subtask) for each in _scheduled_by(real, handle))
+        if (has_woken_other or task.done()) and not task.cancelling():
+            subtask.note_action()
 
     return run
 
 
-def _run_timer(real: Any, handle: Any, setter: Subtask) -> None:
+def _run_timer(real: Any, handle: Any, setter: Subtask | None) -> None:
     """Run a timer, and note whom it wakes. A shared rate limiter sets timers for other tasks."""
-    is_sleep = _ends_sleep(handle)
+    is_own_wait = _ends_sleep(handle) or _ends_wait_in_vain(handle)
     for callback in _scheduled_by(real, handle):
-        is_wait = getattr(callback, "__module__", None) == "asyncio.tasks"
-        woken = _woken_by(callback) or (setter if is_wait else None)
-        # Such a limiter may also wake a task several times for one permit.
-        if woken is not None and (is_sleep or not 0 < woken.last_child < woken.woken_at):
-            woken.timer_at = subtasks.now()
+        if (woken := _woken_by(callback) or setter) is not None:
+            woken.note_timer()
+            if not is_own_wait:  # The timer's callback has acted, as by cancelling a task.
+                woken.note_action()
 
 
 def _scheduled_by(real: Any, handle: Any) -> list[Any]:
-    """Run a handle, and return the callbacks that it has made ready."""
+    """Run a handle, and return the callbacks of its run that it has made ready."""
     ready = getattr(handle._loop, "_ready", ())
+    run = handle._context.get(CURRENT)
     before = len(ready)
     real(handle)
-    return [ready[at]._callback for at in range(before, len(ready))]
+    added = (ready[at] for at in range(before, len(ready)))
+    return [each._callback for each in added if each._context.get(CURRENT) is run]
 
 
 def _woken_by(callback: Any) -> Subtask | None:
     task = getattr(callback, "__self__", None)
     return getattr(task, "subtask", None) if isinstance(task, asyncio.Task) else None
+
+
+def _is_foreign(callback: Any, subtask: Subtask) -> bool:
+    """Return whether a callback does anything but start a task, or resume one within `subtask`."""
+    if (woken := _woken_by(callback)) is not None:
+        return subtask not in woken.lineage()
+    return not isinstance(getattr(callback, "__self__", None), asyncio.Task)
 
 
 def _enter(task: Any) -> Subtask | None:
@@ -86,18 +92,7 @@ def _enter(task: Any) -> Subtask | None:
         # It has lost a race if nothing waits for it any more.
         subtask.had_callbacks = True
         subtask.is_unread = bool(subtask.turns) and not task._callbacks
-        for callback, _ in task._callbacks or ():
-            subtask.note_callback(callback)
     return subtask
-
-
-def _note_timeout(setter: Subtask) -> None:
-    setter.note_timeout()
-    task: Any
-    for task in asyncio.all_tasks():
-        waiters = (context.get(SUBTASK) for _, context in task._callbacks or ())
-        if hasattr(task, "subtask") and setter in waiters:
-            task.subtask.waiter = setter
 
 
 def _ends_sleep(handle: Any) -> bool:

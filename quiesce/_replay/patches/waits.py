@@ -58,7 +58,6 @@ def _allocate_lock() -> Any:
 class _WaitersLock:
     def __init__(self, *, is_sliced: bool) -> None:
         subtasks.note_receiver(self)
-        self._waiter = subtasks.current()
         self._is_sliced = is_sliced
         self._lock = threading.Lock()
         self._is_released = False
@@ -66,8 +65,7 @@ class _WaitersLock:
 
     def release(self) -> None:
         self._waker = thread_time.as_waker()
-        if (waker := subtasks.current()) is not None:
-            waker.pass_timer_to(self._waiter)
+        subtasks.note_waking()
         self._is_released = True
         self._lock.release()
 
@@ -83,7 +81,6 @@ class _WaitersLock:
             is_acquired = self._lock.acquire(timeout=-1 if limit_s == math.inf else limit_s)
         if job is not None:
             job.time.end_wait(self._waker)
-        subtasks.note_resumed()
         if not is_acquired and limit_s > 0:  # A pool checks for an idle thread without waiting.
             _note_timeout(limit_s)
         return is_acquired
@@ -115,7 +112,6 @@ def _join(real: Any) -> Any:
                 job.time.resume(joined.ended_ns)
             elif has_ended and job.children:  # It may be the thread of their pool.
                 job.time.resume(max(child.subtask.ended_ns for child in job.children))
-        subtasks.note_resumed()
         if not has_ended:
             _note_timeout(timeout or 0.0)
             if (subtask := subtask_of(self)) is not None:
@@ -132,8 +128,7 @@ def _sleep(real: Any) -> Any:
             real(seconds)
         # `subprocess` polls only for its process.
         if waiting_frame(sys._getframe()).f_globals is not vars(subprocess):
-            subtasks.note_resumed(has_slept=True)
-            subtasks.note_timer_of_step(is_limit=False)
+            subtasks.note_sleep()
 
     return sleep
 

@@ -472,10 +472,15 @@ async def test_a_reply_stays_late_if_the_agent_lets_its_subtask_end(tmp_path, se
 
 
 async def waits_in_rounds(slow):
-    pending = {slow.task(), asyncio.create_task(chat(slow.server, "quick"))}
+    async def second():
+        await may_call.wait()
+        await chat(slow.server, "slow")
+
+    may_call = asyncio.Event()
+    pending = {asyncio.create_task(second()), asyncio.create_task(chat(slow.server, "quick"))}
     while pending:
         _, pending = await asyncio.wait(pending, return_when=asyncio.FIRST_COMPLETED)
-        slow.may_call.set()
+        may_call.set()
 
 
 async def awaits_later(slow):
@@ -648,15 +653,15 @@ async def reply_after(wait, server, root):
         polls_thread,
         polls_queue,
         polls_task,
+        staggers_tasks,
     ],
 )
 async def test_a_reply_after_a_timer_has_woken_its_starter_is_late(tmp_path, server, wait):
     assert is_marked(await reply_after(wait, server, tmp_path))
 
 
-@pytest.mark.parametrize("wait", [staggers_tasks, runs_process_meanwhile])
-async def test_other_sleeps_make_no_reply_late(tmp_path, server, wait):
-    assert is_clean(await reply_after(wait, server, tmp_path))
+async def test_the_polling_of_subprocess_makes_no_reply_late(tmp_path, server):
+    assert is_clean(await reply_after(runs_process_meanwhile, server, tmp_path))
 
 
 # -- a thread's own event loop ---------------------------------------------------------------------
@@ -678,21 +683,12 @@ def then_drains(wait):
     return main
 
 
-async def starts_fallback(slow):
-    """Meet a time limit between two starts, where a sleep would only pace them."""
-    slow.task()
-    with contextlib.suppress(TimeoutError):
-        async with asyncio.timeout(SHORT_S):
-            await asyncio.Event().wait()
-    slow.task()
-
-
 LATE_IN_OWN_LOOP = {
     **{way: then_drains(EXPIRING[way]) for way in ("wait", "shield", "as_completed", "sibling")},
     "gathered shield": then_drains(lambda slow: asyncio.gather(EXPIRING["shield"](slow))),
     "polling": gives_up_on_flag,
     "other task": gives_up_in_other_task,
-    "fallback": then_drains(starts_fallback),
+    "staggered": staggers_tasks,
 }
 
 
@@ -711,7 +707,7 @@ async def retries(slow):
 
 
 @pytest.mark.parametrize("where", OWN_LOOPS)
-@pytest.mark.parametrize("main", [retries, waits_in_rounds, has_a_heartbeat, staggers_tasks])
+@pytest.mark.parametrize("main", [retries, waits_in_rounds, has_a_heartbeat])
 async def test_a_timely_reply_in_a_threads_own_loop_is_not_marked(tmp_path, server, where, main):
     assert is_clean(await reply_after(OWN_LOOPS[where](main), server, tmp_path))
 
