@@ -138,7 +138,7 @@ async def until(condition):
         await asyncio.sleep(0.002)
 
 
-def beside(then, *, is_cancelled=False):
+def beside(then, *, has_called=False):
     """Return an agent that gets a reply in one task after another has slept."""
 
     async def main():
@@ -148,13 +148,15 @@ def beside(then, *, is_cancelled=False):
 
         async def sibling():
             await asyncio.sleep(SHORT_S)
+            if has_called:
+                await asyncio.wait_for(chat("instead"), 600)
             slept.append(True)
             await then(tasks[0])
 
         slept = []
         tasks = [asyncio.create_task(slow()), asyncio.create_task(sibling())]
         await tasks[0]
-        if is_cancelled:
+        if then is beats:
             tasks[1].cancel()
         await tasks[1]
 
@@ -173,11 +175,6 @@ async def beats(_):
     with contextlib.suppress(asyncio.CancelledError):
         while True:
             await poll()
-
-
-async def calls_and_beats(slow):
-    await asyncio.wait_for(chat("instead"), 600)
-    await beats(slow)
 
 
 def beside_thread(pause, *, in_pool=False):
@@ -208,6 +205,10 @@ def beside_thread(pause, *, in_pool=False):
 
 def nap():
     time.sleep(SHORT_S)
+
+
+async def block(pause):
+    pause()
 
 
 def beside_tool(pause):
@@ -290,21 +291,23 @@ LATE = {name: drains_after(deadline) for name, deadline in DEADLINES.items()} | 
     "hedge": hedges,
     "hedge in threads": lambda: asyncio.to_thread(hedges_in_threads),
     "sibling falls back": beside(falls_back),
-    "sibling falls back and stays": beside(calls_and_beats, is_cancelled=True),
+    "sibling falls back and stays": beside(beats, has_called=True),
     "sibling ends after the reply": beside(ends_after_reply),
     "sibling thread falls back": beside_thread(nap),
     "sibling job falls back": beside_thread(nap, in_pool=True),
     "sleeping tool": beside_tool(poll),
+    "blocking tool": beside_tool(lambda: block(nap)),
     "paced starts": paces_starts(takes_permit),
 }
 TIMELY = {
-    "silent heartbeat": beside(beats, is_cancelled=True),
+    "silent heartbeat": beside(beats),
     "health check": calls_beside_health_check,
     "sleeps between calls": sleeps_between_calls,
     "paced worker": paces_worker,
     "step in a thread": beside_thread(step(nap)),
     "step in a job": beside_thread(step(nap), in_pool=True),
     "step as a tool": beside_tool(step(poll)),
+    "blocking step as a tool": beside_tool(lambda: block(step(nap))),
     "permit in a step": paces_starts(step(takes_permit)),
 }
 

@@ -42,7 +42,7 @@ def follow_callbacks(real: Any) -> Any:
             subtask = (
                 context.run(_enter, task) if is_threads_loop else getattr(task, "subtask", None)
             )
-        if subtask is None or not subtask.root.sleepers:
+        if subtask is None or subtask.parent is None:
             real(handle)
             return
         has_woken_other = any(_is_foreign(each, subtask) for each in _scheduled_by(real, handle))
