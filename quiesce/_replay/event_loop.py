@@ -49,15 +49,17 @@ class RunFuture(asyncio.Future[Any]):
 
     def set_result(self, result: Any, /) -> None:
         super().set_result(result)
-        # Locks and semaphores pass no value either, but what they pass on is only a permit.
-        if not isinstance(result, bool | None) or (result and _sets_event(sys._getframe(1))):
+        if not isinstance(result, bool | None) or _may_signal_answer(sys._getframe(1)):
             subtasks.note_answer([self], result)
 
 
-def _sets_event(frame: FrameType) -> bool:
-    """Return whether this frame sets an `asyncio.Event`. anyio builds its limiters from those."""
+def _may_signal_answer(frame: FrameType) -> bool:
+    """Return whether this frame, which wakes a task without a value, passes more than a permit."""
     if frame.f_code is not asyncio.Event.set.__code__:
-        return False
+        is_lock = frame.f_code.co_qualname.startswith(("Lock.", "Condition."))
+        run = CURRENT.get()
+        return is_lock and run is not None and run.subtasks.has_several_conversations
+    # anyio builds its limiters from events.
     return not str((frame.f_back or frame).f_globals.get("__name__")).startswith("anyio.")
 
 

@@ -312,7 +312,7 @@ def note_answer(waits: Iterable[Any], value: Any = None) -> None:
         peer = getattr(wait, "quiesce_receiver", own)
         if peer is own or own.executing().last_turn_began_at < wait.quiesce_since:
             continue
-        if not (peer.has_called_model and _is_scores(value)):
+        if own.has_several_conversations or not (peer.has_called_model and _is_scores(value)):
             own.has_served_peer = True
             peer.has_reply_of_peer = True
             peer.was_served_by_peer |= not hasattr(wait, "quiesce_only_marks")
@@ -336,6 +336,8 @@ class Subtasks:
         has_served_peer: Whether it has passed another run a value that may be a model's reply.
         has_reply_of_peer: Whether it has received such a value.
         was_served_by_peer: Whether that counts as a call of unknown origin, which may fail it.
+        has_several_conversations: Whether a model call after its first has continued none of its
+            own turns. Such a call may be another run's.
         may_wait_unseen: Whether it has slept or used a thread, where no wake-up shows a wait.
         has_waited_in_step: Whether one of its steps has polled, or met a time limit (H42).
         step_waits: After a crash, a function for each wait of a step that says whether it is open.
@@ -345,6 +347,7 @@ class Subtasks:
     """
 
     has_reply_of_peer = False
+    has_several_conversations = False
     may_wait_unseen = False
     sleeps = 0
     has_waited_in_step = False

@@ -94,6 +94,15 @@ async def batched(task):
     return 1
 
 
+async def prompts(task):
+    """Make one call alone, and then have the first member call the model for both."""
+    member = task["generation"]
+    await complete([user(f"alone {member}")])
+    batch = BATCHES[task["way"]]
+    await (batch.follow if member else batch.lead)([user(f"batched {member}")], task["way"])
+    return 1
+
+
 async def ordinary(task):
     """Play three turns. The members of a group send the same prompts and get the same replies."""
     way = task["way"]
@@ -101,6 +110,7 @@ async def ordinary(task):
     if way == "few-shot":
         messages += [user("barrier 0"), assistant("an example")]
     for turn in range(3):
+        messages = [] if task.get("forgets") else messages
         messages.append(user(f"{way} {turn}"))
         if way == "barrier":
             await BARRIERS[way].wait()

@@ -7,7 +7,7 @@ import signal
 import pytest
 
 from quiesce import Job
-from tests.jobs.batching_agents import assistant, batched, ordinary, user
+from tests.jobs.batching_agents import assistant, batched, ordinary, prompts, user
 from tests.jobs.model import reply_to, until
 from tests.jobs.support import descendants
 
@@ -44,6 +44,12 @@ async def test_a_conversation_that_another_rollout_serves_marks_both(pairs, way)
         assert marks(await job.play(1, tasks)) == [[True, True]] * len(tasks)
 
 
+async def test_a_single_prompt_that_another_rollout_serves_marks_both(pairs):
+    async with pairs(prompts) as job:
+        for step, way in enumerate(["event", "condition"], 1):
+            assert marks(await job.play(step, [{"way": way}])) == [[True, True]], way
+
+
 async def test_the_mark_survives_a_kill(pairs, model):
     task = {"name": "killed", "way": "polling", "leaders": [0, None], "ends_alone": True}
     model.holds = lambda prompt, _: prompt == "alone"
@@ -57,6 +63,7 @@ async def test_the_mark_survives_a_kill(pairs, model):
 @pytest.mark.parametrize("is_killed", [False, True])
 async def test_rollouts_with_equal_turns_of_their_own_stay_unmarked(pairs, model, is_killed):
     tasks = [{"way": way} for way in ("semaphore", "barrier", "sleep", "few-shot")]
+    tasks += [{"way": way, "forgets": True} for way in ("semaphore", "sleep")]
     history = [user("sleep 0"), assistant(reply_to(["sleep 0"]))]
     model.holds = lambda prompt, turn: is_killed and (prompt, turn) == ("barrier 0", 2)
     async with pairs(ordinary) as job:
@@ -65,4 +72,4 @@ async def test_rollouts_with_equal_turns_of_their_own_stay_unmarked(pairs, model
             await kill_worker(job, model, held=1)
         groups = await playing
         groups += await job.play(2, [{"way": "continued", "history": history}])
-    assert marks(groups) == [[False, False]] * 5
+    assert marks(groups) == [[False, False]] * 7

@@ -90,14 +90,21 @@ class Conversations:
         self._long_body = b""
         self._skipped_bytes = 0  # what precedes the last message of that body
         self._skipped_messages = 0
+        self._has_sent = False
+        self._continues_own = False  # whether the last request continues a reply to this run
         worker.runs.add(self)
 
     def note_request(self, body: bytes) -> int | None:
         """Check whose turn a request continues. Return its prompt's hash, if it has messages."""
+        self._continues_own = False
         try:
-            return self._read_request(body)
+            prompt = self._read_request(body)
         except _UNREADABLE:
-            return None
+            prompt = None
+        subtasks = self._run.scheduler.subtasks
+        subtasks.has_several_conversations |= self._has_sent and not self._continues_own
+        self._has_sent = True
+        return prompt
 
     def note_reply(self, prompt: int | None, body: bytes, *, is_turn: bool) -> None:
         if prompt is None:
@@ -121,8 +128,11 @@ class Conversations:
             rest = b'{"messages":[' + body[self._skipped_bytes :]
         self._long_body = b""
         request = _decode_request(rest)
-        if request.previous_response_id and self._is_foreign(hash(request.previous_response_id)):
-            self._mark(hash(request.previous_response_id))
+        if request.previous_response_id:
+            turn = hash(request.previous_response_id)
+            self._continues_own = turn in self._received
+            if self._is_foreign(turn):
+                self._mark(turn)
         messages = request.messages or request.input
         if not messages:
             return None
@@ -152,7 +162,8 @@ class Conversations:
 
     def _check(self, prompt: int, text: str) -> None:
         turn = hash((prompt, text))
-        if hash(text) in self._texts or not self._is_foreign(turn):
+        self._continues_own = hash(text) in self._texts
+        if self._continues_own or not self._is_foreign(turn):
             return
         if (bodies := self._replies.get(prompt)) is not None:
             own = (each for body in bodies for each in _read_reply(body)[0])

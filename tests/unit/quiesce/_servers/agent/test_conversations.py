@@ -5,6 +5,7 @@ from types import SimpleNamespace
 
 import pytest
 
+from quiesce._replay.subtasks import Subtasks
 from quiesce._servers.agent import conversations
 from quiesce._servers.agent.conversations import LONG_BODY_BYTES, Conversations, WorkerTurns
 
@@ -73,6 +74,7 @@ class Run:
     is_marked = False
 
     def __init__(self, worker):
+        self.scheduler = SimpleNamespace(subtasks=Subtasks())
         self.journal = SimpleNamespace(task="{}")
         self.conversations = Conversations(self, worker)
 
