@@ -13,6 +13,7 @@ import httpx
 import pytest
 
 import quiesce
+from quiesce.object_store import BucketStore
 from quiesce.participants.data_plane.log_participant import LogPart
 from quiesce.participants.gym.client.job_coordinator import JobCoordinator
 from quiesce.rollouts import read
@@ -205,8 +206,11 @@ async def test_a_job_with_a_stateless_tool_repeats_no_reply(model, tmp_path):
     tools = {agents.TOOL: agents.counter, "search": quiesce.Tool(agents.counter, mode="stateless")}
     async with job_in(tmp_path / "run", model, tools=tools) as job, playing(job, model):
         folder = crash(tmp_path / "run")
-    assert results(await continued(folder, model, tools=tools)) == RESULTS
-    assert model.repeated == set()
+    await until(lambda: not model.held)
+    model.release()
+    async with job_in(folder, model, tools=tools) as job:
+        assert results(await job.play(1, TASKS)) == RESULTS
+        assert job.costs["turns_redone"] == len(model.repeated) == 0
 
 
 @pytest.mark.parametrize("answered", [1, 2])
@@ -294,10 +298,16 @@ async def test_a_first_save_that_aborts_is_tried_again(model, tmp_path, monkeypa
     assert model.repeated == set()
 
 
-@pytest.mark.parametrize("has_log", [True, False])
-async def test_snapshots_are_rare_only_if_the_log_has_all_work(model, tmp_path, has_log):
-    more = {"config": {"max_lost_share": 0.99}, "participants": [] if has_log else [Counter()]}
-    async with job_in(tmp_path, model, **more) as job, playing(job, model):
+@pytest.mark.parametrize("unlogged", [None, "participant", "bucket"])
+async def test_snapshots_are_rare_only_if_the_log_has_all_work(model, tmp_path, unlogged):
+    has_log = unlogged is None
+    participants = [Counter()] if unlogged == "participant" else []
+    more = {"config": {"max_lost_share": 0.99}, "participants": participants}
+    store = tmp_path / "run"
+    if unlogged == "bucket":
+        (tmp_path / "bucket").mkdir()
+        store = BucketStore(f"file://{tmp_path}/bucket", store)
+    async with job_in(store, model, **more) as job, playing(job, model):
         outcomes = []
         job.engine.listen(outcomes.append)
         await until(lambda: job.engine.status()["interval_s"] == 30 or len(outcomes) > 2)
@@ -518,13 +528,16 @@ class Counter(quiesce.Participant):
 
 
 @pytest.mark.sampled(2)
-@pytest.mark.parametrize("obstacle", ["participant", "shared state"])
+@pytest.mark.parametrize("obstacle", ["participant", "judge of two workers", "shared state"])
 async def test_a_job_whose_state_cannot_follow_the_log_uses_only_its_snapshots(
     model, tmp_path, obstacle
 ):
     more = {}
     if obstacle == "participant":
         more["participants"] = [Counter()]
+    elif obstacle == "judge of two workers":
+        judge = quiesce.Tool(agents.counter, mode="stateless")
+        more = {"tools": {agents.TOOL: agents.counter, "judge": judge}, "workers": 2}
     else:
         more["agent_options"] = {"isolation": "shared"}
     async with job_in(tmp_path / "run", model, **more) as job:

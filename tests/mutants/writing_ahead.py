@@ -203,6 +203,21 @@ ROWS = (
         test=f"{JOBS}::test_the_log_has_all_answers_of_a_group_judge_or_none[1]",
     ),
     Safeguard(
+        file="quiesce/jobs/launching/servers.py",
+        line="not has_one_worker and",
+        without="False and",
+        protects="F14.5: two workers do not log a group judge's answers apart",
+        test=f"{JOBS}::test_a_job_whose_state_cannot_follow_the_log_uses_only_its_snapshots"
+        "[judge of two workers]",
+    ),
+    Safeguard(
+        file="quiesce/jobs/lifecycle/runtime.py",
+        line="type(self._store) is FolderStore and ",
+        without="",
+        protects="F14.6: a bucket gets snapshots as often as without the log",
+        test=f"{JOBS}::test_snapshots_are_rare_only_if_the_log_has_all_work[bucket]",
+    ),
+    Safeguard(
         file="quiesce/jobs/job.py",
         line="await state.copy(trained)",
         without="state._copies[trained] = state._copies[min(state._copies)]",

@@ -107,6 +107,7 @@ T = TypeVar("T")
 LOOKUP_TIMEOUT_S = 5.0
 DEFER_TIMEOUT_S = 30.0
 ORPHAN_TIMEOUT_S = 60.0  # for a call whose rollout is over, which may still be cleaning up
+_CONTENT = "http.response.body", "websocket.send"  # A stream may change a session at any time.
 _NOT_FOR_APP = (
     recovery.MAY_DEFER.encode(),
     recovery.OPEN_CALLS.encode(),
@@ -307,7 +308,7 @@ class ResourceServerCore(Part[ResourceSession]):
 
         async def send_when_logged(message: Any) -> None:
             # The caller may be a step or a tool, whose result the agent then logs (F14.9).
-            if session_log is not None and message["type"] == "http.response.start":
+            if session_log is not None and message["type"] in _CONTENT:
                 self._part.global_changes += 1
                 await session_log.write_all()
             await send(message)

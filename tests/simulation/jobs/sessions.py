@@ -57,6 +57,8 @@ def _may_be_left(
 def _may_lose_track(session: Session, kill: Fault, job: Execution) -> bool:
     """Return whether the manual lets this kill cost a rollout its session."""
     setup = job.machine.case.setup
+    if not job.machine.writes_ahead:  # The session may be ahead of the snapshot.
+        return True
     first = next(it for it in job.machine.service.sessions.values() if it.caller == session.caller)
     # The ids of a rollout that runs again are not recorded, and neither is the order of such calls.
     if setup.tool == "attached" and (session is not first or setup.parallel_calls):
@@ -92,4 +94,4 @@ def _must_be_closed(session: Session, kills: list[Fault], job: Execution) -> boo
     if setup.tool != "client" or job.took_s is None:
         return False
     is_continued = not (session.caller.startswith("test") and job.record.outdated_extras)
-    return not kills or (bool(session.calls) and is_continued)
+    return not kills or (job.machine.writes_ahead and bool(session.calls) and is_continued)

@@ -5,7 +5,7 @@ import json
 
 import httpx
 from starlette.applications import Starlette
-from starlette.responses import JSONResponse
+from starlette.responses import JSONResponse, StreamingResponse
 from starlette.routing import Route
 
 from quiesce._servers.resource import session_log, sessions
@@ -22,7 +22,7 @@ class Draws:
         self.drawn = {}
         self.next_draw = next_draw
         self.lines = []
-        routes = [Route("/draw", self._draw, methods=["POST"])]
+        routes = [Route("/draw", self._draw, methods=["POST"]), Route("/stream", self._stream)]
         settings = ResourceSettings(
             name="tool",
             app=Starlette(routes=routes),
@@ -43,6 +43,12 @@ class Draws:
         self.drawn.setdefault("r", []).append(self.next_draw)
         self.next_draw += 1
         return JSONResponse("ok")
+
+    async def _stream(self, request):
+        async def pieces():
+            yield (await self._draw(request)).body
+
+        return StreamingResponse(pieces())
 
     def export_session(self, rollout_id):
         return self.drawn[rollout_id]
@@ -100,6 +106,8 @@ async def test_a_call_without_a_rollout_returns_once_its_change_is_logged(tmp_pa
     await tool.logged(calls=1)
     await tool.http.post("/draw")
     assert tool.lines[-1]["state"] == [0, 1]
+    await tool.http.get("/stream")
+    assert tool.lines[-1]["state"] == [0, 1, 2]
 
 
 async def test_such_a_call_does_not_wait_for_a_codec_that_hangs(tmp_path, monkeypatch, caplog):
