@@ -20,7 +20,7 @@ from time import monotonic_ns  # the real one: patches leave this package alone
 from types import FrameType
 from typing import TYPE_CHECKING, Any, cast
 
-from quiesce._replay import callers, subtasks
+from quiesce._replay import callers, meetings, subtasks
 from quiesce._replay.alarms import in_callers_scope
 from quiesce._replay.clock_and_random import wall_us
 from quiesce._replay.context import CURRENT, FOR_BLOCKING_CODE, STEP_OF, SUBTASK, TOOL_WORK
@@ -241,13 +241,15 @@ class RunAwareMixin(asyncio.BaseEventLoop):
         if scheduler is None:
             plain = super().create_future()
             if STEP_OF.get() is not None:
+                meetings.note_wait(plain)
                 subtasks.note_wait_of_step(sys._getframe(1), lambda: not plain.done())
             return plain
         future = RunFuture(loop=self)
         future.number = scheduler.next_number()
         subtasks.note_receiver(future)
+        meetings.note_wait(future)
         if scheduler.subtasks.permits is not None and subtasks.is_acquiring(sys._getframe()):
-            scheduler.subtasks.permits.append(future)
+            scheduler.subtasks.permits.append(lambda: not future.done())
         return future
 
     def new_job_future(self, number: int, subtask: Subtask) -> asyncio.Future[Any]:
@@ -304,11 +306,15 @@ class RunAwareMixin(asyncio.BaseEventLoop):
         scheduler = CURRENT.get() if context is None else context.get(CURRENT)
         if context is not None and (step := context.get(TOOL_WORK)) is not None:
             step.note_wake_up()
+            if args and (waiter := context.get(STEP_OF)) is not None:
+                meetings.note_wake_up(args[0], waiter)
         if scheduler is None or scheduler.admit_callback(callback):
             return super().call_soon(callback, *args, context=context)
         handle = asyncio.Handle(callback, args, self, context)
         if args and type(args[0]) is asyncio.Future:
             _note_plain_future(args[0], scheduler)
+        if args:
+            meetings.note_wake_up(args[0], scheduler)
         scheduler.wake_up(callback, handle)
         return handle
 

@@ -25,6 +25,7 @@ from quiesce._replay.clock_and_random import ClockAndRandom
 from quiesce._replay.collector import GC_SCHEDULER
 from quiesce._replay.context import CURRENT, JOB, LIFETIMES
 from quiesce._replay.drawn_ids import looks_generated
+from quiesce._replay.meetings import Meetings
 from quiesce._replay.run_clock import RunClock
 from quiesce._replay.seeding import SeededGenerators
 from quiesce._replay.step_marks import StepMarks
@@ -278,6 +279,7 @@ class Scheduler(RunState):
         self._main = self.new_clock_and_random(MAIN)
         self.clock.main = self._main.clock
         self.subtasks = Subtasks()
+        self.meetings = Meetings()
         self.jobs = ThreadJobs(self)
         self.pid = os.getpid()
         # In a history with a single stream, `tempfile` has drawn from that stream.
@@ -664,6 +666,9 @@ class Scheduler(RunState):
             self._on_mismatch(mismatch)
 
     def _begin_unordered(self) -> UnorderedReplay:
+        saved = self.journal.next_event()
+        if saved and saved.kind == TIMER and self.meetings.slept_after == self.journal.issued:
+            self.meetings.has_met = True  # The saved run polled for longer than this one has.
         self._leave_saved_readings()
         self._unordered = UnorderedReplay(self.journal, self.clock, self._replies.keys())
         return self._unordered

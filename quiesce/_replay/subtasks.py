@@ -231,6 +231,8 @@ def note_timer_of_step(*, is_limit: bool) -> None:
 def note_wait_of_step(frame: FrameType, is_open: Callable[[], bool]) -> None:
     """Note if a step's own code begins to wait in memory. Libraries also wait so for their I/O."""
     run = STEP_OF.get()
+    if run is not None and run.subtasks.permits is not None and is_acquiring(frame):
+        run.subtasks.permits.append(is_open)
     # A finished member holds no lock or permit.
     if run is None or not run.has_absent_peers or is_acquiring(frame):
         return
@@ -343,7 +345,7 @@ class Subtasks:
         step_waits: After a crash, a function for each wait of a step that says whether it is open.
         on_wait_expired: Called in any thread, with the arguments of `note_wait_expired`.
         timer_at: When a timer or a sleep last ended in any of them.
-        permits: For an evaluation in a pause, the futures of its waits for locks and semaphores.
+        permits: For an evaluation in a pause, such a function for each wait for a lock or permit.
     """
 
     has_reply_of_peer = False
@@ -354,7 +356,7 @@ class Subtasks:
     step_waits: tuple[Callable[[], bool], ...] = ()
     on_wait_expired: Callable[..., None] | None = None
     timer_at = 0
-    permits: list[asyncio.Future[Any]] | None = None
+    permits: list[Callable[[], bool]] | None = None
 
     def __init__(self) -> None:
         self.root = Subtask("agent")

@@ -274,6 +274,73 @@ async def wait_in_step(task):
     return sum(meeting.answers)
 
 
+async def arrive(task):
+    """Return the member's place in the order of arrival, once all have arrived."""
+    way = task["way"]
+    meeting = MEETINGS[way]
+    step(int)(await chat(f"answer {way} {task['generation']}"))
+    meeting.answers.append(task["generation"])
+    wait = getattr(meeting, f"by_{way}")
+    await (asyncio.to_thread(wait) if way.startswith("thread") else wait())
+    await chat(f"rank {way} {meeting.answers if task.get('tells') else ''} {task['generation']}")
+    return meeting.answers.index(task["generation"])
+
+
+async def vote(task):
+    """Count the group's votes in a step that connects, so that a crash starts the agent again."""
+    meeting = MEETINGS[task["way"]]
+    await step(chat)("judge first", "judge")
+    meeting.answers.append(await chat(f"answer {task['way']} {task['generation']}"))
+    if task["way"] == "pause":  # One sleep is no sign of polling.
+        await asyncio.sleep(0 if meeting.is_full() else 0.5)
+    elif task["way"] == "alone":
+        await asyncio.sleep(0.01)
+    else:
+        await meeting.by_event()
+    await step(chat)(f"rank {task['way']} {task['generation']}", "judge")
+    return len(meeting.answers)
+
+
+async def acquire_by_polling():
+    while MEETINGS["limiter"].answers:  # noqa: ASYNC110
+        await asyncio.sleep(0.01)
+    MEETINGS["limiter"].answers.append("taken")
+
+
+async def take_turns(task):
+    """Share nothing but a permit."""
+
+    def blocking(text):
+        with THREAD_PLACE:
+            chat_blocking(text)
+
+    way = task["way"]
+    for turn in ("answer", "more"):
+        text = f"{turn} {way} {task['generation']}"
+        if way == "semaphore":
+            await asyncio.sleep(0.01)
+            async with PLACE:
+                await chat(text)
+        elif way == "thread":
+            await asyncio.to_thread(blocking, text)
+        else:
+            await acquire_by_polling()
+            await chat(text)
+            MEETINGS["limiter"].answers.clear()
+    await chat(f"rank {way} {task['generation']}")
+    return 1
+
+
+async def connect(task):
+    _, writer = await asyncio.open_connection("127.0.0.1", task["port"])
+    writer.close()
+
+
+async def poll_after_connecting(task):
+    await connect(task)
+    return await hand_over(task)
+
+
 async def hang(task):
     await chat(f"rank hang {task['generation']}")
     if task["generation"] == SIZE - 1:
@@ -374,8 +441,24 @@ async def take_place(task):
         with THREAD_PLACE:
             return chat_blocking(task["name"]) + chat_blocking("more")
 
+    async def play():
+        async with PLACE:
+            return await chat(task["name"]) + await chat("more")
+
+    async def pass_through():
+        async with PLACE:
+            pass
+
     set_limits(task)
-    if task["in_thread"]:
+    way = task["way"]
+    if way == "thread":
         return await asyncio.to_thread(blocking)
-    async with PLACE:
-        return await chat(task["name"]) + await chat("more")
+    if way == "step":
+        await step(pass_through)()
+    if way == "connection":
+        await connect(task)
+    watchdog = asyncio.create_task(asyncio.sleep(600 if way == "watchdog" else 0))
+    try:
+        return await play()
+    finally:
+        watchdog.cancel()

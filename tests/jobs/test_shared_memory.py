@@ -4,6 +4,7 @@ import asyncio
 import json
 import os
 import signal
+import socket
 
 import pytest
 
@@ -29,6 +30,13 @@ def new_job(model, tmp_path, monkeypatch):
         "policy_options": {"reset_cache": False},
     }
     return lambda root=tmp_path / "job", **options: Job(root, **usual | options)
+
+
+@pytest.fixture
+def port():
+    """Return the port of a server that the job does not know."""
+    with socket.create_server(("127.0.0.1", 0)) as server:
+        yield server.getsockname()[1]
 
 
 def total(way):
@@ -92,6 +100,68 @@ async def test_finished_members_are_replayed_after_a_workers_crash(new_job, mode
         model.release()
         assert rewards(await playing) == [[total(way)] * SIZE for way in WAYS]
     assert not [prompt for prompt, _ in model.repeated if prompt.startswith("answer")]
+
+
+@pytest.mark.parametrize(("unfinished", "tells"), [(1, False), (SIZE, False), (SIZE, True)])
+async def test_members_that_may_arrive_in_another_order_are_marked(
+    new_job, model, unfinished, tells
+):
+    ways = ["event", "polling", "thread_event"]
+    tasks = [{"way": way, "tells": tells} for way in ways]
+    held = "" if unfinished == SIZE else SIZE - 1
+    hold(model, "answer", 0)
+    async with new_job(agent=sharing_agents.arrive) as job:
+        playing = asyncio.create_task(job.play(1, tasks))
+        await until(lambda: len(model.held) == len(ways))
+        await asyncio.sleep(0.5)  # The others arrive first, and poll.
+        model.release()
+        hold(model, "rank", held)
+        await until(lambda: not any(prompt.startswith("answer") for prompt, _ in model.held))
+        await save_with(job, model, unfinished * len(ways))
+        playing.cancel()
+    release(model)
+    async with new_job(agent=sharing_agents.arrive) as job:
+        groups = await job.play(1, tasks)
+    marked = [sum(rollout.uncertain_session for rollout in group) for group in groups]
+    assert marked == [unfinished] * len(ways)
+
+
+async def test_a_group_that_starts_twice_in_one_memory_is_marked_if_it_has_met(new_job, model):
+    tasks = [{"way": way} for way in ("event", "pause", "alone")]
+    hold(model, "answer", "")
+    async with new_job(agent=sharing_agents.vote) as job:
+        playing = asyncio.create_task(job.play(1, tasks))
+        await save_with(job, model, SIZE * len(tasks))
+        model.release()
+        hold(model, "rank", "")
+        await until(lambda: sum(it.startswith("rank") for it, _ in model.held) == SIZE * len(tasks))
+        [worker] = [pid for pid, name in descendants(os.getpid()).items() if name == "agent/0"]
+        os.kill(worker, signal.SIGKILL)
+        model.release()
+        *met, alone = await playing
+    assert all(it.uncertain_session or it.reward == SIZE for group in met for it in group)
+    assert not any(rollout.uncertain_session for rollout in alone)
+
+
+@pytest.mark.parametrize("unfinished", [1, SIZE])
+async def test_rollouts_that_share_only_a_permit_are_not_marked(new_job, model, unfinished):
+    tasks = [{"way": way} for way in ("semaphore", "thread", "limiter")]
+    agent = sharing_agents.take_turns
+    hold(model, "rank", "" if unfinished == SIZE else SIZE - 1)
+    await interrupt(new_job(agent=agent), model, lambda job: job.play(1, tasks), unfinished * 3)
+    async with new_job(agent=agent) as job:
+        groups = await job.play(1, tasks)
+    assert rewards(groups) == [[1] * SIZE] * len(tasks)
+    assert not [rollout.task for group in groups for rollout in group if rollout.doubtful]
+
+
+async def test_a_member_that_polls_beside_a_connection_does_not_time_out(new_job, model, port):
+    tasks = [{"way": "polling", "port": port}]
+    agent = sharing_agents.poll_after_connecting
+    hold(model, "answer")
+    await interrupt(new_job(agent=agent), model, lambda job: job.play(1, tasks))
+    async with new_job(agent=agent, timeout_s=5) as job:
+        assert rewards(await job.play(1, tasks)) == [[0, 0, total("polling")]]
 
 
 async def test_a_call_for_the_group_may_fall_to_a_finished_member(new_job, model):
@@ -223,8 +293,11 @@ async def test_a_wait_in_a_step_or_beside_work_is_answered_or_marked(new_job, mo
     await interrupt(new_job(agent=agent), model, lambda job: job.play(1, tasks), len(tasks))
     async with new_job(agent=agent, timeout_s=20) as job:
         groups = await job.play(1, tasks)
-    ends = [(last.reward, last.uncertain_times) for *_, last in groups]
-    assert ends == [(1, True)] * len(in_vain) + [(SIZE, False), (1, False)]
+    *ends, waits, works = (last for *_, last in groups)
+    assert [(last.reward, last.doubtful) for last in ends] == [(1, True)] * len(in_vain)
+    assert (waits.reward, works.reward) == (SIZE, 1)
+    assert not works.uncertain_times
+    assert not works.uncertain_session
 
 
 async def test_a_short_wait_for_a_finished_member_is_marked(new_job, model):
@@ -236,7 +309,7 @@ async def test_a_short_wait_for_a_finished_member_is_marked(new_job, model):
     await interrupt(new_job(agent=agent), model, lambda job: job.play(1, tasks), len(tasks))
     async with new_job(agent=agent) as job:
         last = {it.task["way"]: it for *_, it in await job.play(1, tasks)}
-    assert all(last[way].uncertain_times or last[way].reward == SIZE for way in in_vain)
+    assert all(last[way].uncertain_session or last[way].reward == SIZE for way in in_vain)
     assert not [way for way in ordinary if last[way].error or last[way].doubtful]
 
 
@@ -305,11 +378,22 @@ async def test_an_agent_that_hangs_by_itself_still_times_out(new_job, model):
     assert not model.repeated
 
 
-@pytest.mark.parametrize("in_thread", [False, True])
-async def test_an_evaluation_that_needs_a_paused_rollout_is_refused(new_job, model, in_thread):
-    task = {"name": "train", "in_thread": in_thread, "deadlock_s": 1 if in_thread else 600}
+@pytest.mark.parametrize(
+    ("way", "limit"),
+    [
+        ("task", None),
+        ("thread", "deadlock_s"),
+        ("step", "deadlock_s"),
+        ("watchdog", "deadlock_s"),
+        ("connection", "stuck_s"),
+    ],
+)
+async def test_an_evaluation_that_needs_a_paused_rollout_is_refused(
+    new_job, model, port, way, limit
+):
+    task = {"name": "train", "way": way, "port": port} | ({limit: 1} if limit else {})
     hold(model, "train", "")
-    timeout_s = None if in_thread else 6
+    timeout_s = None if limit else 6
     async with new_job(agent=sharing_agents.take_place, group_size=1, timeout_s=timeout_s) as job:
         playing = asyncio.create_task(job.play(1, [task]))
         await until(lambda: model.held)

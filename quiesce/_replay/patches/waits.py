@@ -16,7 +16,7 @@ from collections.abc import Callable
 from time import monotonic  # the real one: patches leave this package alone
 from typing import Any
 
-from quiesce._replay import subtasks, thread_time
+from quiesce._replay import meetings, subtasks, thread_time
 from quiesce._replay.alarms import TICK_S, has_thread_alarm
 from quiesce._replay.blocking import scope_on_loop, serve_threads
 from quiesce._replay.context import STEP_OF, THIS_THREAD
@@ -58,6 +58,7 @@ def _allocate_lock() -> Any:
 class _WaitersLock:
     def __init__(self, *, is_sliced: bool) -> None:
         subtasks.note_receiver(self)
+        self._run = meetings.note_wait(self)
         self._is_sliced = is_sliced
         self._lock = threading.Lock()
         self._is_released = False
@@ -66,6 +67,7 @@ class _WaitersLock:
     def release(self) -> None:
         self._waker = thread_time.as_waker()
         subtasks.note_waking()
+        meetings.note_wake_up(self, self._run)
         self._is_released = True
         self._lock.release()
 

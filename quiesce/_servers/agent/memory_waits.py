@@ -1,7 +1,8 @@
 """Follows the runs that may wait in memory for a rollout that quiesce has taken away (H41 to H43).
 
 A crash takes away the rollouts that had finished, and a pause those that it holds. A run that waits
-first gets the finished ones replayed. If that does not help, it ends without a score.
+first gets the finished ones replayed. If that does not help, it ends without a score. The
+members of a replayed group that meet in memory are marked, because their order may have changed.
 """
 
 from __future__ import annotations
@@ -17,7 +18,7 @@ from typing import Any, Literal
 
 from attrs import define, field
 
-from quiesce._replay import subtasks
+from quiesce._replay import meetings, subtasks
 from quiesce._replay.patches.plain_threads import waits_at_shared_queue
 from quiesce._replay.patches.side_effects import STEP_HAS_CONNECTED
 from quiesce._replay.scheduler import Scheduler
@@ -56,8 +57,9 @@ class _Wait:
     Attributes:
         calls: How many calls the run had made.
         sleeps: The timers of its first sleeps. Those are work, whereas later ones may be polls.
+        began_at: When it was first seen without a call, on the clock of `subtasks`.
         waiters: The subtasks that may be waiting.
-        checked_at: When that was noted, on the clock of `subtasks`.
+        checked_at: When that was noted.
         wake_ups: How many wake-ups the run had had by then.
         idle_s: For how long it has had no call in flight.
         waited_s: For how long it has done no work of any other kind either.
@@ -68,6 +70,7 @@ class _Wait:
 
     calls: int
     sleeps: frozenset[int]
+    began_at: int = field(factory=subtasks.now)
     waiters: tuple[Subtask, ...] = ()
     checked_at: int = 0
     wake_ups: int = 0
@@ -88,26 +91,31 @@ class _HiddenWaits:
     Attributes:
         calls: How many calls the run had made when it last slept.
         sleepers: The subtasks that have slept since then, while it did no work.
-        polled_at: When one of them last slept again, or a time limit expired.
-        stopped_at: The first such time after which the run has made a call.
+        sleeps: How many sleeps have ended that were for no permit.
+        earlier: The same for the run that this one has replaced in this process, if any.
         step_calls: How many calls it had made when it was last seen in a step.
         in_step_s: For how long it has been there, while no thread or child process worked.
     """
 
     calls: int = 0
     sleepers: set[Subtask | None] = field(factory=set)
-    polled_at: int = 0
-    stopped_at: int = 0
+    sleeps: int = 0
+    earlier: _HiddenWaits | None = None
     step_calls: int = 0
     in_step_s: float = 0.0
 
     def note_expired(self, run: LoopRun, waiter: Subtask | None, *, is_limit: bool) -> None:
         scheduler = run.scheduler
+        seen = scheduler.meetings
+        seen.slept_after = None
+        is_on_loop = scheduler.loop.is_this_thread()
+        task = run.work if waiter is scheduler.subtasks.root else None
+        if meetings.is_in_acquire(waiter.task() if waiter and waiter.task else task):
+            return
         if self.calls != scheduler.calls_made:
             self.calls = scheduler.calls_made
-            self.stopped_at = self.stopped_at or self.polled_at
             self.sleepers.clear()
-        is_on_loop = scheduler.loop.is_this_thread()
+        self.sleeps += not is_limit
         if (
             run.in_flight
             or scheduler.subtasks.root.open_calls
@@ -118,9 +126,18 @@ class _HiddenWaits:
             self.sleepers.clear()
             return
         is_saved = is_on_loop and scheduler.is_replaying_in_order
-        if (is_limit or waiter in self.sleepers) and not is_saved:
-            self.polled_at = subtasks.now()
+        seen.has_met |= (is_limit or waiter in self.sleepers) and not is_saved
+        seen.slept_after = run.journal.issued
         self.sleepers.add(waiter)
+
+    def has_met(self, run: LoopRun) -> bool:
+        """Return whether it has met others, or has found at once what its first start slept for."""
+        earlier = self.earlier
+        if earlier is not None and earlier.sleepers and self.sleeps < earlier.sleeps:
+            has_ended = run.work is not None and run.work.done() and not run.scheduler.superseded
+            if has_ended or run.scheduler.calls_made > earlier.calls:
+                return True
+        return run.scheduler.meetings.has_met
 
 
 @define(eq=False)
@@ -132,14 +149,16 @@ class WaitingGroup:
         has_met: Whether the journal of a finished member shows a wake-up by another run.
         ask_after_s: How long a wait must be for the next request. A result may be on its way.
         in_steps_s: For how long its members have been in steps, which may hide a wait.
-        replayed_at: When the replay of a finished member last ended, on the clock of `subtasks`.
+        is_replayed: Whether a member continues from its journal.
+        shares_data: Whether a member or a replayed partner has met others since the crash.
     """
 
     finished: tuple[str, ...] = ()
     has_met: bool = False
     ask_after_s: float = 0.0
     in_steps_s: float = 0.0
-    replayed_at: int = 0
+    is_replayed: bool = False
+    shares_data: bool = False
 
 
 class MemoryWaits:
@@ -172,9 +191,11 @@ class MemoryWaits:
             run.scheduler.subtasks.permits = []
         self._executed[run.rollout_id] = "incomplete" if isinstance(run, PartnerRun) else "live"
         if run.sharing is not None:
-            self._groups.setdefault(run.group, WaitingGroup(run.sharing.finished))
-        if run.group and not isinstance(run, PartnerRun):
-            hidden = self._hidden[run] = _HiddenWaits()
+            group = self._groups.setdefault(run.group, WaitingGroup(run.sharing.finished))
+            is_replayed = run.follows_lost_run and run.plan.journal is not None
+            group.is_replayed |= is_replayed and not isinstance(run, PartnerRun)
+        if run.group:
+            hidden = self._hidden.setdefault(run, _HiddenWaits())
             run.scheduler.subtasks.on_wait_expired = partial(hidden.note_expired, run)
         if len(self._executed) > MAX_REMEMBERED:
             self._executed.popitem(last=False)
@@ -183,14 +204,19 @@ class MemoryWaits:
 
     def remove(self, run: LoopRun) -> None:
         self._runs.pop(run, None)
-        if self._hidden.pop(run, None):
+        if hidden := self._hidden.pop(run, None):
             run.scheduler.subtasks.on_wait_expired = None
+            if group := self._groups.get(run.group):
+                group.shares_data |= hidden.has_met(run)
+
+    def note_successor(self, run: LoopRun, successor: LoopRun) -> None:
+        """Note that a rollout's code starts again in the memory that `run` has used."""
+        if hidden := self._hidden.get(run):
+            self.group(run.group).shares_data |= hidden.has_met(run)
+            self._hidden[successor] = _HiddenWaits(earlier=hidden)
 
     def note_replayed(self, partner: PartnerRun) -> None:
         self._executed[partner.rollout_id] = "replayed"
-        for group in self._groups.values():
-            if partner.rollout_id in group.finished:
-                group.replayed_at = subtasks.now()
 
     def has_executed(self, rollout_id: str) -> bool:
         return rollout_id in self._executed
@@ -220,13 +246,21 @@ class MemoryWaits:
 
     def review(self, run: LoopRun, error: RunError | None) -> None:
         """Cancel a run whose code has ended, if a wait that quiesce caused has shaped its end."""
-        self._review_polls(run, has_ended=True)
+        if not run.over and self._may_be_out_of_order(run):
+            run.note_doubt(wire.UNCERTAIN_SESSION)
         if self._lacks_steps(run) and not run.over and _has_waited_in_step(run, error):
             run.note_doubt(wire.UNCERTAIN_TIMES)
         if (wait := self._runs.get(run)) is None:
             return
         self._note_expiry(run, wait)
-        if wait.calls != run.scheduler.calls_made or wait.waited_s < MIN_WAIT_S:
+        if wait.calls != run.scheduler.calls_made or wait.idle_s < MIN_WAIT_S:
+            return
+        if wait.waited_s < MIN_WAIT_S:  # What looks like work may have hidden a wait.
+            if error and error.kind == TIMEOUT and self._lacks_member(run) and not run.over:
+                run.note_doubt(wire.UNCERTAIN_TIMES)
+                has_slept = run.scheduler.subtasks.timer_at > wait.began_at
+                if _connects(run) and (has_slept or run.is_behind):
+                    self._start_over(run.group)
             return
         has_given_up = wait.wake_ups == run.scheduler.wake_ups and (error or run.is_behind)
         if error and error.kind == TIMEOUT:
@@ -259,13 +293,15 @@ class MemoryWaits:
         has_children = cache(portable.may_have_children)
         runs = [run for run in self._runs if not (run.over or run.is_paused)]
         waits = {run: self._observe(run, passed_s, has_children, computes=computes) for run in runs}
-        if not all(wait and wait.waited_s and not _connects(run) for run, wait in waits.items()):
+        if not all(
+            wait and wait.waited_s and (wait.needs_permit or not _connects(run))
+            for run, wait in waits.items()
+        ):
             self._deadlock_s = 0.0
         elif waits and not computes:
             self._deadlock_s += passed_s
         asks_wider = self._deadlock_s - passed_s < ASK_WIDER_S <= self._deadlock_s
         for run, wait in waits.items():
-            self._review_polls(run, has_ended=False)
             self._limit_step(run, 0.0 if computes or has_children() else passed_s)
             if wait is None and self._lacks_member(run):
                 self._ask_for_step(run, passed_s)
@@ -274,7 +310,7 @@ class MemoryWaits:
             if isinstance(run, PartnerRun):
                 if run.group not in needed and wait.waited_s >= DEADLOCK_S:
                     run.cancel(wire.STALE_ATTEMPT, "its group has ended")
-            elif min(self._deadlock_s, wait.waited_s) >= DEADLOCK_S:
+            elif min(self._deadlock_s, wait.waited_s) >= _patience_s(run):
                 self._end_wait(run)
             elif wait.waited_s >= STUCK_S and run.is_behind:
                 self._end_replay(run)
@@ -294,7 +330,9 @@ class MemoryWaits:
             return None
         if (wait := self._runs[run]) is not None:
             self._note_expiry(run, wait)
-        if run.is_calling and not self._is_blocked_in_steps(run):
+        needs_permit = self._lacks_paused_run(run) and _waits_for_permit(scheduler)
+        is_blocked = (needs_permit and _is_in_steps(run)) or self._is_blocked_in_steps(run)
+        if run.is_calling and not is_blocked:
             self._runs[run] = None
             return None
         timers = scheduler.clock.timers
@@ -304,17 +342,16 @@ class MemoryWaits:
             passed_s = 0.0
         wait.idle_s += passed_s
         has_met = bool(run.group) and self.group(run.group).has_met
+        may_work = not wait.sleeps.isdisjoint(timers) or (_connects(run) and not has_met)
         if (
-            not wait.sleeps.isdisjoint(timers)
+            (may_work and not needs_permit)
             or scheduler.jobs.are_busy
-            or (_connects(run) and not has_met)
             or (side_effect(run.journal.unrecorded) and has_children())
         ):
             wait.waited_s = wait.unbroken_s = 0.0
             return wait
         wait.waited_s += passed_s
-        if run.during_pause and not wait.needs_permit:
-            wait.needs_permit = _waits_for_permit(scheduler)
+        wait.needs_permit |= needs_permit
         if wait.has_expired:
             wait.unbroken_s = 0.0
         elif not (computes or has_children()):
@@ -333,7 +370,6 @@ class MemoryWaits:
         # Nothing can have answered the polls of a run that leaves a deadlock by itself.
         has_gone_on = wait.calls != run.scheduler.calls_made or (run.work and run.work.done())
         has_given_up = has_gone_on and min(self._deadlock_s, wait.waited_s) >= MIN_POLLING_S
-        has_polled = wait.waited_s and run.scheduler.subtasks.timer_at > wait.checked_at
         if has_expired and self._lacks_paused_run(run):
             self._end_wait(run)
         elif (has_expired or has_given_up) and self._lacks_member(run):
@@ -341,17 +377,14 @@ class MemoryWaits:
                 self._start_over(run.group)
             else:  # An agent that shares nothing looks the same when it backs off.
                 run.note_doubt(wire.UNCERTAIN_TIMES)
-        elif has_gone_on and has_polled and self._lacks_member(run):
-            run.note_doubt(wire.UNCERTAIN_TIMES)  # Nothing shows whether its last poll succeeded.
 
-    def _review_polls(self, run: LoopRun, *, has_ended: bool) -> None:
-        """Mark a run that has stopped polling before its group's finished members were back."""
-        if run.over or (hidden := self._hidden.get(run)) is None:
-            return
-        has_gone_on = has_ended or hidden.calls != run.scheduler.calls_made
-        at = hidden.stopped_at or (hidden.polled_at if has_gone_on else 0)
-        if at and (self._lacks_member(run) or at < self.group(run.group).replayed_at):
-            run.note_doubt(wire.UNCERTAIN_TIMES)
+    def _may_be_out_of_order(self, run: LoopRun) -> bool:
+        """Return whether a crash may have changed what its group has left in shared memory."""
+        if not (run.group and (self.group(run.group).is_replayed or self._lacks_steps(run))):
+            return False
+        members = (each for each in self._hidden if each.group == run.group)
+        has_met = any(self._hidden[each].has_met(each) for each in members)
+        return has_met or self.group(run.group).shares_data
 
     def _is_blocked_in_steps(self, run: LoopRun) -> bool:
         """Return whether all its calls are steps that may wait in memory for a finished member."""
@@ -468,6 +501,12 @@ def _needs_checks(run: LoopRun) -> bool:
     )
 
 
+def _patience_s(run: LoopRun) -> float:
+    """Return for how long it may wait in a deadlock, or in what may be one if it has I/O unseen."""
+    may_be_in_io = _connects(run) or (_is_in_steps(run) and STEP_HAS_CONNECTED.is_set())
+    return STUCK_S if may_be_in_io else DEADLOCK_S
+
+
 def _is_in_steps(run: LoopRun) -> bool:
     return set(run.in_flight.values()) == {rollout_states.STEP}
 
@@ -482,7 +521,7 @@ def _has_waited_in_step(run: LoopRun, error: RunError | None) -> bool:
 
 def _waits_for_permit(run: Scheduler) -> bool:
     """Return whether it waits for a lock, a semaphore, a pool's thread or a shared queue's item."""
-    if not all(future.done() for future in run.subtasks.permits or ()):
+    if any(is_open() for is_open in run.subtasks.permits or ()):
         return True
     frames = sys._current_frames()
     for job in run.jobs.working_jobs():

@@ -307,6 +307,7 @@ class AgentServerCore(RunServer[LoopRun]):
         The new run reuses the old one's number, and answers `request`.
         """
         successor = self._new_run(request, plan)
+        self._waits.note_successor(run, successor)
         successor.reply, run.reply = run.reply, successor.reply
         run.scheduler.superseded = True
         return self._launch(successor)
