@@ -287,17 +287,14 @@ async def arrive(task):
 
 
 async def vote(task):
-    """Count the group's votes in a step that connects, so that a crash starts the agent again."""
+    """Count the group's votes. A request that differs after a step starts the agent again."""
+    name = f"{task['way']} {task['generation']}"
     meeting = MEETINGS[task["way"]]
-    await step(chat)("judge first", "judge")
-    meeting.answers.append(await chat(f"answer {task['way']} {task['generation']}"))
-    if task["way"] == "pause":  # One sleep is no sign of polling.
-        await asyncio.sleep(0 if meeting.is_full() else 0.5)
-    elif task["way"] == "alone":
-        await asyncio.sleep(0.01)
-    else:
-        await meeting.by_event()
-    await step(chat)(f"rank {task['way']} {task['generation']}", "judge")
+    meeting.answers.append(step(int)(await chat(f"answer {name}")))
+    if task["way"] == "alone" or not meeting.is_full():
+        await asyncio.sleep(0.5)  # One sleep is no sign of polling.
+    await chat(f"process {os.getpid()} {name}")
+    await chat(f"rank {name}")
     return len(meeting.answers)
 
 

@@ -127,19 +127,14 @@ async def test_members_that_may_arrive_in_another_order_are_marked(
 
 
 async def test_a_group_that_starts_twice_in_one_memory_is_marked_if_it_has_met(new_job, model):
-    tasks = [{"way": way} for way in ("event", "pause", "alone")]
-    hold(model, "answer", "")
-    async with new_job(agent=sharing_agents.vote) as job:
-        playing = asyncio.create_task(job.play(1, tasks))
-        await save_with(job, model, SIZE * len(tasks))
-        model.release()
-        hold(model, "rank", "")
-        await until(lambda: sum(it.startswith("rank") for it, _ in model.held) == SIZE * len(tasks))
-        [worker] = [pid for pid, name in descendants(os.getpid()).items() if name == "agent/0"]
-        os.kill(worker, signal.SIGKILL)
-        model.release()
-        *met, alone = await playing
-    assert all(it.uncertain_session or it.reward == SIZE for group in met for it in group)
+    tasks = [{"way": "waits"}, {"way": "alone"}]
+    agent = sharing_agents.vote
+    hold(model, "rank", "")
+    await interrupt(new_job(agent=agent), model, lambda job: job.play(1, tasks), 2 * SIZE)
+    async with new_job(agent=agent) as job:
+        waits, alone = await job.play(1, tasks)
+    assert max(rollout.reward for rollout in alone) > SIZE  # It has started twice.
+    assert all(rollout.uncertain_session for rollout in waits)
     assert not any(rollout.uncertain_session for rollout in alone)
 
 
