@@ -11,15 +11,14 @@ import sys
 import traceback
 from typing import Any
 
-from attrs import define
+from msgspec import Struct
 
 from quiesce._replay.context import CURRENT, STEP_OF
 
 _PATCHES = f"{__package__}.patches"  # Every wait of a thread passes through an `acquire` there.
 
 
-@define(eq=False)
-class Meetings:
+class Meetings(Struct, gc=False):
     """What has been seen of one run.
 
     Attributes:

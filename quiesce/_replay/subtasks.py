@@ -79,7 +79,7 @@ class Subtask:
     timed_out_at: int = 0
     timer_at: int = 0
     acted_on: int = 0
-    sleepers: set[Subtask] = field(factory=set)
+    sleepers: dict[Subtask, None] = field(factory=dict)  # The collector would track a set.
     assigned_at: int = 0
     had_callbacks: bool = False
     checked_at: int = 0
@@ -150,7 +150,7 @@ class Subtask:
         if STEP_OF.get() is None and not _IGNORES_TIMERS.get():
             self.timer_at = now()
             if self.parent is not None:
-                self.root.sleepers.add(self)
+                self.root.sleepers[self] = None
 
     def note_timeout(self) -> None:
         self.timed_out_at = now()
