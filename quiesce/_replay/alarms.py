@@ -4,12 +4,13 @@ from __future__ import annotations
 
 import _signal  # type: ignore[import-not-found]  # It has the functions without their patches.
 import _thread
+import contextlib
 import ctypes
 import os
 import signal
 import sys
 import threading
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from contextvars import Context
 from time import monotonic, sleep  # the real ones: patches leave this package alone
 from types import FrameType
@@ -35,7 +36,7 @@ class Signals:
         self.left_s = 0.0
         self.interval_s = 0.0
         self._thread = threading.get_ident()
-        self._is_in_step = False
+        self.is_in_step = False
         self._counted = 0.0, 0.0  # until when, in real time and on the run's clock
         self._lock = threading.RLock()
         self._is_watched = False
@@ -56,7 +57,7 @@ class Signals:
             before = self.left_s, self.interval_s
             self._counted = monotonic(), self.scope.run.clock.peek_s()
             if threading.get_ident() == self._thread:
-                self._is_in_step = CURRENT.get() is None
+                self.is_in_step = CURRENT.get() is None
             self.interval_s = interval_s if seconds else 0.0
             self.left_s = seconds
             if seconds and not self._is_watched:
@@ -91,7 +92,7 @@ class Signals:
 
     def _tick(self) -> None:
         """Call the handler if the alarm is due, and raise its error in the rollout's thread."""
-        if self._is_due(is_waiting=bool(self.scope.run.clock.calls) and not self._is_in_step):
+        if self._is_due(is_waiting=bool(self.scope.run.clock.calls) and not self.is_in_step):
             try:
                 self._ring(sys._current_frames().get(self._thread))
             except BaseException as error:  # noqa: BLE001  # The rollout receives it.
@@ -120,7 +121,7 @@ class Signals:
     def _ring(self, frame: FrameType | None) -> None:
         handler = self.handler(signal.SIGALRM)
         if callable(handler):
-            if not self._is_in_step:
+            if not self.is_in_step:
                 run = self.scope.run
                 what = "is interrupted by its alarm"
                 Context().run(run.loop.call_soon_threadsafe, run.mark_unreplayable, what, ADVICE)
@@ -212,6 +213,21 @@ def current_signals() -> Signals | None:
 def has_thread_alarm() -> bool:
     """Return whether an alarm may interrupt this worker thread, which must then wait in slices."""
     return _THREAD.signals is not None and _THREAD.signals.may_interrupt
+
+
+def is_alarm_set() -> bool:
+    """Return whether this worker thread has an alarm that has yet to go off."""
+    return _THREAD.signals is not None and _THREAD.signals.left_s > 0
+
+
+@contextlib.contextmanager
+def ending_step_alarm() -> Iterator[None]:
+    """Cancel an alarm that a step leaves set in its caller's thread, as a replay has none."""
+    try:
+        yield
+    finally:
+        if _THREAD.signals is not None and _THREAD.signals.is_in_step:
+            _THREAD.signals.close()
 
 
 def in_callers_scope(work: Callable[..., Any]) -> Callable[..., Any]:

@@ -25,7 +25,7 @@ from attrs import define, field
 
 from quiesce._moved import recorded_name
 from quiesce._replay import call_inputs, step_values, step_warnings, subtasks
-from quiesce._replay.alarms import has_thread_alarm
+from quiesce._replay.alarms import ending_step_alarm, is_alarm_set
 from quiesce._replay.blocking import call_blocking
 from quiesce._replay.callers import unrecorded_step
 from quiesce._replay.clock_and_random import ClockAndRandom
@@ -189,11 +189,11 @@ def step(
             return call.ending(outcome).result()
         here = functools.partial(call.call_here, bound)
         # A plain step would turn its caller's alarm into `StepFailed`, and may run a loop itself.
-        if not exact and (has_thread_alarm() or asyncio._get_running_loop()):
+        if not exact and (is_alarm_set() or asyncio._get_running_loop()):
             elsewhere = call.record(digest, lambda: asyncio.to_thread(here), inputs)
             return call_blocking(elsewhere, run).result()
         mailbox = Mailbox()
-        recording = call.record(digest, lambda: mailbox.submit(here), inputs)
+        recording = call.record(digest, lambda: mailbox.submit(ending_step_alarm()(here)), inputs)
         return mailbox.call(recording, run.loop).result()
 
     return asynchronous if inspect.iscoroutinefunction(work) else blocking
@@ -312,6 +312,8 @@ class StepCall:
             FORKED_STEP_OF.set(self.run)
             STEP_CALL.set(self.run and self)
             ending = _call(bound)
+            if ending.error is not None and not isinstance(ending.error, Exception):
+                return step_values.failure_of(ending.error)  # It has ended only its own process.
             self._note_times(bound, ending.value)
             flags[0] = self.run is not None and self.run.readings.has_true_time
             return self._encode(ending)

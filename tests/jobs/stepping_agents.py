@@ -1,5 +1,6 @@
 """Agents whose steps need their caller's thread, or try to end the process."""
 
+import signal
 import sqlite3
 import sys
 import threading
@@ -13,6 +14,7 @@ LOCK = threading.RLock()
 
 
 def _query(database):
+    signal.alarm(600)
     with LOCK:
         return database.execute("select ?", [LOCAL.number]).fetchone()[0]
 
@@ -24,7 +26,7 @@ def uses_own_thread(task, *, url):
     with LOCK:
         reward = step(_query, exact=task["exact"])(database)
     database.close()
-    return reward
+    return reward + signal.alarm(0)  # The step's alarm has ended with it.
 
 
 async def _exit(code):

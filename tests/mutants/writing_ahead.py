@@ -183,8 +183,8 @@ ROWS = (
     ),
     Safeguard(
         file=TOOL,
-        line="await session_log.write_all()",
-        without="pass",
+        line="session_log.write_all())",
+        without="asyncio.sleep(0))",
         protects="F14.9: a call without a rollout is logged before its response",
         test=f"{OF_TOOL}::test_a_call_without_a_rollout_returns_once_its_change_is_logged",
     ),
@@ -197,7 +197,7 @@ ROWS = (
     ),
     Safeguard(
         file="quiesce/_servers/agent/calls.py",
-        line="await calls.until_answers_end()",
+        line="await calls.until_answers_end(rollout_id)",
         without="pass",
         protects="F14.11: a group judge's answers are logged together",
         test=f"{JOBS}::test_the_log_has_all_answers_of_a_group_judge_or_none[1]",

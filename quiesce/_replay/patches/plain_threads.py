@@ -384,7 +384,7 @@ def _pool_tasks(real: Any) -> Any:
     def tasks(self: Pool, *args: Any) -> Iterator[Any]:
         items: Iterator[Any] = real(self, *args)
         if not isinstance(self, ThreadPool):
-            _note_work_for_process(*args[1:])
+            callers.note_use_of_process()
             return items
         origin = _origin()
         return ((job, index, as_helper(work, origin), *rest) for job, index, work, *rest in items)
@@ -404,7 +404,9 @@ def _note_work_for_process(work: Any, /, *args: Any) -> None:
     callers.note_use_of_process()
     run = CURRENT.get()
     if run is not None and run.readings.by_user and callable(work):  # It may pass a deadline (H39).
-        call_inputs.note_times(run, call_inputs.given_to(functools.partial(work, *args)))
+        given = call_inputs.given_to(functools.partial(work, *args))
+        mapped = (call_inputs.given_to(it) for it in given if isinstance(it, functools.partial))
+        call_inputs.note_times(run, [*given, *mapped])
 
 
 def _popen(real: Any) -> Any:

@@ -737,33 +737,29 @@ class OutgoingCalls(CallSender):
         several rollouts of a group at once, a snapshot has all of those answers or none. So has
         the log (F14.11).
         """
-        if self.journal_log is None:
-            outcome = await self._stateless_outcome(entry, request)
-        else:
-            answers = self.journal_log.group_answers
-            with answers.unanswered(self._run.rollout_id, entry.server) as calls:
-                outcome = await self._stateless_outcome(entry, request)
-            self._move(entry, RETRY)
-            await calls.until_answers_end()
-            await self._wait_at_gate(entry, lambda: not self._gate.closed)
-        self.settle(entry, outcome)
-        return outcome
-
-    async def _stateless_outcome(self, entry: Entry, request: httpx.Request) -> Outcome:
         await self._wait_at_gate(entry, lambda: not self._gate.closed)
+        rollout_id = self._run.rollout_id
+        answers = self.journal_log and self.journal_log.group_answers
+        waiting = answers.unanswered(rollout_id, entry.server) if answers else None
         self._stateless.add(entry.number)
         try:
             kind: Kind = "judge" if _is_for_model(request) else "tool"
             send_once = partial(self._send_with_retries, entry, request, {})
             send = partial(self._in_time, entry, request, send_once)
-            outcome = await self._with_retries(entry, request, kind, send)
+            with waiting or contextlib.nullcontext() as calls:
+                outcome = await self._with_retries(entry, request, kind, send)
         finally:
             self._stateless.discard(entry.number)
+        if calls is not None:
+            self._clock.call(entry.number).finish()
+            self._move(entry, RETRY)
+            await calls.until_answers_end(rollout_id)
         await self._wait_at_gate(entry, lambda: not self._gate.closed)
         await self._go_back_if_told(entry, outcome)
         if code_of(outcome) == wire.NEEDS_REPAIR:
             raise await self._run.suspend(wire.NEEDS_REPAIR, detail_of(outcome))
         await self._until_due(entry)
+        self.settle(entry, outcome)
         return outcome
 
     async def _other_host_call(self, entry: Entry, request: httpx.Request) -> Outcome:

@@ -107,7 +107,6 @@ T = TypeVar("T")
 LOOKUP_TIMEOUT_S = 5.0
 DEFER_TIMEOUT_S = 30.0
 ORPHAN_TIMEOUT_S = 60.0  # for a call whose rollout is over, which may still be cleaning up
-_CONTENT = "http.response.body", "websocket.send"  # A stream may change a session at any time.
 _NOT_FOR_APP = (
     recovery.MAY_DEFER.encode(),
     recovery.OPEN_CALLS.encode(),
@@ -305,12 +304,15 @@ class ResourceServerCore(Part[ResourceSession]):
             )
         is_read = scope["path"] in self._reads or wire.PROBE in headers_in(scope)
         session_log = None if is_read or self.mode != "export" else self._log
+        is_stream = False
 
         async def send_when_logged(message: Any) -> None:
             # The caller may be a step or a tool, whose result the agent then logs (F14.9).
-            if session_log is not None and message["type"] in _CONTENT:
+            nonlocal is_stream
+            is_stream |= message["type"] == "websocket.send" or bool(message.get("more_body"))
+            if session_log is not None and (is_stream or message["type"] == "http.response.start"):
                 self._part.global_changes += 1
-                await session_log.write_all()
+                await (session_log.write_doubts() if is_stream else session_log.write_all())
             await send(message)
 
         self._calls_without_rollout += 1

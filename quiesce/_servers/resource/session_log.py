@@ -87,6 +87,10 @@ class SessionLog:
         """Return once the log has every session as it is now, or says that it may not (F14.9)."""
         await self._commit_all(())
 
+    async def write_doubts(self) -> None:
+        """Log only that the sessions may lack a change, as exports would slow a stream down."""
+        await self._write_doubts(self._part.global_changes)
+
     def take_over(self, rollout_id: str, session: ResourceSession) -> asyncio.Task[None] | None:
         """Log a session that a later run is about to change. Return that write until it has ended.
 
@@ -130,14 +134,10 @@ class SessionLog:
 
     async def _write_doubts(self, changes: int) -> None:
         """Log which sessions may lack one of the first `changes` calls without a rollout."""
-        lines = []
-        for rollout_id, session in self._sessions.entries.items():
-            key = unlogged_change_key(rollout_id, session.lineage)
-            if self._logged_changes.get(session, 0) < changes and self._doubts.get(session) != key:
-                self._doubts[session] = key
-                lines.append(json_line(JOURNAL, key, b"null"))
-        if not lines:
-            return
+        async with self._writing:
+            if not (lines := list(self._new_doubts(changes))):
+                return
+            await self._sink.append_alone(lines)
         if not self._has_warned:
             self._has_warned = True
             log.warning(
@@ -147,7 +147,13 @@ class SessionLog:
                 self._service,
                 wire.ROLLOUT,
             )
-        await self._sink.append_alone(lines)
+
+    def _new_doubts(self, changes: int) -> Iterator[bytes]:
+        for rollout_id, session in self._sessions.entries.items():
+            key = unlogged_change_key(rollout_id, session.lineage)
+            if self._logged_changes.get(session, 0) < changes and self._doubts.get(session) != key:
+                self._doubts[session] = key
+                yield json_line(JOURNAL, key, b"null")
 
     async def _write_changes(self) -> None:
         while self._changed:

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+from collections import Counter
 from collections.abc import Iterator
 from contextvars import Context
 from weakref import WeakValueDictionary
@@ -21,17 +22,17 @@ class GroupCalls:
     """The calls of one group's members to one stateless tool."""
 
     def __init__(self) -> None:
-        self.unanswered = 0
+        self.unanswered = Counter[str]()  # by rollout
         self._timer: asyncio.TimerHandle | None = None
         self._ended = asyncio.Event()
 
-    async def until_answers_end(self) -> None:
+    async def until_answers_end(self, rollout_id: str) -> None:
         """Wait while further answers come. All callers then continue before any other task does."""
         if self._timer is not None:
             self._timer.cancel()
-        elif not self.unanswered:
+        elif self.unanswered.total() == self.unanswered[rollout_id]:
             return
-        wait_s = QUIET_S if self.unanswered else 0
+        wait_s = QUIET_S if self.unanswered.total() else 0
         self._timer = asyncio.get_running_loop().call_later(wait_s, self._end, context=Context())
         await self._ended.wait()
 
@@ -51,8 +52,8 @@ class GroupAnswers:
     def unanswered(self, rollout_id: str, service: str) -> Iterator[GroupCalls]:
         """Count a call as unanswered during the block."""
         calls = self._calls.setdefault((group_of(rollout_id), service), GroupCalls())
-        calls.unanswered += 1
+        calls.unanswered[rollout_id] += 1
         try:
             yield calls
         finally:
-            calls.unanswered -= 1
+            calls.unanswered[rollout_id] -= 1

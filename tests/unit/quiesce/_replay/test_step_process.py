@@ -42,7 +42,7 @@ async def eventually(condition):
 async def test_a_failure_raises_step_failed_in_and_outside_a_run(tmp_path, work, timeout_s, error):
     async def loop(*_):
         with pytest.raises(StepFailed, match=error):
-            step(work, process=True, timeout_s=timeout_s)()
+            step(work, process=True, timeout_s=timeout_s, exact="Exit" in error)()
         return 1
 
     assert (await GymHarness(tmp_path, loop).run()).result == await loop()
