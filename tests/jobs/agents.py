@@ -172,6 +172,19 @@ async def ask_judge(task, *, model, judge):
     return 1.0
 
 
+async def wait_for_judge(task, *, model, hold, limit_s=None):
+    """Score 0 if the judge does not answer in time. Each member sets its limit in another way."""
+    _, body = next(_episode(task, model))
+    await client.post(f"{model}/chat/completions", json=body)
+    own_s, client_s = (limit_s, None) if task["generation"] else (None, limit_s)
+    try:
+        async with asyncio.timeout(own_s):
+            await client.get(f"{TOOL}/look", params={"hold": hold, "clock": 1}, timeout=client_s)
+    except (TimeoutError, httpx.TimeoutException):
+        return 0.0
+    return 1.0
+
+
 async def fail_once(task, *, model, folder):
     """Raise in the first attempt of each group's first rollout."""
     if task["generation"] == 0 and not has_tried(folder, task["name"]):

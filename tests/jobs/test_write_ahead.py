@@ -213,6 +213,24 @@ async def test_a_job_with_a_stateless_tool_repeats_no_reply(model, tmp_path):
         assert job.costs["turns_redone"] == len(model.repeated) == 0
 
 
+async def test_a_judge_that_keeps_an_interrupted_group_waiting_marks_it(model, tmp_path):
+    (hold := tmp_path / "hold").touch()
+    agent = partial(agents.wait_for_judge, model=f"{model.url}/v1", hold=str(hold))
+    tools = {agents.TOOL: quiesce.Tool(agents.puzzle, mode="stateless")}
+    async with (
+        job_in(tmp_path / "run", model, agent=agent, tools=tools) as job,
+        playing(job, model, holds=lambda *_: True),
+    ):
+        folder = crash(tmp_path / "run")
+    await until(lambda: not model.held)
+    model.release()
+    async with job_in(folder, model, agent=partial(agent, limit_s=0.5), tools=tools) as job:
+        for step in (1, 2):
+            groups = await job.play(step, tasks_of(step))
+            ends = {(one.reward, one.uncertain_times) for group in groups for one in group}
+            assert ends == {(0.0, step == 1)}
+
+
 @pytest.mark.parametrize("answered", [1, 2])
 async def test_the_log_has_all_answers_of_a_group_judge_or_none(model, tmp_path, answered):
     with Model().running() as judge:

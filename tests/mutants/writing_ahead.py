@@ -218,6 +218,13 @@ ROWS = (
         test=f"{JOBS}::test_snapshots_are_rare_only_if_the_log_has_all_work[bucket]",
     ),
     Safeguard(
+        file="quiesce/_servers/agent/calls.py",
+        line="if self._run.group:",
+        without="if False:",
+        protects="H21: a judge's timeout after a crash is marked",
+        test=f"{JOBS}::test_a_judge_that_keeps_an_interrupted_group_waiting_marks_it",
+    ),
+    Safeguard(
         file="quiesce/jobs/job.py",
         line="await state.copy(trained)",
         without="state._copies[trained] = state._copies[min(state._copies)]",

@@ -339,6 +339,8 @@ class OutgoingCalls(CallSender):
         is_open = journal.entry(entry.number).outcome is None and not self._run.over
         if journal.entry(entry.number).committed and not self._run.over:
             journal.discard_turn(entry)
+        if entry.number in self._stateless:
+            self._note_wait_in_vain()
         journal.abandon(entry)
         self._judge_cancellation(entry)
         self._clock.close_call(entry.number, is_delivered=False)
@@ -750,6 +752,8 @@ class OutgoingCalls(CallSender):
                 outcome = await self._with_retries(entry, request, kind, send)
         finally:
             self._stateless.discard(entry.number)
+        if isinstance(outcome, Failure) and outcome.kind == READ_TIMEOUT.kind:
+            self._note_wait_in_vain()
         if calls is not None:
             self._clock.call(entry.number).finish()
             self._move(entry, RETRY)
@@ -761,6 +765,11 @@ class OutgoingCalls(CallSender):
         await self._until_due(entry)
         self.settle(entry, outcome)
         return outcome
+
+    def _note_wait_in_vain(self) -> None:
+        """Doubt a stateless call's timeout if a crash may have split a judge's answers (H21)."""
+        if self._run.group:
+            self._run.scheduler.clock.is_uncertain = True
 
     async def _other_host_call(self, entry: Entry, request: httpx.Request) -> Outcome:
         """Have the loop's own client call a model, and record the outcome. No save waits (W79)."""
