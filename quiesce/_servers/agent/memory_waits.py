@@ -310,7 +310,7 @@ class MemoryWaits:
             if isinstance(run, PartnerRun):
                 if run.group not in needed and wait.waited_s >= DEADLOCK_S:
                     run.cancel(wire.STALE_ATTEMPT, "its group has ended")
-            elif min(self._deadlock_s, wait.waited_s) >= _patience_s(run):
+            elif min(self._deadlock_s, wait.waited_s) >= self._patience_s(run):
                 self._end_wait(run)
             elif wait.waited_s >= STUCK_S and run.is_behind:
                 self._end_replay(run)
@@ -320,6 +320,14 @@ class MemoryWaits:
                 group = self.group(run.group)
                 if wait.idle_s >= group.ask_after_s and self._ask(run, wire.NEEDS_PARTNERS):
                     group.ask_after_s = max(ASK_WIDER_S / 2, 4 * wait.idle_s)
+
+    def _patience_s(self, run: LoopRun) -> float:
+        """Return for how long it may wait in a deadlock, or in what unseen work may yet end."""
+        # Steps go on in a pause, so that of a paused run may release what an evaluation needs.
+        paused = (other for other in self._runs if run.during_pause and not other.during_pause)
+        may_get_permit = any(rollout_states.STEP in other.in_flight.values() for other in paused)
+        in_steps = _is_in_steps(run) and (STEP_HAS_CONNECTED.is_set() or may_get_permit)
+        return STUCK_S if _connects(run) or in_steps else DEADLOCK_S
 
     def _observe(
         self, run: LoopRun, passed_s: float, has_children: Callable[[], bool], *, computes: bool
@@ -499,12 +507,6 @@ def _needs_checks(run: LoopRun) -> bool:
     return not run.over and bool(
         run.group or run.during_pause or not run.scheduler.replayed.is_set()
     )
-
-
-def _patience_s(run: LoopRun) -> float:
-    """Return for how long it may wait in a deadlock, or in what may be one if it has I/O unseen."""
-    may_be_in_io = _connects(run) or (_is_in_steps(run) and STEP_HAS_CONNECTED.is_set())
-    return STUCK_S if may_be_in_io else DEADLOCK_S
 
 
 def _is_in_steps(run: LoopRun) -> bool:
