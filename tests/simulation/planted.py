@@ -7,10 +7,10 @@ import textwrap
 
 from quiesce._servers.policy.updates import Updates
 from quiesce._servers.resource.sessions import CodecAdapter
+from quiesce._servers.runs.journal_log import JournalLog
 from quiesce._servers.runs.probes import ServiceHealth
 from quiesce.batch import collector
 from quiesce.jobs.job import Job
-from quiesce.jobs.lifecycle import runtime
 from quiesce.jobs.playing.stream import Stream
 from quiesce.participants.controller import restoring
 from quiesce.participants.controller.cleanup import Reconciler
@@ -54,7 +54,7 @@ JOB_BUGS = {
     "wrong tokens": [(log_lines.decode_rows, "in line.calls", "in line.calls[1:]")],
     "stale tokens": [(Stream.groups, "= count, max_staleness", "= count, max_staleness + 1")],
     "samples are missing": [(Stream.groups, "if not batch:", "if step > 1:")],
-    "repeated work: model": [(runtime.config_of, "**DEFAULTS, ", "")],
+    "repeated work: model": [(JournalLog._write, "if pieces:", "if False:")],
     "a bad sample is discarded": [
         (ServiceHealth.status, "await probe()", "await probe() if self.failed_status else 500")
     ],
