@@ -66,4 +66,23 @@ KNOWN_FAULTS = [
         ["repeated work: session", "slow job"],
         _case(Event(4, "crash_and_expire"), tool="attached", expired_token="policy"),
     ),
+    KnownFault(
+        "a judge's call in flight is sent again if a timed-out call's tool server restarts",
+        ["kill_server", "flaw=tool_timeout", "tool=replay tool=codec"],
+        ["repeated work: judge"],
+        _case(
+            Event(1.017, "model_unreachable", for_s=1, pick=29),
+            Event(7.926, "kill_server", for_s=5, pick=31),
+            seed=971014510,
+            tool="codec",
+            tool_error=500,
+            habits=("catches",),
+            judge="undeclared",
+            flaw="tool_timeout",
+            checkpoint_every=2,
+            max_staleness=0,
+            evaluates=True,
+            forks=True,
+        ),
+    ),
 ]
