@@ -288,11 +288,7 @@ class RunClock(WorkClock):
 
     def close_call(self, number: int, *, is_delivered: bool) -> None:
         self._is_delivering |= is_delivered and number in self.calls and not self._is_over
-        call = self.calls.get(number)
         super().close_call(number, is_delivered=is_delivered)
-        if is_delivered and call is not None and call.last_try.untimed_s:
-            self.is_uncertain |= call.may_have_timed_out
-            self.leave_untimed(call.last_try.untimed_s)
 
     def mark_delivered(self) -> None:
         """Note that the loop has reacted to all timers and replies that were released."""

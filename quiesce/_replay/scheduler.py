@@ -870,6 +870,8 @@ class Scheduler(RunState):
                 return
             entry = self.journal.entry(number)
             self.subtasks.end_call(number, is_turn=entry.committed, is_untrained=entry.no_turn)
+            if entry.untimed_ms:
+                self.clock.leave_untimed(entry.untimed_ms / 1e3)
             if isinstance(outcome, BaseException):
                 reply.set_exception(outcome)
             else:

@@ -10,6 +10,7 @@ from __future__ import annotations
 import ctypes
 import gc
 import itertools
+import math
 import time
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from functools import partial
@@ -96,6 +97,7 @@ class Entry:
         holds_images: `request` is verbatim, so the call's row need not contain its images (T4).
         last_overlap: If it overlapped other calls to its session, the highest number among them and
             itself, or else 0. Their revisions are in the order in which they ended (W97).
+        untimed_ms: For how much longer than the run's clock says its server may have worked (H39).
     """
 
     number: int
@@ -117,6 +119,7 @@ class Entry:
     inputs: str = ""
     holds_images: bool = False
     last_overlap: int = 0
+    untimed_ms: int = 0
 
     @property
     def committed(self) -> bool:
@@ -680,6 +683,9 @@ class Journal:
         """Record when a call began and ended, given on the run's monotonic clock."""
         times_ms = tuple(round(at_s * 1e3 - self.beginning.at_us / 1e3) for at_s in times_s)
         self._put(evolve(self.entry(entry.number), times_ms=times_ms))
+
+    def note_untimed(self, entry: Entry, untimed_s: float) -> None:
+        self._put(evolve(self.entry(entry.number), untimed_ms=math.ceil(untimed_s * 1e3)))
 
     def note_overlap(self, numbers: Collection[int]) -> None:
         """Record that these calls to one session are open together."""

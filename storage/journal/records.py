@@ -90,6 +90,8 @@ def _entry_record(entry: Entry, entries: Sequence[Entry], binary: bool) -> dict[
         record["holds_images"] = True
     if entry.last_overlap:
         record["last_overlap"] = entry.last_overlap
+    if entry.untimed_ms:
+        record["untimed_ms"] = entry.untimed_ms
     if entry.row is not None:
         record["row"] = entry.row
     if entry.revision is not None:
@@ -273,6 +275,7 @@ class _Entry(Struct, gc=False):
     inputs: str = ""
     holds_images: bool = False
     last_overlap: int = 0
+    untimed_ms: int = 0
 
     def build(self, number: int, outcomes: _Outcomes) -> Entry:
         """Build the `Entry` of call `number`.
@@ -304,6 +307,7 @@ class _Entry(Struct, gc=False):
             self.inputs,
             self.holds_images,
             self.last_overlap,
+            self.untimed_ms,
         )
 
 

@@ -468,6 +468,13 @@ class OutgoingCalls(CallSender):
         await self._write_ahead(entry)
         await self._wait_at_gate(entry, lambda: not self._gate.holds_replies)
 
+    def settle(self, entry: Entry, outcome: Outcome, **fields: Any) -> None:
+        """Record a call's outcome with any doubt about its time, so that no restore lacks that."""
+        if (call := self._clock.calls.get(entry.number)) and call.last_try.untimed_s:
+            self._clock.is_uncertain |= call.may_have_timed_out
+            self._run.journal.note_untimed(entry, call.last_try.untimed_s)
+        super().settle(entry, outcome, **fields)
+
     def _deliver(self, entry: Entry, outcome: OutcomeOrError) -> None:
         self._clock.close_call(entry.number, is_delivered=True)
         self._run.scheduler.enqueue_outcome(entry.number, outcome)

@@ -11,35 +11,25 @@ import contextlib
 import math
 import threading
 import time
-from collections import OrderedDict
 from collections.abc import Awaitable, Callable, Iterable, Iterator
-from contextvars import ContextVar
 from functools import partial
-from typing import Any
 
 import httpx
 from attrs import evolve
-from starlette.datastructures import Headers
-from starlette.responses import Response
 
 from quiesce._replay.context import CURRENT, TOOL_WORK
 from quiesce._replay.patches import model_clients
 from quiesce._replay.work_time import Stopwatch, real_time_s
-from quiesce._servers.hold.codec_stalls import CodecStalls
 from quiesce._servers.hold.gate import ServerGate
-from quiesce._servers.http.asgi import App
 from quiesce.fsm.running.timing import now_s
-from quiesce.participants.gym.protocol import wire, work
+from quiesce.participants.gym.protocol import wire
 
 POLL_S = 0.02
 THREAD_POLL_S = 0.1
 BLOCKED_S = 5.0  # An event loop that is silent for this long may be waiting for a held thread.
 STUCK_S = 30.0  # An evaluation's tool that is idle for this long may be waiting for a held one.
 HAND_OVER_S = 0.1  # A model call that begins this soon after another has ended was waiting for it.
-LONG_S = 1.0  # A shorter tool call cannot have lost much time in a hold.
-TOGETHER_S = 0.005  # Calls that end within this time of each other were answered together.
-_RECORDED = work.RECORDED.encode()
-_MEASURE = ContextVar[Callable[[], Awaitable[str]] | None]("quiesce_measure", default=None)
+RECHECK_S = 1.0  # An evaluation may become stuck without any change of the gate.
 
 
 class ModelUsers:
@@ -62,10 +52,6 @@ class ModelUsers:
         self.admitting = threading.Lock()
         # When a tool that was held last ended a model call, and from when until when it was held.
         self.handed_over = (-math.inf, (0.0, 0.0))
-        # When the last call ended and how long it took, by group and rollout.
-        self._answered = OrderedDict[str, dict[str, tuple[float, float]]]()
-        # For each tool call in flight, a function that reports on it if its codec has stalled it.
-        self._stall_reports: dict[tuple[str, str], Callable[[], str]] = {}
         self._drain_server = drain_server or gate.drain
 
     def is_updating(self, during_pause: str = "") -> bool:
@@ -98,114 +84,6 @@ class ModelUsers:
                 return evolve(report, quiet=False, blockers=(blocker,), blocker_count=1)
             await asyncio.sleep(POLL_S)
         return report
-
-    def wrap_tool(self, app: App, stalls: CodecStalls, *, reports_work: bool) -> App:
-        """Return an app that treats each request to `app` as the work of a tool."""
-        return partial(self._serve, app, stalls, reports_work=reports_work)
-
-    async def _serve(
-        self,
-        app: App,
-        stalls: CodecStalls,
-        scope: Any,
-        receive: Any,
-        send: Any,
-        *,
-        reports_work: bool,
-    ) -> None:
-        if scope["type"] != "http":
-            await app(scope, receive, send)
-            return
-        given = Headers(scope=scope)
-        rollout_id = given.get(wire.ROLLOUT, "")
-        if scope["path"] == work.ROUTE:
-            await self._report_stall(given, stalls)(scope, receive, send)
-            return
-        stalled_before_s = stalls.total_s
-        has_queued = stalls.has_backlog
-        report: str | None = None
-        worked_s = 0.0
-
-        def own_time_s() -> float:
-            return tool.worked_s() - (stalls.total_s - stalled_before_s)
-
-        def stall_report(worked_s: float) -> str:
-            stalled_s = stalls.total_s - stalled_before_s
-            # Its work may have gone on in the stall, as in a thread or on another host.
-            return work.encode(worked_s, worked_s, stalled_s) if stalled_s or has_queued else ""
-
-        async def measure() -> str:
-            """End the call's time, and return the report for its repeats."""
-            nonlocal report, worked_s
-            await tool.finish()
-            worked_s = own_time_s()
-            stalled_s = stalls.total_s - stalled_before_s
-            report = ""
-            if not reports_work or await self._is_group_answer(rollout_id, tool):
-                return work.encode(0.0, 0.0, worked_s + stalled_s)  # It may have been held.
-            report = work.encode(worked_s, worked_s, stalled_s)
-            return report
-
-        async def send_with_report(message: Any) -> None:
-            nonlocal report
-            headers = dict(pairs := message.get("headers", ()))
-            if report is None and _RECORDED in headers:
-                report = headers[_RECORDED].decode()
-            elif report is None and b"content-length" in headers:  # A stream has only begun.
-                await measure()
-            if report is not None and "headers" in message:
-                report = report or stall_report(worked_s)  # A codec may have stalled it since.
-                pairs = [pair for pair in pairs if pair[0] != _RECORDED]
-                pairs += [(work.HEADER.encode(), report.encode())] if report else []
-                message = {**message, "headers": pairs}
-            await send(message)
-
-        key = rollout_id, given.get(wire.REQUEST, "")
-        self._stall_reports[key] = lambda: stall_report(own_time_s())
-        before = _MEASURE.get()
-        _MEASURE.set(measure)
-        try:
-            with tool_work(self, given.get(wire.DURING_PAUSE, "")) as tool:
-                await app(scope, receive, send_with_report)
-        finally:
-            _MEASURE.set(before)
-            self._stall_reports.pop(key, None)
-
-    def _report_stall(self, query: Headers, stalls: CodecStalls) -> Response:
-        """Report a stalled call's work so far. Without a report, its caller's estimate holds."""
-        key = query.get(wire.ROLLOUT, ""), query.get(work.HEADER, "")
-        report = work.encode(0.0, 0.0) if stalls.has_backlog else ""
-        if key in self._stall_reports:
-            report = self._stall_reports[key]()
-        return Response(headers={work.HEADER: report})
-
-    async def _is_group_answer(self, rollout_id: str, tool: ToolWork) -> bool:
-        """Return whether a long call ends together with a much shorter one of its group.
-
-        That is how a judge of whole groups answers. It may have waited for a rollout that was held,
-        so its time in holds is not reported as work (H21).
-        """
-        ended_s = now_s()
-        took_s = tool.worked_s()
-        group = wire.group_of(rollout_id)
-        answers = self._answered.setdefault(group, {})
-        answers[rollout_id] = (ended_s, took_s)
-        self._answered.move_to_end(group)
-        while max(next(iter(self._answered.values())).values())[0] < ended_s - LONG_S:
-            self._answered.popitem(last=False)
-        if took_s < LONG_S:
-            return False
-        await asyncio.sleep(TOGETHER_S)
-        return any(
-            at_s > ended_s - TOGETHER_S and other_s < took_s - LONG_S
-            for at_s, other_s in answers.values()
-        )
-
-
-async def duration_headers() -> tuple[tuple[str, str], ...]:
-    """End the current tool call's time. Return what its recorded response needs for a repeat."""
-    measure = _MEASURE.get()
-    return () if measure is None else ((work.RECORDED, await measure()),)
 
 
 class ToolWork:
@@ -251,7 +129,7 @@ class ToolWork:
             while (end := self._try_admit()) is None:
                 assert self.users is not None
                 with contextlib.suppress(TimeoutError):
-                    async with asyncio.timeout(LONG_S):
+                    async with asyncio.timeout(RECHECK_S):
                         await self.users.gate.until(lambda: not self._is_held())
         return end
 

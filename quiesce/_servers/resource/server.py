@@ -25,11 +25,12 @@ from quiesce._replay.other_hosts import is_model_call
 from quiesce._replay.thread_clock import ClockKind
 from quiesce._servers.hold.codec_stalls import CodecStalls
 from quiesce._servers.hold.gate import GateView, ServerGate
-from quiesce._servers.hold.model_users import ModelUsers, duration_headers
+from quiesce._servers.hold.model_users import ModelUsers
 from quiesce._servers.hold.part import Part, PartExport
 from quiesce._servers.hold.recovery_cache import RecoveryCache
 from quiesce._servers.hold.routes import ControlPlane, Route, inventory_route
 from quiesce._servers.hold.settings import ServerSettings
+from quiesce._servers.hold.timed_tool import TimedTool, duration_headers
 from quiesce._servers.http import limits
 from quiesce._servers.http.asgi import (
     App,
@@ -241,7 +242,7 @@ class ResourceServerCore(Part[ResourceSession]):
         if settings.models:
             users = ModelUsers(self.gate, map(httpx.URL, settings.models))
             extra[f"{wire.CHECKPOINT}/drain"] = Route(wire.Drain, users.drain)
-            serve = users.wrap_tool(serve, stalls, reports_work=settings.reports_work)
+            serve = TimedTool(serve, users, stalls, reports_work=settings.reports_work)
         if settings.middleware is not None:
             serve = settings.middleware(serve)
         if settings.log is not None and self.mode == "stateless":

@@ -79,9 +79,8 @@ def job_with(
 ) -> WeightUpdateHarness:
     """Return servers whose tool is served as a Job serves it."""
     model_url = "http://127.0.0.1:8000"  # the policy server's, in this harness
-    job = WeightUpdateHarness(
-        root, loop, agent=agent, models=[model_url], reports_work=True, **dict(tools)
-    )
+    tools = {"reports_work": True, **dict(tools)}
+    job = WeightUpdateHarness(root, loop, agent=agent, models=[model_url], **tools)
     job.resource.inner = tool
     return job
 
@@ -135,8 +134,9 @@ class MixedCodec(BlockingCodec, AsyncCounter):
     pass
 
 
-def job_with_codec(root: Any, loop: Any, codec: Any) -> WeightUpdateHarness:
-    return job_with(root, loop, tools={"codec": codec}, max_blocked_s={"tools": 10 * LONG_S})
+def job_with_codec(root: Any, loop: Any, codec: Any, **tools: Any) -> WeightUpdateHarness:
+    tools["codec"] = codec
+    return job_with(root, loop, tools=tools, max_blocked_s={"tools": 10 * LONG_S})
 
 
 @KINDS
@@ -165,6 +165,61 @@ async def test_a_call_that_another_sessions_export_stalls_is_marked(tmp_path, ki
     reply = await job.run(task=task | {"calls": 1})
     await other
     assert (reply.result, list(reply.resumptions)) == ([True], ["uncertain_times"])
+
+
+class StallingCodec(Counter):
+    def export_session(self, rollout_id: str) -> Any:
+        asyncio.get_running_loop()._now_s += 0.5 * (rollout_id == "p1_g0")
+
+
+async def stalled_call(root: Any, loop: Any, task: Any, **tools: Any) -> Any:
+    """Start a rollout, and stall its tool with another session's export after one second."""
+    job = job_with_codec(root, loop, StallingCodec(), **tools)
+    run = job.start(task={"url": TOOL} | task)
+    await asyncio.sleep(1)
+    other = {"url": TOOL, "kind": "own", "limit_s": None, "takes_s": 0, "is_other": True}
+    await job.start("p1_g0", task=other)
+    return job, run
+
+
+async def twice_if_other(task: Any, http: httpx.AsyncClient) -> bool:
+    return all([await limited(task, http) for _ in range(1 + task.get("is_other", 0))])
+
+
+@pytest.mark.parametrize("kind", ["own", "client"])
+@pytest.mark.parametrize(("takes_s", "in_time"), [(28, True), (1000, False)])
+async def test_a_stall_does_not_charge_a_hold_to_a_call_that_may_wait_for_others(
+    tmp_path, kind, takes_s, in_time
+) -> None:
+    task = {"kind": kind, "limit_s": 11, "takes_s": takes_s}
+    job, run = await stalled_call(tmp_path, twice_if_other, task, reports_work=False)
+    await hold(job, 20)
+    reply = reply_of(await run)
+    assert reply.result is in_time
+    assert not in_time or "uncertain_times" in reply.resumptions
+
+
+@pytest.mark.parametrize(("limit_s", "is_marked"), [(20.25, True), (22, False)])
+async def test_a_restored_run_still_doubts_the_time_of_a_stalled_call(
+    tmp_path, limit_s, is_marked
+) -> None:
+    async def loop(task: Any, http: httpx.AsyncClient) -> bool:
+        async with asyncio.timeout(limit_s):
+            for url in (TOOL, TOOL if "is_other" in task else MODEL):
+                await http.post(url, json={"messages": [], **task}, timeout=None)
+        return True
+
+    task = {"url": TOOL, "takes_s": 10.5}
+    first, run = await stalled_call(tmp_path, loop, task)
+    await asyncio.sleep(12)
+    saved = await first.save(fence(1), drain="none")
+    await first.release(fence(1))
+    second = job_with_codec(tmp_path, loop, StallingCodec())
+    assert ("uncertain_times" in reply_of(await run).resumptions) is is_marked
+    await second.stage(restore := fence(1, incarnation=2), *saved)
+    await second.release(restore)
+    reply = await second.run(task=task, incarnation=2, attempt_index=1, expect="continuation")
+    assert (reply.result, "uncertain_times" in reply.resumptions) == (True, is_marked)
 
 
 @LIMITS

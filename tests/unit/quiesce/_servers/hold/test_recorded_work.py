@@ -5,7 +5,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from quiesce._servers.hold import model_users
+from quiesce._servers.hold import model_users, timed_tool
 from quiesce._servers.hold.codec_stalls import CodecStalls
 from quiesce._servers.http.asgi import to_response
 from quiesce.participants.gym.protocol import wire, work
@@ -18,7 +18,8 @@ async def report_of(app, *, reports_work=True):
     gate = SimpleNamespace(is_held_by=lambda _: False, drain=None)
     users = model_users.ModelUsers(gate, [])
     scope = {"type": "http", "path": "/run", "headers": [(wire.ROLLOUT.encode(), b"p1_g0")]}
-    await users.wrap_tool(app, CodecStalls(), reports_work=reports_work)(scope, None, sent.put)
+    tool = timed_tool.TimedTool(app, users, CodecStalls(), reports_work=reports_work)
+    await tool(scope, None, sent.put)
     headers = dict((await sent.get())["headers"])
     assert work.RECORDED.encode() not in headers
     report = work.decode(headers.get(work.HEADER.encode(), b"").decode())
@@ -44,9 +45,9 @@ async def test_a_time_that_may_include_a_hold_is_not_charged(
 
     async def app(scope, receive, send):
         await asyncio.sleep(0.001)
-        recorded.append(Reply(status, await model_users.duration_headers(), b""))
+        recorded.append(Reply(status, await timed_tool.duration_headers(), b""))
         await to_response(recorded[0])(scope, receive, send)
 
-    monkeypatch.setattr(model_users.ModelUsers, "_is_group_answer", answers_group)
+    monkeypatch.setattr(timed_tool.TimedTool, "is_group_answer", answers_group)
     first = await report_of(app, reports_work=reports_work)
     assert [first, await report_of(to_response(recorded[0]), reports_work=reports_work)] == reports

@@ -1,0 +1,153 @@
+"""Reports for how long a job's tool has worked on each call, without quiesce's delays (H6)."""
+
+from __future__ import annotations
+
+import asyncio
+from collections import OrderedDict
+from contextvars import ContextVar
+from typing import Any
+
+from starlette.datastructures import Headers
+from starlette.responses import Response
+
+from quiesce._replay.work_time import Stopwatch
+from quiesce._servers.hold.codec_stalls import CodecStalls
+from quiesce._servers.hold.model_users import ModelUsers, ToolWork, tool_work
+from quiesce._servers.http.asgi import App
+from quiesce.fsm.running.timing import now_s
+from quiesce.participants.gym.protocol import wire, work
+
+LONG_S = 1.0  # A shorter tool call cannot have lost much time in a hold.
+TOGETHER_S = 0.005  # Calls that end within this time of each other were answered together.
+_RECORDED = work.RECORDED.encode()
+_CALL = ContextVar["_TimedCall | None"]("quiesce_timed_call", default=None)
+
+
+class TimedTool:
+    """An app that treats each request to `app` as the work of a tool.
+
+    Attributes:
+        reports_work: Whether no call waits for another, so that its time in a hold is work too.
+        closed: Runs while the server's gate is closed.
+    """
+
+    def __init__(
+        self, app: App, users: ModelUsers, stalls: CodecStalls, *, reports_work: bool
+    ) -> None:
+        self.users = users
+        self.stalls = stalls
+        self.reports_work = reports_work
+        self.closed = Stopwatch(now_s)
+        self._app = app
+        self._calls: dict[tuple[str, str], _TimedCall] = {}  # by rollout and request id
+        # When the last call ended and how long it took, by group and rollout.
+        self._answered = OrderedDict[str, dict[str, tuple[float, float]]]()
+        users.gate.on_change = lambda: self.closed.run_if(users.gate.closed)
+
+    async def __call__(self, scope: Any, receive: Any, send: Any) -> None:
+        if scope["type"] != "http":
+            await self._app(scope, receive, send)
+            return
+        given = Headers(scope=scope)
+        if scope["path"] == work.ROUTE:
+            await self._report_stall(given)(scope, receive, send)
+            return
+        rollout_id = given.get(wire.ROLLOUT, "")
+        key = rollout_id, given.get(wire.REQUEST, "")
+        before = _CALL.get()
+        with tool_work(self.users, given.get(wire.DURING_PAUSE, "")) as tool:
+            call = self._calls[key] = _TimedCall(self, tool, rollout_id, send)
+            _CALL.set(call)
+            try:
+                await self._app(scope, receive, call.send)
+            finally:
+                _CALL.set(before)
+                self._calls.pop(key, None)
+
+    def _report_stall(self, query: Headers) -> Response:
+        """Report a stalled call's work so far. Without a report, its caller's estimate holds."""
+        report = work.encode(0.0, 0.0) if self.stalls.has_backlog else ""
+        if call := self._calls.get((query.get(wire.ROLLOUT, ""), query.get(work.HEADER, ""))):
+            report = call.stall_report()
+        return Response(headers={work.HEADER: report})
+
+    async def is_group_answer(self, rollout_id: str, took_s: float) -> bool:
+        """Return whether a long call ends together with a much shorter one of its group.
+
+        That is how a judge of whole groups answers. It may have waited for a rollout that was held,
+        so its time in holds is not reported as work (H21).
+        """
+        ended_s = now_s()
+        group = wire.group_of(rollout_id)
+        answers = self._answered.setdefault(group, {})
+        answers[rollout_id] = (ended_s, took_s)
+        self._answered.move_to_end(group)
+        while max(next(iter(self._answered.values())).values())[0] < ended_s - LONG_S:
+            self._answered.popitem(last=False)
+        if took_s < LONG_S:
+            return False
+        await asyncio.sleep(TOGETHER_S)
+        return any(
+            at_s > ended_s - TOGETHER_S and other_s < took_s - LONG_S
+            for at_s, other_s in answers.values()
+        )
+
+
+class _TimedCall:
+    """One request to a `TimedTool`, whose response gets the report."""
+
+    def __init__(self, server: TimedTool, tool: ToolWork, rollout_id: str, send: Any) -> None:
+        self._server = server
+        self._tool = tool
+        self._rollout_id = rollout_id
+        self._send = send
+        self._stalled_before_s = server.stalls.total_s
+        # An evaluation is not held, and its time limits must expire although the gate stays closed.
+        self._closed = Stopwatch(server.closed.read_s)
+        self._closed.run_if(tool not in server.users.evaluating)
+        self._has_queued = server.stalls.has_backlog
+        self._report: str | None = None  # It is empty if the call's time may include a hold.
+
+    def _stalled_s(self) -> float:
+        return self._server.stalls.total_s - self._stalled_before_s
+
+    def _report_without(self, untimed_s: float) -> str:
+        """Report the time so far, of which `untimed_s` may or may not have been work (H39)."""
+        took_s = self._tool.worked_s()
+        worked_s = max(0.0, took_s - untimed_s)
+        return work.encode(worked_s, worked_s, took_s - worked_s)
+
+    def stall_report(self) -> str:
+        """Replace the caller's estimate, if a codec has stalled the call. That leaves out holds."""
+        if not (self._stalled_s() or self._has_queued):
+            return ""
+        return self._report_without(self._stalled_s() + self._closed.read_s())
+
+    async def finish(self) -> str:
+        """End the call's time, and return the report for its repeats."""
+        await self._tool.finish()
+        server, took_s = self._server, self._tool.worked_s()
+        report, self._report = self._report_without(self._stalled_s()), ""
+        if not server.reports_work or await server.is_group_answer(self._rollout_id, took_s):
+            return self._report_without(took_s)
+        self._report = report
+        return report
+
+    async def send(self, message: Any) -> None:
+        headers = dict(pairs := message.get("headers", ()))
+        if self._report is None and _RECORDED in headers:
+            self._report = headers[_RECORDED].decode()
+        elif self._report is None and b"content-length" in headers:  # A stream has only begun.
+            await self.finish()
+        if self._report is not None and "headers" in message:
+            report = self._report or self.stall_report()
+            pairs = [pair for pair in pairs if pair[0] != _RECORDED]
+            pairs += [(work.HEADER.encode(), report.encode())] if report else []
+            message = {**message, "headers": pairs}
+        await self._send(message)
+
+
+async def duration_headers() -> tuple[tuple[str, str], ...]:
+    """End the current tool call's time. Return what its recorded response needs for a repeat."""
+    call = _CALL.get()
+    return () if call is None else ((work.RECORDED, await call.finish()),)
