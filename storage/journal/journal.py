@@ -942,6 +942,6 @@ def rewound(record: Record, number: int) -> Record:
     def then(entry: Entry) -> Entry:
         """Return the entry, without its outcome if the loop must wait for it again."""
         is_open = entry.server == server and entry.number >= number
-        return evolve(entry, outcome=None, revision=None) if is_open else entry
+        return evolve(entry, outcome=None, revision=None, untimed_ms=0) if is_open else entry
 
     return evolve(record, entries=tuple(map(then, record.entries)))

@@ -10,7 +10,7 @@ from typing import Any
 from starlette.datastructures import Headers
 from starlette.responses import Response
 
-from quiesce._replay.work_time import Stopwatch
+from quiesce._replay.work_time import LONG_HOLD_S, Stopwatch
 from quiesce._servers.hold.codec_stalls import CodecStalls
 from quiesce._servers.hold.model_users import ModelUsers, ToolWork, tool_work
 from quiesce._servers.http.asgi import App
@@ -27,8 +27,7 @@ class TimedTool:
     """An app that treats each request to `app` as the work of a tool.
 
     Attributes:
-        reports_work: Whether no call waits for another, so that its time in a hold is work too.
-        closed: Runs while the server's gate is closed.
+        reports_work: Whether responses say how long the app has worked on them, holds included.
     """
 
     def __init__(
@@ -37,12 +36,16 @@ class TimedTool:
         self.users = users
         self.stalls = stalls
         self.reports_work = reports_work
-        self.closed = Stopwatch(now_s)
+        self._closed_time = Stopwatch(now_s)
         self._app = app
         self._calls: dict[tuple[str, str], _TimedCall] = {}  # by rollout and request id
         # When the last call ended and how long it took, by group and rollout.
         self._answered = OrderedDict[str, dict[str, tuple[float, float]]]()
-        users.gate.on_change = lambda: self.closed.run_if(users.gate.closed)
+        users.gate.on_change = lambda: self._closed_time.run_if(users.gate.closed)
+
+    def open_time_s(self) -> float:
+        """Read a clock that stops while the server's gate is closed."""
+        return now_s() - self._closed_time.read_s()
 
     async def __call__(self, scope: Any, receive: Any, send: Any) -> None:
         if scope["type"] != "http":
@@ -102,49 +105,59 @@ class _TimedCall:
         self._rollout_id = rollout_id
         self._send = send
         self._stalled_before_s = server.stalls.total_s
-        # An evaluation is not held, and its time limits must expire although the gate stays closed.
-        self._closed = Stopwatch(server.closed.read_s)
-        self._closed.run_if(tool not in server.users.evaluating)
         self._has_queued = server.stalls.has_backlog
-        self._report: str | None = None  # It is empty if the call's time may include a hold.
+        # An evaluation is not held, and its time limits must expire although the gate stays closed.
+        is_evaluation = tool in server.users.evaluating
+        self._unheld_time = Stopwatch(now_s if is_evaluation else server.open_time_s)
+        self._unheld_time.run_if(True)
+        self._is_finished = False
+        self._exact_report = ""  # It stays empty if the call may have waited for a held rollout.
 
     def _stalled_s(self) -> float:
         return self._server.stalls.total_s - self._stalled_before_s
 
-    def _report_without(self, untimed_s: float) -> str:
-        """Report the time so far, of which `untimed_s` may or may not have been work (H39)."""
-        took_s = self._tool.worked_s()
-        worked_s = max(0.0, took_s - untimed_s)
-        return work.encode(worked_s, worked_s, took_s - worked_s)
-
     def stall_report(self) -> str:
-        """Replace the caller's estimate, if a codec has stalled the call. That leaves out holds."""
+        """Report the work outside holds, or return "" if no codec can have stalled the call."""
         if not (self._stalled_s() or self._has_queued):
             return ""
-        return self._report_without(self._stalled_s() + self._closed.read_s())
+        took_s = self._tool.worked_s()
+        held_s = max(0.0, took_s - self._unheld_time.read_s())
+        if held_s < LONG_HOLD_S:  # The caller's own estimate leaves out such a hold without doubt.
+            return _report(took_s - held_s, untimed_s=self._stalled_s())
+        return _report(took_s, untimed_s=self._stalled_s() + held_s)
 
     async def finish(self) -> str:
         """End the call's time, and return the report for its repeats."""
+        self._is_finished = True
+        self._unheld_time.run_if(False)
         await self._tool.finish()
-        server, took_s = self._server, self._tool.worked_s()
-        report, self._report = self._report_without(self._stalled_s()), ""
+        server = self._server
+        took_s = self._tool.worked_s()
+        report = _report(took_s, untimed_s=self._stalled_s())
         if not server.reports_work or await server.is_group_answer(self._rollout_id, took_s):
-            return self._report_without(took_s)
-        self._report = report
+            return _report(took_s, untimed_s=took_s)
+        self._exact_report = report
         return report
 
     async def send(self, message: Any) -> None:
         headers = dict(pairs := message.get("headers", ()))
-        if self._report is None and _RECORDED in headers:
-            self._report = headers[_RECORDED].decode()
-        elif self._report is None and b"content-length" in headers:  # A stream has only begun.
+        if not self._is_finished and _RECORDED in headers:
+            self._is_finished = True
+            self._exact_report = headers[_RECORDED].decode()
+        elif not self._is_finished and b"content-length" in headers:  # A stream has only begun.
             await self.finish()
-        if self._report is not None and "headers" in message:
-            report = self._report or self.stall_report()
+        if self._is_finished and "headers" in message:
+            report = self._exact_report or self.stall_report()
             pairs = [pair for pair in pairs if pair[0] != _RECORDED]
             pairs += [(work.HEADER.encode(), report.encode())] if report else []
             message = {**message, "headers": pairs}
         await self._send(message)
+
+
+def _report(took_s: float, *, untimed_s: float) -> str:
+    """Report a call's time, of which `untimed_s` may or may not have been work (H39)."""
+    worked_s = max(0.0, took_s - untimed_s)
+    return work.encode(worked_s, worked_s, took_s - worked_s)
 
 
 async def duration_headers() -> tuple[tuple[str, str], ...]:

@@ -21,7 +21,7 @@ from starlette.responses import Response
 from quiesce import FolderStore
 from quiesce._harbor.recorder import TrialRecorder
 from quiesce._replay import run_clock
-from quiesce._replay.context import CURRENT
+from quiesce._replay.context import CURRENT, TOOL_WORK
 from quiesce._servers.agent.calls import MAX_QUEUED_S, _warn_of_queueing
 from quiesce._servers.hold.model_users import ModelUsers, tool_work
 from quiesce._servers.terminal.client import Terminal, TerminalConnection
@@ -40,6 +40,7 @@ from tests.unit.participants.gym.weight_updates import CONFIG, LONG_S, WeightUpd
 
 MODEL = "http://policy/v1/chat/completions"
 TOOL = "http://tools/sleep"
+OTHER_TASK = {"url": TOOL, "kind": "own", "limit_s": None, "takes_s": 0, "is_other": True}
 KINDS = pytest.mark.parametrize("kind", ["own", "client", "budget"])
 LIMITS = pytest.mark.parametrize(("limit_s", "in_time"), [(11, True), (9, False)])
 
@@ -134,9 +135,11 @@ class MixedCodec(BlockingCodec, AsyncCounter):
     pass
 
 
-def job_with_codec(root: Any, loop: Any, codec: Any, **tools: Any) -> WeightUpdateHarness:
+def job_with_codec(
+    root: Any, loop: Any, codec: Any, tool: Any = sleeping_tool, **tools: Any
+) -> WeightUpdateHarness:
     tools["codec"] = codec
-    return job_with(root, loop, tools=tools, max_blocked_s={"tools": 10 * LONG_S})
+    return job_with(root, loop, tool, tools, max_blocked_s={"tools": 10 * LONG_S})
 
 
 @KINDS
@@ -177,8 +180,7 @@ async def stalled_call(root: Any, loop: Any, task: Any, **tools: Any) -> Any:
     job = job_with_codec(root, loop, StallingCodec(), **tools)
     run = job.start(task={"url": TOOL} | task)
     await asyncio.sleep(1)
-    other = {"url": TOOL, "kind": "own", "limit_s": None, "takes_s": 0, "is_other": True}
-    await job.start("p1_g0", task=other)
+    await job.start("p1_g0", task=OTHER_TASK)
     return job, run
 
 
@@ -197,6 +199,32 @@ async def test_a_stall_does_not_charge_a_hold_to_a_call_that_may_wait_for_others
     reply = reply_of(await run)
     assert reply.result is in_time
     assert not in_time or "uncertain_times" in reply.resumptions
+
+
+async def test_a_short_hold_just_after_a_stall_leaves_no_doubt(tmp_path) -> None:
+    job = job_with_codec(tmp_path, twice_if_other, StallingCodec(), reports_work=False)
+    await job.start("p1_g0", task=OTHER_TASK)
+    run = job.start(task={"url": TOOL, "kind": "budget", "limit_s": 11})
+    await asyncio.sleep(2)
+    await hold(job, 0.02)
+    reply = reply_of(await run)
+    assert (reply.result, list(reply.resumptions)) == (True, [])
+
+
+async def test_an_update_that_holds_a_stalled_tool_is_left_out_once(tmp_path) -> None:
+    async def tool(scope: Any, receive: Any, send: Any) -> None:
+        if (await Request(scope, receive).json())["takes_s"]:
+            await asyncio.sleep(3)
+            end_model_call = await TOOL_WORK.get().admit()
+            end_model_call()
+            await asyncio.sleep(22)
+        await Response("done")(scope, receive, send)
+
+    task = {"kind": "own", "limit_s": 11}
+    job, run = await stalled_call(tmp_path, twice_if_other, task, tool=tool, reports_work=False)
+    async with job.engine.paused("weights", generations="abort"):
+        await asyncio.sleep(30)
+    assert reply_of(await run).result is False
 
 
 @pytest.mark.parametrize(("limit_s", "is_marked"), [(20.25, True), (22, False)])
