@@ -36,7 +36,8 @@ class TimedTool:
         self.users = users
         self.stalls = stalls
         self.reports_work = reports_work
-        self._closed_time = Stopwatch(now_s)
+        # A codec may stall the server during a save, and that time must be left out only once.
+        self._closed_time = Stopwatch(lambda: now_s() - stalls.total_s)
         self._app = app
         self._calls: dict[tuple[str, str], _TimedCall] = {}  # by rollout and request id
         # When the last call ended and how long it took, by group and rollout.
@@ -44,7 +45,7 @@ class TimedTool:
         users.gate.on_change = lambda: self._closed_time.run_if(users.gate.closed)
 
     def open_time_s(self) -> float:
-        """Read a clock that stops while the server's gate is closed."""
+        """Read a clock that stops while the server's gate is closed, except in a codec's stalls."""
         return now_s() - self._closed_time.read_s()
 
     async def __call__(self, scope: Any, receive: Any, send: Any) -> None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import threading
 import time
 import urllib.request
@@ -199,6 +200,26 @@ async def test_a_stall_does_not_charge_a_hold_to_a_call_that_may_wait_for_others
     reply = reply_of(await run)
     assert reply.result is in_time
     assert not in_time or "uncertain_times" in reply.resumptions
+
+
+async def test_a_stall_during_a_save_is_left_out_once(tmp_path) -> None:
+    async def loop(task: Any, http: httpx.AsyncClient) -> bool:
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(task["limit_s"]):
+                await http.post(TOOL, json=task, timeout=None)
+                await asyncio.sleep(100 * task.get("is_other", 0))
+                return True
+        return False
+
+    job = job_with_codec(tmp_path, loop, StallingCodec(), reports_work=False)
+    other = job.start("p1_g0", task=OTHER_TASK)
+    run = job.start(task={"limit_s": 9.75, "takes_s": 10})
+    await asyncio.sleep(2)
+    await job.save(fence(1), drain="none")
+    await job.release(fence(1))
+    reply = reply_of(await run)
+    await other
+    assert (reply.result, list(reply.resumptions)) == (True, ["uncertain_times"])
 
 
 async def test_a_short_hold_just_after_a_stall_leaves_no_doubt(tmp_path) -> None:
