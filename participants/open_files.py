@@ -75,8 +75,8 @@ def _has_run_short(error: OSError) -> bool:
             return False
     _short_pids.add(pid)
     log.warning(
-        "Process %d %s. Its limit is %d. Rollouts that are affected get no reward, and are played "
-        "again. This is logged only once.",
+        "Process %d %s. Its limit is %d. Rollouts that are affected get no reward, and start "
+        "over. This is logged only once.",
         pid,
         SHORTAGE,
         limit,

@@ -106,7 +106,7 @@ class SavedRows:
             if (count := sum(map(len, damaged.values()))) or files:
                 _log.warning(
                     "%s is damaged in %s, which costs %d of its rows. Any rollout that needs one "
-                    "is played again, and all other rows are verified. Check the disk.",
+                    "starts over, and all other rows are verified. Check the disk.",
                     self._snapshot,
                     ", ".join(files) or "its row log",
                     count,

@@ -43,8 +43,8 @@ class LostCallTracker:
         self._at_cut = _call_counts(histories)
         if anchor is not None and self._checkpoint not in (None, anchor.step):
             self._warn_once(
-                "The anchor is step %d, but the last saved() named step %d, so a restore may play "
-                "saved rollouts again or fail.",
+                "The anchor is step %d, but the last saved() named step %d, so a restore may fail, "
+                "or saved rollouts may start over.",
                 *(anchor.step, self._checkpoint),
             )
 

@@ -258,7 +258,7 @@ class HistoryStore:
         if self._played and step > self._catch_up.last_step and self._unclaimed:
             log.info(
                 "dropping %d restored rollouts that the trainer has not played again, such as %s. "
-                "They start from their prompts if they are played later.",
+                "They start over if they are played later.",
                 len(self._unclaimed),
                 min(self._unclaimed),
             )

@@ -392,7 +392,7 @@ class LiveSession:
         if not self._has_rerun:
             self._has_rerun = True
             self._run.changes.append(Counted("sessions_rerun"))
-            log.debug("making the saved calls of %s again: %s", self.holder.kind, self.rerun)
+            log.debug("repeating the saved calls of %s: %s", self.holder.kind, self.rerun)
         self._expected[len(self._begun)] = self._last_reply
         return None
 
@@ -493,8 +493,8 @@ class LiveSession:
             again = None
         if again is None or not pickles.are_equal(again, saved, outside):
             self._run.diverge(
-                f"{self._method(self._begun[number][0])} gave another reply when it was called "
-                f"again. It was called again because {self.rerun}"
+                f"{self._method(self._begun[number][0])} gave another reply when its call was "
+                f"repeated. It was repeated because {self.rerun}"
             )
 
     def _save(self, last_reply: Any) -> None:
@@ -549,7 +549,7 @@ class LiveSession:
         """Stop saving this session's state, so that a restore makes its calls again."""
         self.rerun = self.rerun or reason
         warn_once(
-            f"sessions of {self.holder.kind} are not saved, so a restore makes their calls again "
+            f"sessions of {self.holder.kind} are not saved, so a restore repeats their calls "
             "and starts the rollout over if a reply differs",
             f"{reason}. Name what holds no state in `leave_out`, or define __getstate__ and "
             "__setstate__. If the pickle then has all of the state, pass complete=True to "

@@ -166,7 +166,7 @@ class Runs:
             problem = "the model gets a request that the undisturbed run did not send"
         problem = problem or _difference("the result", restored.result, first.result)
         reasons = [each.rerun for each in restored.history.states.values() if each.rerun]
-        why = f"its calls were made again, because {reasons[0]}" if restored.rerun else ""
+        why = f"its calls were repeated, because {reasons[0]}" if restored.rerun else ""
         return EXACT, why, Compared(problem)
 
 

@@ -311,7 +311,7 @@ class _Training:
         all_wait = names and all(map(self._groups.waits_for_weights, names))
         self._stalled_polls = self._stalled_polls + 1 if all_wait and not self._validations else 0
         if self._stalled_polls >= _STALLED_POLLS:
-            log.warning("A saved group is played again, because this step now needs more groups.")
+            log.warning("A saved group starts over, because this step now needs more groups.")
             await self._groups.discard(names[0])
 
     async def _take_metrics(self) -> dict[str, float]:

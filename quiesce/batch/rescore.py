@@ -82,7 +82,7 @@ NO_TASK = "their tasks are no longer in the file"
 OTHER_TASK = "other tasks are now at their places in the file"
 ADVICE = {
     NO_RECORDING: "If they were moved, pass --archive-url",
-    NO_LINE: "Run without --rescore to play them again",
+    NO_LINE: "Run without --rescore to start them over",
     OTHER_TASK: "Restore the tasks and their order",
     OTHER_REQUESTS: (
         "If it is a judge's, name the model under test with --trained-model. If they failed "

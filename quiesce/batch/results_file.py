@@ -329,7 +329,7 @@ def _intact_results(
     if number > 1 and not has_any:
         raise JobError(
             f"No line of {file.path} is a result. If it was edited, save it as JSON Lines in "
-            "UTF-8. Otherwise move it away to play all tasks again."
+            "UTF-8. Otherwise move it away to start all tasks over."
         )
 
 
@@ -379,7 +379,7 @@ def _stand_in(sibling: RolloutResult, sample: int) -> tuple[bytes, RolloutResult
         sample=sample,
         status="failed",
         end=DAMAGED,
-        error="Its line was damaged. The next `quiesce run` plays it again.",
+        error="Its line was damaged. It starts over in the next `quiesce run`.",
         task=sibling.task,
     )
     return encoded([result]), result
@@ -394,7 +394,7 @@ def _as_failure(result: RolloutResult) -> RolloutResult:
 def _edited(file: LineFile, number: int, why: str) -> JobError:
     return JobError(
         f"{file.path}, line {number}, is damaged or was edited: {why}. Correct it, remove it to "
-        "play that rollout again, or use another --out."
+        "start that rollout over, or use another --out."
     )
 
 
@@ -405,7 +405,7 @@ def has_damage(results: Sequence[RolloutResult]) -> bool:
 def warn_of_damage(file: LineFile, flaws: Sequence[int], backup: Path) -> None:
     log.warning(
         "%s is damaged or incomplete at line %s. Its intact results stay, and a run without "
-        "--rescore plays the lost ones again. The file as it was is now %s. To keep a line that "
+        "--rescore starts the lost ones over. The file as it was is now %s. To keep a line that "
         "you have edited, remove its key 'crc32' there, and rename that file back.",
         file.path,
         join_names(map(str, sorted(set(flaws)))),

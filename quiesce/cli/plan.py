@@ -184,7 +184,7 @@ def _job(args: argparse.Namespace) -> Workload:
 
 def _table(strategies: Mapping[str, Cost], gpus: int) -> Iterator[str]:
     """Yield the lines of a table that compares the cost of each recovery strategy."""
-    yield f"{'after a crash':<28}{'done again':>12}{'time lost':>12}{'GPU-hours a day':>18}"
+    yield f"{'after a crash':<28}{'repeated':>12}{'time lost':>12}{'GPU-hours a day':>18}"
     for name, cost in strategies.items():
         again = f"{cost.redone_s / 60:.1f} min"
         yield f"{name:<28}{again:>12}{cost.lost:>12.2%}{cost.lost * gpus * 24:>18,.0f}"
@@ -195,7 +195,7 @@ def _notes(
 ) -> Iterator[str]:
     """Yield caveats about the estimate, and hints about arguments that look mistaken."""
     if any(cost.lost >= 1 for cost in strategies.values()):
-        yield "note: at 100%, the next crash usually comes before the lost work is redone"
+        yield "note: at 100%, the next crash usually comes before the lost work is repeated"
     if _estimates_drain(args) and job.pause_s >= DRAIN_TIMEOUT_S:
         yield (
             f"note: the drain ends at prepare_timeout_s ({DRAIN_TIMEOUT_S:g} s), and the snapshot "

@@ -188,7 +188,7 @@ def _rescore(args: argparse.Namespace, tasks: TaskFile, settings: BatchSettings)
         raise Failed("--rerun-tools applies only to --rescore.", USAGE)
     if args.ray or args.retry_failed:
         raise Failed(
-            "--rescore runs on this machine, and plays nothing anew. Leave out --ray and "
+            "--rescore runs on this machine, and starts no rollout. Leave out --ray and "
             "--retry-failed.",
             USAGE,
         )

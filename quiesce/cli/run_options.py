@@ -158,7 +158,7 @@ def _add_scores(parser: argparse.ArgumentParser) -> None:
         help="the least reward that passes, for pass@k (default: 1)",
     )
     _add_shared(group, "--failed-reward", type=finite_number)
-    add("--retry-failed", action="store_true", help="play the failed rollouts again")
+    add("--retry-failed", action="store_true", help="start the failed rollouts over")
     _add_shared(group, "--rescore")
     add(
         "--rerun-tools",

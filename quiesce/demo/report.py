@@ -162,7 +162,7 @@ class Story:
         if not (self._wants_example and is_first and turn > 1):
             return []
         self._wants_example = False
-        return [f"  Rollout {name}, for example, resumes at turn {turn}."]
+        return [f"  Rollout {name}, for example, continues at turn {turn}."]
 
 
 # -- the live display and the --verbose tables -----------------------------------------------------
@@ -267,8 +267,8 @@ def totals(figures: Figures, rows: Mapping[str, Mapping[str, int]]) -> Table:
     counts = {
         "rollouts finished": figures.rollouts,
         "turns finished": figures.turns_finished,
-        "turns redone because of the crashes": figures.turns_redone,
-        "turns that a restart from the prompt would have redone": figures.turns_redone_from_prompt,
+        "turns repeated because of the crashes": figures.turns_redone,
+        "turns that starting over would have repeated": figures.turns_redone_from_prompt,
         "tool effects applied in all": figures.effects_applied,
         "tool effects on surviving histories": figures.effects_surviving,
         **{f"{kind} rows": count for kind, count in sums.items()},

@@ -448,7 +448,7 @@ class LossStory(Story):
         """Return the line that counts model and tool calls repeated after servers were killed."""
         model = counted(audit.figures.model_calls_redone, "model call")
         tools = counted(audit.figures.turns_redone, "tool call")
-        return [f"  No rollout started over. {model} and {tools} were made again."]
+        return [f"  No rollout started over. {model} and {tools} were repeated."]
 
 
 def _describe_takeover(replicas: Iterable[str]) -> str:

@@ -107,7 +107,7 @@ class Job:
         trained_models: The models that you train, as the agent names them. `*` matches any text.
             Other models on that server, such as a judge, are not trained on. The default is all.
         sampling: Parameters such as `{"temperature": 1.0}`, which replace the agent's own in each
-            call to a trained model. If they change in a restart, saved groups are played again.
+            call to a trained model. If they change in a restart, saved groups start over.
         tools: For each name or URL that the agent calls, an ASGI app, its 'module:name', the URL of
             a running server, or a `Tool`.
         group_size: How many rollouts each task gets.
@@ -138,7 +138,7 @@ class Job:
         clock: With "active", the clocks that the agent reads leave out pauses and downtime. With
             "real", they show the true time, as signatures, leases and shared rate limiters need.
         on_error: With "return", a rollout that fails is returned with its tokens, and without a
-            reward. With "retry", a step samples it again, which biases training, and `evaluate`
+            reward. With "retry", a step starts it over, which biases training, and `evaluate`
             and `fork` raise.
         failed_reward: What a sample without a reward counts as in `metrics` and `quiesce report`.
             It changes no rollout.
@@ -753,7 +753,7 @@ class Job:
         elif self._has_gone_back and (saved_groups := source.rl.waiting_groups()):
             log.warning(
                 "The job goes back to step %d, and the next steps get %d saved groups, which the "
-                "abandoned weights may have played. To play their tasks again, pass "
+                "abandoned weights may have played. To start them over, pass "
                 "fresh_rollouts=True.",
                 *(self._step, len(saved_groups)),
             )

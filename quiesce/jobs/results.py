@@ -138,7 +138,7 @@ class Rollout:
 
     @property
     def regenerated(self) -> bool:
-        """Whether an interrupted reply was sampled again, which favors short replies."""
+        """Whether an interrupted reply was repeated, which favors short replies."""
         return bool(self.packed_row.get("regenerated_at"))
 
     @property

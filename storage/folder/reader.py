@@ -24,7 +24,7 @@ log = logger("quiesce.storage")
 
 ASIDE = ".strays"  # no part's name starts with a dot
 _MAX_NAMED = 5
-ROWS_DAMAGED = "check the disk. A restore still works, and plays the damaged rollouts again"
+ROWS_DAMAGED = "check the disk. A restore still works, and the damaged rollouts start over"
 
 
 @frozen

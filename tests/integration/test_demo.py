@@ -23,7 +23,7 @@ def assert_whole(ran: subprocess.CompletedProcess[str], folder: Path, crashes: i
     assert ran.returncode == 0, ran.stdout + ran.stderr
     assert "every invariant holds" in ran.stdout
     assert ran.stdout.count("SIGKILL") == crashes
-    assert re.search(r"resumes at turn \d+|continues after call-\d+", ran.stdout)
+    assert re.search(r"continues at turn \d+|continues after call-\d+", ran.stdout)
     snapshots = sorted((folder / "snapshots").glob("snapshot_*"))
     assert snapshots
     for snapshot in snapshots:

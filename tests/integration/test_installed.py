@@ -52,7 +52,7 @@ def assert_the_advice_makes_the_demo_run(fresh: Fresh, folder: Path, source: str
     advice = fresh.shell("quiesce demo", folder, status=2).partition("Run: ")[2]
     assert source in advice
     fresh.shell(advice, folder)
-    assert "resumes at turn" in fresh.shell(SHORT_DEMO, folder)
+    assert "continues at turn" in fresh.shell(SHORT_DEMO, folder)
 
 
 def test_from_a_checkout(fresh: Fresh, elsewhere: Path) -> None:

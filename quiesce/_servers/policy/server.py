@@ -505,7 +505,7 @@ class PolicyServerCore(Part[CallLedger]):
         """Count a failed or aborted generation, and log the first of each kind."""
         if not self._capture.counts[refusal.code]:
             log.warning(
-                "%s: %s (%s). Such calls are sent again, and counted as %s.",
+                "%s: %s (%s). Such calls are repeated, and counted as %s.",
                 self.name, refusal.detail, call.row, refusal.code,
             )  # fmt: skip
         self._capture.counts[refusal.code] += 1

@@ -449,7 +449,7 @@ class ProgramServerCore(RunServer[ProgramRun]):
         self.counts["fell_back"] += 1
         retained_turns = len(run.saved.journal.committed())
         log.warning(
-            "%s falls back from turn %d to turn %d: %s", run.rollout_id, turns, retained_turns, why
+            "%s goes back from turn %d to turn %d: %s", run.rollout_id, turns, retained_turns, why
         )
 
     async def _run_from_save_point(self, run: ProgramRun, method: ResumeMethod) -> Any:

@@ -277,7 +277,7 @@ class JudgedCall:
                     self._conclude(verdict, error.status)
                     return self._for_agent(error, verdict)
                 advice = _IF_OPTIONAL if call.kind == "judge" else ""
-                self._warn(error, f"Calls wait, and are sent again.{advice}")
+                self._warn(error, f"Calls wait, and are repeated.{advice}")
                 await asyncio.sleep(pause_s)
                 await call.until_open()
 

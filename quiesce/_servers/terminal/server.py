@@ -234,7 +234,7 @@ class TerminalServer(Part[SavedTerminal]):
                     return _go_back(name, _request_id(key)[1], "its server has restarted")
                 retained = terminal.session.log
                 log.warning(
-                    "%s is rewound to its terminal command %d, because %s.",
+                    "%s goes back to its terminal command %d, because %s.",
                     name,
                     len(retained.commands) + 1,
                     lost,

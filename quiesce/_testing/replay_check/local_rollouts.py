@@ -176,11 +176,11 @@ async def _run_and_record_ending(run: _DryRun, loop: Callable[[], Awaitable[Any]
 def _verdict(history: History, run: _DryRun, limit_s: float) -> Verdict:
     """Compare a finished dry run with the saved history, and return the check's result."""
     if run.rerun:
-        hint = f"A restore makes them again, with their effects, because {run.rerun}."
+        hint = f"A restore repeats them, with their effects, because {run.rerun}."
         return skipped(history, "its environment's calls cannot be skipped", hint)
     missed = run.missed()
     if run.needs_unsaved_reply and (missed or history.finished):
-        hint = "It was cancelled, or its reply could not be saved. A restore makes it again."
+        hint = "It was cancelled, or its reply could not be saved. A restore repeats it."
         return skipped(history, "one of its recorded calls has no saved reply", hint)
     matched = missed[0].number - 1 if missed else len(history.journal.entries)
     error = run.ending and run.ending.error

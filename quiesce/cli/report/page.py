@@ -38,7 +38,7 @@ ENDS = {
     "result": "Finished with a reward",
     "unscored": "Finished without a reward",
     "failed": "Failed",
-    "resampled": "Failed, and was played again",
+    "resampled": "Failed, and started over",
     "agent_error": "The agent raised an error",
     "timeout": "Ran out of time",
     "max_turns": "Ran out of turns",

@@ -201,7 +201,7 @@ class ProgramStory(Story):
         ]
         return [
             f"  The kills cost {counted(total, 'model call')}. Starting over would have cost "
-            f"{total + self._calls_kept}. Calls made again:",
+            f"{total + self._calls_kept}. Repeated calls:",
             *(f"    {head:<9}{''.join(f'{cell:>7}' for cell in cells)}" for head, *cells in rows),
         ]
 

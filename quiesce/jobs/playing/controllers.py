@@ -647,7 +647,7 @@ class JobController(RlController):
                 self.costs.count("start_overs", ROWS_DAMAGED)
         if lost:
             log.warning(
-                "The row log is damaged, so these rollouts are played again: %s. Check the disk of "
+                "The row log is damaged, so these rollouts start over: %s. Check the disk of "
                 "the job's folder.",
                 join_names(entry.rollout_id for entry in lost),
             )

@@ -254,7 +254,7 @@ class JobRescoring:
         for reason, rollouts in left.items():
             log.warning(
                 "Could not rescore %s, because %s. They keep their results, marked old_code if "
-                "the code has changed. To play their tasks again, pass fresh_rollouts=True.",
+                "the code has changed. To start them over, pass fresh_rollouts=True.",
                 counted(rollouts, "rollout"),
                 reason,
             )

@@ -57,6 +57,6 @@ class Steps:
     async def redraw(self, groups: Sequence[str], why: str) -> None:
         """Drop these groups, so that their steps play them again, and log `why`."""
         if groups:
-            log.warning("%d saved groups will be played again, because %s.", len(groups), why)
+            log.warning("%d saved groups start over, because %s.", len(groups), why)
         for group in groups:
             await self.rl.drop(group, REDRAWN)

@@ -176,7 +176,7 @@ class Stream:
     async def redraw(self, groups: Sequence[str], why: str) -> None:
         """Drop these groups and queue their tasks to be played again, logging `why`."""
         if groups:
-            log.warning("%d groups are played again, because %s.", len(groups), why)
+            log.warning("%d groups start over, because %s.", len(groups), why)
         for group in groups:
             await self.tasks.redraw(self.rl, group)
 
@@ -190,7 +190,7 @@ class Stream:
         await self.redraw(playing, "the others keep failing")
         raise JobError(
             f"Step {step} cannot get a full batch, because its rollouts keep failing. Their tasks "
-            f"are played again when the stream continues. {cause}"
+            f"start over when the stream continues. {cause}"
         )
 
     def _keep_pumping(self) -> None:

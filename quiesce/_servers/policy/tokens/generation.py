@@ -200,7 +200,7 @@ class TokenGenerator:
         """Count an interrupted call that starts again from its prompt (G5)."""
         self._counts.update({REGENERATED: 1, TOKENS_REGENERATED: tokens})
         self._log_once(
-            f"An interrupted call is generated again from its start, because {reason}. Such calls "
+            f"An interrupted call is repeated from its start, because {reason}. Such calls "
             f"are counted as {REGENERATED}. If there are many, the results favour short replies."
         )
 

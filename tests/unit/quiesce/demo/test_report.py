@@ -134,7 +134,7 @@ def test_the_tables_hold_rows_totals_pauses_and_start_up() -> None:
     ]
     assert ["p0_g0", "1", "4", "12", "1"] in cells[0]
     assert ["p0_g1", "0", "12", "14", "1"] in cells[0]
-    assert ["turns", "redone", "because", "of", "the", "crashes", "3"] in cells[1]
+    assert ["turns", "repeated", "because", "of", "the", "crashes", "3"] in cells[1]
     assert ["capture", "rows", "26"] in cells[1]
     assert ["snapshot", "prepare", "commit", "waited"] in cells[2]
     assert ["1", "100", "400", "500"] in cells[2]

@@ -36,7 +36,7 @@ def test_the_example_is_never_a_rollout_that_started_over() -> None:
     reader = Reader()
     reader.sees(event="restored", snapshot="s", took_s=1, continued=2, answered=0, started_over=1)
     assert not any(reader.turn("p0_g0", turn) for turn in range(4))
-    assert "p0_g1, for example, resumes at turn 5" in reader.turn("p0_g1", 5)
+    assert "p0_g1, for example, continues at turn 5" in reader.turn("p0_g1", 5)
     assert not reader.turn("p0_g2", 5)
 
 

@@ -502,7 +502,7 @@ def test_a_call_to_a_session_is_not_repeated(tmp_path, caplog):
     errors = {"b": (503, "")}
     reply, prompts = play(tmp_path, "tools", errors.get, paths=["/search"] * 3, mode="restart_only")
     assert (reply.error_kind, prompts) == (None, ["a", "b", "c"])
-    assert "sent again" not in caplog.text
+    assert "are repeated" not in caplog.text
 
 
 @pytest.mark.parametrize(("failing", "last_kind"), [("c", None), ("abc", "tool_server")])

@@ -63,7 +63,7 @@ async def test_a_program_that_cannot_be_replayed_keeps_the_turns_before_its_sub_
         "handed_off": (2,),
         "regenerated": (2, 3, 4),
     }
-    assert "p0_g0 falls back from turn 4 to turn 2" in caplog.text
+    assert "p0_g0 goes back from turn 4 to turn 2" in caplog.text
 
 
 async def test_a_replay_uses_the_newest_save_point(root):
