@@ -1,4 +1,4 @@
-"""Measures what kept rollouts cost, for the figures in docs/reference/results.md.
+"""Measures what kept rollouts cost to write, to find and to list.
 
 Needs 4 GB in the temporary folder.
 

@@ -1,6 +1,5 @@
-"""What programs in sandboxes cost: `python -m benchmarks.programs [SECTION ...]` prints the tables
-of docs/reference/programs.md. Servers, engine, sandboxes and files are real; the model is
-scripted."""
+"""What programs in sandboxes cost: `python -m benchmarks.programs [SECTION ...]` prints a table
+for each section. Servers, engine, sandboxes and files are real; the model is scripted."""
 
 from __future__ import annotations
 

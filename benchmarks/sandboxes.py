@@ -1,5 +1,5 @@
-"""What a sandbox's save point costs: `python -m benchmarks.sandboxes [--image NAME]` prints the
-table of docs/reference/sandboxes.md. With an image, it also measures Podman and gVisor."""
+"""What a sandbox's save point costs: `python -m benchmarks.sandboxes [--image NAME]` prints a
+table of CPU times. With an image, it also measures Podman and gVisor."""
 
 from __future__ import annotations
 

@@ -99,7 +99,7 @@ def test_examples_import_only_the_standard_library_and_allowed_modules(path: Pat
     assert ours <= allowed
 
 
-def test_the_tree_search_gives_the_documented_result(tmp_path: Path) -> None:
+def test_the_tree_search_finds_a_goal_that_single_rollouts_miss(tmp_path: Path) -> None:
     command = [sys.executable, str(EXAMPLES / "forks/tree_search.py"), "1", "--keep", "tree"]
     done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, check=False)
     assert done.returncode == 0, done.stderr
@@ -107,5 +107,4 @@ def test_the_tree_search_gives_the_documented_result(tmp_path: Path) -> None:
     _, found, searched, goals, _, _, played = figure.split()
     assert (found, goals) == ("yes", "0")
     assert int(searched) <= int(played)
-    assert figure in (EXAMPLES.parent / "docs" / "reference" / "forks.md").read_text()
     assert any(history.parent for history in rollouts.read(tmp_path / "tree"))
