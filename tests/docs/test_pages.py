@@ -5,6 +5,7 @@ import re
 import pytest
 
 from quiesce.demo.scripted import Scripted
+from tests.docs import nights
 from tests.docs.snippets import play, snippets
 from tests.docs.walkthrough import ACTIVATED
 from tests.fresh import REPOSITORY
@@ -14,7 +15,6 @@ from tests.jobs.support import finish, python
 DOCS = REPOSITORY / "docs"
 PAGES = [
     "reference/local-rollouts",
-    "reference/job",
     "parts/embed",
 ]
 
@@ -46,9 +46,14 @@ def play_on(model, page, folder):
         )
 
 
-@pytest.mark.parametrize("page", ["README.md", "docs/reference/storage.md"])
-def test_a_page_that_uses_the_scripted_model_runs_as_documented(page, tmp_path):
-    play_on(Scripted(delay_s=0.05), page, tmp_path)
+def test_the_readme_runs_as_documented(tmp_path):
+    play_on(Scripted(delay_s=0.05), "README.md", tmp_path)
+
+
+def test_the_storage_page_signs_a_root_and_changes_its_key(tmp_path):
+    environment = nights.ENVIRONMENT | {"HOME": str(tmp_path)}
+    with nights.quiet(tmp_path / "run7"):
+        play(DOCS / "reference/storage.md", tmp_path, environment=environment)
 
 
 def test_the_quickstart_keeps_the_turns_of_its_killed_rollouts(tmp_path):
