@@ -14,7 +14,7 @@ import sys
 import weakref
 from collections import deque
 from collections.abc import AsyncIterator, Generator, Iterable, Sequence
-from concurrent.futures import ProcessPoolExecutor, ThreadPoolExecutor
+from concurrent.futures import ThreadPoolExecutor
 from contextvars import Context, copy_context
 from time import monotonic_ns  # the real one: patches leave this package alone
 from types import FrameType
@@ -24,7 +24,7 @@ from quiesce._replay import callers, meetings, subtasks
 from quiesce._replay.alarms import in_callers_scope
 from quiesce._replay.clock_and_random import wall_us
 from quiesce._replay.context import CURRENT, FOR_BLOCKING_CODE, STEP_OF, SUBTASK, TOOL_WORK
-from quiesce._replay.run_clock import RunClock, Timer
+from quiesce._replay.run_clock import END_OF_SLEEP, RunClock, Timer
 from quiesce._replay.scheduler import PendingEvent, Scheduler
 from quiesce._replay.subtasks import Subtask
 from quiesce._replay.thread_clock import Source
@@ -34,7 +34,6 @@ from quiesce.storage.journal.unrecorded import CONNECTION, PROCESS, UnrecordedKi
 
 MAX_THREADS = 4096  # shared by all runs of a process, and started on demand
 YIELD_EVERY_BYTES = 1 << 14  # chunk size of a streamed reply; an SDK parses one in about 20 ms
-END_OF_SLEEP = vars(asyncio.futures)["_set_result_unless_cancelled"]
 _ASYNC_PACKAGES = ("asyncio.", "anyio.")
 
 
@@ -255,6 +254,7 @@ class RunAwareMixin(asyncio.BaseEventLoop):
         subtasks.note_receiver(future)
         if is_permit:
             future.quiesce_is_permit = True  # type: ignore[attr-defined]
+            scheduler.subtasks.last_permit = weakref.ref(future)
             if scheduler.subtasks.permits is not None:
                 scheduler.subtasks.permits.append(lambda: not future.done())
         return future
@@ -335,6 +335,8 @@ class RunAwareMixin(asyncio.BaseEventLoop):
         if scheduler is not None or SUBTASK.get() is not None:
             subtasks.note_waking()
         if scheduler is None:
+            if (run := callers.run_of_thread()) is not None and (thread := SUBTASK.get()):
+                super().call_soon_threadsafe(run.clock.note_waker, thread, context=Context())
             return super().call_soon_threadsafe(callback, *args, context=context)
         if self.is_this_thread():
             if context is None:
@@ -353,10 +355,7 @@ class RunAwareMixin(asyncio.BaseEventLoop):
         if executor is None and TOOL_WORK.get() is not None:
             executor = _run_thread_pool()  # Steps would be charged for a wait in the default pool.
         if scheduler is None or not isinstance(executor, ThreadPoolExecutor | None):
-            future = super().run_in_executor(executor, func, *args)
-            if isinstance(future, JobFuture) and isinstance(executor, ProcessPoolExecutor):
-                scheduler.jobs.note_process_work(future.number)
-            return future
+            return super().run_in_executor(executor, func, *args)
         submit: Any = functools.partial(super().run_in_executor, executor or _run_thread_pool())
         scoped = functools.partial(submit, in_callers_scope(operator.call))
         outer = scheduler.jobs.start(scoped, functools.partial(func, *args))

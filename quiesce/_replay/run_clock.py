@@ -39,6 +39,7 @@ MAX_LEAD_S = 1.0
 MAX_SPARED_S = 600.0
 # The callbacks of asyncio and anyio. The last is that of `as_completed` in Python 3.13.
 TIME_LIMITS = "_on_timeout", "_release_waiter", "_timeout", "_handle_timeout"
+END_OF_SLEEP = vars(asyncio.futures)["_set_result_unless_cancelled"]
 
 
 class TimerScheduler(Protocol):
@@ -76,7 +77,10 @@ class Timer(asyncio.TimerHandle):
 
     Attributes:
         earliest_s: When it would be due if the loop's code took no time, which a replay changes.
+        due_ns: When it is due on the clock that the loop reads.
     """
+
+    _is_enqueued = False
 
     def __init__(
         self,
@@ -93,6 +97,7 @@ class Timer(asyncio.TimerHandle):
         self.delay_s = delay_s
         self.earliest_s = scheduler.clock.event_us / 1e6 + delay_s
         self.real_deadline_s: float = scheduler.loop.real_time() + delay_s
+        self.due_ns = scheduler.clock.main.peek_ns() + delay_s * 1e9
         self._untimed_before_s = scheduler.clock.untimed_s
         self.number = scheduler.clock.add(self)
         if scheduler.clock.on_timer is not None:
@@ -100,8 +105,8 @@ class Timer(asyncio.TimerHandle):
 
     def cancel(self) -> None:
         clock = self._scheduler.clock
-        if clock.untimed_s and self.number in clock.timers:
-            clock.is_uncertain |= self.may_be_overdue
+        if self.number in clock.timers:
+            clock.is_uncertain |= self.may_be_overdue or self.is_overtaken_at(clock.main.peek_ns())
         clock.timers.pop(self.number, None)
         super().cancel()
 
@@ -112,10 +117,20 @@ class Timer(asyncio.TimerHandle):
         untimed_s = clock.untimed_s - self._untimed_before_s
         return untimed_s > 0 and clock.peek_s() + untimed_s >= self.when()
 
+    def is_overtaken_at(self, shown_ns: int) -> bool:
+        """Return whether work has outlasted this timer while a hold kept it from firing."""
+        clock = self._scheduler.clock
+        is_past = shown_ns > self.due_ns + SHORT_S * 1e9 and not self._is_enqueued
+        return is_past and clock.is_live and clock.peek_s() < self.when()
+
     @property
     def is_time_limit(self) -> bool:
         callback = self._callback  # type: ignore[attr-defined]
         return getattr(callback, "__name__", "") in TIME_LIMITS
+
+    @property
+    def is_sleep(self) -> bool:
+        return self._callback is END_OF_SLEEP  # type: ignore[attr-defined]
 
     @property
     def may_limit_wait_for_peer(self) -> bool:
@@ -123,11 +138,14 @@ class Timer(asyncio.TimerHandle):
 
     def enqueue(self, shown_ns: int = 0) -> None:
         """Queue the timer's callback with the scheduler, now that its time has elapsed."""
+        self._is_enqueued = True
         self._scheduler.enqueue(TIMER, self.number, self.fire, self.cancelled, shown_ns)
 
     def fire(self) -> None:
         """Run the callback now."""
-        self._scheduler.clock.timers.pop(self.number, None)
+        clock = self._scheduler.clock
+        clock.timers.pop(self.number, None)
+        clock.is_uncertain |= clock.may_have_overcharged(self.number)
         if self.setter is not None and self.is_time_limit:
             self.setter.note_timeout()
         run_now(self)
@@ -163,13 +181,16 @@ class RunClock(WorkClock):
         untimed_s: The time that it has left out, although the run's work may have gone on.
         is_uncertain: Whether a measured time, or the outcome of a time limit, may be wrong.
         has_own_connection: Whether the run has opened a connection on the event loop.
+        work_ended_s: The real time at which its last thread job ended.
     """
 
     main: ThreadClock
     untimed_s = 0.0
     is_uncertain = False
     has_own_connection = False
+    work_ended_s = -math.inf
     _held_before_work_s = 0.0
+    _last_overcharged_timer = 0
 
     def __init__(self, loop: Any, begin: Beginning, holds: HoldTimes) -> None:
         super().__init__(holds, begin.at_us / 1e6)
@@ -191,6 +212,15 @@ class RunClock(WorkClock):
         self._checking_peers: asyncio.Task[None] | None = None
         self.has_slept = False  # whether the last event was a timer
         self._watched: TimerScheduler | None = None
+        self._note_event()
+
+    @property
+    def is_live(self) -> bool:
+        return self._watch.is_running and not self._is_over
+
+    def _note_event(self) -> None:
+        self._held_at_event_s = self.holds.read_held_s()
+        self._event_at = subtasks.now()
 
     def elapsed_us(self) -> int:
         """Return the run's monotonic time."""
@@ -205,10 +235,13 @@ class RunClock(WorkClock):
         self._peers_delayed_s = self.holds.delayed_s
         self._spared_s = 0.0
         self.has_slept = timer is not None
+        self._note_event()
         at_us = max(self.elapsed_us(), self.event_us)
         jump_s = sent_ns / 1e9 - (at_us + self.ahead_us) / 1e6
         if jump_s >= LONG_HOLD_S and self._has_held_task(jump_s):
             self._doubt_readings()  # That task shares the clock, and so sees this jump too.
+        if timer is None and jump_s >= SHORT_S:
+            self.is_uncertain |= any(each.is_overtaken_at(sent_ns) for each in self.timers.values())
         self._get_ahead(max(sent_ns, self.main.last_ns), at_us)
         return *self._with_wall_time(at_us), self.ahead_us
 
@@ -226,6 +259,7 @@ class RunClock(WorkClock):
         """Start the clock after a replay, which has brought the loop to this time."""
         self.reset(max(at_s, self._seen_s))
         self._deadlines = sorted((timer.when(), number) for number, timer in self.timers.items())
+        self._note_event()
         self.start()
 
     def end(self) -> None:
@@ -437,16 +471,40 @@ class RunClock(WorkClock):
             return
         if self.has_own_connection and not self.calls:
             self.leave_untimed(held_s)
-        # It may poll for its work until a deadline, which the work has passed unseen.
+        is_in_sleep = any(timer.is_sleep for timer in self.timers.values())
+        if self.calls or not (is_in_sleep or (self.has_slept and self.is_sleeping())):
+            return
+        # It may poll for some work until a deadline, which the work has passed unseen.
         has_process = any(action.kind == PROCESS for action in run.journal.unrecorded)
-        if self.has_slept and not self.calls and (has_process or run.jobs.working_jobs()):
-            self.is_uncertain |= self._is_sleeping()
+        has_worked = self.work_ended_s > self.holds.real_s() - held_s
+        self.is_uncertain |= has_process or has_worked or bool(run.jobs.working_jobs())
+        if self.has_slept:
+            self._doubt_readings()
+
+    def note_waker(self, waker: subtasks.Subtask) -> None:
+        """Doubt the holds in a wait that is ended by code which they may not have delayed."""
+        held_s = self.holds.read_held_s() - self._held_at_event_s
+        is_unheld = waker.call_ended_at < self._event_at and waker.parent is not None
+        if held_s >= LONG_HOLD_S and is_unheld and self.is_live and not self.calls:
+            self._note_event()
+            self.leave_untimed(held_s)
 
     def leave_untimed(self, untimed_s: float) -> None:
-        """Note a time that the clock leaves out, although the run's work may have gone on."""
-        self.untimed_s += untimed_s
-        self.is_uncertain |= any(timer.may_be_overdue for timer in self.timers.values())
+        """Note a time that the clock leaves out, although the run's work may have gone on.
+
+        A negative time is one that it counts, although a hold may have caused it.
+        """
+        if untimed_s < 0:
+            self._last_overcharged_timer = self._newest_timer
+        else:
+            self.untimed_s += untimed_s
+            self.is_uncertain |= any(timer.may_be_overdue for timer in self.timers.values())
         self._doubt_readings()
+
+    def may_have_overcharged(self, timer_number: int) -> bool:
+        """Return whether this timer has counted a wait that a hold may have caused."""
+        is_charging = any(call.last_try.untimed_s < 0 for call in self.calls.values())
+        return is_charging or timer_number <= self._last_overcharged_timer
 
     def note_expired_wait(self, began_s: float, limit_s: float) -> None:
         """Doubt a thread's time limit if much of it was time that this clock leaves out."""
@@ -465,9 +523,9 @@ class RunClock(WorkClock):
     def _has_held_task(self, held_s: float) -> bool:
         """Return whether a task may have waited for the holds through which some work went on."""
         missed_s = held_s - (self.holds.read_held_s() - self._held_before_work_s)
-        return bool(self.calls) or self._is_sleeping() or missed_s >= LONG_HOLD_S
+        return bool(self.calls) or self.is_sleeping() or missed_s >= LONG_HOLD_S
 
-    def _is_sleeping(self) -> bool:
+    def is_sleeping(self) -> bool:
         return not all(timer.is_time_limit for timer in self.timers.values())
 
     # -- runs that poll for another run, or wait for it in a thread ----------------------------

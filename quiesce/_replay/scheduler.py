@@ -484,7 +484,7 @@ class Scheduler(RunState):
         self._deliver_next()
         if is_delivered:
             self.clock.mark_delivered()
-        if self.clock.has_slept or len(self._clocks_and_random) > 1:
+        if self.clock.has_slept or len(self._clocks_and_random) > 1 or self.journal.unrecorded:
             self.clock.watch(self)
         self.on_idle()
         GC_SCHEDULER.tick()
@@ -908,6 +908,7 @@ class Scheduler(RunState):
         if (peer := CURRENT.get()) is not None:
             number = PEER
             self.has_met_peers = peer.has_met_peers = True
+            self.clock.note_waker(peer.subtasks.executing())
             if _carries_value(handle):
                 peer.subtasks.note_value_for(self.subtasks)
         elif number is None:

@@ -50,6 +50,7 @@ class Subtask:
         is_inline: Whether only its parent can wait for it, as for `asyncio.to_thread`.
         turns: How many turns it and its descendants have received.
         open_calls: How many calls of any kind they have in flight.
+        call_ended_at: When the last of their calls ended.
         last_turn_began_at: When the call of their latest turn was made.
         timed_out_at: When a time limit of its own last expired.
         timer_at: When a timer of any kind last woke it.
@@ -78,6 +79,7 @@ class Subtask:
     has_called: bool = False
     turns: int = 0
     open_calls: int = 0
+    call_ended_at: int = 0
     last_turn_began_at: int = 0
     timed_out_at: int = 0
     timer_at: int = 0
@@ -335,6 +337,7 @@ class Subtasks:
 
     Attributes:
         with_turns: Those that have received a turn, except the agent's own task.
+        unread_streams: The streamed turns that it has begun to read, but not to their end.
         has_called_model: Whether the run has made a model call that was, or could become, a turn.
         has_served_peer: Whether it has passed another run a value that may be a model's reply.
         has_reply_of_peer: Whether it has received such a value.
@@ -347,6 +350,7 @@ class Subtasks:
         on_wait_expired: Called in any thread, with the arguments of `note_wait_expired`.
         timer_at: When a timer or a sleep last ended in any of them.
         permits: For an evaluation in a pause, such a function for each wait for a lock or permit.
+        last_permit: Its last wait for a semaphore or an asyncio lock, with a method `done`.
     """
 
     has_reply_of_peer = False
@@ -358,10 +362,12 @@ class Subtasks:
     on_wait_expired: Callable[..., None] | None = None
     timer_at = 0
     permits: list[Callable[[], bool]] | None = None
+    last_permit: weakref.ref[Any] | None = None
 
     def __init__(self) -> None:
         self.root = Subtask("agent")
         self.with_turns: dict[Subtask, None] = {}
+        self.unread_streams: dict[object, None] = {}
         self.has_served_peer = False
         self.was_served_by_peer = False
         self._model_calls = 0
@@ -378,7 +384,7 @@ class Subtasks:
     def has_unread_reply(self) -> bool:
         has_moved_on = any(each.acted_on > since for each, since in self._suspects.items())
         is_unread = any(each.is_unread for each in self.with_turns)
-        return self._has_late_turn or has_moved_on or is_unread
+        return self._has_late_turn or has_moved_on or is_unread or bool(self.unread_streams)
 
     def executing(self) -> Subtask:
         """Return the subtask of this run on whose behalf the caller executes."""
@@ -407,6 +413,7 @@ class Subtasks:
         subtask, began_at = self._open.pop(number)
         self._model_calls -= is_untrained
         for each in subtask.lineage():
+            each.call_ended_at = now()
             each.open_calls -= 1
             if not is_turn:
                 continue

@@ -30,7 +30,7 @@ from quiesce._replay.context import BLOCKED, JOB, STARTING_JOB, SUBTASK, THIS_TH
 from quiesce._replay.subtasks import Subtask, Subtasks
 from quiesce._replay.thread_clock import ThreadClock
 from quiesce._replay.thread_probe import ThreadProbe
-from quiesce._replay.thread_time import ThreadTime, WorkEnd
+from quiesce._replay.thread_time import ThreadTime, WorkEnd, as_waker
 from quiesce.fsm.ports.outcome import Refused
 from quiesce.storage.journal.journal import JOB_EVENT, Journal
 from quiesce.storage.journal.reply import Reply
@@ -57,7 +57,6 @@ class ThreadJob:
         is_background: Whether it is a plain thread, which may never end. Only its calls count.
         is_executing: Whether a thread is in the function. `done` only says that nothing awaits it.
         is_withdrawn: Whether its run was cancelled while it waited for a thread.
-        is_in_process: Whether a process pool is behind its future.
     """
 
     name: str
@@ -73,7 +72,6 @@ class ThreadJob:
     is_background: bool = False
     is_executing: bool = False
     is_withdrawn: bool = False
-    is_in_process: bool = False
     probe: ThreadProbe | None = None
 
     def note_end(self) -> WorkEnd:
@@ -222,10 +220,6 @@ class ThreadJobs:
             if is_unseen and frame and job.probe and job.probe.state(frame) == "locked":
                 yield job
 
-    def note_process_work(self, number: int) -> None:
-        """Note that a followed future is a process pool's, whose work no hold delays."""
-        self._jobs[number].is_in_process = True
-
     def start(self, submit: Callable[[Any], Any], work: Callable[[], Any]) -> Any:
         """Run `work` in a worker thread for `run_in_executor`, and return its result's future.
 
@@ -235,15 +229,22 @@ class ThreadJobs:
         in_run_context = functools.partial(copy_context().run, run_as_job, job, work)
         return self._result_of(job, Context().run(submit, in_run_context))
 
-    def follow(self, future: asyncio.Future[Any], subtask: Subtask | None) -> Any:
+    def follow(self, work: Future[Any], wrap: Callable[[Any], Any], subtask: Subtask | None) -> Any:
         """Return the run's own future for one that belongs to no run, such as a process pool's.
 
-        `subtask` is the work behind it, if that is the run's own.
+        `wrap` makes an asyncio future of it. `subtask` is the work behind it, if that is the run's.
         """
         job = self._new(FUTURE)
+
+        def note_waker(_: object) -> None:
+            if job.time.has_waited_for_work(as_waker()):
+                job.note_end()
+
+        if subtask is None:
+            work.add_done_callback(note_waker)
         job.subtask = subtask or job.subtask
-        job.future = future
-        return self._result_of(job, future)
+        job.future = Context().run(wrap, work)
+        return self._result_of(job, job.future)
 
     def _check_outcome(self, future: asyncio.Future[Any]) -> None:
         """Record or compare an outcome's digest, as other processes do not replay randomness."""
@@ -293,6 +294,7 @@ class ThreadJobs:
         """Mark a job as done from its own thread, and notify the run's scheduler."""
         job.done = True
         ended_ns = job.note_end().at_ns
+        self._run.clock.work_ended_s = self._loop.real_time()
         if (starter := job.subtask.parent) is not None and starter.kind in ("agent", "task"):
             starter.ended_ns = ended_ns  # anyio wakes that task without an event of the job.
         with contextlib.suppress(RuntimeError):  # the loop is closed
@@ -348,12 +350,11 @@ class ThreadJobs:
             else:
                 outer.set_result(inner.result())
 
+        self._run.clock.work_ended_s = self._loop.real_time()
         job.done = outer.done()
         if job.done:
             self._run.mark_active()
         else:
-            if job.is_in_process:
-                job.note_end()
             self._expire_limits(job)
             is_own = job.subtask.root is self._run.subtasks.root
             self._run.enqueue(

@@ -34,13 +34,17 @@ class WorkEnd(NamedTuple):
 
     Attributes:
         run: Identifies its run, and keeps nothing of it alive.
+        is_service: Whether it is a plain thread without calls, or another thread's event loop.
+            Those may work for any rollout, and no hold stops them.
     """
 
     run: object
     at_ns: int
+    is_service: bool = False
 
 
 ON_EVENT_LOOP = WorkEnd(None, 0)
+ON_OTHER_LOOP = WorkEnd(None, 0, is_service=True)
 
 
 class ThreadTime:
@@ -80,9 +84,16 @@ class ThreadTime:
     def end_wait(self, waker: WorkEnd | None) -> None:
         """End a wait. Unless a rollout's code has done that, it has taken real time."""
         self.is_waiting = False
-        if waker is not None:
-            self.resume(waker.at_ns if waker.run is self.clock.count else 0)
+        if waker is not None and waker.run is self.clock.count:
+            self.resume(waker.at_ns)
             self.end_call()
+        elif not self.has_waited_for_work(waker):
+            self.resume()
+            self.end_call()
+
+    def has_waited_for_work(self, waker: WorkEnd | None) -> bool:
+        """Return whether neither a call nor a rollout that may have been held ends this wait."""
+        return waker is None or (waker.is_service and self._release is self._run.last_release)
 
     def resume(self, work_ended_ns: int = 0) -> None:
         at_ns = max(self._wait_began_ns, self._run.shown_ns(), work_ended_ns)
@@ -113,4 +124,9 @@ def as_waker() -> WorkEnd | None:
     job = THIS_THREAD.job
     # A pool's thread completes a job's future after it has left the job.
     work: WorkEnd | None = THIS_THREAD.last_work if job is None else job.time.progress()
-    return work or (None if CURRENT.get() is None else ON_EVENT_LOOP)
+    if work is not None:
+        is_service = job is not None and job.is_background and not job.subtask.has_called
+        return work._replace(is_service=is_service)
+    if (run := CURRENT.get()) is None:
+        return None
+    return ON_EVENT_LOOP if run.loop.is_this_thread() else ON_OTHER_LOOP

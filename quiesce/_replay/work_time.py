@@ -36,7 +36,8 @@ class Work(NamedTuple):
     """For how long a server has worked on a call, and for how much of that it has sent nothing.
 
     Attributes:
-        untimed_s: For how much longer it may have worked, while quiesce could not tell.
+        untimed_s: For how much longer it may have worked, while quiesce could not tell. It is
+            negative if that much of `worked_s` may have been a wait for a held rollout.
     """
 
     worked_s: float
@@ -240,7 +241,8 @@ class OpenCall:
         self.opened_s = holds.open.read_s()  # plus the delays that `holds` has noted
         self.is_finished = False
         self.has_reports = False
-        self.may_have_timed_out = False
+        self.is_limit_in_doubt = False
+        self.has_sent_piece = False  # of a stream, in its last try
         self.last_try = Work(0.0, 0.0)
         self._holds = holds
         self._on_change = on_change
@@ -280,6 +282,7 @@ class OpenCall:
         if not self.is_finished:
             self._query = query
             self.has_reports = query is not None
+            self.has_sent_piece = False
             self._sent_s = self._holds.real_s()
             self._adopt(Work(0.0, 0.0))
             self._watch.run_if(True)
@@ -304,6 +307,7 @@ class OpenCall:
     def mark_received(self) -> None:
         """Note that a part of the response has arrived."""
         self._received_s = self._watch.read_s()
+        self.has_sent_piece = True
 
     def end_try(self, reported: Work | None = None) -> None:
         """Stop counting. The try's time is charged only if `finish` follows."""

@@ -11,7 +11,6 @@ import msgspec
 from attrs import asdict, evolve, field, frozen
 
 from quiesce._replay.thread_clock import ClockKind
-from quiesce._servers.terminal.options import SERVICE as TERMINAL
 from quiesce._servers.terminal.options import SandboxKind
 from quiesce.fsm.ports import portable
 from quiesce.fsm.ports.logs import logger
@@ -31,6 +30,7 @@ from quiesce.jobs.workers.variables import (
     users_value,
 )
 from quiesce.participants.gym.protocol.placement import service_of
+from quiesce.participants.gym.protocol.wire import TERMINAL
 from quiesce.storage.journal.sampling import checked_sampling
 from quiesce.storage.journal.trained_models import TrainedModels
 

@@ -98,6 +98,7 @@ class Entry:
         last_overlap: If it overlapped other calls to its session, the highest number among them and
             itself, or else 0. Their revisions are in the order in which they ended (W97).
         untimed_ms: For how much longer than the run's clock says its server may have worked (H39).
+            It is negative if that may have been for a shorter time.
     """
 
     number: int

@@ -1,8 +1,11 @@
 """Conversations whose turns another rollout makes, and ordinary ones that resemble them."""
 
 import asyncio
+import contextlib
 import os
+import subprocess
 import threading
+import time
 from collections import defaultdict
 
 import httpx
@@ -200,4 +203,67 @@ async def independent(task):
     hint = step(str.swapcase)(task["hint"])
     await answer(f"Look up {hint}")
     await answer(f"Judge {task['generation']}, which is better? {drafts}")
+    return 1
+
+
+class Move(Pair):
+    """A pair whose prompts and replies show nothing of either member."""
+
+    def __init__(self):
+        super().__init__()
+        self.condition = threading.Condition()
+        self.signal = threading.Semaphore(0)
+        self.batch = Batch()
+
+    def wait_in_thread(self, way):
+        if way == "thread's condition":
+            with self.condition:
+                self.condition.wait_for(lambda: self.reply)
+        elif way == "thread's semaphore":
+            self.signal.acquire()
+        while self.reply is None:
+            time.sleep(0.01)
+
+    async def play(self, way, *, leads):
+        if leads:
+            await self.lead("Move.")
+            self.signal.release()
+            self.batch.queue.put_nowait(None)
+            with self.condition:
+                self.condition.notify()
+        elif way in ("polling", "semaphore", "lock"):
+            await self.follow("Move.", way)
+        elif way == "queue":
+            self.prompt = "Move."
+            await self.batch.by_queue()
+        else:
+            self.prompt = "Move."
+            await asyncio.to_thread(self.wait_in_thread, way)
+
+
+MOVES = defaultdict(Move)
+THREADS_PLACE = threading.Semaphore()
+
+
+async def moves(task):
+    """Make one call alone, and then have the first member ask for both members' moves."""
+    await answer("Get ready.")
+    await MOVES[task["way"]].play(task["way"], leads=task["generation"] == 0)
+    return 1
+
+
+async def fans_out(task):
+    """Send two prompts at once, while the sibling waits for a permit, sleeps or runs a program."""
+    await answer("Get ready.")
+    async with contextlib.AsyncExitStack() as stack:
+        if task["way"] == "permit":
+            await stack.enter_async_context(PLACE)
+        elif task["way"] == "thread's permit":
+            await asyncio.to_thread(THREADS_PLACE.acquire)
+            stack.callback(THREADS_PLACE.release)
+        elif task["generation"] and task["way"] == "sleep":
+            await asyncio.sleep(1)
+        elif task["generation"]:
+            await asyncio.to_thread(subprocess.call, ["sleep", "1"])
+        await asyncio.gather(answer("Move."), answer("Move."))
     return 1

@@ -11,7 +11,9 @@ from quiesce import Job
 from tests.jobs.batching_agents import (
     assistant,
     batched,
+    fans_out,
     independent,
+    moves,
     ordinary,
     paired,
     prompts,
@@ -86,6 +88,33 @@ async def test_a_batcher_within_a_group_marks_both(pairs, long_replies, shows):
             task = {"way": way, "shows": shows, "question": "What is 1 + 7?"}
             [found[way]] = marks(await job.play(step, [task]))
     assert found == {way: [True, True] for way in UNSEEN_WAITS}
+
+
+async def slow_batches(job, model, ways):
+    """Play a group for each way, with a model that takes a while for its first batch."""
+    found = {}
+    for step, way in enumerate(ways, 1):
+        model.holds = lambda prompt, _: prompt == "Move."
+        before = len(model.requests)
+        playing = asyncio.create_task(job.play(step, [{"way": way}]))
+        await until(lambda count=before + 4: len(model.requests) >= count)
+        await asyncio.sleep(0.3)
+        model.release()
+        [found[way]] = marks(await playing)
+    return found
+
+
+async def test_a_batch_that_shows_nothing_of_its_follower_marks_both(pairs, model):
+    in_thread = "thread's condition", "thread's semaphore", "thread's polling"
+    ways = [*UNSEEN_WAITS, "queue", *in_thread]
+    async with pairs(moves) as job:
+        assert await slow_batches(job, model, ways) == {way: [True, True] for way in ways}
+
+
+async def test_a_batch_beside_a_sibling_at_work_or_at_a_permit_stays_unmarked(pairs, model):
+    ways = ["permit", "thread's permit", "sleep", "program"]
+    async with pairs(fans_out) as job:
+        assert await slow_batches(job, model, ways) == {way: [False, False] for way in ways}
 
 
 async def test_independent_single_prompts_stay_unmarked(pairs, long_replies):

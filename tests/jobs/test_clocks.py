@@ -53,6 +53,36 @@ async def test_a_slow_program_misses_its_limit_in_a_pause(model, tmp_path):
     assert {one.task["way"]: one.reward for [one] in groups} == dict.fromkeys(AWAITED, -1)
 
 
+async def test_a_slow_program_that_meets_a_handmade_deadline_in_a_pause_is_marked(model, tmp_path):
+    usual = {"folder": str(tmp_path), "limit_s": PAUSE_S}
+    tasks = [usual | {"way": way} for way in timed_agents.DEADLINES]
+    async with Job(tmp_path / "job", agent=timed_agents.sets_deadline, model=model.url) as job:
+        playing = asyncio.create_task(job.play(1, tasks))
+        await until_begun(tmp_path, len(tasks))
+        async with job.engine.paused("weights"):
+            await asyncio.sleep(PAUSE_S + LIMIT_S)
+            (tmp_path / "end").touch()
+            await asyncio.sleep(LIMIT_S)
+        groups = await playing
+    assert [one.task["way"] for [one] in groups if one.reward and not one.uncertain_times] == []
+
+
+async def test_a_duration_that_a_replay_shortens_is_marked(model, tmp_path):
+    tasks = [{"way": way} for way in timed_agents.UNRECORDED_CLOCKS]
+    options = {"agent": timed_agents.reads_unrecorded_clock, "model": model.url}
+    model.holds = lambda prompt, turn: prompt.startswith("held")
+    async with Job(tmp_path, **options) as job:
+        playing = asyncio.create_task(job.play(1, tasks))
+        await until(lambda: len(model.held) == len(tasks))
+        playing.cancel()
+    await until(lambda: not model.held)
+    model.release()
+    await asyncio.sleep(LIMIT_S)
+    async with Job(tmp_path, **options) as job:
+        groups = await job.play(1, tasks)
+    assert [one.task["way"] for [one] in groups if not one.uncertain_times] == ["none"]
+
+
 async def test_programs_that_end_in_one_pause_keep_their_own_times(model, tmp_path):
     tasks = [
         {"way": way, "folder": str(tmp_path)}

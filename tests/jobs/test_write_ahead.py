@@ -337,6 +337,32 @@ async def test_a_judge_of_pairs_is_marked_unless_its_path_only_reads(model, tmp_
     assert [one.uncertain_session for one in group] == [False, not reads, False, False]
 
 
+@pytest.mark.parametrize("victim", ["job", "worker"])
+@pytest.mark.parametrize("reads", [(), ["/rank"]])
+async def test_without_the_log_a_judges_repeated_call_is_marked(model, tmp_path, victim, reads):
+    tools = {agents.TOOL: quiesce.Tool(agents.group_judge, mode="stateless", reads=reads)}
+    more = judge_options(model, tmp_path) | {"tools": tools, "workers": 1}
+    async with (
+        job_in(tmp_path / "run", model, participants=[Counter()], **more) as job,
+        playing(job, model, holds=lambda _, turn: turn == 1, held=0, tasks=TASKS[:1]) as play,
+    ):
+        await until(lambda: judge_calls(tmp_path) == 4)
+        answer(tmp_path, [0])
+        await until(lambda: model.held)
+        await job.save()
+        folder = crash(tmp_path / "run")
+        if victim == "worker":
+            os.kill(a_worker(), signal.SIGKILL)
+            await until(lambda: judge_calls(tmp_path) == 7)
+            answer(tmp_path)
+            model.release()
+            [group] = await play
+        answer(tmp_path)
+    if victim == "job":
+        [group] = await continued(folder, model, tasks=TASKS[:1], participants=[Counter()], **more)
+    assert [one.uncertain_session for one in group] == [False, *[not reads] * 3]
+
+
 async def test_a_call_that_its_judges_crash_has_cut_off_is_marked(model, tmp_path):
     async with judging(model, tmp_path) as (_, play):
         answer(tmp_path, [0])

@@ -2,10 +2,12 @@
 
 import asyncio
 import contextlib
+import functools
+import queue
 import subprocess
 import threading
 import time
-from concurrent.futures import ProcessPoolExecutor, ThreadPoolExecutor
+from concurrent.futures import Future, ProcessPoolExecutor, ThreadPoolExecutor
 from dataclasses import dataclass, field
 from datetime import datetime
 from functools import partial
@@ -62,13 +64,48 @@ async def in_process_pool(command):
         pool.shutdown(wait=False)
 
 
+@functools.cache
+def shared_loop():
+    loop = asyncio.new_event_loop()
+    threading.Thread(target=loop.run_forever, daemon=True).start()
+    return loop
+
+
+def on_shared_loop(command):
+    return asyncio.run_coroutine_threadsafe(in_subprocess(command), shared_loop())
+
+
+@functools.cache
+def shared_workers():
+    """Return the queue of two threads, which the first rollout that needs them starts."""
+
+    def serve():
+        while True:
+            command, result = work.get()
+            result.set_result(subprocess.call(command))
+
+    work = queue.Queue()
+    for _ in range(2):
+        threading.Thread(target=serve, daemon=True).start()
+    return work
+
+
+def by_shared_worker(command):
+    shared_workers().put((command, result := Future()))
+    return result
+
+
 AWAITED = {
+    "shared loop": lambda command: asyncio.wrap_future(on_shared_loop(command)),
+    "shared worker": lambda command: asyncio.wrap_future(by_shared_worker(command)),
     "to_thread": lambda command: asyncio.to_thread(subprocess.call, command),
     "anyio": lambda command: anyio.to_thread.run_sync(subprocess.call, command),
     "subprocess": in_subprocess,
     "process_pool": in_process_pool,
 }
 BLOCKING = {
+    "waits for shared loop": lambda command: on_shared_loop(command).result(),
+    "waits for shared worker": lambda command: by_shared_worker(command).result(),
     "direct": subprocess.call,
     "pool": lambda command: in_pool(subprocess.call, command),
     "thread": lambda command: in_thread(subprocess.call, command),
@@ -94,6 +131,63 @@ async def grader(task):
     except TimeoutError:
         return -1
     return asyncio.get_running_loop().time() - began_s
+
+
+async def _races(command, limit_s):
+    running = asyncio.create_task(in_subprocess(command))
+    sleeping = asyncio.create_task(asyncio.sleep(limit_s))
+    await asyncio.wait([running, sleeping], return_when=asyncio.FIRST_COMPLETED)
+    return running.done()
+
+
+async def _kills(command, limit_s):
+    process = await asyncio.create_subprocess_exec(*command)
+    timer = asyncio.get_running_loop().call_later(limit_s, process.kill)
+    await process.wait()
+    timer.cancel()
+    return not process.returncode
+
+
+async def _calls_back(command, limit_s):
+    loop = asyncio.get_running_loop()
+    ended = asyncio.Event()
+
+    def run():
+        subprocess.call(command)
+        loop.call_soon_threadsafe(ended.set)
+
+    threading.Thread(target=run).start()
+    return await asyncio.wait_for(ended.wait(), limit_s)
+
+
+async def _reads_line(command, limit_s):
+    script = f"{command[-1]}; echo ended; read next"
+    pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE}
+    shell = await asyncio.create_subprocess_shell(script, **pipes)
+    try:
+        return bool(await asyncio.wait_for(shell.stdout.readline(), limit_s))
+    finally:
+        shell.kill()
+
+
+async def _polls(command, limit_s):
+    result = ThreadPoolExecutor().submit(subprocess.call, command)
+    for _ in range(round(limit_s * 10)):
+        if result.done():
+            break
+        await asyncio.sleep(0.1)
+    return result.done()
+
+
+DEADLINES = {each.__name__: each for each in (_races, _kills, _calls_back, _reads_line, _polls)}
+
+
+async def sets_deadline(task):
+    """Score 1 if a program ends before a deadline that quiesce cannot enforce in a pause."""
+    await client.send(_request("go"))
+    with contextlib.suppress(TimeoutError):
+        return float(await DEADLINES[task["way"]](program(task), task["limit_s"]))
+    return 0.0
 
 
 async def two_programs(task):
@@ -289,7 +383,17 @@ def with_client_limit():
     return request
 
 
+async def _ask_in_own_loop(text):
+    async with httpx.AsyncClient(timeout=None) as own:
+        await own.send(_request(text))
+
+
+def in_own_loop():
+    asyncio.run(asyncio.wait_for(_ask_in_own_loop("held"), LONG_LIMIT_S))
+
+
 LIMITED = {
+    "a thread's loop": lambda: asyncio.to_thread(in_own_loop),
     "asyncio": lambda: asyncio.wait_for(client.send(_request("held")), LONG_LIMIT_S),
     "client": lambda: client.send(with_client_limit()),
     "blocking client": lambda: asyncio.to_thread(blocking_client.send, with_client_limit()),
@@ -328,3 +432,33 @@ def clock_reading(task):
     began_s = time.time()
     blocking_client.send(_request("go"))
     return began_s
+
+
+def _times_call_in_thread():
+    in_thread(timed, blocking_client.send, _request("go"))
+
+
+async def _times_call_in_loop():
+    began_s = asyncio.get_running_loop().time()
+    await _ask_in_own_loop("go")
+    return asyncio.get_running_loop().time() - began_s
+
+
+def _times_cpu_of_step():
+    began_s = time.process_time()
+    step(sum)([1, 2])
+    return time.process_time() - began_s
+
+
+UNRECORDED_CLOCKS = {
+    "thread": _times_call_in_thread,
+    "loop": lambda: asyncio.run(_times_call_in_loop()),
+    "cpu": _times_cpu_of_step,
+    "none": lambda: asyncio.run(asyncio.wait_for(_ask_in_own_loop("go"), 3600)),
+}
+
+
+def reads_unrecorded_clock(task):
+    UNRECORDED_CLOCKS[task["way"]]()
+    blocking_client.send(_request(f"held {task}"))
+    return 1.0

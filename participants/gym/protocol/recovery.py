@@ -39,7 +39,7 @@ OPEN_CALLS = "x-quiesce-open-calls"
 UNANSWERED = "x-quiesce-unanswered"
 GROUP = "x-quiesce-group"  # with that: the name of the run's group
 REPEATS = "x-quiesce-repeats"  # on a stateless call: the name of a lost run's call that it repeats
-CUT_OFF = "x-quiesce-cut-off"  # on a stateless call: an earlier try has lost its connection
+CUT_OFF = "x-quiesce-cut-off"  # on a stateless call: an earlier try may have been answered
 # On its response: other members may have been answered with it. The caller records it after a GET
 # of ANSWERS_LOGGED. It is OVERTAKEN if they may have been answered with an earlier try instead.
 GROUP_ANSWER = "x-quiesce-group-answer"

@@ -33,6 +33,7 @@ CHECKPOINT = f"{PREFIX}/checkpoint"  # + /status, /prepare, /drain, ... one rout
 # only agent servers have ACKNOWLEDGE
 ACKNOWLEDGE, RETIRE = f"{PREFIX}/acknowledge", f"{PREFIX}/retire"
 CHECK_ROOT = f"{PREFIX}/check_root"  # optional (W41)
+TERMINAL = "quiesce-terminal"  # the service that runs the commands of a job's terminal agents
 
 # Headers. ROLLOUT also marks the caller as our own client, which understands a refusal (H7).
 ROLLOUT = "x-quiesce-rollout"  # the rollout id, such as p7_g2
@@ -594,7 +595,7 @@ class RunRequest:
         logged: For `recovery`, the journal that an earlier run wrote to a job's log, as lines of
             journals.jsonl (F14).
         after_restore: For `recovery`, a restore has brought the rollout back from that log.
-        group: In a job with such a log, a name that only the members of its group share (F14.11).
+        group: In a job, a name that only the members of its group share (F14.11).
     """
 
     rollout_id: str

@@ -6,20 +6,21 @@ import re
 
 # On a call, it requests a report. On a response, it is the report: the seconds worked, and the
 # longest stretch of them in which the response was silent. A third number, if any, is the time that
-# the server has left out without knowing whether the work went on.
+# the server has left out without knowing whether the work went on. If that is negative, the server
+# has counted as much without knowing it.
 HEADER = "x-quiesce-work"
 # In a tool's recorded response: the report for the call that made it. It is stored, and not sent.
 RECORDED = "x-quiesce-recorded-work"
 # Of policy and terminal servers, and a job's tools: GET reports on the call whose id is in HEADER.
 ROUTE = "/x-quiesce/work"
-_REPORT = re.compile(r"(\d{1,12}\.\d+) (\d{1,12}\.\d+)(?: (\d{1,12}\.\d+))?")
+_REPORT = re.compile(r"(\d{1,12}\.\d+) (\d{1,12}\.\d+)(?: (-?\d{1,12}\.\d+))?")
 _TRAILER = f"\n\n: {HEADER} ".encode()
 _TRAILER_BYTES = 100
 
 
 def encode(worked_s: float, silent_s: float, untimed_s: float = 0.0) -> str:
     report = f"{max(0.0, worked_s):.7f} {max(0.0, silent_s):.7f}"
-    return f"{report} {untimed_s:.7f}" if untimed_s > 0 else report
+    return f"{report} {untimed_s:.7f}" if untimed_s else report
 
 
 def decode(report: str) -> tuple[float, float, float] | None:

@@ -25,6 +25,7 @@ from quiesce._replay.patches.replacing import (
     report_unknown_address,
     report_websocket,
 )
+from quiesce._replay.stream_progress import StreamProgress, progress_of
 
 T = TypeVar("T")
 
@@ -56,13 +57,15 @@ def _connect(real: Any) -> Any:
                     )
                 with callers.acting_for(run, url):
                     response = await run.transport.handle_async_request(request)
+                content = await response.aread()
+                protocol = _Protocol(len(content), progress_of(response))
                 return _PreloadedConnection(
-                    self, req, serialize_response(response, await response.aread())
+                    self, req, protocol, serialize_response(response, content)
                 )
             if guard is not None and guard.may_be_control(url):
                 guard.check(await _to_httpx_request(req, url))
         except SocketTimeoutError as error:  # Raised here, it would become a connection timeout.
-            return _PreloadedConnection(self, req, error)
+            return _PreloadedConnection(self, req, _Protocol(), error)
         except httpx.TransportError as error:
             raise ClientOSError(None, str(error)) from error
         if scheduler is not None:
@@ -82,9 +85,10 @@ async def _to_httpx_request(req: Any, url: httpx.URL) -> httpx.Request:
 class _PreloadedConnection(Connection):
     """A fake connection that is preloaded with one response. It is never pooled."""
 
-    def __init__(self, connector: BaseConnector, req: Any, response: bytes | Exception) -> None:
+    def __init__(
+        self, connector: BaseConnector, req: Any, protocol: _Protocol, response: bytes | Exception
+    ) -> None:
         loop = asyncio.get_running_loop()
-        protocol = _Protocol(loop)
         protocol.connection_made(_NullTransport())
         super().__init__(connector, req.connection_key, protocol, loop)
         if isinstance(response, Exception):
@@ -104,6 +108,11 @@ class _PreloadedConnection(Connection):
 class _Protocol(ResponseHandler):
     """aiohttp's response parser, adapted so that reading a long body lets other runs proceed."""
 
+    def __init__(self, body_bytes: int = 0, progress: StreamProgress | None = None) -> None:
+        super().__init__(asyncio.get_running_loop())
+        self.body_bytes = body_bytes
+        self.progress = progress
+
     async def read(self) -> Any:
         """Read the response head, and make its body reader yield to other runs at intervals."""
         message, content = await super().read()
@@ -119,19 +128,30 @@ class _YieldingReader(StreamReader):
     """
 
     __slots__ = ()
+    _protocol: _Protocol
+
+    @property
+    def _left_bytes(self) -> int:
+        return self._protocol.body_bytes - (self.total_bytes - self._size)
 
     async def _read(self, reading: Awaitable[T]) -> T:
         """Await a read, then yield to other runs if it crossed an `YIELD_EVERY_BYTES` boundary."""
         begin = self.total_bytes - self._size
         data = await reading
+        if (progress := self._protocol.progress) is not None:
+            progress.note_left(self._left_bytes)
         if begin // YIELD_EVERY_BYTES != (self.total_bytes - self._size) // YIELD_EVERY_BYTES:
             await let_others_run()
         return data
 
     async def read(self, n: int = -1) -> bytes:
+        if n > 0 and (progress := self._protocol.progress) is not None:
+            n = min(n, progress.limit(self._left_bytes)) or n
         return await self._read(super().read(n))
 
     async def readany(self) -> bytes:
+        if self._protocol.progress is not None and self._left_bytes:
+            return await self.read(self._left_bytes)
         return await self._read(super().readany())
 
     async def readchunk(self) -> tuple[bytes, bool]:

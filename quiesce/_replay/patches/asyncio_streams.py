@@ -13,6 +13,7 @@ from quiesce._replay import callers
 from quiesce._replay.patches import http_bytes
 from quiesce._replay.patches.http_bytes import RequestReader
 from quiesce._replay.patches.replacing import host_and_port, replace
+from quiesce._replay.stream_progress import StreamProgress, progress_of
 
 BUFFER_BYTES = 1 << 16  # as in asyncio
 
@@ -29,7 +30,8 @@ def _open_connection(real: Any) -> Any:
             return await connect()
         reader = asyncio.StreamReader(options.get("limit", BUFFER_BYTES))
         protocol = asyncio.StreamReaderProtocol(reader)
-        transport = _Transport(protocol, connect, (host, port), is_tls=bool(options.get("ssl")))
+        is_tls = bool(options.get("ssl"))
+        transport = _Transport(protocol, reader, connect, (host, port), is_tls=is_tls)
         protocol.connection_made(transport)
         return reader, asyncio.StreamWriter(transport, protocol, reader, asyncio.get_running_loop())
 
@@ -42,6 +44,7 @@ class _Transport(asyncio.Transport):
     def __init__(
         self,
         protocol: asyncio.Protocol,
+        reader: Any,
         connect: Callable[[], Any],
         peer: tuple[str, int],
         *,
@@ -54,6 +57,8 @@ class _Transport(asyncio.Transport):
         self._is_tls = is_tls
         self._written = asyncio.Queue[bytes]()
         self._task: asyncio.Task[None] | None = None
+        self._reader = reader
+        self._progress: StreamProgress | None = None
 
     def write(self, data: bytes | bytearray | memoryview) -> None:
         if self._task is not None:
@@ -80,6 +85,7 @@ class _Transport(asyncio.Transport):
             self._receive(call.feed(await self._written.get()))
         with callers.acting_for(call.run, call.url):
             response = await call.run.transport.handle_async_request(call.request(None))
+        self._progress = progress_of(response)
         self._receive(http_bytes.serialize_response(response, await response.aread()))
 
     async def _relay(self, first: bytes) -> None:
@@ -109,6 +115,8 @@ class _Transport(asyncio.Transport):
             protocol.connection_lost(error)
 
     def close(self) -> None:
+        if self._progress is not None:
+            self._progress.note_left(len(self._reader._buffer))
         if self._task is not None:
             self._task.cancel()
         self._end(None)

@@ -16,6 +16,7 @@ import importlib
 import logging
 import os
 import random
+import resource
 import sys
 import tempfile
 import threading
@@ -116,9 +117,10 @@ def install_clocks() -> None:
         if not hasattr(time.time, "of_a_run"):
             # The event loop's timers and log timestamps keep the real time.
             real = types.SimpleNamespace(**vars(time))
+            real.monotonic = _loop_clock(time.monotonic)
             asyncio.base_events.time = logging.time = real  # type: ignore[attr-defined]
             _patch_datetime()
-            replace(*_calendar_patches())
+            replace(*_calendar_patches(), *_cpu_patches())
             # A library binds these for a cache or a rate limiter, which all rollouts may share.
             replace(*_monotonic_patches(spares_libraries=True), mark="at_import")
 
@@ -164,6 +166,13 @@ def _calendar_patches() -> Iterator[tuple[Any, str, Wrap]]:
     for name in ("gmtime", "localtime", "ctime"):
         yield time, name, _default_to_now
     yield time, "strftime", _strftime
+
+
+def _cpu_patches() -> Iterator[tuple[Any, str, Wrap]]:
+    for name in ("process_time", "process_time_ns", "thread_time", "thread_time_ns"):
+        yield time, name, _cpu_clock
+    yield os, "times", _cpu_clock
+    yield resource, "getrusage", _cpu_clock
 
 
 def _stdlib_patches() -> Iterator[tuple[Any, str, Wrap]]:
@@ -227,6 +236,29 @@ def _clock(real: Any, *, is_wall: bool, is_ns: bool, spares_libraries: bool = Fa
     return read
 
 
+def _cpu_clock(real: Any) -> Any:
+    """Mark a run whose own code reads this clock, once it has skipped the work of a step."""
+
+    def read(*args: Any) -> Any:
+        run = CURRENT.get()
+        if run is not None and run.has_skipped_step and is_users(sys._getframe(1)):
+            run.clock.is_uncertain = True
+        return real(*args)
+
+    return read
+
+
+def _loop_clock(real: Callable[[], float]) -> Callable[[], float]:
+    """Note who gets the true time from `loop.time()` of a thread's own event loop."""
+
+    def read() -> float:
+        if (job := THIS_THREAD.job) is not None:
+            _note_true_time_in(job, sys._getframe(2))
+        return real()
+
+    return read
+
+
 def _call_with_clock(reader: types.FrameType) -> Any:
     """Return the checkpointed call whose clock this code reads. Libraries get the true time."""
     call = STEP_CALL.get()
@@ -242,8 +274,15 @@ def _note_true_time() -> None:
     if run:
         run.readings.by_step = run.readings.by_step or is_users(reader)
     else:
-        readings = job.time.clock.count
-        readings.has_true_time = readings.has_true_time or is_users(reader)
+        _note_true_time_in(job, reader)
+
+
+def _note_true_time_in(job: Any, reader: types.FrameType) -> None:
+    readings = job.time.clock.count
+    if not (readings.has_true_time and readings.by_user) and is_users(reader):
+        readings.has_true_time = True
+        # The time of a call is on the run's clock, so measuring it mixes the two.
+        readings.by_user |= job.subtask.has_called
 
 
 def _wall_us(sources: ClockAndRandom) -> int:

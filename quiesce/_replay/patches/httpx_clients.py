@@ -13,7 +13,7 @@ import functools
 import importlib
 import importlib.util
 import time
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Iterator
 from http.cookiejar import CookieJar
 from types import SimpleNamespace
 from typing import Any
@@ -21,13 +21,14 @@ from typing import Any
 import httpx
 from attrs import frozen
 
-from quiesce._replay import callers, other_hosts
+from quiesce._replay import callers, other_hosts, stream_progress
 from quiesce._replay.blocking import call_blocking
 from quiesce._replay.context import GUARD, calling_run
 from quiesce._replay.event_loop import YIELD_EVERY_BYTES, yielding_chunks
 from quiesce._replay.patches.httpx_sender import HttpxSender
 from quiesce._replay.patches.replacing import replace, report_unknown_address
 from quiesce._replay.scheduler import Scheduler
+from quiesce._replay.stream_progress import StreamProgress, progress_of
 
 LIBRARIES = ("httpx", "httpx2")
 
@@ -156,12 +157,32 @@ class _RunTransport:
             response.headers.raw,
             await response.aread(),
         )
+        progress = progress_of(response)
         streamed = response.headers.get("content-type", "").startswith("text/event-stream")
         if not (in_pieces and streamed and len(content) > YIELD_EVERY_BYTES):
-            return self.library.Response(status, headers=headers, content=content)
+            own = self.library.Response(status, headers=headers, content=content)
+            if progress is not None:
+                own.extensions[stream_progress.EXTENSION] = progress
+                _iterate_in_pieces(own, progress)
+            return own
         headers = [*headers, (b"content-length", str(len(content)).encode())]
-        stream = _long_stream(self.library)(content)
+        stream = _long_stream(self.library)(content, progress)
         return self.library.Response(status, headers=headers, stream=stream)
+
+
+def _iterate_in_pieces(response: Any, progress: StreamProgress) -> None:
+    """Show how far the client iterates over a response that httpx takes to be read already."""
+    content = response.content
+
+    def iter_bytes(chunk_size: int | None = None) -> Iterator[bytes]:
+        return stream_progress.pieces(content, progress, chunk_size or len(content))
+
+    async def aiter_bytes(chunk_size: int | None = None) -> AsyncIterator[bytes]:
+        for piece in iter_bytes(chunk_size):
+            yield piece
+
+    response.iter_bytes = iter_bytes
+    response.aiter_bytes = aiter_bytes
 
 
 def _to_httpx_url(url: Any) -> httpx.URL:
@@ -192,12 +213,11 @@ def _long_stream(library: Any) -> Any:
     class LongStream(library.AsyncByteStream):  # type: ignore[misc]  # the library's own class
         """A long streamed reply that is read in chunks, letting other runs proceed in between."""
 
-        def __init__(self, content: bytes) -> None:
-            self._content = content
+        def __init__(self, content: bytes, progress: StreamProgress | None) -> None:
+            self._pieces = stream_progress.pieces(content, progress, YIELD_EVERY_BYTES)
 
         def __aiter__(self) -> AsyncIterator[bytes]:
-            begins = range(0, len(self._content), YIELD_EVERY_BYTES)
-            return yielding_chunks(self._content[at : at + YIELD_EVERY_BYTES] for at in begins)
+            return yielding_chunks(self._pieces)
 
     return LongStream
 

@@ -38,6 +38,7 @@ from quiesce._replay.thread_jobs import ThreadJob
 _POOL_MODULES = ("concurrent.futures.", "multiprocessing.", "anyio._backends.", "asyncio.unix_")
 _USERS = weakref.WeakKeyDictionary[Any, QueueUsers]()  # by queue
 _GETTERS = weakref.WeakKeyDictionary[Any, list[Any]]()  # the waits at each `SimpleQueue`
+_SIGNALS = weakref.WeakKeyDictionary[Any, None]()  # the semaphores that began without a permit
 _URL = re.compile(r"https?://[^\s'\"\\]+")
 
 
@@ -54,6 +55,8 @@ def install() -> None:
     replace((Future, "result", _result))
     replace((Future, "__init__", _note_creator), (Future, "set_result", _note_result))
     replace((threading.Event, "__init__", _note_creator), (threading.Event, "set", _note_result))
+    for semaphore in (asyncio.Semaphore, threading.Semaphore):
+        replace((semaphore, "__init__", _note_signal))
     replace((Pool, "apply_async", _apply_async), (Pool, "_guarded_task_generation", _pool_tasks))
     replace((ProcessPoolExecutor, "submit", _submit), (subprocess.Popen, "__init__", _popen))
     replace(
@@ -242,6 +245,22 @@ def waits_at_shared_queue(run: Any) -> bool:
             if any(getattr(wait, "quiesce_receiver", None) is run.subtasks for wait in waits):
                 return True
     return False
+
+
+def _note_signal(real: Any) -> Any:
+    def init(self: Any, value: int = 1) -> None:
+        real(self, value)
+        if not value:
+            _SIGNALS[self] = None
+
+    return init
+
+
+def waiting_for_signals() -> set[Any]:
+    """Return the `Subtasks` of the runs at a semaphore that only another's `release` can open."""
+    signals = (reference() for reference in _SIGNALS.keyrefs())
+    queues = (getattr(getattr(each, "_cond", each), "_waiters", None) or () for each in signals)
+    return {getattr(wait, "quiesce_receiver", None) for waits in queues for wait in tuple(waits)}
 
 
 def _note_put(channel: Any) -> None:

@@ -33,6 +33,7 @@ from quiesce._replay.patches.http_bytes import RequestReader
 from quiesce._replay.patches.httpx_clients import transport_of
 from quiesce._replay.patches.late_imports import PatchingFinder
 from quiesce._replay.patches.replacing import SET_UP_OR_DECLARE, host_and_port, replace
+from quiesce._replay.stream_progress import StreamProgress, progress_of
 from quiesce.storage.journal.model_apis.prompts import messages_key
 from quiesce.storage.journal.unrecorded import CONNECTION
 
@@ -52,6 +53,7 @@ class _Exchange:
 
     call: RequestReader | None
     response: io.BytesIO = field(factory=io.BytesIO)
+    progress: StreamProgress | None = None
 
 
 _POSTPONED = weakref.WeakKeyDictionary[socket.socket, Any]()  # the address that `connect` was given
@@ -382,9 +384,14 @@ def _read(
     connection: socket.socket, exchange: _Exchange, buflen: int = 1024, flags: int = 0
 ) -> bytes:
     _answer(connection, exchange)
-    data = exchange.response.read(buflen)
+    response = exchange.response
+    if (progress := exchange.progress) is not None:
+        left_bytes = len(response.getvalue()) - response.tell()
+        buflen = min(buflen, progress.limit(left_bytes))
+        progress.note_left(left_bytes - buflen)
+    data = response.read(buflen)
     if flags & socket.MSG_PEEK:
-        exchange.response.seek(-len(data), io.SEEK_CUR)
+        response.seek(-len(data), io.SEEK_CUR)
     return data
 
 
@@ -427,3 +434,4 @@ def _answer(connection: socket.socket, exchange: _Exchange) -> None:
     finally:
         _EXCHANGES[connection] = exchange
     exchange.response = io.BytesIO(http_bytes.serialize_response(response, response.read()))
+    exchange.progress = progress_of(response)

@@ -60,6 +60,18 @@ PATCHES = (
         },
     ),
     PatchGroup(
+        "A replay skips steps, so a rollout that measures CPU time is then marked (H39).",
+        {
+            "time": "process_time process_time_ns thread_time thread_time_ns",
+            "os": "times",
+            "resource": "getrusage",
+        },
+    ),
+    PatchGroup(
+        "Pauses extend the time limits in a thread's own event loop (H39).",
+        {"asyncio.BaseEventLoop": "call_at"},
+    ),
+    PatchGroup(
         "A replay repeats random numbers and ids, and no rollout disturbs another's seed.",
         {
             "random": "* _urandom",
@@ -136,6 +148,8 @@ PATCHES = (
             "asyncio.Queue": "put_nowait get_nowait",
             "concurrent.futures.Future": "__init__ set_result result",
             "threading.Event": "__init__ set",
+            "threading.Semaphore": "__init__",
+            "asyncio.Semaphore": "__init__",
             "threading.Thread": "is_alive",
         },
     ),

@@ -10,8 +10,8 @@ from typing import Any
 
 from quiesce._replay import subtasks
 from quiesce._replay.context import CURRENT, STEP_OF, SUBTASK
-from quiesce._replay.event_loop import END_OF_SLEEP, RunAwareMixin, is_waiting_callback
-from quiesce._replay.run_clock import TIME_LIMITS
+from quiesce._replay.event_loop import RunAwareMixin, is_waiting_callback
+from quiesce._replay.run_clock import END_OF_SLEEP, TIME_LIMITS
 from quiesce._replay.subtasks import Subtask
 
 

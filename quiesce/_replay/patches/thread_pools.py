@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import asyncio
 from concurrent.futures import Future, ThreadPoolExecutor
-from contextvars import Context, ContextVar, copy_context
+from contextvars import ContextVar, copy_context
 from functools import partial
 from typing import Any
 
@@ -46,7 +46,7 @@ def _wrap_future(real: Any) -> Any:
         run = current_run()
         if run is None or not (isinstance(future, Future) and run.loop.is_this_thread()):
             return _in_threads_own_loop(future, real(future, loop=loop))
-        return run.jobs.follow(Context().run(real, future, loop=loop), subtask_of(future))
+        return run.jobs.follow(future, partial(real, loop=loop), subtask_of(future))
 
     return wrap_future
 

@@ -12,6 +12,7 @@ import subprocess
 import sys
 import threading
 import time
+import weakref
 from collections.abc import Callable
 from time import monotonic  # the real one: patches leave this package alone
 from typing import Any
@@ -64,6 +65,11 @@ class _WaitersLock:
         self._lock = threading.Lock()
         self._is_released = False
         self._waker: thread_time.WorkEnd | None = None
+        if is_permit and (run := CURRENT.get()) is not None:
+            run.subtasks.last_permit = weakref.ref(self)
+
+    def done(self) -> bool:
+        return self._is_released
 
     def release(self) -> None:
         self._waker = thread_time.as_waker()

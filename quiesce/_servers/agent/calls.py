@@ -22,9 +22,10 @@ from urllib.parse import unquote
 import httpx
 from attrs import evolve
 
-from quiesce._replay import other_hosts
+from quiesce._replay import other_hosts, stream_progress
 from quiesce._replay.event_loop import yielding_chunks
 from quiesce._replay.fast_forward import FastForward
+from quiesce._replay.subtasks import Subtasks
 from quiesce._replay.work_time import EPSILON_S, POLL_S, OpenCall, Work
 from quiesce._servers.agent.attached_tools import AttachedSessions
 from quiesce._servers.agent.rebuilding import (
@@ -132,18 +133,30 @@ OutcomeOrError = Outcome | httpx.TransportError
 class _BufferedEventStream(httpx.AsyncByteStream):
     """A buffered event stream that yields one event at a time, so the loop can stop anywhere."""
 
-    def __init__(self, body: bytes) -> None:
+    def __init__(self, body: bytes, progress: stream_progress.StreamProgress | None) -> None:
         self._body = body
+        self._progress = progress
 
     def __aiter__(self) -> AsyncIterator[bytes]:
-        return yielding_chunks(sse.split_events(self._body))
+        return yielding_chunks(self._events())
+
+    def _events(self) -> Iterator[bytes]:
+        left_bytes = len(self._body)
+        for event in sse.split_events(self._body):
+            left_bytes -= len(event)
+            if self._progress is not None:
+                self._progress.note_left(left_bytes)
+            yield event
 
 
-def response_of(reply: Reply) -> httpx.Response:
-    """Build the httpx response that the loop receives for a reply."""
+def response_of(reply: Reply, turn_of: Subtasks | None = None) -> httpx.Response:
+    """Build the httpx response that the loop receives for a reply, which may be a run's turn."""
     headers, body, by_name = encoded(reply.headers), reply.body, dict(reply.headers[::-1])
     if is_stream(by_name):
-        return httpx.Response(reply.status, headers=headers, stream=_BufferedEventStream(body))
+        progress = None if turn_of is None else stream_progress.StreamProgress(body, turn_of)
+        stream = _BufferedEventStream(body, progress)
+        extensions = {stream_progress.EXTENSION: progress}
+        return httpx.Response(reply.status, headers=headers, stream=stream, extensions=extensions)
     if not _DECODING_HEADERS.isdisjoint(by_name):
         return httpx.Response(reply.status, headers=headers, content=body)
     # This builds the same response faster, by skipping httpx's decoders.
@@ -178,10 +191,10 @@ async def _times_out(call: OpenCall, sending: asyncio.Future[Any], limit_s: floa
         return False
     worked_s, silent_s, untimed_s = call.last_try if sending.done() else call.estimate
     is_late = not sending.done() or silent_s > limit_s
-    call.may_have_timed_out = not is_late and silent_s + untimed_s > limit_s
+    call.is_limit_in_doubt = sending.done() and is_late != (silent_s + untimed_s > limit_s)
     if is_late:
         call.end_try()
-        call.last_try = Work(worked_s - silent_s + limit_s, limit_s)
+        call.last_try = Work(worked_s - silent_s + limit_s, limit_s, min(0.0, untimed_s))
     return is_late
 
 
@@ -343,6 +356,8 @@ class OutgoingCalls(CallSender):
             journal.discard_turn(entry)
         if entry.number in self._stateless:
             self._note_wait_in_vain(entry)
+        if entry.call is not None and not self._run.over:
+            self._run.has_cut_stream |= self._clock.call(entry.number).has_sent_piece
         journal.abandon(entry)
         self._judge_cancellation(entry)
         self._clock.close_call(entry.number, is_delivered=False)
@@ -471,7 +486,7 @@ class OutgoingCalls(CallSender):
     def settle(self, entry: Entry, outcome: Outcome, **fields: Any) -> None:
         """Record a call's outcome with any doubt about its time, so that no restore lacks that."""
         if (call := self._clock.calls.get(entry.number)) and call.last_try.untimed_s:
-            self._clock.is_uncertain |= call.may_have_timed_out
+            self._clock.is_uncertain |= call.is_limit_in_doubt
             self._run.journal.note_untimed(entry, call.last_try.untimed_s)
         super().settle(entry, outcome, **fields)
 
@@ -756,7 +771,8 @@ class OutgoingCalls(CallSender):
         """
         await self._wait_at_gate(entry, lambda: not self._gate.closed)
         kind: Kind = "judge" if _is_for_model(request) else "tool"
-        if self._run.group_header and kind == "tool":  # A model's replies are independent.
+        # A model's replies are independent, and so are the commands in sandboxes.
+        if self._run.group_header and kind == "tool" and entry.server != wire.TERMINAL:
             request.headers.update(self._stateless_names.headers_for(entry, self._tasks))
         tries = 0
 
@@ -787,7 +803,7 @@ class OutgoingCalls(CallSender):
 
     @cached_property
     def _stateless_names(self) -> StatelessNames:
-        return StatelessNames(self._run)
+        return StatelessNames(self._run, has_log=self.journal_log is not None)
 
     async def _once_answers_are_logged(self, entry: Entry, reply: Reply) -> Reply:
         """Wait, on no clock, until the tool has logged what it has answered the other members."""

@@ -16,6 +16,7 @@ from msgspec import Raw, Struct
 
 from quiesce._replay.callers import LIVE
 from quiesce._replay.subtasks import now
+from quiesce._servers.agent.batches import IdleRuns
 from quiesce._servers.agent.quotes import DISTINCTIVE_CHARS, Quotes, TextIndex
 from quiesce._servers.agent.runs import LoopRun
 
@@ -29,6 +30,7 @@ class _Request(Struct, gc=False):
     messages: list[Raw] = []
     input: list[Raw] | str = []
     previous_response_id: str | None = None
+    n: int | None = None
 
 
 class _Part(Struct, gc=False):
@@ -76,11 +78,16 @@ _decode_reply = msgspec.json.Decoder(_Reply).decode
 
 
 class SentRequest(Struct, gc=False):
-    """A model request, with its position among all observations and the hash of its messages."""
+    """A model request, with its position among all observations and the hash of its messages.
+
+    Attributes:
+        texts: Its prompts, unless it continues a reply to its sender.
+    """
 
     number: int
     prompt: int | None
     body: bytes
+    texts: tuple[str, ...] = ()
 
 
 class WorkerTurns:
@@ -115,6 +122,8 @@ class Conversations:
         self._skipped_bytes = 0  # what precedes the last message of that body
         self._skipped_messages = 0
         self._last_sent_at = 0
+        self._last_reply_at = 0
+        self._choices = 1  # that the last request asks for
         self._extra_turn_began_at = 0
         self._continues_own = False  # whether the last request continues a reply to this run
         self._last_message = ""
@@ -157,6 +166,7 @@ class Conversations:
         """Check whose turn a model request continues, and whose texts it quotes."""
         self._continues_own = False
         self._last_message = ""
+        self._choices = 1
         try:
             prompt = self._read_request(body)
         except _UNREADABLE:
@@ -173,13 +183,38 @@ class Conversations:
             subtasks.has_several_conversations |= len(texts) > 1
             for text in texts:
                 self._quotes.note_request(request.number, text)
+            request.texts = tuple(texts)
+            if len(texts) > 1 or self._choices > 1 or self._open_calls:
+                self._followers_of(request)  # One look does not show that a thread is locked.
         return request
+
+    def _followers_of(self, request: SentRequest) -> list[Conversations]:
+        """Return the runs that have waited in memory since before a prompt that may be theirs."""
+        idle = [
+            other
+            for other in self._worker.runs
+            if not other._open_calls
+            and other._idle_since < request.number
+            and other is not self
+            and other._run.scheduler in LIVE
+            and any(self._quotes.may_ask_for(other._quotes, text) for text in request.texts)
+        ]
+        if not idle:
+            return []
+        look = IdleRuns()
+        return [it for it in idle if look.may_wait_for_batch(it._run.scheduler, it._idle_since)]
 
     def note_reply(self, request: SentRequest | None, body: bytes, *, is_turn: bool) -> None:
         if request is None:
             return
         texts, response_id = _read_reply(body)
         self._quotes.note_reply(request.number, request.body, texts, is_turn=is_turn)
+        has_overlapped = max(self._last_sent_at, self._last_reply_at) > request.number
+        self._last_reply_at = now()
+        is_batch = has_overlapped or len(texts) > 1 or len(request.texts) > 1
+        if is_turn and is_batch and request.texts and (followers := self._followers_of(request)):
+            for each in (self, *followers):
+                each._run.note_shared_turn()
         if is_turn and self._run.scheduler.subtasks.has_several_conversations:
             self._extra_turn_began_at = max(self._extra_turn_began_at, request.number)
             self._worker.extra_turn_began_at = max(self._worker.extra_turn_began_at, request.number)
@@ -203,6 +238,7 @@ class Conversations:
             rest = b'{"messages":[' + body[self._skipped_bytes :]
         self._long_body = b""
         request = _decode_request(rest)
+        self._choices = request.n or 1
         if request.previous_response_id:
             turn = hash(request.previous_response_id)
             self._continues_own = turn in self._received

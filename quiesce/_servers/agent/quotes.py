@@ -179,7 +179,7 @@ class Quotes:
                 continue
             if is_reply and other._has_several_conversations:
                 leaders.append(other)
-            elif prompt is not None and self._may_ask_for(other, rest):
+            elif prompt is not None and self.may_ask_for(other, rest):
                 owners.append(other)
         if not (leaders or owners):
             return
@@ -190,7 +190,7 @@ class Quotes:
         elif prompt is not None:
             self._owners.setdefault(prompt, []).extend(map(weakref.ref, owners))
 
-    def _may_ask_for(self, other: Quotes, rest: str) -> bool:
+    def may_ask_for(self, other: Quotes, rest: str) -> bool:
         """Return whether a prompt may be another run's, given what it has besides their quote."""
         if other._run.scheduler.subtasks.root.open_calls:
             return False

@@ -122,6 +122,7 @@ class LoopRun(ServerRun):
             self.journal.note_resumption("ran_again")
         self._gate, self.write_ahead = gate, write_ahead
         self._since_s: dict[int, float] = {}  # when each call in flight left the gate
+        self.has_cut_stream = False  # whether it gave up a reply whose beginning it would have had
         self.lacked_files = False  # whether its loop ran while descriptors were used up
         self.replace: Callable[[LoopRun, str], object] | None = None
         if not self.aligned:
@@ -439,6 +440,8 @@ class LoopRun(ServerRun):
         """Return the journal's contents, with the loop's latest clock and random reads."""
         self.scheduler.save_reads()
         self._note_uncertain_times()  # A replay would not find that out again.
+        if self.has_cut_stream:
+            self.note_doubt(wire.UNCERTAIN_TURNS)
         self._note_uncertain_session()
         return super().record()
 

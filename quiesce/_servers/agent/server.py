@@ -29,6 +29,7 @@ from quiesce._replay.patches import (
     sockets,
     temporary_names,
     thread_pools,
+    thread_timers,
 )
 from quiesce._replay.scheduler import ignore, was_woken_by_peer
 from quiesce._replay.scope import Scope
@@ -83,6 +84,7 @@ from quiesce.participants.gym.protocol import blame, branching, weights, wire
 from quiesce.participants.gym.protocol.ends import (
     AGENT_ERROR,
     SETUP_ERROR,
+    TIMEOUT,
     TOOL_SERVER,
     RunError,
     RunFailed,
@@ -173,6 +175,7 @@ class AgentServerCore(RunServer[LoopRun]):
         self._waits = MemoryWaits(self._restart_soon)
         self._restarting: asyncio.Task[None] | None = None
         thread_pools.install()
+        thread_timers.install()
         sockets.install()
         connections.install()
         plain_threads.install()
@@ -346,7 +349,9 @@ class AgentServerCore(RunServer[LoopRun]):
         if verdict.error is not None and not self._settings.allow_uncaptured:
             result = None
             error = RunError(AGENT_ERROR, verdict.error)
-        if verdict.is_uncertain and not run.over:
+        # An agent that has run out of its own time could not have used a part of a reply.
+        run.has_cut_stream &= error is None or error.kind != TIMEOUT
+        if (verdict.is_uncertain or run.has_cut_stream) and not run.over:
             run.note_doubt(wire.UNCERTAIN_TURNS)
         if not run.over:
             run.note_clock()

@@ -13,8 +13,9 @@ from quiesce.storage.journal.journal import Entry
 class StatelessNames:
     """Knows which calls an earlier run has left unanswered, and which call repeats each."""
 
-    def __init__(self, run: LoopRun) -> None:
+    def __init__(self, run: LoopRun, *, has_log: bool) -> None:
         self._run = run
+        self._has_log = has_log
         is_continued = run.plan.cause in ("restored", "recovered")
         saved = run.plan.journal.entries if run.plan.journal and is_continued else ()
         self._lost = [entry for entry in saved if entry.outcome is None and not entry.abandoned]
@@ -31,6 +32,9 @@ class StatelessNames:
             )
             self._lost.remove(repeated)
             headers[recovery.REPEATS] = self._name_of(repeated)
+        # A snapshot may have only some of a judge's answers, and a lost worker's is out of date.
+        if not self._has_log and (lost or self._run.plan.cause == "recovered"):
+            headers[recovery.CUT_OFF] = "yes"
         others = (self._run.journal.entry(number) for number in unlogged if number > 0)
         calls = (entry, *lost, *(each for each in others if each.server == entry.server))
         return headers | {recovery.UNANSWERED: " ".join(dict.fromkeys(map(self._name_of, calls)))}

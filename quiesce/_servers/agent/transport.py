@@ -360,7 +360,7 @@ class JournalTransport(httpx.AsyncBaseTransport):
             outcome = _rewrite_cookies(
                 outcome, self._router.url_for(server, self._run.rollout_id, b"/")
             )
-        return response_of(outcome)
+        return response_of(outcome, self._run.scheduler.subtasks if is_turn else None)
 
     def _limit_on(self, server: str, method: str, route: bytes, body: bytes) -> TurnLimit | None:
         limit = self.turn_limit if server == self._router.policy else None

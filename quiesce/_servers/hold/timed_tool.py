@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 from collections import OrderedDict
+from collections.abc import Callable, Iterator
 from contextvars import ContextVar
 from typing import Any
 
@@ -26,12 +28,21 @@ _CALL = ContextVar["_TimedCall | None"]("quiesce_timed_call", default=None)
 class TimedTool:
     """An app that treats each request to `app` as the work of a tool.
 
+    Args:
+        may_wait: Returns whether a call to this path may wait for the other members of its group.
+
     Attributes:
         reports_work: Whether responses say how long the app has worked on them, holds included.
     """
 
     def __init__(
-        self, app: App, users: ModelUsers, stalls: CodecStalls, *, reports_work: bool
+        self,
+        app: App,
+        users: ModelUsers,
+        stalls: CodecStalls,
+        *,
+        reports_work: bool,
+        may_wait: Callable[[str], bool],
     ) -> None:
         self.users = users
         self.stalls = stalls
@@ -39,6 +50,8 @@ class TimedTool:
         # A codec may stall the server during a save, and that time must be left out only once.
         self._closed_time = Stopwatch(lambda: now_s() - stalls.total_s)
         self._app = app
+        self._may_wait = may_wait
+        self._by_group: dict[str, dict[_TimedCall, None]] = {}  # the open calls that may wait
         self._calls: dict[tuple[str, str], _TimedCall] = {}  # by rollout and request id
         # When the last call ended and how long it took, by group and rollout.
         self._answered = OrderedDict[str, dict[str, tuple[float, float]]]()
@@ -63,10 +76,30 @@ class TimedTool:
             call = self._calls[key] = _TimedCall(self, tool, rollout_id, send)
             _CALL.set(call)
             try:
-                await self._app(scope, receive, call.send)
+                with self._beside_siblings(call, scope["path"]):
+                    await self._app(scope, receive, call.send)
             finally:
                 _CALL.set(before)
                 self._calls.pop(key, None)
+
+    @contextlib.contextmanager
+    def _beside_siblings(self, call: _TimedCall, path: str) -> Iterator[None]:
+        """Tell the open calls of its group that this one has come, and count it among them."""
+        if not (call.rollout_id and self._may_wait(path)):
+            yield
+            return
+        group = wire.group_of(call.rollout_id)
+        calls = self._by_group.setdefault(group, {})
+        for other in calls:
+            if other.rollout_id != call.rollout_id:
+                other.note_sibling()
+        calls[call] = None
+        try:
+            yield
+        finally:
+            del calls[call]
+            if not calls:
+                del self._by_group[group]
 
     def _report_stall(self, query: Headers) -> Response:
         """Report a stalled call's work so far. Without a report, its caller's estimate holds."""
@@ -103,7 +136,7 @@ class _TimedCall:
     def __init__(self, server: TimedTool, tool: ToolWork, rollout_id: str, send: Any) -> None:
         self._server = server
         self._tool = tool
-        self._rollout_id = rollout_id
+        self.rollout_id = rollout_id
         self._send = send
         self._stalled_before_s = server.stalls.total_s
         self._has_queued = server.stalls.has_backlog
@@ -112,17 +145,25 @@ class _TimedCall:
         self._unheld_time = Stopwatch(now_s if is_evaluation else server.open_time_s)
         self._unheld_time.run_if(True)
         self._is_finished = False
+        self._doubtful_s = 0.0  # the time until a sibling called that a hold may have delayed
         self._exact_report = ""  # It stays empty if the call may have waited for a held rollout.
 
     def _stalled_s(self) -> float:
         return self._server.stalls.total_s - self._stalled_before_s
+
+    def _held_s(self) -> float:
+        return max(0.0, self._tool.worked_s() - self._unheld_time.read_s())
+
+    def note_sibling(self) -> None:
+        if not self._is_finished and self._held_s() >= LONG_HOLD_S:
+            self._doubtful_s = self._tool.worked_s()
 
     def stall_report(self) -> str:
         """Report the work outside holds, or return "" if no codec can have stalled the call."""
         if not (self._stalled_s() or self._has_queued):
             return ""
         took_s = self._tool.worked_s()
-        held_s = max(0.0, took_s - self._unheld_time.read_s())
+        held_s = self._held_s()
         if held_s < LONG_HOLD_S:  # The caller's own estimate leaves out such a hold without doubt.
             return _report(took_s - held_s, untimed_s=self._stalled_s())
         return _report(took_s, untimed_s=self._stalled_s() + held_s)
@@ -134,11 +175,15 @@ class _TimedCall:
         await self._tool.finish()
         server = self._server
         took_s = self._tool.worked_s()
-        report = _report(took_s, untimed_s=self._stalled_s())
-        if not server.reports_work or await server.is_group_answer(self._rollout_id, took_s):
+        stalled_s = self._stalled_s()
+        if not server.reports_work or await server.is_group_answer(self.rollout_id, took_s):
             return _report(took_s, untimed_s=took_s)
-        self._exact_report = report
-        return report
+        if self._doubtful_s:  # Most tools judge no groups, so the time counts.
+            worked_s = took_s - stalled_s
+            self._exact_report = work.encode(worked_s, worked_s, -self._doubtful_s)
+        else:
+            self._exact_report = _report(took_s, untimed_s=stalled_s)
+        return self._exact_report
 
     async def send(self, message: Any) -> None:
         headers = dict(pairs := message.get("headers", ()))

@@ -101,10 +101,13 @@ class _Group:
 class GroupAnswers:
     """Wraps a stateless tool's app, and gives a call that was cut off its logged answer.
 
-    Calls to a path in `reads` cannot affect other answers, and pass through.
+    Calls to a path in `reads` cannot affect other answers, and pass through. Without a `sink`, the
+    answers last only as long as this process.
     """
 
-    def __init__(self, app: App, sink: LogSink, service: str, reads: Collection[str]) -> None:
+    def __init__(
+        self, app: App, sink: LogSink | None, service: str, reads: Collection[str]
+    ) -> None:
         self._app = app
         self._reads = reads
         self._sink = sink
@@ -178,7 +181,8 @@ class GroupAnswers:
         async def record_and_send(message: Any) -> None:
             is_last = response.add(message)
             # Another member may yet call while a stream lasts.
-            needs_verdict = is_in_doubt or call.is_shared or response.is_stream
+            must_be_logged = self._sink is not None and (call.is_shared or response.is_stream)
+            needs_verdict = is_in_doubt or must_be_logged
             if message["type"] == "http.response.start" and needs_verdict:
                 verdict = recovery.OVERTAKEN if is_in_doubt else recovery.SHARED
                 pairs = (*response.headers, (recovery.GROUP_ANSWER, verdict))
@@ -217,7 +221,7 @@ class GroupAnswers:
             json_line(JOURNAL, session_key(it.rollout_id, it.lineage, self._service), data)
             for it, data in (*names, *changed)
         ]
-        if lines:
+        if lines and self._sink is not None:
             await self._sink.append_alone(lines)
 
 

@@ -242,12 +242,18 @@ class ResourceServerCore(Part[ResourceSession]):
         if settings.models:
             users = ModelUsers(self.gate, map(httpx.URL, settings.models))
             extra[f"{wire.CHECKPOINT}/drain"] = Route(wire.Drain, users.drain)
-            serve = TimedTool(serve, users, stalls, reports_work=settings.reports_work)
+            serve = TimedTool(
+                serve, users, stalls, reports_work=settings.reports_work, may_wait=self._may_wait
+            )
         if settings.middleware is not None:
             serve = settings.middleware(serve)
-        if settings.log is not None and self.mode == "stateless":
+        if (settings.models or settings.log is not None) and self.mode == "stateless":
             serve = self._answers = GroupAnswers(serve, settings.log, service, self._reads)
         self.app = ControlPlane(serve, self.gate, self.capabilities, settings.token, extra)
+
+    def _may_wait(self, path: str) -> bool:
+        """Return whether a call may wait for other rollouts, for all that the tool declares."""
+        return self._codec is None and path not in self._reads
 
     def _prepare_for_outside_state(self) -> None:
         self._part.forecast_key = forecast.key_of_replayed_tool(

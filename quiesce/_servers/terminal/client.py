@@ -24,11 +24,11 @@ from quiesce._replay.run_clock import due_time_s
 from quiesce._sandbox.port import ExecRequest, ExecResult
 from quiesce._servers.terminal import commands
 from quiesce._servers.terminal.harbor_verifier import failure
-from quiesce._servers.terminal.options import SERVICE
 from quiesce._servers.terminal.session import TerminalCall
 from quiesce.fsm.ports.shielding import shield
 from quiesce.participants.gym.protocol import work
 from quiesce.participants.gym.protocol.ends import CRASH, SANDBOX, Outage, RunFailed
+from quiesce.participants.gym.protocol.wire import TERMINAL
 
 # Times are sent in headers, because a replay compares bodies.
 IDLE_MS, LIMIT_MS = "x-quiesce-idle-ms", "x-quiesce-limit-ms"
@@ -160,7 +160,7 @@ class TerminalConnection:
             if self._left_s is not None:
                 headers[LIMIT_MS] = _milliseconds(self._left_s)
             reply = await self._http.post(
-                f"http://{SERVICE}/exec", content=body, headers=headers, timeout=None
+                f"http://{TERMINAL}/exec", content=body, headers=headers, timeout=None
             )
             if kind := reply.headers.get(ERROR_KIND):
                 self._failure = RunFailed(kind, reply.text)

@@ -2,5 +2,4 @@
 
 from typing import Literal
 
-SERVICE = "quiesce-terminal"
 SandboxKind = Literal["container", "docker", "gvisor"]

@@ -48,7 +48,6 @@ from quiesce._servers.terminal.client import (
     TerminalRequest,
     TerminalResponse,
 )
-from quiesce._servers.terminal.options import SERVICE
 from quiesce._servers.terminal.saved import (
     CommandLog,
     LoggedCommand,
@@ -61,6 +60,7 @@ from quiesce.fsm.ports.shielding import shield
 from quiesce.fsm.ports.store import Fence
 from quiesce.participants.gym.protocol import branching, ends, forecast, recovery, wire, work
 from quiesce.participants.gym.protocol.deltas import TrackedDict
+from quiesce.participants.gym.protocol.wire import TERMINAL
 from quiesce.participants.gym.saved.chunked_records import Read
 from quiesce.participants.gym.saved.programs import CONTENTS, EXTERNAL
 from quiesce.storage.journal.reply import body_digest
@@ -142,7 +142,7 @@ class TerminalServer(Part[SavedTerminal]):
         self.gate = ServerGate(self, settings)
         self._recalled = RecoveryCache[SavedTerminal](self.gate, self._on_recall)
         self._collector = StateCollector(
-            self._sandbox, Path(settings.root), SERVICE, None, self._states
+            self._sandbox, Path(settings.root), TERMINAL, None, self._states
         )
         routes = {
             f"{wire.CHECKPOINT}/precopy": Route(wire.Precopy, self._precopy, limits.LISTS_BYTES),

@@ -27,7 +27,6 @@ from quiesce._servers.policy.model_time import TIMER
 from quiesce._servers.policy.options import TokenMode
 from quiesce._servers.runs import call_errors, retries
 from quiesce._servers.runs.options import Attach
-from quiesce._servers.terminal.options import SERVICE as TERMINAL
 from quiesce.fsm.ports.logs import logger
 from quiesce.fsm.ports.parsing import check_choice
 from quiesce.fsm.ports.secrets import MIN_KEY_CHARS, bearer, redacted_url
@@ -44,6 +43,7 @@ from quiesce.participants.gym.client.urls import base_url
 from quiesce.participants.gym.protocol import wire
 from quiesce.participants.gym.protocol.blame import TRY_LATER, blame_for
 from quiesce.participants.gym.protocol.placement import service_of
+from quiesce.participants.gym.protocol.wire import TERMINAL
 from quiesce.storage.journal.credentials import add_known_keys
 from quiesce.storage.journal.reply import reply_headers
 

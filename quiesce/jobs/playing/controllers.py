@@ -393,7 +393,7 @@ class JobController(RlController):
         if self._sink.needs_journals:
             request = evolve(request, with_journal=True)
         members = self._members(entry)
-        if self.log is not None and len(members) > 1:
+        if len(members) > 1:
             request = evolve(request, group=members[0].rollout_id)
         if any(member.attempt_index for member in members):
             finished = (it.rollout_id for it in members if _has_finished_beside(it, entry))

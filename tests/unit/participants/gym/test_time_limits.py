@@ -55,7 +55,7 @@ async def limited(task: dict[str, Any], http: httpx.AsyncClient) -> bool:
     """Make one call, and return whether it ended within the limit."""
     limits = {task["kind"]: task["limit_s"]}
     body = {"messages": [], "takes_s": task.get("takes_s", 10)}
-    began_s = time.monotonic()
+    began_s = time.monotonic() if "budget" in limits else 0
     try:
         async with asyncio.timeout(limits.get("own")):
             await http.post(task["url"], json=body, timeout=limits.get("client"))
@@ -408,7 +408,7 @@ async def test_only_a_terminal_commands_own_time_counts(tmp_path, monkeypatch, t
             await Terminal(TerminalConnection(http, {})).exec("make")
 
     monkeypatch.setattr("quiesce._servers.terminal.session.monotonic", now_s)
-    monkeypatch.setattr("quiesce._servers.terminal.client.SERVICE", "tools")
+    monkeypatch.setattr("quiesce._servers.terminal.client.TERMINAL", "tools")
     sandbox = mock.AsyncMock(start=taking(30), exec=taking(takes_s, ExecResult(0)))
     server = TerminalServer(
         TerminalSettings(name="tools", sandbox=sandbox, root=tmp_path, token=TOKEN)
@@ -481,16 +481,15 @@ async def test_a_reply_that_is_saved_before_its_time_is_still_too_late(tmp_path)
     assert await result_after_restore(tmp_path, two_calls, task, saved_at_s=23) == [False, True]
 
 
-def job_with_meeting(root: Any, loop: Any) -> WeightUpdateHarness:
+def job_with_meeting(root: Any, loop: Any, apart_s: float = 0) -> WeightUpdateHarness:
     """Return servers with a stateless tool that answers once it has two calls."""
     both = asyncio.Barrier(2)
 
     async def meeting(scope: Any, receive: Any, send: Any) -> None:
-        await both.wait()
+        await asyncio.sleep(apart_s * await both.wait())
         await Response()(scope, receive, send)
 
-    job = job_with(root, loop, meeting)
-    job.resource.mode = "stateless"
+    job = job_with(root, loop, meeting, {"codec": None, "mode": "stateless"})
     job.agent.gate.stateless = frozenset({"tools"})
     return job
 
@@ -511,6 +510,24 @@ async def test_a_judge_that_waits_for_a_held_rollout_is_not_charged_the_hold(tmp
     await asyncio.sleep(3)
     await hold(job, 20)
     assert [reply_of(await run).result for run in runs] == [True, True]
+
+
+@KINDS
+@pytest.mark.parametrize(("limit_s", "in_time"), [(9, False), (60, True)])
+async def test_a_limit_that_a_judge_may_have_missed_for_a_held_rollout_is_marked(
+    tmp_path, kind, limit_s, in_time
+) -> None:
+    async def loop(task: dict[str, Any], http: httpx.AsyncClient) -> bool:
+        await asyncio.sleep(task["after_s"])
+        return await limited({"url": TOOL, "kind": kind, "limit_s": limit_s}, http)
+
+    job = job_with_meeting(tmp_path, loop, apart_s=0.5)
+    runs = [job.start(f"p1_g{number}", task={"after_s": 5 * number}) for number in range(2)]
+    await asyncio.sleep(3)
+    await hold(job, 20)
+    first, second = [reply_of(await run) for run in runs]
+    assert (first.result, second.result, second.resumptions) == (in_time, True, {})
+    assert ("uncertain_times" in first.resumptions) == (kind == "budget" or not in_time)
 
 
 @LIMITS

@@ -2,6 +2,7 @@
 
 import json
 from types import SimpleNamespace
+from unittest import mock
 
 from quiesce._replay.subtasks import Subtasks
 from quiesce._servers.agent.conversations import Conversations
@@ -17,7 +18,7 @@ class Run:
 
     def __init__(self, worker, task=None):
         self.task = task
-        self.scheduler = SimpleNamespace(subtasks=Subtasks())
+        self.scheduler = mock.Mock(subtasks=Subtasks())
         self.journal = SimpleNamespace(task="{}", record=lambda: SimpleNamespace(entries=()))
         self.conversations = Conversations(self, worker)
 

@@ -190,12 +190,13 @@ def test_a_stream_that_breaks_halfway_is_retried_and_leaves_one_row(tmp_path):
     play(tmp_path, main, listen)
 
 
-def test_a_stream_that_the_loop_closes_early_is_recorded_completely(tmp_path):
+def test_a_stream_that_the_loop_closes_early_is_recorded_completely_and_marked(tmp_path):
     async def main(world, model):
         model.will_say("a", "b")
         reply = await world.run(task={})
         assert (reply.result, reply.rows) == ("a", ("p7_g2/call-1",))
         assert world.sink.rows["p7_g2/call-1"]["token_ids"] == [0, 1]
+        assert list(reply.resumptions) == [wire.UNCERTAIN_TURNS]
 
     play(tmp_path, main, listen_to_one_word)
 

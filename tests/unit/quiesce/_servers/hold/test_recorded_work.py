@@ -18,7 +18,7 @@ async def report_of(app, *, reports_work=True):
     gate = SimpleNamespace(is_held_by=lambda _: False, drain=None)
     users = model_users.ModelUsers(gate, [])
     scope = {"type": "http", "path": "/run", "headers": [(wire.ROLLOUT.encode(), b"p1_g0")]}
-    tool = timed_tool.TimedTool(app, users, CodecStalls(), reports_work=reports_work)
+    tool = timed_tool.TimedTool(app, users, CodecStalls(), reports_work=reports_work, may_wait=bool)
     await tool(scope, None, sent.put)
     headers = dict((await sent.get())["headers"])
     assert work.RECORDED.encode() not in headers

@@ -1,0 +1,70 @@
+"""Agents that read a streamed reply with one of several clients, and may stop before its end."""
+
+import asyncio
+import contextlib
+import json
+import os
+import urllib.request
+
+import aiohttp
+import httpx
+
+
+def _url():
+    return f"{os.environ['MODEL_URL']}/v1/chat/completions"
+
+
+def _body(task):
+    return {"messages": [{"role": "user", "content": task["prompt"]}], "stream": True}
+
+
+def _is_last(line, task):
+    """Return whether the agent stops at this line, because it has the letter `until`."""
+    return f'"content":"{task["until"]}"' in line.replace(" ", "")
+
+
+async def _read_with(client, task):
+    async with client.stream("POST", _url(), json=_body(task)) as response:
+        async for line in response.aiter_lines():
+            if _is_last(line, task):
+                break
+
+
+async def with_httpx(task, _):
+    async with httpx.AsyncClient(timeout=None) as client:
+        await _read_with(client, task)
+
+
+async def with_aiohttp(task, _):
+    async with aiohttp.ClientSession() as session, session.post(_url(), json=_body(task)) as reply:
+        async for piece in reply.content.iter_any():
+            if _is_last(piece.decode(), task):
+                break
+
+
+def _with_blocking_httpx(task):
+    with httpx.stream("POST", _url(), json=_body(task), timeout=None) as response:
+        any(_is_last(line, task) for line in response.iter_lines())
+
+
+def _with_urllib(task):
+    headers = {"content-type": "application/json"}
+    request = urllib.request.Request(_url(), json.dumps(_body(task)).encode(), headers)
+    with urllib.request.urlopen(request) as response:
+        any(_is_last(line.decode(), task) for line in response)
+
+
+CLIENTS = {
+    "http": lambda task, http: _read_with(http, task),
+    "httpx": with_httpx,
+    "aiohttp": with_aiohttp,
+    "blocking httpx": lambda task, _: asyncio.to_thread(_with_blocking_httpx, task),
+    "urllib": lambda task, _: asyncio.to_thread(_with_urllib, task),
+}
+
+
+async def reads_stream(task, http):
+    with contextlib.suppress(TimeoutError):
+        async with asyncio.timeout(task.get("limit_s")):
+            await CLIENTS[task["client"]](task, http)
+    return 1.0
