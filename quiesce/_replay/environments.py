@@ -220,7 +220,7 @@ class Environment:
     def stop_saving(self, reason: str) -> None:
         self.is_unsaved = True
         what = f"uses a {self.state.holder.kind} whose state is not saved, because {reason}"
-        self.run.note_unrecorded(STEP_FILES, what, f"Its calls are made again too. {ADVICE}")
+        self.run.note_unrecorded(STEP_FILES, what, f"Its calls are repeated too. {ADVICE}")
 
     def run_again(self, reason: str) -> NoReturn:
         """Replace the run with one that makes all calls again, and unwind the caller."""

@@ -250,7 +250,7 @@ class BatchSummary:
         if self.mean_reward is not None and (self._failures or self.unscored):
             kinds = {
                 "failed": self._failures - self.resampled,
-                "failed and were played again": self.resampled,
+                "failed and started over": self.resampled,
                 "returned no reward": self.unscored,
             }
             causes = ", ".join(f"{count:,} {what}" for what, count in kinds.items() if count)

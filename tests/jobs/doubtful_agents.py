@@ -1,5 +1,6 @@
 """Agents whose turns may be unread or another rollout's, and ordinary ones that resemble them."""
 
+import _thread
 import asyncio
 import contextlib
 import queue
@@ -371,4 +372,17 @@ async def share_reply(task):
         raise ValueError("The reply is no move.")
     if task.get("calls"):
         await chat("own")
+    return 1
+
+
+def asks_without_context(_):
+    """Call the model from a thread that no rollout is known to have started."""
+    asked = threading.Event()
+
+    def ask():
+        chat_blocking("Hi")
+        asked.set()
+
+    _thread.start_new_thread(ask, ())
+    asked.wait()
     return 1

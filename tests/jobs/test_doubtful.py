@@ -5,6 +5,7 @@ import pytest
 from quiesce import Job
 from tests.jobs import doubtful_agents
 from tests.jobs.doubtful_agents import LATE, TIMELY
+from tests.jobs.run_folder import Folder
 
 
 @pytest.fixture
@@ -69,3 +70,16 @@ async def test_at_the_limit_of_its_wait_a_result_is_marked_where_followers_are_u
             [[leader, _]] = await job.play(step, [task | usual])
             marks.append(leader.uncertain_turns)
     assert (marks[1], marks[-1]) == (True, False)
+
+
+@pytest.mark.parametrize("flags", [(), ("--token-ids",)])
+def test_quiesce_run_fails_a_call_of_unknown_origin_only_if_it_collects_tokens(
+    model, tmp_path, monkeypatch, flags
+):
+    monkeypatch.setenv("MODEL_URL", model.url)
+    folder = Folder(tmp_path, model)
+    folder.write([{"n": 1}])
+    folder.run(*flags, agent=("--agent", "tests.jobs.doubtful_agents:asks_without_context"))
+    [result] = folder.results()
+    assert ("UncapturedModelCall" in (result["error"] or "")) == bool(flags)
+    assert "uncertain_turns" in result["marks"]

@@ -452,7 +452,7 @@ class JournalTransport(httpx.AsyncBaseTransport):
             scheduler.note_unrecorded(
                 STEP_FILES,
                 f"passes its temporary files to the tool {server}",
-                "Those calls are made again too, because temporary files are not saved.",
+                "Those calls are repeated too, because temporary files are not saved.",
             )
             return Context().run(os.urandom, 4).hex()  # No other run has these files.
         return "" if server in self._gate.stateless else call_inputs.of_headers(headers)
