@@ -25,6 +25,7 @@ from quiesce._replay.work_time import (
     Stopwatch,
     WorkClock,
 )
+from quiesce.fsm.ports import portable
 from quiesce.storage.journal.journal import TIMER, Beginning, Event, Journal
 from quiesce.storage.journal.unrecorded import PROCESS
 
@@ -476,6 +477,7 @@ class RunClock(WorkClock):
             return
         # It may poll for some work until a deadline, which the work has passed unseen.
         has_process = any(action.kind == PROCESS for action in run.journal.unrecorded)
+        has_process = has_process and (self.has_slept or portable.may_have_children())
         has_worked = self.work_ended_s > self.holds.real_s() - held_s
         self.is_uncertain |= has_process or has_worked or bool(run.jobs.working_jobs())
         if self.has_slept:
@@ -484,7 +486,9 @@ class RunClock(WorkClock):
     def note_waker(self, waker: subtasks.Subtask) -> None:
         """Doubt the holds in a wait that is ended by code which they may not have delayed."""
         held_s = self.holds.read_held_s() - self._held_at_event_s
-        is_unheld = waker.call_ended_at < self._event_at and waker.parent is not None
+        # A hold stops the sleeps of a task, but not those of a thread.
+        held_at = max(waker.call_ended_at, waker.timer_at if waker.kind == "task" else 0)
+        is_unheld = held_at < self._event_at and waker.parent is not None
         if held_s >= LONG_HOLD_S and is_unheld and self.is_live and not self.calls:
             self._note_event()
             self.leave_untimed(held_s)

@@ -455,6 +455,10 @@ class Scheduler(RunState):
         )
 
     @property
+    def has_pending_events(self) -> bool:
+        return bool(self._pending)
+
+    @property
     def has_attached_sessions(self) -> bool:
         has_objects = self.environments is not None and self.environments.have_sessions
         return has_objects or self.has_attached_tool

@@ -350,7 +350,7 @@ class Subtasks:
         on_wait_expired: Called in any thread, with the arguments of `note_wait_expired`.
         timer_at: When a timer or a sleep last ended in any of them.
         permits: For an evaluation in a pause, such a function for each wait for a lock or permit.
-        last_permit: Its last wait for a semaphore or an asyncio lock, with a method `done`.
+        last_permit: Its last wait for a semaphore or an asyncio lock, for as long as that lasts.
     """
 
     has_reply_of_peer = False

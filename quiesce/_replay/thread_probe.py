@@ -16,6 +16,7 @@ ThreadState = Literal["working", "sleeping", "polling", "locked"]
 # A thread that waits for the GIL uses some CPU time in every switch interval.
 QUIET_SWITCH_INTERVALS = 4
 MAX_POLLING_CPU_SHARE = 0.1
+MAX_LOCKING_CPU_NS = 2_000_000  # for a thread that is about to wait at a lock
 _IO_MODULES = ("selectors", "socket", "ssl", "subprocess", f"{__package__}.patches.sockets")
 
 
@@ -27,6 +28,32 @@ class ThreadProbe:
     _cpu_ns: int = -1
     _checked_ns: int = 0
     _state: ThreadState = "working"
+    _noted_cpu_ns: int | None = None
+
+    @property
+    def _clock(self) -> int:
+        # This is Linux's id for its CPU clock. `pthread_getcpuclockid` may crash on a dead thread.
+        return ~self._native_id << 3 | 6
+
+    def _read_channel(self) -> bytes:
+        return Path(f"/proc/self/task/{self._native_id}/wchan").read_bytes()
+
+    def note_cpu_time(self) -> None:
+        with contextlib.suppress(OSError):
+            self._noted_cpu_ns = clock_gettime_ns(self._clock)
+
+    def may_be_locked(self, frame: FrameType) -> bool:
+        """Return False if the thread is in I/O or asleep, or has worked since `note_cpu_time`."""
+        if waiting_frame(frame).f_globals is vars(threading):
+            return True
+        if is_sleep(frame) or not is_locked(frame):
+            return False
+        try:
+            now_ns = clock_gettime_ns(self._clock)
+            used_ns = now_ns - (self._noted_cpu_ns or now_ns)
+            return used_ns < MAX_LOCKING_CPU_NS and b"futex" in self._read_channel()
+        except OSError:
+            return True
 
     def state(self, frame: FrameType) -> ThreadState:
         """Return what the thread has done since the last query. I/O and the unknown are work.
@@ -41,8 +68,7 @@ class ThreadProbe:
             return "working"
 
     def _observe(self) -> ThreadState:
-        # This is Linux's id for its CPU clock. `pthread_getcpuclockid` may crash on a dead thread.
-        clock = ~self._native_id << 3 | 6
+        clock = self._clock
         used_ns = clock_gettime_ns(clock) - self._cpu_ns
         passed_ns = monotonic_ns() - self._checked_ns
         if not used_ns and self._state != "working":
@@ -52,7 +78,7 @@ class ThreadProbe:
         self._cpu_ns += used_ns
         self._checked_ns += passed_ns
         is_quiet = used_ns < MAX_POLLING_CPU_SHARE * passed_ns
-        channel = Path(f"/proc/self/task/{self._native_id}/wchan").read_bytes() if is_quiet else b""
+        channel = self._read_channel() if is_quiet else b""
         if b"nanosleep" in channel:
             self._state = "polling" if self._state in ("sleeping", "polling") else "sleeping"
         elif b"futex" in channel and not used_ns and clock_gettime_ns(clock) == self._cpu_ns:

@@ -37,7 +37,7 @@ async def with_httpx(task, _):
 
 async def with_aiohttp(task, _):
     async with aiohttp.ClientSession() as session, session.post(_url(), json=_body(task)) as reply:
-        async for piece in reply.content.iter_any():
+        async for piece, _ in reply.content.iter_chunks():
             if _is_last(piece.decode(), task):
                 break
 

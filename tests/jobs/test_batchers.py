@@ -117,6 +117,12 @@ async def test_a_batch_beside_a_sibling_at_work_or_at_a_permit_stays_unmarked(pa
         assert await slow_batches(job, model, ways) == {way: [False, False] for way in ways}
 
 
+async def test_batches_that_take_turns_at_a_semaphore_stay_unmarked(pairs):
+    async with pairs(fans_out, group_size=8) as job:
+        groups = await job.play(1, [{"way": "permit"}] * 8)
+    assert marks(groups) == [[False] * 8] * 8
+
+
 async def test_independent_single_prompts_stay_unmarked(pairs, long_replies):
     questions = [f"What is {n} + 7?" for n in range(3)]
     tasks = [

@@ -179,7 +179,19 @@ async def _polls(command, limit_s):
     return result.done()
 
 
-DEADLINES = {each.__name__: each for each in (_races, _kills, _calls_back, _reads_line, _polls)}
+async def _in_threads_budget(command, limit_s):
+    async def episode():
+        process = await asyncio.create_subprocess_exec(*command)
+        async with asyncio.timeout(limit_s):
+            await _ask_in_own_loop("go")
+            await process.wait()
+        return True
+
+    return await asyncio.to_thread(asyncio.run, episode())
+
+
+_DEADLINES = _races, _kills, _calls_back, _reads_line, _polls, _in_threads_budget
+DEADLINES = {each.__name__: each for each in _DEADLINES}
 
 
 async def sets_deadline(task):

@@ -155,6 +155,8 @@ class _YieldingReader(StreamReader):
         return await self._read(super().readany())
 
     async def readchunk(self) -> tuple[bytes, bool]:
+        if self._protocol.progress is not None and self._left_bytes:
+            return await self.readany(), False
         return await self._read(super().readchunk())
 
     async def readuntil(self, *args: Any, **options: Any) -> bytes:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import functools
+import weakref
 from collections.abc import Callable
 from typing import Any
 
@@ -57,7 +58,7 @@ class _Transport(asyncio.Transport):
         self._is_tls = is_tls
         self._written = asyncio.Queue[bytes]()
         self._task: asyncio.Task[None] | None = None
-        self._reader = reader
+        self._reader = weakref.ref(reader)  # It refers to this transport.
         self._progress: StreamProgress | None = None
 
     def write(self, data: bytes | bytearray | memoryview) -> None:
@@ -115,8 +116,8 @@ class _Transport(asyncio.Transport):
             protocol.connection_lost(error)
 
     def close(self) -> None:
-        if self._progress is not None:
-            self._progress.note_left(len(self._reader._buffer))
+        if self._progress is not None and (reader := self._reader()) is not None:
+            self._progress.note_left(len(reader._buffer))
         if self._task is not None:
             self._task.cancel()
         self._end(None)

@@ -51,8 +51,9 @@ class _ThreadTimer(asyncio.TimerHandle):
         self._setter = run.subtasks.executing()
         self._set_at = subtasks.now()
         self._real_due_s = self.when()
-        self._delay_s = self.when() - self._loop.time()
+        self._delay_s: float = self.when() - self._loop.time()
         self._began_s = run.clock.peek_s()
+        self._shown_ns = run.clock.main.peek_ns()
         self._max_wait_s = math.inf
         if not run.replayed.is_set():
             # The run's clock then lacks the work since its last event, and jumps at each reply.
@@ -70,10 +71,18 @@ class _ThreadTimer(asyncio.TimerHandle):
     def _surrounds_call(self) -> bool:
         return bool(self._setter.open_calls) or self._setter.call_ended_at > self._set_at
 
+    def _left_s(self) -> float:
+        """Return the time left on the run's clock. Between calls, work in a hold counts too."""
+        clock = self._owner.clock
+        passed_s: float = clock.peek_s() - self._began_s
+        if not self._setter.open_calls:
+            passed_s = max(passed_s, (clock.main.peek_ns() - self._shown_ns) / 1e9)
+        return self._delay_s - passed_s
+
     def _run(self) -> None:
         run = self._owner
         real_left_s = self._real_due_s - self._loop.time()
-        left_s = self._began_s + self._delay_s - run.clock.peek_s()
+        left_s = self._left_s()
         follows_run = run.clock.is_live and self._surrounds_call
         if follows_run and left_s > MIN_EXTENSION_S:
             self._check_in(left_s)
@@ -82,7 +91,8 @@ class _ThreadTimer(asyncio.TimerHandle):
         else:
             if getattr(self._callback, "__name__", "") in TIME_LIMITS:
                 run.clock.note_expired_wait(self._began_s, self._delay_s)
-            run.clock.is_uncertain |= real_left_s > 0  # It has counted a time that was replayed.
+            if real_left_s > 0:  # It has counted a time that was replayed.
+                run.clock.is_uncertain = True
             self._doubt_if_overtaken()
             super()._run()
 
@@ -93,7 +103,6 @@ class _ThreadTimer(asyncio.TimerHandle):
 
     def _doubt_if_overtaken(self) -> None:
         """Mark the run if its clock has passed this timer in a jump, which the loop cannot see."""
-        clock = self._owner.clock
         late_s = max(0.0, self._loop.time() - self.when())  # A blocked loop is late anywhere.
-        is_overdue = clock.peek_s() - self._began_s > self._delay_s + late_s + SHORT_S
-        clock.is_uncertain |= is_overdue and self._surrounds_call
+        if self._surrounds_call and self._left_s() + late_s < -SHORT_S:
+            self._owner.clock.is_uncertain = True

@@ -68,9 +68,6 @@ class _WaitersLock:
         if is_permit and (run := CURRENT.get()) is not None:
             run.subtasks.last_permit = weakref.ref(self)
 
-    def done(self) -> bool:
-        return self._is_released
-
     def release(self) -> None:
         self._waker = thread_time.as_waker()
         subtasks.note_waking()

@@ -3,35 +3,49 @@
 from __future__ import annotations
 
 import sys
+from functools import cached_property
+from types import FrameType
+from typing import Any
 
 from quiesce._replay.patches.plain_threads import waiting_for_signals
 from quiesce._replay.scheduler import Scheduler
-from quiesce._replay.thread_jobs import ThreadJob
 from quiesce._replay.thread_probe import is_sleep
 from quiesce.storage.journal.unrecorded import CONNECTION, PROCESS
 
 
+def note_start_of_batch(run: Scheduler) -> None:
+    """Begin to measure whether the threads of a run work, or wait at a built-in lock."""
+    for job in run.jobs.working_jobs():
+        if job.probe is not None:
+            job.probe.note_cpu_time()
+
+
 class IdleRuns:
-    """One look at the runs of this process. A thread at a built-in lock shows only at a second."""
+    """One look at the runs of this process."""
 
-    def __init__(self) -> None:
-        self._frames = sys._current_frames()
-        self._at_signals = waiting_for_signals()
+    @cached_property
+    def _frames(self) -> dict[int, FrameType]:
+        return sys._current_frames()
 
-    def may_wait_for_batch(self, run: Scheduler, idle_since: int) -> bool:
-        """Return False only if work, a first sleep or a wait for a permit explains its silence."""
-        reference = run.subtasks.last_permit
-        permit = None if reference is None else reference()
-        if permit is not None and not permit.done():
+    @cached_property
+    def _at_signals(self) -> set[Any]:
+        return waiting_for_signals()
+
+    def may_wait_for_batch(self, run: Scheduler, sleeps: int) -> bool:
+        """Return False only if work, a first sleep or a wait for a permit explains its silence.
+
+        `sleeps` is how many of its sleeps have ended since its last call.
+        """
+        permit = run.subtasks.last_permit
+        if permit is not None and permit() is not None:
             return run.subtasks in self._at_signals
-        has_slept = run.subtasks.timer_at > idle_since
-        if jobs := run.jobs.working_jobs():
-            return any(self._waits(job, has_slept=has_slept) for job in jobs)
-        is_at_work = run.clock.is_sleeping() or run.has_noted(CONNECTION) or run.has_noted(PROCESS)
-        return has_slept or not is_at_work
-
-    def _waits(self, job: ThreadJob, *, has_slept: bool) -> bool:
-        frame = self._frames.get(job.thread)
-        if frame is None or job.probe is None:  # It waits for a pool's thread, or for a future.
-            return has_slept
-        return has_slept or (not is_sleep(frame) and job.probe.state(frame) == "locked")
+        jobs = run.jobs.working_jobs()
+        threads = [(job.probe, frame) for job in jobs if (frame := self._frames.get(job.thread))]
+        is_asleep = run.clock.is_sleeping() or any(is_sleep(frame) for _, frame in threads)
+        if sleeps + is_asleep >= 2:
+            return True
+        if jobs:
+            return any(probe and probe.may_be_locked(frame) for probe, frame in threads)
+        # A run that busy-waits is always ready, and is known as unrepeatable.
+        is_ready = run.has_pending_events or (run.has_ready_callbacks and not run.unrepeatable)
+        return not (is_asleep or is_ready or run.has_noted(CONNECTION) or run.has_noted(PROCESS))

@@ -1079,7 +1079,7 @@ def _warn_of_queueing(server: str) -> None:
 @cache
 def _warn_of_overtaking(server: str) -> None:
     log.warning(
-        "A rollout has repeated a call to %s without the siblings that had called it too. That "
+        "A rollout may have repeated a call to %s without siblings that had called it too. That "
         "tool may judge them together, so the rollout is marked `uncertain_session`. If its calls "
         "are independent, list their path in Tool(reads=...) or --tool-reads NAME=PATH.",
         server,

@@ -16,7 +16,7 @@ from msgspec import Raw, Struct
 
 from quiesce._replay.callers import LIVE
 from quiesce._replay.subtasks import now
-from quiesce._servers.agent.batches import IdleRuns
+from quiesce._servers.agent.batches import IdleRuns, note_start_of_batch
 from quiesce._servers.agent.quotes import DISTINCTIVE_CHARS, Quotes, TextIndex
 from quiesce._servers.agent.runs import LoopRun
 
@@ -95,6 +95,7 @@ class WorkerTurns:
 
     def __init__(self) -> None:
         self.runs: weakref.WeakSet[Conversations] = weakref.WeakSet()
+        self.idle: weakref.WeakSet[Conversations] = weakref.WeakSet()  # without a call in flight
         self.known: set[int] = set()
         self.texts = TextIndex()
         # When the latest answered call of a run with several conversations was made.
@@ -131,7 +132,9 @@ class Conversations:
         self._open_calls = 0
         self._idle_since = now()
         self._has_waited = False
+        self._sleeps_before_idle = 0
         worker.runs.add(self)
+        worker.idle.add(self)
 
     @property
     def has_waited_through_turn(self) -> bool:
@@ -153,10 +156,14 @@ class Conversations:
         """Note that the run begins to wait for a model, a tool or a step."""
         self._has_waited = self.has_waited_through_turn
         self._open_calls += 1
+        self._worker.idle.discard(self)
 
     def end_call(self) -> None:
         self._open_calls -= 1
         self._idle_since = now()
+        if not self._open_calls:
+            self._sleeps_before_idle = self._run.scheduler.subtasks.sleeps
+            self._worker.idle.add(self)
 
     def note_outcome(self, body: bytes) -> None:
         """Note the reply of a tool or a step."""
@@ -184,25 +191,24 @@ class Conversations:
             for text in texts:
                 self._quotes.note_request(request.number, text)
             request.texts = tuple(texts)
-            if len(texts) > 1 or self._choices > 1 or self._open_calls:
-                self._followers_of(request)  # One look does not show that a thread is locked.
+            if len(texts) > 1 or self._choices > 1 or self._open_calls == 1:
+                for other in self._worker.idle:
+                    if other._run.scheduler.subtasks.may_wait_unseen:
+                        note_start_of_batch(other._run.scheduler)
         return request
 
     def _followers_of(self, request: SentRequest) -> list[Conversations]:
         """Return the runs that have waited in memory since before a prompt that may be theirs."""
-        idle = [
+        look = IdleRuns()
+        return [
             other
-            for other in self._worker.runs
-            if not other._open_calls
-            and other._idle_since < request.number
+            for other in self._worker.idle
+            if other._idle_since < request.number
             and other is not self
-            and other._run.scheduler in LIVE
+            and (run := other._run.scheduler) in LIVE
+            and look.may_wait_for_batch(run, run.subtasks.sleeps - other._sleeps_before_idle)
             and any(self._quotes.may_ask_for(other._quotes, text) for text in request.texts)
         ]
-        if not idle:
-            return []
-        look = IdleRuns()
-        return [it for it in idle if look.may_wait_for_batch(it._run.scheduler, it._idle_since)]
 
     def note_reply(self, request: SentRequest | None, body: bytes, *, is_turn: bool) -> None:
         if request is None:

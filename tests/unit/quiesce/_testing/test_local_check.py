@@ -66,7 +66,7 @@ async def fails():
 
 @pytest.mark.parametrize(
     ("loop", "cuts", "note"),
-    [(cart_pole, 4, ""), (partial(named, "own Ez"), 3, "again")],
+    [(cart_pole, 4, ""), (partial(named, "own Ez"), 3, "repeated")],
 )
 def test_a_correct_loop_passes(loop, cuts, note):
     report = check_local_loop(loop)
