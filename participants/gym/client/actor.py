@@ -578,28 +578,17 @@ class GymCoordinator:
         async def hold_directly(server: GymServer, own: wire.Control) -> None:
             confirm(server.name, await self._client.operate(operation, server, own))
 
-        def message_for(server: GymServer, timed: wire.Control) -> wire.Control:
-            if server.kind == "policy":
-                return evolve(timed, **for_policies)
-            if isinstance(timed, wire.Prepare):
-                return self._attendance.prepare_for(server, timed)
-            return timed
-
         reports = Reports()
         for servers, timed in self._in_stop_order(message):
-            own = {server.name: message_for(server, timed) for server in servers}
+            own = evolve(timed, **for_policies) if servers[0].kind == "policy" else timed
             for server in servers:  # This comes before sending, so no release misses one (S6).
                 self._held_servers.add(message.fence, server.name)
                 self._attendance.cancel_late_hold(server.name)
-            relayed = await self._relay(operation, own)
+            relayed = await self._relay(operation, {server.name: own for server in servers})
             for name, report in relayed.items():
                 confirm(name, report)
             await gather_or_cancel(
-                {
-                    server.name: hold_directly(server, own[server.name])
-                    for server in servers
-                    if server.name not in relayed
-                }
+                {at.name: hold_directly(at, own) for at in servers if at.name not in relayed}
             )
         return reports
 

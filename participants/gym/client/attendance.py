@@ -17,7 +17,7 @@ from attrs import define, evolve, frozen
 from quiesce.fsm.ports.outcome import Refused, Unavailable
 from quiesce.fsm.ports.store import Fence, FileEntry
 from quiesce.fsm.running.timing import now_s
-from quiesce.participants.gym.client.client import GymClient, GymServer, cancel_all
+from quiesce.participants.gym.client.client import GymClient, cancel_all
 from quiesce.participants.gym.client.health import CHECK_TIMEOUT_S, Liveness
 from quiesce.participants.gym.protocol import placement, weights, wire
 
@@ -33,9 +33,6 @@ MAX_CARRIES = 4  # After this many in a row, an agent server is held as soon as 
 MAX_EARLY_HOLD_S = 10.0
 PATIENCE_DECAY = 0.95  # per snapshot
 SLICES = 5
-TOOL_WAIT_SHARE = 0.4  # of a deadline save's time for stragglers; the rest allows a second try
-# A server gets a tenth of a save's time to respond. Under 8 s, that second try would not fit.
-MIN_LIMIT_TO_WAIT_S = 0.8
 
 
 @frozen
@@ -173,17 +170,6 @@ class Attendance:
             finally:
                 await cancel_all([task, watcher])
         return await step()
-
-    def prepare_for(self, server: GymServer, message: wire.Prepare) -> wire.Prepare:
-        """Return a server's own prepare. In a save with a deadline, tools finish their calls (S14).
-
-        A call that goes on may block or kill its server, so the save must be able to do without it.
-        """
-        can_wait = server.kind == "resource" and server.name in self.optional(message.fence)
-        has_time = self._occasion == "deadline" and self._limit_s >= MIN_LIMIT_TO_WAIT_S
-        if not (can_wait and has_time):
-            return message
-        return evolve(message, drain="calls", timeout_s=TOOL_WAIT_SHARE * message.timeout_s)
 
     def hurry(self) -> None:
         """Wait only briefly for the rest of a periodic save."""
