@@ -49,7 +49,7 @@ def of_headers(headers: Iterable[tuple[bytes, bytes]]) -> str:
 def of_step(call: partial[Any]) -> str:
     """Return a digest of the plain values in a step's arguments, object, closure and defaults."""
     return _digest(
-        [text for value in given_to(call) for text in plain_values([value, _fields(value)])]
+        [text for value in given_to(call) for text in plain_values([value, fields_of(value)])]
     )
 
 
@@ -72,7 +72,7 @@ def given_to(call: partial[Any]) -> list[object]:
     return inputs
 
 
-def _fields(value: object) -> object:
+def fields_of(value: object) -> object:
     if issubclass(type(value), ModuleType | type):
         return None
     try:
@@ -93,7 +93,7 @@ def note_times(run: Any, values: Iterable[object], within_s: float = math.inf) -
         isinstance(item, date)
         or (isinstance(item, int | float) and any(low < item < high for low, high in ranges))
         for value in values
-        for item in leaves([value, _fields(value)])
+        for item in leaves([value, fields_of(value)])
     )
 
 
@@ -112,7 +112,7 @@ def note_times_for_process(run: Any, value: object) -> None:
             found += (*items[:ITEMS_AT_EACH_END], *items[ITEMS_AT_EACH_END:][-ITEMS_AT_EACH_END:])
         elif issubclass(kind, dict):
             found += islice(dict.values(item), MAX_VALUES)
-        elif (fields := _fields(item)) and not _is_of_multiprocessing(kind):
+        elif (fields := fields_of(item)) and not _is_of_multiprocessing(kind):
             found.append(fields)
     times = (it for it in found if issubclass(type(it), date | int | float))
     note_times(run, times, MAX_DEADLINE_S)

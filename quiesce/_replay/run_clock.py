@@ -516,6 +516,11 @@ class RunClock(WorkClock):
         if self._watch.is_running and left_out_s >= min(LONG_HOLD_S, max(limit_s / 2, SHORT_S)):
             self.is_uncertain = True
 
+    def note_timely_wait(self, began_s: float, limit_s: float) -> None:
+        """Doubt a thread's time limit that this clock has jumped over, as at a stored reply."""
+        if self.is_live and self.peek_s() - began_s > limit_s + SHORT_S:
+            self.is_uncertain = True
+
     def _doubt_readings(self) -> None:
         """Note that a duration which spans this moment may be wrong, if the user measures any."""
         self.is_uncertain |= self.main.count.by_user and not isinstance(self.main, RealClock)

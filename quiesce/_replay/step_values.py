@@ -7,9 +7,14 @@ import io
 import json
 import pickle
 import re
-from types import NoneType
+import sys
+from enum import Enum
+from functools import partial
+from itertools import combinations
+from types import FunctionType, NoneType
 from typing import Any, NamedTuple
 
+from quiesce._replay.call_inputs import fields_of, leaves
 from quiesce.fsm.ports.outcome import QuiesceError
 from quiesce.participants import open_files
 from quiesce.storage.journal.credentials import known_keys
@@ -88,6 +93,28 @@ def exact_outcome(ending: Ending) -> Reply | Failure:
             if _is_same(tuple(ending), pickle.loads(body), {}):
                 return Reply(200, (PICKLED,), body)
     return UNSAVED
+
+
+def loses_identity(value: Any, function: Any) -> bool:
+    """Return whether a copy would differ in what it shares with the function's globals, or within.
+
+    That matters for an object that equals only itself, and for arrays that are views of each other.
+    """
+    parts = [leaf for part in leaves(value) for leaf in (part, *leaves(fields_of(part)))]
+    numpy: Any = sys.modules.get("numpy")
+    arrays = [part for part in parts if numpy and isinstance(part, numpy.ndarray)]
+    pairs = combinations({id(each): each for each in arrays}.values(), 2)
+    if any(numpy.may_share_memory(*pair) for pair in pairs):
+        return True
+    # A class, a function or an enum's member is pickled by its name.
+    by_name = type, Enum, FunctionType, NoneType
+    unique = {
+        id(it) for it in parts if type(it).__eq__ is object.__eq__ and not isinstance(it, by_name)
+    }
+    while isinstance(function, partial):
+        function = function.func
+    shared = list(getattr(function, "__globals__", {}).values()) if unique else []
+    return any(id(leaf) in unique for each in shared for leaf in leaves(each))
 
 
 def may_have_key(ending: Ending, outcome: Reply | Failure) -> bool:

@@ -284,7 +284,7 @@ class StepCall:
             release_generators()
         self._check_session(has_failed=ending.error is not None)
         self._note_times(bound, ending.value)
-        return self._keep(ending, self._encode(ending))
+        return self._keep(ending, self._encode_own(ending, bound))
 
     def call_here(self, bound: Callable[[], Any]) -> Reply | Failure:
         if self._begin():
@@ -294,7 +294,7 @@ class StepCall:
             results.append(ending.value)
         self._check_session(has_failed=ending.error is not None)
         self._note_times(bound, ending.value)
-        return self._keep(ending, self._encode(ending))
+        return self._keep(ending, self._encode_own(ending, bound))
 
     async def await_process(
         self, bound: Callable[[], Any], timeout_s: float | None
@@ -440,6 +440,14 @@ class StepCall:
 
     def _encode(self, ending: Ending) -> Reply | Failure:
         return (step_values.exact_outcome if self.is_exact else step_values.json_outcome)(ending)
+
+    def _encode_own(self, ending: Ending, bound: Any) -> Reply | Failure:
+        """Encode an ending that the live caller gets itself, and not as a copy."""
+        outcome = self._encode(ending)
+        is_pickle = isinstance(outcome, Reply) and step_values.PICKLED in outcome.headers
+        if is_pickle and step_values.loses_identity(ending.value, bound):
+            return step_values.UNSAVED
+        return outcome
 
     def _keep(self, ending: Ending, outcome: Reply | Failure) -> Reply | Failure:
         """Retain an exact step's ending for its caller, and return the outcome to record."""

@@ -16,6 +16,7 @@ class SharedTime(Protocol):
     """What a thread needs from its `RunClock`."""
 
     main: ThreadClock
+    untimed_s: float
 
     @property
     def last_release(self) -> object: ...
@@ -27,6 +28,8 @@ class SharedTime(Protocol):
     def counted_ns(self, ended_ns: int) -> int: ...
 
     def note_expired_wait(self, began_s: float, limit_s: float) -> None: ...
+
+    def note_timely_wait(self, began_s: float, limit_s: float) -> None: ...
 
 
 class WorkEnd(NamedTuple):
@@ -62,6 +65,7 @@ class ThreadTime:
         self._wait_began_ns = starter.peek_ns()
         self._release = run.last_release
         self._run_at_wait_s = 0.0
+        self._untimed_at_wait_s = 0.0
         self._reply_span_us: int | None = None
         clock.resume_in(starter.span_us, starter.epoch_ns)
         clock.resume_at(self._wait_began_ns)
@@ -75,11 +79,18 @@ class ThreadTime:
         self.is_waiting = True
         self._wait_began_ns = self.clock.peek_ns()
         self._run_at_wait_s = self._run.peek_s()
+        self._untimed_at_wait_s = self._run.untimed_s
         self._release = self._run.last_release
 
     def note_timeout(self, limit_s: float) -> None:
         """Note that the last wait has reached its limit, which is in real time."""
         self._run.note_expired_wait(self._run_at_wait_s, limit_s)
+
+    def note_success(self, limit_s: float) -> None:
+        """Note that the last wait has ended within its limit, which is in real time."""
+        untimed_s = self._run.untimed_s - self._untimed_at_wait_s
+        if limit_s > 0 and self._release is not self._run.last_release:
+            self._run.note_timely_wait(self._run_at_wait_s, limit_s - untimed_s)
 
     def end_wait(self, waker: WorkEnd | None) -> None:
         """End a wait. Unless a rollout's code has done that, it has taken real time."""

@@ -9,6 +9,8 @@ import sys
 import tempfile
 import time
 import uuid
+from concurrent.futures import ThreadPoolExecutor
+from functools import partial
 from pathlib import Path
 
 import httpx
@@ -197,6 +199,17 @@ async def ask_slow_judge(task, *, model, limit_s, **params):
         async with asyncio.timeout(own_s):
             params["member"] = task["generation"]
             return (await client.get(f"{TOOL}/rank", params=params, timeout=client_s)).json()
+    return 0.0
+
+
+def ask_in_thread(task, *, model, limit_s, **params):
+    """Like `ask_slow_judge`, with a limit on a future, or in an event loop of the thread."""
+    blocking_client.post(f"{model}/chat/completions", json={"messages": []})
+    ask = partial(blocking_client.get, f"{TOOL}/rank", params=params | {"member": 0})
+    with contextlib.suppress(TimeoutError):
+        if task["generation"]:
+            return ThreadPoolExecutor().submit(ask).result(limit_s).json()
+        return asyncio.run(asyncio.wait_for(asyncio.to_thread(ask), limit_s)).json()
     return 0.0
 
 

@@ -267,3 +267,16 @@ async def fans_out(task):
             await asyncio.to_thread(subprocess.call, ["sleep", "1"])
         await asyncio.gather(answer("Move."), answer("Move."))
     return 1
+
+
+async def one_by_one(task):
+    """Have the first member send both members' prompts, one after the other."""
+    await answer("Get ready.")
+    pair = PAIRS[task["way"]]
+    if task["generation"]:
+        await pair.follow("Move.", "polling")
+    else:
+        while pair.prompt is None:  # noqa: ASYNC110
+            await asyncio.sleep(0.01)
+        *_, pair.reply = [await answer("Move.") for _ in range(2)]
+    return 1

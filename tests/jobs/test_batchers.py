@@ -14,6 +14,7 @@ from tests.jobs.batching_agents import (
     fans_out,
     independent,
     moves,
+    one_by_one,
     ordinary,
     paired,
     prompts,
@@ -90,14 +91,14 @@ async def test_a_batcher_within_a_group_marks_both(pairs, long_replies, shows):
     assert found == {way: [True, True] for way in UNSEEN_WAITS}
 
 
-async def slow_batches(job, model, ways):
+async def slow_batches(job, model, ways, requests=4):
     """Play a group for each way, with a model that takes a while for its first batch."""
     found = {}
     for step, way in enumerate(ways, 1):
         model.holds = lambda prompt, _: prompt == "Move."
         before = len(model.requests)
         playing = asyncio.create_task(job.play(step, [{"way": way}]))
-        await until(lambda count=before + 4: len(model.requests) >= count)
+        await until(lambda count=before + requests: len(model.requests) >= count)
         await asyncio.sleep(0.3)
         model.release()
         [found[way]] = marks(await playing)
@@ -109,6 +110,11 @@ async def test_a_batch_that_shows_nothing_of_its_follower_marks_both(pairs, mode
     ways = [*UNSEEN_WAITS, "queue", *in_thread]
     async with pairs(moves) as job:
         assert await slow_batches(job, model, ways) == {way: [True, True] for way in ways}
+
+
+async def test_a_batcher_that_sends_one_prompt_at_a_time_marks_both(pairs, model):
+    async with pairs(one_by_one) as job:
+        assert await slow_batches(job, model, ["polling"], requests=3) == {"polling": [True, True]}
 
 
 async def test_a_batch_beside_a_sibling_at_work_or_at_a_permit_stays_unmarked(pairs, model):

@@ -265,6 +265,26 @@ async def test_a_call_that_was_too_slow_in_an_update_is_so_after_a_crash(
     assert [one.reward == 0 or (parallel_calls and one.doubtful) for one in group] == [True] * 2
 
 
+@pytest.mark.parametrize("parallel_calls", [False, True])
+async def test_a_threads_limit_that_a_stored_response_meets_is_marked(
+    model, tmp_path, parallel_calls
+):
+    tool = quiesce.Tool(agents.group_judge, parallel_calls=parallel_calls)
+    params = {"folder": str(tmp_path), "quiet_s": 0, "streams": ""}
+    agent = partial(agents.ask_in_thread, model=f"{model.url}/v1", limit_s=2, **params)
+    more = {"agent": agent, "tools": {agents.TOOL: tool}, "workers": 1}
+    async with job_in(tmp_path / "run", model, **more) as job:
+        play = asyncio.create_task(job.play(1, TASKS[:1]))
+        await until(lambda: judge_calls(tmp_path) == 2)
+        os.kill(worker := a_worker(), signal.SIGSTOP)
+        await asyncio.sleep(3)
+        answer(tmp_path)
+        await asyncio.sleep(1)
+        os.kill(worker, signal.SIGKILL)
+        [group] = await play
+    assert [one.reward == 0 or one.doubtful for one in group] == [True] * 2
+
+
 def judge_options(model, folder, **params):
     params = {"folder": str(folder), "quiet_s": 0, "streams": ""} | params
     return {

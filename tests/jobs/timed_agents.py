@@ -64,15 +64,11 @@ async def in_process_pool(command):
         pool.shutdown(wait=False)
 
 
-@functools.cache
-def shared_loop():
+def on_other_loop(command):
+    """Give each program its own loop, because a fork beside `Popen` can keep that blocked."""
     loop = asyncio.new_event_loop()
     threading.Thread(target=loop.run_forever, daemon=True).start()
-    return loop
-
-
-def on_shared_loop(command):
-    return asyncio.run_coroutine_threadsafe(in_subprocess(command), shared_loop())
+    return asyncio.run_coroutine_threadsafe(in_subprocess(command), loop)
 
 
 @functools.cache
@@ -96,7 +92,7 @@ def by_shared_worker(command):
 
 
 AWAITED = {
-    "shared loop": lambda command: asyncio.wrap_future(on_shared_loop(command)),
+    "other loop": lambda command: asyncio.wrap_future(on_other_loop(command)),
     "shared worker": lambda command: asyncio.wrap_future(by_shared_worker(command)),
     "to_thread": lambda command: asyncio.to_thread(subprocess.call, command),
     "anyio": lambda command: anyio.to_thread.run_sync(subprocess.call, command),
@@ -104,7 +100,7 @@ AWAITED = {
     "process_pool": in_process_pool,
 }
 BLOCKING = {
-    "waits for shared loop": lambda command: on_shared_loop(command).result(),
+    "waits for other loop": lambda command: on_other_loop(command).result(),
     "waits for shared worker": lambda command: by_shared_worker(command).result(),
     "direct": subprocess.call,
     "pool": lambda command: in_pool(subprocess.call, command),

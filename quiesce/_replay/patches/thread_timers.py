@@ -54,6 +54,7 @@ class _ThreadTimer(asyncio.TimerHandle):
         self._delay_s: float = self.when() - self._loop.time()
         self._began_s = run.clock.peek_s()
         self._shown_ns = run.clock.main.peek_ns()
+        self._untimed_before_s = run.clock.untimed_s
         self._max_wait_s = math.inf
         if not run.replayed.is_set():
             # The run's clock then lacks the work since its last event, and jumps at each reply.
@@ -104,5 +105,7 @@ class _ThreadTimer(asyncio.TimerHandle):
     def _doubt_if_overtaken(self) -> None:
         """Mark the run if its clock has passed this timer in a jump, which the loop cannot see."""
         late_s = max(0.0, self._loop.time() - self.when())  # A blocked loop is late anywhere.
-        if self._surrounds_call and self._left_s() + late_s < -SHORT_S:
-            self._owner.clock.is_uncertain = True
+        clock = self._owner.clock
+        untimed_s = clock.untimed_s - self._untimed_before_s
+        if self._surrounds_call and self._left_s() + late_s - untimed_s < -SHORT_S:
+            clock.is_uncertain = True

@@ -87,6 +87,8 @@ class _WaitersLock:
             is_acquired = self._lock.acquire(timeout=-1 if limit_s == math.inf else limit_s)
         if job is not None:
             job.time.end_wait(self._waker)
+            if is_acquired:
+                job.time.note_success(limit_s)
         if not is_acquired and limit_s > 0:  # A pool checks for an idle thread without waiting.
             _note_timeout(limit_s)
         return is_acquired
@@ -114,6 +116,8 @@ def _join(real: Any) -> Any:
             has_ended = attempt(timeout)
         if job is not None:
             job.time.end_wait(None)
+            if has_ended:
+                job.time.note_success(timeout or 0.0)
             if has_ended and (joined := subtask_of(self)) and joined.root is job.subtask.root:
                 job.time.resume(joined.ended_ns)
             elif has_ended and job.children:  # It may be the thread of their pool.

@@ -13,6 +13,10 @@ from quiesce._replay.thread_probe import is_sleep
 from quiesce.storage.journal.unrecorded import CONNECTION, PROCESS
 
 
+def has_own_io(run: Scheduler) -> bool:
+    return run.has_noted(CONNECTION) or run.has_noted(PROCESS)
+
+
 def note_start_of_batch(run: Scheduler) -> None:
     """Begin to measure whether the threads of a run work, or wait at a built-in lock."""
     for job in run.jobs.working_jobs():
@@ -48,4 +52,4 @@ class IdleRuns:
             return any(probe and probe.may_be_locked(frame) for probe, frame in threads)
         # A run that busy-waits is always ready, and is known as unrepeatable.
         is_ready = run.has_pending_events or (run.has_ready_callbacks and not run.unrepeatable)
-        return not (is_asleep or is_ready or run.has_noted(CONNECTION) or run.has_noted(PROCESS))
+        return not (is_asleep or is_ready or has_own_io(run))

@@ -16,7 +16,7 @@ from msgspec import Raw, Struct
 
 from quiesce._replay.callers import LIVE
 from quiesce._replay.subtasks import now
-from quiesce._servers.agent.batches import IdleRuns, note_start_of_batch
+from quiesce._servers.agent.batches import IdleRuns, has_own_io, note_start_of_batch
 from quiesce._servers.agent.quotes import DISTINCTIVE_CHARS, Quotes, TextIndex
 from quiesce._servers.agent.runs import LoopRun
 
@@ -142,15 +142,36 @@ class Conversations:
         is_waiting = not self._open_calls and self._idle_since < self._worker.extra_turn_began_at
         return self._has_waited or is_waiting
 
+    @property
+    def _idle_sleeps(self) -> int:
+        """How many sleeps have ended since its last call, or 0 while it has one in flight."""
+        sleeps = self._run.scheduler.subtasks.sleeps
+        return 0 if self._open_calls else sleeps - self._sleeps_before_idle
+
+    @property
+    def _is_polling(self) -> bool:
+        return self._idle_sleeps >= 2 and not has_own_io(self._run.scheduler)
+
     def may_yet_be_quoted(self) -> bool:
-        """Return whether a run with the same task has waited, and may quote a reply to this one."""
-        return self._quotes.has_quotable_reply and any(
+        """Return whether a run with the same task has waited, and may use a reply to this one."""
+        return any(
             0 < other._last_sent_at < self._extra_turn_began_at
+            and (self._quotes.has_quotable_reply or other._is_polling)
             and other.has_waited_through_turn
             and other._run.scheduler in LIVE
             and other._quotes.has_task_of(self._quotes)
             for other in (self._worker.runs if self._extra_turn_began_at else ())
         )
+
+    def note_end(self) -> None:
+        """Mark a run whose last act was to poll through a turn of a sibling, and that sibling."""
+        if not self._is_polling or self._idle_since > self._worker.extra_turn_began_at:
+            return
+        for other in self._worker.runs:
+            has_led = other._extra_turn_began_at > self._idle_since and not other._run.over
+            if has_led and other._quotes.has_task_of(self._quotes):
+                self._run.note_shared_turn()
+                other._run.note_shared_turn()
 
     def begin_call(self) -> None:
         """Note that the run begins to wait for a model, a tool or a step."""
@@ -205,8 +226,8 @@ class Conversations:
             for other in self._worker.idle
             if other._idle_since < request.number
             and other is not self
-            and (run := other._run.scheduler) in LIVE
-            and look.may_wait_for_batch(run, run.subtasks.sleeps - other._sleeps_before_idle)
+            and other._run.scheduler in LIVE
+            and look.may_wait_for_batch(other._run.scheduler, other._idle_sleeps)
             and any(self._quotes.may_ask_for(other._quotes, text) for text in request.texts)
         ]
 

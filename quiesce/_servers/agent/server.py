@@ -344,6 +344,8 @@ class AgentServerCore(RunServer[LoopRun]):
             verdict = callers.end(run.scheduler, has_failed=has_failed)
         run.followers = () if verdict.is_uncertain else verdict.followers
         self._followers.note_end(caller)
+        if not run.over:
+            run.scheduler.transport.conversations.note_end()
         if self._trials is not None:
             self._trials.check_replies(run)
         if verdict.error is not None and not self._settings.allow_uncaptured:

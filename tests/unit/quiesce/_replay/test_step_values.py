@@ -72,7 +72,6 @@ SAVED = [
     b"\xff",
     Counter("aab"),
     Hit(math.nan),
-    Plain(),
     datetime.date(2020, 1, 1),
     np.array([1.5, math.nan], "float32"),
     KeyError("gone"),
@@ -84,6 +83,8 @@ UNSAVED = {
     "function": lambda: 1,
     "sentinel": [MISSING],
     "lossy": Lossy(),
+    "global object": Plain(),
+    "view": [(array := np.arange(4)), array[:2]],
     "key": ("token", KEY),
     "header": ValueError({"Authorization": "Bearer abc"}),
     "client": httpx.ConnectError("down", request=httpx.Request("GET", "http://tool")),
@@ -150,6 +151,12 @@ def test_a_pickle_of_a_class_that_is_gone_gives_no_ending(monkeypatch):
     outcome = step_values.exact_outcome(Ending(Hit(1)))
     monkeypatch.delattr(sys.modules[__name__], "Hit")
     assert step_values.ending_of(outcome) is None
+
+
+def test_a_new_object_and_separate_arrays_lose_no_identity():
+    array = np.arange(4)
+    assert not step_values.loses_identity([Plain(), Hit, array[:2], array[2:], None], giving)
+    assert step_values.ending_of(step_values.exact_outcome(Ending(Plain()))).value.rows
 
 
 def test_a_list_that_occurs_twice_stays_one_list():
