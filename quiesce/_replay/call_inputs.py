@@ -125,12 +125,13 @@ def _is_of_multiprocessing(kind: type) -> bool:
 
 def leaves(value: object) -> Iterator[object]:
     """Yield the items of nested lists and dicts, up to `MAX_VALUES` with the containers."""
-    found = [value]
+    found: list[Any] = [value]
     for item in found:
         room = MAX_VALUES - len(found)
-        if isinstance(item, dict):
+        # `isinstance` would run the code of a lazy proxy.
+        if issubclass(type(item), dict):
             found.extend(islice(reversed(dict.values(item)), room))
-        elif isinstance(item, list | tuple):
+        elif issubclass(type(item), list | tuple):
             found.extend(islice(reversed(item), room))
         else:
             yield item

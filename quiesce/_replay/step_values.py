@@ -8,13 +8,12 @@ import json
 import pickle
 import re
 import sys
-from enum import Enum
 from functools import partial
-from itertools import combinations
-from types import FunctionType, NoneType
+from itertools import combinations, islice
+from types import NoneType
 from typing import Any, NamedTuple
 
-from quiesce._replay.call_inputs import fields_of, leaves
+from quiesce._replay.call_inputs import MAX_VALUES, fields_of, leaves
 from quiesce.fsm.ports.outcome import QuiesceError
 from quiesce.participants import open_files
 from quiesce.storage.journal.credentials import known_keys
@@ -27,6 +26,7 @@ PICKLED = "content-type", "application/x-python-pickle"
 UNSAVED = Reply(200, (("x-quiesce-unsaved", "yes"),), b'"The outcome could not be saved."')
 # Code that a model has written may call `exit()`, which must not end the worker.
 PASSED_ON = Exception, SystemExit, KeyboardInterrupt
+MAX_OVERLAP_WORK = 1000  # Beyond this many candidates, NumPy takes two arrays to overlap.
 _JSON_SCALARS = frozenset({str, int, float, bool, NoneType})
 _CREDENTIAL_HEADER = re.compile(rb"authorization|api-key", re.IGNORECASE)
 
@@ -100,21 +100,20 @@ def loses_identity(value: Any, function: Any) -> bool:
 
     That matters for an object that equals only itself, and for arrays that are views of each other.
     """
-    parts = [leaf for part in leaves(value) for leaf in (part, *leaves(fields_of(part)))]
+    nested = (leaf for part in leaves(value) for leaf in (part, *leaves(fields_of(part))))
+    parts = {id(part): part for part in islice(nested, MAX_VALUES) if part is not None}
     numpy: Any = sys.modules.get("numpy")
-    arrays = [part for part in parts if numpy and isinstance(part, numpy.ndarray)]
-    pairs = combinations({id(each): each for each in arrays}.values(), 2)
-    if any(numpy.may_share_memory(*pair) for pair in pairs):
+    arrays = [part for part in parts.values() if numpy and issubclass(type(part), numpy.ndarray)]
+    pairs = combinations(arrays, 2)
+    if any(numpy.may_share_memory(*pair, max_work=MAX_OVERLAP_WORK) for pair in pairs):
         return True
-    # A class, a function or an enum's member is pickled by its name.
-    by_name = type, Enum, FunctionType, NoneType
-    unique = {
-        id(it) for it in parts if type(it).__eq__ is object.__eq__ and not isinstance(it, by_name)
-    }
+    unique = {key for key, part in parts.items() if type(part).__eq__ is object.__eq__}
     while isinstance(function, partial):
         function = function.func
     shared = list(getattr(function, "__globals__", {}).values()) if unique else []
-    return any(id(leaf) in unique for each in shared for leaf in leaves(each))
+    found = (leaf for each in shared for leaf in leaves(each) if id(leaf) in unique)
+    # A pickle refers to some objects by their names, such as classes and loggers.
+    return any(pickle.loads(pickle.dumps(each)) is not each for each in found)
 
 
 def may_have_key(ending: Ending, outcome: Reply | Failure) -> bool:

@@ -445,8 +445,9 @@ class StepCall:
         """Encode an ending that the live caller gets itself, and not as a copy."""
         outcome = self._encode(ending)
         is_pickle = isinstance(outcome, Reply) and step_values.PICKLED in outcome.headers
-        if is_pickle and step_values.loses_identity(ending.value, bound):
-            return step_values.UNSAVED
+        with contextlib.suppress(Exception):  # This runs user code, and reads other threads' data.
+            if is_pickle and step_values.loses_identity(ending.value, bound):
+                return step_values.UNSAVED
         return outcome
 
     def _keep(self, ending: Ending, outcome: Reply | Failure) -> Reply | Failure:

@@ -87,7 +87,7 @@ class _WaitersLock:
             is_acquired = self._lock.acquire(timeout=-1 if limit_s == math.inf else limit_s)
         if job is not None:
             job.time.end_wait(self._waker)
-            if is_acquired:
+            if is_acquired and not job.subtask.is_background:
                 job.time.note_success(limit_s)
         if not is_acquired and limit_s > 0:  # A pool checks for an idle thread without waiting.
             _note_timeout(limit_s)
@@ -116,7 +116,7 @@ def _join(real: Any) -> Any:
             has_ended = attempt(timeout)
         if job is not None:
             job.time.end_wait(None)
-            if has_ended:
+            if has_ended and not job.subtask.is_background:
                 job.time.note_success(timeout or 0.0)
             if has_ended and (joined := subtask_of(self)) and joined.root is job.subtask.root:
                 job.time.resume(joined.ended_ns)

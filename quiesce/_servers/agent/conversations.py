@@ -167,9 +167,11 @@ class Conversations:
         """Mark a run whose last act was to poll through a turn of a sibling, and that sibling."""
         if not self._is_polling or self._idle_since > self._worker.extra_turn_began_at:
             return
+        turns = self._run.scheduler.subtasks.root.turns
         for other in self._worker.runs:
             has_led = other._extra_turn_began_at > self._idle_since and not other._run.over
-            if has_led and other._quotes.has_task_of(self._quotes):
+            has_more = other._run.scheduler.subtasks.root.turns > turns
+            if has_led and has_more and other._quotes.has_task_of(self._quotes):
                 self._run.note_shared_turn()
                 other._run.note_shared_turn()
 

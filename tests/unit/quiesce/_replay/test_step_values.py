@@ -155,7 +155,7 @@ def test_a_pickle_of_a_class_that_is_gone_gives_no_ending(monkeypatch):
 
 def test_a_new_object_and_separate_arrays_lose_no_identity():
     array = np.arange(4)
-    assert not step_values.loses_identity([Plain(), Hit, array[:2], array[2:], None], giving)
+    assert not step_values.loses_identity([Plain(), Hit, array[::2], array[1::2], None], giving)
     assert step_values.ending_of(step_values.exact_outcome(Ending(Plain()))).value.rows
 
 
