@@ -165,7 +165,8 @@ def step(
         recording = call.record(digest, outcome, inputs)
         if run.loop.is_this_thread():
             return (await recording).result()
-        return (await asyncio.wrap_future(submit_to_loop(recording, run.loop))).result()
+        with run.subtasks.submitting():
+            return (await asyncio.wrap_future(submit_to_loop(recording, run.loop))).result()
 
     @functools.wraps(work)
     def blocking(*args: P.args, **kwargs: P.kwargs) -> Any:

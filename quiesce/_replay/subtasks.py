@@ -11,6 +11,7 @@ A turn is also in doubt if its subtask was left alone, and its result was never 
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import itertools
 import threading
 import traceback
@@ -368,6 +369,7 @@ class Subtasks:
         self.root = Subtask("agent")
         self.with_turns: dict[Subtask, None] = {}
         self.unread_streams: dict[object, None] = {}
+        self._submitters: dict[object, Subtask] = {}
         self.has_served_peer = False
         self.was_served_by_peer = False
         self._model_calls = 0
@@ -396,6 +398,21 @@ class Subtasks:
         self.sleeps += not is_limit
         if (notify := self.on_wait_expired) is not None:
             notify(waiter, is_limit=is_limit)
+
+    @contextlib.contextmanager
+    def submitting(self) -> Iterator[None]:
+        """Note that another thread passes a call to the event loop, where a hold may delay it."""
+        token = object()
+        self._submitters[token] = self.executing()
+        try:
+            yield
+        finally:
+            del self._submitters[token]
+
+    def is_calling(self, subtask: Subtask) -> bool:
+        """Return whether a subtask or a descendant has a call in flight, or on its way there."""
+        submitters = self._submitters.copy().values()
+        return bool(subtask.open_calls) or any(subtask in each.lineage() for each in submitters)
 
     def begin_call(self, number: int, *, is_for_model: bool) -> None:
         subtask = self.executing()

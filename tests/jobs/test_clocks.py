@@ -177,6 +177,19 @@ async def test_a_pause_extends_known_limits_beside_a_heartbeat_and_marks_others(
     assert marked == (["thread", "process"] if clock == "active" else ["thread"])
 
 
+async def test_a_pause_extends_a_threads_limit_around_a_call_that_begins_in_it(model, tmp_path):
+    tasks = [{"way": way, "folder": str(tmp_path)} for way in ("async", "blocking")]
+    options = {"model": model.url, "on_error": "return"}
+    async with Job(tmp_path / "job", agent=timed_agents.calls_in_pause, **options) as job:
+        playing = asyncio.create_task(job.play(1, tasks))
+        await until_begun(tmp_path, len(tasks))
+        async with job.engine.paused("weights"):
+            (tmp_path / "end").touch()
+            await asyncio.sleep(timed_agents.LONG_LIMIT_S + PAUSE_S)
+        groups = await playing
+    assert [(one.error, one.doubtful) for [one] in groups] == [(None, False)] * 2
+
+
 async def test_a_deadline_that_reaches_another_process_after_a_pause_is_marked(model, tmp_path):
     values = ("date", "monotonic", "duration")
     tasks = [{"way": way, "value": value} for way in timed_agents.HANDOVERS for value in values]

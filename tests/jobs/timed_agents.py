@@ -470,3 +470,14 @@ def reads_unrecorded_clock(task):
     UNRECORDED_CLOCKS[task["way"]]()
     blocking_client.send(_request(f"held {task}"))
     return 1.0
+
+
+def calls_in_pause(task):
+    """Begin a call under a time limit in a thread's event loop, once the job is paused."""
+    asks = {
+        "async": lambda: _ask_in_own_loop("go"),
+        "blocking": lambda: asyncio.to_thread(blocking_client.send, _request("go")),
+    }
+    subprocess.call(program(task))
+    asyncio.run(asyncio.wait_for(asks[task["way"]](), LONG_LIMIT_S))
+    return 1.0

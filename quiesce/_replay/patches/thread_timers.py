@@ -70,13 +70,14 @@ class _ThreadTimer(asyncio.TimerHandle):
 
     @property
     def _surrounds_call(self) -> bool:
-        return bool(self._setter.open_calls) or self._setter.call_ended_at > self._set_at
+        has_called = self._setter.call_ended_at > self._set_at
+        return bool(has_called or self._owner.subtasks.is_calling(self._setter))
 
     def _left_s(self) -> float:
         """Return the time left on the run's clock. Between calls, work in a hold counts too."""
         clock = self._owner.clock
         passed_s: float = clock.peek_s() - self._began_s
-        if not self._setter.open_calls:
+        if not self._owner.subtasks.is_calling(self._setter):
             passed_s = max(passed_s, (clock.main.peek_ns() - self._shown_ns) / 1e9)
         return self._delay_s - passed_s
 

@@ -275,8 +275,8 @@ class JournalTransport(httpx.AsyncBaseTransport):
             return await self._handle_or_unwind(request)
         # The request comes from a thread of the run that has its own event loop.
         await request.aread()
-        elsewhere = submit_to_loop(self._handle_or_unwind(request), loop)
-        return await asyncio.wrap_future(elsewhere)
+        with self._run.scheduler.subtasks.submitting():
+            return await asyncio.wrap_future(submit_to_loop(self._handle_or_unwind(request), loop))
 
     async def _handle_or_unwind(self, request: httpx.Request) -> httpx.Response:
         """Handle a request, but unwind a thread whose run is over (H31)."""
