@@ -3,8 +3,11 @@
 from __future__ import annotations
 
 import asyncio
+import functools
 import heapq
 import math
+import subprocess
+import weakref
 from collections.abc import Callable, Mapping
 from contextvars import Context
 from types import FrameType
@@ -218,6 +221,11 @@ class RunClock(WorkClock):
     @property
     def is_live(self) -> bool:
         return self._watch.is_running and not self._is_over
+
+    @functools.cached_property
+    def processes(self) -> weakref.WeakValueDictionary[int, subprocess.Popen[Any]]:
+        """The run's child processes by their pids. No hold stops them."""
+        return weakref.WeakValueDictionary()
 
     def _note_event(self) -> None:
         self._held_at_event_s = self.holds.read_held_s()

@@ -186,7 +186,21 @@ async def _in_threads_budget(command, limit_s):
     return await asyncio.to_thread(asyncio.run, episode())
 
 
+async def _beside_held_call(command, limit_s):
+    process = await asyncio.create_subprocess_exec(*command)
+    async with asyncio.timeout(limit_s):
+        await asyncio.sleep(limit_s / 2)
+        await _ask_in_own_loop("go")
+        await process.wait()
+    return True
+
+
+async def _beside_threads_held_call(command, limit_s):
+    return await asyncio.to_thread(asyncio.run, _beside_held_call(command, limit_s))
+
+
 _DEADLINES = _races, _kills, _calls_back, _reads_line, _polls, _in_threads_budget
+_DEADLINES += _beside_held_call, _beside_threads_held_call
 DEADLINES = {each.__name__: each for each in _DEADLINES}
 
 

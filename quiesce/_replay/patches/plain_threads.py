@@ -29,6 +29,7 @@ import httpx
 from quiesce._replay import call_inputs, callers, executing, subtasks
 from quiesce._replay.callers import HELPER, STEP, Caller, Helper, QueueUsers
 from quiesce._replay.context import CURRENT, SCOPE, SUBTASK, THIS_THREAD
+from quiesce._replay.patches.attribution import acting_run
 from quiesce._replay.patches.replacing import replace
 from quiesce._replay.patches.thread_loops import follow_callbacks
 from quiesce._replay.subtasks import Subtask
@@ -458,7 +459,7 @@ def _note_work_for_process(*values: Any) -> None:
 
 
 def _popen(real: Any) -> Any:
-    """Wrap `Popen` to notice a command line that names a route at which the model samples."""
+    """Wrap `Popen` to note a run's processes, and command lines that name a sampling route."""
 
     def init(self: Any, args: Any, *others: Any, **options: Any) -> None:
         caller = callers.current_caller()
@@ -467,5 +468,7 @@ def _popen(real: Any) -> Any:
                 if caller is not None and callers.is_generation(caller, httpx.URL(url)):
                     callers.blame([caller], callers.CHILD_PROCESS)
         real(self, args, *others, **options)
+        if (run := acting_run()) is not None:
+            run.clock.processes[self.pid] = self
 
     return init

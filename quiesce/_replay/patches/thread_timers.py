@@ -56,6 +56,7 @@ class _ThreadTimer(asyncio.TimerHandle):
         self._shown_ns = run.clock.main.peek_ns()
         self._untimed_before_s = run.clock.untimed_s
         self._max_wait_s = math.inf
+        self._late_processes: list[Any] | None = None
         if not run.replayed.is_set():
             # The run's clock then lacks the work since its last event, and jumps at each reply.
             worked_ns = run.jobs.current_clock().peek_ns() - run.clock.shown_ns()
@@ -87,6 +88,9 @@ class _ThreadTimer(asyncio.TimerHandle):
         left_s = self._left_s()
         follows_run = run.clock.is_live and self._surrounds_call
         if follows_run and left_s > MIN_EXTENSION_S:
+            if real_left_s <= 0 and self._late_processes is None:
+                started = (each() for each in run.clock.processes.valuerefs())
+                self._late_processes = [one for one in started if one and one.returncode is None]
             self._check_in(left_s)
         elif real_left_s > 0 and not (follows_run and real_left_s > SHORT_S):
             self._check_in(real_left_s)
@@ -101,6 +105,9 @@ class _ThreadTimer(asyncio.TimerHandle):
     def cancel(self) -> None:
         if self._scheduled and not self.cancelled():
             self._doubt_if_overtaken()
+            # Such a process has worked through the extension, and might have missed the limit.
+            if any(each.returncode is not None for each in self._late_processes or ()):
+                self._owner.clock.is_uncertain = True
         super().cancel()
 
     def _doubt_if_overtaken(self) -> None:
