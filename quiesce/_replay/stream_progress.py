@@ -24,11 +24,13 @@ class StreamProgress:
 
     def __init__(self, events: bytes, run: Subtasks) -> None:
         self._unread = run.unread_streams
-        self._tail_bytes = 0
-        for event in reversed(list(sse.split_events(events))):
-            self._tail_bytes += len(event)
-            if _CONTENT.search(event):
-                break
+        self._tail_bytes = _tail_bytes(list(sse.split_events(events)))
+
+    def in_chunks(self, events: bytes) -> bytes:
+        """Return the events in HTTP's chunked encoding, and count that form's bytes from now on."""
+        chunks = [b"%x\r\n%b\r\n" % (len(each), each) for each in (*sse.split_events(events), b"")]
+        self._tail_bytes = _tail_bytes(chunks)
+        return b"".join(chunks)
 
     def limit(self, left_bytes: int) -> int:
         """Return how many of the remaining bytes the next read may take."""
@@ -40,6 +42,16 @@ class StreamProgress:
             self._unread[self] = None
         else:
             self._unread.pop(self, None)
+
+
+def _tail_bytes(events: list[bytes]) -> int:
+    """Return the size of the last event with generated content, and of all that follow it."""
+    size = 0
+    for event in reversed(events):
+        size += len(event)
+        if _CONTENT.search(event):
+            break
+    return size
 
 
 def progress_of(response: Any) -> StreamProgress | None:

@@ -8,6 +8,7 @@ import urllib.request
 
 import aiohttp
 import httpx
+import urllib3
 
 
 def _url():
@@ -54,12 +55,19 @@ def _with_urllib(task):
         any(_is_last(line.decode(), task) for line in response)
 
 
+def _with_urllib3(task):
+    """Read 512 bytes at a time, as `iter_lines` of `requests` does."""
+    with urllib3.request("POST", _url(), json=_body(task), preload_content=False) as response:
+        any(_is_last(piece.decode(), task) for piece in response.stream(512))
+
+
 CLIENTS = {
     "http": lambda task, http: _read_with(http, task),
     "httpx": with_httpx,
     "aiohttp": with_aiohttp,
     "blocking httpx": lambda task, _: asyncio.to_thread(_with_blocking_httpx, task),
     "urllib": lambda task, _: asyncio.to_thread(_with_urllib, task),
+    "urllib3": lambda task, _: asyncio.to_thread(_with_urllib3, task),
 }
 
 

@@ -112,9 +112,12 @@ class RequestReader:
         )
 
 
-def serialize_response(response: httpx.Response, content: bytes) -> bytes:
+def serialize_response(
+    response: httpx.Response, content: bytes, *, is_chunked: bool = False
+) -> bytes:
     """Serialize a response that ends its connection, so that no pool passes that between runs."""
-    headers = [("content-length", str(len(content))), ("connection", "close")]
+    length = "content-length", str(len(content))
+    headers = [("transfer-encoding", "chunked") if is_chunked else length, ("connection", "close")]
     headers += reply_headers(response.headers.raw)
     lines = f"HTTP/1.1 {response.status_code} {response.reason_phrase}", *map(": ".join, headers)
     return "\r\n".join(lines).encode("latin-1") + b"\r\n\r\n" + content

@@ -433,5 +433,9 @@ def _answer(connection: socket.socket, exchange: _Exchange) -> None:
         raise http_bytes.socket_error(error) from error
     finally:
         _EXCHANGES[connection] = exchange
-    exchange.response = io.BytesIO(http_bytes.serialize_response(response, response.read()))
-    exchange.progress = progress_of(response)
+    content = response.read()
+    exchange.progress = progress = progress_of(response)
+    if progress is not None:  # Without chunks, a client reads beyond the event that it needs.
+        content = progress.in_chunks(content)
+    data = http_bytes.serialize_response(response, content, is_chunked=progress is not None)
+    exchange.response = io.BytesIO(data)
