@@ -39,7 +39,7 @@ def call_blocking(call: Coroutine[Any, Any, T], run: Any) -> T:
     if not run.loop.is_this_thread():
         future = submit_to_loop(call, run.loop)
         try:
-            with executing.code_of(None), run.subtasks.submitting():
+            with executing.code_of(None), run.submitting():
                 return future.result()
         except BaseException:
             if not run.loop.is_closed():

@@ -3,11 +3,8 @@
 from __future__ import annotations
 
 import asyncio
-import functools
 import heapq
 import math
-import subprocess
-import weakref
 from collections.abc import Callable, Mapping
 from contextvars import Context
 from types import FrameType
@@ -16,6 +13,7 @@ from typing import Any, Protocol
 from msgspec import Struct
 
 from quiesce._replay import subtasks
+from quiesce._replay.background_work import BackgroundWork
 from quiesce._replay.thread_clock import RealClock, Source, ThreadClock
 from quiesce._replay.thread_jobs import ThreadJobs, run_now
 from quiesce._replay.thread_time import ThreadTime
@@ -102,7 +100,7 @@ class Timer(asyncio.TimerHandle):
         self.earliest_s = scheduler.clock.event_us / 1e6 + delay_s
         self.real_deadline_s: float = scheduler.loop.real_time() + delay_s
         self.due_ns = scheduler.clock.main.peek_ns() + delay_s * 1e9
-        self._untimed_before_s = scheduler.clock.untimed_s
+        self._untimed_before_s = scheduler.clock.peek_untimed_s()
         self.number = scheduler.clock.add(self)
         if scheduler.clock.on_timer is not None:
             scheduler.clock.on_timer(self)
@@ -118,7 +116,7 @@ class Timer(asyncio.TimerHandle):
     def may_be_overdue(self) -> bool:
         """Whether it would be due if the untimed waits since its start had counted."""
         clock = self._scheduler.clock
-        untimed_s = clock.untimed_s - self._untimed_before_s
+        untimed_s = clock.peek_untimed_s() - self._untimed_before_s
         return untimed_s > 0 and clock.peek_s() + untimed_s >= self.when()
 
     def is_overtaken_at(self, shown_ns: int) -> bool:
@@ -200,6 +198,7 @@ class RunClock(WorkClock):
         super().__init__(holds, begin.at_us / 1e6)
         self.timers: dict[int, Timer] = {}
         self.on_timer: Callable[[Timer], None] | None = None  # called in the task that sets one
+        self.background = BackgroundWork()
         self.event_us = begin.at_us
         self.ahead_us = 0
         self.last_release: _Release | None = None
@@ -221,11 +220,6 @@ class RunClock(WorkClock):
     @property
     def is_live(self) -> bool:
         return self._watch.is_running and not self._is_over
-
-    @functools.cached_property
-    def processes(self) -> weakref.WeakValueDictionary[int, subprocess.Popen[Any]]:
-        """The run's child processes by their pids. No hold stops them."""
-        return weakref.WeakValueDictionary()
 
     def _note_event(self) -> None:
         self._held_at_event_s = self.holds.read_held_s()
@@ -270,6 +264,8 @@ class RunClock(WorkClock):
         self._deadlines = sorted((timer.when(), number) for number, timer in self.timers.items())
         self._note_event()
         self.start()
+        if self.calls:
+            self.begin_wait_for_call()
 
     def end(self) -> None:
         """Let the timers of a run that is over follow real time, so that its cleanup can end."""
@@ -329,9 +325,14 @@ class RunClock(WorkClock):
             finally:
                 del self._early_replies[number]
 
+    def open_call(self, number: int, began_s: float | None = None) -> None:
+        super().open_call(number, began_s)
+        self.count_ended_work()
+
     def close_call(self, number: int, *, is_delivered: bool) -> None:
         self._is_delivering |= is_delivered and number in self.calls and not self._is_over
         super().close_call(number, is_delivered=is_delivered)
+        self.count_ended_work()
 
     def mark_delivered(self) -> None:
         """Note that the loop has reacted to all timers and replies that were released."""
@@ -512,6 +513,23 @@ class RunClock(WorkClock):
             self.untimed_s += untimed_s
             self.is_uncertain |= any(timer.may_be_overdue for timer in self.timers.values())
         self._doubt_readings()
+
+    def begin_wait_for_call(self) -> None:
+        """Note that a call begins. A thread does so before it passes one to the event loop."""
+        if self.is_live:
+            self.background.begin_wait(self.holds.real_s() - self.peek_s())
+
+    def count_ended_work(self) -> None:
+        """Doubt the time that this clock has left out beside background work that has now ended."""
+        self.background.end_wait(self.holds.real_s() - self.peek_s())
+        if left_out_s := self.background.take_ended_s():
+            self.leave_untimed(left_out_s)
+        if self.calls:
+            self.begin_wait_for_call()
+
+    def peek_untimed_s(self) -> float:
+        """Return `untimed_s` with what `count_ended_work` will add. Any thread may call this."""
+        return self.untimed_s + self.background.peek_ended_s()
 
     def may_have_overcharged(self, timer_number: int) -> bool:
         """Return whether this timer has counted a wait that a hold may have caused."""

@@ -165,7 +165,7 @@ def step(
         recording = call.record(digest, outcome, inputs)
         if run.loop.is_this_thread():
             return (await recording).result()
-        with run.subtasks.submitting():
+        with run.submitting():
             return (await asyncio.wrap_future(submit_to_loop(recording, run.loop))).result()
 
     @functools.wraps(work)

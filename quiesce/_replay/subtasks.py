@@ -401,7 +401,7 @@ class Subtasks:
 
     @contextlib.contextmanager
     def submitting(self) -> Iterator[None]:
-        """Note that another thread passes a call to the event loop, where a hold may delay it."""
+        """Count the executing subtask as calling, while its call is on the way to the loop."""
         token = object()
         self._submitters[token] = self.executing()
         try:

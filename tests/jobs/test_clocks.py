@@ -21,7 +21,7 @@ def _model_url(model, monkeypatch):
 
 
 async def until_begun(folder, count):
-    await until(lambda: len(list(folder.glob("began*"))) == count)
+    await until(lambda: timed_agents.count_begun(folder) == count)
 
 
 @pytest.mark.parametrize("outlasts_pause", [False, True])
@@ -65,6 +65,39 @@ async def test_a_slow_program_that_meets_a_handmade_deadline_in_a_pause_is_marke
             await asyncio.sleep(LIMIT_S)
         groups = await playing
     assert [one.task["way"] for [one] in groups if one.reward and not one.uncertain_times] == []
+
+
+@pytest.mark.parametrize("limit_s", [None, 3 * PAUSE_S])
+@pytest.mark.parametrize("in_thread", [False, True])
+async def test_work_beside_a_held_call_counts_in_full_or_is_marked(
+    model, tmp_path, in_thread, limit_s
+):
+    usual = {"folder": str(tmp_path), "limit_s": limit_s, "in_thread": in_thread}
+    tasks = [usual | {"way": way} for way in timed_agents.BACKGROUND]
+    model.holds = lambda prompt, turn: True
+    async with Job(tmp_path / "job", agent=timed_agents.works_beside_call, model=model.url) as job:
+        playing = asyncio.create_task(job.play(1, tasks))
+        await until_begun(tmp_path, 2 * len(tasks))  # the programs, and then the calls
+        async with job.engine.paused("weights", generations="abort"):
+            model.release()
+            await asyncio.sleep(4 * PAUSE_S)
+            (tmp_path / "end").touch()
+            await asyncio.sleep(LIMIT_S)
+        groups = await playing
+    rewards = {one.task["way"]: one.reward for [one] in groups if not one.uncertain_times}
+    assert {way: it for way, it in rewards.items() if 0 < it < 4 * PAUSE_S} == {}
+
+
+async def test_helpers_that_idle_beside_a_held_call_cause_no_mark(model, tmp_path):
+    model.holds = lambda prompt, turn: True
+    async with Job(tmp_path, agent=timed_agents.keeps_helpers, model=model.url) as job:
+        playing = asyncio.create_task(job.play(1, [{}]))
+        await until(lambda: model.held)
+        async with job.engine.paused("weights", generations="abort"):
+            model.release()
+            await asyncio.sleep(timed_agents.LONG_LIMIT_S + LIMIT_S)
+        [[rollout]] = await playing
+    assert (rollout.reward, rollout.doubtful) == (1.0, False)
 
 
 async def test_a_duration_that_a_replay_shortens_is_marked(model, tmp_path):

@@ -21,6 +21,7 @@ from quiesce._replay.context import current_run
 from quiesce.gym import step
 from tests.jobs.agents import blocking_client, client
 from tests.jobs.drilled_agents import _request
+from tests.jobs.model import wait_until
 
 LIMIT_S = 1.0
 LOCKS = {"lock": threading.Lock(), "semaphore": threading.Semaphore()}
@@ -114,6 +115,10 @@ def program(task, until="end"):
     return ["sh", "-c", script]
 
 
+def count_begun(folder):
+    return len(list(Path(folder).glob("began*")))
+
+
 async def grader(task):
     """Time a program that runs until the test lets it end."""
     await client.send(_request("go"))
@@ -186,21 +191,7 @@ async def _in_threads_budget(command, limit_s):
     return await asyncio.to_thread(asyncio.run, episode())
 
 
-async def _beside_held_call(command, limit_s):
-    process = await asyncio.create_subprocess_exec(*command)
-    async with asyncio.timeout(limit_s):
-        await asyncio.sleep(limit_s / 2)
-        await _ask_in_own_loop("go")
-        await process.wait()
-    return True
-
-
-async def _beside_threads_held_call(command, limit_s):
-    return await asyncio.to_thread(asyncio.run, _beside_held_call(command, limit_s))
-
-
 _DEADLINES = _races, _kills, _calls_back, _reads_line, _polls, _in_threads_budget
-_DEADLINES += _beside_held_call, _beside_threads_held_call
 DEADLINES = {each.__name__: each for each in _DEADLINES}
 
 
@@ -210,6 +201,97 @@ async def sets_deadline(task):
     with contextlib.suppress(TimeoutError):
         return float(await DEADLINES[task["way"]](program(task), task["limit_s"]))
     return 0.0
+
+
+async def _start_subprocess(command):
+    return (await asyncio.create_subprocess_exec(*command)).wait
+
+
+async def _start_popen(command):
+    return partial(asyncio.to_thread, subprocess.Popen(command).wait)  # noqa: ASYNC220
+
+
+async def _start_worker(kind, command):
+    worker = kind(target=subprocess.call, args=[command])
+    worker.start()
+    return partial(asyncio.to_thread, worker.join)
+
+
+async def _start_in_pool(pool, command):
+    return partial(asyncio.wrap_future, pool().submit(subprocess.call, command))
+
+
+async def _start_in_multiprocessing_pool(method, command):
+    pool = get_context("spawn").Pool(1)
+    result = getattr(pool, method)(subprocess.call, [command])
+    return partial(asyncio.to_thread, lambda: (result.get(), pool.terminate()))
+
+
+async def _start_task(command):
+    task = asyncio.create_task(asyncio.to_thread(subprocess.call, command))
+    return lambda: task
+
+
+async def _start_with_flag(command):
+    codes = []
+    threading.Thread(target=lambda: codes.append(subprocess.call(command))).start()
+
+    async def wait():
+        while not codes:  # noqa: ASYNC110
+            await asyncio.sleep(0.01)
+
+    return wait
+
+
+# Each starts a program, and returns a function that waits for its end.
+BACKGROUND = {
+    "subprocess": _start_subprocess,
+    "Popen": _start_popen,
+    "Thread": partial(_start_worker, threading.Thread),
+    "Process": partial(_start_worker, get_context("spawn").Process),
+    "thread pool": partial(_start_in_pool, ThreadPoolExecutor),
+    "process pool": partial(_start_in_pool, process_pool),
+    "apply_async": partial(_start_in_multiprocessing_pool, "apply_async"),
+    "map_async": partial(_start_in_multiprocessing_pool, "map_async"),
+    "task": _start_task,
+    "flag": _start_with_flag,
+}
+
+
+async def works_beside_call(task):
+    """Return how long a program and a held call took together, or whether they met a limit."""
+
+    async def episode():
+        began_s = 0 if task["limit_s"] else time.monotonic()
+        wait = await BACKGROUND[task["way"]](program(task))
+        await asyncio.to_thread(wait_until, lambda: count_begun(task["folder"]) >= len(BACKGROUND))
+        async with asyncio.timeout(task["limit_s"]):
+            Path(task["folder"], f"began {task['way']}").touch()  # noqa: ASYNC240
+            await _ask_in_own_loop("held")
+            await wait()
+        return 1.0 if task["limit_s"] else time.monotonic() - began_s
+
+    with contextlib.suppress(TimeoutError):
+        return await (asyncio.to_thread(asyncio.run, episode()) if task["in_thread"] else episode())
+    return 0.0
+
+
+async def keeps_helpers(task):
+    """Limit a call beside a server, an idle pool and a heartbeat, and after other work."""
+    stop = threading.Event()
+    heartbeat = threading.Thread(target=lambda: any(iter(partial(stop.wait, 0.1), True)))
+    heartbeat.start()
+    server = await asyncio.create_subprocess_exec("cat", stdin=subprocess.PIPE)
+    pool = process_pool()
+    await asyncio.wrap_future(pool.submit(int))
+    await asyncio.to_thread(in_thread, subprocess.call, ["true"])
+    async with asyncio.timeout(LONG_LIMIT_S):
+        await client.send(_request("held"))
+        pool.shutdown()
+        await server.communicate(b"")
+        stop.set()
+        heartbeat.join()
+    return 1.0
 
 
 async def two_programs(task):

@@ -18,7 +18,7 @@ from collections.abc import Callable, Iterator
 from concurrent.futures import Future, ProcessPoolExecutor
 from contextvars import Context
 from multiprocessing.connection import Connection
-from multiprocessing.pool import Pool, ThreadPool
+from multiprocessing.pool import ApplyResult, Pool, ThreadPool
 from multiprocessing.process import BaseProcess
 from multiprocessing.queues import JoinableQueue, Queue, SimpleQueue
 from types import SimpleNamespace
@@ -29,7 +29,7 @@ import httpx
 from quiesce._replay import call_inputs, callers, executing, subtasks
 from quiesce._replay.callers import HELPER, STEP, Caller, Helper, QueueUsers
 from quiesce._replay.context import CURRENT, SCOPE, SUBTASK, THIS_THREAD
-from quiesce._replay.patches.attribution import acting_run
+from quiesce._replay.patches.attribution import acting_run, is_in_step
 from quiesce._replay.patches.replacing import replace
 from quiesce._replay.patches.thread_loops import follow_callbacks
 from quiesce._replay.subtasks import Subtask
@@ -134,10 +134,14 @@ def subtask_of(work: Any) -> Subtask | None:
     return subtask if isinstance(subtask, Subtask) else None
 
 
+def _is_of_pool(target: Any) -> bool:
+    return str(getattr(target, "__module__", "")).startswith(_POOL_MODULES)
+
+
 def _start(real: Any) -> Any:
     def start(self: Any) -> None:
         work = getattr(self, "_target", None) or type(self)
-        is_pool = str(getattr(work, "__module__", "")).startswith(_POOL_MODULES)
+        is_pool = _is_of_pool(work)
         origin = _origin()
         if is_pool or not any(origin) or not self._initialized or self.ident is not None:
             real(self)
@@ -400,10 +404,11 @@ def _note_result(real: Any) -> Any:
 def _apply_async(real: Any) -> Any:
     def apply_async(self: Pool, func: Any, *args: Any, **kwargs: Any) -> Any:
         if isinstance(self, ThreadPool):
-            func = as_helper(func)
-        else:
-            _note_work_for_process(func, args, kwargs)
-        return real(self, func, *args, **kwargs)
+            return real(self, as_helper(func), *args, **kwargs)
+        _note_work_for_process(func, args, kwargs)
+        result = real(self, func, *args, **kwargs)
+        _note_background_work(result, ApplyResult.ready)
+        return result
 
     return apply_async
 
@@ -414,6 +419,8 @@ def _pool_tasks(real: Any) -> Any:
     def tasks(self: Pool, *args: Any) -> Iterator[Any]:
         items: Iterator[Any] = real(self, *args)
         if not isinstance(self, ThreadPool):
+            # The pool forgets the result of a `map` once that is complete.
+            _note_background_work(self, lambda pool: args[0] not in pool._cache)
             callers.note_use_of_process()
             return _noting_times(CURRENT.get(), items)
         origin = _origin()
@@ -431,7 +438,9 @@ def _noting_times(run: Any, tasks: Iterator[Any]) -> Iterator[Any]:
 def _submit(real: Any) -> Any:
     def submit(self: ProcessPoolExecutor, /, *args: Any, **kwargs: Any) -> Any:
         _note_work_for_process(args, kwargs)
-        return real(self, *args, **kwargs)
+        future = real(self, *args, **kwargs)
+        _note_background_work(future, Future.done)
+        return future
 
     return submit
 
@@ -448,9 +457,23 @@ def _start_process(real: Any) -> Any:
     def start(self: BaseProcess) -> None:
         fields = vars(self) | {"_parent_pid": None, "_identity": None}  # They are no times.
         call_inputs.note_times_for_process(CURRENT.get(), fields)
+        is_pool = _is_of_pool(fields.get("_target"))
         real(self)
+        if not is_pool:
+            _note_background_work(self, _has_exited)
 
     return start
+
+
+def _has_exited(process: Any) -> bool:
+    """Unlike `exitcode`, this neither reaps the process nor fails for one that is closed."""
+    return getattr(process._popen, "returncode", 0) is not None
+
+
+def _note_background_work(work: Any, is_done: Callable[[Any], bool]) -> None:
+    # A step's time is counted in full, together with that of the work that it waits for.
+    if (run := acting_run()) is not None and not is_in_step():
+        run.clock.background.add(work, is_done)
 
 
 def _note_work_for_process(*values: Any) -> None:
@@ -468,7 +491,6 @@ def _popen(real: Any) -> Any:
                 if caller is not None and callers.is_generation(caller, httpx.URL(url)):
                     callers.blame([caller], callers.CHILD_PROCESS)
         real(self, args, *others, **options)
-        if (run := acting_run()) is not None:
-            run.clock.processes[self.pid] = self
+        _note_background_work(self, lambda process: process.returncode is not None)
 
     return init

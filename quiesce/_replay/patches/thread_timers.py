@@ -54,9 +54,8 @@ class _ThreadTimer(asyncio.TimerHandle):
         self._delay_s: float = self.when() - self._loop.time()
         self._began_s = run.clock.peek_s()
         self._shown_ns = run.clock.main.peek_ns()
-        self._untimed_before_s = run.clock.untimed_s
+        self._untimed_before_s = run.clock.peek_untimed_s()
         self._max_wait_s = math.inf
-        self._late_processes: list[Any] | None = None
         if not run.replayed.is_set():
             # The run's clock then lacks the work since its last event, and jumps at each reply.
             worked_ns = run.jobs.current_clock().peek_ns() - run.clock.shown_ns()
@@ -88,9 +87,6 @@ class _ThreadTimer(asyncio.TimerHandle):
         left_s = self._left_s()
         follows_run = run.clock.is_live and self._surrounds_call
         if follows_run and left_s > MIN_EXTENSION_S:
-            if real_left_s <= 0 and self._late_processes is None:
-                started = (each() for each in run.clock.processes.valuerefs())
-                self._late_processes = [one for one in started if one and one.returncode is None]
             self._check_in(left_s)
         elif real_left_s > 0 and not (follows_run and real_left_s > SHORT_S):
             self._check_in(real_left_s)
@@ -105,15 +101,12 @@ class _ThreadTimer(asyncio.TimerHandle):
     def cancel(self) -> None:
         if self._scheduled and not self.cancelled():
             self._doubt_if_overtaken()
-            # Such a process has worked through the extension, and might have missed the limit.
-            if any(each.returncode is not None for each in self._late_processes or ()):
-                self._owner.clock.is_uncertain = True
         super().cancel()
 
     def _doubt_if_overtaken(self) -> None:
         """Mark the run if its clock has passed this timer in a jump, which the loop cannot see."""
         late_s = max(0.0, self._loop.time() - self.when())  # A blocked loop is late anywhere.
         clock = self._owner.clock
-        untimed_s = clock.untimed_s - self._untimed_before_s
+        untimed_s = clock.peek_untimed_s() - self._untimed_before_s
         if self._surrounds_call and self._left_s() + late_s - untimed_s < -SHORT_S:
             clock.is_uncertain = True

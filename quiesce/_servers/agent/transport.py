@@ -275,7 +275,7 @@ class JournalTransport(httpx.AsyncBaseTransport):
             return await self._handle_or_unwind(request)
         # The request comes from a thread of the run that has its own event loop.
         await request.aread()
-        with self._run.scheduler.subtasks.submitting():
+        with self._run.scheduler.submitting():
             return await asyncio.wrap_future(submit_to_loop(self._handle_or_unwind(request), loop))
 
     async def _handle_or_unwind(self, request: httpx.Request) -> httpx.Response:
