@@ -49,6 +49,7 @@ from quiesce.storage.journal.saved_calls import NEW_IDS
 from quiesce.storage.journal.unrecorded import STEP_FILES
 
 SLOW_EXPORT_S = 0.01  # The next export of an async class then leaves the event loop.
+LOAD_ADVICE = "Have its methods return copies of what it keeps, and test that with `--drill`."
 NOT_SEEN = (
     "the rollout has not called a constructor that `checkpointed` knows. Create the object inside "
     "the agent. If it is of a dataclass that inherits the declaration, declare that class too"
@@ -465,6 +466,8 @@ class EnvironmentCall(StepCall):
             with environment.executing():
                 ending = environment.restore(saved) or step_values.ending_of(outcome)
         except Exception as error:  # noqa: BLE001  # user classes may raise anything
+            what = f"A saved {environment.state.holder.kind} does not load, so its calls repeat"
+            Context().run(warn_once, what, f"{_described(error)}. {LOAD_ADVICE}")
             environment.run_again(_described(error))
         if ending is None:
             environment.run_again("a saved result no longer loads")

@@ -90,6 +90,10 @@ def test_state_that_cannot_be_pickled_is_announced_and_keeps_its_replies(played)
     assert "unpicklable" not in played.repeated
 
 
+def test_state_that_does_not_load_is_announced(played):
+    assert "A saved Shares does not load" in played.log
+
+
 def test_nothing_leaks(played):
     assert [name for name in played.sessions if not name.startswith("undeclared")] == []
     assert not list(played.folder.glob("temp/q*/tmp*"))
