@@ -6,6 +6,7 @@ Sandboxes need Linux, and do not use this module. Code that only reads /proc doe
 from __future__ import annotations
 
 import _thread
+import contextlib
 import ctypes
 import errno
 import fcntl
@@ -98,6 +99,18 @@ def may_have_children() -> bool:
     except ChildProcessError:
         return False
     return True
+
+
+def has_exited(pid: int) -> bool:
+    """Check a process without reaping it. Before Python 3.13, macOS can tell only after that."""
+    with contextlib.suppress(ChildProcessError):  # It was reaped, or is a fork server's child.
+        if hasattr(os, "waitid"):
+            return os.waitid(os.P_PID, pid, os.WEXITED | os.WNOHANG | os.WNOWAIT) is not None
+    try:
+        os.getpgid(pid)
+    except ProcessLookupError:
+        return True
+    return False
 
 
 def die_with(parent: int) -> None:

@@ -6,9 +6,7 @@ matters only once the work has ended, which a server that outlives its run does 
 
 from __future__ import annotations
 
-import weakref
-from collections.abc import Callable, Iterable
-from typing import Any
+from collections.abc import Callable, Hashable
 
 from attrs import define
 
@@ -16,60 +14,85 @@ from quiesce._replay.work_time import LONG_HOLD_S
 
 
 @define(eq=False)
-class _Item:
-    work: weakref.ref[Any]  # A strong reference would keep the pipes of a forgotten process open.
-    is_done: Callable[[Any], bool]
-    left_out_s: float = 0.0
-    is_beside_wait: bool = True
+class _Work:
+    """A thread, a process or a pool's item.
 
-    @property
-    def has_ended(self) -> bool:
-        return (work := self.work()) is None or self.is_done(work)
+    Attributes:
+        idle_s: Returns for how long it has been waiting, in total.
+        idle_before_s: That time when the run's wait began, or None if it was not beside that wait.
+        left_out_s: For how long it has worked in delays.
+        delayed_s: The run's `BackgroundWork.delayed_s` after the last of those.
+        may_miss_limit: Whether a time limit was met only because it left those delays out.
+    """
+
+    has_ended: Callable[[], bool]
+    idle_s: Callable[[], float]
+    idle_before_s: float | None
+    left_out_s: float = 0.0
+    delayed_s: float = 0.0
+    may_miss_limit: bool = False
 
 
 class BackgroundWork:
     """The work of one run whose end does not set its clock. Any thread may use this.
 
     Its methods take `lag_s`, which is how far the run's clock is behind the real time.
+
+    Attributes:
+        delayed_s: By how much the run's calls were delayed in total.
     """
 
     def __init__(self) -> None:
-        self._items: dict[_Item, None] = {}
+        self.delayed_s = 0.0
+        self._running: dict[Hashable, _Work] = {}
+        self._favoured: dict[Hashable, _Work] = {}  # That which has worked through a long delay.
         self._lag_s: float | None = None  # while the run waits for calls
 
-    def add(self, work: object, is_done: Callable[[Any], bool]) -> None:
-        """Follow a piece of work. It has also ended once nothing refers to it."""
-        self._items[_Item(weakref.ref(work), is_done)] = None
+    def add(
+        self,
+        key: Hashable,
+        has_ended: Callable[[], bool],
+        idle_s: Callable[[], float] = float,
+        *,
+        is_of_step: bool = False,
+    ) -> None:
+        # A step's own time is counted in full, so its work matters only beside later calls.
+        self._running[key] = _Work(has_ended, idle_s, None if is_of_step else 0.0)
 
-    def discard(self, work: object) -> None:
-        for item in self._items.copy():
-            if item.work() is work:
-                self._items.pop(item, None)
+    def discard(self, key: Hashable) -> None:
+        self._running.pop(key, None)
+        self._favoured.pop(key, None)
 
     def begin_wait(self, lag_s: float) -> None:
         """Note that the run waits for a call, unless it already does."""
-        if self._lag_s is None:
-            self._lag_s = lag_s
-            for item in self._items.copy():
-                item.is_beside_wait = not item.has_ended
+        if self._lag_s is not None:
+            return
+        self._lag_s = lag_s
+        for key, work in self._running.copy().items():
+            work.idle_before_s = work.idle_s()
+            if work.has_ended():
+                self._running.pop(key, None)
 
     def end_wait(self, lag_s: float) -> None:
-        if (before_s := self._lag_s) is not None:
-            self._lag_s = None
-            for item in self._items.copy():
-                item.left_out_s += max(0.0, lag_s - before_s) if item.is_beside_wait else 0.0
+        before_s = self._lag_s
+        self._lag_s = None
+        if before_s is None or (delay_s := lag_s - before_s) <= 0:
+            return
+        self.delayed_s += delay_s
+        for key, work in self._running.copy().items():
+            if work.idle_before_s is not None:
+                work.left_out_s += max(0.0, delay_s - (work.idle_s() - work.idle_before_s))
+                work.delayed_s = self.delayed_s
+            if work.left_out_s >= LONG_HOLD_S:
+                self._favoured[key] = work
 
-    def peek_ended_s(self) -> float:
-        """Return the longest time that was left out beside work that has now ended."""
-        return _longest_s(item for item in self._items.copy() if item.has_ended)
+    def note_limit_met(self, delayed_before_s: float, left_s: float) -> None:
+        """Note that a time limit, which was set at this `delayed_s`, has ended with time left."""
+        if self.delayed_s - delayed_before_s >= max(left_s, LONG_HOLD_S):
+            for work in self._favoured.copy().values():
+                work.may_miss_limit |= work.delayed_s - delayed_before_s >= LONG_HOLD_S
 
-    def take_ended_s(self) -> float:
-        """Return that time, and forget the work that has ended."""
-        ended = [item for item in self._items.copy() if item.has_ended]
-        for item in ended:
-            self._items.pop(item, None)
-        return _longest_s(ended)
-
-
-def _longest_s(items: Iterable[_Item]) -> float:
-    return max((it.left_out_s for it in items if it.left_out_s >= LONG_HOLD_S), default=0.0)
+    def is_misleading(self, *, has_read_clock: bool) -> bool:
+        """Return whether ended work may have seemed faster, or have met a limit, by a delay."""
+        favoured = self._favoured.copy().values()
+        return any((has_read_clock or it.may_miss_limit) and it.has_ended() for it in favoured)

@@ -100,7 +100,8 @@ class Timer(asyncio.TimerHandle):
         self.earliest_s = scheduler.clock.event_us / 1e6 + delay_s
         self.real_deadline_s: float = scheduler.loop.real_time() + delay_s
         self.due_ns = scheduler.clock.main.peek_ns() + delay_s * 1e9
-        self._untimed_before_s = scheduler.clock.peek_untimed_s()
+        self._untimed_before_s = scheduler.clock.untimed_s
+        self._delayed_before_s = scheduler.clock.background.delayed_s
         self.number = scheduler.clock.add(self)
         if scheduler.clock.on_timer is not None:
             scheduler.clock.on_timer(self)
@@ -109,6 +110,7 @@ class Timer(asyncio.TimerHandle):
         clock = self._scheduler.clock
         if self.number in clock.timers:
             clock.is_uncertain |= self.may_be_overdue or self.is_overtaken_at(clock.main.peek_ns())
+            clock.background.note_limit_met(self._delayed_before_s, self.when() - clock.peek_s())
         clock.timers.pop(self.number, None)
         super().cancel()
 
@@ -116,7 +118,7 @@ class Timer(asyncio.TimerHandle):
     def may_be_overdue(self) -> bool:
         """Whether it would be due if the untimed waits since its start had counted."""
         clock = self._scheduler.clock
-        untimed_s = clock.peek_untimed_s() - self._untimed_before_s
+        untimed_s = clock.untimed_s - self._untimed_before_s
         return untimed_s > 0 and clock.peek_s() + untimed_s >= self.when()
 
     def is_overtaken_at(self, shown_ns: int) -> bool:
@@ -327,12 +329,12 @@ class RunClock(WorkClock):
 
     def open_call(self, number: int, began_s: float | None = None) -> None:
         super().open_call(number, began_s)
-        self.count_ended_work()
+        self.check_background_work()
 
     def close_call(self, number: int, *, is_delivered: bool) -> None:
         self._is_delivering |= is_delivered and number in self.calls and not self._is_over
         super().close_call(number, is_delivered=is_delivered)
-        self.count_ended_work()
+        self.check_background_work()
 
     def mark_delivered(self) -> None:
         """Note that the loop has reacted to all timers and replies that were released."""
@@ -519,17 +521,12 @@ class RunClock(WorkClock):
         if self.is_live:
             self.background.begin_wait(self.holds.real_s() - self.peek_s())
 
-    def count_ended_work(self) -> None:
+    def check_background_work(self) -> None:
         """Doubt the time that this clock has left out beside background work that has now ended."""
         self.background.end_wait(self.holds.real_s() - self.peek_s())
-        if left_out_s := self.background.take_ended_s():
-            self.leave_untimed(left_out_s)
+        self.is_uncertain |= self.background.is_misleading(has_read_clock=self._is_read_by_user)
         if self.calls:
             self.begin_wait_for_call()
-
-    def peek_untimed_s(self) -> float:
-        """Return `untimed_s` with what `count_ended_work` will add. Any thread may call this."""
-        return self.untimed_s + self.background.peek_ended_s()
 
     def may_have_overcharged(self, timer_number: int) -> bool:
         """Return whether this timer has counted a wait that a hold may have caused."""
@@ -549,7 +546,11 @@ class RunClock(WorkClock):
 
     def _doubt_readings(self) -> None:
         """Note that a duration which spans this moment may be wrong, if the user measures any."""
-        self.is_uncertain |= self.main.count.by_user and not isinstance(self.main, RealClock)
+        self.is_uncertain |= self._is_read_by_user
+
+    @property
+    def _is_read_by_user(self) -> bool:
+        return self.main.count.by_user and not isinstance(self.main, RealClock)
 
     def note_new_work(self) -> None:
         """Note that the run starts a thread job or a process."""

@@ -292,9 +292,9 @@ class ThreadJobs:
 
     def finish(self, job: ThreadJob) -> None:
         """Mark a job as done from its own thread, and notify the run's scheduler."""
-        # A caller is delayed together with its run, and a heartbeat's waits are no work.
-        if job.subtask.has_called or job.subtask.timed_out_at:
+        if job.is_background and job.subtask.has_called:  # It was delayed together with its run.
             self._run.clock.background.discard(job)
+        job.time.begin_idling()
         job.done = True
         ended_ns = job.note_end().at_ns
         self._run.clock.work_ended_s = self._loop.real_time()
@@ -315,7 +315,7 @@ class ThreadJobs:
         job.is_background = True
         job.subtask.kind = "thread"
         self._open.pop(job.number, None)
-        self._run.clock.background.add(job, lambda it: it.done)
+        self._run.clock.background.add(job, lambda: job.done, job.time.idle_s)
         return job
 
     def _new(self, function: str, parent: ThreadJob | None = None) -> ThreadJob:

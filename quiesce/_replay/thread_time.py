@@ -6,6 +6,7 @@ continues at its run's time. Any other wait, as for a process or a timeout, take
 
 from __future__ import annotations
 
+from time import monotonic  # the real one: patches leave this package alone
 from typing import NamedTuple, Protocol
 
 from quiesce._replay.context import CURRENT, THIS_THREAD
@@ -67,6 +68,7 @@ class ThreadTime:
         self._run_at_wait_s = 0.0
         self._untimed_at_wait_s = 0.0
         self._reply_span_us: int | None = None
+        self._idle: tuple[float, float | None] = 0.0, None  # for how long before, and since when
         clock.resume_in(starter.span_us, starter.epoch_ns)
         clock.resume_at(self._wait_began_ns)
         self.lead_ns = self._wait_began_ns - round(run.peek_s() * 1e9)
@@ -75,8 +77,20 @@ class ThreadTime:
         """Return this thread's time, for whatever waits for it."""
         return WorkEnd(self.clock.count, self._run.counted_ns(self.clock.peek_ns()))
 
+    def idle_s(self) -> float:
+        """Return the real time for which the thread has waited for others, or has been over."""
+        before_s, since_s = self._idle
+        return before_s + (0.0 if since_s is None else monotonic() - since_s)
+
+    def begin_idling(self) -> None:
+        self._idle = self.idle_s(), monotonic()
+
+    def end_idling(self) -> None:
+        self._idle = self.idle_s(), None
+
     def begin_wait(self) -> None:
         self.is_waiting = True
+        self.begin_idling()
         self._wait_began_ns = self.clock.peek_ns()
         self._run_at_wait_s = self._run.peek_s()
         self._untimed_at_wait_s = self._run.untimed_s
@@ -95,6 +109,7 @@ class ThreadTime:
     def end_wait(self, waker: WorkEnd | None) -> None:
         """End a wait. Unless a rollout's code has done that, it has taken real time."""
         self.is_waiting = False
+        self.end_idling()
         if waker is not None and waker.run is self.clock.count:
             self.resume(waker.at_ns)
             self.end_call()

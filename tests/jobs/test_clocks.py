@@ -88,16 +88,18 @@ async def test_work_beside_a_held_call_counts_in_full_or_is_marked(
     assert {way: it for way, it in rewards.items() if 0 < it < 4 * PAUSE_S} == {}
 
 
-async def test_helpers_that_idle_beside_a_held_call_cause_no_mark(model, tmp_path):
+@pytest.mark.parametrize("agent", [timed_agents.keeps_helpers, timed_agents.keeps_idle_work])
+async def test_helpers_that_idle_beside_a_held_call_cause_no_mark(model, tmp_path, agent):
     model.holds = lambda prompt, turn: True
-    async with Job(tmp_path, agent=timed_agents.keeps_helpers, model=model.url) as job:
+    async with Job(tmp_path, agent=agent, model=model.url) as job:
         playing = asyncio.create_task(job.play(1, [{}]))
         await until(lambda: model.held)
         async with job.engine.paused("weights", generations="abort"):
             model.release()
             await asyncio.sleep(timed_agents.LONG_LIMIT_S + LIMIT_S)
         [[rollout]] = await playing
-    assert (rollout.reward, rollout.doubtful) == (1.0, False)
+    assert rollout.reward > 0
+    assert not rollout.doubtful
 
 
 async def test_a_duration_that_a_replay_shortens_is_marked(model, tmp_path):

@@ -3,6 +3,7 @@
 import asyncio
 import contextlib
 import functools
+import os
 import queue
 import subprocess
 import threading
@@ -24,6 +25,7 @@ from tests.jobs.drilled_agents import _request
 from tests.jobs.model import wait_until
 
 LIMIT_S = 1.0
+STARTED = {}
 LOCKS = {"lock": threading.Lock(), "semaphore": threading.Semaphore()}
 
 
@@ -232,6 +234,33 @@ async def _start_task(command):
     return lambda: task
 
 
+async def _start_in_step(command):
+    def start():
+        STARTED[id(command)] = subprocess.Popen(command)
+
+    await asyncio.to_thread(step(start))
+    return partial(asyncio.to_thread, STARTED[id(command)].wait)
+
+
+async def _start_with_output(command):
+    process = subprocess.Popen(command, stdout=subprocess.PIPE)  # noqa: ASYNC220
+    return partial(asyncio.to_thread, process.stdout.read)
+
+
+async def _start_in_polling_worker(command):
+    def serve():
+        while True:
+            with contextlib.suppress(queue.Empty):
+                return os.spawnvp(os.P_WAIT, "sh", work.get(timeout=0.01))
+
+    work = queue.Queue()
+    worker = threading.Thread(target=serve)
+    worker.start()
+    await asyncio.sleep(0.1)
+    work.put(command)
+    return partial(asyncio.to_thread, worker.join)
+
+
 async def _start_with_flag(command):
     codes = []
     threading.Thread(target=lambda: codes.append(subprocess.call(command))).start()
@@ -254,6 +283,9 @@ BACKGROUND = {
     "apply_async": partial(_start_in_multiprocessing_pool, "apply_async"),
     "map_async": partial(_start_in_multiprocessing_pool, "map_async"),
     "task": _start_task,
+    "step": _start_in_step,
+    "output": _start_with_output,
+    "polling worker": _start_in_polling_worker,
     "flag": _start_with_flag,
 }
 
@@ -292,6 +324,22 @@ async def keeps_helpers(task):
         stop.set()
         heartbeat.join()
     return 1.0
+
+
+def keeps_idle_work(task):
+    """Time a call beside a watchdog, a waiting thread, and a process that has already exited."""
+    began_s = time.monotonic()
+    watchdog = threading.Timer(600, int)
+    watchdog.start()
+    work = queue.Queue()
+    threading.Thread(target=work.get).start()
+    with subprocess.Popen(["true"]) as process:
+        os.waitid(os.P_PID, process.pid, os.WEXITED | os.WNOWAIT)
+        blocking_client.send(_request("held"))
+    watchdog.cancel()
+    work.put(None)
+    blocking_client.send(_request("free"))
+    return time.monotonic() - began_s
 
 
 async def two_programs(task):

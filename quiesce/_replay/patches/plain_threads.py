@@ -14,11 +14,11 @@ import subprocess
 import sys
 import threading
 import weakref
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Hashable, Iterator
 from concurrent.futures import Future, ProcessPoolExecutor
 from contextvars import Context
 from multiprocessing.connection import Connection
-from multiprocessing.pool import ApplyResult, Pool, ThreadPool
+from multiprocessing.pool import Pool, ThreadPool
 from multiprocessing.process import BaseProcess
 from multiprocessing.queues import JoinableQueue, Queue, SimpleQueue
 from types import SimpleNamespace
@@ -34,6 +34,7 @@ from quiesce._replay.patches.replacing import replace
 from quiesce._replay.patches.thread_loops import follow_callbacks
 from quiesce._replay.subtasks import Subtask
 from quiesce._replay.thread_jobs import ThreadJob
+from quiesce.fsm.ports import portable
 
 # The threads of these modules serve every run. Their items of work are followed instead.
 _POOL_MODULES = ("concurrent.futures.", "multiprocessing.", "anyio._backends.", "asyncio.unix_")
@@ -407,7 +408,7 @@ def _apply_async(real: Any) -> Any:
             return real(self, as_helper(func), *args, **kwargs)
         _note_work_for_process(func, args, kwargs)
         result = real(self, func, *args, **kwargs)
-        _note_background_work(result, ApplyResult.ready)
+        _note_background_work(result, result.ready)
         return result
 
     return apply_async
@@ -420,7 +421,9 @@ def _pool_tasks(real: Any) -> Any:
         items: Iterator[Any] = real(self, *args)
         if not isinstance(self, ThreadPool):
             # The pool forgets the result of a `map` once that is complete.
-            _note_background_work(self, lambda pool: args[0] not in pool._cache)
+            pending = self._cache  # type: ignore[attr-defined]
+            number = args[0]
+            _note_background_work(object(), lambda: number not in pending)
             callers.note_use_of_process()
             return _noting_times(CURRENT.get(), items)
         origin = _origin()
@@ -439,7 +442,7 @@ def _submit(real: Any) -> Any:
     def submit(self: ProcessPoolExecutor, /, *args: Any, **kwargs: Any) -> Any:
         _note_work_for_process(args, kwargs)
         future = real(self, *args, **kwargs)
-        _note_background_work(future, Future.done)
+        _note_background_work(future, future.done)
         return future
 
     return submit
@@ -460,20 +463,19 @@ def _start_process(real: Any) -> Any:
         is_pool = _is_of_pool(fields.get("_target"))
         real(self)
         if not is_pool:
-            _note_background_work(self, _has_exited)
+            _note_process(self.pid)
 
     return start
 
 
-def _has_exited(process: Any) -> bool:
-    """Unlike `exitcode`, this neither reaps the process nor fails for one that is closed."""
-    return getattr(process._popen, "returncode", 0) is not None
+def _note_process(pid: Any) -> None:
+    # A reference to the process would keep its pipes open after the agent has dropped it.
+    _note_background_work(pid, functools.partial(portable.has_exited, pid))
 
 
-def _note_background_work(work: Any, is_done: Callable[[Any], bool]) -> None:
-    # A step's time is counted in full, together with that of the work that it waits for.
-    if (run := acting_run()) is not None and not is_in_step():
-        run.clock.background.add(work, is_done)
+def _note_background_work(key: Hashable, has_ended: Callable[[], bool]) -> None:
+    if (run := acting_run()) is not None:
+        run.clock.background.add(key, has_ended, is_of_step=is_in_step())
 
 
 def _note_work_for_process(*values: Any) -> None:
@@ -491,6 +493,6 @@ def _popen(real: Any) -> Any:
                 if caller is not None and callers.is_generation(caller, httpx.URL(url)):
                     callers.blame([caller], callers.CHILD_PROCESS)
         real(self, args, *others, **options)
-        _note_background_work(self, lambda process: process.returncode is not None)
+        _note_process(self.pid)
 
     return init

@@ -54,7 +54,8 @@ class _ThreadTimer(asyncio.TimerHandle):
         self._delay_s: float = self.when() - self._loop.time()
         self._began_s = run.clock.peek_s()
         self._shown_ns = run.clock.main.peek_ns()
-        self._untimed_before_s = run.clock.peek_untimed_s()
+        self._untimed_before_s = run.clock.untimed_s
+        self._delayed_before_s = run.clock.background.delayed_s
         self._max_wait_s = math.inf
         if not run.replayed.is_set():
             # The run's clock then lacks the work since its last event, and jumps at each reply.
@@ -101,12 +102,13 @@ class _ThreadTimer(asyncio.TimerHandle):
     def cancel(self) -> None:
         if self._scheduled and not self.cancelled():
             self._doubt_if_overtaken()
+            self._owner.clock.background.note_limit_met(self._delayed_before_s, self._left_s())
         super().cancel()
 
     def _doubt_if_overtaken(self) -> None:
         """Mark the run if its clock has passed this timer in a jump, which the loop cannot see."""
         late_s = max(0.0, self._loop.time() - self.when())  # A blocked loop is late anywhere.
         clock = self._owner.clock
-        untimed_s = clock.peek_untimed_s() - self._untimed_before_s
+        untimed_s = clock.untimed_s - self._untimed_before_s
         if self._surrounds_call and self._left_s() + late_s - untimed_s < -SHORT_S:
             clock.is_uncertain = True

@@ -132,10 +132,17 @@ def _join(real: Any) -> Any:
 
 def _sleep(real: Any) -> Any:
     def sleep(seconds: float, /) -> None:
-        if has_thread_alarm() and seconds > TICK_S:
-            _wait(lambda timeout: real(timeout), seconds)  # noqa: PLW0108
-        else:
-            real(seconds)
+        job = THIS_THREAD.job
+        if job is not None and job.subtask.timer_at:  # Only its first sleep is taken to be work.
+            job.time.begin_idling()
+        try:
+            if has_thread_alarm() and seconds > TICK_S:
+                _wait(lambda timeout: real(timeout), seconds)  # noqa: PLW0108
+            else:
+                real(seconds)
+        finally:
+            if job is not None:
+                job.time.end_idling()
         # `subprocess` polls only for its process.
         if waiting_frame(sys._getframe()).f_globals is not vars(subprocess):
             subtasks.note_sleep()

@@ -392,7 +392,7 @@ class LoopRun(ServerRun):
         scheduler = self.scheduler
         clock = scheduler.clock
         readings = scheduler.readings
-        clock.count_ended_work()
+        clock.check_background_work()
         # Code that has read two clocks may have compared them, as for a deadline.
         if readings.by_user and readings.has_true_time and not scheduler.has_real_clock:
             lag_us = wall_us() - (clock.shown_ns() + clock.main.epoch_ns) // 1000
