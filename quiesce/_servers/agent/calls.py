@@ -370,7 +370,7 @@ class OutgoingCalls(CallSender):
     def _judge_cancellation(self, entry: Entry) -> None:
         """Begin to find out whether the loop has waited in vain because of an outage (W94)."""
         run = self._run
-        judged = self._judged.pop(entry.number, None)
+        judged = self._judged.pop(entry.number, None) or self._unsettled.pop(entry.number, None)
         if judged is None or run.over:
             return
         earlier = self._outcomes_for(messages_key(judged.call.body)) if run.messages else []
@@ -488,6 +488,7 @@ class OutgoingCalls(CallSender):
         if (call := self._clock.calls.get(entry.number)) and call.last_try.untimed_s:
             self._clock.is_uncertain |= call.is_limit_in_doubt
             self._run.journal.note_untimed(entry, call.last_try.untimed_s)
+        self._unsettled.pop(entry.number, None)
         super().settle(entry, outcome, **fields)
 
     def _deliver(self, entry: Entry, outcome: OutcomeOrError) -> None:
@@ -555,7 +556,8 @@ class OutgoingCalls(CallSender):
                 self._move(entry, GATE)
                 await self._run.until_judged()
                 record = self._run.journal.record()
-                await self._withhold(entry, outages.model_obstacle(record, self._run.messages))
+                obstacle = outages.model_obstacle(record, self._run.messages, self._run.order)
+                await self._withhold(entry, obstacle)
             outcome = await live(entry, outgoing)
             if call_errors.verdict_on(outcome) == call_errors.SETUP:
                 self._run.has_recorded_key |= self._has_received_key(outgoing)
@@ -611,10 +613,13 @@ class OutgoingCalls(CallSender):
 
     def _would_lose_turns(self, entry: Entry, outcome: Outcome) -> bool:
         """Return whether a tool is still out, while the run catches up with its saved turns."""
-        setback = self._router.retries.setbacks.get(self._run.rollout_id)
-        if setback is None or self._run.journal.replayed_turns >= setback.turns:
+        run = self._run
+        if entry.call is not None or call_errors.verdict_on(outcome) != call_errors.OUTAGE:
             return False
-        return entry.call is None and call_errors.verdict_on(outcome) == call_errors.OUTAGE
+        if run.saved_calls is not None and run.saved_calls.has_model_calls:
+            return True
+        setback = self._router.retries.setbacks.get(run.rollout_id)
+        return setback is not None and run.journal.replayed_turns < setback.turns
 
     async def _withhold(self, entry: Entry, obstacle: outages.Obstacle | None) -> None:
         if obstacle is not None and can_withhold(self._run, self._router, obstacle):

@@ -328,6 +328,7 @@ class JournalTransport(httpx.AsyncBaseTransport):
         if limit and limit.is_used_up:
             return response_of(await limit.refuse())
         entry = self._issue(server, route, request, body)
+        self._run.order.note_call(entry)
         sent = self.conversations.note_request(body) if entry.call else None
         self.calls.store_request(entry, url, request, body)
         begin = functools.partial(self.calls.begin, entry, url, request, body)
@@ -348,6 +349,7 @@ class JournalTransport(httpx.AsyncBaseTransport):
         finally:
             self._calls_of_tasks.pop(entry.number, None)
         is_answered = outcome.good and not verdict_on(outcome)
+        self._run.order.note_outcome(entry, is_answered=is_answered)
         if not is_answered or self._run.messages or self._run.unreached:
             self.calls.note_messages(entry, body, is_answered=is_answered)
         if isinstance(outcome, Failure):

@@ -63,6 +63,7 @@ class CallSender:
         self._gate = gate
         self._router = router
         self._judged: dict[int, retries.JudgedCall] = {}  # those in flight, by number
+        self._unsettled: dict[int, retries.JudgedCall] = {}  # those whose outcome is not yet due
         self._session_used_s: dict[str, float] = {}  # by server
 
     async def call_model(self, entry: Entry, request: httpx.Request) -> tuple[Outcome, str | None]:
@@ -152,7 +153,9 @@ class CallSender:
         except retries.NeedsRepair as problem:
             raise await self._run.suspend(wire.NEEDS_REPAIR, str(problem)) from None
         finally:
-            self._judged.pop(call.number, None)
+            was_judged = self._judged.pop(call.number, None) is not None
+        if was_judged:
+            self._unsettled[call.number] = judged
         if outcome.good and server in router.unsaved and router.retries.repeats:
             self._session_used_s[server] = now_s()
         return outcome

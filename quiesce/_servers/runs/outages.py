@@ -44,6 +44,29 @@ class Obstacle(NamedTuple):
     error: RunError
 
 
+class CallOrder:
+    """Which calls a run has made after a failure. In a rerun, their numbers do not show that."""
+
+    def __init__(self) -> None:
+        self._failures: dict[int, int] = {}  # by call number, how many came before it
+        self._failures_before: dict[int, int] = {}  # by the number of any later call
+
+    def note_call(self, entry: Entry) -> None:
+        if self._failures:
+            self._failures_before[entry.number] = len(self._failures)
+
+    def note_outcome(self, entry: Entry, *, is_answered: bool) -> None:
+        if not is_answered:
+            self._failures.setdefault(entry.number, len(self._failures))
+
+    def follows(self, later: Entry, failed: Entry) -> bool:
+        # A saved failure may come at once, and precede a call that the saved run made beside it.
+        if not (later.times_ms and failed.times_ms) or later.times_ms[0] < failed.times_ms[-1]:
+            return False
+        count = self._failures_before.get(later.number, 0)
+        return self._failures.get(failed.number, count) < count
+
+
 def describe_failure(outcome: Outcome, *, model: bool) -> str:
     """Describe a call's server or network failure, or return "" if there was none.
 
@@ -136,7 +159,10 @@ def rollout_error(
 
 
 def model_obstacle(
-    record: Record, messages: Mapping[int, int], error: RunError | None = None
+    record: Record,
+    messages: Mapping[int, int],
+    order: CallOrder,
+    error: RunError | None = None,
 ) -> Obstacle | None:
     """Return the first failed call to the policy or a judge that the agent has not overcome (W88).
 
@@ -157,9 +183,8 @@ def model_obstacle(
 
     def is_overcome(entry: Entry, outcome: Outcome) -> bool:
         # A request that was sent before this one failed is no reaction to that.
-        later = [
-            other for other in answered if other.number > issued.get(entry.number, entry.number)
-        ]
+        last = issued.get(entry.number, entry.number)
+        later = [it for it in answered if it.number > last or order.follows(it, entry)]
         if entry.abandoned:  # It may have lost a race.
             later = [other for other in answered if issued.get(other.number, 0) >= entry.number]
         retried = (other for other in later if key_of(other) == key_of(entry))

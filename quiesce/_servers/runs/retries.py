@@ -41,6 +41,7 @@ from quiesce._servers.runs.probes import ServiceHealth
 from quiesce.fsm.ports.logs import logger
 from quiesce.fsm.running.timing import now_s
 from quiesce.participants.gym.protocol import blame, ends, wire
+from quiesce.storage.journal.journal import Failure
 from quiesce.storage.journal.model_apis.prompts import HAS_EFFECTS, short_request, similar_request
 from quiesce.storage.journal.reply import Reply
 from quiesce.storage.journal.trained_models import OTHER_MODEL
@@ -288,8 +289,15 @@ class JudgedCall:
         call has overcome a 401 with a new key. Otherwise it returns "".
         """
         tries = self.tries
-        if self._sending_since_s is None or tries.verdict is not None:
-            return None
+        if tries.verdict is not None:
+            has_passed = follows_401 and tries.verdict in ("", SERVER_ERROR)
+            return asyncio.sleep(0, SERVER_ERROR) if has_passed else None
+        if self._sending_since_s is None:
+            # The client's own timeout may have come first, and its verdict is still to be found.
+            has_timed_out = tries.error is not None and isinstance(tries.error.outcome, Failure)
+            if not (follows_401 and has_timed_out):
+                return None
+            self._sending_since_s = self.call.clock_s()
         silent_s = now_s() - max(tries.sent_s, self._service.answered_at_s)
         if silent_s < SILENCE_S and not follows_401:
             self._conclude(SERVER_ERROR, 504)

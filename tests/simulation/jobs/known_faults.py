@@ -61,12 +61,6 @@ KNOWN_FAULTS = [
         _case(has_slow_tools=True, habits=("parallel_tools",)),
     ),
     KnownFault(
-        "a rerun does not see that a saved 401 was overcome, and runs once more",
-        ["expired_token=policy expired_token=judge", "tool=attached tool=client"],
-        ["repeated work: session", "slow job"],
-        _case(Event(4, "crash_and_expire"), tool="attached", expired_token="policy"),
-    ),
-    KnownFault(
         "a judge's call in flight is sent again if a timed-out call's tool server restarts",
         ["kill_server", "flaw=tool_timeout", "tool=replay tool=codec"],
         ["repeated work: judge"],

@@ -6,7 +6,7 @@ import math
 
 from quiesce._servers.runs import retries
 from tests.simulation.jobs import faults
-from tests.simulation.jobs.cases import MODEL_FLAWS
+from tests.simulation.jobs.cases import FORKED, MODEL_FLAWS
 from tests.simulation.jobs.execution import Execution
 from tests.simulation.jobs.outages import PROBE_LAG_S, Outage
 from tests.simulation.jobs.programs import PUSH_S
@@ -18,7 +18,7 @@ NOTICE_S = 1.0  # A fault may take this long to reach a call.
 
 
 def is_explained(reply: Completion, job: Execution) -> bool:
-    causes = _was_killed, _was_aborted, _failed_in_outage, followed_refusal, may_start_over
+    causes = _was_killed, _was_aborted, failed_in_outage, followed_refusal, may_start_over
     return any(cause(reply, job) for cause in causes)
 
 
@@ -74,6 +74,8 @@ def _replaced_s(reply: Completion, job: Execution) -> float:
         it.began_s
         for it in job.machine.provider.completions.values()
         if it.began_s > reply.began_s and reply.prompt.startswith(it.prompt)
+        # Two forks have one caller, and the prompt of one may begin that of the other.
+        if reply.caller != FORKED or it.prompt == reply.prompt or it.began_s >= reply.ended_s
     )
     return min(times_s, default=math.inf)
 
@@ -115,7 +117,7 @@ def _was_aborted(reply: Completion, job: Execution) -> bool:
     )
 
 
-def _failed_in_outage(reply: Completion, job: Execution) -> bool:
+def failed_in_outage(reply: Completion, job: Execution) -> bool:
     """Return whether a bad sample failed its call just when that server would fail a probe."""
     if reply.failed_s is None:
         return False

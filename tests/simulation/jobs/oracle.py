@@ -16,6 +16,7 @@ from tests.simulation.jobs.cases import FORKED
 from tests.simulation.jobs.execution import RESTART_S, Execution
 from tests.simulation.jobs.losses import (
     AT_RISK_S,
+    failed_in_outage,
     followed_refusal,
     is_explained,
     may_start_over,
@@ -188,7 +189,9 @@ def _may_repeat_commands(job: Execution) -> set[str]:
     setup = job.machine.case.setup
     outages = job.machine.outages
     if setup.tool == "function":  # A rollout that goes back replays its own code.
-        return {caller for it in outages for caller, _ in it.refused if caller}
+        failed = (it for it in job.machine.provider.samples() if failed_in_outage(it, job))
+        refused = {caller for it in outages for caller, _ in it.refused if caller}
+        return refused | {it.caller for it in failed}
     refused = {caller for it in outages if it.server == "tool" for caller, _ in it.refused}
     callers = refused - {None} if setup.proxies_sessions else set()
     if None in refused:  # A refused probe also excuses a command that has failed by itself.
