@@ -38,6 +38,7 @@ from quiesce._servers.agent.rebuilding import (
 from quiesce._servers.agent.runs import ALIGNING, LoopRun
 from quiesce._servers.agent.stateless_names import StatelessNames
 from quiesce._servers.agent.withholding import (
+    MAX_BUSY_TOOL_S,
     can_withhold,
     end_reproduction,
     reproduce_crash,
@@ -561,7 +562,7 @@ class OutgoingCalls(CallSender):
             outcome = await live(entry, outgoing)
             if call_errors.verdict_on(outcome) == call_errors.SETUP:
                 self._run.has_recorded_key |= self._has_received_key(outgoing)
-            if self._would_lose_turns(entry, outcome):
+            if self._would_lose_turns(entry, outgoing, outcome):
                 await self._withhold(entry, outages.tool_obstacle(self._run.journal.record(), {}))
         except Exception as error:
             if not isinstance(error, Refused):  # a bug, so the call's outcome is unknown
@@ -611,15 +612,23 @@ class OutgoingCalls(CallSender):
         run = self._run
         return [run.journal.entry(n).outcome for n, other in run.messages.items() if other == key]
 
-    def _would_lose_turns(self, entry: Entry, outcome: Outcome) -> bool:
+    def _would_lose_turns(self, entry: Entry, request: httpx.Request, outcome: Outcome) -> bool:
         """Return whether a tool is still out, while the run catches up with its saved turns."""
         run = self._run
         if entry.call is not None or call_errors.verdict_on(outcome) != call_errors.OUTAGE:
             return False
-        if run.saved_calls is not None and run.saved_calls.has_model_calls:
+        setback = self._router.retries.setback_of(run.rollout_id)
+        if run.journal.replayed_turns < setback.turns:
             return True
-        setback = self._router.retries.setbacks.get(run.rollout_id)
-        return setback is not None and run.journal.replayed_turns < setback.turns
+        if run.saved_calls is None or not run.is_behind or _is_for_model(request):
+            return False
+        if isinstance(outcome, Reply) and call_errors.asks_to_wait(outcome):
+            return False  # That may be a part of the task (W84).
+        # The agent may have a fallback, which its saved turns may even have come from.
+        kind = entry.server, entry.method, entry.route, entry.digest
+        earlier = (it for it in run.journal.record().entries if it.unused and it.is_kind(*kind))
+        was_out = any(call_errors.verdict_on(it.outcome) == call_errors.OUTAGE for it in earlier)
+        return setback.waited_s < MAX_BUSY_TOOL_S if setback.waited_s else not was_out
 
     async def _withhold(self, entry: Entry, obstacle: outages.Obstacle | None) -> None:
         if obstacle is not None and can_withhold(self._run, self._router, obstacle):

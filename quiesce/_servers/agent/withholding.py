@@ -108,7 +108,8 @@ async def withhold(
         wait_s = setback.patience_s = max(FIRST_PATIENCE_S, 2 * setback.patience_s)
     else:  # Such a call cannot wait long by itself.
         wait_s = min(FIRST_PAUSE_S + 5 * setback.waited_s, MAX_PAUSE_S)
-        setback.turns = setback.turns or turns
+        if run.saved_calls is None or not run.is_behind:  # A rerun may yet repeat those turns.
+            setback.turns = setback.turns or turns
         if router.retries.is_due(wire.WITHHELD):
             retries.log.warning(
                 "%s waits, and keeps its turns, because %s.", run.rollout_id, message

@@ -273,8 +273,10 @@ class JudgedCall:
                 waited_s = call.clock_s() - failed_at_s
                 # Such an error is from an earlier run, and its agent could not get it like this.
                 is_stale = not is_up and (error.outcome is CANCELLED or not call.is_repeatable)
-                must_send = is_stale and waited_s < MAX_WAIT_S
+                setback = self._retries.setback_of(call.rollout_id)
+                must_send = is_stale and setback.waited_s + waited_s < MAX_WAIT_S
                 if verdict != OUTAGE or not (must_send or self._waits(error, waited_s, pause_s)):
+                    setback.waited_s += waited_s if is_stale else 0.0
                     self._conclude(verdict, error.status)
                     return self._for_agent(error, verdict)
                 advice = _IF_OPTIONAL if call.kind == "judge" else ""
@@ -297,7 +299,7 @@ class JudgedCall:
             has_timed_out = tries.error is not None and isinstance(tries.error.outcome, Failure)
             if not (follows_401 and has_timed_out):
                 return None
-            self._sending_since_s = self.call.clock_s()
+            self._sending_since_s = self.call.clock_s() - (tries.ended_s - tries.sent_s)
         silent_s = now_s() - max(tries.sent_s, self._service.answered_at_s)
         if silent_s < SILENCE_S and not follows_401:
             self._conclude(SERVER_ERROR, 504)

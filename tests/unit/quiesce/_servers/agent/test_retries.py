@@ -863,3 +863,51 @@ def test_a_request_with_effects_is_probed_without_them(tmp_path, refuses_fields,
     world = sampled_world(tmp_path, is_refused, {"conversation": "c"}, tokens="wanted")
     assert virtual_time.run(world.run()).result == status
     assert refuses_fields or sum("conversation" in body for body in sent) == 1
+
+
+def test_a_rerun_reaches_the_fallback_for_a_judge_that_is_still_out(tmp_path):
+    errors = {"first": (503, "Overloaded"), "c": NO_CREDIT}
+
+    async def loop(_, http):
+        calls = [("policy", "a"), ("tools", "first"), ("tools", "backup"), ("policy", "c")]
+        statuses = []
+        for host, name in calls:
+            body = {"model": name, "messages": [{"content": "j" if host == "tools" else name}]}
+            statuses.append((await http.post(f"http://{host}{CHAT}", json=body)).status_code)
+        return statuses
+
+    class WithFallback(World):
+        _loop = staticmethod(loop)
+
+        async def _before(self, request):
+            error = errors.get((await request.json())["model"])
+            return error and JSONResponse({"error": {"message": error[1]}}, error[0])
+
+    async def main():
+        world = WithFallback(tmp_path, "unsaved", None)
+        assert code(await world.start())[1] == wire.NEEDS_REPAIR
+        del errors["c"]
+        return (await world.start(expect="recovery")).json()
+
+    assert virtual_time.run(main())["result"] == [200, 503, 200, 200]
+
+
+def test_all_waits_for_an_unsaved_tool_count_towards_its_repair(tmp_path, monkeypatch):
+    async def probe(*_, **__):
+        return 502
+
+    async def main():
+        monkeypatch.setattr(CallSender, "_probe", probe)
+        world = World(tmp_path, "unsaved", lambda prompt: (502, "") if prompt == "b" else None)
+
+        async def loop(_, http):
+            await send(http, f"http://policy{CHAT}", "a")
+            await send(http, "http://tools/search", "b")
+
+        world.agent._loop = loop
+        began_s = now_s()
+        return code(await world.start())[1], now_s() - began_s
+
+    reason, waited_s = virtual_time.run(main())
+    assert reason == wire.NEEDS_REPAIR
+    assert waited_s < 2 * retries.MAX_WAIT_S
