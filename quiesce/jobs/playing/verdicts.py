@@ -134,20 +134,25 @@ class Verdicts:
 
     async def forget_before(self, rl: JobController, count: int) -> None:
         """Forget the closed groups that no restart from a bookmark with this count would show."""
-        async with rl.mutation("clear"):
-            for name, verdict in list(self._by_group.items()):
-                is_contained = verdict.number is not None and verdict.number < count
-                if (is_contained or not verdict.copies) and not _is_open(rl, name):
-                    await rl.plane.clear(TRAIN, verdict.copies)
-                    del self._by_group[name]
+
+        def is_final(verdict: _Verdict) -> bool:
+            is_contained = verdict.number is not None and verdict.number < count
+            return (is_contained or not verdict.copies) and not _is_open(rl, verdict.group)
+
+        await self._forget(rl, is_final)
 
     async def forget_repeats(self, rl: JobController) -> None:
         """Forget the verdicts that the sampler has gone back to before, with their groups."""
+        await self._forget(rl, lambda verdict: verdict.number is None)
+
+    async def _forget(self, rl: JobController, is_due: Callable[[_Verdict], bool]) -> None:
         async with rl.mutation("clear"):
-            for name, verdict in list(self._by_group.items()):
-                if verdict.number is None:
-                    await rl.plane.clear(TRAIN, verdict.copies)
-                    del self._by_group[name]
+            # They are chosen without an `await`, during which `keep` may reject another group.
+            due = list(filter(is_due, self._by_group.values()))
+            for verdict in due:
+                del self._by_group[verdict.group]
+            if copies := [key for verdict in due for key in verdict.copies]:
+                await rl.plane.clear(TRAIN, copies)
 
     def _add(self, verdict: _Verdict) -> None:
         self._by_group[verdict.group] = evolve(verdict, number=self.count)
