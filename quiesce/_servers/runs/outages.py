@@ -11,6 +11,7 @@ from typing import NamedTuple
 from urllib.parse import unquote
 
 from attrs import evolve
+from msgspec import Struct
 
 from quiesce._replay.other_hosts import is_model_path
 from quiesce._servers.runs import call_errors
@@ -44,12 +45,11 @@ class Obstacle(NamedTuple):
     error: RunError
 
 
-class CallOrder:
+class CallOrder(Struct, gc=False):
     """Which calls a run has made after a failure. In a rerun, their numbers do not show that."""
 
-    def __init__(self) -> None:
-        self._failures: dict[int, int] = {}  # by call number, how many came before it
-        self._failures_before: dict[int, int] = {}  # by the number of any later call
+    _failures: dict[int, int] = {}  # by call number, how many came before it
+    _failures_before: dict[int, int] = {}  # by the number of any later call
 
     def note_call(self, entry: Entry) -> None:
         if self._failures:
