@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Iterator
 
+from quiesce._servers.runs.retries import FIRST_SCOUT_S
 from tests.simulation.jobs import faults
 from tests.simulation.jobs.execution import Execution, Fault
 from tests.simulation.jobs.losses import may_start_over
@@ -53,6 +54,18 @@ def _may_be_left(
         or (caller.startswith("test") and job.record.outdated_extras > 0)
         or any(it.caller == caller and may_start_over(it, job) for it in lost)
         or any(_may_lose_track(session, kill, job) for kill in kills)
+        or _is_rerun_that_scouts(session, job)
+    )
+
+
+def _is_rerun_that_scouts(session: Session, job: Execution) -> bool:
+    """Return whether its run may go back to a judge's outage (W88), without recorded ids (H26)."""
+    first = next(it for it in job.machine.service.sessions.values() if it.caller == session.caller)
+    return session is not first and any(
+        caller == session.caller and at_s >= max(outage.began_s, session.opened_s) + FIRST_SCOUT_S
+        for outage in job.machine.outages
+        if outage.server == "judge"
+        for caller, at_s in outage.refused
     )
 
 
