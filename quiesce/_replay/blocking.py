@@ -37,16 +37,17 @@ ADVICE = (
 def call_blocking(call: Coroutine[Any, Any, T], run: Any) -> T:
     """Make a call on the run's event loop and wait for its result, from any thread."""
     if not run.loop.is_this_thread():
-        future = submit_to_loop(call, run.loop)
-        try:
-            with executing.code_of(None), run.submitting():
-                return future.result()
-        except BaseException:
-            if not run.loop.is_closed():
-                future.cancel()  # An alarm may have ended the wait.
-            raise
-        finally:
-            thread_time.end_call()
+        with run.submitting():
+            future = submit_to_loop(call, run.loop)
+            try:
+                with executing.code_of(None):
+                    return future.result()
+            except BaseException:
+                if not run.loop.is_closed():
+                    future.cancel()  # An alarm may have ended the wait.
+                raise
+            finally:
+                thread_time.end_call()
     if run.over:
         call.close()
         raise asyncio.CancelledError

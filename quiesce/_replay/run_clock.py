@@ -5,7 +5,8 @@ from __future__ import annotations
 import asyncio
 import heapq
 import math
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager
 from contextvars import Context
 from types import FrameType
 from typing import Any, Protocol
@@ -201,6 +202,7 @@ class RunClock(WorkClock):
         self.timers: dict[int, Timer] = {}
         self.on_timer: Callable[[Timer], None] | None = None  # called in the task that sets one
         self.background = BackgroundWork()
+        self._submitted: dict[object, None] = {}  # the calls of threads that are not open yet
         self.event_us = begin.at_us
         self.ahead_us = 0
         self.last_release: _Release | None = None
@@ -267,7 +269,7 @@ class RunClock(WorkClock):
         self._note_event()
         self.start()
         if self.calls:
-            self.begin_wait_for_call()
+            self._begin_wait_for_call()
 
     def end(self) -> None:
         """Let the timers of a run that is over follow real time, so that its cleanup can end."""
@@ -329,6 +331,7 @@ class RunClock(WorkClock):
 
     def open_call(self, number: int, began_s: float | None = None) -> None:
         super().open_call(number, began_s)
+        self._submitted.clear()  # The end of a hold lets all of them pass.
         self.check_background_work()
 
     def close_call(self, number: int, *, is_delivered: bool) -> None:
@@ -516,8 +519,18 @@ class RunClock(WorkClock):
             self.is_uncertain |= any(timer.may_be_overdue for timer in self.timers.values())
         self._doubt_readings()
 
-    def begin_wait_for_call(self) -> None:
-        """Note that a call begins. A thread does so before it passes one to the event loop."""
+    @contextmanager
+    def submitting(self) -> Iterator[None]:
+        """Count a thread's call as begun, because a hold may delay it before it opens."""
+        token = object()
+        self._submitted[token] = None
+        self._begin_wait_for_call()
+        try:
+            yield
+        finally:
+            self._submitted.pop(token, None)
+
+    def _begin_wait_for_call(self) -> None:
         if self.is_live:
             self.background.begin_wait(self.holds.real_s() - self.peek_s())
 
@@ -525,8 +538,8 @@ class RunClock(WorkClock):
         """Doubt the time that this clock has left out beside background work that has now ended."""
         self.background.end_wait(self.holds.real_s() - self.peek_s())
         self.is_uncertain |= self.background.is_misleading(has_read_clock=self._is_read_by_user)
-        if self.calls:
-            self.begin_wait_for_call()
+        if self.calls or self._submitted:
+            self._begin_wait_for_call()
 
     def may_have_overcharged(self, timer_number: int) -> bool:
         """Return whether this timer has counted a wait that a hold may have caused."""

@@ -822,10 +822,11 @@ class Scheduler(RunState):
         self.transport = self._root = None
         self.jobs = ThreadJobs(weakref.proxy(self))  # for tasks that the loop left behind
 
-    def submitting(self) -> contextlib.AbstractContextManager[None]:
+    @contextlib.contextmanager
+    def submitting(self) -> Iterator[None]:
         """Note that another thread passes a call to the event loop, where a hold may delay it."""
-        self.clock.begin_wait_for_call()
-        return self.subtasks.submitting()
+        with self.clock.submitting(), self.subtasks.submitting():
+            yield
 
     def enqueue(
         self,

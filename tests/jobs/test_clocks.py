@@ -6,7 +6,7 @@ import time
 
 import pytest
 
-from quiesce import Job
+from quiesce import Job, Participant
 from tests.jobs import timed_agents
 from tests.jobs.model import served, until
 from tests.jobs.run_folder import Folder
@@ -86,6 +86,35 @@ async def test_work_beside_a_held_call_counts_in_full_or_is_marked(
         groups = await playing
     rewards = {one.task["way"]: one.reward for [one] in groups if not one.uncertain_times}
     assert {way: it for way, it in rewards.items() if 0 < it < 4 * PAUSE_S} == {}
+
+
+async def test_a_slow_save_hides_no_work_beside_a_call_that_is_not_sent_yet(model, tmp_path):
+    class Slow(Participant):
+        name = "slow"
+        is_armed = False
+
+        async def drain(self, attempt):
+            if self.is_armed:
+                (tmp_path / "held").touch()
+                await until((tmp_path / "calling").exists)
+                await asyncio.sleep(LIMIT_S)
+
+        async def cut(self, attempt):
+            if self.is_armed:
+                self.is_armed = False
+                await asyncio.sleep(2 * PAUSE_S)
+                (tmp_path / "end").touch()
+                await asyncio.sleep(LIMIT_S)
+
+    slow = Slow()
+    options = {"agent": timed_agents.calls_late_beside_work, "participants": [slow]}
+    async with Job(tmp_path / "job", model=model.url, **options) as job:
+        playing = asyncio.create_task(job.play(1, [{"folder": str(tmp_path)}]))
+        await until_begun(tmp_path, 2)
+        slow.is_armed = True
+        await job.save()
+        [[rollout]] = await playing
+    assert rollout.uncertain_times or rollout.reward >= 2 * PAUSE_S
 
 
 @pytest.mark.parametrize("agent", [timed_agents.keeps_helpers, timed_agents.keeps_idle_work])

@@ -308,6 +308,17 @@ async def works_beside_call(task):
     return 0.0
 
 
+def calls_late_beside_work(task):
+    """Return how long a program took, beside a call that a save has held before it was sent."""
+    blocking_client.send(_request("free"))
+    began_s = time.monotonic()
+    with subprocess.Popen(program(task)):
+        subprocess.call(program(task, until="held"))
+        Path(task["folder"], "calling").touch()
+        blocking_client.send(_request("free"))
+    return time.monotonic() - began_s
+
+
 async def keeps_helpers(task):
     """Limit a call beside a server, an idle pool and a heartbeat, and after other work."""
     stop = threading.Event()
