@@ -25,11 +25,15 @@ _OWN_TIMERS = ContextVar("quiesce_own_timers", default=frozenset[object]())
 class FastForward:
     """Times the saved replies of one run.
 
+    Args:
+        keeps_pace: Whether the replies take their time in reality too.
+
     Attributes:
         skipped_s: How far the run's clock has jumped.
     """
 
-    def __init__(self, scheduler: Scheduler) -> None:
+    def __init__(self, scheduler: Scheduler, *, keeps_pace: bool = False) -> None:
+        self._keeps_pace = keeps_pace
         self._clock = scheduler.clock
         self._jobs = scheduler.jobs
         self._began_s = scheduler.journal.beginning.at_us / 1e6
@@ -67,6 +71,8 @@ class FastForward:
         call.finish(max(0.0, end_s - call.began_s))
 
     def _may_jump(self) -> bool:
+        if self._keeps_pace:
+            return False
         around_calls = (self._own_timers.get(number, ()) for number in self._clock.calls)
         timers = self._timers() - self._earlier_limits
         return not (timers.difference(*around_calls) or self._jobs.working_jobs())

@@ -161,6 +161,13 @@ class SavedCalls:
         self.has_stood_in = True
         return answered[0]
 
+    def turn_at_risk(self, server: str, method: str, route: str, digest: str) -> Entry | None:
+        """Return the next saved turn in this call's series, unless the call repeats a saved one."""
+        left = self._left.get(self._series_of(server, route), [])
+        if any(e.is_kind(server, method, route, digest) and not e.abandoned for e in left):
+            return None
+        return next((entry for entry in left if entry.committed), None)
+
     def take(self, server: str, method: str, route: str, digest: str, inputs: str) -> int | None:
         """Return the number of the saved call that this one repeats, or None if it is new.
 

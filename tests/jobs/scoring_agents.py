@@ -199,3 +199,16 @@ async def caches_its_scores(task):
         except httpx.HTTPError:
             SCORES[answer] = 0
     return SCORES[answer]
+
+
+async def has_mirror(task):
+    """Search before each of three turns, at the first of the task's servers that answers."""
+    async with httpx.AsyncClient(timeout=None) as http:
+        for turn in range(3):
+            for url in task["servers"]:
+                with contextlib.suppress(httpx.TransportError):
+                    if (found := await http.post(f"{url}/search", json=turn)).is_success:
+                        break
+            body = {"model": "m", "messages": [{"content": f"{found.text} {turn}"}]}
+            await http.post(f"{task['model']}/v1/chat/completions", json=body)
+    return float(found.is_success)

@@ -14,6 +14,7 @@ from starlette.requests import Request
 from starlette.responses import JSONResponse, Response
 
 from quiesce import Job, SetupError, Tool
+from quiesce.demo.processes import free_ports
 from quiesce.rollouts import read
 from tests.jobs import model as model_module
 from tests.jobs import scoring_agents
@@ -494,3 +495,24 @@ def test_rescoring_waits_for_a_busy_judge(tmp_path, model, judge):
     refuse(judge, 503, "Busy.", lambda *_: next(refusals, False))
     assert run(tmp_path, model, "scores_refusals", "--rescore") == (0, [1])
     assert next(refusals, None) is None
+
+
+@pytest.mark.parametrize("has_gateway", [False, True])
+async def test_a_restored_rollout_reaches_its_mirror(tmp_path, model, has_gateway):
+    async def answer(status, _):
+        return Response("hit" if status == 200 else "", status)
+
+    mirror_app, gateway_app = (http_app(partial(answer, status)) for status in (200, 502))
+    with served(mirror_app) as mirror, served(gateway_app) as gateway:
+        servers = [gateway if has_gateway else f"http://127.0.0.1:{free_ports(1)[0]}", mirror]
+        tasks = tasks_for(model, 1, servers=servers)
+        tools = {url: url for url in servers}
+        model.holds = lambda prompt, _: prompt == "hit 2"
+        playing = asyncio.create_task(play(tmp_path, model, "has_mirror", tasks, tools=tools))
+        await until(lambda: model.held)
+        playing.cancel()
+        await asyncio.wait([playing])
+        await until(lambda: not model.held)
+        model.release()
+        [rollout] = await play(tmp_path, model, "has_mirror", tasks, tools=tools)
+    assert (rollout.reward, resampled(model)) == (1, set())

@@ -38,7 +38,6 @@ from quiesce._servers.agent.rebuilding import (
 from quiesce._servers.agent.runs import ALIGNING, LoopRun
 from quiesce._servers.agent.stateless_names import StatelessNames
 from quiesce._servers.agent.withholding import (
-    MAX_BUSY_TOOL_S,
     can_withhold,
     end_reproduction,
     reproduce_crash,
@@ -229,7 +228,13 @@ class OutgoingCalls(CallSender):
     def __init__(self, run: LoopRun, gate: GateView, router: ServiceRouter) -> None:
         super().__init__(run, gate, router)
         self._clock = run.scheduler.clock
-        self.fast_forward = None if run.saved_calls is None else FastForward(run.scheduler)
+        setback = router.retries.setback_of(run.rollout_id)
+        setback.begin_run()
+        self.fast_forward: FastForward | None = None
+        if run.saved_calls is not None:
+            # Without the model's pauses between them, its own calls may exceed a rate limit.
+            self.fast_forward = FastForward(run.scheduler, keeps_pace=setback.was_told_to_wait)
+        self.obstacles: dict[int, outages.Obstacle] = {}  # by the model call that ends the run
         self._tasks: dict[int, asyncio.Task[None]] = {}
         self._sent: set[int] = set()  # steps and resource server calls that may have had an effect
         self._stateless: set[int] = set()  # calls in flight to stateless servers
@@ -553,6 +558,10 @@ class OutgoingCalls(CallSender):
             if self._run.is_reproduction and (has_lasting_effect or not self.awaits_suspect):
                 self._move(entry, GATE)
                 raise await end_reproduction(self._run, self._router)
+            if (obstacle := self.obstacles.pop(entry.number, None)) is not None:
+                self._run.journal.discard(entry)  # The next run must not take it for a saved call.
+                self._move(entry, GATE)
+                raise await withhold(self._run, self._router, obstacle)
             if self._run.messages and self._has_had_its_chance(entry):
                 self._move(entry, GATE)
                 await self._run.until_judged()
@@ -562,8 +571,6 @@ class OutgoingCalls(CallSender):
             outcome = await live(entry, outgoing)
             if call_errors.verdict_on(outcome) == call_errors.SETUP:
                 self._run.has_recorded_key |= self._has_received_key(outgoing)
-            if self._would_lose_turns(entry, outgoing, outcome):
-                await self._withhold(entry, outages.tool_obstacle(self._run.journal.record(), {}))
         except Exception as error:
             if not isinstance(error, Refused):  # a bug, so the call's outcome is unknown
                 log.exception(
@@ -611,24 +618,6 @@ class OutgoingCalls(CallSender):
         """Return the outcomes of the run's calls whose messages have this key."""
         run = self._run
         return [run.journal.entry(n).outcome for n, other in run.messages.items() if other == key]
-
-    def _would_lose_turns(self, entry: Entry, request: httpx.Request, outcome: Outcome) -> bool:
-        """Return whether a tool is still out, while the run catches up with its saved turns."""
-        run = self._run
-        if entry.call is not None or call_errors.verdict_on(outcome) != call_errors.OUTAGE:
-            return False
-        setback = self._router.retries.setback_of(run.rollout_id)
-        if run.journal.replayed_turns < setback.turns:
-            return True
-        if run.saved_calls is None or not run.is_behind or _is_for_model(request):
-            return False
-        if isinstance(outcome, Reply) and call_errors.asks_to_wait(outcome):
-            return False  # That may be a part of the task (W84).
-        # The agent may have a fallback, which its saved turns may even have come from.
-        kind = entry.server, entry.method, entry.route, entry.digest
-        earlier = (it for it in run.journal.record().entries if it.unused and it.is_kind(*kind))
-        was_out = any(call_errors.verdict_on(it.outcome) == call_errors.OUTAGE for it in earlier)
-        return setback.waited_s < MAX_BUSY_TOOL_S if setback.waited_s else not was_out
 
     async def _withhold(self, entry: Entry, obstacle: outages.Obstacle | None) -> None:
         if obstacle is not None and can_withhold(self._run, self._router, obstacle):

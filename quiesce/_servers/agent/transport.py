@@ -39,12 +39,14 @@ from quiesce._servers.agent.calls import (
 from quiesce._servers.agent.conversations import Conversations
 from quiesce._servers.agent.runs import LoopRun, rebuild_transport_error
 from quiesce._servers.agent.turn_limit import TurnLimit
+from quiesce._servers.agent.withholding import obstacle_before_turn
 from quiesce._servers.hold.gate import GateView
 from quiesce._servers.runs import rollout_states
 from quiesce._servers.runs.call_errors import verdict_on
+from quiesce._servers.runs.outages import Obstacle
 from quiesce._servers.runs.service_router import ServiceRouter
 from quiesce.fsm.ports.outcome import Refused
-from quiesce.storage.journal.credentials import recorded_body
+from quiesce.storage.journal.credentials import recorded_body, recorded_route
 from quiesce.storage.journal.deltas import Patch, Patcher, without_excerpts
 from quiesce.storage.journal.images import may_have_image
 from quiesce.storage.journal.journal import STEP, Address, Entry, Failure, ReplayMismatch
@@ -426,14 +428,15 @@ class JournalTransport(httpx.AsyncBaseTransport):
         kind = server, request.method, path, digest
         is_tool = not model and other_hosts.SENDER not in request.extensions
         inputs = self._inputs_of_tool_call(server, request, body) if is_tool else ""
+        obstacle = self._obstacle_before(*kind)
         try:
             if server in self._router.attached:
                 self._run.note_attached_tool(server)
             elif server in self._router.unsaved:
                 self._run.note_unsaved_tool(server)
-            number = self._run.number_for(*kind, inputs)
+            number = None if obstacle else self._run.number_for(*kind, inputs)
             patch, holds_images = self._patch_of(body, number or journal.issued + 1)
-            return journal.issue(
+            entry = journal.issue(
                 *kind,
                 model=model,
                 request=patch,
@@ -444,6 +447,19 @@ class JournalTransport(httpx.AsyncBaseTransport):
         except ReplayMismatch as mismatch:
             refusal = self._run.diverge(str(mismatch))
             raise httpx.TransportError(str(refusal), request=request) from None
+        if obstacle:
+            self.calls.obstacles[entry.number] = obstacle
+        return entry
+
+    def _obstacle_before(
+        self, server: str, method: str, route: str, digest: str
+    ) -> Obstacle | None:
+        """Return a tool's outage to go back to, if this call would cost a rerun its turns (W88)."""
+        run = self._run
+        if run.saved_calls is None or run.over:
+            return None
+        turn = run.saved_calls.turn_at_risk(server, method, recorded_route(route), digest)
+        return obstacle_before_turn(run, self._router, turn) if turn else None
 
     def _inputs_of_tool_call(self, server: str, request: httpx.Request, body: bytes) -> str:
         """Return what a rerun must share with this call, besides its body, to skip it (H26)."""

@@ -70,6 +70,33 @@ def must_repeat(run: LoopRun, router: ServiceRouter, failed: Entry) -> bool:
     return not is_passed_on and can_withhold(run, router, obstacle)
 
 
+def obstacle_before_turn(run: LoopRun, router: ServiceRouter, turn: Entry) -> Obstacle | None:
+    """Return a tool's outage that would cost a rerun this saved turn, unless it goes back."""
+    record = run.journal.record()
+    obstacle = outages.tool_obstacle(record, run.messages)
+    if obstacle is None or (failed := obstacle.entry) is None:
+        return None
+    if failed.abandoned or not _has_met_outage(failed):  # The former may still be judged (W94).
+        return None
+    calls = record.entries
+    answered = {_request_of(call) for call in calls if call.outcome and call.outcome.good}
+    # A turn that was sampled for an outage is not worth a wait, which would also delay W84.
+    follows_outage = any(
+        _has_met_outage(call) and _request_of(call) not in answered
+        for call in calls
+        if call.server == failed.server and call.number < turn.number
+    )
+    return obstacle if not follows_outage and can_withhold(run, router, obstacle) else None
+
+
+def _has_met_outage(entry: Entry) -> bool:
+    return call_errors.verdict_on(entry.outcome) == call_errors.OUTAGE
+
+
+def _request_of(entry: Entry) -> tuple[str, str, str]:
+    return entry.method, entry.route, entry.digest
+
+
 async def withhold(
     run: LoopRun, router: ServiceRouter, obstacle: Obstacle, ending: Ending | None = None
 ) -> Refused:
@@ -108,8 +135,6 @@ async def withhold(
         wait_s = setback.patience_s = max(FIRST_PATIENCE_S, 2 * setback.patience_s)
     else:  # Such a call cannot wait long by itself.
         wait_s = min(FIRST_PAUSE_S + 5 * setback.waited_s, MAX_PAUSE_S)
-        if run.saved_calls is None or not run.is_behind:  # A rerun may yet repeat those turns.
-            setback.turns = setback.turns or turns
         if router.retries.is_due(wire.WITHHELD):
             retries.log.warning(
                 "%s waits, and keeps its turns, because %s.", run.rollout_id, message

@@ -33,6 +33,7 @@ from quiesce._servers.runs.call_errors import (
     Outcome,
     OutgoingCall,
     Position,
+    asks_to_wait,
     call_error_of,
     retry_after_s,
     suggests_no_route,
@@ -141,17 +142,33 @@ class Setback:
 
     Attributes:
         patience_s: How long its calls to judges now wait before the agent sees their errors.
-        turns: How many turns preceded its first failed tool call.
         failed: The call that it has last gone back to.
         suspects: By position, the calls that may have caused an outage, for its next run.
     """
 
     waited_s: float = 0.0
     patience_s: float = 0.0
-    turns: int = 0
     failed: FailedCall | None = None
     suspects: dict[Position, Tries] = field(factory=dict)
     suspicion: Suspicion | None = None
+
+    @property
+    def was_told_to_wait(self) -> bool:
+        """Whether it has last gone back to a tool's "try later"."""
+        if self.failed is None or self.failed.messages is not None:
+            return False
+        outcome = self.failed.entry.outcome
+        return isinstance(outcome, Reply) and asks_to_wait(outcome)
+
+    def begin_run(self) -> None:
+        """Let a call wait for its server only if the rollout has gone back for that server.
+
+        The agent may have overcome any other outage, as with a mirror.
+        """
+        for (_, server, _), tries in self.suspects.items():
+            is_on_trial = self.suspicion is not None and self.suspicion.tries is tries
+            has_gone_back = self.failed is not None and self.failed.entry.server == server
+            tries.was_down &= is_on_trial or has_gone_back
 
 
 class Retries:

@@ -30,7 +30,8 @@ def check(job: Execution, lost: list[Completion]) -> Iterator[tuple[str, object]
             if it.kind in faults.KILLS and session.opened_s <= it.ended_s + 0.1
             if successor is None or it.began_s <= successor.opened_s
         ]
-        if successor and session.calls and not _may_be_left(session, kills, job, lost):
+        is_left = successor and session.calls and not _is_rerun_that_scouts(session, successor, job)
+        if is_left and not _may_be_left(session, kills, job, lost):
             yield "repeated work: session", detail
         # A session is closed at most once, so a further kill may come just before that.
         may_stay_open = session.has_expired or (successor is not None and len(kills) > 1)
@@ -54,18 +55,18 @@ def _may_be_left(
         or (caller.startswith("test") and job.record.outdated_extras > 0)
         or any(it.caller == caller and may_start_over(it, job) for it in lost)
         or any(_may_lose_track(session, kill, job) for kill in kills)
-        or _is_rerun_that_scouts(session, job)
     )
 
 
-def _is_rerun_that_scouts(session: Session, job: Execution) -> bool:
+def _is_rerun_that_scouts(session: Session, successor: Session, job: Execution) -> bool:
     """Return whether its run may go back to a judge's outage (W88), without recorded ids (H26)."""
     first = next(it for it in job.machine.service.sessions.values() if it.caller == session.caller)
     return session is not first and any(
-        caller == session.caller and at_s >= max(outage.began_s, session.opened_s) + FIRST_SCOUT_S
+        max(outage.began_s, session.opened_s) + FIRST_SCOUT_S <= at_s <= successor.opened_s
         for outage in job.machine.outages
         if outage.server == "judge"
         for caller, at_s in outage.refused
+        if caller == session.caller
     )
 
 
