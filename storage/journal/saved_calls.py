@@ -162,11 +162,15 @@ class SavedCalls:
         return answered[0]
 
     def turn_at_risk(self, server: str, method: str, route: str, digest: str) -> Entry | None:
-        """Return the next saved turn in this call's series, unless the call repeats a saved one."""
-        left = self._left.get(self._series_of(server, route), [])
-        if any(e.is_kind(server, method, route, digest) and not e.abandoned for e in left):
+        """Return the next saved turn if this call differs from those of its series, or else None.
+
+        Other results in any series may lead to other prompts.
+        """
+        left = [e for e in self._left.get(self._series_of(server, route), []) if not e.abandoned]
+        if not left or any(entry.is_kind(server, method, route, digest) for entry in left):
             return None
-        return next((entry for entry in left if entry.committed), None)
+        turns = (entry for entry in itertools.chain(*self._left.values()) if entry.committed)
+        return min(turns, key=lambda turn: turn.number, default=None)
 
     def take(self, server: str, method: str, route: str, digest: str, inputs: str) -> int | None:
         """Return the number of the saved call that this one repeats, or None if it is new.

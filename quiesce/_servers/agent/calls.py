@@ -234,7 +234,7 @@ class OutgoingCalls(CallSender):
         if run.saved_calls is not None:
             # Without the model's pauses between them, its own calls may exceed a rate limit.
             self.fast_forward = FastForward(run.scheduler, keeps_pace=setback.was_told_to_wait)
-        self.obstacles: dict[int, outages.Obstacle] = {}  # by the model call that ends the run
+        self.obstacles: dict[int, outages.Obstacle] = {}  # by the call that ends the run
         self._tasks: dict[int, asyncio.Task[None]] = {}
         self._sent: set[int] = set()  # steps and resource server calls that may have had an effect
         self._stateless: set[int] = set()  # calls in flight to stateless servers

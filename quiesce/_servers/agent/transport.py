@@ -39,11 +39,10 @@ from quiesce._servers.agent.calls import (
 from quiesce._servers.agent.conversations import Conversations
 from quiesce._servers.agent.runs import LoopRun, rebuild_transport_error
 from quiesce._servers.agent.turn_limit import TurnLimit
-from quiesce._servers.agent.withholding import obstacle_before_turn
+from quiesce._servers.agent.withholding import obstacle_before
 from quiesce._servers.hold.gate import GateView
 from quiesce._servers.runs import rollout_states
 from quiesce._servers.runs.call_errors import verdict_on
-from quiesce._servers.runs.outages import Obstacle
 from quiesce._servers.runs.service_router import ServiceRouter
 from quiesce.fsm.ports.outcome import Refused
 from quiesce.storage.journal.credentials import recorded_body, recorded_route
@@ -428,7 +427,10 @@ class JournalTransport(httpx.AsyncBaseTransport):
         kind = server, request.method, path, digest
         is_tool = not model and other_hosts.SENDER not in request.extensions
         inputs = self._inputs_of_tool_call(server, request, body) if is_tool else ""
-        obstacle = self._obstacle_before(*kind)
+        obstacle = None
+        if saved_calls:
+            asked = request.method, recorded_route(path), digest
+            obstacle = obstacle_before(self._run, self._router, server, asked)
         try:
             if server in self._router.attached:
                 self._run.note_attached_tool(server)
@@ -450,16 +452,6 @@ class JournalTransport(httpx.AsyncBaseTransport):
         if obstacle:
             self.calls.obstacles[entry.number] = obstacle
         return entry
-
-    def _obstacle_before(
-        self, server: str, method: str, route: str, digest: str
-    ) -> Obstacle | None:
-        """Return a tool's outage to go back to, if this call would cost a rerun its turns (W88)."""
-        run = self._run
-        if run.saved_calls is None or run.over:
-            return None
-        turn = run.saved_calls.turn_at_risk(server, method, recorded_route(route), digest)
-        return obstacle_before_turn(run, self._router, turn) if turn else None
 
     def _inputs_of_tool_call(self, server: str, request: httpx.Request, body: bytes) -> str:
         """Return what a rerun must share with this call, besides its body, to skip it (H26)."""

@@ -70,13 +70,23 @@ def must_repeat(run: LoopRun, router: ServiceRouter, failed: Entry) -> bool:
     return not is_passed_on and can_withhold(run, router, obstacle)
 
 
-def obstacle_before_turn(run: LoopRun, router: ServiceRouter, turn: Entry) -> Obstacle | None:
-    """Return a tool's outage that would cost a rerun this saved turn, unless it goes back."""
+def obstacle_before(
+    run: LoopRun, router: ServiceRouter, server: str, request: tuple[str, str, str]
+) -> Obstacle | None:
+    """Return a tool's outage to go back to, if a rerun's next call could cost it a saved turn.
+
+    `request` is that call's method, recorded route and digest.
+    """
+    turn = run.saved_calls.turn_at_risk(server, *request) if run.saved_calls else None
+    if turn is None or run.over:
+        return None
     record = run.journal.record()
     obstacle = outages.tool_obstacle(record, run.messages)
     if obstacle is None or (failed := obstacle.entry) is None:
         return None
     if failed.abandoned or not _has_met_outage(failed):  # The former may still be judged (W94).
+        return None
+    if request == _request_of(failed):  # It may overcome the outage.
         return None
     calls = record.entries
     answered = {_request_of(call) for call in calls if call.outcome and call.outcome.good}
@@ -131,16 +141,17 @@ async def withhold(
     for tries in setback.suspects.values():
         tries.verdict = None
     suspects.store(setback, run.journal)
+    waited_s = setback.waited_s
     if entry is not None and entry.number in run.messages and _can_wait(router, entry):
         wait_s = setback.patience_s = max(FIRST_PATIENCE_S, 2 * setback.patience_s)
     else:  # Such a call cannot wait long by itself.
-        wait_s = min(FIRST_PAUSE_S + 5 * setback.waited_s, MAX_PAUSE_S)
+        wait_s = min(FIRST_PAUSE_S + 5 * waited_s, MAX_PAUSE_S)
         if router.retries.is_due(wire.WITHHELD):
             retries.log.warning(
                 "%s waits, and keeps its turns, because %s.", run.rollout_id, message
             )
         await asyncio.wait([run.reply], timeout=wait_s)
-    setback.waited_s += wait_s
+    setback.waited_s = max(setback.waited_s, waited_s + wait_s)  # Parallel calls wait together.
     return await suspend(wire.WITHHELD, message)
 
 

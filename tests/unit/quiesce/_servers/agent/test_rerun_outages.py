@@ -3,6 +3,7 @@
 import asyncio
 import math
 
+import httpx
 import pytest
 from starlette.responses import JSONResponse
 
@@ -11,7 +12,7 @@ from quiesce._testing import virtual_time
 from quiesce.fsm.running.timing import now_s
 from quiesce.participants.gym.protocol import wire
 from tests.gym_world import code
-from tests.unit.quiesce._servers.agent.test_retries import CHAT, NO_CREDIT, World
+from tests.unit.quiesce._servers.agent.test_retries import CHAT, NO_CREDIT, World, _Network
 
 TURNS = 6
 TURN_S = 2.0
@@ -44,6 +45,12 @@ class Searcher(World):
         return self.status if now_s() < self.out_until_s else 200
 
     async def _loop(self, _, http):
+        return await self._play(http)
+
+    async def _summary(self, status):
+        return ""
+
+    async def _play(self, http, name=""):
         statuses = []
         for turn in range(TURNS):
             for _ in range(self.tries):
@@ -52,7 +59,8 @@ class Searcher(World):
             if self.raises:
                 found.raise_for_status()
             statuses.append(found.status_code)
-            body = {"model": "m", "messages": [{"content": str(statuses)}]}
+            prompt = f"{name}{await self._summary(found.status_code)}{statuses}"
+            body = {"model": "m", "messages": [{"content": prompt}]}
             await http.post(f"http://policy{CHAT}", json=body)
         return statuses
 
@@ -60,6 +68,8 @@ class Searcher(World):
         body = await request.json()
         if "q" in body:
             return JSONResponse({}, self._search())
+        if body["model"] == "summariser":
+            return JSONResponse({"choices": [{"message": {"content": f"at {now_s()} "}}]})
         prompt = body["messages"][-1]["content"]
         if prompt.count(",") == TURNS - 1 and not self.has_credit:
             return JSONResponse({"error": {"message": NO_CREDIT[1]}}, NO_CREDIT[0])
@@ -87,7 +97,21 @@ class Searcher(World):
 
     async def finish(self):
         assert (await self.start(expect="recovery")).json()["result"] == RIGHT
-        assert self.sampled == [str(RIGHT)]
+        assert {prompt[prompt.index("[") :] for prompt in self.sampled} == {str(RIGHT)}
+
+
+class Parallel(Searcher):
+    async def _loop(self, _, http):
+        results = await asyncio.gather(*(self._play(http, f"task {n} ") for n in range(20)))
+        return max(results)
+
+
+class Summarising(Searcher):
+    async def _summary(self, status):
+        http = httpx.AsyncClient(transport=_Network(self.upstream.app))
+        body = {"model": "summariser", "messages": [{"content": str(status)}]}
+        reply = await http.post(f"http://elsewhere{CHAT}", json=body)
+        return reply.json()["choices"][0]["message"]["content"]
 
 
 @pytest.mark.parametrize("raises", [False, True])
@@ -99,6 +123,17 @@ def test_an_outage_costs_a_rerun_no_turn(tmp_path, monkeypatch, outage, had_outa
         world.errors = [503] * had_outage
         await world.stop_before_last_turn()
         world.begin_outage(*outage)
+        await world.finish()
+
+    virtual_time.run(main())
+
+
+@pytest.mark.parametrize("agent", [Parallel, Summarising])
+def test_other_calls_that_see_an_outage_cost_a_rerun_no_turn(tmp_path, monkeypatch, agent):
+    async def main():
+        world = agent(tmp_path, monkeypatch)
+        await world.stop_before_last_turn()
+        world.begin_outage(503, 10)
         await world.finish()
 
     virtual_time.run(main())
