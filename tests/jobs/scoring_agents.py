@@ -212,3 +212,13 @@ async def has_mirror(task):
             body = {"model": "m", "messages": [{"content": f"{found.text} {turn}"}]}
             await http.post(f"{task['model']}/v1/chat/completions", json=body)
     return float(found.is_success)
+
+
+async def notes_searches(task):
+    """Pass each search's status to a saved session, and that session's answer to the model."""
+    statuses = []
+    for turn in range(3):
+        statuses.append((await client.post(f"{task['search']}/search", json=turn)).status_code)
+        note = await client.post(f"{task['notes']}/add/{statuses[-1]}")
+        await ask(task["model"], f"{turn} {note.text}")
+    return float(statuses == [200] * 3)

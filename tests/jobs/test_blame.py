@@ -516,3 +516,26 @@ async def test_a_restored_rollout_reaches_its_mirror(tmp_path, model, has_gatewa
         model.release()
         [rollout] = await play(tmp_path, model, "has_mirror", tasks, tools=tools)
     assert (rollout.reward, resampled(model)) == (1, set())
+
+
+async def test_an_outage_that_reaches_a_session_costs_a_restored_rollout_no_turn(tmp_path, model):
+    errors = []
+
+    async def search(request):
+        return Response("", errors.pop() if errors and request.method == "POST" else 200)
+
+    with served(http_app(search)) as url:
+        notes = "http://notes.invalid"
+        tasks = tasks_for(model, 1, search=url, notes=notes)
+        tools = {url: url, notes: Tool(scoring_agents.counter, url=notes, mode="replay")}
+        model.holds = lambda prompt, _: prompt.startswith("2 ")
+        playing = asyncio.create_task(play(tmp_path, model, "notes_searches", tasks, tools=tools))
+        await until(lambda: model.held)
+        playing.cancel()
+        await asyncio.wait([playing])
+        await until(lambda: not model.held)
+        model.release()
+        errors.append(503)
+        [rollout] = await play(tmp_path, model, "notes_searches", tasks, tools=tools)
+    assert (rollout.reward, errors) == (1, [])
+    assert {prompt: n for (prompt, _), n in model.calls.items()} == {"0 1": 1, "1 2": 1, "2 3": 1}
