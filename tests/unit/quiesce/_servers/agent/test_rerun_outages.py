@@ -12,7 +12,7 @@ from quiesce._testing import virtual_time
 from quiesce.fsm.running.timing import now_s
 from quiesce.participants.gym.protocol import wire
 from tests.gym_world import code
-from tests.unit.quiesce._servers.agent.test_retries import CHAT, NO_CREDIT, World, _Network
+from tests.unit.quiesce._servers.agent.retry_world import CHAT, NO_CREDIT, Network, World
 
 TURNS = 6
 TURN_S = 2.0
@@ -108,7 +108,7 @@ class Parallel(Searcher):
 
 class Summarising(Searcher):
     async def _summary(self, status):
-        http = httpx.AsyncClient(transport=_Network(self.upstream.app))
+        http = httpx.AsyncClient(transport=Network(self.upstream.app))
         body = {"model": "summariser", "messages": [{"content": str(status)}]}
         reply = await http.post(f"http://elsewhere{CHAT}", json=body)
         return reply.json()["choices"][0]["message"]["content"]
