@@ -497,6 +497,16 @@ def test_rescoring_waits_for_a_busy_judge(tmp_path, model, judge):
     assert next(refusals, None) is None
 
 
+async def stop_at_held_call(model, job):
+    """Run a job until the model holds one of its calls, and then stop it."""
+    playing = asyncio.create_task(job)
+    await until(lambda: model.held)
+    playing.cancel()
+    await asyncio.wait([playing])
+    await until(lambda: not model.held)
+    model.release()
+
+
 @pytest.mark.parametrize("has_gateway", [False, True])
 async def test_a_restored_rollout_reaches_its_mirror(tmp_path, model, has_gateway):
     async def answer(status, _):
@@ -508,12 +518,7 @@ async def test_a_restored_rollout_reaches_its_mirror(tmp_path, model, has_gatewa
         tasks = tasks_for(model, 1, servers=servers)
         tools = {url: url for url in servers}
         model.holds = lambda prompt, _: prompt == "hit 2"
-        playing = asyncio.create_task(play(tmp_path, model, "has_mirror", tasks, tools=tools))
-        await until(lambda: model.held)
-        playing.cancel()
-        await asyncio.wait([playing])
-        await until(lambda: not model.held)
-        model.release()
+        await stop_at_held_call(model, play(tmp_path, model, "has_mirror", tasks, tools=tools))
         [rollout] = await play(tmp_path, model, "has_mirror", tasks, tools=tools)
     assert (rollout.reward, resampled(model)) == (1, set())
 
@@ -529,12 +534,7 @@ async def test_an_outage_that_reaches_a_session_costs_a_restored_rollout_no_turn
         tasks = tasks_for(model, 1, search=url, notes=notes)
         tools = {url: url, notes: Tool(scoring_agents.counter, url=notes, mode="replay")}
         model.holds = lambda prompt, _: prompt.startswith("2 ")
-        playing = asyncio.create_task(play(tmp_path, model, "notes_searches", tasks, tools=tools))
-        await until(lambda: model.held)
-        playing.cancel()
-        await asyncio.wait([playing])
-        await until(lambda: not model.held)
-        model.release()
+        await stop_at_held_call(model, play(tmp_path, model, "notes_searches", tasks, tools=tools))
         errors.append(503)
         [rollout] = await play(tmp_path, model, "notes_searches", tasks, tools=tools)
     assert (rollout.reward, errors) == (1, [])
