@@ -17,9 +17,12 @@ def new_job(model, tmp_path, monkeypatch):
 @pytest.mark.parametrize("in_thread", [False, True])
 async def test_any_timer_may_be_a_deadline(new_job, in_thread):
     ways = [*LATE, *TIMELY]
+    marks = {}
     async with new_job(agent=doubtful_agents.wait_for_reply) as job:
-        groups = await job.play(1, [{"way": way, "in_thread": in_thread} for way in ways])
-    marks = {way: it.error or it.doubtful for way, [it] in zip(ways, groups, strict=True)}
+        # Each plays alone, because parallel calls beside a polling rollout are marked as a batch.
+        for step, way in enumerate(ways, 1):
+            [[rollout]] = await job.play(step, [{"way": way, "in_thread": in_thread}])
+            marks[way] = rollout.error or rollout.doubtful
     assert marks == {way: way in LATE for way in ways}
 
 
