@@ -1,7 +1,7 @@
 """Follows the threads and processes that keep working while quiesce delays their run's call (H39).
 
-The run's clock leaves that delay out, so such work seems to take less time than it did. That
-matters only once the work has ended, which a server that outlives its run does not do.
+The run's clock leaves that delay out, so such work seems to take less time than it did. It need
+not end for that to matter, because a shell or a worker passes on its result and stays.
 """
 
 from __future__ import annotations
@@ -19,22 +19,20 @@ class _Work:
 
     Attributes:
         idle_s: Returns for how long it has been waiting, in total.
-        idle_before_s: That time when the run's wait began, or None if it was not beside that wait.
+        is_delayed: Returns whether it makes calls, and so is delayed together with its run.
+        idle_before_s: Its idle time when the run's wait began, or None if it was not beside it.
         left_out_s: For how long it has worked in delays.
-        delayed_s: The run's `BackgroundWork.delayed_s` after the last of those.
-        may_miss_limit: Whether a time limit was met only because it left those delays out.
     """
 
     has_ended: Callable[[], bool]
     idle_s: Callable[[], float]
+    is_delayed: Callable[[], bool]
     idle_before_s: float | None
     left_out_s: float = 0.0
-    delayed_s: float = 0.0
-    may_miss_limit: bool = False
 
 
 class BackgroundWork:
-    """The work of one run whose end does not set its clock. Any thread may use this.
+    """The work of one run that quiesce cannot hold. Any thread may use this.
 
     Its methods take `lag_s`, which is how far the run's clock is behind the real time.
 
@@ -45,7 +43,8 @@ class BackgroundWork:
     def __init__(self) -> None:
         self.delayed_s = 0.0
         self._running: dict[Hashable, _Work] = {}
-        self._favoured: dict[Hashable, _Work] = {}  # That which has worked through a long delay.
+        self._worked_until_s = 0.0  # `delayed_s` after the last delay that favoured some work
+        self._may_miss_limit = False
         self._lag_s: float | None = None  # while the run waits for calls
 
     def add(
@@ -53,15 +52,12 @@ class BackgroundWork:
         key: Hashable,
         has_ended: Callable[[], bool],
         idle_s: Callable[[], float] = float,
+        is_delayed: Callable[[], bool] = bool,
         *,
         is_of_step: bool = False,
     ) -> None:
         # A step's own time is counted in full, so its work matters only beside later calls.
-        self._running[key] = _Work(has_ended, idle_s, None if is_of_step else 0.0)
-
-    def discard(self, key: Hashable) -> None:
-        self._running.pop(key, None)
-        self._favoured.pop(key, None)
+        self._running[key] = _Work(has_ended, idle_s, is_delayed, None if is_of_step else 0.0)
 
     def begin_wait(self, lag_s: float) -> None:
         """Note that the run waits for a call, unless it already does."""
@@ -79,20 +75,19 @@ class BackgroundWork:
         if before_s is None or (delay_s := lag_s - before_s) <= 0:
             return
         self.delayed_s += delay_s
-        for key, work in self._running.copy().items():
-            if work.idle_before_s is not None:
-                work.left_out_s += max(0.0, delay_s - (work.idle_s() - work.idle_before_s))
-                work.delayed_s = self.delayed_s
+        for work in self._running.copy().values():
+            if work.idle_before_s is None or work.is_delayed():
+                continue
+            work.left_out_s += max(0.0, delay_s - (work.idle_s() - work.idle_before_s))
             if work.left_out_s >= LONG_HOLD_S:
-                self._favoured[key] = work
+                self._worked_until_s = self.delayed_s
 
     def note_limit_met(self, delayed_before_s: float, left_s: float) -> None:
         """Note that a time limit, which was set at this `delayed_s`, has ended with time left."""
-        if self.delayed_s - delayed_before_s >= max(left_s, LONG_HOLD_S):
-            for work in self._favoured.copy().values():
-                work.may_miss_limit |= work.delayed_s - delayed_before_s >= LONG_HOLD_S
+        has_worked = self._worked_until_s - delayed_before_s >= LONG_HOLD_S
+        if has_worked and self.delayed_s - delayed_before_s >= left_s:
+            self._may_miss_limit = True
 
     def is_misleading(self, *, has_read_clock: bool) -> bool:
-        """Return whether ended work may have seemed faster, or have met a limit, by a delay."""
-        favoured = self._favoured.copy().values()
-        return any((has_read_clock or it.may_miss_limit) and it.has_ended() for it in favoured)
+        """Return whether some work may have seemed faster, or have met a limit, by a delay."""
+        return self._may_miss_limit or (has_read_clock and self._worked_until_s > 0)

@@ -155,7 +155,6 @@ def _count_as_work(process: Any, run: Scheduler) -> None:
     """Deliver the exit of a process as an event, after the time that it has really taken (H39)."""
     starter = run.subtasks.executing()
     run.clock.note_new_work()
-    run.clock.background.discard(process.get_pid())
     offset_ns = run.clock.main.peek_ns() - run.clock.source()
     lead_ns = run.clock.main.peek_ns() - round(run.clock.peek_s() * 1e9)
 

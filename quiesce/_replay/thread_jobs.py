@@ -292,8 +292,6 @@ class ThreadJobs:
 
     def finish(self, job: ThreadJob) -> None:
         """Mark a job as done from its own thread, and notify the run's scheduler."""
-        if job.is_background and job.subtask.has_called:  # It was delayed together with its run.
-            self._run.clock.background.discard(job)
         job.time.begin_idling()
         job.done = True
         ended_ns = job.note_end().at_ns
@@ -315,7 +313,12 @@ class ThreadJobs:
         job.is_background = True
         job.subtask.kind = "thread"
         self._open.pop(job.number, None)
-        self._run.clock.background.add(job, lambda: job.done, job.time.idle_s)
+        self._run.clock.background.add(
+            job,
+            lambda: job.done,
+            job.time.idle_s,
+            lambda: job.is_background and job.subtask.has_called,
+        )
         return job
 
     def _new(self, function: str, parent: ThreadJob | None = None) -> ThreadJob:

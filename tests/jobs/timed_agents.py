@@ -5,6 +5,7 @@ import contextlib
 import functools
 import os
 import queue
+import shlex
 import subprocess
 import threading
 import time
@@ -26,6 +27,7 @@ from tests.jobs.model import wait_until
 
 LIMIT_S = 1.0
 STARTED = {}
+PIPES = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE}
 LOCKS = {"lock": threading.Lock(), "semaphore": threading.Semaphore()}
 
 
@@ -272,6 +274,42 @@ async def _start_with_flag(command):
     return wait
 
 
+def _line_for_shell(command):
+    return f"{shlex.join(command)}; echo\n".encode()
+
+
+async def _start_in_shell(command):
+    shell = subprocess.Popen("sh", bufsize=0, **PIPES)  # noqa: ASYNC220
+    STARTED[shell.pid] = shell
+    shell.stdin.write(_line_for_shell(command))
+    return partial(asyncio.to_thread, shell.stdout.readline)
+
+
+async def _start_in_async_shell(command):
+    shell = await asyncio.create_subprocess_exec("sh", **PIPES)
+    STARTED[shell.pid] = shell
+    shell.stdin.write(_line_for_shell(command))
+    return shell.stdout.readline
+
+
+async def _start_in_lasting_worker(kind, command):
+    def serve():
+        os.spawnvp(os.P_WAIT, "sh", command)
+        report()
+        threading.Event().wait()
+
+    channel = kind()
+    match channel:
+        case threading.Event():
+            report, wait = channel.set, channel.wait
+        case Future():
+            report, wait = partial(channel.set_result, None), channel.result
+        case _:
+            report, wait = partial(channel.put, None), channel.get
+    threading.Thread(target=serve, daemon=True).start()
+    return partial(asyncio.to_thread, wait)
+
+
 # Each starts a program, and returns a function that waits for its end.
 BACKGROUND = {
     "subprocess": _start_subprocess,
@@ -287,6 +325,12 @@ BACKGROUND = {
     "output": _start_with_output,
     "polling worker": _start_in_polling_worker,
     "flag": _start_with_flag,
+    "shell": _start_in_shell,
+    "async shell": _start_in_async_shell,
+    "worker with an event": partial(_start_in_lasting_worker, threading.Event),
+    "worker with a future": partial(_start_in_lasting_worker, Future),
+    "worker with a queue": partial(_start_in_lasting_worker, queue.Queue),
+    "worker with a simple queue": partial(_start_in_lasting_worker, queue.SimpleQueue),
 }
 
 
@@ -320,18 +364,16 @@ def calls_late_beside_work(task):
 
 
 async def keeps_helpers(task):
-    """Limit a call beside a server, an idle pool and a heartbeat, and after other work."""
+    """Limit a call beside an idle pool and a heartbeat, and after other work."""
     stop = threading.Event()
     heartbeat = threading.Thread(target=lambda: any(iter(partial(stop.wait, 0.1), True)))
     heartbeat.start()
-    server = await asyncio.create_subprocess_exec("cat", stdin=subprocess.PIPE)
     pool = process_pool()
     await asyncio.wrap_future(pool.submit(int))
     await asyncio.to_thread(in_thread, subprocess.call, ["true"])
     async with asyncio.timeout(LONG_LIMIT_S):
         await client.send(_request("held"))
         pool.shutdown()
-        await server.communicate(b"")
         stop.set()
         heartbeat.join()
     return 1.0
