@@ -70,6 +70,8 @@ def kill_and_continue(model, folder, name, command):
     """Return the reports from before the kill, after it and at the end, and what was printed."""
     model.holds = lambda prompt, turn: int(prompt.split("/")[0]) >= HELD and turn == 2
     with python(*command, cwd=folder, env=ENVIRONMENT) as process:
+        # The rollouts of the first tasks also have two turns for a moment.
+        wait_until(lambda: process.poll() or len(model.held) == 8)
         wait_until(lambda: process.poll() or saved_turns(folder / name) == [2] * 8)
         assert process.poll() is None, finish(process)
         while (running := report(folder, name)).scores[0]["tasks"] < HELD:
