@@ -19,14 +19,12 @@ class _Work:
 
     Attributes:
         idle_s: Returns for how long it has been waiting, in total.
-        is_delayed: Returns whether it makes calls, and so is delayed together with its run.
         idle_before_s: Its idle time when the run's wait began, or None if it was not beside it.
         left_out_s: For how long it has worked in delays.
     """
 
     has_ended: Callable[[], bool]
     idle_s: Callable[[], float]
-    is_delayed: Callable[[], bool]
     idle_before_s: float | None
     left_out_s: float = 0.0
 
@@ -52,12 +50,11 @@ class BackgroundWork:
         key: Hashable,
         has_ended: Callable[[], bool],
         idle_s: Callable[[], float] = float,
-        is_delayed: Callable[[], bool] = bool,
         *,
         is_of_step: bool = False,
     ) -> None:
         # A step's own time is counted in full, so its work matters only beside later calls.
-        self._running[key] = _Work(has_ended, idle_s, is_delayed, None if is_of_step else 0.0)
+        self._running[key] = _Work(has_ended, idle_s, None if is_of_step else 0.0)
 
     def begin_wait(self, lag_s: float) -> None:
         """Note that the run waits for a call, unless it already does."""
@@ -76,7 +73,7 @@ class BackgroundWork:
             return
         self.delayed_s += delay_s
         for work in self._running.copy().values():
-            if work.idle_before_s is None or work.is_delayed():
+            if work.idle_before_s is None:
                 continue
             work.left_out_s += max(0.0, delay_s - (work.idle_s() - work.idle_before_s))
             if work.left_out_s >= LONG_HOLD_S:

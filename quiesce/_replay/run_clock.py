@@ -535,7 +535,7 @@ class RunClock(WorkClock):
             self.background.begin_wait(self.holds.real_s() - self.peek_s())
 
     def check_background_work(self) -> None:
-        """Doubt the time that this clock has left out beside background work that has now ended."""
+        """Doubt the time that this clock has left out beside background work."""
         self.background.end_wait(self.holds.real_s() - self.peek_s())
         self.is_uncertain |= self.background.is_misleading(has_read_clock=self._is_read_by_user)
         if self.calls or self._submitted:

@@ -279,9 +279,12 @@ class ThreadJobs:
         if parent is None and not self._loop.is_this_thread():
             return work  # the origin of this thread is unknown
         job = self._new(_function_name(work), parent)
+        job.time.begin_idling()  # It may have to wait for a free thread.
+        self._run.clock.background.add(job, lambda: job.done, job.time.idle_s)
 
         def adopted(*args: Any, **kwargs: Any) -> Any:
             """Run the work as this job, then mark it done and notify the run's scheduler."""
+            job.time.end_idling()
             try:
                 return run_as_job(job, work, *args, **kwargs)
             finally:
@@ -313,12 +316,7 @@ class ThreadJobs:
         job.is_background = True
         job.subtask.kind = "thread"
         self._open.pop(job.number, None)
-        self._run.clock.background.add(
-            job,
-            lambda: job.done,
-            job.time.idle_s,
-            lambda: job.is_background and job.subtask.has_called,
-        )
+        self._run.clock.background.add(job, lambda: job.done, job.time.idle_s)
         return job
 
     def _new(self, function: str, parent: ThreadJob | None = None) -> ThreadJob:

@@ -74,7 +74,7 @@ async def test_work_beside_a_held_call_counts_in_full_or_is_marked(
 ):
     usual = {"folder": str(tmp_path), "limit_s": limit_s, "in_thread": in_thread}
     tasks = [usual | {"way": way} for way in timed_agents.BACKGROUND]
-    model.holds = lambda prompt, turn: True
+    model.holds = lambda prompt, turn: prompt != "free"
     async with Job(tmp_path / "job", agent=timed_agents.works_beside_call, model=model.url) as job:
         playing = asyncio.create_task(job.play(1, tasks))
         await until_begun(tmp_path, 2 * len(tasks))  # the programs, and then the calls
@@ -117,12 +117,19 @@ async def test_a_slow_save_hides_no_work_beside_a_call_that_is_not_sent_yet(mode
     assert rollout.uncertain_times or rollout.reward >= 2 * PAUSE_S
 
 
-@pytest.mark.parametrize("agent", [timed_agents.keeps_helpers, timed_agents.keeps_idle_work])
-async def test_helpers_that_idle_beside_a_held_call_cause_no_mark(model, tmp_path, agent):
+@pytest.mark.parametrize(
+    ("agent", "held"),
+    [
+        (timed_agents.keeps_helpers, 1),
+        (timed_agents.keeps_idle_work, 1),
+        (timed_agents.calls_in_threads, 2),
+    ],
+)
+async def test_helpers_that_idle_beside_a_held_call_cause_no_mark(model, tmp_path, agent, held):
     model.holds = lambda prompt, turn: True
     async with Job(tmp_path, agent=agent, model=model.url) as job:
         playing = asyncio.create_task(job.play(1, [{}]))
-        await until(lambda: model.held)
+        await until(lambda: len(model.held) == held)
         async with job.engine.paused("weights", generations="abort"):
             model.release()
             await asyncio.sleep(timed_agents.LONG_LIMIT_S + LIMIT_S)

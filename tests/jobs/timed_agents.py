@@ -306,8 +306,23 @@ async def _start_in_lasting_worker(kind, command):
             report, wait = partial(channel.set_result, None), channel.result
         case _:
             report, wait = partial(channel.put, None), channel.get
-    threading.Thread(target=serve, daemon=True).start()
+    _start_daemon(serve)
     return partial(asyncio.to_thread, wait)
+
+
+async def _start_after_call(start, command):
+    def work():
+        blocking_client.send(_request("free"))
+        os.spawnvp(os.P_WAIT, "sh", command)
+        has_ended.set()
+
+    has_ended = threading.Event()
+    await asyncio.to_thread(start, work)
+    return partial(asyncio.to_thread, has_ended.wait)
+
+
+def _start_daemon(work):
+    threading.Thread(target=work, daemon=True).start()
 
 
 # Each starts a program, and returns a function that waits for its end.
@@ -325,6 +340,8 @@ BACKGROUND = {
     "output": _start_with_output,
     "polling worker": _start_in_polling_worker,
     "flag": _start_with_flag,
+    "thread that has called": partial(_start_after_call, _start_daemon),
+    "item that has called": partial(_start_after_call, lambda it: ThreadPoolExecutor().submit(it)),
     "shell": _start_in_shell,
     "async shell": _start_in_async_shell,
     "worker with an event": partial(_start_in_lasting_worker, threading.Event),
@@ -338,9 +355,9 @@ async def works_beside_call(task):
     """Return how long a program and a held call took together, or whether they met a limit."""
 
     async def episode():
-        began_s = 0 if task["limit_s"] else time.monotonic()
         wait = await BACKGROUND[task["way"]](program(task))
         await asyncio.to_thread(wait_until, lambda: count_begun(task["folder"]) >= len(BACKGROUND))
+        began_s = 0 if task["limit_s"] else time.monotonic()
         async with asyncio.timeout(task["limit_s"]):
             Path(task["folder"], f"began {task['way']}").touch()  # noqa: ASYNC240
             await _ask_in_own_loop("held")
@@ -380,18 +397,30 @@ async def keeps_helpers(task):
 
 
 def keeps_idle_work(task):
-    """Time a call beside a watchdog, a waiting thread, and a process that has already exited."""
+    """Time a call beside a watchdog, waiting threads, and a process that has already exited."""
     began_s = time.monotonic()
     watchdog = threading.Timer(600, int)
     watchdog.start()
     work = queue.Queue()
     threading.Thread(target=work.get).start()
+    _start_daemon(queue.SimpleQueue().get)
+    _start_daemon(asyncio.new_event_loop().run_forever)
     with subprocess.Popen(["true"]) as process:
         os.waitid(os.P_PID, process.pid, os.WEXITED | os.WNOWAIT)
         blocking_client.send(_request("held"))
     watchdog.cancel()
     work.put(None)
     blocking_client.send(_request("free"))
+    return time.monotonic() - began_s
+
+
+def calls_in_threads(task):
+    """Time calls from a thread's event loop and from a pool, whose second item has to queue."""
+    began_s = time.monotonic()
+    with ThreadPoolExecutor(1) as pool:
+        replies = pool.map(blocking_client.send, [_request("held"), _request("queued")])
+        in_thread(asyncio.run, _ask_in_own_loop("held too"))
+        list(replies)
     return time.monotonic() - began_s
 
 

@@ -296,12 +296,16 @@ def _get(real: Any) -> Any:
         if is_watched:
             subtasks.note_receiver(wait := SimpleNamespace(quiesce_only_marks=True))
             _GETTERS.setdefault(self, []).append(wait)
+        if (job := THIS_THREAD.job) is not None:
+            job.time.begin_idling()
         try:
             item = real(self, *args, **options)
         except queue.Empty:
             subtasks.note_timeout()
             raise
         finally:
+            if job is not None:
+                job.time.end_idling()
             if is_watched:
                 _GETTERS[self].remove(wait)
         if not sys._getframe(1).f_globals.get("__name__", "").startswith(_POOL_MODULES):

@@ -167,6 +167,10 @@ PATCHES = (
         {"threading": "_allocate_lock", "threading.Thread": "join"},
     ),
     PatchGroup(
+        "A thread's idle event loop is not taken for work beside a held call (H39).",
+        {"selectors.DefaultSelector": "select"},
+    ),
+    PatchGroup(
         "Each rollout has its own signal handlers and alarm (H27).",
         {
             "signal": "signal getsignal alarm setitimer getitimer raise_signal",

@@ -6,6 +6,7 @@ That lock also shows when a time limit expires, after which a model's reply is l
 
 from __future__ import annotations
 
+import asyncio
 import math
 import selectors
 import subprocess
@@ -21,6 +22,7 @@ from quiesce._replay import meetings, subtasks, thread_time
 from quiesce._replay.alarms import TICK_S, has_thread_alarm
 from quiesce._replay.blocking import scope_on_loop, serve_threads
 from quiesce._replay.context import CURRENT, STEP_OF, THIS_THREAD
+from quiesce._replay.patches.attribution import acting_run
 from quiesce._replay.patches.plain_threads import note_join, subtask_of
 from quiesce._replay.patches.replacing import replace
 from quiesce._replay.thread_probe import waiting_frame
@@ -29,10 +31,11 @@ POLLING_TIMEOUT_S = 2e6  # about the longest that `poll` accepts
 
 
 def install() -> None:
-    """Patch `threading.Condition`, `Thread.join` and `time.sleep`. Safe to repeat."""
+    """Patch `threading.Condition`, `Thread.join`, `time.sleep` and `select`. Safe to repeat."""
     vars(threading)["_allocate_lock"] = _allocate_lock
     replace((threading.Thread, "join", _join))
     replace((time, "sleep", _sleep), mark="waits_in_slices")
+    replace((selectors.DefaultSelector, "select", _select_of_loop), mark="notes_idling")
 
 
 def install_for_alarms() -> None:
@@ -148,6 +151,24 @@ def _sleep(real: Any) -> Any:
             subtasks.note_sleep()
 
     return sleep
+
+
+def _select_of_loop(real: Any) -> Any:
+    """Count a thread's event loop as idle if it waits for a call, or only for other threads."""
+
+    def select(self: Any, timeout: float | None = None) -> Any:
+        job = THIS_THREAD.job
+        if job is None or asyncio._get_running_loop() is None:
+            return real(self, timeout)
+        is_empty = timeout is None and len(self.get_map()) == 1  # its own wake-up socket
+        if is_empty or ((run := acting_run()) and run.subtasks.is_calling(job.subtask)):
+            job.time.begin_idling()
+        try:
+            return real(self, timeout)
+        finally:
+            job.time.end_idling()
+
+    return select
 
 
 def _select(real: Any) -> Any:
