@@ -12,6 +12,7 @@ from starlette.applications import Starlette
 from starlette.responses import JSONResponse
 from starlette.routing import Route
 
+from quiesce._servers.agent import withholding
 from quiesce.gym import step
 
 client = httpx.AsyncClient(timeout=None, verify=False)
@@ -209,6 +210,21 @@ async def has_mirror(task):
                 with contextlib.suppress(httpx.TransportError):
                     if (found := await http.post(f"{url}/search", json=turn)).is_success:
                         break
+            body = {"model": "m", "messages": [{"content": f"{found.text} {turn}"}]}
+            await http.post(f"{task['model']}/v1/chat/completions", json=body)
+    return float(found.is_success)
+
+
+async def notes_tries(task):
+    """Search as `has_mirror` does, but pass each try's status to a saved session."""
+    withholding.FALLBACK_AFTER_S = 8.0
+    async with httpx.AsyncClient(timeout=None) as http:
+        for turn in range(3):
+            for url in task["servers"]:
+                found = await http.post(f"{url}/search", json=turn)
+                await http.post(f"{task['notes']}/add/{found.status_code}")
+                if found.is_success:
+                    break
             body = {"model": "m", "messages": [{"content": f"{found.text} {turn}"}]}
             await http.post(f"{task['model']}/v1/chat/completions", json=body)
     return float(found.is_success)

@@ -523,6 +523,24 @@ async def test_a_restored_rollout_reaches_its_mirror(tmp_path, model, has_gatewa
     assert (rollout.reward, resampled(model)) == (1, set())
 
 
+async def test_a_restored_rollout_that_notes_a_failure_reaches_its_mirror(tmp_path, model):
+    statuses = {"primary": 200, "mirror": 200}
+
+    async def answer(name, _):
+        return Response("hit", statuses[name])
+
+    primary_app, mirror_app = (http_app(partial(answer, name)) for name in statuses)
+    with served(primary_app) as primary, served(mirror_app) as mirror:
+        notes = "http://notes.invalid"
+        tasks = tasks_for(model, 1, servers=[primary, mirror], notes=notes)
+        tools = {primary: primary, mirror: mirror, notes: scoring_agents.counter}
+        model.holds = lambda prompt, _: prompt == "hit 2"
+        await stop_at_held_call(model, play(tmp_path, model, "notes_tries", tasks, tools=tools))
+        statuses["primary"] = 502
+        [rollout] = await play(tmp_path, model, "notes_tries", tasks, tools=tools)
+    assert (rollout.reward, resampled(model)) == (1, set())
+
+
 async def test_an_outage_that_reaches_a_session_costs_a_restored_rollout_no_turn(tmp_path, model):
     errors = []
 

@@ -561,7 +561,8 @@ class OutgoingCalls(CallSender):
             if (obstacle := self.obstacles.pop(entry.number, None)) is not None:
                 self._run.journal.discard(entry)  # The next run must not take it for a saved call.
                 self._move(entry, GATE)
-                raise await withhold(self._run, self._router, obstacle)
+                may_fall_back = entry.server != self._router.policy
+                raise await withhold(self._run, self._router, obstacle, may_fall_back=may_fall_back)
             if self._run.messages and self._has_had_its_chance(entry):
                 self._move(entry, GATE)
                 await self._run.until_judged()

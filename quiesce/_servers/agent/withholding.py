@@ -6,6 +6,7 @@ An agent sees such an error first, because it may have a fallback or renew its t
 from __future__ import annotations
 
 import asyncio
+import math
 from functools import partial
 
 from attrs import evolve
@@ -39,6 +40,8 @@ FIRST_PAUSE_S = 5.0
 MAX_PAUSE_S = 60.0
 # A tool may pass on the 429 or 503 of whatever the agent has asked it to fetch, for ever.
 MAX_BUSY_TOOL_S = 90.0
+# A rerun waits this long for a tool, before it risks its turns to let its agent reach a fallback.
+FALLBACK_AFTER_S = 90.0
 
 
 def can_withhold(run: LoopRun, router: ServiceRouter, obstacle: Obstacle) -> bool:
@@ -88,6 +91,9 @@ def obstacle_before(
         return None
     if request == _request_of(failed):  # It may overcome the outage.
         return None
+    waited_s = router.retries.setback_of(run.rollout_id).waited_s
+    if server != router.policy and waited_s >= FALLBACK_AFTER_S:
+        return None
     calls = record.entries
     answered = {_request_of(call) for call in calls if call.outcome and call.outcome.good}
     # A turn that was sampled for an outage is not worth a wait, which would also delay W84.
@@ -108,11 +114,17 @@ def _request_of(entry: Entry) -> tuple[str, str, str]:
 
 
 async def withhold(
-    run: LoopRun, router: ServiceRouter, obstacle: Obstacle, ending: Ending | None = None
+    run: LoopRun,
+    router: ServiceRouter,
+    obstacle: Obstacle,
+    ending: Ending | None = None,
+    *,
+    may_fall_back: bool = False,
 ) -> Refused:
     """Suspend the run as of before its failed call, to continue now or after a repair.
 
-    `ending` is the result and the error of its agent, if that has ended.
+    `ending` is the result and the error of its agent, if that has ended. With `may_fall_back`,
+    the agent has not yet shown that it needs the failed server.
     """
     entry, error = obstacle
     suspend = partial(_suspend, run, router, entry)
@@ -141,6 +153,7 @@ async def withhold(
     for tries in setback.suspects.values():
         tries.verdict = None
     suspects.store(setback, run.journal)
+    setback.max_wait_s = FALLBACK_AFTER_S if may_fall_back else math.inf
     waited_s = setback.waited_s
     if entry is not None and entry.number in run.messages and _can_wait(router, entry):
         wait_s = setback.patience_s = max(FIRST_PATIENCE_S, 2 * setback.patience_s)

@@ -142,12 +142,15 @@ class Setback:
 
     Attributes:
         patience_s: How long its calls to judges now wait before the agent sees their errors.
+        max_wait_s: The `waited_s` after which its agent gets a tool's error again, if that
+            is sooner than usual.
         failed: The call that it has last gone back to.
         suspects: By position, the calls that may have caused an outage, for its next run.
     """
 
     waited_s: float = 0.0
     patience_s: float = 0.0
+    max_wait_s: float = math.inf
     failed: FailedCall | None = None
     suspects: dict[Position, Tries] = field(factory=dict)
     suspicion: Suspicion | None = None
@@ -291,7 +294,8 @@ class JudgedCall:
                 # Such an error is from an earlier run, and its agent could not get it like this.
                 is_stale = not is_up and (error.outcome is CANCELLED or not call.is_repeatable)
                 setback = self._retries.setback_of(call.rollout_id)
-                must_send = is_stale and setback.waited_s + waited_s < MAX_WAIT_S
+                max_wait_s = min(setback.max_wait_s, MAX_WAIT_S)
+                must_send = is_stale and setback.waited_s + waited_s < max_wait_s
                 if verdict != OUTAGE or not (must_send or self._waits(error, waited_s, pause_s)):
                     setback.waited_s += waited_s if is_stale else 0.0
                     self._conclude(verdict, error.status)
