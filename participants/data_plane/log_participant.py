@@ -110,7 +110,8 @@ class LogPart(DataPlanePart):
         self.plane.index.take_changes(JOURNAL)
         tail = {END_FACT: msgspec.to_builtins(self.plane.end)}
         if self.plane.tail is not None:
-            tail[FACT] = msgspec.to_builtins(self.plane.tail.cut(self.plane.end))
+            start = self.plane.tail.cut(self.plane.end, self.plane.index.live_bytes)
+            tail[FACT] = msgspec.to_builtins(start)
         for partition, keys in self._changed.items():
             keys.update(self.plane.index.take_changes(partition))
         changed = {partition: dict.fromkeys(keys) for partition, keys in self._changed.items()}

@@ -6,6 +6,7 @@ has passed through, and a restore may stop anywhere.
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 from collections.abc import Iterator
 from functools import partial
@@ -19,7 +20,13 @@ from quiesce.participants.data_plane.log_lines import LEDGER, head_of, json_line
 from quiesce.participants.data_plane.plane import CAPTURE
 from quiesce.storage.format.jsontext import loads
 from quiesce.storage.journal.journal import SHARED
-from quiesce.storage.parts.shared_log import LogPosition, LogSegment, Place, lines_after
+from quiesce.storage.parts.shared_log import (
+    SEGMENT_BYTES,
+    LogPosition,
+    LogSegment,
+    Place,
+    lines_after,
+)
 
 FACT = "tail"
 END_FACT = "log_end"  # Every job saves it, to count the turns that a crash loses.
@@ -58,20 +65,28 @@ class LiveTail:
     Attributes:
         cut_change: The number of the ledger change that the save in progress has.
         is_saved: Whether the last save has succeeded, so that a stop may delete the log.
+        outgrown: Set once the tail is so large that a snapshot should free its space (F14.6).
     """
 
     def __init__(self) -> None:
         self.cut_change = 0
         self.is_saved = True
+        self.outgrown = asyncio.Event()
+        self._room_bytes = SEGMENT_BYTES
         self._segments: list[LogSegment] = []
         self._segments_before_cut = 0
 
     def note_line(self, place: Place) -> None:
         if place.segment not in self._segments[-1:]:
             self._segments.append(place.segment)
+        self._room_bytes -= place.size_bytes
+        if self._room_bytes < 0:
+            self.outgrown.set()
 
-    def cut(self, end: LogPosition) -> TailStart:
+    def cut(self, end: LogPosition, live_bytes: int) -> TailStart:
         """Return where the tail of a snapshot that is cut now begins."""
+        self._room_bytes = max(SEGMENT_BYTES, live_bytes)
+        self.outgrown.clear()
         self._segments_before_cut = max(0, len(self._segments) - 1)
         return TailStart(end, self.cut_change)
 

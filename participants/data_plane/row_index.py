@@ -85,6 +85,10 @@ class RowIndex:
         self._replaced = defaultdict[tuple[str, str], list[LoggedRow]](list)
         self._changed = defaultdict[str, set[str]](set)
 
+    @property
+    def live_bytes(self) -> int:
+        return self._live_bytes.total()
+
     def take_changes(self, partition: str) -> set[str]:
         """Return the keys that were put or removed since the last call."""
         return self._changed.pop(partition, set())

@@ -269,10 +269,12 @@ class Engine(SnapshotEngine):
         try:
             while True:
                 floor_s = await self._min_interval_s(outcome) if configured == "auto" else 0.0
-                interval_s = max(auto.interval_s, floor_s) if configured == "auto" else configured
+                interval_s = auto.interval_s if configured == "auto" else configured
                 self._watch.min_interval_s = floor_s
-                self._watch.set_interval(interval_s)
+                self._watch.set_interval(max(interval_s, floor_s))
                 await asyncio.sleep(interval_s)
+                if floor_s > interval_s:
+                    await self._postpone_save(floor_s - interval_s)
                 outcome = await self._save_when_due()
                 self._failures.check()
                 if configured == "auto":
@@ -283,6 +285,10 @@ class Engine(SnapshotEngine):
     async def _min_interval_s(self, _last: SaveOutcome | None, /) -> float:
         """Return the shortest time that "auto" waits after this outcome of a periodic save."""
         return 0.0
+
+    async def _postpone_save(self, delay_s: float, /) -> None:
+        """Wait for the rest of that time."""
+        await asyncio.sleep(delay_s)
 
 
 def _check_arguments(

@@ -20,6 +20,7 @@ from quiesce.object_store import BucketStore
 from quiesce.participants.data_plane.log_participant import LogPart
 from quiesce.participants.gym.client.job_coordinator import JobCoordinator
 from quiesce.rollouts import read
+from quiesce.storage.parts.shared_log import SEGMENT_BYTES
 from tests.jobs import agents
 from tests.jobs.model import served, until
 from tests.jobs.support import WRITING_AHEAD, descendants, expected, options, tasks_of
@@ -502,6 +503,41 @@ async def test_snapshots_are_rare_only_if_the_log_has_all_work(model, tmp_path, 
         job.engine.listen(outcomes.append)
         await until(lambda: job.engine.status()["interval_s"] == 30 or len(outcomes) > 2)
         assert (job.engine.status()["interval_s"] == 30) == has_log
+
+
+async def log_much(task, *, model):
+    """Add `size_bytes` to the journal, and little to the rows."""
+    quiesce.step(lambda: os.urandom(task["size_bytes"] // 2).hex())()
+    body = {"messages": [{"role": "user", "content": task["name"]}]}
+    (await agents.client.post(f"{model}/chat/completions", json=body)).raise_for_status()
+    return 1.0
+
+
+def job_that_logs_much(folder, model, **more):
+    agent = partial(log_much, model=f"{model.url}/v1")
+    return job_in(folder, model, agent=agent, tools={}, group_size=1, **more)
+
+
+async def test_a_tail_that_outgrows_its_snapshot_brings_the_next_one(model, tmp_path, monkeypatch):
+    monkeypatch.setattr("quiesce.jobs.lifecycle.engine.RARE_SAVE_S", 3600)
+    tasks = [{"name": "long", "size_bytes": 0}, *tasks_of(1, 6, size_bytes=SEGMENT_BYTES // 4)]
+    async with job_that_logs_much(tmp_path, model, config={"max_backoff_s": 3600}) as job:
+        await job.play(1, tasks[:1])
+        await until(lambda: job.engine.status()["interval_s"] == 3600)
+        outcomes = []
+        job.engine.listen(outcomes.append)
+        async with playing(job, model, 2, lambda prompt, _: prompt == "long", 1, tasks=tasks):
+            await until(lambda: outcomes)
+    assert isinstance(outcomes[0], quiesce.Saved)
+
+
+async def test_a_snapshot_leaves_out_the_journals_of_finished_rollouts(model, tmp_path):
+    outcomes = []
+    # With one rollout at a time, each segment has rows that are still needed.
+    async with job_that_logs_much(tmp_path, model, concurrency=1) as job:
+        job.engine.listen(outcomes.append)
+        await job.play(1, tasks_of(1, 16, size_bytes=SEGMENT_BYTES // 4))
+    assert outcomes[0].size_bytes < 2 * SEGMENT_BYTES
 
 
 async def test_token_mode_keeps_its_snapshots_for_unfinished_replies(tmp_path, capfd):

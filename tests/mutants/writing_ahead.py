@@ -140,6 +140,13 @@ ROWS = (
         test=f"{JOBS}::test_snapshots_are_rare_only_if_the_log_has_all_work[None]",
     ),
     Safeguard(
+        file="quiesce/jobs/playing/controllers.py",
+        line="self.rl.forget_outdated_journals()",
+        without="pass",
+        protects="F14.6: a save frees the journals of finished rollouts",
+        test=f"{JOBS}::test_a_snapshot_leaves_out_the_journals_of_finished_rollouts",
+    ),
+    Safeguard(
         file="participants/gym/client/failover.py",
         line="await self._send_logged_sessions(server, message.among)",
         without="pass",

@@ -27,6 +27,7 @@ class JobEngine(Engine):
     Attributes:
         requested_step: The last step that the trainer has asked for.
         logs_all_work: Returns whether a restore gets nothing from a snapshot that the log lacks.
+        tail_outgrown: Set while the log needs a snapshot to free its space.
     """
 
     def __init__(self, *arguments: Any, saves_off_warning: str, **options: Any) -> None:
@@ -34,6 +35,7 @@ class JobEngine(Engine):
         self._saves_off_warning = saves_off_warning
         self.requested_step = 0
         self.logs_all_work: Callable[[], Awaitable[bool]] | None = None
+        self.tail_outgrown = asyncio.Event()
         self._checkpoint_step: int | None = None  # of the checkpoint that is being written
         self._turn = OperationLock()
         self._was_brief = False  # whether the last periodic save has held the rollouts briefly
@@ -91,6 +93,11 @@ class JobEngine(Engine):
         if has_worked and self.logs_all_work is not None and await self.logs_all_work():
             return min(RARE_SAVE_S, self.config.max_backoff_s)
         return 0.0
+
+    async def _postpone_save(self, delay_s: float, /) -> None:
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(delay_s):
+                await self.tail_outgrown.wait()
 
     async def _save_when_due(self) -> SaveOutcome:
         save = self.save_in_turn if self._is_past_checkpoint else super()._save_when_due

@@ -216,6 +216,7 @@ class Runtime:
             yield
             return
         engine.logs_all_work = self._logs_all_work
+        engine.tail_outgrown = ledger.tail_outgrown
         engine.listen(ledger.note_outcome)
         await self.gym.restore_logged_sessions()
         for _ in range(FIRST_SAVE_TRIES):  # After those, the periodic saves keep trying.

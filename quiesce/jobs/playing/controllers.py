@@ -118,6 +118,11 @@ class JobControllerPart(Controller):
 
     rl: JobController
 
+    async def preflight(self, attempt: Attempt) -> None:
+        await super().preflight(attempt)
+        if self.rl.log is not None:  # The precopy's compaction can then free their space.
+            self.rl.forget_outdated_journals()
+
     async def cut(self, attempt: Attempt) -> Facts:
         if self.rl.settings.code is not None:
             await attempt.in_thread(self.rl.settings.code.update_records)
@@ -491,12 +496,15 @@ class JobController(RlController):
 
     def anchor_saved(self, anchor: Anchor | None) -> None:
         super().anchor_saved(anchor)
+        self.forget_outdated_journals()
+        if self.log is not None:
+            self.log.note_cut()
+
+    def forget_outdated_journals(self) -> None:
         if self._journals is not None:
             # Without the log, a restored journal is outdated once its rollout has been sent.
             entries = self.ledger.unfinished_entries()
             self._journals.keep_only(it for it in entries if self.log or it.state == "reserved")
-        if self.log is not None:
-            self.log.note_cut()
 
     def _has_logged_journal(self, entry: LedgerEntry, *, is_saved: bool) -> bool:
         is_used = entry.expect == "recovery" or (self.log is not None and not is_saved)

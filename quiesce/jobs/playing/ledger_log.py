@@ -52,6 +52,7 @@ class LedgerLog:
         self._rl = rl
         self._plane = plane
         self._tail = tail
+        self.tail_outgrown = tail.outgrown
         self._commit = GroupCommit[None](self._write)
         self._last: bookkeeping.Linked | None = None
         self._number = 0
