@@ -69,7 +69,8 @@ ONLY_IN_TRAINER = (
 
 
 def test_the_processes_of_a_plain_job_import_only_what_they_need(tmp_path, model, monkeypatch):
-    monkeypatch.delenv("PYTEST_VERSION")  # `tests.quick_start` would leave out some imports.
+    # With this variable, which older pytest lacks, `tests.quick_start` leaves out some imports.
+    monkeypatch.delenv("PYTEST_VERSION", raising=False)
     (tmp_path / "train.py").write_text(TRAINER)
     with python("train.py", model.url, cwd=tmp_path) as process:
         code, out, err = finish(process)
