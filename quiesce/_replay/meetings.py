@@ -7,6 +7,8 @@ library's logging worker, counts only once it has had an effect on which a run m
 
 from __future__ import annotations
 
+import sys
+import traceback
 from typing import Any
 from weakref import WeakSet
 
@@ -18,6 +20,8 @@ from quiesce._replay.subtasks import Subtask
 from quiesce.storage.journal.unrecorded import MEETING, Unrecorded
 
 HAS_MET = Unrecorded(MEETING, "meets other rollouts in memory")
+_NETWORK_MODULES = ("httpcore.", "httpcore2.", "aiohttp.", "urllib3.", "asyncio.selector_events")
+_WAKING_PACKAGES = ("quiesce", "asyncio", "anyio", "threading", "queue")
 
 
 class Meetings(Struct, gc=False):
@@ -55,7 +59,7 @@ def note_wake_up(waiter: Any, woken: Subtask | None = None) -> None:
         return
     # A background task passes on the wake-ups that it has received.
     peers = {waker, *(_wakers_of(waker, subtasks.current()) or ())} - {waiter}
-    if not peers:
+    if not peers or _is_woken_by_network():
         return
     if woken is None or not _is_detached(woken):
         note_meeting(waiter, *peers)
@@ -70,6 +74,20 @@ def review(run: Any) -> None:
     for woken, wakers in (run.meetings.woken or {}).items():
         if not _is_detached(woken):
             note_meeting(run, *wakers)
+
+
+def _is_woken_by_network() -> bool:
+    """Return whether the caller only hands on a pooled connection, or what has arrived on one.
+
+    A connection receives in the context of the run that has opened it, whichever uses it now.
+    """
+    for frame, _ in traceback.walk_stack(sys._getframe()):
+        module = str(frame.f_globals.get("__name__"))
+        if module.startswith(_NETWORK_MODULES):
+            return True
+        if module.partition(".")[0] not in _WAKING_PACKAGES:
+            break
+    return False
 
 
 def _wakers_of(run: Any, subtask: Subtask | None) -> WeakSet[Any] | None:

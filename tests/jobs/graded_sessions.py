@@ -1,12 +1,13 @@
 """An agent whose grader reads its session, and scores a missing one as 0."""
 
 import asyncio
+import functools
 import os
 import uuid
 
 import httpx
 from starlette.applications import Starlette
-from starlette.responses import JSONResponse
+from starlette.responses import JSONResponse, Response
 from starlette.routing import Route
 
 import quiesce
@@ -25,7 +26,17 @@ async def serve(request):
     return JSONResponse(None, status)
 
 
-app = Starlette(routes=[Route("/{verb}", serve, methods=["POST"])])
+async def answer_slowly(_):
+    await asyncio.sleep(0.05)
+    return Response(status_code=204)
+
+
+app = Starlette(
+    routes=[
+        Route("/slow", answer_slowly, methods=["POST"]),
+        Route("/{verb}", serve, methods=["POST"]),
+    ]
+)
 
 
 async def open_session(url, kind):
@@ -67,6 +78,38 @@ async def grades_and_closes(task):
     await session.close()
     await client.post(task["model"], json={"messages": [{"role": "user", "content": "last"}]})
     return reward
+
+
+@functools.cache
+def shared_post(library):
+    """Return an async `post` of a client that has only one connection."""
+    one = {"limits": httpx.Limits(max_connections=1), "timeout": None}
+    match library:
+        case "httpx":
+            return httpx.AsyncClient(**one).post
+        case "blocking httpx":
+            return functools.partial(asyncio.to_thread, httpx.Client(**one).post)
+        case "aiohttp":
+            import aiohttp
+
+            return aiohttp.ClientSession(connector=aiohttp.TCPConnector(limit=1)).post
+        case "urllib3":
+            import urllib3
+
+            pool = urllib3.PoolManager(maxsize=1, block=True)
+            return functools.partial(asyncio.to_thread, pool.request, "POST")
+
+
+@quiesce.step(repeatable=True)
+async def search(library, url):
+    await asyncio.gather(*(shared_post(library)(f"{url}/slow") for _ in range(3)))
+
+
+async def shares_client(task):
+    await search(task["library"], task["service"])
+    await client.post(task["model"], json={"messages": [{"role": "user", "content": task["kind"]}]})
+    await search(task["library"], task["service"])
+    return 1.0
 
 
 async def agent(task):

@@ -51,6 +51,14 @@ async def test_a_session_that_expired_before_its_grader_is_marked(model, new_job
     assert await play(new_job(), [*tasks, attached]) == ENDED | {"attached": (1, False)}
 
 
+@pytest.mark.parametrize("library", ["httpx", "blocking httpx", "aiohttp", "urllib3"])
+async def test_waiting_for_a_shared_connection_causes_no_mark(model, new_job, tasks, library):
+    sharing = partial(new_job, agent=agents.shares_client)
+    tasks = [task | {"library": library} for task in tasks]
+    await interrupt(sharing(), tasks, model)
+    assert await play(sharing(), tasks) == RIGHT
+
+
 async def test_that_mark_outlasts_a_close_and_another_crash(model, new_job, tasks):
     closing = partial(new_job, agent=agents.grades_and_closes)
     await interrupt(closing(), tasks[:1], model)
