@@ -85,7 +85,8 @@ def _is_woken_by_network() -> bool:
         module = str(frame.f_globals.get("__name__"))
         if module.startswith(_NETWORK_MODULES):
             return True
-        if module.partition(".")[0] not in _WAKING_PACKAGES:
+        # A blocking call may run the event loop, whose callbacks are not part of that call.
+        if module == "asyncio.events" or module.partition(".")[0] not in _WAKING_PACKAGES:
             break
     return False
 
