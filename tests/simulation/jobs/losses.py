@@ -19,7 +19,7 @@ NOTICE_S = 1.0  # A fault may take this long to reach a call.
 
 def is_explained(reply: Completion, job: Execution) -> bool:
     causes = _was_killed, _was_aborted, failed_in_outage, followed_refusal, may_start_over
-    return any(cause(reply, job) for cause in causes)
+    return _judged_lost_command(reply, job) or any(cause(reply, job) for cause in causes)
 
 
 def may_start_over(reply: Completion, job: Execution) -> bool:
@@ -129,6 +129,22 @@ def failed_in_outage(reply: Completion, job: Execution) -> bool:
         it.began_s - NOTICE_S <= reply.failed_s and since_s <= it.ended_s + PROBE_LAG_S
         for it in job.machine.outages
         if it.server in servers
+    )
+
+
+def _judged_lost_command(reply: Completion, job: Execution) -> bool:
+    """Return whether a verdict follows a command that timed out across a tool's outage (W82).
+
+    The outage may have lost that command, so the rollout goes back to it.
+    """
+    if reply.model == "policy" or b"timeout" not in reply.prompt:
+        return False
+    return any(
+        caller is None and turn.ended_s <= at_s <= turn.ended_s + TOOL_LIMIT_S + NOTICE_S
+        for turn in filter(reply.follows, job.machine.provider.samples())
+        for outage in job.machine.outages
+        if outage.server == "tool"
+        for caller, at_s in outage.refused
     )
 
 
