@@ -50,18 +50,23 @@ class CallOrder(Struct, gc=False):
 
     _failures: dict[int, int] = {}  # by call number, how many came before it
     _failures_before: dict[int, int] = {}  # by the number of any later call
+    _live_failures: dict[int, None] = {}
 
     def note_call(self, entry: Entry) -> None:
         if self._failures:
             self._failures_before[entry.number] = len(self._failures)
 
     def note_outcome(self, entry: Entry, *, is_answered: bool) -> None:
+        """Note that the agent gets an outcome. `entry` is as it was when the call was made."""
         if not is_answered:
             self._failures.setdefault(entry.number, len(self._failures))
+            if entry.outcome is None:
+                self._live_failures[entry.number] = None
 
     def follows(self, later: Entry, failed: Entry) -> bool:
         # A saved failure may come at once, and precede a call that the saved run made beside it.
-        if not (later.times_ms and failed.times_ms) or later.times_ms[0] < failed.times_ms[-1]:
+        was_later = later.times_ms and failed.times_ms and later.times_ms[0] >= failed.times_ms[-1]
+        if not (was_later or failed.number in self._live_failures):
             return False
         count = self._failures_before.get(later.number, 0)
         return self._failures.get(failed.number, count) < count
