@@ -238,3 +238,21 @@ async def notes_searches(task):
         note = await client.post(f"{task['notes']}/add/{statuses[-1]}")
         await ask(task["model"], f"{turn} {note.text}")
     return float(statuses == [200] * 3)
+
+
+async def judges_searches(task):
+    """Have `notes_searches` judged, and then use its session once more."""
+    reward = await notes_searches(task)
+    try:
+        await ask(task["judge"], task["name"])
+    except httpx.HTTPError:
+        reward = 0
+    await client.post(f"{task['notes']}/add/end")
+    return reward
+
+
+async def _echo(request):
+    return JSONResponse(request.path_params["key"])
+
+
+echo = Starlette(routes=[Route("/add/{key}", _echo, methods=["POST"])])

@@ -557,3 +557,23 @@ async def test_an_outage_that_reaches_a_session_costs_a_restored_rollout_no_turn
         [rollout] = await play(tmp_path, model, "notes_searches", tasks, tools=tools)
     assert (rollout.reward, errors) == (1, [])
     assert {prompt: n for (prompt, _), n in model.calls.items()} == {"0 1": 1, "1 2": 1, "2 3": 1}
+
+
+@pytest.mark.parametrize("status", [502, 503])
+async def test_a_wait_for_a_judge_does_not_shorten_that_for_a_tool(tmp_path, model, judge, status):
+    calls = Counter()
+
+    async def search(request):
+        """Fail the rerun's first search, and the probe after it."""
+        calls[request.method] += 1
+        is_down = calls["POST"] == 4 and calls["failed"] < 2
+        calls["failed"] += is_down
+        return Response("", status if is_down else 200)
+
+    refuse(judge, 503, "Overloaded", lambda *_: calls["POST"] < 4)
+    with served(http_app(search)) as url:
+        notes = "http://notes.invalid"
+        tasks = tasks_for(model, 1, search=url, notes=notes, judge=judge.url)
+        tools = {url: url, notes: Tool(scoring_agents.echo, url=notes, mode="replay")}
+        [rollout] = await play(tmp_path, model, "judges_searches", tasks, tools=tools)
+    assert (rollout.reward, model.calls.total()) == (1, 3)

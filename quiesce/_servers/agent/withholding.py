@@ -59,7 +59,7 @@ def can_withhold(run: LoopRun, router: ServiceRouter, obstacle: Obstacle) -> boo
     if entry is None or entry.number in run.messages:
         return True
     is_busy = isinstance(entry.outcome, Reply) and call_errors.asks_to_wait(entry.outcome)
-    if is_busy and router.retries.setback_of(run.rollout_id).waited_s >= MAX_BUSY_TOOL_S:
+    if is_busy and router.retries.setback_of(run.rollout_id).tool_waited_s >= MAX_BUSY_TOOL_S:
         return False
     has_turns = bool(run.journal.committed())
     return has_turns and router.retries.waits_for_tools and entry.server not in router.irreversible
@@ -91,7 +91,7 @@ def obstacle_before(
         return None
     if request == _request_of(failed):  # It may overcome the outage.
         return None
-    waited_s = router.retries.setback_of(run.rollout_id).waited_s
+    waited_s = router.retries.setback_of(run.rollout_id).tool_waited_s
     if server != router.policy and waited_s >= FALLBACK_AFTER_S:
         return None
     calls = record.entries
@@ -153,12 +153,13 @@ async def withhold(
     for tries in setback.suspects.values():
         tries.verdict = None
     suspects.store(setback, run.journal)
-    setback.max_wait_s = FALLBACK_AFTER_S if may_fall_back else math.inf
+    setback.max_wait_s = setback.judge_waited_s + FALLBACK_AFTER_S if may_fall_back else math.inf
     waited_s = setback.waited_s
     if entry is not None and entry.number in run.messages and _can_wait(router, entry):
         wait_s = setback.patience_s = max(FIRST_PATIENCE_S, 2 * setback.patience_s)
+        setback.judge_waited_s += wait_s
     else:  # Such a call cannot wait long by itself.
-        wait_s = min(FIRST_PAUSE_S + 5 * waited_s, MAX_PAUSE_S)
+        wait_s = min(FIRST_PAUSE_S + 5 * setback.tool_waited_s, MAX_PAUSE_S)
         if router.retries.is_due(wire.WITHHELD):
             retries.log.warning(
                 "%s waits, and keeps its turns, because %s.", run.rollout_id, message

@@ -141,6 +141,7 @@ class Setback:
     """What remains of a rollout's withheld runs (W88).
 
     Attributes:
+        judge_waited_s: The part of `waited_s` that its calls to judges were allowed.
         patience_s: How long its calls to judges now wait before the agent sees their errors.
         max_wait_s: The `waited_s` after which its agent gets a tool's error again, if that
             is sooner than usual.
@@ -149,11 +150,16 @@ class Setback:
     """
 
     waited_s: float = 0.0
+    judge_waited_s: float = 0.0
     patience_s: float = 0.0
     max_wait_s: float = math.inf
     failed: FailedCall | None = None
     suspects: dict[Position, Tries] = field(factory=dict)
     suspicion: Suspicion | None = None
+
+    @property
+    def tool_waited_s(self) -> float:
+        return self.waited_s - self.judge_waited_s
 
     @property
     def was_told_to_wait(self) -> bool:
