@@ -496,7 +496,15 @@ class SnapshotEngine:
                 other operation can start.
         """
         outcome: SaveOutcome | None = None
-        silent, preempting = list[str](), None
+        silent = list[str]()
+        preempting: asyncio.Future[None] | None = None
+
+        async def on_saved(saved: SaveOutcome) -> None:
+            if preempting is not None:  # It would cut short this save's own release.
+                preempting.cancel()
+            if finish is not None:
+                await finish(saved)
+
         try:
             while outcome is None or _should_retry(outcome, budget):
                 if outcome is not None:
@@ -511,7 +519,9 @@ class SnapshotEngine:
                         break
                 silent += found
                 preempting = preempting or asyncio.ensure_future(self._keep_preempting(budget))
-                outcome = await self._try_with_locks(budget, then, finish, silent, wait=bool(found))
+                outcome = await self._try_with_locks(
+                    budget, then, on_saved, silent, wait=bool(found)
+                )
         finally:
             if preempting is not None:
                 preempting.cancel()
@@ -544,7 +554,7 @@ class SnapshotEngine:
         self,
         budget: SaveBudget,
         then: Then,
-        finish: Finish | None,
+        finish: Finish,
         silent: list[str],
         *,
         wait: bool,
@@ -579,7 +589,7 @@ class SnapshotEngine:
                 await self.open()
                 waiting.reschedule(None)
                 outcome = await self._observed(attempt(), skips=False)
-                if finish is not None and isinstance(outcome, Saved):
+                if isinstance(outcome, Saved):
                     await finish(outcome)
                 return outcome
         except TimeoutError:
