@@ -256,9 +256,10 @@ def _speed(job: Execution, plain: Execution, lost: list[Completion]) -> Failures
             allowed_s += setup.checkpoint_every * (TRAIN_S + PUSH_S)
     if job.took_s > allowed_s:
         yield "slow job", f"{job.took_s:.0f} s, not {plain.took_s:.0f} s to {allowed_s:.0f} s"
+    generation_s = setup.flaw_s + OVERRUN_S if setup.flaw == "model_timeout" else MODEL_S
     for requested_s, began_s in job.record.updates_s:
         is_calm = all(fault.began_s > began_s for fault in job.faults)
-        if is_calm and began_s - requested_s > MODEL_S + SLACK_S:
+        if is_calm and began_s - requested_s > max(generation_s, MODEL_S) + SLACK_S:
             yield "slow update", f"It waited from {requested_s:.0f} s to {began_s:.0f} s."
 
 
