@@ -82,4 +82,6 @@ def test_the_processes_of_a_plain_job_import_only_what_they_need(tmp_path, model
         assert not set(loaded[server]) & {*UNUSED, *ONLY_IN_TRAINER}
         assert set(loaded[server]) >= set(ONLY_IN_SERVERS)
     assert set(loaded["trainer"]) >= set(ONLY_IN_TRAINER)
-    assert not set(loaded["libraries"]) & set(UNUSED_LIBRARIES)
+    # A worker patches httpx2 where it is installed, and that reads its own version.
+    excused = {"importlib.metadata"} if "httpx2" in loaded["libraries"] else set()
+    assert set(loaded["libraries"]) & set(UNUSED_LIBRARIES) == excused
