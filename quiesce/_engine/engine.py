@@ -178,6 +178,8 @@ class Engine(SnapshotEngine):
                 await gym.leave(servers)
             finally:
                 if isinstance(outcome, Saved):
+                    if self._held is not None:  # The deadline also limits the release (S14).
+                        self._held.execution.operation.budget = budget
                     await self.let_go()
 
         async with gym.handing_over(servers, budget.response_timeout_s):

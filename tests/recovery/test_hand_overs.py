@@ -37,3 +37,21 @@ async def test_a_pause_waits_for_a_hand_over(root):
     assert isinstance(await job.trainer.does(engine.hand_over("tools/0")), Saved)
     assert await pausing[0] is None
     await job.finish()
+
+
+@simulated
+async def test_the_deadline_of_a_hand_over_limits_its_release(root):
+    await (job := RecoveryJob(root, REPLICAS)).begin()
+    now = asyncio.get_running_loop().time
+
+    def freeze_at_resume(_, request):
+        if request.url.path.endswith("/resume"):
+            job.network.hosts["policy/0"].process.stop()
+
+    job.intercept(freeze_at_resume)
+    began_s = now()
+    assert isinstance(
+        await job.trainer.does(job.trainer.engine.hand_over("agent/0", seconds=3)), Saved
+    )
+    assert now() - began_s <= 3
+    assert set(job.held()) <= {"agent/0", "policy/0"}
