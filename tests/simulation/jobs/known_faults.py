@@ -62,7 +62,7 @@ KNOWN_FAULTS = [
     ),
     KnownFault(
         "a judge's call in flight is sent again if a timed-out call's tool server restarts",
-        ["kill_server", "flaw=tool_timeout", "tool=replay tool=codec"],
+        ["kill_server", "flaw=tool_timeout", "tool=replay tool=codec tool=attached"],
         ["repeated work: judge"],
         _case(
             Event(1.017, "model_unreachable", for_s=1, pick=29),

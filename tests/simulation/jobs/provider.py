@@ -28,6 +28,7 @@ BAD_TASK = "task1"
 # The policy server adds fields with these prefixes to a request, to capture its tokens.
 CAPTURE_FIELDS = ("logprobs", "return_")
 BAD_SHARE = 0.3
+MAX_FIRST_REFUSALS = 3
 MAX_BAD_SAMPLES = 2  # With more for one rollout, `on_error="retry"` could drop its group.
 PROBE_S = 0.1
 
@@ -90,6 +91,9 @@ class Provider:
         may_be_bad = sum(bool(it.flaw) for it in earlier) < MAX_BAD_SAMPLES
         if setup.forks and caller == FORKED and setup.flaw not in THOUSANDS:
             may_be_bad = False  # Only the ids of replies tell a fork's samples from its parent's.
+        if setup.flaw == "model_400" and all(it.flaw for it in self.samples()):
+            # A job stops if its model refuses the first call of every rollout (O3).
+            may_be_bad &= len(self.samples()) < MAX_FIRST_REFUSALS
         flaw = setup.flaw if may_be_bad and dice.random() < BAD_SHARE else ""
         first_step = tuple(f"task{n}." for n in range(setup.groups_per_step))
         if setup.starts_weak and caller.startswith(first_step):
