@@ -434,10 +434,13 @@ class Gym(Participant):
             facts = await offload_if_long(
                 reports, lambda: merge.restore_facts(reports, saved_facts)
             )
-            rollbacks = VersionHistory.restored(restore).rollbacks
+            rollbacks = self._restored_versions(restore).rollbacks
             return facts | ({"_rollbacks": list(map(list, rollbacks))} if rollbacks else {})
         except ValueError as error:
             raise SnapshotRejected(snapshot.id, self.name, str(error)) from error
+
+    def _restored_versions(self, restore: Restore) -> VersionHistory:
+        return VersionHistory.restored(restore)
 
     def _check_owned(
         self, files: tuple[FileEntry, ...], reports: Iterable[str], snapshot: str
@@ -623,7 +626,8 @@ class Gym(Participant):
             await self._call_actors(
                 lambda at: at.if_diverged(attempt.if_diverged), offers="if_diverged"
             )
-            self._versions = await self._weights.after_restore(attempt)
+            restored = self._restored_versions(attempt)
+            self._versions = await self._weights.after_restore(attempt, restored)
             self._check_restored_version()
             await self._announce(attempt, paused=False)
         elif isinstance(attempt, Pause):
@@ -779,15 +783,23 @@ class JobGym(Gym):
 
     Args:
         fetch_saved: Copies files of a published snapshot to the trainer, if the root is not shared.
+        loaded_step: The step of the checkpoint that the trainer has loaded, if it has said so.
     """
 
     def __init__(
         self,
         coordinator: GymCoordinator,
         fetch_saved: Callable[[str, Sequence[FileEntry]], Awaitable[None]] | None = None,
+        loaded_step: int | None = None,
     ) -> None:
         super().__init__([coordinator])
         self._fetch = fetch_saved
+        self._loaded_step = loaded_step
+
+    def _restored_versions(self, restore: Restore) -> VersionHistory:
+        anchor = restore.snapshot and restore.snapshot.anchor
+        step = max(self._loaded_step or 0, anchor.step) if anchor else None
+        return VersionHistory.restored(restore, step)
 
     def before_rollouts(self) -> None:
         """Warn if the version of the weights is still unknown."""

@@ -61,8 +61,12 @@ class VersionHistory:
         return {} if self == VersionHistory() else {FACT: strict.write(self)}
 
     @classmethod
-    def restored(cls, restore: Restore) -> VersionHistory:
-        """Return the history that continues from the restored snapshot. Raises ValueError."""
+    def restored(cls, restore: Restore, loaded_step: int | None = None) -> VersionHistory:
+        """Return the history that continues from the restored snapshot. Raises ValueError.
+
+        If versions are training steps, `loaded_step` is that of the trainer's weights. Exactly the
+        later versions are then lost, even if some steps never had one.
+        """
         if (snapshot := restore.snapshot) is None:
             return cls()
         facts = snapshot.facts.get("gym", {}).get(FACT)
@@ -72,6 +76,8 @@ class VersionHistory:
         step = snapshot.anchor.step
         checkpoint = saved.version_of(step)
         assert checkpoint is not None
+        if loaded_step is not None:
+            checkpoint = min(checkpoint, step)
         # A checkpoint that is ahead of the version has weights that were never announced.
         is_checkpoints = saved.version is None or step <= saved.version == checkpoint
         rollbacks = saved.rollbacks
@@ -79,6 +85,8 @@ class VersionHistory:
         has_tail = has_log_tail(restore)
         if saved.version != checkpoint or has_tail:
             newest = max(checkpoint, step) if has_tail else checkpoint
+            if loaded_step is not None:
+                newest = loaded_step
             earlier = (rollback for rollback in rollbacks if rollback[1] < newest)
             rollbacks = (*earlier, (restore.fence.incarnation, newest))
         if saved.version is None:
@@ -116,13 +124,13 @@ class WeightsLog:
         self._root: Path | None = None
         self.frozen = False
 
-    async def after_restore(self, restore: Restore) -> VersionHistory:
-        """Return the history of weight versions that the restored snapshot recorded.
+    async def after_restore(self, restore: Restore, history: VersionHistory) -> VersionHistory:
+        """Return the restored snapshot's history of weight versions, as it holds now.
 
         If the model servers' weights may have changed after the snapshot was taken, the returned
         history has UNKNOWN_VERSION as its current version.
         """
-        history, self._root = VersionHistory.restored(restore), restore.root
+        self._root = restore.root
         last = self._state if self._root is None else await to_daemon(_read, self._root)
         if last is not None and last.fence.root != restore.fence.root:
             last = None

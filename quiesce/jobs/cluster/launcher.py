@@ -183,10 +183,11 @@ class RayLauncher(Launcher):
             advice = "The nodes must accept each other's connections on all TCP ports."
             raise JobError(f"{error.detail}. {advice}") from error
 
-    def participant(self) -> JobGym:
+    def participant(self, loaded_step: int | None) -> JobGym:
         # Other planes than the log are read in the pause, and need the checked reports by then.
         kind = JobGym if self._writer is None else ClusterGym
-        return kind(self.gym, None if self.transfer is None else self.transfer.fetch_saved)
+        fetch_saved = None if self.transfer is None else self.transfer.fetch_saved
+        return kind(self.gym, fetch_saved, loaded_step)
 
     async def notices(self) -> list[Notice]:
         return [await to_daemon(ray_drain)]

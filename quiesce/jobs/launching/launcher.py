@@ -46,9 +46,9 @@ class Launcher(ABC):
             JobError: A server cannot start.
         """
 
-    def participant(self) -> JobGym:
+    def participant(self, loaded_step: int | None) -> JobGym:
         """Return the participant that saves and restores the servers."""
-        return JobGym(self.gym)
+        return JobGym(self.gym, loaded_step=loaded_step)
 
     async def notices(self) -> list[Notice]:
         """Return the platform's own notices that the trainer is about to be stopped."""

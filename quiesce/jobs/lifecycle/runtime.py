@@ -174,7 +174,7 @@ class Runtime:
         `participants` are extra components to save. `anchor` returns the trainer's latest
         checkpoint, and `kept_anchors` the training steps whose snapshots must be retained.
         """
-        self._gym_part = self.launcher.participant()
+        self._gym_part = self.launcher.participant(rl.settings.checkpoint_step)
         ours = [self._gym_part, self._plane_part, JobControllerPart(rl)]
         engine = JobEngine(
             self._config,
