@@ -804,8 +804,11 @@ class Job:
 
         async def commit() -> None:
             if trained > self._checkpoints[-1]:
-                await source.saved(trained)
                 self._checkpoints.append(trained)
+                if source.rl.log is not None:
+                    # The release would end the tail of an earlier checkpoint's snapshot (F14.2).
+                    await running.engine.save_in_commit()
+                await source.saved(trained)
 
         writing = running.engine.checkpointing(trained, commit, saves_first=saves_first)
         async with writing as outcomes:

@@ -2,6 +2,7 @@
 
 import asyncio
 import contextlib
+import itertools
 import os
 import re
 import shutil
@@ -16,6 +17,7 @@ from starlette.responses import Response
 from starlette.routing import Route
 
 import quiesce
+from quiesce import FolderStore
 from quiesce.object_store import BucketStore
 from quiesce.participants.data_plane.log_participant import LogPart
 from quiesce.participants.gym.client.job_coordinator import JobCoordinator
@@ -61,10 +63,10 @@ def a_worker():
     return next(pid for pid, name in descendants(os.getpid()).items() if "agent" in name)
 
 
-async def continued(folder, model, step=1, tasks=TASKS, **more):
+async def continued(folder, model, step=1, tasks=TASKS, loaded_step=None, **more):
     await until(lambda: not model.held)
     model.release()
-    async with job_in(folder, model, **more) as job:
+    async with job_in(folder, model, step=loaded_step, **more) as job:
         return await job.play(step, tasks)
 
 
@@ -695,6 +697,79 @@ async def test_turns_from_weights_that_no_snapshot_knows_are_marked_if_those_are
         [[second, _], _] = await job.play(2, TASKS)
     assert list(second.row["rolled_back"]) == ([0, 0, 0] if has_checkpoint else [1, 1, 0])
     assert model.repeated == set()
+
+
+@pytest.mark.parametrize("participants", [[], ["counter"]], ids=["log", "snapshots"])
+async def test_lost_weights_are_marked_if_those_of_the_checkpoint_were_never_sent(
+    model, tmp_path, participants
+):
+    more = {"participants": [Counter() for _ in participants]}
+    async with job_in(tmp_path / "run", model, **more) as job:
+        async with job.new_weights():
+            pass
+        await job.play(1, tasks_of(-1))
+        written = asyncio.Event()
+        writing = asyncio.create_task(job.checkpoint(written.wait, step=1))
+        await job.play(2, tasks_of(-2))
+        async with job.new_weights(step=2):
+            pass
+        async with playing(job, model, step=3):
+            written.set()
+            assert isinstance(await writing, quiesce.Saved)
+            folder = crash(tmp_path / "run")
+    await until(lambda: not model.held)
+    model.release()
+    async with job_in(folder, model, **more) as job:
+        async with job.new_weights():
+            pass
+        [[second, _], _] = await job.play(2, tasks_of(-2))
+        [[third, _], _] = await job.play(3, TASKS)
+    assert list(second.row["rolled_back"]) == [0, 0, 0]
+    assert list(third.row["rolled_back"]) == [1, 1, 0]
+
+
+async def test_the_weights_of_a_checkpoint_that_has_no_snapshot_are_not_lost(model, tmp_path):
+    async with job_in(tmp_path / "run", model) as job:
+        await job.play(1, tasks_of(0))
+        async with job.new_weights():
+            pass
+        async with playing(job, model, step=2):
+            folder = crash(tmp_path / "run")
+    [[rollout, _], _] = await continued(folder, model, step=2, loaded_step=1)
+    assert list(rollout.row["rolled_back"]) == [0, 0, 0]
+    assert model.repeated == set()
+
+
+@pytest.mark.parametrize("published", [0, 1])
+async def test_a_crash_in_the_snapshots_of_a_checkpoint_repeats_no_reply(
+    model, tmp_path, monkeypatch, caplog, published
+):
+    seal = FolderStore.seal
+    seals = itertools.count()
+
+    async def crash_before_seal(*arguments, **options):
+        if next(seals) == published:
+            await job._running.source.rl.flush_log()
+            model.holds = lambda _, turn: turn == 2
+            await until(lambda: model.held == IN_LAST_TURN)
+            crash(tmp_path / "run")
+        return await seal(*arguments, **options)
+
+    async with job_in(tmp_path / "run", model) as job:
+        await job.play(1, tasks_of(0))
+        async with playing(job, model, step=2, holds=lambda *_: True):
+            monkeypatch.setattr(FolderStore, "seal", crash_before_seal)
+            assert isinstance(await job.checkpoint(step=1), quiesce.Saved)
+    monkeypatch.undo()
+    await until(lambda: not model.held)
+    model.release()
+    async with job_in(tmp_path / "crashed", model) as job:
+        assert job.step == published
+        if job.step == 0:
+            await job.play(1, tasks_of(0))
+        assert results(await job.play(2, TASKS)) == RESULTS
+    assert model.repeated == set()
+    assert "anchor" not in caplog.text
 
 
 async def test_restarts_that_cannot_use_the_log_keep_the_newest_turns(model, tmp_path, monkeypatch):

@@ -82,6 +82,28 @@ ROWS = (
         test=CATCHES_UP,
     ),
     Safeguard(
+        file="quiesce/jobs/job.py",
+        line="await running.engine.save_in_commit()",
+        without="pass",
+        protects="F14.4: a checkpoint's release does not end the only tail",
+        test=f"{JOBS}::test_a_crash_in_the_snapshots_of_a_checkpoint_repeats_no_reply[0]",
+    ),
+    Safeguard(
+        file="participants/gym/versions.py",
+        line="checkpoint = min(checkpoint, step)",
+        without="pass",
+        protects="U13: a later version is never taken for the checkpoint's",
+        test=f"{JOBS}::test_lost_weights_are_marked_if_those_of_the_checkpoint_were_never_sent"
+        "[snapshots]",
+    ),
+    Safeguard(
+        file="participants/gym/versions.py",
+        line="newest = loaded_step",
+        without="pass",
+        protects="U13: turns from the weights that the trainer has loaded are not marked",
+        test=f"{JOBS}::test_the_weights_of_a_checkpoint_that_has_no_snapshot_are_not_lost",
+    ),
+    Safeguard(
         file="participants/gym/versions.py",
         line=" or has_tail:",
         without=":",

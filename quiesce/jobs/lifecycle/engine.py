@@ -64,7 +64,7 @@ class JobEngine(Engine):
     ) -> AsyncIterator[list[SaveOutcome]]:
         """Let the block write a checkpoint. The yielded list gets the outcome of its snapshot.
 
-        `commit` runs after the block, and no save comes between it and that snapshot.
+        `commit` runs after the block, and no other save comes between it and that snapshot.
         """
         self._holds.refuse_inside("exclusive")
         async with self._turn.take("exclusive"), contextlib.AsyncExitStack() as stack:
@@ -81,6 +81,11 @@ class JobEngine(Engine):
                 async with self._holds.lock:  # Wait for a save that began during the block.
                     pass
             await commit()
+
+    async def save_in_commit(self) -> SaveOutcome:
+        """Save from within the `commit` of `checkpointing`, which keeps other saves out."""
+        async with self._holds.lock:
+            return await self._observed(self._attempt("resume"))
 
     @property
     def _is_past_checkpoint(self) -> bool:

@@ -495,7 +495,8 @@ class JobController(RlController):
         return {**columns, **self._source.columns(entry)}
 
     def anchor_saved(self, anchor: Anchor | None) -> None:
-        super().anchor_saved(anchor)
+        # A job may save its anchor before it commits that step, which needs no warning (F14.4).
+        self._anchors.observe(anchor, self.replay)
         self.forget_outdated_journals()
         if self.log is not None:
             self.log.note_cut()
