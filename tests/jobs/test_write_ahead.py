@@ -769,7 +769,7 @@ async def test_a_crash_in_the_snapshots_of_a_checkpoint_repeats_no_reply(
             await job.play(1, tasks_of(0))
         assert results(await job.play(2, TASKS)) == RESULTS
     assert model.repeated == set()
-    assert "anchor" not in caplog.text
+    assert "anchor" not in caplog.text.lower()
 
 
 async def test_restarts_that_cannot_use_the_log_keep_the_newest_turns(model, tmp_path, monkeypatch):

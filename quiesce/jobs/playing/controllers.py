@@ -679,6 +679,7 @@ class JobController(RlController):
         if self.settings.code is not None:
             await to_daemon(self.settings.code.compare, saved.get("loaded_code", ()))
         old_code = OldCode(self.settings.code, saved)
+        own_anchor = found.anchor_step if found else None
         with self._source.loading(self, saved, found):
             if found is not None and self.settings.checkpoint_step is not None:
                 found = evolve(found, anchor_step=self.settings.checkpoint_step)
@@ -694,7 +695,10 @@ class JobController(RlController):
         self.side_batches = {batch.name: batch for batch in batches}
         restored = found.data_plane.get("_train", ()) if found else ()
         others = (key for key in self._source.other_rows() if key in restored)
-        return evolve(loaded, keep_train=(*loaded.keep_train, *others))
+        # The job's own anchor may precede its commit (F14.4). Only the trainer's step may be wrong.
+        steps = loaded.discarded_steps.items()
+        doubted = {step: rows for step, rows in steps if int(step) > (own_anchor or 0)}
+        return evolve(loaded, keep_train=(*loaded.keep_train, *others), discarded_steps=doubted)
 
     async def _load_with_journals(self, state: Records | None, found: Found | None) -> Loaded:
         """Load the records, and recover each rollout whose logged journal is its newest (F14)."""
