@@ -51,10 +51,13 @@ class CallOrder(Struct, gc=False):
     _failures: dict[int, int] = {}  # by call number, how many came before it
     _failures_before: dict[int, int] = {}  # by the number of any later call
     _live_failures: dict[int, None] = {}
+    # A repeated call gets new times, which cannot be compared with those of a saved failure.
+    _saved_times_ms: dict[int, tuple[int, ...]] = {}
 
     def note_call(self, entry: Entry) -> None:
         if self._failures:
             self._failures_before[entry.number] = len(self._failures)
+            self._saved_times_ms[entry.number] = entry.times_ms
 
     def note_outcome(self, entry: Entry, *, is_answered: bool) -> None:
         """Note that the agent gets an outcome. `entry` is as it was when the call was made."""
@@ -65,7 +68,8 @@ class CallOrder(Struct, gc=False):
 
     def follows(self, later: Entry, failed: Entry) -> bool:
         # A saved failure may come at once, and precede a call that the saved run made beside it.
-        was_later = later.times_ms and failed.times_ms and later.times_ms[0] >= failed.times_ms[-1]
+        times_ms = self._saved_times_ms.get(later.number) or later.times_ms
+        was_later = times_ms and failed.times_ms and times_ms[0] >= failed.times_ms[-1]
         if not (was_later or failed.number in self._live_failures):
             return False
         count = self._failures_before.get(later.number, 0)
