@@ -86,7 +86,18 @@ def _may_lose_track(session: Session, kill: Fault, job: Execution) -> bool:
         return True  # The state after a cancelled call is not saved.
     if not setup.has_attach and _may_fail_after(session, kill):
         return True
+    if _has_given_up_call(session, kill, job):
+        return True  # Its agent has ended, so a restore cannot rule out a further call.
     return not setup.has_keys and not _is_idle(session, kill, job)
+
+
+def _has_given_up_call(session: Session, kill: Fault, job: Execution) -> bool:
+    """Return whether the kill came after a model call's timeout, and before that call's end."""
+    return any(
+        it.failed_s is not None and it.failed_s <= kill.began_s < it.ended_s
+        for it in job.machine.provider.completions.values()
+        if it.caller == session.caller
+    )
 
 
 def _may_fail_after(session: Session, kill: Fault) -> bool:
