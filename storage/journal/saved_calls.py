@@ -71,7 +71,8 @@ def for_rerun(
     """
     begun = record.beginning
     issued = [event.issued for event in record.events]
-    times_ms = [0, *((event.at_us - begun.at_us) // 1000 for event in record.events)]
+    # Round as `note_times` does, or a call could seem to precede the reply that led to it.
+    times_ms = [0, *(round((event.at_us - begun.at_us) / 1000) for event in record.events)]
     ended_ms = {
         event.number: (at_ms,)
         for event, at_ms in zip(record.events, times_ms[1:], strict=True)
