@@ -19,7 +19,7 @@ NOTICE_S = 1.0  # A fault may take this long to reach a call.
 
 def is_explained(reply: Completion, job: Execution) -> bool:
     causes = _was_killed, _was_aborted, failed_in_outage, followed_refusal, may_start_over
-    return _judged_lost_command(reply, job) or any(cause(reply, job) for cause in causes)
+    return _followed_lost_command(reply, job) or any(cause(reply, job) for cause in causes)
 
 
 def may_start_over(reply: Completion, job: Execution) -> bool:
@@ -80,16 +80,21 @@ def _replaced_s(reply: Completion, job: Execution) -> float:
     return min(times_s, default=math.inf)
 
 
-def _was_killed(reply: Completion, job: Execution) -> bool:
-    """Return whether a process that held the reply died before a save was due."""
-    if job.machine.writes_ahead and reply in job.machine.received():
-        return False
-    windows_s = [
+def _kill_windows_s(reply: Completion, job: Execution) -> list[tuple[float, float]]:
+    """Return when each fault began and ended that has ended a process which held the reply."""
+    return [
         (it.began_s, it.ended_s)
         for it in job.faults
         if it.kind in faults.KILLS
         if it.victim is None or it.victim in job.machine.carriers[reply.caller]
     ]
+
+
+def _was_killed(reply: Completion, job: Execution) -> bool:
+    """Return whether a process that held the reply died before a save was due."""
+    if job.machine.writes_ahead and reply in job.machine.received():
+        return False
+    windows_s = _kill_windows_s(reply, job)
     # Nothing is saved while a process is blocked, or during a weight update.
     gaps_s = [(it.began_s, it.ended_s) for it in job.faults if it.kind.startswith("block")]
     gaps_s += [(start_s, end_s + PUSH_S) for start_s, end_s in job.record.updates_s]
@@ -132,12 +137,17 @@ def failed_in_outage(reply: Completion, job: Execution) -> bool:
     )
 
 
-def _judged_lost_command(reply: Completion, job: Execution) -> bool:
-    """Return whether a verdict follows a command that timed out across a tool's outage (W82).
+def _followed_lost_command(reply: Completion, job: Execution) -> bool:
+    """Return whether a reply follows a command that timed out across a tool's outage (W82).
 
-    The outage may have lost that command, so the rollout goes back to it.
+    The outage may have lost that command, so the rollout goes back to it. If it times out again,
+    the policy server still has the later turns (L4), unless that server has ended in between.
     """
-    if reply.model == "policy" or b"timeout" not in reply.prompt:
+    stays_cached = reply.model == "policy" and not any(
+        start_s <= _replaced_s(reply, job) and reply.began_s < end_s
+        for start_s, end_s in _kill_windows_s(reply, job)
+    )
+    if stays_cached or b"timeout" not in reply.prompt:
         return False
     return any(
         caller is None and turn.ended_s <= at_s <= turn.ended_s + TOOL_LIMIT_S + NOTICE_S
