@@ -99,6 +99,8 @@ class Entry:
             itself, or else 0. Their revisions are in the order in which they ended (W97).
         untimed_ms: For how much longer than the run's clock says its server may have worked (H39).
             It is negative if that may have been for a shorter time.
+        preceded_by: If it is a failed call to a model, the calls that any run had made by the time
+            it got that failure, as ranges from a first to a last number. They are no retries (W88).
     """
 
     number: int
@@ -121,6 +123,7 @@ class Entry:
     holds_images: bool = False
     last_overlap: int = 0
     untimed_ms: int = 0
+    preceded_by: tuple[tuple[int, int], ...] = ()
 
     @property
     def committed(self) -> bool:
@@ -688,6 +691,20 @@ class Journal:
     def note_untimed(self, entry: Entry, untimed_s: float) -> None:
         self._put(evolve(self.entry(entry.number), untimed_ms=math.ceil(untimed_s * 1e3)))
 
+    def note_failure_received(self, entry: Entry, earlier: Iterable[tuple[int, int]]) -> None:
+        """Record which calls precede this failure: the ranges `earlier`, and this run's calls."""
+        made = self._order or (*range(1, self.issued + 1), *self._early)
+        # Unused calls close the gaps that a rerun would otherwise leave between its ranges.
+        unused = (other.number for other in self._entries if other.unused)
+        ranges: list[tuple[int, int]] = []
+        for first, last in sorted([*earlier, *((number, number) for number in (*made, *unused))]):
+            if ranges and first <= ranges[-1][1] + 1:
+                ranges[-1] = ranges[-1][0], max(ranges[-1][1], last)
+            else:
+                ranges.append((first, last))
+        if (current := self.entry(entry.number)).preceded_by != tuple(ranges):
+            self._put(evolve(current, preceded_by=tuple(ranges)))
+
     def note_overlap(self, numbers: Collection[int]) -> None:
         """Record that these calls to one session are open together."""
         for entry in map(self.entry, numbers):
@@ -889,6 +906,16 @@ def truncated(record: Record, issued: int, delivered: int) -> Record:
     Calls lose their `abandoned` flag, which says that the agent loop stopped waiting for them. A
     replay sets the flag again where it still applies.
     """
+
+    def kept(entry: Entry) -> Entry:
+        if not (entry.abandoned or entry.preceded_by):
+            return entry
+        # New calls get the numbers of those that are cut off.
+        ranges = (
+            (first, min(last, issued)) for first, last in entry.preceded_by if first <= issued
+        )
+        return evolve(entry, abandoned=entry.unused, preceded_by=tuple(ranges))
+
     reads = record.reads
     if delivered < len(record.events):
         cut = record.events[delivered]
@@ -900,7 +927,7 @@ def truncated(record: Record, issued: int, delivered: int) -> Record:
             )
             for name, seen in reads.items()
         }
-    entries = (evolve(e, abandoned=e.unused) if e.abandoned else e for e in record.entries[:issued])
+    entries = map(kept, record.entries[:issued])
     turns = sum(entry.committed or entry.supplied for entry in record.entries[:issued])
     forks = tuple(fork._replace(turns=min(fork.turns, turns)) for fork in record.forks)
     committed = sum(entry.committed for entry in record.entries[:issued])
@@ -942,7 +969,8 @@ def rewound(record: Record, number: int) -> Record:
 
     def then(entry: Entry) -> Entry:
         """Return the entry, without its outcome if the loop must wait for it again."""
-        is_open = entry.server == server and entry.number >= number
-        return evolve(entry, outcome=None, revision=None, untimed_ms=0) if is_open else entry
+        if entry.server != server or entry.number < number:
+            return entry
+        return evolve(entry, outcome=None, revision=None, untimed_ms=0, preceded_by=())
 
     return evolve(record, entries=tuple(map(then, record.entries)))

@@ -92,6 +92,8 @@ def _entry_record(entry: Entry, entries: Sequence[Entry], binary: bool) -> dict[
         record["last_overlap"] = entry.last_overlap
     if entry.untimed_ms:
         record["untimed_ms"] = entry.untimed_ms
+    if entry.preceded_by:
+        record["preceded_by"] = entry.preceded_by
     if entry.row is not None:
         record["row"] = entry.row
     if entry.revision is not None:
@@ -276,6 +278,7 @@ class _Entry(Struct, gc=False):
     holds_images: bool = False
     last_overlap: int = 0
     untimed_ms: int = 0
+    preceded_by: tuple[tuple[int, int], ...] = ()
 
     def build(self, number: int, outcomes: _Outcomes) -> Entry:
         """Build the `Entry` of call `number`.
@@ -308,6 +311,7 @@ class _Entry(Struct, gc=False):
             self.holds_images,
             self.last_overlap,
             self.untimed_ms,
+            self.preceded_by,
         )
 
 

@@ -61,6 +61,19 @@ def has_replayed_step(journal: Journal) -> bool:
     return any(step.outcome and step.number not in left for step in steps)
 
 
+def calls_before_failure(saved: Record | None, number: int) -> tuple[tuple[int, int], ...]:
+    """Return the ranges of calls that earlier runs made before they got this call's failure."""
+    if saved is None or number > len(saved.entries):
+        return ()
+    entry = saved.entries[number - 1]
+    if entry.preceded_by:
+        return entry.preceded_by
+    issued = (event.issued for event in saved.events if event.key == (REPLY, number))
+    # If a rerun has made the call, then an older one may be the fallback that it has yet to repeat.
+    first = 1 if entry.outcome else number
+    return ((first, next(issued, len(saved.entries))),)
+
+
 def for_rerun(
     record: Record, now: Beginning, unsaved_tools: Container[str], *, keeps_steps: bool
 ) -> Record:

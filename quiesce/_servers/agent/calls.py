@@ -567,7 +567,7 @@ class OutgoingCalls(CallSender):
                 self._move(entry, GATE)
                 await self._run.until_judged()
                 record = self._run.journal.record()
-                obstacle = outages.model_obstacle(record, self._run.messages, self._run.order)
+                obstacle = outages.model_obstacle(record, self._run.messages)
                 await self._withhold(entry, obstacle)
             outcome = await live(entry, outgoing)
             if call_errors.verdict_on(outcome) == call_errors.SETUP:

@@ -21,7 +21,6 @@ from quiesce._replay.step_marks import StepMarks
 from quiesce._replay.thread_clock import ClockKind
 from quiesce._replay.work_time import HoldTimes
 from quiesce._servers.hold.gate import GateView
-from quiesce._servers.runs.outages import CallOrder
 from quiesce._servers.runs.rollout_states import (
     GATE,
     RESOURCE,
@@ -114,7 +113,6 @@ class LoopRun(ServerRun):
         self.unreached: dict[int, str] = {}
         self.followers: tuple[Caller, ...] = ()
         self.messages: dict[int, int] = {}
-        self.order = CallOrder()
         if salt:
             self.saved_calls = SavedCalls(
                 self.journal,

@@ -407,7 +407,7 @@ class AgentServerCore(RunServer[LoopRun]):
                 return outages.Obstacle(None, RunError(SETUP_ERROR, detail))
             return outages.Obstacle(None, RunError.of_outage(TOOL_SERVER, detail))
         excuse = partial(retries.is_part_of_task, run.rollout_id) if retries.repeats else None
-        of_model = outages.model_obstacle(record, run.messages, run.order, error)
+        of_model = outages.model_obstacle(record, run.messages, error)
         is_due = partial(must_repeat, run, self._router)
         return of_model or outages.tool_obstacle(record, run.messages, excuse, is_due)
 

@@ -50,7 +50,7 @@ from quiesce.storage.journal.deltas import Patch, Patcher, without_excerpts
 from quiesce.storage.journal.images import may_have_image
 from quiesce.storage.journal.journal import STEP, Address, Entry, Failure, ReplayMismatch
 from quiesce.storage.journal.reply import Reply
-from quiesce.storage.journal.saved_calls import is_user_step
+from quiesce.storage.journal.saved_calls import calls_before_failure, is_user_step
 from quiesce.storage.journal.unrecorded import STEP_FILES
 
 # -- former addresses (W38) ------------------------------------------------------------------------
@@ -329,7 +329,6 @@ class JournalTransport(httpx.AsyncBaseTransport):
         if limit and limit.is_used_up:
             return response_of(await limit.refuse())
         entry = self._issue(server, route, request, body)
-        self._run.order.note_call(entry)
         sent = self.conversations.note_request(body) if entry.call else None
         self.calls.store_request(entry, url, request, body)
         begin = functools.partial(self.calls.begin, entry, url, request, body)
@@ -349,10 +348,7 @@ class JournalTransport(httpx.AsyncBaseTransport):
             return await Context().run(asyncio.ensure_future, repeating)
         finally:
             self._calls_of_tasks.pop(entry.number, None)
-        is_answered = outcome.good and not verdict_on(outcome)
-        self._run.order.note_outcome(entry, is_answered=is_answered)
-        if not is_answered or self._run.messages or self._run.unreached:
-            self.calls.note_messages(entry, body, is_answered=is_answered)
+        self._note_received(entry, body, is_answered=outcome.good and not verdict_on(outcome))
         if isinstance(outcome, Failure):
             if sender:
                 raise sender.error_of(outcome)
@@ -364,6 +360,15 @@ class JournalTransport(httpx.AsyncBaseTransport):
                 outcome, self._router.url_for(server, self._run.rollout_id, b"/")
             )
         return response_of(outcome, self._run.scheduler.subtasks if is_turn else None)
+
+    def _note_received(self, entry: Entry, body: bytes, *, is_answered: bool) -> None:
+        """Record what shows later whether the agent has overcome a model's failure (W88)."""
+        run = self._run
+        if not is_answered or run.messages or run.unreached:
+            self.calls.note_messages(entry, body, is_answered=is_answered)
+        if not is_answered and entry.number in run.messages:
+            earlier = calls_before_failure(run.plan.journal, entry.number)
+            run.journal.note_failure_received(entry, earlier)
 
     def _limit_on(self, server: str, method: str, route: bytes, body: bytes) -> TurnLimit | None:
         limit = self.turn_limit if server == self._router.policy else None

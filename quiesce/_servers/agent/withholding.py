@@ -189,7 +189,7 @@ def _suspicion(run: LoopRun, suspect: retries.Tries, ending: Ending) -> retries.
         own = call_errors.with_verdict(outcome, call_errors.SERVER_ERROR)
         entries[number - 1] = evolve(entries[number - 1], outcome=own)
     record = evolve(record, entries=tuple(entries))
-    of_model = outages.model_obstacle(record, run.messages, run.order)
+    of_model = outages.model_obstacle(record, run.messages)
     if of_model or outages.tool_obstacle(record, run.messages):
         return None
     reply = outages.with_errors_met(build_run_reply(run, *ending), record)
@@ -218,7 +218,7 @@ async def end_reproduction(run: LoopRun, router: ServiceRouter) -> Refused:
     record = run.journal.record()
     excuse = partial(router.retries.is_part_of_task, run.rollout_id)
     obstacle = outages.tool_obstacle(record, run.messages, excuse)
-    obstacle = obstacle or outages.model_obstacle(record, run.messages, run.order)
+    obstacle = obstacle or outages.model_obstacle(record, run.messages)
     if obstacle is not None and can_withhold(run, router, obstacle):
         return await withhold(run, router, obstacle)
     setback = router.retries.setback_of(run.rollout_id)

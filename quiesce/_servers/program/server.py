@@ -825,7 +825,7 @@ def _check_end(attempt: ProgramAttempt, ended: Exit) -> None:
         raise Outage(MODEL_SERVER, outage)
     journal = attempt.run.journal
     error = None if journal.committed() else outages.last_refusal(journal.record())
-    obstacle = outages.model_obstacle(journal.record(), {}, outages.CallOrder())
+    obstacle = outages.model_obstacle(journal.record(), {})
     if obstacle is not None and obstacle.error.kind != MODEL_SERVER:  # `lost_calls` has those.
         error = obstacle.error
     if error is not None:

@@ -11,7 +11,6 @@ from typing import NamedTuple
 from urllib.parse import unquote
 
 from attrs import evolve
-from msgspec import Struct
 
 from quiesce._replay.other_hosts import is_model_path
 from quiesce._servers.runs import call_errors
@@ -43,37 +42,6 @@ class Obstacle(NamedTuple):
 
     entry: Entry | None
     error: RunError
-
-
-class CallOrder(Struct, gc=False):
-    """Which calls a run has made after a failure. In a rerun, their numbers do not show that."""
-
-    _failures: dict[int, int] = {}  # by call number, how many came before it
-    _failures_before: dict[int, int] = {}  # by the number of any later call
-    _live_failures: dict[int, None] = {}
-    # A repeated call gets new times, which cannot be compared with those of a saved failure.
-    _saved_times_ms: dict[int, tuple[int, ...]] = {}
-
-    def note_call(self, entry: Entry) -> None:
-        if self._failures:
-            self._failures_before[entry.number] = len(self._failures)
-            self._saved_times_ms[entry.number] = entry.times_ms
-
-    def note_outcome(self, entry: Entry, *, is_answered: bool) -> None:
-        """Note that the agent gets an outcome. `entry` is as it was when the call was made."""
-        if not is_answered:
-            self._failures.setdefault(entry.number, len(self._failures))
-            if entry.outcome is None:
-                self._live_failures[entry.number] = None
-
-    def follows(self, later: Entry, failed: Entry) -> bool:
-        # A saved failure may come at once, and precede a call that the saved run made beside it.
-        times_ms = self._saved_times_ms.get(later.number) or later.times_ms
-        was_later = times_ms and failed.times_ms and times_ms[0] >= failed.times_ms[-1]
-        if not (was_later or failed.number in self._live_failures):
-            return False
-        count = self._failures_before.get(later.number, 0)
-        return self._failures.get(failed.number, count) < count
 
 
 def describe_failure(outcome: Outcome, *, model: bool) -> str:
@@ -168,10 +136,7 @@ def rollout_error(
 
 
 def model_obstacle(
-    record: Record,
-    messages: Mapping[int, int],
-    order: CallOrder,
-    error: RunError | None = None,
+    record: Record, messages: Mapping[int, int], error: RunError | None = None
 ) -> Obstacle | None:
     """Return the first failed call to the policy or a judge that the agent has not overcome (W88).
 
@@ -192,8 +157,8 @@ def model_obstacle(
 
     def is_overcome(entry: Entry, outcome: Outcome) -> bool:
         # A request that was sent before this one failed is no reaction to that.
-        last = issued.get(entry.number, entry.number)
-        later = [it for it in answered if it.number > last or order.follows(it, entry)]
+        ranges = entry.preceded_by or ((1, issued.get(entry.number, entry.number)),)
+        later = [it for it in answered if not any(a <= it.number <= b for a, b in ranges)]
         if entry.abandoned:  # It may have lost a race.
             later = [other for other in answered if issued.get(other.number, 0) >= entry.number]
         retried = (other for other in later if key_of(other) == key_of(entry))

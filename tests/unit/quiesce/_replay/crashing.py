@@ -35,6 +35,8 @@ async def chat(http, prompt):
 class Crashes:
     """Plays `agent(http, life)`, and saves and restores it after each of these times."""
 
+    new_model = staticmethod(numbering_model)
+
     def __init__(self, root, agent, *after_s, kind=PROCESS, replay_effects=False, **tools):
         self._replay_effects = replay_effects
         self._agent = agent
@@ -61,7 +63,7 @@ class Crashes:
             "unsaved_tools": frozenset({"tools"} if is_unsaved else ()),
         }
         for life, limit_s in enumerate([*after_s, None]):
-            model = numbering_model(self.prompts)
+            model = self.new_model(self.prompts)
             loop = functools.partial(self._loop, life)
             world = GymHarness(root, loop, model, agent=agent, agents_rerun=is_unsaved, **tools)
             world.counter.counts = counts if tools else {}

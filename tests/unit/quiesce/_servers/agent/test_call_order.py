@@ -1,0 +1,93 @@
+"""A crash does not change whether a call counts as the retry of a failed one (W88)."""
+
+import asyncio
+
+import pytest
+from attrs import evolve
+from starlette.responses import JSONResponse
+
+from quiesce.storage.journal.journal import (
+    REPLY,
+    Beginning,
+    Entry,
+    Event,
+    Failure,
+    Record,
+    rewound,
+    truncated,
+)
+from quiesce.storage.journal.saved_calls import calls_before_failure
+from quiesce.storage.journal.unrecorded import PROCESS
+from tests.gym_protocol import reply_of
+from tests.harness.model import MockModel
+from tests.unit.quiesce._replay.crashing import Crashes
+
+SECONDS = {"down": 3, "quick": 1, "slow": 30, "last": 60}
+WAYS = pytest.mark.parametrize("kind", [None, PROCESS], ids=["replay", "rerun"])
+
+
+class WithOutage(Crashes):
+    @staticmethod
+    def new_model(_):
+        async def before(request):
+            name = (await request.json())["model"]
+            await asyncio.sleep(SECONDS[name])
+            return JSONResponse({"error": "Overloaded"}, 503) if name == "down" else None
+
+        return MockModel(before=before)
+
+
+async def ask(http, model, prompt="Is that right?", after_s=0):
+    await asyncio.sleep(after_s)
+    body = {"model": model, "messages": [{"role": "user", "content": prompt}]}
+    return (await http.post("http://policy/v1/chat/completions", json=body)).status_code
+
+
+@WAYS
+@pytest.mark.parametrize("other", ["quick", "slow"])
+@pytest.mark.parametrize("crashes_s", [(), (2,), (10,), (2, 10), (10, 2), (10, 10), (50, 50)])
+def test_a_parallel_call_that_comes_later_after_a_crash_is_no_retry(
+    tmp_path, kind, other, crashes_s
+):
+    async def agent(http, life):
+        for _ in range(life):  # A replay cannot keep its order after a new timer.
+            await asyncio.sleep(0.1)
+        await asyncio.gather(ask(http, "down"), ask(http, other, after_s=5 if life else 0.5))
+        return await ask(http, "last", "Done.")
+
+    played = WithOutage(tmp_path, agent, *crashes_s, kind=kind)
+    assert "no retry of it succeeded" in reply_of(played.response).error
+
+
+@WAYS
+@pytest.mark.parametrize("other", ["quick", "slow"])
+@pytest.mark.parametrize("crashes_s", [(), (22,), (25,), (22, 10), (25, 2), (25, 10), (60, 20)])
+def test_a_fallback_that_comes_sooner_after_a_crash_is_a_retry(tmp_path, kind, other, crashes_s):
+    async def agent(http, life):
+        statuses = [await ask(http, "down", after_s=0.1 if life else 20), await ask(http, other)]
+        return [*statuses, await ask(http, "last", "Done.")]
+
+    assert WithOutage(tmp_path, agent, *crashes_s, kind=kind).reply.result == [503, 200, 200]
+
+
+def journal_of(failed, *events):
+    others = (Entry(number, "backup", "POST", "/", "") for number in (2, 3, 4))
+    return Record(Beginning("", 0, 0), (failed, *others), events)
+
+
+FAILED = Entry(1, "judge", "POST", "/", "", outcome=Failure("ConnectError", ""))
+
+
+def test_the_journal_of_an_earlier_release_has_the_order_in_its_events():
+    assert calls_before_failure(journal_of(FAILED, Event(REPLY, 1, 2, 0, 0)), 1) == ((1, 2),)
+
+
+def test_a_failure_that_was_never_delivered_follows_all_saved_calls():
+    assert calls_before_failure(journal_of(FAILED), 1) == ((1, 4),)
+
+
+def test_a_new_call_after_going_back_does_not_precede_a_saved_failure():
+    record = journal_of(evolve(FAILED, preceded_by=((1, 1), (3, 4))))
+    assert truncated(record, 3, 0).entries[0].preceded_by == ((1, 1), (3, 3))
+    assert truncated(record, 2, 0).entries[0].preceded_by == ((1, 1),)
+    assert rewound(record, 1).entries[0].preceded_by == ()
