@@ -61,17 +61,19 @@ def has_replayed_step(journal: Journal) -> bool:
     return any(step.outcome and step.number not in left for step in steps)
 
 
-def calls_before_failure(saved: Record | None, number: int) -> tuple[tuple[int, int], ...]:
+def calls_before_failure(saved: Record, call: Entry) -> tuple[tuple[int, int], ...]:
     """Return the ranges of calls that earlier runs made before they got this call's failure."""
-    if saved is None or number > len(saved.entries):
-        return ()
-    entry = saved.entries[number - 1]
-    if entry.preceded_by:
-        return entry.preceded_by
-    issued = (event.issued for event in saved.events if event.key == (REPLY, number))
-    # If a rerun has made the call, then an older one may be the fallback that it has yet to repeat.
-    first = 1 if entry.outcome else number
-    return ((first, next(issued, len(saved.entries))),)
+    if call.preceded_by:
+        return call.preceded_by
+    # A rerun repeats a failed call under a new number, which is above that of its saved fallback.
+    kind = call.server, call.method, call.route, call.digest
+    older = reversed(saved.entries[: call.number - 1])
+    original = next((entry for entry in older if entry.abandoned and entry.is_kind(*kind)), None)
+    inherited = () if original is None else original.preceded_by or ((1, original.number),)
+    if call.number > len(saved.entries):
+        return inherited
+    issued = (event.issued for event in saved.events if event.key == (REPLY, call.number))
+    return *inherited, (call.number if inherited else 1, next(issued, len(saved.entries)))
 
 
 def for_rerun(

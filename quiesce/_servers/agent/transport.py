@@ -367,7 +367,7 @@ class JournalTransport(httpx.AsyncBaseTransport):
         if not is_answered or run.messages or run.unreached:
             self.calls.note_messages(entry, body, is_answered=is_answered)
         if not is_answered and entry.number in run.messages:
-            earlier = calls_before_failure(run.plan.journal, entry.number)
+            earlier = calls_before_failure(run.plan.journal, entry) if run.plan.journal else ()
             run.journal.note_failure_received(entry, earlier)
 
     def _limit_on(self, server: str, method: str, route: bytes, body: bytes) -> TurnLimit | None:

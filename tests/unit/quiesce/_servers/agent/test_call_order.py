@@ -13,6 +13,7 @@ from quiesce.storage.journal.journal import (
     Event,
     Failure,
     Record,
+    as_unused,
     rewound,
     truncated,
 )
@@ -45,14 +46,16 @@ async def ask(http, model, prompt="Is that right?", after_s=0):
 
 @WAYS
 @pytest.mark.parametrize("other", ["quick", "slow"])
-@pytest.mark.parametrize("crashes_s", [(), (2,), (10,), (2, 10), (10, 2), (10, 10), (50, 50)])
+@pytest.mark.parametrize("first_s", [0, 1], ids=["failure first", "failure second"])
+@pytest.mark.parametrize("crashes_s", [(), (2,), (10,), (2, 4.5), (2, 10), (10, 2), (50, 50)])
 def test_a_parallel_call_that_comes_later_after_a_crash_is_no_retry(
-    tmp_path, kind, other, crashes_s
+    tmp_path, kind, other, first_s, crashes_s
 ):
     async def agent(http, life):
         for _ in range(life):  # A replay cannot keep its order after a new timer.
             await asyncio.sleep(0.1)
-        await asyncio.gather(ask(http, "down"), ask(http, other, after_s=5 if life else 0.5))
+        failing = ask(http, "down", after_s=first_s)
+        await asyncio.gather(failing, ask(http, other, after_s=5 if life else 0.5))
         return await ask(http, "last", "Done.")
 
     played = WithOutage(tmp_path, agent, *crashes_s, kind=kind)
@@ -79,11 +82,19 @@ FAILED = Entry(1, "judge", "POST", "/", "", outcome=Failure("ConnectError", ""))
 
 
 def test_the_journal_of_an_earlier_release_has_the_order_in_its_events():
-    assert calls_before_failure(journal_of(FAILED, Event(REPLY, 1, 2, 0, 0)), 1) == ((1, 2),)
+    assert calls_before_failure(journal_of(FAILED, Event(REPLY, 1, 2, 0, 0)), FAILED) == ((1, 2),)
 
 
 def test_a_failure_that_was_never_delivered_follows_all_saved_calls():
-    assert calls_before_failure(journal_of(FAILED), 1) == ((1, 4),)
+    assert calls_before_failure(journal_of(FAILED), FAILED) == ((1, 4),)
+
+
+def test_a_call_that_a_rerun_repeats_keeps_the_order_of_its_original():
+    saved = journal_of(as_unused(evolve(FAILED, preceded_by=((1, 2),))))
+    repeat = evolve(FAILED, number=5, outcome=None)
+    assert calls_before_failure(saved, repeat) == ((1, 2),)
+    in_flight = evolve(saved, entries=(*saved.entries, repeat))
+    assert calls_before_failure(in_flight, repeat) == ((1, 2), (5, 5))
 
 
 def test_a_new_call_after_going_back_does_not_precede_a_saved_failure():
