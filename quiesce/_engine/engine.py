@@ -271,12 +271,13 @@ class Engine(SnapshotEngine):
         try:
             while True:
                 floor_s = await self._min_interval_s(outcome) if configured == "auto" else 0.0
-                interval_s = auto.interval_s if configured == "auto" else configured
+                interval_s = max(auto.interval_s, floor_s) if configured == "auto" else configured
                 self._watch.min_interval_s = floor_s
-                self._watch.set_interval(max(interval_s, floor_s))
-                await asyncio.sleep(interval_s)
-                if floor_s > interval_s:
-                    await self._postpone_save(floor_s - interval_s)
+                self._watch.set_interval(interval_s)
+                if configured == "auto":
+                    await self._wait_for_next_save(interval_s, outcome)
+                else:
+                    await asyncio.sleep(interval_s)
                 outcome = await self._save_when_due()
                 self._failures.check()
                 if configured == "auto":
@@ -288,9 +289,9 @@ class Engine(SnapshotEngine):
         """Return the shortest time that "auto" waits after this outcome of a periodic save."""
         return 0.0
 
-    async def _postpone_save(self, delay_s: float, /) -> None:
-        """Wait for the rest of that time."""
-        await asyncio.sleep(delay_s)
+    async def _wait_for_next_save(self, interval_s: float, _last: SaveOutcome | None, /) -> None:
+        """Wait for the interval that "auto" has chosen after this outcome."""
+        await asyncio.sleep(interval_s)
 
 
 def _check_arguments(

@@ -9,6 +9,7 @@ import shutil
 import signal
 from functools import partial
 from pathlib import Path
+from types import SimpleNamespace
 
 import httpx
 import pytest
@@ -18,6 +19,10 @@ from starlette.routing import Route
 
 import quiesce
 from quiesce import FolderStore
+from quiesce._testing import virtual_time
+from quiesce.fsm.ports.outcome import Skipped, SkipReason
+from quiesce.fsm.running.timing import now_s
+from quiesce.jobs.lifecycle.engine import JobEngine
 from quiesce.object_store import BucketStore
 from quiesce.participants.data_plane.log_participant import LogPart
 from quiesce.participants.gym.client.job_coordinator import JobCoordinator
@@ -520,8 +525,22 @@ def job_that_logs_much(folder, model, **more):
     return job_in(folder, model, agent=agent, tools={}, group_size=1, **more)
 
 
-async def test_a_tail_that_outgrows_its_snapshot_brings_the_next_one(model, tmp_path, monkeypatch):
-    monkeypatch.setattr("quiesce.jobs.lifecycle.engine.RARE_SAVE_S", 3600)
+def wait_an_hour(auto, *_):
+    auto.interval_s = 3600
+
+
+@pytest.mark.parametrize(
+    "patch",
+    [
+        ("quiesce.jobs.lifecycle.engine.RARE_SAVE_S", 3600),
+        ("quiesce.fsm.running.timing.AutoInterval.update", wait_an_hour),
+    ],
+    ids=["saves are rare", "saves are slow"],
+)
+async def test_a_tail_that_outgrows_its_snapshot_brings_the_next_one(
+    model, tmp_path, monkeypatch, patch
+):
+    monkeypatch.setattr(*patch)
     tasks = [{"name": "long", "size_bytes": 0}, *tasks_of(1, 6, size_bytes=SEGMENT_BYTES // 4)]
     async with job_that_logs_much(tmp_path, model, config={"max_backoff_s": 3600}) as job:
         await job.play(1, tasks[:1])
@@ -531,6 +550,20 @@ async def test_a_tail_that_outgrows_its_snapshot_brings_the_next_one(model, tmp_
         async with playing(job, model, 2, lambda prompt, _: prompt == "long", 1, tasks=tasks):
             await until(lambda: outcomes)
     assert isinstance(outcomes[0], quiesce.Saved)
+
+
+@pytest.mark.parametrize(
+    ("reason", "waited_s"), [(SkipReason.OPTIMIZER_COMMIT, 1), (SkipReason.NO_ROOM, 20)]
+)
+def test_only_a_failed_save_makes_an_outgrown_tail_wait(reason, waited_s):
+    async def main():
+        engine = SimpleNamespace(tail_outgrown=asyncio.Event())
+        engine.tail_outgrown.set()
+        began_s = now_s()
+        await JobEngine._wait_for_next_save(engine, 20, Skipped(reason))
+        return now_s() - began_s
+
+    assert virtual_time.run(main()) == pytest.approx(waited_s, abs=0.1)
 
 
 async def test_a_snapshot_leaves_out_the_journals_of_finished_rollouts(model, tmp_path):

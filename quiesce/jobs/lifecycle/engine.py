@@ -8,10 +8,12 @@ from collections.abc import AsyncIterator, Awaitable, Callable
 from typing import Any
 
 from quiesce._engine.engine import Engine
+from quiesce._engine.failures import TRAINER_SKIPS
 from quiesce.fsm.ports.config import EngineConfig
 from quiesce.fsm.ports.outcome import Saved, SaveOutcome, Skipped, SkipReason
 from quiesce.fsm.running.locks import OperationLock
 from quiesce.fsm.running.operation import Operation
+from quiesce.fsm.running.timing import MIN_INTERVAL_S
 
 RARE_SAVE_S = 30.0  # If the log has all work, a snapshot only shortens the next restore.
 SHORT_LEASE_S = 20.0  # A shorter one would cut the time that blocked servers get (L17, L18).
@@ -99,9 +101,16 @@ class JobEngine(Engine):
             return min(RARE_SAVE_S, self.config.max_backoff_s)
         return 0.0
 
-    async def _postpone_save(self, delay_s: float, /) -> None:
+    async def _wait_for_next_save(self, interval_s: float, last: SaveOutcome | None, /) -> None:
+        """Save sooner if the log grows fast, because only a snapshot frees its space (F14.6)."""
+        is_harmless = isinstance(last, Skipped) and last.reason not in TRAINER_SKIPS
+        has_failed = not (last is None or is_harmless or isinstance(last, Saved))
+        if has_failed or interval_s <= MIN_INTERVAL_S:
+            await asyncio.sleep(interval_s)
+            return
+        await asyncio.sleep(MIN_INTERVAL_S)
         with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(delay_s):
+            async with asyncio.timeout(interval_s - MIN_INTERVAL_S):
                 await self.tail_outgrown.wait()
 
     async def _save_when_due(self) -> SaveOutcome:
