@@ -152,6 +152,24 @@ class Subtask:
         """Whether it was found to be unfinished, and nothing has waited for it since."""
         return self.checked_at > self.awaited_at
 
+    def knows_of(self, witness: Subtask, seen_at: int) -> bool:
+        """Return whether what `witness` saw at that time can have led to this subtask's next act.
+
+        Knowledge passes to a parent that waits for a subtask's end, and to children begun later.
+        """
+        learned_at = {}
+        for each in witness.lineage():
+            learned_at[each] = seen_at
+            if each.is_running or not (each.awaited_at or each.is_inline):
+                break
+            seen_at = max(seen_at, each.awaited_at)
+        acted_at = now()
+        for each in self.lineage():
+            if each in learned_at:
+                return learned_at[each] < acted_at
+            acted_at = each.id
+        return False
+
     def note_timer(self) -> None:
         """Note that a timer wakes this subtask. What a step waits for is declared to be work."""
         if STEP_OF.get() is None and not IN_UNRECORDED_STEP.get():

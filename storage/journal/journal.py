@@ -101,6 +101,7 @@ class Entry:
             It is negative if that may have been for a shorter time.
         preceded_by: If it is a failed call to a model, the calls that any run had made by the time
             it got that failure, as ranges from a first to a last number. They are no retries (W88).
+            A call leaves them when a run makes it as a reaction to the failure.
     """
 
     number: int
@@ -704,6 +705,18 @@ class Journal:
                 ranges.append((first, last))
         if (current := self.entry(entry.number)).preceded_by != tuple(ranges):
             self._put(evolve(current, preceded_by=tuple(ranges)))
+
+    def note_reaction(self, failed: int, entry: Entry) -> None:
+        """Record that this call follows from that failure, wherever earlier runs had it."""
+        current, number = self.entry(failed), entry.number
+        ranges = tuple(
+            part
+            for first, last in current.preceded_by
+            for part in ((first, min(last, number - 1)), (max(first, number + 1), last))
+            if part[0] <= part[1]
+        )
+        if ranges != current.preceded_by:
+            self._put(evolve(current, preceded_by=ranges))
 
     def note_overlap(self, numbers: Collection[int]) -> None:
         """Record that these calls to one session are open together."""

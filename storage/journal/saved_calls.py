@@ -67,13 +67,12 @@ def calls_before_failure(saved: Record, call: Entry) -> tuple[tuple[int, int], .
         return call.preceded_by
     # A rerun repeats a failed call under a new number, which is above that of its saved fallback.
     kind = call.server, call.method, call.route, call.digest
-    older = reversed(saved.entries[: call.number - 1])
-    original = next((entry for entry in older if entry.abandoned and entry.is_kind(*kind)), None)
-    inherited = () if original is None else original.preceded_by or ((1, original.number),)
-    if call.number > len(saved.entries):
-        return inherited
+    last = max(call.number, len(saved.entries))
+    for older in reversed(saved.entries[: call.number - 1]):
+        if older.abandoned and older.preceded_by and older.is_kind(*kind):
+            return *older.preceded_by, (call.number, last)
     issued = (event.issued for event in saved.events if event.key == (REPLY, call.number))
-    return *inherited, (call.number if inherited else 1, next(issued, len(saved.entries)))
+    return ((1, next(issued, last)),)
 
 
 def for_rerun(

@@ -21,7 +21,7 @@ from itertools import chain
 import httpx
 from attrs import evolve
 
-from quiesce._replay import call_inputs, other_hosts
+from quiesce._replay import call_inputs, other_hosts, subtasks
 from quiesce._replay.callers import is_for_worker, note_direct_post, serves_others
 from quiesce._replay.context import CURRENT, JOB, environment_call, submit_to_loop
 from quiesce._replay.digests import BodyDigests
@@ -203,6 +203,7 @@ class JournalTransport(httpx.AsyncBaseTransport):
         self._digests = BodyDigests(run.journal.beginning.seed)
         self._known_bodies = 0  # `_bodies` has seen the requests up to this call
         self._calls_of_tasks: dict[int, Subtask] = {}  # those in flight that are safe to repeat
+        self._witnesses: dict[int, tuple[Subtask, int]] = {}  # who got each failure, and when
         self.calls = new_calls(run, gate, router)
 
     def end_calls(self) -> None:
@@ -338,6 +339,7 @@ class JournalTransport(httpx.AsyncBaseTransport):
         subtask = self._run.scheduler.subtasks.executing()
         if subtask.kind == "task" and JOB.get() is None and self._is_repeatable(entry, request):
             self._calls_of_tasks[entry.number] = subtask
+        self._note_reactions(entry, subtask)
         try:
             waiting = self._outcome_of(entry, begin)
             outcome = await (limit.count(entry, waiting) if limit else waiting)
@@ -361,6 +363,12 @@ class JournalTransport(httpx.AsyncBaseTransport):
             )
         return response_of(outcome, self._run.scheduler.subtasks if is_turn else None)
 
+    def _note_reactions(self, entry: Entry, sender: Subtask) -> None:
+        """Record the failures that have led to this call, which a restore cannot reorder (W88)."""
+        for failed, witness in self._witnesses.items():
+            if sender.knows_of(*witness):
+                self._run.journal.note_reaction(failed, entry)
+
     def _note_received(self, entry: Entry, body: bytes, *, is_answered: bool) -> None:
         """Record what shows later whether the agent has overcome a model's failure (W88)."""
         run = self._run
@@ -369,6 +377,8 @@ class JournalTransport(httpx.AsyncBaseTransport):
         if not is_answered and entry.number in run.messages:
             earlier = calls_before_failure(run.plan.journal, entry) if run.plan.journal else ()
             run.journal.note_failure_received(entry, earlier)
+            if earlier:
+                self._witnesses[entry.number] = run.scheduler.subtasks.executing(), subtasks.now()
 
     def _limit_on(self, server: str, method: str, route: bytes, body: bytes) -> TurnLimit | None:
         limit = self.turn_limit if server == self._router.policy else None

@@ -1,6 +1,7 @@
 """A crash does not change whether a call counts as the retry of a failed one (W88)."""
 
 import asyncio
+import contextlib
 
 import pytest
 from attrs import evolve
@@ -73,6 +74,124 @@ def test_a_fallback_that_comes_sooner_after_a_crash_is_a_retry(tmp_path, kind, o
     assert WithOutage(tmp_path, agent, *crashes_s, kind=kind).reply.result == [503, 200, 200]
 
 
+async def overlap(http):
+    """Make two calls at once. A rerun then keeps its saved replies even if their order changes."""
+    await asyncio.gather(ask(http, "quick", "Ready?"), ask(http, "quick", "Steady?"))
+
+
+async def in_task(call):
+    return await asyncio.create_task(call)
+
+
+async def with_limit(call):
+    return await asyncio.wait_for(call, 1000)
+
+
+async def gathered(call):
+    [status] = await asyncio.gather(with_limit(call))
+    return status
+
+
+async def in_task_group(call):
+    async with asyncio.TaskGroup() as group:
+        task = group.create_task(call)
+    return task.result()
+
+
+async def directly(call):
+    return await call
+
+
+WRAPPERS = pytest.mark.parametrize(
+    "wrap", [directly, in_task, with_limit, gathered, in_task_group], ids=lambda it: it.__name__
+)
+
+
+@WAYS
+@WRAPPERS
+@pytest.mark.parametrize("was_sent", [False, True], ids=["not sent", "timed out"])
+@pytest.mark.parametrize("crashes_s", [(4,), (4, 2), (4, 5), (4, 20)])
+def test_a_parallel_call_that_was_answered_before_a_crash_is_no_retry(
+    tmp_path, kind, wrap, was_sent, crashes_s
+):
+    async def failing(http, life):
+        if was_sent and not life:
+            await within(2, ask(http, "down"))
+        return await wrap(ask(http, "down", after_s=0.1 if life or was_sent else 20))
+
+    async def parallel(http, life):
+        await asyncio.sleep(8 if life else 0.5)
+        return await wrap(ask(http, "quick"))
+
+    async def agent(http, life):
+        for _ in range(life):
+            await asyncio.sleep(0.1)
+        await overlap(http)
+        await asyncio.gather(failing(http, life), parallel(http, life))
+        return await ask(http, "last", "Done.")
+
+    played = WithOutage(tmp_path, agent, *crashes_s, kind=kind)
+    assert "no retry of it succeeded" in reply_of(played.response).error
+
+
+async def within(limit_s, call):
+    with contextlib.suppress(TimeoutError):
+        return await asyncio.wait_for(call, limit_s)
+
+
+@WRAPPERS
+@pytest.mark.parametrize("timeouts", [1, 2, 3])
+def test_the_fallback_for_a_call_that_timed_out_before_a_crash_is_a_retry(tmp_path, wrap, timeouts):
+    async def agent(http, life):
+        first = await within(2 if life < timeouts else 9, wrap(ask(http, "down")))
+        return [first, await wrap(ask(http, "quick")), await ask(http, "last", "Done.")]
+
+    assert WithOutage(tmp_path, agent, *[10] * timeouts).reply.result == [503, 200, 200]
+
+
+@WRAPPERS
+def test_the_fallback_that_began_as_a_hedge_before_a_crash_is_a_retry(tmp_path, wrap):
+    async def agent(http, life):
+        first = asyncio.create_task(ask(http, "down"))
+        await asyncio.wait([first], timeout=9 if life else 2.5)
+        return [await wrap(ask(http, "quick")), await first, await ask(http, "last", "Done.")]
+
+    assert WithOutage(tmp_path, agent, 10).reply.result == [200, 503, 200]
+
+
+@pytest.mark.parametrize("is_gathered", [False, True])
+def test_a_call_beside_one_in_the_background_is_no_retry(tmp_path, is_gathered):
+    async def agent(http, life):
+        await overlap(http)
+        first = asyncio.create_task(ask(http, "down", after_s=0 if life else 20))
+        await asyncio.sleep(8 if life else 0)
+        second = ask(http, "quick")
+        await (asyncio.gather(first, asyncio.create_task(second)) if is_gathered else second)
+        return [await first, await ask(http, "last", "Done.")]
+
+    assert "no retry of it succeeded" in reply_of(WithOutage(tmp_path, agent, 4).response).error
+
+
+@WAYS
+@pytest.mark.parametrize("crashes_s", [(), (10,), (10, 10)])
+def test_the_fallback_that_another_worker_sends_is_a_retry(tmp_path, kind, crashes_s):
+    async def agent(http, _):
+        has_failed = asyncio.Event()
+
+        async def primary():
+            status = await ask(http, "down")
+            has_failed.set()
+            return status
+
+        async def backup():
+            await has_failed.wait()
+            return await ask(http, "quick")
+
+        return [*await asyncio.gather(primary(), backup()), await ask(http, "last", "Done.")]
+
+    assert WithOutage(tmp_path, agent, *crashes_s, kind=kind).reply.result == [503, 200, 200]
+
+
 def journal_of(failed, *events):
     others = (Entry(number, "backup", "POST", "/", "") for number in (2, 3, 4))
     return Record(Beginning("", 0, 0), (failed, *others), events)
@@ -92,7 +211,7 @@ def test_a_failure_that_was_never_delivered_follows_all_saved_calls():
 def test_a_call_that_a_rerun_repeats_keeps_the_order_of_its_original():
     saved = journal_of(as_unused(evolve(FAILED, preceded_by=((1, 2),))))
     repeat = evolve(FAILED, number=5, outcome=None)
-    assert calls_before_failure(saved, repeat) == ((1, 2),)
+    assert calls_before_failure(saved, repeat) == ((1, 2), (5, 5))
     in_flight = evolve(saved, entries=(*saved.entries, repeat))
     assert calls_before_failure(in_flight, repeat) == ((1, 2), (5, 5))
 
