@@ -160,7 +160,8 @@ class Subtask:
         learned_at = {}
         for each in witness.lineage():
             learned_at[each] = seen_at
-            if each.is_running or not (each.awaited_at or each.is_inline):
+            has_waited = each.awaited_at > each.checked_at or each.is_inline
+            if each.is_running or each.is_cut_off or each.waiter or not has_waited:
                 break
             seen_at = max(seen_at, each.awaited_at)
         acted_at = now()

@@ -375,7 +375,11 @@ class JournalTransport(httpx.AsyncBaseTransport):
         if not is_answered or run.messages or run.unreached:
             self.calls.note_messages(entry, body, is_answered=is_answered)
         if not is_answered and entry.number in run.messages:
-            earlier = calls_before_failure(run.plan.journal, entry) if run.plan.journal else ()
+            earlier = entry.preceded_by
+            # The saved order sends a rollout back only once, in case it hides a real fallback.
+            has_gone_back = self._router.retries.setback_of(run.rollout_id).patience_s > 0
+            if run.plan.journal and not (earlier or has_gone_back):
+                earlier = ((1, calls_before_failure(run.plan.journal, entry)),)
             run.journal.note_failure_received(entry, earlier)
             if earlier:
                 self._witnesses[entry.number] = run.scheduler.subtasks.executing(), subtasks.now()

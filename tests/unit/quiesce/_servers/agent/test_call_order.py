@@ -14,7 +14,6 @@ from quiesce.storage.journal.journal import (
     Event,
     Failure,
     Record,
-    as_unused,
     rewound,
     truncated,
 )
@@ -159,14 +158,18 @@ def test_the_fallback_that_began_as_a_hedge_before_a_crash_is_a_retry(tmp_path, 
     assert WithOutage(tmp_path, agent, 10).reply.result == [200, 503, 200]
 
 
-@pytest.mark.parametrize("is_gathered", [False, True])
-def test_a_call_beside_one_in_the_background_is_no_retry(tmp_path, is_gathered):
+@pytest.mark.parametrize("wait", ["none", "later", "expired", "by another"])
+def test_a_call_beside_one_in_the_background_is_no_retry(tmp_path, wait):
     async def agent(http, life):
         await overlap(http)
         first = asyncio.create_task(ask(http, "down", after_s=0 if life else 20))
+        if wait == "expired":
+            await asyncio.wait([first], timeout=0.1)
+        others = [asyncio.create_task(directly(first))] if wait == "by another" else []
         await asyncio.sleep(8 if life else 0)
         second = ask(http, "quick")
-        await (asyncio.gather(first, asyncio.create_task(second)) if is_gathered else second)
+        await (asyncio.gather(first, asyncio.create_task(second)) if wait == "later" else second)
+        await asyncio.gather(*others)
         return [await first, await ask(http, "last", "Done.")]
 
     assert "no retry of it succeeded" in reply_of(WithOutage(tmp_path, agent, 4).response).error
@@ -201,19 +204,11 @@ FAILED = Entry(1, "judge", "POST", "/", "", outcome=Failure("ConnectError", ""))
 
 
 def test_the_journal_of_an_earlier_release_has_the_order_in_its_events():
-    assert calls_before_failure(journal_of(FAILED, Event(REPLY, 1, 2, 0, 0)), FAILED) == ((1, 2),)
+    assert calls_before_failure(journal_of(FAILED, Event(REPLY, 1, 2, 0, 0)), FAILED) == 2
 
 
 def test_a_failure_that_was_never_delivered_follows_all_saved_calls():
-    assert calls_before_failure(journal_of(FAILED), FAILED) == ((1, 4),)
-
-
-def test_a_call_that_a_rerun_repeats_keeps_the_order_of_its_original():
-    saved = journal_of(as_unused(evolve(FAILED, preceded_by=((1, 2),))))
-    repeat = evolve(FAILED, number=5, outcome=None)
-    assert calls_before_failure(saved, repeat) == ((1, 2), (5, 5))
-    in_flight = evolve(saved, entries=(*saved.entries, repeat))
-    assert calls_before_failure(in_flight, repeat) == ((1, 2), (5, 5))
+    assert calls_before_failure(journal_of(FAILED), FAILED) == 4
 
 
 def test_a_new_call_after_going_back_does_not_precede_a_saved_failure():

@@ -15,6 +15,7 @@ import httpx
 import pytest
 from starlette.responses import JSONResponse, Response
 
+from quiesce._replay.context import current_run
 from quiesce._servers.agent import withholding
 from quiesce._servers.http.listening import serving
 from quiesce._servers.runs import retries
@@ -24,6 +25,7 @@ from quiesce._servers.runs.server import RunServer
 from quiesce._testing import virtual_time
 from quiesce.fsm.running.timing import now_s
 from quiesce.participants.gym.protocol import blame, wire
+from quiesce.storage.journal.unrecorded import PROCESS
 from tests.gym_world import GymHarness, code, fence
 from tests.harness.model import MockModel
 from tests.unit.quiesce._servers.agent.retry_world import (
@@ -788,6 +790,47 @@ def test_a_rerun_reaches_the_fallback_for_a_judge_that_is_still_out(tmp_path):
         return (await world.start(expect="recovery")).json()
 
     assert virtual_time.run(main())["result"] == [200, 503, 200, 200]
+
+
+def test_a_saved_hedge_costs_one_wait_for_a_judge_that_has_gone_down(tmp_path):
+    errors = {"c": NO_CREDIT}
+
+    async def loop(_, http):
+        async def ask(host, name, after_s=0):
+            await asyncio.sleep(after_s)
+            body = {"model": name, "messages": [{"content": "j" if host == "tools" else name}]}
+            return (await http.post(f"http://{host}{CHAT}", json=body)).status_code
+
+        current_run().note_unrecorded(PROCESS, "starts a process")
+        await ask("policy", "a")
+        first = asyncio.create_task(ask("tools", "first"))
+        hedge = await asyncio.create_task(ask("tools", "backup", after_s=3))
+        first.cancel()
+        return [hedge, await ask("policy", "c")]
+
+    class WithHedge(World):
+        _loop = staticmethod(loop)
+
+        async def _before(self, request):
+            name = (await request.json())["model"]
+            await asyncio.sleep(10 if name == "first" and "c" in errors else 0)
+            error = errors.get(name)
+            return error and JSONResponse({"error": {"message": error[1]}}, error[0])
+
+    async def main():
+        world = WithHedge(tmp_path, "tools", None)
+        assert code(await world.start())[1] == wire.NEEDS_REPAIR
+        errors["first"] = 503, "Overloaded"
+        del errors["c"]
+        # Another rollout has done without that judge, so this one gets its error at once.
+        world.agent._router.retries.with_fallback.add("The server tools")
+        began_s = now_s()
+        reply = (await world.start(expect="recovery")).json()
+        return reply["result"], now_s() - began_s
+
+    result, waited_s = virtual_time.run(main())
+    assert result == [200, 200]
+    assert waited_s // withholding.FIRST_PATIENCE_S == 1
 
 
 def test_all_waits_for_an_unsaved_tool_count_towards_its_repair(tmp_path, monkeypatch):
