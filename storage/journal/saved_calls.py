@@ -61,10 +61,18 @@ def has_replayed_step(journal: Journal) -> bool:
     return any(step.outcome and step.number not in left for step in steps)
 
 
-def calls_before_failure(saved: Record, call: Entry) -> int:
-    """Return how many calls the earlier runs made before, or without, this call's failure."""
+def calls_before_failure(saved: Record, call: Entry) -> tuple[tuple[int, int], ...]:
+    """Return the ranges of calls that earlier runs made before they got this call's failure."""
+    if call.preceded_by:
+        return call.preceded_by
+    # A rerun repeats a failed call under a new number, which is above that of its saved fallback.
+    kind = call.server, call.method, call.route, call.digest
+    last = max(call.number, len(saved.entries))
+    for older in reversed(saved.entries[: call.number - 1]):
+        if older.abandoned and older.preceded_by and older.is_kind(*kind):
+            return *older.preceded_by, (call.number, last)
     issued = (event.issued for event in saved.events if event.key == (REPLY, call.number))
-    return next(issued, max(call.number, len(saved.entries)))
+    return ((1, next(issued, last)),)
 
 
 def for_rerun(

@@ -43,6 +43,7 @@ from quiesce._servers.agent.withholding import obstacle_before
 from quiesce._servers.hold.gate import GateView
 from quiesce._servers.runs import rollout_states
 from quiesce._servers.runs.call_errors import verdict_on
+from quiesce._servers.runs.outages import needs_repair
 from quiesce._servers.runs.service_router import ServiceRouter
 from quiesce.fsm.ports.outcome import Refused
 from quiesce.storage.journal.credentials import recorded_body, recorded_route
@@ -350,7 +351,7 @@ class JournalTransport(httpx.AsyncBaseTransport):
             return await Context().run(asyncio.ensure_future, repeating)
         finally:
             self._calls_of_tasks.pop(entry.number, None)
-        self._note_received(entry, body, is_answered=outcome.good and not verdict_on(outcome))
+        self._note_received(entry, body, outcome)
         if isinstance(outcome, Failure):
             if sender:
                 raise sender.error_of(outcome)
@@ -369,17 +370,18 @@ class JournalTransport(httpx.AsyncBaseTransport):
             if sender.knows_of(*witness):
                 self._run.journal.note_reaction(failed, entry)
 
-    def _note_received(self, entry: Entry, body: bytes, *, is_answered: bool) -> None:
+    def _note_received(self, entry: Entry, body: bytes, outcome: Reply | Failure) -> None:
         """Record what shows later whether the agent has overcome a model's failure (W88)."""
         run = self._run
+        is_answered = outcome.good and not verdict_on(outcome)
         if not is_answered or run.messages or run.unreached:
             self.calls.note_messages(entry, body, is_answered=is_answered)
         if not is_answered and entry.number in run.messages:
             earlier = entry.preceded_by
-            # The saved order sends a rollout back only once, in case it hides a real fallback.
-            has_gone_back = self._router.retries.setback_of(run.rollout_id).patience_s > 0
-            if run.plan.journal and not (earlier or has_gone_back):
-                earlier = ((1, calls_before_failure(run.plan.journal, entry)),)
+            # The saved order may hide a real fallback, so it costs only one wait for an outage.
+            has_waited = self._router.retries.setback_of(run.rollout_id).is_for(entry.server)
+            if run.plan.journal and (not has_waited or needs_repair(entry, outcome)):
+                earlier = calls_before_failure(run.plan.journal, entry)
             run.journal.note_failure_received(entry, earlier)
             if earlier:
                 self._witnesses[entry.number] = run.scheduler.subtasks.executing(), subtasks.now()

@@ -169,7 +169,7 @@ def model_obstacle(
         if verdict_on(outcome) == call_errors.NO_ROUTE:
             routes = {other.route for other in later if other.server == entry.server}
             return bool(routes - {entry.route}) or not (error or _generates(entry))
-        if verdict_on(outcome) or not is_unsupported(outcome) or _needs_repair(entry, outcome):
+        if verdict_on(outcome) or not is_unsupported(outcome) or needs_repair(entry, outcome):
             return False
         # The agent has only tried out an API, or a wrong set-up has made it raise.
         has_worked = any(other.route == entry.route for other in answered)
@@ -181,9 +181,9 @@ def model_obstacle(
     first = left[0][0]
     # If a fallback is only busy, then waiting is enough.
     alike = (pair for pair in left if key_of(pair[0]) == key_of(first))
-    entry, outcome = min(alike, key=lambda pair: _needs_repair(*pair))
+    entry, outcome = min(alike, key=lambda pair: needs_repair(*pair))
     call = _describe_call(entry)
-    if _needs_repair(entry, outcome):
+    if needs_repair(entry, outcome):
         return Obstacle(first, RunError(ends.SETUP_ERROR, f"{call} got {describe_reply(outcome)}"))
     if verdict_on(outcome) == call_errors.UNEXPLAINED:
         return Obstacle(first, RunError(ends.TASK_ERROR, f"{call} got {describe_reply(outcome)}"))
@@ -203,7 +203,7 @@ def _has_succeeded(entry: Entry) -> bool:
     return entry.outcome is not None and entry.outcome.good and not verdict_on(entry.outcome)
 
 
-def _needs_repair(entry: Entry, outcome: Outcome) -> bool:
+def needs_repair(entry: Entry, outcome: Outcome) -> bool:
     if verdict := verdict_on(outcome):
         return verdict in (call_errors.SETUP, call_errors.NO_ROUTE)
     if entry.call is not None or not isinstance(outcome, Reply):

@@ -169,6 +169,10 @@ class Setback:
         outcome = self.failed.entry.outcome
         return isinstance(outcome, Reply) and asks_to_wait(outcome)
 
+    def is_for(self, server: str) -> bool:
+        """Return whether the rollout has last gone back for a call to this server."""
+        return self.failed is not None and self.failed.entry.server == server
+
     def begin_run(self) -> None:
         """Let a call wait for its server only if the rollout has gone back for that server.
 
@@ -176,8 +180,7 @@ class Setback:
         """
         for (_, server, _), tries in self.suspects.items():
             is_on_trial = self.suspicion is not None and self.suspicion.tries is tries
-            has_gone_back = self.failed is not None and self.failed.entry.server == server
-            tries.was_down &= is_on_trial or has_gone_back
+            tries.was_down &= is_on_trial or self.is_for(server)
 
 
 class Retries:

@@ -6,7 +6,11 @@ import contextlib
 import pytest
 from attrs import evolve
 from starlette.responses import JSONResponse
+from starlette.routing import Route
 
+from quiesce._replay.context import current_run
+from quiesce._testing import virtual_time
+from quiesce.participants.gym.protocol import wire
 from quiesce.storage.journal.journal import (
     REPLY,
     Beginning,
@@ -14,14 +18,17 @@ from quiesce.storage.journal.journal import (
     Event,
     Failure,
     Record,
+    as_unused,
     rewound,
     truncated,
 )
 from quiesce.storage.journal.saved_calls import calls_before_failure
 from quiesce.storage.journal.unrecorded import PROCESS
 from tests.gym_protocol import reply_of
+from tests.gym_world import code
 from tests.harness.model import MockModel
 from tests.unit.quiesce._replay.crashing import Crashes
+from tests.unit.quiesce._servers.agent.retry_world import CHAT, World
 
 SECONDS = {"down": 3, "quick": 1, "slow": 30, "last": 60}
 WAYS = pytest.mark.parametrize("kind", [None, PROCESS], ids=["replay", "rerun"])
@@ -195,6 +202,79 @@ def test_the_fallback_that_another_worker_sends_is_a_retry(tmp_path, kind, crash
     assert WithOutage(tmp_path, agent, *crashes_s, kind=kind).reply.result == [503, 200, 200]
 
 
+DOWN, REFUSED = (503, "Overloaded"), (401, "Incorrect API key provided")
+
+
+class Judges(World):
+    """Its agent runs again whenever it goes back. Each judge has a route of its own."""
+
+    def __init__(self, root, agent, errors):
+        """`errors` has those of each judge, by run. The last one stays."""
+        self._agent, self._errors, self.life = agent, errors, -1
+        super().__init__(root, "tools", None)
+        for name in ("first", "second", "other"):
+            route = Route(f"/{name}{CHAT}", self.upstream.answer, methods=["POST"])
+            self.counter.app.router.routes.append(route)
+
+    async def _loop(self, _, http):
+        async def judge(name, after_s=0):
+            await asyncio.sleep(after_s)
+            prompt = "Is it polite?" if name == "other" else "Is it right?"
+            body = {"model": name, "messages": [{"content": prompt}]}
+            return (await http.post(f"http://tools/{name}{CHAT}", json=body)).status_code
+
+        self.life += 1
+        current_run().note_unrecorded(PROCESS, "starts a process")
+        await ask(http, "policy")
+        return await self._agent(judge, self.life)
+
+    async def _before(self, request):
+        errors = self._errors.get((await request.json())["model"], [None])
+        error = errors[min(self.life, len(errors) - 1)]
+        return error and JSONResponse({"error": {"message": error[1]}}, error[0])
+
+
+@pytest.mark.parametrize(
+    "errors",
+    [{"first": [REFUSED]}, {"first": [DOWN, REFUSED]}, {"first": [REFUSED], "other": [DOWN, None]}],
+    ids=["at once", "after its outage", "after another's outage"],
+)
+def test_a_parallel_vote_never_overcomes_a_refused_key(tmp_path, errors):
+    async def agent(judge, life):
+        await judge("other")
+        return await asyncio.gather(judge("first", 5), judge("second", 7 if life else 3))
+
+    async def main():
+        world = Judges(tmp_path, agent, errors)
+        return [code(await world.start(**how))[1] for how in ({}, {"expect": "recovery"})]
+
+    assert virtual_time.run(main()) == [wire.NEEDS_REPAIR] * 2
+
+
+@pytest.mark.parametrize("error", [DOWN, REFUSED], ids=["outage", "key"])
+def test_a_fallback_by_another_worker_stays_one_after_a_repair(tmp_path, error):
+    async def agent(judge, _):
+        has_failed = asyncio.Event()
+
+        async def primary():
+            status = await judge("first")
+            has_failed.set()
+            return status
+
+        async def backup():
+            await has_failed.wait()
+            return await judge("second")
+
+        return [*await asyncio.gather(primary(), backup()), await judge("other")]
+
+    async def main():
+        world = Judges(tmp_path, agent, {"first": [error], "other": [REFUSED, None]})
+        assert code(await world.start())[1] == wire.NEEDS_REPAIR
+        return (await world.start(expect="recovery")).json()["result"], world.life
+
+    assert virtual_time.run(main()) == ([error[0], 200, 200], 1)
+
+
 def journal_of(failed, *events):
     others = (Entry(number, "backup", "POST", "/", "") for number in (2, 3, 4))
     return Record(Beginning("", 0, 0), (failed, *others), events)
@@ -204,11 +284,19 @@ FAILED = Entry(1, "judge", "POST", "/", "", outcome=Failure("ConnectError", ""))
 
 
 def test_the_journal_of_an_earlier_release_has_the_order_in_its_events():
-    assert calls_before_failure(journal_of(FAILED, Event(REPLY, 1, 2, 0, 0)), FAILED) == 2
+    assert calls_before_failure(journal_of(FAILED, Event(REPLY, 1, 2, 0, 0)), FAILED) == ((1, 2),)
 
 
 def test_a_failure_that_was_never_delivered_follows_all_saved_calls():
-    assert calls_before_failure(journal_of(FAILED), FAILED) == 4
+    assert calls_before_failure(journal_of(FAILED), FAILED) == ((1, 4),)
+
+
+def test_a_call_that_a_rerun_repeats_keeps_the_order_of_its_original():
+    saved = journal_of(as_unused(evolve(FAILED, preceded_by=((1, 2),))))
+    repeat = evolve(FAILED, number=5, outcome=None)
+    assert calls_before_failure(saved, repeat) == ((1, 2), (5, 5))
+    in_flight = evolve(saved, entries=(*saved.entries, repeat))
+    assert calls_before_failure(in_flight, repeat) == ((1, 2), (5, 5))
 
 
 def test_a_new_call_after_going_back_does_not_precede_a_saved_failure():
