@@ -61,6 +61,7 @@ class Subtask:
         had_callbacks: In a thread's own loop, whether anything has waited for its task.
         checked_at: When it was last found to be unfinished.
         awaited_at: When a wait for it last began.
+        joined_at: When its parent first took its result or error, or saw a wait for it succeed.
         waiter: The last subtask other than its parent that has waited for it.
         needs_taker: Whether a wait for it may expire unseen, as that for a thread may.
         is_unread: Whether it got a turn while nothing waited for it, and none has taken its result.
@@ -90,6 +91,7 @@ class Subtask:
     had_callbacks: bool = False
     checked_at: int = 0
     awaited_at: int = 0
+    joined_at: int = 0
     waiter: Subtask | None = None
     needs_taker: bool = False
     is_unread: bool = False
@@ -155,15 +157,14 @@ class Subtask:
     def knows_of(self, witness: Subtask, seen_at: int) -> bool:
         """Return whether what `witness` saw at that time can have led to this subtask's next act.
 
-        Knowledge passes to a parent that waits for a subtask's end, and to children begun later.
+        Knowledge passes to a parent that has joined a subtask, and to children begun later.
         """
         learned_at = {}
         for each in witness.lineage():
             learned_at[each] = seen_at
-            has_waited = each.awaited_at > each.checked_at or each.is_inline
-            if each.is_running or each.is_cut_off or each.waiter or not has_waited:
+            if each.is_running or each.is_cut_off or not (each.joined_at or each.is_inline):
                 break
-            seen_at = max(seen_at, each.awaited_at)
+            seen_at = max(seen_at, each.joined_at)
         acted_at = now()
         for each in self.lineage():
             if each in learned_at:
@@ -209,6 +210,11 @@ class Subtask:
 
     def note_wait_in_vain(self) -> None:
         self.checked_at = now()
+
+    def note_join(self, joiner: Subtask | None) -> None:
+        """Note that `joiner` has seen how this subtask has ended."""
+        if joiner is self.parent and not self.joined_at:
+            self.joined_at = now()
 
     def note_result_taken(self) -> None:
         # A callback may take the result only to log an error.

@@ -101,7 +101,8 @@ class Entry:
             It is negative if that may have been for a shorter time.
         preceded_by: If it is a failed call to a model, the calls that any run had made by the time
             it got that failure, as ranges from a first to a last number. They are no retries (W88).
-            A call leaves them when a run makes it as a reaction to the failure.
+            A call leaves them when a run makes it as a reaction to the failure. A new call that may
+            take the place of one of them joins them.
     """
 
     number: int
@@ -469,6 +470,11 @@ class Journal:
         """How far the run's calls have come. Only in a rerun is that less than `issued`."""
         return self.issued if self._order is None else self._furthest
 
+    @property
+    def made(self) -> Collection[int]:
+        """The numbers of the calls that this run has made or repeated."""
+        return self._order or {*range(1, self.issued + 1), *self._early}
+
     def begin_rerun(self) -> list[Entry]:
         """Allow new calls at once, and return the saved ones, which may recur in any order."""
         left = self.unclaimed()
@@ -694,29 +700,31 @@ class Journal:
 
     def note_failure_received(self, entry: Entry, earlier: Iterable[tuple[int, int]]) -> None:
         """Record which calls precede this failure: the ranges `earlier`, and this run's calls."""
-        made = self._order or (*range(1, self.issued + 1), *self._early)
         # Unused calls close the gaps that a rerun would otherwise leave between its ranges.
         unused = (other.number for other in self._entries if other.unused)
+        own = ((number, number) for number in (*self.made, *unused))
+        self._put_order(entry.number, [*earlier, *own])
+
+    def note_order(self, failed: int, entry: Entry, *, is_reaction: bool) -> None:
+        """Record whether this call follows from that failure, wherever this run has it."""
+        number = entry.number
+        ranges = [
+            part
+            for first, last in self.entry(failed).preceded_by
+            for part in ((first, min(last, number - 1)), (max(first, number + 1), last))
+            if part[0] <= part[1]
+        ]
+        self._put_order(failed, ranges if is_reaction else [*ranges, (number, number)])
+
+    def _put_order(self, failed: int, preceded_by: Iterable[tuple[int, int]]) -> None:
         ranges: list[tuple[int, int]] = []
-        for first, last in sorted([*earlier, *((number, number) for number in (*made, *unused))]):
+        for first, last in sorted(preceded_by):
             if ranges and first <= ranges[-1][1] + 1:
                 ranges[-1] = ranges[-1][0], max(ranges[-1][1], last)
             else:
                 ranges.append((first, last))
-        if (current := self.entry(entry.number)).preceded_by != tuple(ranges):
+        if (current := self.entry(failed)).preceded_by != tuple(ranges):
             self._put(evolve(current, preceded_by=tuple(ranges)))
-
-    def note_reaction(self, failed: int, entry: Entry) -> None:
-        """Record that this call follows from that failure, wherever earlier runs had it."""
-        current, number = self.entry(failed), entry.number
-        ranges = tuple(
-            part
-            for first, last in current.preceded_by
-            for part in ((first, min(last, number - 1)), (max(first, number + 1), last))
-            if part[0] <= part[1]
-        )
-        if ranges != current.preceded_by:
-            self._put(evolve(current, preceded_by=ranges))
 
     def note_overlap(self, numbers: Collection[int]) -> None:
         """Record that these calls to one session are open together."""

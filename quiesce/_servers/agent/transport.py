@@ -21,7 +21,7 @@ from itertools import chain
 import httpx
 from attrs import evolve
 
-from quiesce._replay import call_inputs, other_hosts, subtasks
+from quiesce._replay import call_inputs, other_hosts
 from quiesce._replay.callers import is_for_worker, note_direct_post, serves_others
 from quiesce._replay.context import CURRENT, JOB, environment_call, submit_to_loop
 from quiesce._replay.digests import BodyDigests
@@ -30,6 +30,7 @@ from quiesce._replay.steps import context_of_step
 from quiesce._replay.subtasks import Subtask
 from quiesce._replay.thread_jobs import ThreadCancelled
 from quiesce._servers.agent import control_messages
+from quiesce._servers.agent.call_order import CallOrder
 from quiesce._servers.agent.calls import (
     OutgoingCalls,
     UntimedWork,
@@ -43,7 +44,6 @@ from quiesce._servers.agent.withholding import obstacle_before
 from quiesce._servers.hold.gate import GateView
 from quiesce._servers.runs import rollout_states
 from quiesce._servers.runs.call_errors import verdict_on
-from quiesce._servers.runs.outages import needs_repair
 from quiesce._servers.runs.service_router import ServiceRouter
 from quiesce.fsm.ports.outcome import Refused
 from quiesce.storage.journal.credentials import recorded_body, recorded_route
@@ -51,7 +51,7 @@ from quiesce.storage.journal.deltas import Patch, Patcher, without_excerpts
 from quiesce.storage.journal.images import may_have_image
 from quiesce.storage.journal.journal import STEP, Address, Entry, Failure, ReplayMismatch
 from quiesce.storage.journal.reply import Reply
-from quiesce.storage.journal.saved_calls import calls_before_failure, is_user_step
+from quiesce.storage.journal.saved_calls import is_user_step
 from quiesce.storage.journal.unrecorded import STEP_FILES
 
 # -- former addresses (W38) ------------------------------------------------------------------------
@@ -204,7 +204,7 @@ class JournalTransport(httpx.AsyncBaseTransport):
         self._digests = BodyDigests(run.journal.beginning.seed)
         self._known_bodies = 0  # `_bodies` has seen the requests up to this call
         self._calls_of_tasks: dict[int, Subtask] = {}  # those in flight that are safe to repeat
-        self._witnesses: dict[int, tuple[Subtask, int]] = {}  # who got each failure, and when
+        self._order = CallOrder(run, router)
         self.calls = new_calls(run, gate, router)
 
     def end_calls(self) -> None:
@@ -340,7 +340,7 @@ class JournalTransport(httpx.AsyncBaseTransport):
         subtask = self._run.scheduler.subtasks.executing()
         if subtask.kind == "task" and JOB.get() is None and self._is_repeatable(entry, request):
             self._calls_of_tasks[entry.number] = subtask
-        self._note_reactions(entry, subtask)
+        self._order.note_call(entry, subtask)
         try:
             waiting = self._outcome_of(entry, begin)
             outcome = await (limit.count(entry, waiting) if limit else waiting)
@@ -364,12 +364,6 @@ class JournalTransport(httpx.AsyncBaseTransport):
             )
         return response_of(outcome, self._run.scheduler.subtasks if is_turn else None)
 
-    def _note_reactions(self, entry: Entry, sender: Subtask) -> None:
-        """Record the failures that have led to this call, which a restore cannot reorder (W88)."""
-        for failed, witness in self._witnesses.items():
-            if sender.knows_of(*witness):
-                self._run.journal.note_reaction(failed, entry)
-
     def _note_received(self, entry: Entry, body: bytes, outcome: Reply | Failure) -> None:
         """Record what shows later whether the agent has overcome a model's failure (W88)."""
         run = self._run
@@ -377,14 +371,7 @@ class JournalTransport(httpx.AsyncBaseTransport):
         if not is_answered or run.messages or run.unreached:
             self.calls.note_messages(entry, body, is_answered=is_answered)
         if not is_answered and entry.number in run.messages:
-            earlier = entry.preceded_by
-            # The saved order may hide a real fallback, so it costs only one wait for an outage.
-            has_waited = self._router.retries.setback_of(run.rollout_id).is_for(entry.server)
-            if run.plan.journal and (not has_waited or needs_repair(entry, outcome)):
-                earlier = calls_before_failure(run.plan.journal, entry)
-            run.journal.note_failure_received(entry, earlier)
-            if earlier:
-                self._witnesses[entry.number] = run.scheduler.subtasks.executing(), subtasks.now()
+            self._order.note_failure(entry, outcome)
 
     def _limit_on(self, server: str, method: str, route: bytes, body: bytes) -> TurnLimit | None:
         limit = self.turn_limit if server == self._router.policy else None

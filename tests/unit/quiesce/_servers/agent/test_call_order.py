@@ -104,12 +104,17 @@ async def in_task_group(call):
     return task.result()
 
 
+async def in_wait(call):
+    [task], _ = await asyncio.wait([asyncio.create_task(call)])
+    return task.exception() or task.result()
+
+
 async def directly(call):
     return await call
 
 
 WRAPPERS = pytest.mark.parametrize(
-    "wrap", [directly, in_task, with_limit, gathered, in_task_group], ids=lambda it: it.__name__
+    "wrap", [directly, in_task, with_limit, gathered, in_task_group, in_wait]
 )
 
 
@@ -206,11 +211,12 @@ DOWN, REFUSED = (503, "Overloaded"), (401, "Incorrect API key provided")
 
 
 class Judges(World):
-    """Its agent runs again whenever it goes back. Each judge has a route of its own."""
+    """Its agent runs again whenever it goes back."""
 
-    def __init__(self, root, agent, errors):
+    def __init__(self, root, agent, errors, routes="own"):
         """`errors` has those of each judge, by run. The last one stays."""
         self._agent, self._errors, self.life = agent, errors, -1
+        self._routes = routes
         super().__init__(root, "tools", None)
         for name in ("first", "second", "other"):
             route = Route(f"/{name}{CHAT}", self.upstream.answer, methods=["POST"])
@@ -221,7 +227,10 @@ class Judges(World):
             await asyncio.sleep(after_s)
             prompt = "Is it polite?" if name == "other" else "Is it right?"
             body = {"model": name, "messages": [{"content": prompt}]}
-            return (await http.post(f"http://tools/{name}{CHAT}", json=body)).status_code
+            if self._routes == "shared, with an id":
+                body["user"] = f"run {self.life}"
+            route = f"/{name}{CHAT}" if self._routes == "own" else CHAT
+            return (await http.post(f"http://tools{route}", json=body)).status_code
 
         self.life += 1
         current_run().note_unrecorded(PROCESS, "starts a process")
@@ -234,21 +243,58 @@ class Judges(World):
         return error and JSONResponse({"error": {"message": error[1]}}, error[0])
 
 
+async def side_by_side(first, second):
+    return await asyncio.gather(first, second)
+
+
+async def beside_a_task_group(first, second):
+    async with asyncio.TaskGroup() as group:
+        task = group.create_task(first)
+        status = await second
+    return [task.result(), status]
+
+
+async def beside_a_gather(first, second):
+    early = asyncio.gather(first)
+    status = await second
+    return [*await early, status]
+
+
+ROUTES = pytest.mark.parametrize("routes", ["own", "shared", "shared, with an id"])
+
+
+@ROUTES
+@pytest.mark.parametrize("vote", [side_by_side, beside_a_task_group, beside_a_gather])
 @pytest.mark.parametrize(
     "errors",
     [{"first": [REFUSED]}, {"first": [DOWN, REFUSED]}, {"first": [REFUSED], "other": [DOWN, None]}],
     ids=["at once", "after its outage", "after another's outage"],
 )
-def test_a_parallel_vote_never_overcomes_a_refused_key(tmp_path, errors):
+def test_a_parallel_vote_never_overcomes_a_refused_key(tmp_path, errors, vote, routes):
     async def agent(judge, life):
         await judge("other")
-        return await asyncio.gather(judge("first", 5), judge("second", 7 if life else 3))
+        return await vote(judge("first", 5), judge("second", 7 if life else 3))
 
     async def main():
-        world = Judges(tmp_path, agent, errors)
-        return [code(await world.start(**how))[1] for how in ({}, {"expect": "recovery"})]
+        world = Judges(tmp_path, agent, errors, routes)
+        starts = {}, {"expect": "recovery"}, {"expect": "recovery"}
+        return [code(await world.start(**how))[1] for how in starts]
 
-    assert virtual_time.run(main()) == [wire.NEEDS_REPAIR] * 2
+    assert virtual_time.run(main()) == [wire.NEEDS_REPAIR] * 3
+
+
+@ROUTES
+@WRAPPERS
+def test_a_fallback_for_a_refused_key_stays_one_after_a_repair(tmp_path, wrap, routes):
+    async def agent(judge, _):
+        return [await wrap(judge("first")), await wrap(judge("second")), await judge("other")]
+
+    async def main():
+        world = Judges(tmp_path, agent, {"first": [REFUSED], "other": [REFUSED, None]}, routes)
+        assert code(await world.start())[1] == wire.NEEDS_REPAIR
+        return (await world.start(expect="recovery")).json()["result"], world.life
+
+    assert virtual_time.run(main()) == ([401, 200, 200], 1)
 
 
 @pytest.mark.parametrize("error", [DOWN, REFUSED], ids=["outage", "key"])
