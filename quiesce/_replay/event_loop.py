@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import functools
+import inspect
 import operator
 import sys
 import weakref
@@ -88,7 +89,6 @@ class _OfSubtask(asyncio.Future[Any] if TYPE_CHECKING else object):  # type: ign
     """Tells a subtask who waits for its future, who stops waiting, and who takes its result."""
 
     subtask: Subtask
-    _waiter: weakref.ref[Any] | None = None  # the task that has last added a waiting callback
 
     def __await__(self) -> Generator[Any, None, Any]:
         self.subtask.note_wait()
@@ -97,40 +97,21 @@ class _OfSubtask(asyncio.Future[Any] if TYPE_CHECKING else object):  # type: ign
         finally:
             if self.done() and not self.cancelled():
                 self.subtask.note_result_taken()
-                self._note_join()
 
     def add_done_callback(self, callback: Any, /, **options: Any) -> None:
         if is_waiting_callback(callback):
             self.subtask.note_wait()
-            if task := asyncio.current_task(self.get_loop()):
-                self._waiter = weakref.ref(task)
         super().add_done_callback(callback, **options)
 
     def remove_done_callback(self, callback: Any, /) -> int:
-        if self.done():  # This is how `asyncio.wait` ends.
-            self.subtask.note_join(subtasks.current())
-        elif CURRENT.get() is not None:
+        if not self.done() and CURRENT.get() is not None:
             self.subtask.note_wait_in_vain()
         return int(super().remove_done_callback(callback))
 
     def result(self) -> Any:
         if self.done() and not self.cancelled():
             self.subtask.note_result_taken()
-            self._note_join()
         return super().result()
-
-    def exception(self) -> BaseException | None:
-        error: BaseException | None = super().exception()
-        self._note_join()
-        return error
-
-    def _note_join(self) -> None:
-        """Note who takes the outcome. A `gather` does so for a task only while that awaits it."""
-        waiter: Any = self._waiter and self._waiter()
-        awaited = getattr(waiter, "_fut_waiter", None)
-        if not self.subtask.joined_at and self in getattr(awaited, "_children", ()):
-            self.subtask.note_join(getattr(waiter, "subtask", None))
-        self.subtask.note_join(subtasks.current())
 
 
 class JobFuture(_OfSubtask, RunFuture):
@@ -147,6 +128,12 @@ class RunTask(_OfSubtask, asyncio.Task[Any]):
 
     def __hash__(self) -> int:
         return self.number
+
+    def __await__(self) -> Generator[Any, None, Any]:
+        coro = self.get_coro()
+        if inspect.iscoroutine(coro) and inspect.getcoroutinestate(coro) == inspect.CORO_CREATED:
+            self.subtask.is_awaited_at_once = subtasks.current() is self.subtask.parent
+        return super().__await__()
 
 
 def _unreplayable_io(name: str, what: str, kind: UnrecordedKind = CONNECTION) -> Any:

@@ -49,6 +49,7 @@ class Subtask:
     Attributes:
         id: When it began.
         is_inline: Whether only its parent can wait for it, as for `asyncio.to_thread`.
+        is_awaited_at_once: Whether its parent began to await this task before its first step.
         turns: How many turns it and its descendants have received.
         open_calls: How many calls of any kind they have in flight.
         call_ended_at: When the last of their calls ended.
@@ -61,7 +62,6 @@ class Subtask:
         had_callbacks: In a thread's own loop, whether anything has waited for its task.
         checked_at: When it was last found to be unfinished.
         awaited_at: When a wait for it last began.
-        joined_at: When its parent first took its result or error, or saw a wait for it succeed.
         waiter: The last subtask other than its parent that has waited for it.
         needs_taker: Whether a wait for it may expire unseen, as that for a thread may.
         is_unread: Whether it got a turn while nothing waited for it, and none has taken its result.
@@ -77,6 +77,7 @@ class Subtask:
     task: weakref.ref[asyncio.Task[Any]] | None = None
     id: int = field(factory=now)
     is_inline: bool = False
+    is_awaited_at_once: bool = False
     has_ended: bool = False
     has_called: bool = False
     turns: int = 0
@@ -91,7 +92,6 @@ class Subtask:
     had_callbacks: bool = False
     checked_at: int = 0
     awaited_at: int = 0
-    joined_at: int = 0
     waiter: Subtask | None = None
     needs_taker: bool = False
     is_unread: bool = False
@@ -154,23 +154,13 @@ class Subtask:
         """Whether it was found to be unfinished, and nothing has waited for it since."""
         return self.checked_at > self.awaited_at
 
-    def knows_of(self, witness: Subtask, seen_at: int) -> bool:
-        """Return whether what `witness` saw at that time can have led to this subtask's next act.
-
-        Knowledge passes to a parent that has joined a subtask, and to children begun later.
-        """
-        learned_at = {}
-        for each in witness.lineage():
-            learned_at[each] = seen_at
-            if each.is_running or each.is_cut_off or not (each.joined_at or each.is_inline):
-                break
-            seen_at = max(seen_at, each.joined_at)
-        acted_at = now()
+    @property
+    def owner(self) -> Subtask:
+        """The outermost subtask that uses this one like a function call, or else this one."""
         for each in self.lineage():
-            if each in learned_at:
-                return learned_at[each] < acted_at
-            acted_at = each.id
-        return False
+            if each.is_cut_off or not (each.is_inline or each.is_awaited_at_once):
+                break
+        return each
 
     def note_timer(self) -> None:
         """Note that a timer wakes this subtask. What a step waits for is declared to be work."""
@@ -210,11 +200,6 @@ class Subtask:
 
     def note_wait_in_vain(self) -> None:
         self.checked_at = now()
-
-    def note_join(self, joiner: Subtask | None) -> None:
-        """Note that `joiner` has seen how this subtask has ended."""
-        if joiner is self.parent and not self.joined_at:
-            self.joined_at = now()
 
     def note_result_taken(self) -> None:
         # A callback may take the result only to log an error.

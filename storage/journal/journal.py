@@ -101,8 +101,8 @@ class Entry:
             It is negative if that may have been for a shorter time.
         preceded_by: If it is a failed call to a model, the calls that any run had made by the time
             it got that failure, as ranges from a first to a last number. They are no retries (W88).
-            A call leaves them when a run makes it as a reaction to the failure. A new call that may
-            take the place of one of them joins them.
+            A call leaves them when a run makes it as a reaction to the failure. One that a rerun
+            makes again under a new number joins them.
     """
 
     number: int
@@ -161,6 +161,9 @@ class Entry:
     def is_other_host(self) -> bool:
         """Whether the call went to a model outside the job, whose `server` is a URL (W79)."""
         return "://" in self.server
+
+    def is_preceded_by(self, number: int) -> bool:
+        return any(first <= number <= last for first, last in self.preceded_by)
 
     def is_kind(self, *kind: str) -> bool:
         """Return whether the entry has this server, method, route and digest."""
@@ -470,11 +473,6 @@ class Journal:
         """How far the run's calls have come. Only in a rerun is that less than `issued`."""
         return self.issued if self._order is None else self._furthest
 
-    @property
-    def made(self) -> Collection[int]:
-        """The numbers of the calls that this run has made or repeated."""
-        return self._order or {*range(1, self.issued + 1), *self._early}
-
     def begin_rerun(self) -> list[Entry]:
         """Allow new calls at once, and return the saved ones, which may recur in any order."""
         left = self.unclaimed()
@@ -700,21 +698,19 @@ class Journal:
 
     def note_failure_received(self, entry: Entry, earlier: Iterable[tuple[int, int]]) -> None:
         """Record which calls precede this failure: the ranges `earlier`, and this run's calls."""
-        # Unused calls close the gaps that a rerun would otherwise leave between its ranges.
-        unused = (other.number for other in self._entries if other.unused)
-        own = ((number, number) for number in (*self.made, *unused))
-        self._put_order(entry.number, [*earlier, *own])
+        made = self._order or (*range(1, self.issued + 1), *self._early)
+        self._put_order(entry.number, [*earlier, *((number, number) for number in made)])
 
-    def note_order(self, failed: int, entry: Entry, *, is_reaction: bool) -> None:
+    def note_order(self, failed: Entry, entry: Entry, *, is_reaction: bool) -> None:
         """Record whether this call follows from that failure, wherever this run has it."""
         number = entry.number
         ranges = [
             part
-            for first, last in self.entry(failed).preceded_by
+            for first, last in self.entry(failed.number).preceded_by
             for part in ((first, min(last, number - 1)), (max(first, number + 1), last))
             if part[0] <= part[1]
         ]
-        self._put_order(failed, ranges if is_reaction else [*ranges, (number, number)])
+        self._put_order(failed.number, ranges if is_reaction else [*ranges, (number, number)])
 
     def _put_order(self, failed: int, preceded_by: Iterable[tuple[int, int]]) -> None:
         ranges: list[tuple[int, int]] = []

@@ -69,7 +69,7 @@ def calls_before_failure(saved: Record, call: Entry) -> tuple[tuple[int, int], .
     kind = call.server, call.method, call.route, call.digest
     last = max(call.number, len(saved.entries))
     for older in reversed(saved.entries[: call.number - 1]):
-        if older.abandoned and older.preceded_by and older.is_kind(*kind):
+        if older.preceded_by and older.is_kind(*kind):
             return *older.preceded_by, (call.number, last)
     issued = (event.issued for event in saved.events if event.key == (REPLY, call.number))
     return ((1, next(issued, last)),)

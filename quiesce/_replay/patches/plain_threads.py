@@ -185,7 +185,6 @@ def _is_alive(real: Any) -> Any:
                 subtask.note_wait_in_vain()
             else:
                 subtask.note_result_taken()
-                subtask.note_join(subtasks.current())
         return alive
 
     return is_alive
@@ -201,8 +200,6 @@ def _result(real: Any) -> Any:
         finally:
             if self.done():
                 subtasks.note_receiving(self)
-                if subtask is not None:
-                    subtask.note_join(subtasks.current())
             elif subtask is not None:
                 subtask.is_cut_off = True
             del self  # The traceback of its exception would otherwise lead back to it.

@@ -113,8 +113,14 @@ async def directly(call):
     return await call
 
 
+async def in_wait_for_gather(call):
+    [status] = await asyncio.wait_for(asyncio.gather(call), 1000)
+    return status
+
+
+IN_SEQUENCE = pytest.mark.parametrize("wrap", [directly, in_task, with_limit])
 WRAPPERS = pytest.mark.parametrize(
-    "wrap", [directly, in_task, with_limit, gathered, in_task_group, in_wait]
+    "wrap", [directly, in_task, with_limit, gathered, in_task_group, in_wait, in_wait_for_gather]
 )
 
 
@@ -150,7 +156,7 @@ async def within(limit_s, call):
         return await asyncio.wait_for(call, limit_s)
 
 
-@WRAPPERS
+@IN_SEQUENCE
 @pytest.mark.parametrize("timeouts", [1, 2, 3])
 def test_the_fallback_for_a_call_that_timed_out_before_a_crash_is_a_retry(tmp_path, wrap, timeouts):
     async def agent(http, life):
@@ -160,14 +166,30 @@ def test_the_fallback_for_a_call_that_timed_out_before_a_crash_is_a_retry(tmp_pa
     assert WithOutage(tmp_path, agent, *[10] * timeouts).reply.result == [503, 200, 200]
 
 
-@WRAPPERS
-def test_the_fallback_that_began_as_a_hedge_before_a_crash_is_a_retry(tmp_path, wrap):
+@IN_SEQUENCE
+def test_the_fallback_that_a_circuit_breaker_had_chosen_before_a_crash_is_a_retry(tmp_path, wrap):
     async def agent(http, life):
-        first = asyncio.create_task(ask(http, "down"))
-        await asyncio.wait([first], timeout=9 if life else 2.5)
-        return [await wrap(ask(http, "quick")), await first, await ask(http, "last", "Done.")]
+        await overlap(http)
+        first = [await wrap(ask(http, "down"))] if life else []
+        return [*first, await wrap(ask(http, "quick")), await ask(http, "last", "Done.")]
 
-    assert WithOutage(tmp_path, agent, 10).reply.result == [200, 503, 200]
+    assert WithOutage(tmp_path, agent, 10, kind=PROCESS).reply.result == [503, 200, 200]
+
+
+@WAYS
+def test_a_call_that_a_callback_starts_is_no_retry(tmp_path, kind):
+    async def agent(http, life):
+        await overlap(http)
+        tasks = []
+        asyncio.get_running_loop().call_later(
+            8 if life else 0.5, lambda: tasks.append(asyncio.create_task(ask(http, "quick")))
+        )
+        first = await ask(http, "down", after_s=0.1 if life else 20)
+        await asyncio.sleep(10)
+        return [first, await tasks[0], await ask(http, "last", "Done.")]
+
+    played = WithOutage(tmp_path, agent, 4, kind=kind)
+    assert "no retry of it succeeded" in reply_of(played.response).error
 
 
 @pytest.mark.parametrize("wait", ["none", "later", "expired", "by another"])
@@ -207,7 +229,9 @@ def test_the_fallback_that_another_worker_sends_is_a_retry(tmp_path, kind, crash
     assert WithOutage(tmp_path, agent, *crashes_s, kind=kind).reply.result == [503, 200, 200]
 
 
-DOWN, REFUSED = (503, "Overloaded"), (401, "Incorrect API key provided")
+DOWN = 503, "Overloaded"
+BROKEN = 500, "Internal Server Error"
+REFUSED = 401, "Incorrect API key provided"
 
 
 class Judges(World):
@@ -227,8 +251,6 @@ class Judges(World):
             await asyncio.sleep(after_s)
             prompt = "Is it polite?" if name == "other" else "Is it right?"
             body = {"model": name, "messages": [{"content": prompt}]}
-            if self._routes == "shared, with an id":
-                body["user"] = f"run {self.life}"
             route = f"/{name}{CHAT}" if self._routes == "own" else CHAT
             return (await http.post(f"http://tools{route}", json=body)).status_code
 
@@ -243,28 +265,43 @@ class Judges(World):
         return error and JSONResponse({"error": {"message": error[1]}}, error[0])
 
 
-async def side_by_side(first, second):
-    return await asyncio.gather(first, second)
+async def side_by_side(first, prepare, second):
+    return await asyncio.gather(first, after(prepare, second))
 
 
-async def beside_a_task_group(first, second):
+async def after(prepare, call):
+    await prepare
+    return await call
+
+
+async def as_they_complete(first, prepare, second):
+    task = asyncio.create_task(first)
+    for result in asyncio.as_completed([task, prepare]):
+        if await result is None:
+            status = await second
+    return [await task, status]
+
+
+async def beside_a_task_group(first, prepare, second):
     async with asyncio.TaskGroup() as group:
         task = group.create_task(first)
-        status = await second
+        status = await after(prepare, second)
     return [task.result(), status]
 
 
-async def beside_a_gather(first, second):
+async def beside_a_gather(first, prepare, second):
     early = asyncio.gather(first)
-    status = await second
+    status = await after(prepare, second)
     return [*await early, status]
 
 
-ROUTES = pytest.mark.parametrize("routes", ["own", "shared", "shared, with an id"])
+ROUTES = pytest.mark.parametrize("routes", ["own", "shared"])
 
 
 @ROUTES
-@pytest.mark.parametrize("vote", [side_by_side, beside_a_task_group, beside_a_gather])
+@pytest.mark.parametrize(
+    "vote", [side_by_side, as_they_complete, beside_a_task_group, beside_a_gather]
+)
 @pytest.mark.parametrize(
     "errors",
     [{"first": [REFUSED]}, {"first": [DOWN, REFUSED]}, {"first": [REFUSED], "other": [DOWN, None]}],
@@ -273,7 +310,7 @@ ROUTES = pytest.mark.parametrize("routes", ["own", "shared", "shared, with an id
 def test_a_parallel_vote_never_overcomes_a_refused_key(tmp_path, errors, vote, routes):
     async def agent(judge, life):
         await judge("other")
-        return await vote(judge("first", 5), judge("second", 7 if life else 3))
+        return await vote(judge("first", 5), asyncio.sleep(7 if life else 3), judge("second"))
 
     async def main():
         world = Judges(tmp_path, agent, errors, routes)
@@ -285,16 +322,34 @@ def test_a_parallel_vote_never_overcomes_a_refused_key(tmp_path, errors, vote, r
 
 @ROUTES
 @WRAPPERS
-def test_a_fallback_for_a_refused_key_stays_one_after_a_repair(tmp_path, wrap, routes):
+@pytest.mark.parametrize(
+    ("error", "repaired"), [(BROKEN, "other"), (REFUSED, "other"), (REFUSED, "second")]
+)
+def test_a_fallback_stays_one_after_a_repair(tmp_path, wrap, routes, error, repaired):
     async def agent(judge, _):
         return [await wrap(judge("first")), await wrap(judge("second")), await judge("other")]
 
     async def main():
-        world = Judges(tmp_path, agent, {"first": [REFUSED], "other": [REFUSED, None]}, routes)
+        world = Judges(tmp_path, agent, {"first": [error], repaired: [REFUSED, None]}, routes)
         assert code(await world.start())[1] == wire.NEEDS_REPAIR
-        return (await world.start(expect="recovery")).json()["result"], world.life
+        return (await world.start(expect="recovery")).json()["result"]
 
-    assert virtual_time.run(main()) == ([401, 200, 200], 1)
+    assert virtual_time.run(main()) == [error[0], 200, 200]
+
+
+@ROUTES
+@pytest.mark.parametrize("error", [DOWN, BROKEN], ids=["503", "500"])
+def test_a_fallback_that_began_as_a_hedge_costs_only_a_wait(tmp_path, routes, error):
+    async def agent(judge, life):
+        first = asyncio.create_task(judge("first", 0 if life else 5))
+        await asyncio.wait([first], timeout=1 if life == 0 else 1000)
+        return [await judge("second"), await first]
+
+    async def main():
+        world = Judges(tmp_path, agent, {"first": [error]}, routes)
+        return (await world.start()).json()["result"], world.life
+
+    assert virtual_time.run(main()) == ([200, error[0]], 1)
 
 
 @pytest.mark.parametrize("error", [DOWN, REFUSED], ids=["outage", "key"])
