@@ -181,9 +181,10 @@ def test_a_call_that_a_callback_starts_is_no_retry(tmp_path, kind):
     async def agent(http, life):
         await overlap(http)
         tasks = []
-        asyncio.get_running_loop().call_later(
+        timer = asyncio.get_running_loop().call_later(
             8 if life else 0.5, lambda: tasks.append(asyncio.create_task(ask(http, "quick")))
         )
+        asyncio.current_task().add_done_callback(lambda _: timer.cancel())
         first = await ask(http, "down", after_s=0.1 if life else 20)
         await asyncio.sleep(10)
         return [first, await tasks[0], await ask(http, "last", "Done.")]
