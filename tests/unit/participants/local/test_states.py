@@ -188,6 +188,7 @@ class EzLake(FrozenLakeEnv, EzPickle):
         (lambda: gymnasium.wrappers.TimeLimit(EzLake(), 99), 1),
     ],
 )
+@pytest.mark.filterwarnings("ignore:np.append converted:FutureWarning")  # Acrobot, with NumPy 2.6
 async def test_a_gymnasium_environment_continues_its_episode(store, make, rerun):
     async def loop():
         env = Gym(make() if callable(make) else gymnasium.make(make))
