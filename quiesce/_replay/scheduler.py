@@ -24,7 +24,7 @@ from attrs import define
 from quiesce._replay import meetings
 from quiesce._replay.clock_and_random import ClockAndRandom
 from quiesce._replay.collector import GC_SCHEDULER
-from quiesce._replay.context import CURRENT, JOB, LIFETIMES
+from quiesce._replay.context import CURRENT, JOB, LIFETIMES, THREAD_WAITER
 from quiesce._replay.drawn_ids import looks_generated
 from quiesce._replay.run_clock import RunClock
 from quiesce._replay.seeding import SeededGenerators
@@ -913,7 +913,8 @@ class Scheduler(RunState):
     def wake_up(self, callback: Any, handle: asyncio.Handle) -> None:
         """Queue a callback that was scheduled from outside the run as a wake-up event."""
         self.wake_ups += 1
-        task = getattr(callback, "__self__", None)
+        context = handle._context  # type: ignore[attr-defined]
+        task = getattr(callback, "__self__", None) or context.get(THREAD_WAITER)
         number = 0 if task is self._root else getattr(task, "number", None)
         if (peer := CURRENT.get()) is not None:
             number = PEER

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import pickle
 
 import pytest
@@ -197,8 +198,12 @@ async def second_dies(
     token = await first.engine.restore(until="gym_restored")
     first.die()
     second = servers.new_controller()
-    going_on = asyncio.ensure_future(second.engine.restore(token))
-    going_on.add_done_callback(lambda task: task.cancelled() or task.exception())  # Never awaited.
+
+    async def restore():
+        with contextlib.suppress(RestoreFailed):  # It fails once its process has died.
+            await second.engine.restore(token)
+
+    going_on = asyncio.create_task(restore())
     await asyncio.sleep(after_s)
     assert not going_on.done()
     second.die()

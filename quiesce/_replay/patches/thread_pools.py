@@ -25,6 +25,7 @@ from quiesce._replay.context import (
     STEP_GENERATORS,
     STEP_OF,
     THIS_THREAD,
+    THREAD_WAITER,
     TOOL_WORK,
     calling_run,
     current_run,
@@ -101,7 +102,16 @@ def _run_sync(real: Any) -> Any:
     """Wrap `anyio.to_thread.run_sync` so that the work is attributed to the calling run."""
 
     async def run_sync(func: Any, *args: Any, **options: Any) -> Any:
-        return await real(in_callers_scope(_as_job_of_run(func)), *args, **options)
+        work = in_callers_scope(_as_job_of_run(func))
+        run = CURRENT.get()
+        if run is None or not run.loop.is_this_thread():
+            return await real(work, *args, **options)
+        THREAD_WAITER.set(asyncio.current_task())
+        try:
+            # The thread gets a copy of this context, and may start other tasks in it.
+            return await real(partial(_with_value, THREAD_WAITER, None, work), *args, **options)
+        finally:
+            THREAD_WAITER.set(None)
 
     return run_sync
 

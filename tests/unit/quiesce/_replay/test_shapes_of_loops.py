@@ -418,6 +418,15 @@ async def anyio_thread(task, http):
     return [y, await ask(http, y)]
 
 
+async def anyio_threads_behind_a_limiter(task, http):
+    limiter = anyio.CapacityLimiter(1)
+
+    async def chain(text):
+        return await ask(http, await anyio.to_thread.run_sync(str.upper, text, limiter=limiter))
+
+    return [*await asyncio.gather(*map(chain, "abc")), await ask(http, "last")]
+
+
 async def looked_up_by_the_restored_process(task, http):
     """A library looks something up in a thread, and caches it for all runs of its process."""
     if next(LIVES) % 2 == 0:  # Attempt 0 is the uninterrupted run. Each cut then adds two.
@@ -584,7 +593,7 @@ VIRTUAL = [
 REAL = [
     time_budget, call_from_a_thread, threads_at_once, pool_of_its_own, anyio_thread,
     event_loop_in_a_thread, blocking_client_in_a_thread, steps,
-    anyio_thread_that_calls_back, pool_in_a_thread,
+    anyio_thread_that_calls_back, anyio_threads_behind_a_limiter, pool_in_a_thread,
     looked_up_by_the_restored_process, looked_up_by_the_saved_process,
 ]  # fmt: skip
 # These loops behave differently when a reply takes longer, as it does if it is requested again.
