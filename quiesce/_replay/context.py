@@ -50,8 +50,6 @@ STARTING_JOB: ContextVar[Any] = ContextVar("quiesce_starting_job", default=None)
 # The Subtask that has handed this code to an event loop, or whose thread runs that loop. In a task
 # of a thread's own loop, it is that task.
 SUBTASK: ContextVar[Any] = ContextVar("quiesce_subtask", default=None)
-# The task that waits here for one of anyio's threads. From 4.17 on, anyio wakes it by callbacks.
-THREAD_WAITER: ContextVar[Any] = ContextVar("quiesce_thread_waiter", default=None)
 # The Scope of the agent's code. Unlike CURRENT, it also applies in steps.
 SCOPE: ContextVar[Any] = ContextVar("quiesce_scope", default=None)
 # Whether this is quiesce's own work on a call that blocking code waits for.

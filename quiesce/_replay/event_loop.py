@@ -331,7 +331,7 @@ class RunAwareMixin(asyncio.BaseEventLoop):
             _note_plain_future(args[0], scheduler)
         if args:
             meetings.note_callback(scheduler, callback, args[0])
-        scheduler.wake_up(callback, handle)
+        scheduler.wake_up(getattr(callback, "__self__", None), handle)
         return handle
 
     def call_soon_threadsafe(  # type: ignore[override]

@@ -24,7 +24,7 @@ from attrs import define
 from quiesce._replay import meetings
 from quiesce._replay.clock_and_random import ClockAndRandom
 from quiesce._replay.collector import GC_SCHEDULER
-from quiesce._replay.context import CURRENT, JOB, LIFETIMES, THREAD_WAITER
+from quiesce._replay.context import CURRENT, JOB, LIFETIMES
 from quiesce._replay.drawn_ids import looks_generated
 from quiesce._replay.run_clock import RunClock
 from quiesce._replay.seeding import SeededGenerators
@@ -910,11 +910,12 @@ class Scheduler(RunState):
             self.mark_active()  # an outside task may do this in the run's context at any time
         return own
 
-    def wake_up(self, callback: Any, handle: asyncio.Handle) -> None:
-        """Queue a callback that was scheduled from outside the run as a wake-up event."""
+    def wake_up(self, task: Any, handle: asyncio.Handle, *, is_timed: bool = True) -> None:
+        """Queue a callback from outside the run as a wake-up of `task`, if that is known.
+
+        With `is_timed`, the event has the time at which that task's last thread has ended.
+        """
         self.wake_ups += 1
-        context = handle._context  # type: ignore[attr-defined]
-        task = getattr(callback, "__self__", None) or context.get(THREAD_WAITER)
         number = 0 if task is self._root else getattr(task, "number", None)
         if (peer := CURRENT.get()) is not None:
             number = PEER
@@ -935,7 +936,7 @@ class Scheduler(RunState):
                 run_now(handle)
 
         subtask = getattr(task, "subtask", None)
-        sent_ns = subtask.ended_ns if subtask and number != PEER else 0
+        sent_ns = subtask.ended_ns if subtask and is_timed and number != PEER else 0
         self.enqueue(WAKE_UP, number, deliver, handle.cancelled, sent_ns)
 
 

@@ -348,3 +348,43 @@ async def test_another_clock_agrees_with_the_rollouts_or_marks_it(model, tmp_pat
 def test_a_wrong_clock_is_refused(tmp_path, options):
     with pytest.raises(ValueError, match="clock"):
         Job(tmp_path, agent=timed_agents.grader, model="http://127.0.0.1:9/v1", **options)
+
+
+async def test_an_abandoned_thread_that_ends_in_a_pause_adds_no_time(model, tmp_path):
+    model.holds = lambda prompt, turn: prompt == "held"
+    async with Job(tmp_path, agent=timed_agents.abandons_anyio_thread, model=model.url) as job:
+        playing = asyncio.create_task(job.play(1, [{"work_s": 4 * PAUSE_S}]))
+        await until(lambda: model.held)
+        async with job.engine.paused("weights", generations="abort"):
+            model.release()
+            await asyncio.sleep(4 * PAUSE_S)
+        [[rollout]] = await playing
+    assert rollout.reward < 3 * PAUSE_S
+
+
+async def test_a_thread_that_ends_in_the_same_pause_as_its_limit_is_replayed(model, tmp_path):
+    model.holds = lambda prompt, turn: prompt == "held"
+    tasks = [{"work_s": PAUSE_S}]
+    options = {"agent": timed_agents.abandons_anyio_thread, "model": model.url}
+    async with Job(tmp_path, **options) as job:
+        playing = asyncio.create_task(job.play(1, tasks))
+        await until(lambda: model.calls)
+        await asyncio.sleep(LIMIT_S / 3)
+        async with job.engine.paused("weights", generations="abort"):
+            await asyncio.sleep(PAUSE_S + LIMIT_S)
+        await until(lambda: model.held)
+        playing.cancel()
+    model.release()
+    async with Job(tmp_path, **options) as job:
+        [[rollout]] = await job.play(1, tasks)
+    assert rollout.error is None
+    assert [call[0] for call in model.calls].count("free") == 1
+
+
+async def test_the_time_limit_ends_a_rollout_in_a_thread_and_spares_its_worker(model, tmp_path):
+    options = {"timeout_s": 2 * PAUSE_S, "on_error": "return", "model": model.url}
+    async with Job(tmp_path, agent=timed_agents.sleeps_in_anyio_thread, **options) as job:
+        [before], [late] = await job.play(1, [{"work_s": 0}, {"work_s": 600}])
+        [[after]] = await job.play(2, [{"work_s": 0}])
+    assert late.end == "timeout"
+    assert after.reward == before.reward

@@ -707,3 +707,19 @@ def calls_in_pause(task):
     subprocess.call(program(task))
     asyncio.run(asyncio.wait_for(asks[task["way"]](), LONG_LIMIT_S))
     return 1.0
+
+
+async def abandons_anyio_thread(task):
+    """Give up on a thread, and time a model call while that thread still works."""
+    await client.send(_request("free"))
+    with anyio.move_on_after(LIMIT_S):
+        await anyio.to_thread.run_sync(time.sleep, task["work_s"], abandon_on_cancel=True)
+    await asyncio.sleep(0.1)
+    began_s = time.monotonic()
+    await client.send(_request("held"))
+    return time.monotonic() - began_s
+
+
+async def sleeps_in_anyio_thread(task):
+    await anyio.to_thread.run_sync(time.sleep, task["work_s"])
+    return os.getpid()

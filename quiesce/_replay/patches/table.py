@@ -140,6 +140,11 @@ PATCHES = (
         },
     ),
     PatchGroup(
+        "The end of an anyio thread is one event, which a replay repeats.",
+        {"anyio._backends._asyncio.WorkerThreadPool": "submit"},
+        condition="The agent uses a thread of anyio 4.17 or later.",
+    ),
+    PatchGroup(
         "Work and results that pass between rollouts, or that nobody takes, are noticed (W77).",
         {
             "queue.Queue": "_put _get",

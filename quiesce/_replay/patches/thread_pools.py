@@ -25,11 +25,11 @@ from quiesce._replay.context import (
     STEP_GENERATORS,
     STEP_OF,
     THIS_THREAD,
-    THREAD_WAITER,
     TOOL_WORK,
     calling_run,
     current_run,
 )
+from quiesce._replay.patches import anyio_pool
 from quiesce._replay.patches.plain_threads import as_helper, subtask_of
 from quiesce._replay.patches.replacing import replace
 
@@ -102,16 +102,8 @@ def _run_sync(real: Any) -> Any:
     """Wrap `anyio.to_thread.run_sync` so that the work is attributed to the calling run."""
 
     async def run_sync(func: Any, *args: Any, **options: Any) -> Any:
-        work = in_callers_scope(_as_job_of_run(func))
-        run = CURRENT.get()
-        if run is None or not run.loop.is_this_thread():
-            return await real(work, *args, **options)
-        THREAD_WAITER.set(asyncio.current_task())
-        try:
-            # The thread gets a copy of this context, and may start other tasks in it.
-            return await real(partial(_with_value, THREAD_WAITER, None, work), *args, **options)
-        finally:
-            THREAD_WAITER.set(None)
+        anyio_pool.install()
+        return await real(in_callers_scope(_as_job_of_run(func)), *args, **options)
 
     return run_sync
 
