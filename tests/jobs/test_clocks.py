@@ -388,3 +388,10 @@ async def test_the_time_limit_ends_a_rollout_in_a_thread_and_spares_its_worker(m
         [[after]] = await job.play(2, [{"work_s": 0}])
     assert late.end == "timeout"
     assert after.reward == before.reward
+
+
+async def test_a_task_that_outlives_its_rollout_waits_for_a_thread_as_usual(model, tmp_path):
+    async with Job(tmp_path, agent=timed_agents.leaves_anyio_thread, model=model.url) as job:
+        await job.play(1, [{}])
+        [[rollout]] = await job.play(2, [{}])
+    assert rollout.reward == await timed_agents.waits_for_anyio_thread()

@@ -723,3 +723,21 @@ async def abandons_anyio_thread(task):
 async def sleeps_in_anyio_thread(task):
     await anyio.to_thread.run_sync(time.sleep, task["work_s"])
     return os.getpid()
+
+
+async def waits_for_anyio_thread():
+    """Return whether a thread has ended by the time its wait is cancelled. anyio decides that."""
+    ended = threading.Event()
+    with contextlib.suppress(TimeoutError):
+        work = anyio.to_thread.run_sync(lambda: (time.sleep(2 * LIMIT_S), ended.set()))
+        await asyncio.wait_for(work, LIMIT_S / 2)
+    return float(ended.is_set())
+
+
+async def leaves_anyio_thread(task):
+    """Start that wait in the first rollout, and take its result in the second."""
+    if "anyio" not in STARTED:
+        STARTED["anyio"] = asyncio.create_task(waits_for_anyio_thread())
+        await asyncio.sleep(LIMIT_S / 10)
+        return 0
+    return await STARTED["anyio"]

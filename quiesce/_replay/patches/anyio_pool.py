@@ -28,7 +28,9 @@ def _submit(real: Any) -> Any:
     def submit(*args: Any, **kwargs: Any) -> Any:
         future = real(*args, **kwargs)
         run = CURRENT.get()
-        return future if run is None or not run.loop.is_this_thread() else _Result(run, future)
+        if run is None or run.over or not run.loop.is_this_thread():
+            return future
+        return _Result(run, future)
 
     return submit
 
@@ -54,11 +56,11 @@ class _Result(asyncio.Future[Any]):
         super().add_done_callback(callback, **options)
 
     def remove_done_callback(self, callback: Any, /) -> int:
-        """End a wait. After the end of the run or its time limit, anyio may begin no other."""
+        """End a wait. Once the run is cancelled or overdue, anyio may begin no other."""
         self._is_awaited = False
         removed = super().remove_done_callback(callback)
         limit = self._watch and self._watch.limit
-        if self._run.over or (limit and limit.expired()):
+        if self._run.cancelled or (limit and limit.expired()):
             self.cancel()
         return removed
 
