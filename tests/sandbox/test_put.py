@@ -20,7 +20,7 @@ OPERATIONS = st.lists(
         st.sampled_from(
             [
                 "test -p {p} || echo {q} >> {p}",
-                "rm -rf {p}; echo {q} > {p}",
+                "rm -rf {p} && echo {q} > {p}",  # A write to a pipe that stays would block.
                 "rm -rf {p}",
                 "rm -rf {p}; mkdir -p {p}",
                 "mv -T {p} {q}",
