@@ -43,7 +43,7 @@ start() {
 	done
 	# Until it says so, its root is still the host's.
 	read -r ready < <(
-		setsid -f bwrap --unshare-pid --as-pid-1 --info-fd 3 --bind "$here/root" / \
+		setsid -f bwrap --unshare-pid --unshare-ipc --as-pid-1 --info-fd 3 --bind "$here/root" / \
 			--proc /proc --dev /dev --ro-bind /etc /etc \
 			--overlay-src "$2" --overlay "$here/upper" "$here/work" /workspace "${binds[@]}" \
 			/bin/sh -c 'echo ready; exec sleep 600' 3>"$here/info" 2>&1 </dev/null
@@ -53,7 +53,7 @@ start() {
 
 enter() {
 	pid=$(pid_of "$1")
-	exec nsenter -t "$pid" -m -p -r -S "$user" -G "$user" \
+	exec nsenter -t "$pid" -m -p -i -r -S "$user" -G "$user" \
 		env -i -C "/in-$1" PATH="/usr/bin:/bin" HOME=/root "${@:2}"
 }
 
