@@ -174,8 +174,11 @@ def as_tokens(ids: Any) -> TokenSpans | None:
 
 def concatenate(values: Sequence[Any]) -> Any:
     """Join lists or arrays of numbers, into a compact array if one of them is and all fit it."""
-    if all(type(value) is TokenSpans for value in values):
-        return TokenSpans.joined(values)
+    # A short prompt is a list. Expanding the others for its sake would take quadratic memory.
+    if any(type(value) is TokenSpans for value in values):
+        spans = [tokens for tokens in map(as_tokens, values) if tokens is not None]
+        if len(spans) == len(values):
+            return TokenSpans.joined(spans)
     parts = [value.toarray() if type(value) is TokenSpans else value for value in values]
     codes = {part.typecode for part in parts if type(part) is array}
     kinds = {type(item) for part in parts if type(part) is not array for item in part}

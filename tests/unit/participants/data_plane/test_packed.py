@@ -10,7 +10,13 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from quiesce.controller import CAPTURE, MemoryDataPlane
-from quiesce.participants.data_plane.packed import get_packed, pack_row, put_capture, unpack_row
+from quiesce.participants.data_plane.packed import (
+    concatenate,
+    get_packed,
+    pack_row,
+    put_capture,
+    unpack_row,
+)
 from quiesce.participants.data_plane.tokens import PrefixTree, TokenSpans
 from tests.unit.participants.data_plane.rows import capture_rows, rows, stored_tokens
 
@@ -88,3 +94,11 @@ def test_a_subclass_that_overrides_a_plain_method_still_sees_plain_rows():
         assert await get_packed(plane, CAPTURE, [key]) == {key: row}
 
     asyncio.run(check())
+
+
+@given(st.lists(st.integers(-1, 2**31), max_size=4))
+def test_a_short_first_prompt_expands_none_of_the_later_ones(first):
+    later = PrefixTree().add(array("i", range(100)).tobytes())
+    joined = concatenate([first, later, later])
+    assert list(joined) == [*first, *later, *later]
+    assert isinstance(joined, TokenSpans) == all(0 <= token < 2**31 for token in first)
