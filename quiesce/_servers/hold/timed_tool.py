@@ -7,6 +7,7 @@ import contextlib
 from collections import OrderedDict
 from collections.abc import Callable, Iterator
 from contextvars import ContextVar
+from http import HTTPStatus
 from typing import Any
 
 from starlette.datastructures import Headers
@@ -22,6 +23,7 @@ from quiesce.participants.gym.protocol import wire, work
 LONG_S = 1.0  # A shorter tool call cannot have lost much time in a hold.
 TOGETHER_S = 0.005  # Calls that end within this time of each other were answered together.
 _RECORDED = work.RECORDED.encode()
+_READS_TRAILER = work.READS_TRAILER.encode()
 _CALL = ContextVar["_TimedCall | None"]("quiesce_timed_call", default=None)
 
 
@@ -33,6 +35,7 @@ class TimedTool:
 
     Attributes:
         reports_work: Whether responses say how long the app has worked on them, holds included.
+        is_forwarded: Whether another server does the work, so that its model calls are not seen.
     """
 
     def __init__(
@@ -43,10 +46,12 @@ class TimedTool:
         *,
         reports_work: bool,
         may_wait: Callable[[str], bool],
+        is_forwarded: bool = False,
     ) -> None:
         self.users = users
         self.stalls = stalls
         self.reports_work = reports_work
+        self.is_forwarded = is_forwarded
         # A codec may stall the server during a save, and that time must be left out only once.
         self._closed_time = Stopwatch(lambda: now_s() - stalls.total_s)
         self._app = app
@@ -71,9 +76,12 @@ class TimedTool:
             return
         rollout_id = given.get(wire.ROLLOUT, "")
         key = rollout_id, given.get(wire.REQUEST, "")
+        # An app may pass its headers on to another tool, and would not remove a trailer.
+        scope["headers"] = [pair for pair in scope["headers"] if pair[0] != _READS_TRAILER]
+        takes_trailer = work.READS_TRAILER in given and scope["method"] != "HEAD"
         before = _CALL.get()
         with tool_work(self.users, given.get(wire.DURING_PAUSE, "")) as tool:
-            call = self._calls[key] = _TimedCall(self, tool, rollout_id, send)
+            call = self._calls[key] = _TimedCall(self, tool, rollout_id, send, takes_trailer)
             _CALL.set(call)
             try:
                 with self._beside_siblings(call, scope["path"]):
@@ -133,11 +141,16 @@ class TimedTool:
 class _TimedCall:
     """One request to a `TimedTool`, whose response gets the report."""
 
-    def __init__(self, server: TimedTool, tool: ToolWork, rollout_id: str, send: Any) -> None:
+    def __init__(
+        self, server: TimedTool, tool: ToolWork, rollout_id: str, send: Any, takes_trailer: bool
+    ) -> None:
         self._server = server
         self._tool = tool
         self.rollout_id = rollout_id
         self._send = send
+        self._takes_trailer = takes_trailer
+        self._sent_s = 0.0  # for how long it had worked at the last piece of a stream
+        self._silent_s = 0.0  # the longest wait for a piece
         self._stalled_before_s = server.stalls.total_s
         self._has_queued = server.stalls.has_backlog
         # An evaluation is not held, and its time limits must expire although the gate stays closed.
@@ -178,11 +191,13 @@ class _TimedCall:
         stalled_s = self._stalled_s()
         if not server.reports_work or await server.is_group_answer(self.rollout_id, took_s):
             return _report(took_s, untimed_s=took_s)
-        if self._doubtful_s:  # Most tools judge no groups, so the time counts.
-            worked_s = took_s - stalled_s
-            self._exact_report = work.encode(worked_s, worked_s, -self._doubtful_s)
-        else:
-            self._exact_report = _report(took_s, untimed_s=stalled_s)
+        worked_s = max(0.0, took_s - stalled_s)
+        silent_s = min(worked_s, max(self._silent_s, took_s - self._sent_s))
+        doubtful_s = self._doubtful_s
+        if server.is_forwarded and self._held_s() >= LONG_HOLD_S:
+            doubtful_s = max(doubtful_s, self._held_s())
+        # Most tools neither judge groups nor call the model, so a doubtful time counts.
+        self._exact_report = work.encode(worked_s, silent_s, -doubtful_s or took_s - worked_s)
         return self._exact_report
 
     async def send(self, message: Any) -> None:
@@ -190,14 +205,34 @@ class _TimedCall:
         if not self._is_finished and _RECORDED in headers:
             self._is_finished = True
             self._exact_report = headers[_RECORDED].decode()
-        elif not self._is_finished and b"content-length" in headers:  # A stream has only begun.
+        elif not self._is_finished and (b"content-length" in headers or _has_no_body(message)):
             await self.finish()
+        elif not self._is_finished:
+            self._takes_trailer &= b"content-encoding" not in headers
+            message = await self._piece_of_stream(message)
         if self._is_finished and "headers" in message:
             report = self._exact_report or self.stall_report()
             pairs = [pair for pair in pairs if pair[0] != _RECORDED]
             pairs += [(work.HEADER.encode(), report.encode())] if report else []
             message = {**message, "headers": pairs}
         await self._send(message)
+
+    async def _piece_of_stream(self, message: Any) -> Any:
+        """Time a message of a stream. The last one gets the report, as the headers are gone."""
+        at_s = self._tool.worked_s()
+        self._silent_s = max(self._silent_s, at_s - self._sent_s)
+        self._sent_s = at_s
+        is_last = message["type"] == "http.response.body" and not message.get("more_body")
+        if is_last and self._takes_trailer:
+            await self.finish()
+            if self._exact_report:
+                body = bytes(message.get("body", b"")) + work.trailer(self._exact_report)
+                return {**message, "body": body}
+        return message
+
+
+def _has_no_body(message: Any) -> bool:
+    return message.get("status") in (HTTPStatus.NO_CONTENT, HTTPStatus.NOT_MODIFIED)
 
 
 def _report(took_s: float, *, untimed_s: float) -> str:

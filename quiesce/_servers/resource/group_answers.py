@@ -275,9 +275,10 @@ class _Recording:
         if self._is_abandoned or len(self._body) > MAX_ANSWER_BYTES:
             return None
         is_compressed = "content-encoding" in dict(self.headers)
-        if is_compressed or self._status >= 300 or blame.error_in(self._status, bytes(self._body)):
+        body, report = work.split_trailer(bytes(self._body))
+        if is_compressed or self._status >= 300 or blame.error_in(self._status, body):
             return None
         headers = tuple(pair for pair in self.headers if pair[0] not in _FRAMING)
         if work.HEADER not in dict(headers):  # A repeat would otherwise seem to take no time.
-            headers += ((work.HEADER, work.encode(0.0, 0.0, now_s() - self._began_s)),)
-        return Reply(self._status, headers, bytes(self._body))
+            headers += ((work.HEADER, report or work.encode(0.0, 0.0, now_s() - self._began_s)),)
+        return Reply(self._status, headers, body)

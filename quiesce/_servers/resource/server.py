@@ -243,7 +243,12 @@ class ResourceServerCore(Part[ResourceSession]):
             users = ModelUsers(self.gate, map(httpx.URL, settings.models))
             extra[f"{wire.CHECKPOINT}/drain"] = Route(wire.Drain, users.drain)
             serve = TimedTool(
-                serve, users, stalls, reports_work=settings.reports_work, may_wait=self._may_wait
+                serve,
+                users,
+                stalls,
+                reports_work=settings.reports_work,
+                may_wait=self._may_wait,
+                is_forwarded=getattr(settings.app, "is_proxy", False),
             )
         if settings.middleware is not None:
             serve = settings.middleware(serve)

@@ -461,6 +461,7 @@ class CallSender:
                 headers[wire.ROW] = journal.row_key(after)  # for a new policy server (L10)
         else:
             headers[wire.REQUEST] = request_id(run.lineage, entry)
+            headers[work.READS_TRAILER] = "yes"
             headers[wire.EXPECT_REVISION] = str(journal.revisions.get(entry.server, 0))
             headers[recovery.EXPECT_CHAIN] = self._chain(entry.server)
             if journal.forks:

@@ -53,10 +53,6 @@ def check(job: Execution, reference: Callable[[Record], Execution]) -> None:
     is_blocked = any(event.kind == "block_server" for event in case.events)
     may_miss_limit = is_blocked and case.setup.flaw == "model_timeout"
     may_miss_limit |= case.setup.may_repeat_slow_command
-    # The logged answer of a lost stateless call comes at once, however long it took (F14.11).
-    was_killed = any(event.kind in faults.KILLS for event in case.events)
-    is_slow = case.setup.tool == "stateless" and case.setup.flaw == "tool_timeout"
-    may_miss_limit |= was_killed and is_slow
     for count, sample in enumerate(received, 1):
         right = expected
         if sample.result != latest[sample.name].result:  # A crash has undone it.
