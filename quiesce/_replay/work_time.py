@@ -309,6 +309,11 @@ class OpenCall:
         self._received_s = self._watch.read_s()
         self.has_sent_piece = True
 
+    def note_silence(self, silent_s: float) -> None:
+        """Note that the server has been silent for at most this long, although nothing has come."""
+        self._received_s = self._watch.read_s() - silent_s
+        self._reported = self._reported._replace(silent_s=silent_s)
+
     def end_try(self, reported: Work | None = None) -> None:
         """Stop counting. The try's time is charged only if `finish` follows."""
         if not self._watch.is_running:

@@ -1,4 +1,4 @@
-"""A pause gives a tool no extra time, wherever it runs and however it responds (H6, H21)."""
+"""A call to a tool meets the same time limits as without quiesce, however it responds (H6, H21)."""
 
 import asyncio
 import contextlib
@@ -61,28 +61,71 @@ async def agent(task):
     return {"reward": 1}
 
 
-@pytest.mark.parametrize("is_forwarded", [False, True])
-async def test_a_slow_call_that_outlasts_a_pause_misses_its_limit(
-    model, tmp_path, monkeypatch, is_forwarded
-):
+@pytest.fixture(autouse=True)
+def _model_url(model, monkeypatch):
     monkeypatch.setenv("OPENAI_BASE_URL", f"{model.url}/v1")
+
+
+class EmptyCodec:
+    def export_session(self, name):
+        return None
+
+    def import_session(self, name, state):
+        pass
+
+    def drop_session(self, name):
+        pass
+
+
+async def play(model, folder, while_working, *, is_forwarded, **options):
+    """Make a call of each kind, which ends after `while_working`. Return the rollouts."""
     tasks = [
-        {"folder": str(tmp_path), "response": response, "limit": limit}
+        {"folder": str(folder), "response": response, "limit": limit}
         for response in RESPONSES
         for limit in LIMITS
     ]
     with served(slow_tool) if is_forwarded else contextlib.nullcontext() as url:
-        tools = {"tool": Tool(None if is_forwarded else slow_tool, url=url, mode="stateless")}
-        async with Job(tmp_path / "job", agent=agent, model=model.url, tools=tools) as job:
+        tools = {"tool": Tool(None if is_forwarded else slow_tool, url=url, **options)}
+        async with Job(folder / "job", agent=agent, model=model.url, tools=tools) as job:
             playing = asyncio.create_task(job.play(1, tasks))
-            await until(lambda: len(list(tmp_path.glob("began*"))) == len(tasks))
-            async with job.engine.paused("weights"):
-                await asyncio.sleep(LIMIT_S + 1)
-            await asyncio.sleep(0.2)
-            (tmp_path / "end").touch()
+            await until(lambda: len(list(folder.glob("began*"))) == len(tasks))
+            await while_working(job)
+            (folder / "end").touch()
             rollouts = [one for [one] in await playing]
     in_time = {(one.task["response"], one.task["limit"]) for one in rollouts if one.reward}
     assert in_time == {("busy stream", "read"), *((it, "none") for it in RESPONSES)}
+    return rollouts
+
+
+@pytest.mark.parametrize("mode", ["stateless", "restart_only"])
+@pytest.mark.parametrize("is_forwarded", [False, True])
+async def test_a_pause_gives_a_slow_call_no_extra_time(model, tmp_path, is_forwarded, mode):
+    async def pause(job):
+        async with job.engine.paused("weights"):
+            await asyncio.sleep(LIMIT_S + 1)
+        await asyncio.sleep(0.2)
+
+    rollouts = await play(model, tmp_path, pause, is_forwarded=is_forwarded, mode=mode)
     # A server elsewhere may have been waiting for the model, which the pause was updating.
     marks = [one.uncertain_times for one in rollouts]
     assert marks == [is_forwarded and not one.reward for one in rollouts]
+
+
+@pytest.mark.parametrize(
+    ("is_forwarded", "options"),
+    [
+        (False, {}),
+        (False, {"codec": EmptyCodec()}),
+        (False, {"parallel_calls": True}),
+        (True, {}),
+        (True, {"mode": "attach"}),
+    ],
+)
+async def test_each_piece_of_a_sessions_stream_restarts_the_read_timeout(
+    model, tmp_path, is_forwarded, options
+):
+    async def wait(_):
+        await asyncio.sleep(LIMIT_S + 2)
+
+    rollouts = await play(model, tmp_path, wait, is_forwarded=is_forwarded, **options)
+    assert not any(one.uncertain_times for one in rollouts)

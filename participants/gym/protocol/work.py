@@ -11,7 +11,7 @@ import re
 HEADER = "x-quiesce-work"
 # In a tool's recorded response: the report for the call that made it. It is stored, and not sent.
 RECORDED = "x-quiesce-recorded-work"
-# On a call to a tool: the caller removes a report that follows a stream's body.
+# On a call to a stateless tool: the caller removes a report that follows a stream's body.
 READS_TRAILER = "x-quiesce-reads-work-trailer"
 # Of policy and terminal servers, and a job's tools: GET reports on the call whose id is in HEADER.
 ROUTE = "/x-quiesce/work"

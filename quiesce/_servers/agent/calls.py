@@ -76,6 +76,7 @@ from quiesce.fsm.running.timing import now_s
 from quiesce.participants.gym.client.connections import complete_request
 from quiesce.participants.gym.protocol import branching, ends, recovery, wire
 from quiesce.participants.gym.protocol.ends import RETRY_PAUSES_S
+from quiesce.participants.gym.protocol.work import READS_TRAILER
 from quiesce.storage.journal.credentials import is_credential
 from quiesce.storage.journal.journal import (
     REPLY,
@@ -179,19 +180,29 @@ def _take_read_timeout(request: httpx.Request) -> float | None:
     return limit_s
 
 
-async def _times_out(call: OpenCall, sending: asyncio.Future[Any], limit_s: float) -> bool:
+async def _times_out(
+    call: OpenCall,
+    sending: asyncio.Future[Any],
+    limit_s: float,
+    is_streaming: Callable[[], Awaitable[bool]] | None = None,
+) -> bool:
     """End a call's try when `sending` ends or its server has been silent for too long."""
-    while not (sending.done() or call.is_silent_for(limit_s)):
+    silence = None  # the call's time at its limit
+    while silence is None and not sending.done():
         left_s = limit_s - call.estimate.silent_s
-        if left_s > EPSILON_S:
+        if call.is_silent_for(limit_s):
+            silence = call.estimate
+            if is_streaming is not None and await is_streaming():
+                silence = None
+        elif left_s > EPSILON_S:
             await asyncio.wait([sending], timeout=max(left_s, min(POLL_S, limit_s)))
         else:
             await asyncio.wait([sending, call.confirm()], return_when=asyncio.FIRST_COMPLETED)
     if call.is_finished:  # The loop has abandoned it.
         return False
-    worked_s, silent_s, untimed_s = call.last_try if sending.done() else call.estimate
-    is_late = not sending.done() or silent_s > limit_s
-    call.is_limit_in_doubt = sending.done() and is_late != (silent_s + untimed_s > limit_s)
+    worked_s, silent_s, untimed_s = silence or call.last_try
+    is_late = silence is not None or silent_s > limit_s
+    call.is_limit_in_doubt = silence is None and is_late != (silent_s + untimed_s > limit_s)
     if is_late:
         call.end_try()
         call.last_try = Work(worked_s - silent_s + limit_s, limit_s, min(0.0, untimed_s))
@@ -737,7 +748,8 @@ class OutgoingCalls(CallSender):
                 if sending is not None:
                     await _cancel(sending)
                 sending = asyncio.create_task(self._send_to_session(entry, request))
-                if await _times_out(call, sending, limit_s):
+                is_streaming = partial(self._is_streaming, entry, call, limit_s)
+                if await _times_out(call, sending, limit_s, is_streaming):
                     return READ_TIMEOUT
                 outcome = await sending
                 sending = None
@@ -778,6 +790,7 @@ class OutgoingCalls(CallSender):
         # A model's replies are independent, and so are the commands in sandboxes.
         if self._run.group_header and kind == "tool" and entry.server != wire.TERMINAL:
             request.headers.update(self._stateless_names.headers_for(entry, self._tasks))
+        request.headers[READS_TRAILER] = "yes"
         tries = 0
 
         async def send() -> Outcome:

@@ -6,7 +6,7 @@ import asyncio
 import contextlib
 from collections import OrderedDict
 from collections.abc import Callable, Iterator
-from contextvars import ContextVar
+from contextvars import Context, ContextVar
 from http import HTTPStatus
 from typing import Any
 
@@ -22,6 +22,7 @@ from quiesce.participants.gym.protocol import wire, work
 
 LONG_S = 1.0  # A shorter tool call cannot have lost much time in a hold.
 TOGETHER_S = 0.005  # Calls that end within this time of each other were answered together.
+KEPT_S = 10.0  # A buffered stream's report is kept this long, as a query may cross its response.
 _RECORDED = work.RECORDED.encode()
 _READS_TRAILER = work.READS_TRAILER.encode()
 _CALL = ContextVar["_TimedCall | None"]("quiesce_timed_call", default=None)
@@ -72,7 +73,7 @@ class TimedTool:
             return
         given = Headers(scope=scope)
         if scope["path"] == work.ROUTE:
-            await self._report_stall(given)(scope, receive, send)
+            await self._report_so_far(given)(scope, receive, send)
             return
         rollout_id = given.get(wire.ROLLOUT, "")
         key = rollout_id, given.get(wire.REQUEST, "")
@@ -88,7 +89,15 @@ class TimedTool:
                     await self._app(scope, receive, call.send)
             finally:
                 _CALL.set(before)
-                self._calls.pop(key, None)
+                if call.is_buffered_stream:
+                    loop = asyncio.get_running_loop()
+                    loop.call_later(KEPT_S, self._forget, key, call, context=Context())
+                else:
+                    self._forget(key, call)
+
+    def _forget(self, key: tuple[str, str], call: _TimedCall) -> None:
+        if self._calls.get(key) is call:
+            del self._calls[key]
 
     @contextlib.contextmanager
     def _beside_siblings(self, call: _TimedCall, path: str) -> Iterator[None]:
@@ -109,11 +118,11 @@ class TimedTool:
             if not calls:
                 del self._by_group[group]
 
-    def _report_stall(self, query: Headers) -> Response:
-        """Report a stalled call's work so far. Without a report, its caller's estimate holds."""
+    def _report_so_far(self, query: Headers) -> Response:
+        """Report a call's work so far. Without a report, its caller's estimate holds."""
         report = work.encode(0.0, 0.0) if self.stalls.has_backlog else ""
         if call := self._calls.get((query.get(wire.ROLLOUT, ""), query.get(work.HEADER, ""))):
-            report = call.stall_report()
+            report = call.unheld_report()
         return Response(headers={work.HEADER: report})
 
     async def is_group_answer(self, rollout_id: str, took_s: float) -> bool:
@@ -139,7 +148,13 @@ class TimedTool:
 
 
 class _TimedCall:
-    """One request to a `TimedTool`, whose response gets the report."""
+    """One request to a `TimedTool`, whose response gets the report.
+
+    Attributes:
+        is_buffered_stream: Whether the app has sent pieces that its caller gets only at the end.
+    """
+
+    is_buffered_stream = False
 
     def __init__(
         self, server: TimedTool, tool: ToolWork, rollout_id: str, send: Any, takes_trailer: bool
@@ -171,15 +186,27 @@ class _TimedCall:
         if not self._is_finished and self._held_s() >= LONG_HOLD_S:
             self._doubtful_s = self._tool.worked_s()
 
-    def stall_report(self) -> str:
-        """Report the work outside holds, or return "" if no codec can have stalled the call."""
-        if not (self._stalled_s() or self._has_queued):
+    def unheld_report(self) -> str:
+        """Report the work outside holds, or return "" if the caller's estimate is as good."""
+        if not (self._stalled_s() or self._has_queued or self.is_buffered_stream):
             return ""
-        took_s = self._tool.worked_s()
         held_s = self._held_s()
         if held_s < LONG_HOLD_S:  # The caller's own estimate leaves out such a hold without doubt.
-            return _report(took_s - held_s, untimed_s=self._stalled_s())
-        return _report(took_s, untimed_s=self._stalled_s() + held_s)
+            return self._report(self._stalled_s() + held_s, untimed_s=self._stalled_s())
+        return self._report(self._stalled_s() + held_s)
+
+    def _report(self, left_out_s: float, *, untimed_s: float | None = None) -> str:
+        """Report the call's time less `left_out_s`, which by default may have been work (H39)."""
+        took_s = self._tool.worked_s()
+        silent_s = max(self._silent_s, took_s - self._sent_s)
+        untimed_s = min(took_s, left_out_s if untimed_s is None else untimed_s)
+        return work.encode(took_s - left_out_s, silent_s - left_out_s, untimed_s)
+
+    def note_piece(self) -> None:
+        """Note that the app has sent its headers, or a part of its body."""
+        at_s = self._tool.worked_s()
+        self._silent_s = max(self._silent_s, at_s - self._sent_s)
+        self._sent_s = at_s
 
     async def finish(self) -> str:
         """End the call's time, and return the report for its repeats."""
@@ -188,16 +215,13 @@ class _TimedCall:
         await self._tool.finish()
         server = self._server
         took_s = self._tool.worked_s()
-        stalled_s = self._stalled_s()
         if not server.reports_work or await server.is_group_answer(self.rollout_id, took_s):
-            return _report(took_s, untimed_s=took_s)
-        worked_s = max(0.0, took_s - stalled_s)
-        silent_s = min(worked_s, max(self._silent_s, took_s - self._sent_s))
+            return self._report(took_s)
         doubtful_s = self._doubtful_s
         if server.is_forwarded and self._held_s() >= LONG_HOLD_S:
             doubtful_s = max(doubtful_s, self._held_s())
         # Most tools neither judge groups nor call the model, so a doubtful time counts.
-        self._exact_report = work.encode(worked_s, silent_s, -doubtful_s or took_s - worked_s)
+        self._exact_report = self._report(self._stalled_s(), untimed_s=-doubtful_s or None)
         return self._exact_report
 
     async def send(self, message: Any) -> None:
@@ -211,7 +235,7 @@ class _TimedCall:
             self._takes_trailer &= b"content-encoding" not in headers
             message = await self._piece_of_stream(message)
         if self._is_finished and "headers" in message:
-            report = self._exact_report or self.stall_report()
+            report = self._exact_report or self.unheld_report()
             pairs = [pair for pair in pairs if pair[0] != _RECORDED]
             pairs += [(work.HEADER.encode(), report.encode())] if report else []
             message = {**message, "headers": pairs}
@@ -219,9 +243,7 @@ class _TimedCall:
 
     async def _piece_of_stream(self, message: Any) -> Any:
         """Time a message of a stream. The last one gets the report, as the headers are gone."""
-        at_s = self._tool.worked_s()
-        self._silent_s = max(self._silent_s, at_s - self._sent_s)
-        self._sent_s = at_s
+        self.note_piece()
         is_last = message["type"] == "http.response.body" and not message.get("more_body")
         if is_last and self._takes_trailer:
             await self.finish()
@@ -235,10 +257,22 @@ def _has_no_body(message: Any) -> bool:
     return message.get("status") in (HTTPStatus.NO_CONTENT, HTTPStatus.NOT_MODIFIED)
 
 
-def _report(took_s: float, *, untimed_s: float) -> str:
-    """Report a call's time, of which `untimed_s` may or may not have been work (H39)."""
-    worked_s = max(0.0, took_s - untimed_s)
-    return work.encode(worked_s, worked_s, took_s - worked_s)
+def with_timed_pieces(app: App) -> App:
+    """Wrap an app whose responses are buffered, so that their reports have its longest silence."""
+    if (call := _CALL.get()) is None:
+        return app
+
+    async def timed_app(scope: Any, receive: Any, send: Any) -> None:
+        async def note_and_send(message: Any) -> None:
+            call.note_piece()
+            is_begun = message["type"] == "http.response.start"
+            is_open_ended = is_begun and b"content-length" not in dict(message.get("headers", ()))
+            call.is_buffered_stream |= is_open_ended or bool(message.get("more_body"))
+            await send(message)
+
+        await app(scope, receive, note_and_send)
+
+    return timed_app
 
 
 async def duration_headers() -> tuple[tuple[str, str], ...]:

@@ -30,7 +30,7 @@ from quiesce._servers.hold.part import Part, PartExport
 from quiesce._servers.hold.recovery_cache import RecoveryCache
 from quiesce._servers.hold.routes import ControlPlane, Route, inventory_route
 from quiesce._servers.hold.settings import ServerSettings
-from quiesce._servers.hold.timed_tool import TimedTool, duration_headers
+from quiesce._servers.hold.timed_tool import TimedTool, duration_headers, with_timed_pieces
 from quiesce._servers.http import limits
 from quiesce._servers.http.asgi import (
     App,
@@ -272,7 +272,7 @@ class ResourceServerCore(Part[ResourceSession]):
 
     def _app(self, rollout_id: str) -> App:
         """Return the wrapped app, as this rollout's calls reach it."""
-        return self._protocols.wrap(self.inner, rollout_id)
+        return with_timed_pieces(self._protocols.wrap(self.inner, rollout_id))
 
     def capabilities(self) -> wire.Capabilities:
         """Describe this server to the trainer: its kind, name and how its sessions are saved."""

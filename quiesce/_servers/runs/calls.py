@@ -15,7 +15,7 @@ from typing import Any
 import httpx
 
 from quiesce._replay import other_hosts
-from quiesce._replay.work_time import OpenCall, Work
+from quiesce._replay.work_time import EPSILON_S, OpenCall, Work
 from quiesce._servers.hold.gate import GateView
 from quiesce._servers.http import correction
 from quiesce._servers.runs import call_errors, retries, suspects
@@ -39,6 +39,7 @@ from quiesce.storage.journal.unrecorded import NEW_SESSIONS
 MIN_PROBE_TIMEOUT_S = 5.0
 MAX_PROBE_TIMEOUT_S = 600.0
 PROBE_STEP_S = 0.5
+STREAM_QUERY_TIMEOUT_S = 5.0  # A tool that takes longer to report is blocked, and so is silent.
 PROBE_PATH = "/x-quiesce/probe"
 READ_TIMEOUT = Failure(httpx.ReadTimeout.__name__, "")
 TIMEOUT_S = "quiesce_timeout_s"  # the extension of a request that holds its client's read timeout
@@ -423,6 +424,16 @@ class CallSender:
                 return await self._query_work(entry) or call.estimate
         return None
 
+    async def _is_streaming(self, entry: Entry, call: OpenCall, limit_s: float) -> bool:
+        """Return whether a session's response, which comes whole, has kept growing (H6)."""
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(STREAM_QUERY_TIMEOUT_S):
+                report = await self._query_work(entry)
+            if report is not None and report.silent_s < min(report.worked_s, limit_s - EPSILON_S):
+                call.note_silence(report.silent_s)
+                return True
+        return False
+
     async def _query_work(self, entry: Entry) -> Work | None:
         """Return the work done on a call in flight, or None if its server does not say."""
         router = self._router
@@ -430,6 +441,8 @@ class CallSender:
         call_id = entry.call or request_id(self._run.lineage, entry)
         # Without the header `wire.CALL`, no server takes this for the call itself.
         headers = {wire.ROLLOUT: self._run.rollout_id, work.HEADER: call_id}
+        if entry.call is None:  # A server that makes no reports keeps a probe from its app.
+            headers[wire.PROBE] = self._run.rollout_id
         transport = router.transports[router.server_for(entry.server, self._run.rollout_id)]
         try:
             response = await transport.handle_async_request(
@@ -461,7 +474,6 @@ class CallSender:
                 headers[wire.ROW] = journal.row_key(after)  # for a new policy server (L10)
         else:
             headers[wire.REQUEST] = request_id(run.lineage, entry)
-            headers[work.READS_TRAILER] = "yes"
             headers[wire.EXPECT_REVISION] = str(journal.revisions.get(entry.server, 0))
             headers[recovery.EXPECT_CHAIN] = self._chain(entry.server)
             if journal.forks:
