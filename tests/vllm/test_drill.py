@@ -20,9 +20,9 @@ from attrs import evolve
 
 pytest.importorskip("gymnasium", reason="the demo's lake is Gymnasium's (extra demo)")
 
+from quiesce._query.saved import _training_rows
 from quiesce.demo.options import GENERATIONS, Options
 from quiesce.demo.supervisor import Supervisor
-from quiesce.participants.data_plane.plane import TRAIN
 from quiesce.storage.folder.maintenance import read_catalog
 from quiesce.storage.folder.reader import open_snapshot, read_manifest
 from tests.drill import drill
@@ -70,7 +70,7 @@ def trained_on(env: str, vllm: int, folder: Path) -> list[dict[str, Any]]:
     saved = open_snapshot(read_manifest(root / read_catalog(root).eligible[0]), root).part(
         "data_plane"
     )
-    rows = [json.loads(record["row"]) for record in saved.records(TRAIN)]
+    rows = [row for _, row in _training_rows(saved)]
     assert len(rows) == GENERATIONS
     return rows
 
