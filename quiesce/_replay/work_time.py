@@ -249,6 +249,7 @@ class OpenCall:
         self._watch = Stopwatch(holds.delivering.read_s)
         self._sent_s = 0.0
         self._received_s = 0.0  # on `_watch`
+        self._head_s = 0.0  # the silence before the response's headers
         self._reported = Work(0.0, 0.0)
         self._query: Callable[[], Awaitable[Work | None]] | None = None
         self._querying: asyncio.Task[None] | None = None
@@ -283,6 +284,7 @@ class OpenCall:
             self._query = query
             self.has_reports = query is not None
             self.has_sent_piece = False
+            self._head_s = 0.0
             self._sent_s = self._holds.real_s()
             self._adopt(Work(0.0, 0.0))
             self._watch.run_if(True)
@@ -304,10 +306,15 @@ class OpenCall:
         if self.is_running:
             self._watch.set(max(self._received_s, self._watch.read_s() - stall_s))
 
-    def mark_received(self) -> None:
-        """Note that a part of the response has arrived."""
+    def mark_head_received(self) -> None:
+        """Note that the response's headers have arrived."""
+        self._head_s = self._final_estimate().silent_s
         self._received_s = self._watch.read_s()
-        self.has_sent_piece = True
+
+    def mark_received(self, *, is_stream: bool) -> None:
+        """Note that a part of the response's body has arrived."""
+        self._received_s = self._watch.read_s()
+        self.has_sent_piece = is_stream
 
     def note_silence(self, silent_s: float) -> None:
         """Note that the server has been silent for at most this long, although nothing has come."""
@@ -331,7 +338,7 @@ class OpenCall:
         # A call that ends during a hold has not waited for that hold. A longer one may have.
         held_s = min(self._holds.held_s(), took_s)
         worked_s, silent_s, _ = self.estimate
-        silent_s += 0.0 if self._received_s else held_s
+        silent_s = max(self._head_s, silent_s + (0.0 if self._received_s else held_s))
         untimed_s = took_s - worked_s - held_s
         return Work(worked_s + held_s, silent_s, untimed_s if untimed_s >= LONG_HOLD_S else 0.0)
 

@@ -2,14 +2,17 @@
 
 import asyncio
 import contextlib
+import time
 from pathlib import Path
 
+import aiohttp
 import httpx
 import pytest
 from starlette.requests import Request
 from starlette.responses import JSONResponse, Response, StreamingResponse
 
 from quiesce import Job, Tool
+from quiesce._servers.agent import calls
 from quiesce.participants.gym.protocol import work
 from tests.jobs.agents import client
 from tests.jobs.drilled_agents import _request
@@ -129,3 +132,93 @@ async def test_each_piece_of_a_sessions_stream_restarts_the_read_timeout(
 
     rollouts = await play(model, tmp_path, wait, is_forwarded=is_forwarded, **options)
     assert not any(one.uncertain_times for one in rollouts)
+
+
+def _head(**headers):
+    pairs = [(name.replace("_", "-").encode(), value.encode()) for name, value in headers.items()]
+    return {"type": "http.response.start", "status": 200, "headers": pairs}
+
+
+def _piece(body=b"", *, is_last=False):
+    return {"type": "http.response.body", "body": body, "more_body": not is_last}
+
+
+END = _piece(b"ok", is_last=True)
+# The messages that an app sends, with its waits in between, and the body that a client gets.
+SCRIPTS = {
+    "capitals": ([_head(Content_Length="2"), END], "ok"),
+    "a relayed report": ([_head(x_quiesce_work="0.1 0.1"), END], "ok"),
+    "late headers": ([0.6 * LIMIT_S, _head(), 0.6 * LIMIT_S, END], "ok"),
+    "a slow body": ([_head(content_length="9"), *[1, _piece(b"x")] * 7, END], "xxxxxxxok"),
+    "a background task": ([_head(content_length="2"), END, LIMIT_S + 2], "ok"),
+    "empty pieces": ([_head(), *[1, _piece()] * 7, END], "timeout"),
+    "a late silence": ([_head(), _piece(b"x"), LIMIT_S + 2, END], "timeout"),
+}
+
+
+async def scripted_tool(scope, receive, send):
+    if scope["type"] == "http":
+        script, _ = SCRIPTS[scope["path"][1:] if scope["method"] == "POST" else "capitals"]
+        for item in script:
+            await (send(item) if isinstance(item, dict) else asyncio.sleep(item))
+
+
+async def read_script(task, url="http://tool"):
+    url = f"{url}/{task['script']}"
+    try:
+        if task["client"] == "httpx":
+            async with httpx.AsyncClient(timeout=LIMIT_S, verify=False) as http:
+                return (await http.post(url)).text
+        timeout = aiohttp.ClientTimeout(sock_read=LIMIT_S)
+        async with aiohttp.ClientSession(timeout=timeout) as session, session.post(url) as response:
+            return await response.text()
+    except (aiohttp.SocketTimeoutError, httpx.ReadTimeout):
+        return "timeout"
+
+
+async def reading_agent(task):
+    await client.send(_request("go"))
+    return {"reward": 0, "body": await read_script(task)}
+
+
+@pytest.mark.parametrize("mode", ["stateless", "restart_only"])
+@pytest.mark.parametrize("is_forwarded", [False, True])
+async def test_a_client_reads_what_it_reads_without_quiesce(model, tmp_path, is_forwarded, mode):
+    tasks = [{"script": script, "client": it} for script in SCRIPTS for it in ("httpx", "aiohttp")]
+    with served(scripted_tool) as url:
+        tool = Tool(url=url, mode=mode) if is_forwarded else Tool(scripted_tool, mode=mode)
+        async with Job(tmp_path, agent=reading_agent, model=model.url, tools={"tool": tool}) as job:
+            plain = (read_script(task, url) for task in tasks)
+            groups, *bodies = await asyncio.gather(job.play(1, tasks), *plain)
+    assert bodies == [SCRIPTS[task["script"]][1] for task in tasks]
+    assert [one.result["body"] for [one] in groups] == bodies
+
+
+async def blocking_tool(scope, receive, send):
+    if scope["type"] == "http":
+        await send(_head())
+        for _ in range(12 if scope["method"] == "POST" else 0):
+            time.sleep(1)  # noqa: ASYNC251  # Its process answers no query meanwhile.
+            await send(_piece(b"x"))
+        await send(END)
+
+
+async def test_a_session_may_block_its_process_between_two_pieces(model, tmp_path):
+    tools = {"tool": blocking_tool}
+    async with Job(tmp_path, agent=reading_agent, model=model.url, tools=tools) as job:
+        [[one]] = await job.play(1, [{"script": "any", "client": "httpx"}])
+    assert one.result["body"] == 12 * "x" + "ok"
+
+
+async def endless_agent(task):
+    calls.MAX_STREAM_S = LIMIT_S + 2  # This runs in the agent's process.
+    return await agent(task)
+
+
+async def test_a_sessions_stream_without_an_end_times_out_and_is_marked(model, tmp_path):
+    task = {"folder": str(tmp_path), "response": "busy stream", "limit": "read"}
+    tools = {"tool": slow_tool}
+    async with Job(tmp_path / "job", agent=endless_agent, model=model.url, tools=tools) as job:
+        [[one]] = await job.play(1, [task])
+        (tmp_path / "end").touch()
+    assert (one.reward, one.uncertain_times) == (0, True)

@@ -356,6 +356,11 @@ class _ReceivedBody(httpx.AsyncByteStream):
         yield self.data
 
 
+def has_whole_body(response: httpx.Response) -> bool:
+    """Return whether a response's body is known to have arrived together with its head."""
+    return isinstance(response.stream, _ReceivedBody)
+
+
 async def read_content(response: httpx.Response) -> bytes:
     """Do what `response.aread()` does, without httpx's decoders if they have nothing to do."""
     stream = response.stream

@@ -50,8 +50,9 @@ def _connect(real: Any) -> Any:
                     await asyncio.sleep(0)
                     raise asyncio.CancelledError
                 request = await _to_httpx_request(req, url)
+                timeout = kwargs.get("timeout") or args[-1]
+                request.extensions["timeout"] = {"read": timeout.sock_read or None}
                 if run.transport.is_other_host(url):
-                    timeout = kwargs.get("timeout") or args[-1]
                     request.extensions[other_hosts.SENDER] = AiohttpSender(
                         self, req, request.content, timeout, asyncio.get_running_loop()
                     )
@@ -66,6 +67,9 @@ def _connect(real: Any) -> Any:
                 guard.check(await _to_httpx_request(req, url))
         except SocketTimeoutError as error:  # Raised here, it would become a connection timeout.
             return _PreloadedConnection(self, req, _Protocol(), error)
+        except httpx.ReadTimeout:
+            expired = SocketTimeoutError("Timeout on reading data from socket")
+            return _PreloadedConnection(self, req, _Protocol(), expired)
         except httpx.TransportError as error:
             raise ClientOSError(None, str(error)) from error
         if scheduler is not None:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import math
 from collections import OrderedDict
 from collections.abc import Callable, Iterator
 from contextvars import Context, ContextVar
@@ -22,8 +23,10 @@ from quiesce.participants.gym.protocol import wire, work
 
 LONG_S = 1.0  # A shorter tool call cannot have lost much time in a hold.
 TOGETHER_S = 0.005  # Calls that end within this time of each other were answered together.
-KEPT_S = 10.0  # A buffered stream's report is kept this long, as a query may cross its response.
+KEPT_S = 10.0  # A report of hidden progress is kept this long, as a query may cross the response.
+BACKGROUND_S = 0.1  # An app that goes on for this long after its response has a background task.
 _RECORDED = work.RECORDED.encode()
+_REPORT = work.HEADER.encode()
 _READS_TRAILER = work.READS_TRAILER.encode()
 _CALL = ContextVar["_TimedCall | None"]("quiesce_timed_call", default=None)
 
@@ -89,7 +92,7 @@ class TimedTool:
                     await self._app(scope, receive, call.send)
             finally:
                 _CALL.set(before)
-                if call.is_buffered_stream:
+                if call.has_hidden_progress:
                     loop = asyncio.get_running_loop()
                     loop.call_later(KEPT_S, self._forget, key, call, context=Context())
                 else:
@@ -148,13 +151,7 @@ class TimedTool:
 
 
 class _TimedCall:
-    """One request to a `TimedTool`, whose response gets the report.
-
-    Attributes:
-        is_buffered_stream: Whether the app has sent pieces that its caller gets only at the end.
-    """
-
-    is_buffered_stream = False
+    """One request to a `TimedTool`, whose response gets the report."""
 
     def __init__(
         self, server: TimedTool, tool: ToolWork, rollout_id: str, send: Any, takes_trailer: bool
@@ -166,6 +163,8 @@ class _TimedCall:
         self._takes_trailer = takes_trailer
         self._sent_s = 0.0  # for how long it had worked at the last piece of a stream
         self._silent_s = 0.0  # the longest wait for a piece
+        self._is_buffered_stream = False
+        self._responded_s = math.inf  # for how long it had worked when a buffered response ended
         self._stalled_before_s = server.stalls.total_s
         self._has_queued = server.stalls.has_backlog
         # An evaluation is not held, and its time limits must expire although the gate stays closed.
@@ -176,19 +175,27 @@ class _TimedCall:
         self._doubtful_s = 0.0  # the time until a sibling called that a hold may have delayed
         self._exact_report = ""  # It stays empty if the call may have waited for a held rollout.
 
+    @property
+    def has_hidden_progress(self) -> bool:
+        """Whether the app has sent something that its caller gets only once the app returns."""
+        return self._is_buffered_stream or self._tool.worked_s() > self._responded_s + BACKGROUND_S
+
+    def _worked_s(self) -> float:
+        return min(self._tool.worked_s(), self._responded_s)
+
     def _stalled_s(self) -> float:
         return self._server.stalls.total_s - self._stalled_before_s
 
     def _held_s(self) -> float:
-        return max(0.0, self._tool.worked_s() - self._unheld_time.read_s())
+        return max(0.0, self._worked_s() - self._unheld_time.read_s())
 
     def note_sibling(self) -> None:
         if not self._is_finished and self._held_s() >= LONG_HOLD_S:
-            self._doubtful_s = self._tool.worked_s()
+            self._doubtful_s = self._worked_s()
 
     def unheld_report(self) -> str:
         """Report the work outside holds, or return "" if the caller's estimate is as good."""
-        if not (self._stalled_s() or self._has_queued or self.is_buffered_stream):
+        if not (self._stalled_s() or self._has_queued or self.has_hidden_progress):
             return ""
         held_s = self._held_s()
         if held_s < LONG_HOLD_S:  # The caller's own estimate leaves out such a hold without doubt.
@@ -197,16 +204,27 @@ class _TimedCall:
 
     def _report(self, left_out_s: float, *, untimed_s: float | None = None) -> str:
         """Report the call's time less `left_out_s`, which by default may have been work (H39)."""
-        took_s = self._tool.worked_s()
+        took_s = self._worked_s()
         silent_s = max(self._silent_s, took_s - self._sent_s)
         untimed_s = min(took_s, left_out_s if untimed_s is None else untimed_s)
         return work.encode(took_s - left_out_s, silent_s - left_out_s, untimed_s)
 
-    def note_piece(self) -> None:
-        """Note that the app has sent its headers, or a part of its body."""
-        at_s = self._tool.worked_s()
-        self._silent_s = max(self._silent_s, at_s - self._sent_s)
-        self._sent_s = at_s
+    def _note_sent(self, message: Any) -> None:
+        """End a silence, unless the message is an empty piece, for which nothing is sent."""
+        if message.get("body") or not message.get("more_body"):
+            at_s = self._worked_s()
+            self._silent_s = max(self._silent_s, at_s - self._sent_s)
+            self._sent_s = at_s
+
+    def note_buffered(self, message: Any) -> None:
+        """Time a message of the app as if it had been sent."""
+        self._note_sent(message)
+        self._is_buffered_stream |= bool(message.get("more_body"))
+        if message["type"] == "http.response.start":
+            self._is_buffered_stream |= b"content-length" not in dict(_headers_of(message))
+        elif _is_last(message):
+            self._responded_s = self._worked_s()
+            self._unheld_time.run_if(False)
 
     async def finish(self) -> str:
         """End the call's time, and return the report for its repeats."""
@@ -214,7 +232,7 @@ class _TimedCall:
         self._unheld_time.run_if(False)
         await self._tool.finish()
         server = self._server
-        took_s = self._tool.worked_s()
+        took_s = self._worked_s()
         if not server.reports_work or await server.is_group_answer(self.rollout_id, took_s):
             return self._report(took_s)
         doubtful_s = self._doubtful_s
@@ -225,7 +243,7 @@ class _TimedCall:
         return self._exact_report
 
     async def send(self, message: Any) -> None:
-        headers = dict(pairs := message.get("headers", ()))
+        headers = dict(pairs := _headers_of(message))
         if not self._is_finished and _RECORDED in headers:
             self._is_finished = True
             self._exact_report = headers[_RECORDED].decode()
@@ -234,23 +252,31 @@ class _TimedCall:
         elif not self._is_finished:
             self._takes_trailer &= b"content-encoding" not in headers
             message = await self._piece_of_stream(message)
-        if self._is_finished and "headers" in message:
-            report = self._exact_report or self.unheld_report()
-            pairs = [pair for pair in pairs if pair[0] != _RECORDED]
-            pairs += [(work.HEADER.encode(), report.encode())] if report else []
+        if "headers" in message:
+            report = (self._exact_report or self.unheld_report()) if self._is_finished else ""
+            pairs = [pair for pair in pairs if pair[0] not in (_RECORDED, _REPORT)]
+            pairs += [(_REPORT, report.encode())] if report else []
             message = {**message, "headers": pairs}
         await self._send(message)
 
     async def _piece_of_stream(self, message: Any) -> Any:
         """Time a message of a stream. The last one gets the report, as the headers are gone."""
-        self.note_piece()
-        is_last = message["type"] == "http.response.body" and not message.get("more_body")
-        if is_last and self._takes_trailer:
+        self._note_sent(message)
+        if _is_last(message) and self._takes_trailer:
             await self.finish()
             if self._exact_report:
                 body = bytes(message.get("body", b"")) + work.trailer(self._exact_report)
                 return {**message, "body": body}
         return message
+
+
+def _headers_of(message: Any) -> list[tuple[bytes, bytes]]:
+    """Return a message's headers with their names in lower case, which Django's are not."""
+    return [(bytes(name).lower(), value) for name, value in message.get("headers", ())]
+
+
+def _is_last(message: Any) -> bool:
+    return message["type"] == "http.response.body" and not message.get("more_body")
 
 
 def _has_no_body(message: Any) -> bool:
@@ -264,10 +290,7 @@ def with_timed_pieces(app: App) -> App:
 
     async def timed_app(scope: Any, receive: Any, send: Any) -> None:
         async def note_and_send(message: Any) -> None:
-            call.note_piece()
-            is_begun = message["type"] == "http.response.start"
-            is_open_ended = is_begun and b"content-length" not in dict(message.get("headers", ()))
-            call.is_buffered_stream |= is_open_ended or bool(message.get("more_body"))
+            call.note_buffered(message)
             await send(message)
 
         await app(scope, receive, note_and_send)

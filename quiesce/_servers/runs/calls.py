@@ -15,7 +15,7 @@ from typing import Any
 import httpx
 
 from quiesce._replay import other_hosts
-from quiesce._replay.work_time import EPSILON_S, OpenCall, Work
+from quiesce._replay.work_time import OpenCall, Work
 from quiesce._servers.hold.gate import GateView
 from quiesce._servers.http import correction
 from quiesce._servers.runs import call_errors, retries, suspects
@@ -23,7 +23,7 @@ from quiesce._servers.runs.rollout_states import GATE, MODEL, RETRY, ServerRun
 from quiesce._servers.runs.service_router import ServiceRouter
 from quiesce.fsm.running.timing import now_s
 from quiesce.participants.gym.client.client import NEVER_SENT
-from quiesce.participants.gym.client.connections import read_content
+from quiesce.participants.gym.client.connections import has_whole_body, read_content
 from quiesce.participants.gym.protocol import branching, recovery, weights, wire, work
 from quiesce.participants.gym.protocol.ends import RETRY_PAUSES_S
 from quiesce.participants.gym.protocol.model_routes import generates, suits_any_replica
@@ -39,7 +39,6 @@ from quiesce.storage.journal.unrecorded import NEW_SESSIONS
 MIN_PROBE_TIMEOUT_S = 5.0
 MAX_PROBE_TIMEOUT_S = 600.0
 PROBE_STEP_S = 0.5
-STREAM_QUERY_TIMEOUT_S = 5.0  # A tool that takes longer to report is blocked, and so is silent.
 PROBE_PATH = "/x-quiesce/probe"
 READ_TIMEOUT = Failure(httpx.ReadTimeout.__name__, "")
 TIMEOUT_S = "quiesce_timeout_s"  # the extension of a request that holds its client's read timeout
@@ -424,16 +423,6 @@ class CallSender:
                 return await self._query_work(entry) or call.estimate
         return None
 
-    async def _is_streaming(self, entry: Entry, call: OpenCall, limit_s: float) -> bool:
-        """Return whether a session's response, which comes whole, has kept growing (H6)."""
-        with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(STREAM_QUERY_TIMEOUT_S):
-                report = await self._query_work(entry)
-            if report is not None and report.silent_s < min(report.worked_s, limit_s - EPSILON_S):
-                call.note_silence(report.silent_s)
-                return True
-        return False
-
     async def _query_work(self, entry: Entry) -> Work | None:
         """Return the work done on a call in flight, or None if its server does not say."""
         router = self._router
@@ -560,12 +549,13 @@ async def _read(response: httpx.Response, call: OpenCall) -> tuple[bytes, str]:
     report = response.headers.pop(work.HEADER, "")
     pieces = []
     async with contextlib.aclosing(response):
-        if "content-length" in response.headers:
+        if has_whole_body(response):
             pieces.append(await read_content(response))
         else:
+            call.mark_head_received()
             async for piece in response.aiter_bytes():
                 pieces.append(piece)
-                call.mark_received()
+                call.mark_received(is_stream="content-length" not in response.headers)
     body = b"".join(pieces)
     return (body, report) if report else work.split_trailer(body)
 
