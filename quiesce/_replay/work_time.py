@@ -8,10 +8,11 @@ has none, the clock follows real time, except during holds.
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import itertools
 import math
 import sys
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable, Iterator, Mapping
 from contextvars import Context
 from functools import partial
 from types import FrameType
@@ -249,6 +250,7 @@ class OpenCall:
         self._watch = Stopwatch(holds.delivering.read_s)
         self._sent_s = 0.0
         self._received_s = 0.0  # on `_watch`
+        self._max_s = math.inf  # where `held_at` has stopped it
         self._head_s = 0.0  # the silence before the response's headers
         self._reported = Work(0.0, 0.0)
         self._query: Callable[[], Awaitable[Work | None]] | None = None
@@ -256,12 +258,13 @@ class OpenCall:
 
     @property
     def is_running(self) -> bool:
-        return self._watch.is_running and self._holds.delivering.is_running
+        is_counting = self._watch.is_running and self._max_s == math.inf
+        return is_counting and self._holds.delivering.is_running
 
     @property
     def at_s(self) -> float:
         """The estimate of how far the call has come, on the rollout's clock."""
-        return self.began_s + self._watch.read_s()
+        return self.began_s + min(self._max_s, self._watch.read_s())
 
     @property
     def confirmed_s(self) -> float:
@@ -315,6 +318,16 @@ class OpenCall:
         """Note that a part of the response's body has arrived."""
         self._received_s = self._watch.read_s()
         self.has_sent_piece = is_stream
+
+    @contextlib.contextmanager
+    def held_at(self, worked_s: float) -> Iterator[None]:
+        """Keep the rollout's clock at this point of the call, where it may turn out to end."""
+        self._max_s = worked_s
+        try:
+            yield
+        finally:
+            self._max_s = math.inf
+            self._on_change()
 
     def note_silence(self, silent_s: float) -> None:
         """Note that the server has been silent for at most this long, although nothing has come."""

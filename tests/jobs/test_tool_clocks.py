@@ -12,7 +12,7 @@ from starlette.requests import Request
 from starlette.responses import JSONResponse, Response, StreamingResponse
 
 from quiesce import Job, Tool
-from quiesce._servers.agent import calls
+from quiesce._servers.agent import hidden_progress
 from quiesce.participants.gym.protocol import work
 from tests.jobs.agents import client
 from tests.jobs.drilled_agents import _request
@@ -211,14 +211,66 @@ async def test_a_session_may_block_its_process_between_two_pieces(model, tmp_pat
 
 
 async def endless_agent(task):
-    calls.MAX_STREAM_S = LIMIT_S + 2  # This runs in the agent's process.
+    hidden_progress.MAX_OVERRUN_S = 2  # This runs in the agent's process.
     return await agent(task)
 
 
-async def test_a_sessions_stream_without_an_end_times_out_and_is_marked(model, tmp_path):
+@pytest.mark.parametrize("codec", [None, EmptyCodec()])
+async def test_a_sessions_stream_without_an_end_times_out_and_is_marked(model, tmp_path, codec):
     task = {"folder": str(tmp_path), "response": "busy stream", "limit": "read"}
-    tools = {"tool": slow_tool}
+    tools = {"tool": Tool(slow_tool, codec=codec)}
     async with Job(tmp_path / "job", agent=endless_agent, model=model.url, tools=tools) as job:
         [[one]] = await job.play(1, [task])
         (tmp_path / "end").touch()
     assert (one.reward, one.uncertain_times) == (0, True)
+
+
+async def silently_blocking_tool(scope, receive, send):
+    if scope["type"] == "http":
+        time.sleep(5 * LIMIT_S * (scope["method"] == "POST"))  # noqa: ASYNC251
+        await Response()(scope, receive, send)
+
+
+async def episode_agent(task):
+    await client.send(_request("go"))
+    try:
+        async with asyncio.timeout(4 * LIMIT_S):
+            return {"reward": 0, "body": await read_script(task)}
+    except TimeoutError:
+        return {"reward": 0, "body": "the episode's limit"}
+
+
+async def test_a_read_timeout_precedes_a_later_timer_while_its_tool_is_blocked(model, tmp_path):
+    tools = {"tool": silently_blocking_tool}
+    async with Job(tmp_path, agent=episode_agent, model=model.url, tools=tools) as job:
+        [[one]] = await job.play(1, [{"script": "any", "client": "httpx"}])
+    assert one.result["body"] == "timeout"
+
+
+async def judged_agent(task):
+    await client.send(_request("held" if task["generation"] else "go"))
+    return {"reward": 0, "body": await read_script(task)}
+
+
+async def test_a_group_judge_that_polls_is_not_charged_for_a_held_sibling(model, tmp_path):
+    members = []
+
+    async def judge(scope, receive, send):
+        if scope["type"] == "http":
+            members.append(scope["method"])
+            while scope["method"] == "POST" and members.count("POST") < 2:  # noqa: ASYNC110
+                await asyncio.sleep(0.2)
+            await Response("ok")(scope, receive, send)
+
+    model.holds = lambda prompt, turn: prompt == "held"
+    with served(judge) as url:
+        tools = {"tool": Tool(url=url, mode="stateless")}
+        options = {"agent": judged_agent, "model": model.url, "tools": tools, "group_size": 2}
+        async with Job(tmp_path, **options) as job:
+            playing = asyncio.create_task(job.play(1, [{"script": "any", "client": "httpx"}]))
+            await until(lambda: members)
+            async with job.engine.paused("weights", generations="abort"):
+                model.release()
+                await asyncio.sleep(LIMIT_S + 1)
+            [group] = await playing
+    assert [one.result["body"] for one in group] == ["ok", "ok"]

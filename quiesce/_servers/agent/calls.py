@@ -28,6 +28,7 @@ from quiesce._replay.fast_forward import FastForward
 from quiesce._replay.subtasks import Subtasks
 from quiesce._replay.work_time import EPSILON_S, POLL_S, OpenCall, Work
 from quiesce._servers.agent.attached_tools import AttachedSessions
+from quiesce._servers.agent.hidden_progress import HiddenProgress
 from quiesce._servers.agent.rebuilding import (
     CallsOverlapped,
     CannotAlign,
@@ -95,10 +96,6 @@ from quiesce.storage.journal.unrecorded import CONNECTION, EVENT, Unrecorded
 from quiesce.storage.journal.websocket_calls import PIPELINED
 
 log = logger("quiesce.gym.agent")
-
-PROGRESS_QUERY_TIMEOUT_S = 60.0  # An app may block its process between two pieces of a stream.
-LONG_STREAM_S = 60.0
-MAX_STREAM_S = 3600.0  # A session's stream that lasts longer is taken to have no end.
 
 _DECODING_HEADERS = frozenset({"content-encoding", "content-length", "transfer-encoding"})
 
@@ -188,15 +185,17 @@ async def _times_out(
     call: OpenCall,
     sending: asyncio.Future[Any],
     limit_s: float,
-    is_responding: Callable[[], Awaitable[bool]] | None = None,
+    progress: HiddenProgress | None = None,
 ) -> bool:
     """End a call's try when `sending` ends or its server has been silent for too long."""
     silence = None  # the call's time at its limit
     while silence is None and not sending.done():
         left_s = limit_s - call.estimate.silent_s
-        if call.is_silent_for(limit_s):
+        if progress is not None and progress.gives_up():
+            silence = Work(call.estimate.worked_s, limit_s)
+        elif call.is_silent_for(limit_s):
             silence = call.estimate
-            if is_responding is not None and await is_responding():
+            if progress is not None and await progress.meets_limit():
                 silence = None
         elif left_s > EPSILON_S:
             await asyncio.wait([sending], timeout=max(left_s, min(POLL_S, limit_s)))
@@ -752,8 +751,9 @@ class OutgoingCalls(CallSender):
                 if sending is not None:
                     await _cancel(sending)
                 sending = asyncio.create_task(self._send_to_session(entry, request))
-                is_responding = partial(self._is_responding, entry, call, limit_s)
-                if await _times_out(call, sending, limit_s, is_responding):
+                query = partial(self._query_work, entry)
+                progress = HiddenProgress(self._clock, call, entry.server, limit_s, query)
+                if await _times_out(call, sending, limit_s, progress):
                     return READ_TIMEOUT
                 outcome = await sending
                 sending = None
@@ -780,22 +780,6 @@ class OutgoingCalls(CallSender):
         if not self._clock.is_due(entry.number):
             self._run.journal.note_times(entry, call.began_s, call.at_s)
         return received
-
-    async def _is_responding(self, entry: Entry, call: OpenCall, limit_s: float) -> bool:
-        """Return whether a session's app has kept to a read timeout, unseen by its caller (H6)."""
-        report = None
-        with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(PROGRESS_QUERY_TIMEOUT_S):
-                report = await self._query_work(entry)
-        if report is None or not report.worked_s or report.silent_s >= limit_s - EPSILON_S:
-            return False
-        if call.estimate.worked_s >= LONG_STREAM_S:
-            _warn_of_long_stream(entry.server)
-        if call.estimate.worked_s >= MAX_STREAM_S:
-            self._clock.is_uncertain = True
-            return False
-        call.note_silence(report.silent_s)
-        return True
 
     async def _stateless_call(self, entry: Entry, request: httpx.Request) -> Outcome:
         """Call a server that keeps no state, and record the outcome in the journal.
@@ -1101,15 +1085,6 @@ class OutgoingCalls(CallSender):
 
 def _is_for_model(request: httpx.Request) -> bool:
     return other_hosts.is_model_call(request.url.path, request.content)
-
-
-@cache
-def _warn_of_long_stream(server: str) -> None:
-    log.warning(
-        "The tool %s has been responding to one call for a minute. The agent gets a response only "
-        "once it is complete, so make sure that the tool ends its streams by itself.",
-        server,
-    )
 
 
 @cache

@@ -112,11 +112,12 @@ class TimedTool:
         calls = self._by_group.setdefault(group, {})
         for other in calls:
             if other.rollout_id != call.rollout_id:
-                other.note_sibling()
+                other.note_sibling(call)
         calls[call] = None
         try:
             yield
         finally:
+            call.closed_s = now_s()
             del calls[call]
             if not calls:
                 del self._by_group[group]
@@ -173,6 +174,8 @@ class _TimedCall:
         self._unheld_time.run_if(True)
         self._is_finished = False
         self._doubtful_s = 0.0  # the time until a sibling called that a hold may have delayed
+        self._late_siblings: list[_TimedCall] = []  # the calls of such siblings
+        self.closed_s = math.inf
         self._exact_report = ""  # It stays empty if the call may have waited for a held rollout.
 
     @property
@@ -189,9 +192,10 @@ class _TimedCall:
     def _held_s(self) -> float:
         return max(0.0, self._worked_s() - self._unheld_time.read_s())
 
-    def note_sibling(self) -> None:
+    def note_sibling(self, sibling: _TimedCall) -> None:
         if not self._is_finished and self._held_s() >= LONG_HOLD_S:
             self._doubtful_s = self._worked_s()
+            self._late_siblings.append(sibling)
 
     def unheld_report(self) -> str:
         """Report the work outside holds, or return "" if the caller's estimate is as good."""
@@ -264,7 +268,9 @@ class _TimedCall:
         self._note_sent(message)
         if _is_last(message) and self._takes_trailer:
             await self.finish()
-            if self._exact_report:
+            # A judge of whole groups that polls gives its answers one after the other.
+            may_have_waited = any(it.closed_s > now_s() - LONG_S for it in self._late_siblings)
+            if self._exact_report and not may_have_waited:
                 body = bytes(message.get("body", b"")) + work.trailer(self._exact_report)
                 return {**message, "body": body}
         return message

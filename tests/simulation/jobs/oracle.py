@@ -9,6 +9,7 @@ from itertools import zip_longest
 
 from attrs import evolve
 
+from quiesce._replay.work_time import LONG_HOLD_S
 from quiesce._servers.agent import withholding
 from quiesce._servers.runs import retries
 from tests.simulation.jobs import faults, sessions
@@ -53,6 +54,12 @@ def check(job: Execution, reference: Callable[[Record], Execution]) -> None:
     is_blocked = any(event.kind == "block_server" for event in case.events)
     may_miss_limit = is_blocked and case.setup.flaw == "model_timeout"
     may_miss_limit |= case.setup.may_repeat_slow_command
+    # A stateless call at a URL may have waited for a sibling that an update has held. Its time is
+    # then not known, and neither is that of its logged answer after a kill (H21, F14.11).
+    may_miss_limit |= case.setup.has_slow_stateless_calls and (
+        any(event.kind in faults.KILLS for event in case.events)
+        or any(end_s - start_s + PUSH_S >= LONG_HOLD_S for start_s, end_s in job.record.updates_s)
+    )
     for count, sample in enumerate(received, 1):
         right = expected
         if sample.result != latest[sample.name].result:  # A crash has undone it.
