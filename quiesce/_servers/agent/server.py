@@ -383,6 +383,10 @@ class AgentServerCore(RunServer[LoopRun]):
                 run.saved_calls.finish(has_failed=error is not None)
             except ReplayMismatch as mismatch:
                 run.diverge(str(mismatch))
+        journal_log = self._journal_log
+        if journal_log is not None and not run.over and journal_log.lacks_own_event(run):
+            # The trainer may hold this ending, and a crash must not undo it (F14.1).
+            await journal_log.write(run)
         if run.scheduler.environments is not None and not run.over:
             await run.scheduler.environments.close()  # The job may end with this result.
         run.note_unconfirmed_sessions()

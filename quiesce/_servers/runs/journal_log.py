@@ -66,6 +66,12 @@ class JournalLog:
         logged = self._logged.get(run)
         return logged is not None and adds_only_model_call(logged.record, run.record())
 
+    def lacks_own_event(self, run: ServerRun) -> bool:
+        """Return whether the log lacks an event that is no reply, such as a time limit's expiry."""
+        logged = self._logged.get(run)
+        events = run.record().events[len(logged.record.events) if logged else 0 :]
+        return any(event.kind != REPLY for event in events)
+
     async def write(self, run: ServerRun) -> None:
         """Return once the run's journal is durable."""
         if self._lifetime is None:
