@@ -232,6 +232,7 @@ class Scheduler(RunState):
     abandoned_steps: Sequence[Entry] = ()  # those of the run whose sessions it replaces (H52)
     leaves_sessions = False  # whether it was cancelled for a run that may continue in its sessions
     is_saved = True  # whether a restore can continue it
+    has_loop_ended = False  # From then on, the calls that it has left open hold up no replay.
     _is_frozen = False
     calls_made = 0
     wake_ups = 0
@@ -717,7 +718,8 @@ class Scheduler(RunState):
         is_busy = stalled_s < STALL_S and self.jobs.are_busy
         arrived = [pending.key for pending in self._pending if not pending.is_obsolete()]
         event = replay.next_event(arrived, has_busy_threads=is_busy)
-        if event is None and replay.is_complete:
+        is_complete = replay.is_complete or (self.has_loop_ended and not self.journal.unreplayed)
+        if event is None and is_complete:
             replay.finish()
             self._unordered = None
             self._finish_replay()
@@ -769,7 +771,7 @@ class Scheduler(RunState):
         """End the replay and go live, or report a mismatch if the run is not in the saved state."""
         for number, reply in list(self._replies.items()):
             entry = self.journal.entry(number)
-            if entry.abandoned and not reply.done():
+            if entry.abandoned and not (reply.done() or self.has_loop_ended):
                 self._on_mismatch(
                     f"the loop waits for call {number}, which the saved run had abandoned"
                 )

@@ -24,11 +24,12 @@ from quiesce.fsm.ports.outcome import Skipped, SkipReason
 from quiesce.fsm.running.timing import now_s
 from quiesce.jobs.lifecycle.engine import JobEngine
 from quiesce.object_store import BucketStore
+from quiesce.participants.controller.evidence import FailureEvidence
 from quiesce.participants.data_plane.log_participant import LogPart
 from quiesce.participants.gym.client.job_coordinator import JobCoordinator
 from quiesce.rollouts import read
 from quiesce.storage.parts.shared_log import SEGMENT_BYTES
-from tests.jobs import agents
+from tests.jobs import agents, timed_agents
 from tests.jobs.model import served, until
 from tests.jobs.support import WRITING_AHEAD, descendants, expected, options, tasks_of
 from tests.token_mode.fake_vllm import Vllm
@@ -664,6 +665,31 @@ async def test_a_failure_since_the_snapshot_still_counts(model, tmp_path):
     groups = await continued(folder, model, agent=agent)
     assert results(groups) == RESULTS
     assert [one.row["resampled"] for group in groups for one in group] == [1, 0, 1, 0]
+
+
+@pytest.mark.parametrize("limit", ["wait", "thread", "wait_for", "wait_for a thread"])
+async def test_a_held_failure_stands_even_if_its_late_call_was_left_open(
+    model, tmp_path, monkeypatch, limit
+):
+    monkeypatch.setenv("OPENAI_BASE_URL", f"{model.url}/v1")
+    tasks = [{"name": "late", "limit": limit}, {"name": "patient"}]
+    given = {"agent": timed_agents.gives_up_on_model, "group_size": 1, "on_error": "return"}
+    held = asyncio.Event()
+    hold = FailureEvidence.blames_setup
+
+    async def note_hold(evidence, suspect):
+        held.set()
+        return await hold(evidence, suspect)
+
+    monkeypatch.setattr(FailureEvidence, "blames_setup", note_hold)
+    job = job_in(tmp_path / "run", model, **given)
+    names = {task["name"] for task in tasks}
+    async with job, playing(job, model, holds=lambda it, _: it in names, held=2, tasks=tasks):
+        await held.wait()
+        folder = crash(tmp_path / "run")
+    [late], [patient] = await continued(folder, model, tasks=tasks, **given)
+    assert (late.end, late.turns, patient.reward) == ("agent_error", 0, 1)
+    assert not model.calls["late", 0]
 
 
 async def test_the_tail_ends_before_a_damaged_line(model, tmp_path):

@@ -741,3 +741,34 @@ async def leaves_anyio_thread(task):
         await asyncio.sleep(LIMIT_S / 10)
         return 0
     return await STARTED["anyio"]
+
+
+async def gives_up_on_model(task):
+    """Raise an error of its own if the first reply is late. Some limits leave that call open."""
+    request = _request(task["name"])
+    match task.get("limit"):
+        case None:
+            await client.send(request)
+            return 1.0
+        case "wait":
+            has_reply, _ = await asyncio.wait(
+                [asyncio.create_task(client.send(request))], timeout=3
+            )
+        case "thread":
+            thread = threading.Thread(target=blocking_client.send, args=[request])
+            thread.start()
+            await asyncio.to_thread(thread.join, 3)
+            has_reply = not thread.is_alive()
+        case limit:
+            is_async = limit == "wait_for"
+            call = (
+                client.send(request)
+                if is_async
+                else asyncio.to_thread(blocking_client.send, request)
+            )
+            has_reply = False
+            with contextlib.suppress(TimeoutError):
+                has_reply = await asyncio.wait_for(call, 3)
+    if not has_reply:
+        raise RuntimeError("The model is too slow.")
+    return 1.0

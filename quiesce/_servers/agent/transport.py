@@ -210,6 +210,7 @@ class JournalTransport(httpx.AsyncBaseTransport):
     def end_calls(self) -> None:
         """Cancel the calls in flight as the agent returns, and note which of them others need."""
         scheduler = self._run.scheduler
+        scheduler.has_loop_ended = True
         self._shared_calls = tuple(
             number
             for number, subtask in self._calls_of_tasks.items()
