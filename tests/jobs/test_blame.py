@@ -20,6 +20,7 @@ from tests.jobs import model as model_module
 from tests.jobs import scoring_agents
 from tests.jobs.model import Model, served, until, wait_until
 from tests.jobs.support import finish, python
+from tests.jobs.timed_agents import gives_up_on_model
 
 AGENTS = scoring_agents.__name__
 PROBE = "Say OK."
@@ -374,6 +375,22 @@ def test_a_run_that_a_broken_model_has_stopped_continues_with_a_good_one(
     code, rewards = run(tmp_path, model, "needs_json")
     assert (code, Counter(rewards)) == (3, {1: 1, None: 7})
     assert json.loads((tmp_path / "out/summary.json").read_text())["resampled"] == 1
+
+
+@pytest.mark.parametrize("limit", ["wait", "wait_for"])
+async def test_a_job_that_a_slow_model_has_stopped_continues_with_a_fast_one(
+    tmp_path, model, monkeypatch, limit
+):
+    monkeypatch.setenv("OPENAI_BASE_URL", f"{model.url}/v1")
+    tasks = tasks_for(model, 8, limit=limit)
+    job = partial(Job, tmp_path, agent=gives_up_on_model, model=model.url, on_error="return")
+    model.holds = lambda prompt, _: prompt != PROBE
+    with pytest.raises(SetupError, match="too slow"):
+        async with job() as stopped:
+            await stopped.play(1, tasks)
+    model.release()
+    async with job() as repaired:
+        assert [it.reward for [it] in await repaired.play(1, tasks)] == [1] * 8
 
 
 @pytest.mark.parametrize("refused", ["every prompt", "one prompt", "a field of the judge"])
