@@ -32,7 +32,7 @@ async def _read_with(client, task):
 
 
 async def with_httpx(task, _):
-    async with httpx.AsyncClient(timeout=None) as client:
+    async with httpx.AsyncClient(timeout=task.get("read_timeout_s")) as client:
         await _read_with(client, task)
 
 

@@ -12,6 +12,9 @@ from quiesce import Job
 from tests.jobs.model import served
 from tests.jobs.streaming_agents import CLIENTS, reads_stream
 
+READ_TIMEOUT_S = 7
+DELAYS_S = {"two waits": (4, 4), "late headers": (10, 0), "late piece": (1, 10)}
+
 
 def event(letter):
     choice = {"index": 0, "delta": {"content": letter}, "token_ids": list(letter.encode())}
@@ -20,9 +23,13 @@ def event(letter):
 
 
 async def chat(request):
-    stalls = (await request.json())["messages"][0]["content"] == "stall"
+    prompt = (await request.json())["messages"][0]["content"]
+    stalls = prompt == "stall"
+    head_s, first_piece_s = DELAYS_S.get(prompt, (0, 0))
+    await asyncio.sleep(head_s)
 
     async def events():
+        await asyncio.sleep(first_piece_s)
         for letter in (*"abc", ""):
             yield event(letter)
             await asyncio.sleep(600 * stalls)
@@ -53,3 +60,10 @@ async def test_a_stream_that_the_agent_gives_up_midway_is_marked(new_job, is_age
     async with new_job(timeout_s=None if is_agents_limit else 5) as job:
         [[rollout]] = await job.play(1, [task])
     assert (not rollout.error, rollout.uncertain_turns) == (is_agents_limit, is_agents_limit)
+
+
+async def test_the_headers_of_a_stream_restart_the_read_timeout(new_job):
+    task = {"client": "httpx", "until": "z", "read_timeout_s": READ_TIMEOUT_S}
+    async with new_job() as job:
+        groups = await job.play(1, [{**task, "prompt": prompt} for prompt in DELAYS_S])
+    assert [one.error and "ReadTimeout" in one.error for [one] in groups] == [None, True, True]

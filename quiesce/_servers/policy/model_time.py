@@ -94,6 +94,12 @@ class CallTimer(Stopwatch):
 TIMER: ContextVar[CallTimer | None] = ContextVar("quiesce_call_timer", default=None)
 
 
+def end_silence() -> None:
+    """Note that the current model call has streamed its headers or a part of its reply."""
+    if (timer := TIMER.get()) is not None:
+        timer.mark_sent()
+
+
 @contextlib.contextmanager
 def uncharged(*, wasted_s: float = 0.0) -> Iterator[None]:
     """Charge neither the block nor the `wasted_s` seconds before it to the current model call."""

@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import AsyncIterator
 
 from quiesce._servers.http import correction
-from quiesce._servers.policy.model_time import TIMER
+from quiesce._servers.policy.model_time import end_silence
 from quiesce.storage.journal.reply import Reply
 
 
@@ -34,8 +34,7 @@ class ReplyStream:
         is retried, the new bytes are appended too, which keeps readers from timing out.
         """
         if piece:
-            if (timer := TIMER.get()) is not None:
-                timer.mark_sent()
+            end_silence()
             self.head = self.head or head
             self._pieces.append(piece)
             self._notify_readers()

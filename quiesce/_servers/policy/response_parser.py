@@ -12,6 +12,7 @@ from typing import Any
 import httpx
 from attrs import evolve, frozen
 
+from quiesce._servers.policy.model_time import end_silence
 from quiesce._servers.policy.prompt_ids import IN_REPLY, Shortened
 from quiesce._servers.policy.reply_stream import ReplyStream
 from quiesce._servers.policy.request_rewrite import (
@@ -148,6 +149,7 @@ async def read(
         return await offload_if(
             len(text.text) > LONG_BYTES, partial(_parse_complete, reply, text, request)
         )
+    end_silence()
     events = _Events(request, partial(stream.add, head))
     lost = await _follow(response, events)
     model_reply = await offload_if(events.is_long, partial(events.to_reply, head))
