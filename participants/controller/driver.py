@@ -350,7 +350,12 @@ class RolloutDriver:
             why = await self._hold(run, suspect)
         except TimeoutError:
             return await self._recover_held(run)
-        if why:
+        if why and run.request.after_repair and not run.reply.turns:
+            # Its replay may have given up on the same call again, without sending a request.
+            run.reason = NOT_REPLAYED
+            run.is_excused = True
+            run.error = RunError(ends.LOST, NOT_REPLAYED)
+        elif why:
             run.error = RunError(error.kind, why)
             return BROKEN
         return OK

@@ -20,7 +20,7 @@ from tests.jobs import model as model_module
 from tests.jobs import scoring_agents
 from tests.jobs.model import Model, served, until, wait_until
 from tests.jobs.support import finish, python
-from tests.jobs.timed_agents import gives_up_on_model
+from tests.jobs.timed_agents import gives_up_on_model, scores_late_reply
 
 AGENTS = scoring_agents.__name__
 PROBE = "Say OK."
@@ -391,6 +391,22 @@ async def test_a_job_that_a_slow_model_has_stopped_continues_with_a_fast_one(
     model.release()
     async with job() as repaired:
         assert [it.reward for [it] in await repaired.play(1, tasks)] == [1] * 8
+
+
+async def test_the_repair_of_a_grader_is_no_second_chance_for_a_late_reply(
+    tmp_path, model, monkeypatch
+):
+    monkeypatch.setenv("OPENAI_BASE_URL", f"{model.url}/v1")
+    tasks = tasks_for(model, 8, limit="wait_for", repair=str(tmp_path / "repair"))
+    options = {"agent": scores_late_reply, "model": model.url, "on_error": "return"}
+    model.holds = lambda prompt, _: prompt != PROBE
+    with pytest.raises(SetupError, match="FileNotFoundError"):
+        async with Job(tmp_path / "out", **options) as stopped:
+            await stopped.play(1, tasks)
+    model.release()
+    (tmp_path / "repair").touch()
+    async with Job(tmp_path / "out", **options) as repaired:
+        assert [it.reward for [it] in await repaired.play(1, tasks)] == [0] * 8
 
 
 @pytest.mark.parametrize("refused", ["every prompt", "one prompt", "a field of the judge"])

@@ -772,3 +772,12 @@ async def gives_up_on_model(task):
     if not has_reply:
         raise RuntimeError("The model is too slow.")
     return 1.0
+
+
+async def scores_late_reply(task):
+    """Score 0 if the first reply is late. The grader is broken until the task's file exists."""
+    reward = 0.0
+    with contextlib.suppress(RuntimeError):
+        reward = await gives_up_on_model(task)
+    os.stat(task["repair"])
+    return reward

@@ -128,9 +128,6 @@ def _before_failure(reply: wire.RunReply, request: wire.RunRequest) -> SavedRun:
     refusal = Refused(wire.RESTART_ONLY, f"{request.rollout_id} starts over after the repair.")
     if reply.journal is None or (record := decode_journal(reply.journal)).kind != "loop":
         raise refusal
-    # Without a turn, a replay would keep no sample, and would give up on the same call again.
-    if not reply.turns and any(e.abandoned or not e.outcome for e in record.entries):
-        raise refusal
     # The repair may change the outcome of any call that has failed.
     if failed := next((e for e in record.entries if e.outcome and not e.outcome.good), None):
         later = record.entries[failed.number - 1 :]
