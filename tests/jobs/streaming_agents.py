@@ -16,7 +16,8 @@ def _url():
 
 
 def _body(task):
-    return {"messages": [{"role": "user", "content": task["prompt"]}], "stream": True}
+    messages = [{"role": "user", "content": task["prompt"]}]
+    return {"messages": messages, "stream": task.get("streams", True)}
 
 
 def _is_last(line, task):

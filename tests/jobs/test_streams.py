@@ -23,7 +23,8 @@ def event(letter):
 
 
 async def chat(request):
-    prompt = (await request.json())["messages"][0]["content"]
+    body = await request.json()
+    prompt = body["messages"][0]["content"]
     stalls = prompt == "stall"
     head_s, first_piece_s = DELAYS_S.get(prompt, (0, 0))
     await asyncio.sleep(head_s)
@@ -35,6 +36,14 @@ async def chat(request):
             await asyncio.sleep(600 * stalls)
         yield "data: [DONE]\n\n"
 
+    async def padded_json():
+        for _ in range(3):
+            await asyncio.sleep(first_piece_s)
+            yield "\n"
+        yield json.dumps({"choices": [{"message": {"content": "a"}, "finish_reason": "stop"}]})
+
+    if not body.get("stream"):
+        return StreamingResponse(padded_json(), media_type="application/json")
     return StreamingResponse(events(), media_type="text/event-stream")
 
 
@@ -62,8 +71,9 @@ async def test_a_stream_that_the_agent_gives_up_midway_is_marked(new_job, is_age
     assert (not rollout.error, rollout.uncertain_turns) == (is_agents_limit, is_agents_limit)
 
 
-async def test_the_headers_of_a_stream_restart_the_read_timeout(new_job):
-    task = {"client": "httpx", "until": "z", "read_timeout_s": READ_TIMEOUT_S}
+@pytest.mark.parametrize("streams", [True, False])
+async def test_a_models_headers_and_pieces_restart_the_read_timeout(new_job, streams):
+    task = {"client": "httpx", "until": "z", "read_timeout_s": READ_TIMEOUT_S, "streams": streams}
     async with new_job() as job:
         groups = await job.play(1, [{**task, "prompt": prompt} for prompt in DELAYS_S])
     assert [one.error and "ReadTimeout" in one.error for [one] in groups] == [None, True, True]

@@ -95,7 +95,7 @@ TIMER: ContextVar[CallTimer | None] = ContextVar("quiesce_call_timer", default=N
 
 
 def end_silence() -> None:
-    """Note that the current model call has streamed its headers or a part of its reply."""
+    """Note that the current model call has sent its headers or a part of its reply."""
     if (timer := TIMER.get()) is not None:
         timer.mark_sent()
 

@@ -21,7 +21,7 @@ from quiesce._servers.policy.request_rewrite import (
     decodable,
 )
 from quiesce.fsm.ports.outcome import Refused
-from quiesce.participants.gym.client.connections import read_content
+from quiesce.participants.gym.client.connections import has_whole_body, read_content
 from quiesce.participants.gym.protocol import wire
 from quiesce.participants.gym.protocol.blame import is_rejection
 from quiesce.participants.gym.protocol.offload import LONG_BYTES, offload_if
@@ -135,9 +135,10 @@ async def read(
         stream: Receives each event as it arrives, until the last event or an error, which are
             withheld.
     """
+    end_silence()
     readable = "content-encoding" not in dict(head.headers)
     if not (response.is_success and readable and sse.is_stream(response.headers)):
-        reply = evolve(head, body=await read_content(response))
+        reply = evolve(head, body=await _read_body(response))
         if not reply.good:
             return ModelReply(reply, request.format, error=reply.body.decode(errors="replace"))
         if sse.looks_like_a_stream(reply.body):
@@ -149,7 +150,6 @@ async def read(
         return await offload_if(
             len(text.text) > LONG_BYTES, partial(_parse_complete, reply, text, request)
         )
-    end_silence()
     events = _Events(request, partial(stream.add, head))
     lost = await _follow(response, events)
     model_reply = await offload_if(events.is_long, partial(events.to_reply, head))
@@ -161,6 +161,17 @@ async def read(
     ):
         raise httpx.RemoteProtocolError("the stream ended before the generation did")
     return model_reply
+
+
+async def _read_body(response: httpx.Response) -> bytes:
+    """Read a body that is not passed on. Each piece restarts the agent's read timeout (H6)."""
+    if has_whole_body(response):
+        return await read_content(response)
+    pieces = []
+    async for piece in response.aiter_bytes():
+        end_silence()
+        pieces.append(piece)
+    return b"".join(pieces)
 
 
 def is_aborted(api: ModelApi, body: bytes) -> bool:
