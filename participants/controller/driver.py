@@ -350,11 +350,10 @@ class RolloutDriver:
             why = await self._hold(run, suspect)
         except TimeoutError:
             return await self._recover_held(run)
-        if why and run.request.after_repair and not run.reply.turns:
-            # Its replay may have given up on the same call again, without sending a request.
-            run.reason = NOT_REPLAYED
+        if why and run.request.after_repair and not evidence.has_had_turn:
+            # The replays may have given up on their first calls again, without sending them.
             run.is_excused = True
-            run.error = RunError(ends.LOST, NOT_REPLAYED)
+            run.error = RunError(ends.LOST, error.message)
         elif why:
             run.error = RunError(error.kind, why)
             return BROKEN

@@ -49,13 +49,14 @@ class FailureEvidence:
 
     Attributes:
         has_worked: Whether any rollout of the job has ever succeeded, even in an earlier process.
+        has_had_turn: Whether any run that has ended in this process had a turn.
         canary: The rollout that alone is retried while all others are held.
     """
 
     def __init__(self, on_hold: Callable[[str], None]) -> None:
         self.successes = 0
         self.has_worked = False
-        self._has_had_turn = False
+        self.has_had_turn = False
         self.canary = ""
         self.held: dict[Suspect, asyncio.Future[str | None]] = {}
         self._on_hold = on_hold
@@ -89,7 +90,7 @@ class FailureEvidence:
 
     def add_turn(self) -> None:
         """Note that the model has answered a rollout, so it does not refuse every first call."""
-        self._has_had_turn = True
+        self.has_had_turn = True
         self._streak.pop(FIRST_CALL_REFUSED, None)
 
     def add_outcome(self) -> None:
@@ -148,7 +149,7 @@ class FailureEvidence:
             )
 
     def _is_widespread(self, suspect: Suspect) -> bool:
-        is_unanswered = not (self.has_worked or self._has_had_turn)
+        is_unanswered = not (self.has_worked or self.has_had_turn)
         is_refusal = is_unanswered and suspect.signature == FIRST_CALL_REFUSED
         needed = MIN_REFUSED_TASKS if is_refusal else self.tasks_needed
         return len(self._streak[suspect.signature]) >= needed

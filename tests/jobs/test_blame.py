@@ -390,7 +390,8 @@ async def test_a_job_that_a_slow_model_has_stopped_continues_with_a_fast_one(
             await stopped.play(1, tasks)
     model.release()
     async with job() as repaired:
-        assert [it.reward for [it] in await repaired.play(1, tasks)] == [1] * 8
+        groups = await repaired.play(1, tasks)
+    assert [(it.reward, it.row["resampled"]) for [it] in groups] == [(1, 1)] * 8
 
 
 async def test_the_repair_of_a_grader_is_no_second_chance_for_a_late_reply(
