@@ -692,6 +692,27 @@ async def test_a_held_failure_stands_even_if_its_late_call_was_left_open(
     assert not model.calls["late", 0]
 
 
+@pytest.mark.parametrize("limit", ["wait", "wait_for"])
+async def test_a_crash_during_a_slow_grader_does_not_undo_a_timeout(
+    model, tmp_path, monkeypatch, limit
+):
+    def has_logged_event():
+        return any(one.journal.events for one in read(tmp_path / "run"))
+
+    monkeypatch.setenv("OPENAI_BASE_URL", f"{model.url}/v1")
+    tasks = [
+        {"name": "late", "limit": limit, "repair": str(tmp_path / "go"), "grades_slowly": True}
+    ]
+    given = {"agent": timed_agents.scores_late_reply, "group_size": 1}
+    job = job_in(tmp_path / "run", model, **given)
+    async with job, playing(job, model, holds=lambda it, _: it == "late", held=1, tasks=tasks):
+        await until(has_logged_event)
+        folder = crash(tmp_path / "run")
+        (tmp_path / "go").touch()
+    [[late]] = await continued(folder, model, tasks=tasks, **given)
+    assert (late.reward, late.turns) == (0, 0)
+
+
 async def test_the_tail_ends_before_a_damaged_line(model, tmp_path):
     async with job_in(tmp_path / "run", model) as job, playing(job, model):
         folder = crash(tmp_path / "run")

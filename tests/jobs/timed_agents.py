@@ -775,9 +775,11 @@ async def gives_up_on_model(task):
 
 
 async def scores_late_reply(task):
-    """Score 0 if the first reply is late. The grader is broken until the task's file exists."""
+    """Score 0 if the first reply is late. Without the task's file, the grader fails or waits."""
     reward = 0.0
     with contextlib.suppress(RuntimeError):
         reward = await gives_up_on_model(task)
+    if task.get("grades_slowly"):
+        await asyncio.to_thread(wait_until, Path(task["repair"]).exists)
     os.stat(task["repair"])
     return reward

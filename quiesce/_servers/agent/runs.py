@@ -21,6 +21,7 @@ from quiesce._replay.step_marks import StepMarks
 from quiesce._replay.thread_clock import ClockKind
 from quiesce._replay.work_time import HoldTimes
 from quiesce._servers.hold.gate import GateView
+from quiesce._servers.runs.journal_log import JournalLog
 from quiesce._servers.runs.rollout_states import (
     GATE,
     RESOURCE,
@@ -85,6 +86,7 @@ class LoopRun(ServerRun):
     is_isolated = False
     may_leave_replay = False
     root: Path | None = None
+    journal_log: JournalLog | None = None
     judging: tuple[asyncio.Task[str], ...] = ()
 
     def __init__(
@@ -170,6 +172,10 @@ class LoopRun(ServerRun):
     def is_reproduction(self) -> bool:
         """Whether it only repeats a sample's actions, and so can have no result (W93)."""
         return self.saved_calls is not None and self.saved_calls.has_stood_in
+
+    @property
+    def awaits_verdict(self) -> bool:
+        return not all(task.done() for task in self.judging)
 
     async def until_judged(self) -> None:
         """Wait until the journal has the verdicts on all calls that the loop has cancelled."""
@@ -477,6 +483,9 @@ class LoopRun(ServerRun):
             and self.scheduler.is_idle
         ):
             self.write_ahead.enqueue(self)
+        is_live = self.aligned and self.scheduler.replayed.is_set()
+        if self.journal_log is not None and is_live and self.journal.ends_with_own_event:
+            self.journal_log.write_soon(self)  # A crash must not undo a time limit's expiry.
         self._gate.wake_drain()
 
 

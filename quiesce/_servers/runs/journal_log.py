@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Sequence
 from contextvars import Context
-from weakref import WeakKeyDictionary
+from weakref import WeakKeyDictionary, WeakSet
 
 from attrs import frozen
 
@@ -18,6 +18,8 @@ from quiesce.participants.gym.protocol.log_keys import journal_key
 from quiesce.storage.disk.appender import GroupCommit
 from quiesce.storage.journal.journal import REPLY, Record
 from quiesce.storage.parts.shared_log import id_of
+
+EVENT_DELAY_S = 1.0  # A call usually follows an event sooner than this, and its line has the event.
 
 
 @frozen
@@ -54,6 +56,8 @@ class JournalLog:
         self._commit = GroupCommit(self._write)
         self._logged = WeakKeyDictionary[ServerRun, _Logged]()
         self._lifetime: asyncio.Task[object] | None = None
+        self._due = WeakSet[ServerRun]()
+        self._writing_due: asyncio.Task[None] | None = None
 
     def is_behind(self, run: ServerRun) -> bool:
         """Return whether the log lacks something that a snapshot would save of this run."""
@@ -72,12 +76,30 @@ class JournalLog:
         events = run.record().events[len(logged.record.events) if logged else 0 :]
         return any(event.kind != REPLY for event in events)
 
-    async def write(self, run: ServerRun) -> None:
-        """Return once the run's journal is durable."""
+    def write_soon(self, run: ServerRun) -> None:
+        """Log a run's own events in the background, unless one of its calls does so first."""
+        self._due.add(run)
+        if self._writing_due is None or self._writing_due.done():
+            self._writing_due = asyncio.create_task(self._write_due(), context=Context())
+
+    async def _write_due(self) -> None:
+        while self._due:
+            await asyncio.sleep(EVENT_DELAY_S)
+            if runs := self._take_due():
+                await self.write(*runs)
+
+    def _take_due(self) -> list[ServerRun]:
+        # Until its verdict, a journal says that the cancelled call has met an outage (W94).
+        runs = [run for run in self._due if not run.awaits_verdict]
+        self._due.difference_update(runs)
+        return [run for run in runs if not run.over and self.lacks_own_event(run)]
+
+    async def write(self, *runs: ServerRun) -> None:
+        """Return once the journals of these runs are durable."""
         if self._lifetime is None:
             self._lifetime = asyncio.create_task(asyncio.Event().wait(), context=Context())
             LIFETIMES.add(self._lifetime)
-        await self._commit([run])
+        await self._commit(runs)
 
     async def _write(self, runs: Sequence[ServerRun]) -> None:
         # A process that ends cancels all tasks. What agents do then is no part of their rollouts.

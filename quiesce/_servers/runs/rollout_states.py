@@ -162,6 +162,11 @@ class ServerRun:
         """Return the reason why the run cannot be saved, or None if it can."""
         return None if self.refusal is None or self.suspended_state else self.refusal.code
 
+    @property
+    def awaits_verdict(self) -> bool:
+        """Whether a probe has yet to show if one of its cancelled calls has met an outage."""
+        return False
+
     def state_to_save(self) -> ServerRun | SavedRun:
         """Return what a snapshot saves: the retained state if it is suspended, or else the run."""
         return self.suspended_state or self
