@@ -790,11 +790,6 @@ class Journal:
         self.delivered += 1
         self.version = next(_VERSIONS)  # the loop will read its clock again
 
-    @property
-    def ends_with_own_event(self) -> bool:
-        """Whether the newest event is no reply, but a timer, a wake-up or a thread's."""
-        return bool(self._events) and self._events[-1].kind != REPLY
-
     def record_event(self, event: Event) -> None:
         """Record a new event."""
         self._events.append(event)

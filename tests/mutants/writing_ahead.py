@@ -34,8 +34,8 @@ ROWS = (
     ),
     Safeguard(
         file="quiesce/_servers/runs/journal_log.py",
-        line="if self._lifetime.cancelling():",
-        without="if False:",
+        line="self._lifetime.cancelling() > 0",
+        without="False",
         protects="F14.1: a process that shuts down logs nothing",
         test=STAYS,
     ),

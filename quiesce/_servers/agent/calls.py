@@ -62,7 +62,7 @@ from quiesce._servers.runs.calls import (
     replace_headers,
     request_id,
 )
-from quiesce._servers.runs.journal_log import adds_only_model_call
+from quiesce._servers.runs.journal_log import JournalLog, adds_only_model_call
 from quiesce._servers.runs.rollout_states import (
     GATE,
     RESOURCE,
@@ -236,6 +236,7 @@ class OutgoingCalls(CallSender):
 
     _run: LoopRun
     model_users: ModelUsers | None = None
+    journal_log: JournalLog | None = None
     _retried_in_group: tuple[int, ...] = ()
 
     def __init__(self, run: LoopRun, gate: GateView, router: ServiceRouter) -> None:
@@ -377,6 +378,9 @@ class OutgoingCalls(CallSender):
             self._note_wait_in_vain(entry)
         if entry.call is not None and not self._run.over:
             self._run.has_cut_stream |= self._clock.call(entry.number).has_sent_piece
+        is_new = self._live.is_set() and not journal.entry(entry.number).abandoned
+        if is_new and self.journal_log is not None:
+            self.journal_log.write_soon(self._run)  # A crash must not undo a timeout (F14.1).
         journal.abandon(entry)
         self._judge_cancellation(entry)
         self._clock.close_call(entry.number, is_delivered=False)
@@ -479,23 +483,23 @@ class OutgoingCalls(CallSender):
     def _must_log_model_call(self, entry: Entry) -> bool:
         """Return False if a replay would lead to this call, which then needs no line."""
         run = self._run
-        if run.journal_log is None:
+        if self.journal_log is None:
             return False
         saved = run.plan.journal if run.is_from_log else None
         is_next = saved is not None and entry.number == len(saved.entries) + 1
         if saved and is_next and adds_only_model_call(saved, run.record()):
             self._note_interruption(entry)  # The lost run has made it without logging it (T5).
-        return not run.journal_log.lacks_only_model_call(run)
+        return not self.journal_log.lacks_only_model_call(run)
 
     async def _write_ahead(self, entry: Entry) -> None:
         """Let a call wait until the job's log has its journal. That is not charged (F14)."""
-        if self._run.journal_log is not None and self._run.journal_log.is_behind(self._run):
+        if self.journal_log is not None and self.journal_log.is_behind(self._run):
             self._move(entry, RETRY)
-            await self._run.journal_log.write(self._run)
+            await self.journal_log.write(self._run)
 
     async def _log_outcome(self, entry: Entry) -> None:
         """Log a call's outcome with its times, because the event that has those comes later."""
-        if self._run.journal_log is None or not self._run.journal_log.is_behind(self._run):
+        if self.journal_log is None or not self.journal_log.is_behind(self._run):
             return
         if (call := self._clock.calls.get(entry.number)) and not self.is_postponed(entry):
             self._run.journal.note_times(entry, call.began_s, call.at_s)
@@ -823,7 +827,7 @@ class OutgoingCalls(CallSender):
 
     @cached_property
     def _stateless_names(self) -> StatelessNames:
-        return StatelessNames(self._run, has_log=self._run.journal_log is not None)
+        return StatelessNames(self._run, has_log=self.journal_log is not None)
 
     async def _once_answers_are_logged(self, entry: Entry, reply: Reply) -> Reply:
         """Wait, on no clock, until the tool has logged what it has answered the other members."""

@@ -21,7 +21,6 @@ from quiesce._replay.step_marks import StepMarks
 from quiesce._replay.thread_clock import ClockKind
 from quiesce._replay.work_time import HoldTimes
 from quiesce._servers.hold.gate import GateView
-from quiesce._servers.runs.journal_log import JournalLog
 from quiesce._servers.runs.rollout_states import (
     GATE,
     RESOURCE,
@@ -86,7 +85,6 @@ class LoopRun(ServerRun):
     is_isolated = False
     may_leave_replay = False
     root: Path | None = None
-    journal_log: JournalLog | None = None
     judging: tuple[asyncio.Task[str], ...] = ()
 
     def __init__(
@@ -483,9 +481,6 @@ class LoopRun(ServerRun):
             and self.scheduler.is_idle
         ):
             self.write_ahead.enqueue(self)
-        is_live = self.aligned and self.scheduler.replayed.is_set()
-        if self.journal_log is not None and is_live and self.journal.ends_with_own_event:
-            self.journal_log.write_soon(self)  # A crash must not undo a time limit's expiry.
         self._gate.wake_drain()
 
 

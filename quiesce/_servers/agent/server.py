@@ -426,7 +426,7 @@ class AgentServerCore(RunServer[LoopRun]):
         transport.calls.can_go_back = self.mode == "export"
         transport.calls.model_users = self._model_users
         if not isinstance(run, PartnerRun):
-            run.journal_log = self._journal_log
+            transport.calls.journal_log = self._journal_log
         limit = None
         run.journal.max_turns = self._settings.max_turns
         if self._settings.max_turns is not None:

@@ -19,7 +19,7 @@ from quiesce.storage.disk.appender import GroupCommit
 from quiesce.storage.journal.journal import REPLY, Record
 from quiesce.storage.parts.shared_log import id_of
 
-EVENT_DELAY_S = 1.0  # A call usually follows an event sooner than this, and its line has the event.
+EVENT_DELAY_S = 1.0  # A call usually follows a timeout sooner than this, and its line has both.
 
 
 @frozen
@@ -59,6 +59,11 @@ class JournalLog:
         self._due = WeakSet[ServerRun]()
         self._writing_due: asyncio.Task[None] | None = None
 
+    @property
+    def _is_ending(self) -> bool:
+        # A process that ends cancels all tasks. What agents do then is no part of their rollouts.
+        return self._lifetime is not None and self._lifetime.cancelling() > 0
+
     def is_behind(self, run: ServerRun) -> bool:
         """Return whether the log lacks something that a snapshot would save of this run."""
         if run.over and run.suspended_state is None:
@@ -78,6 +83,8 @@ class JournalLog:
 
     def write_soon(self, run: ServerRun) -> None:
         """Log a run's own events in the background, unless one of its calls does so first."""
+        if run.over or self._is_ending:
+            return
         self._due.add(run)
         if self._writing_due is None or self._writing_due.done():
             self._writing_due = asyncio.create_task(self._write_due(), context=Context())
@@ -102,9 +109,7 @@ class JournalLog:
         await self._commit(runs)
 
     async def _write(self, runs: Sequence[ServerRun]) -> None:
-        # A process that ends cancels all tasks. What agents do then is no part of their rollouts.
-        assert self._lifetime is not None
-        if self._lifetime.cancelling():
+        if self._is_ending:
             return
         pieces = {run: self._next_line(run) for run in dict.fromkeys(runs) if self.is_behind(run)}
         if pieces:
