@@ -50,6 +50,7 @@ class ThreadJob:
     Attributes:
         name: The function's name and a counter, which are the same in a replay.
         number: A hash of the name.
+        began_s: The time on its run's clock at which it was started.
         calls: How many of its calls are in flight.
         children: The jobs that it started.
         thread: The id of its thread, once it has one.
@@ -64,6 +65,7 @@ class ThreadJob:
     clock_and_random: ClockAndRandom
     subtask: Subtask
     time: ThreadTime
+    began_s: float
     done: bool = False
     calls: int = 0
     children: list[ThreadJob] = field(factory=list)
@@ -148,6 +150,11 @@ class ThreadJobs:
             if job.done:
                 self._open.pop(job.number, None)
         return [job for job in list(self._open.values()) if job.working]
+
+    def longest_work_s(self) -> float:
+        """Return for how long on the run's clock a job has been working, without any call."""
+        alone = (job for job in self.working_jobs() if not (job.children or job.subtask.has_called))
+        return max((self._run.clock.peek_s() - job.began_s for job in alone), default=0.0)
 
     @property
     def are_busy(self) -> bool:
@@ -330,7 +337,7 @@ class ThreadJobs:
         sources = self._run.new_clock_and_random(name)
         starter = parent.time.clock if parent else self._run.clock.main
         time = ThreadTime(sources.clock, self._run.clock, starter)
-        job = ThreadJob(name, number, sources, subtask, time)
+        job = ThreadJob(name, number, sources, subtask, time, self._run.clock.peek_s())
         self._run.clock.note_new_work()
         self._jobs[number] = self._open[number] = job
         if parent is not None:

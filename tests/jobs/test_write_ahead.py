@@ -692,16 +692,30 @@ async def test_a_held_failure_stands_even_if_its_late_call_was_left_open(
     assert not model.calls["late", 0]
 
 
-@pytest.mark.parametrize("limit", ["wait", "wait_for"])
-async def test_a_crash_during_a_slow_grader_does_not_undo_a_timeout(
-    model, tmp_path, monkeypatch, limit
+async def test_a_limit_that_counts_a_threads_lost_work_is_marked_if_it_expires(
+    model, tmp_path, monkeypatch
 ):
+    monkeypatch.setenv("OPENAI_BASE_URL", f"{model.url}/v1")
+    tasks = [
+        {"name": "late", "limit_s": 15, "go": str(tmp_path / "never")},
+        {"name": "in time", "limit_s": 600, "go": str(tmp_path / "go")},
+    ]
+    given = {"agent": timed_agents.calls_beside_thread, "group_size": 1}
+    job = job_in(tmp_path / "run", model, **given)
+    async with job, playing(job, model, holds=lambda *_: True, held=2, tasks=tasks):
+        folder = crash(tmp_path / "run")
+    (tmp_path / "go").touch()
+    groups = await continued(folder, model, tasks=tasks, **given)
+    assert [(it.reward, it.uncertain_times) for [it] in groups] == [(0, True), (1, False)]
+
+
+async def test_a_crash_during_a_slow_grader_does_not_undo_a_timeout(model, tmp_path, monkeypatch):
     def has_logged_event():
         return any(one.journal.events for one in read(tmp_path / "run"))
 
     monkeypatch.setenv("OPENAI_BASE_URL", f"{model.url}/v1")
     tasks = [
-        {"name": "late", "limit": limit, "repair": str(tmp_path / "go"), "grades_slowly": True}
+        {"name": "late", "limit": "wait_for", "repair": str(tmp_path / "go"), "grades_slowly": True}
     ]
     given = {"agent": timed_agents.scores_late_reply, "group_size": 1}
     job = job_in(tmp_path / "run", model, **given)

@@ -783,3 +783,17 @@ async def scores_late_reply(task):
         await asyncio.to_thread(wait_until, Path(task["repair"]).exists)
     os.stat(task["repair"])
     return reward
+
+
+async def calls_beside_thread(task):
+    """Wait for a thread within a time limit, and call the model after two seconds of that."""
+    working = asyncio.create_task(asyncio.to_thread(wait_until, Path(task["go"]).exists))
+    try:
+        async with asyncio.timeout(task["limit_s"]):
+            await asyncio.sleep(2)
+            await client.send(_request(task["name"]))
+            await working
+    except TimeoutError:
+        os.mkdir(task["go"])
+        return 0.0
+    return 1.0
