@@ -152,8 +152,10 @@ class ThreadJobs:
         return [job for job in list(self._open.values()) if job.working]
 
     def longest_work_s(self) -> float:
-        """Return for how long on the run's clock a job has been working, without any call."""
-        alone = (job for job in self.working_jobs() if not (job.children or job.subtask.has_called))
+        """Return for how long a job that the event loop has started has worked, without a call."""
+        # Another thread's jobs may only have been queued behind those that make calls.
+        own = (job for job in self.working_jobs() if CHILD_SEPARATOR not in job.name)
+        alone = (job for job in own if not (job.children or job.subtask.has_called))
         return max((self._run.clock.peek_s() - job.began_s for job in alone), default=0.0)
 
     @property

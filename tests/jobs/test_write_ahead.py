@@ -709,6 +709,17 @@ async def test_a_limit_that_counts_a_threads_lost_work_is_marked_if_it_expires(
     assert [(it.reward, it.uncertain_times) for [it] in groups] == [(0, True), (1, False)]
 
 
+async def test_work_that_was_only_queued_in_a_pool_is_not_lost_work(model, tmp_path, monkeypatch):
+    monkeypatch.setenv("OPENAI_BASE_URL", f"{model.url}/v1")
+    tasks = [{"name": "call"}]
+    given = {"agent": timed_agents.queues_calls, "group_size": 1}
+    job = job_in(tmp_path / "run", model, **given)
+    async with job, playing(job, model, holds=lambda it, _: it == "call 1", held=1, tasks=tasks):
+        folder = crash(tmp_path / "run")
+    [[rollout]] = await continued(folder, model, tasks=tasks, **given)
+    assert (rollout.reward, rollout.uncertain_times) == (1, False)
+
+
 async def test_a_crash_during_a_slow_grader_does_not_undo_a_timeout(model, tmp_path, monkeypatch):
     def has_logged_event():
         return any(one.journal.events for one in read(tmp_path / "run"))

@@ -797,3 +797,16 @@ async def calls_beside_thread(task):
         os.mkdir(task["go"])
         return 0.0
     return 1.0
+
+
+def queues_calls(task):
+    """Time three calls in a pool of one thread. The first ends after two seconds."""
+
+    def call(number):
+        time.sleep(2 * (number == 0))
+        blocking_client.send(_request(f"{task['name']} {number}"))
+
+    began_s = time.time()
+    with ThreadPoolExecutor(1) as pool:
+        list(pool.map(call, range(3)))
+    return float(time.time() > began_s)
