@@ -8,6 +8,7 @@ import math
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from contextvars import Context
+from functools import partial
 from types import FrameType
 from typing import Any, Protocol
 
@@ -153,6 +154,7 @@ class Timer(asyncio.TimerHandle):
         clock.is_uncertain |= clock.may_have_overcharged(self.number)
         if self.setter is not None and self.is_time_limit:
             self.setter.note_timeout()
+        clock.is_uncertain |= self.is_time_limit and clock.has_repeated_work
         run_now(self)
 
 
@@ -196,6 +198,8 @@ class RunClock(WorkClock):
     work_ended_s = -math.inf
     _held_before_work_s = 0.0
     _last_overcharged_timer = 0
+    _has_repeated_work = False
+    _is_repeating_work: Callable[[], bool] | None = None  # until that is certain
 
     def __init__(self, loop: Any, begin: Beginning, holds: HoldTimes) -> None:
         super().__init__(holds, begin.at_us / 1e6)
@@ -270,6 +274,27 @@ class RunClock(WorkClock):
         self.start()
         if self.calls:
             self._begin_wait_for_call()
+
+    def look_for_repeated_work(self, is_at_work_since: Callable[[int], bool]) -> None:
+        """Find out whether a thread has begun again with work whose time the replay has counted.
+
+        A thread that is only reacting to a saved reply gets a moment to finish.
+        """
+        is_repeating = partial(is_at_work_since, self.shown_ns() - round(LONG_HOLD_S * 1e9))
+
+        def decide() -> None:
+            self._has_repeated_work = is_repeating()
+            self._is_repeating_work = None
+            if self._has_repeated_work:
+                self.leave_untimed(-LONG_HOLD_S)
+
+        self._is_repeating_work = is_repeating
+        self._loop.real_call_at(self._loop.real_time() + SHORT_S, decide)
+
+    @property
+    def has_repeated_work(self) -> bool:
+        is_repeating = self._is_repeating_work
+        return self._has_repeated_work or (is_repeating is not None and is_repeating())
 
     def end(self) -> None:
         """Let the timers of a run that is over follow real time, so that its cleanup can end."""
@@ -538,6 +563,8 @@ class RunClock(WorkClock):
         """Doubt the time that this clock has left out beside background work."""
         self.background.end_wait(self.holds.real_s() - self.peek_s())
         self.is_uncertain |= self.background.is_misleading(has_read_clock=self._is_read_by_user)
+        if self._has_repeated_work:
+            self._doubt_readings()
         if self.calls or self._submitted:
             self._begin_wait_for_call()
 
@@ -547,7 +574,8 @@ class RunClock(WorkClock):
         return is_charging or timer_number <= self._last_overcharged_timer
 
     def note_expired_wait(self, began_s: float, limit_s: float) -> None:
-        """Doubt a thread's time limit if much of it was time that this clock leaves out."""
+        """Doubt a thread's time limit beside repeated work, or if much of it was left out."""
+        self.is_uncertain |= self.has_repeated_work
         left_out_s = limit_s - (self.peek_s() - began_s)
         if self._watch.is_running and left_out_s >= min(LONG_HOLD_S, max(limit_s / 2, SHORT_S)):
             self.is_uncertain = True

@@ -40,7 +40,7 @@ from quiesce._replay.thread_clock import (
 )
 from quiesce._replay.thread_jobs import ThreadJobs, run_now
 from quiesce._replay.unordered import LAST_CALL, UnorderedReplay, is_due
-from quiesce._replay.work_time import LONG_HOLD_S, HoldTimes
+from quiesce._replay.work_time import HoldTimes
 from quiesce.fsm.ports.logs import logger
 from quiesce.fsm.running.machine import Machine
 from quiesce.fsm.tables.run import (
@@ -779,10 +779,9 @@ class Scheduler(RunState):
         self.fire(CATCH_UP)
         self._leave_saved_readings()
         self.clock.is_uncertain |= self.has_read_real_clock and bool(self.journal.delivered)
-        if (repeated_s := self.jobs.longest_work_s()) >= LONG_HOLD_S:
-            # The saved events have moved the clock, but that thread has begun again (H39).
-            self.clock.leave_untimed(-repeated_s)
         self.clock.go_live(self.time())
+        if self.journal.delivered and self.jobs.are_unfinished:
+            self.clock.look_for_repeated_work(self.jobs.are_at_work_since)
         self.replay_tasks = ()
         self.replayed.set()
         self.may_send.set()

@@ -50,7 +50,6 @@ class ThreadJob:
     Attributes:
         name: The function's name and a counter, which are the same in a replay.
         number: A hash of the name.
-        began_s: The time on its run's clock at which it was started.
         calls: How many of its calls are in flight.
         children: The jobs that it started.
         thread: The id of its thread, once it has one.
@@ -65,7 +64,6 @@ class ThreadJob:
     clock_and_random: ClockAndRandom
     subtask: Subtask
     time: ThreadTime
-    began_s: float
     done: bool = False
     calls: int = 0
     children: list[ThreadJob] = field(factory=list)
@@ -87,6 +85,14 @@ class ThreadJob:
         if self.done or self.calls or self.is_background:
             return False
         return not any(job.calls if job.is_background else not job.done for job in self.children)
+
+    @property
+    def is_at_work(self) -> bool:
+        """Whether it is busy with work of its own. A pool's job that only polls or waits is too."""
+        if self.done or self.calls:
+            return False
+        is_alone = not (self.is_background or self.children or self.subtask.has_called)
+        return not self.time.is_idle or (is_alone and self.is_executing)
 
 
 class JobScheduler(Protocol):
@@ -151,12 +157,14 @@ class ThreadJobs:
                 self._open.pop(job.number, None)
         return [job for job in list(self._open.values()) if job.working]
 
-    def longest_work_s(self) -> float:
-        """Return for how long a job that the event loop has started has worked, without a call."""
-        # Another thread's jobs may only have been queued behind those that make calls.
-        own = (job for job in self.working_jobs() if CHILD_SEPARATOR not in job.name)
-        alone = (job for job in own if not (job.children or job.subtask.has_called))
-        return max((self._run.clock.peek_s() - job.began_s for job in alone), default=0.0)
+    @property
+    def are_unfinished(self) -> bool:
+        return not all(job.done for job in list(self._jobs.values()))
+
+    def are_at_work_since(self, at_ns: int) -> bool:
+        """Return whether a thread is still at some work that it began by this time."""
+        jobs = list(self._jobs.values())
+        return any(job.is_at_work and job.time.began_ns <= at_ns for job in jobs)
 
     @property
     def are_busy(self) -> bool:
@@ -339,7 +347,7 @@ class ThreadJobs:
         sources = self._run.new_clock_and_random(name)
         starter = parent.time.clock if parent else self._run.clock.main
         time = ThreadTime(sources.clock, self._run.clock, starter)
-        job = ThreadJob(name, number, sources, subtask, time, self._run.clock.peek_s())
+        job = ThreadJob(name, number, sources, subtask, time)
         self._run.clock.note_new_work()
         self._jobs[number] = self._open[number] = job
         if parent is not None:
@@ -416,7 +424,7 @@ def run_as_job(job: ThreadJob, work: Callable[..., Any], /, *args: Any, **kwargs
     was_executing = job.is_executing
     job.is_executing = True
     if not was_executing:
-        job.time.resume()  # It may have waited for a thread of its pool.
+        job.time.start_after(THIS_THREAD.last_work)
     try:
         if job.is_withdrawn:
             raise ThreadCancelled

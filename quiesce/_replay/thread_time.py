@@ -57,13 +57,14 @@ class ThreadTime:
     Attributes:
         is_waiting: Whether the thread is between `begin_wait` and `end_wait`.
         lead_ns: How far its clock was ahead of the run's timers when it began.
+        began_ns: When it was started, or last continued after a call or another thread's work.
     """
 
     def __init__(self, clock: ThreadClock, run: SharedTime, starter: ThreadClock) -> None:
         self.clock = clock
         self.is_waiting = False
         self._run = run
-        self._wait_began_ns = starter.peek_ns()
+        self.began_ns = self._wait_began_ns = starter.peek_ns()
         self._release = run.last_release
         self._run_at_wait_s = 0.0
         self._untimed_at_wait_s = 0.0
@@ -76,6 +77,18 @@ class ThreadTime:
     def progress(self) -> WorkEnd:
         """Return this thread's time, for whatever waits for it."""
         return WorkEnd(self.clock.count, self._run.counted_ns(self.clock.peek_ns()))
+
+    def start_after(self, previous: WorkEnd | None) -> None:
+        """Start in a pool's thread, for whose previous job this one may have had to wait."""
+        began_ns = self.began_ns
+        if previous is not None and previous.run is self.clock.count:
+            began_ns = max(began_ns, previous.at_ns)
+        self.resume()
+        self.began_ns = began_ns  # A replay may have moved the clock before the thread woke up.
+
+    @property
+    def is_idle(self) -> bool:
+        return self._idle[1] is not None
 
     def idle_s(self) -> float:
         """Return the real time for which the thread has waited for others, or has been over."""
@@ -126,6 +139,7 @@ class ThreadTime:
         # Only a saved reply makes a wait longer than it really was.
         if at_ns < self.clock.peek_ns() or self._release is not self._run.last_release:
             self.clock.resume_at(at_ns)
+        self.began_ns = at_ns
 
     def note_reply(self) -> None:
         """Note that the event which is being delivered ends a call of this thread."""
@@ -137,6 +151,7 @@ class ThreadTime:
             self._reply_span_us = None
             self._wait_began_ns = 0
             self.clock.resume_in(span_us, self._run.main.epoch_ns)
+            self.began_ns = self.clock.peek_ns()
 
 
 def end_call() -> None:

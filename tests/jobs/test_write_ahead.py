@@ -709,6 +709,35 @@ async def test_a_limit_that_counts_a_threads_lost_work_is_marked_if_it_expires(
     assert [(it.reward, it.uncertain_times) for [it] in groups] == [(0, True), (1, False)]
 
 
+@pytest.mark.parametrize(
+    ("thread", "uses", "is_marked"),
+    [
+        ("pool", "clock", True),
+        ("plain", "clock", True),
+        ("calls first", "clock", True),
+        ("pool", "limit", True),
+        ("pool", "neither", False),
+        ("waits", "clock", False),
+    ],
+)
+async def test_lost_work_of_a_threads_own_thread_is_marked_if_it_may_have_been_timed(
+    model, tmp_path, monkeypatch, *, thread, uses, is_marked
+):
+    monkeypatch.setenv("OPENAI_BASE_URL", f"{model.url}/v1")
+    tasks = [{"thread": thread, "uses": uses}]
+    given = {"agent": timed_agents.calls_beside_own_thread, "group_size": 1}
+    job = job_in(tmp_path / "run", model, **given)
+    async with job, playing(job, model, holds=lambda it, _: it == "slow", held=1, tasks=tasks):
+        await until(lambda: thread != "calls first" or model.calls["first", 0])
+        await asyncio.sleep(2)
+        model.holds = lambda it, _: it == "held"
+        await until(lambda: ("held", 0) in model.held)
+        folder = crash(tmp_path / "run")
+    [[rollout]] = await continued(folder, model, tasks=tasks, **given)
+    assert (rollout.reward, rollout.uncertain_times) == (1, is_marked)
+    assert model.calls["slow", 0] == 1
+
+
 async def test_work_that_was_only_queued_in_a_pool_is_not_lost_work(model, tmp_path, monkeypatch):
     monkeypatch.setenv("OPENAI_BASE_URL", f"{model.url}/v1")
     tasks = [{"name": "call"}]

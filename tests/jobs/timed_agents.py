@@ -5,6 +5,7 @@ import contextlib
 import functools
 import os
 import queue
+import select
 import shlex
 import subprocess
 import threading
@@ -810,3 +811,30 @@ def queues_calls(task):
     with ThreadPoolExecutor(1) as pool:
         list(pool.map(call, range(3)))
     return float(time.time() > began_s)
+
+
+def calls_beside_own_thread(task):
+    """Call the model while a thread works or waits, and then read the clock or reach a limit."""
+    ended = threading.Event()
+
+    def work():
+        if task["thread"] == "calls first":
+            blocking_client.send(_request("first"))
+        if task["thread"] == "waits":
+            ended.wait()
+        while not ended.is_set():
+            select.select([], [], [], 0.5)
+
+    with ThreadPoolExecutor(1) as pool:
+        if task["thread"] in ("plain", "waits"):
+            threading.Thread(target=work, daemon=True).start()
+        else:
+            pool.submit(work)
+        try:
+            blocking_client.send(_request("slow"))
+            blocking_client.send(_request("held"))
+            (ended.wait if task["uses"] == "limit" else time.sleep)(1)
+            blocking_client.send(_request("last"))
+        finally:
+            ended.set()
+    return float(task["uses"] != "clock" or time.time() > 0)
