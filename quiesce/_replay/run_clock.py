@@ -199,6 +199,7 @@ class RunClock(WorkClock):
     _held_before_work_s = 0.0
     _last_overcharged_timer = 0
     _has_repeated_work = False
+    _replayed_until_ns = -math.inf  # Work that began by then is repeated if it still goes on.
     _is_repeating_work: Callable[[], bool] | None = None  # until that is certain
 
     def __init__(self, loop: Any, begin: Beginning, holds: HoldTimes) -> None:
@@ -280,16 +281,26 @@ class RunClock(WorkClock):
 
         A thread that is only reacting to a saved reply gets a moment to finish.
         """
-        is_repeating = partial(is_at_work_since, self.shown_ns() - round(LONG_HOLD_S * 1e9))
+        until_ns = self.shown_ns() - round(LONG_HOLD_S * 1e9)
+        is_repeating = partial(is_at_work_since, until_ns)
 
         def decide() -> None:
-            self._has_repeated_work = is_repeating()
+            self._replayed_until_ns = until_ns
+            if is_repeating():
+                self._note_repeated_work()
             self._is_repeating_work = None
-            if self._has_repeated_work:
-                self.leave_untimed(-LONG_HOLD_S)
 
         self._is_repeating_work = is_repeating
         self._loop.real_call_at(self._loop.real_time() + SHORT_S, decide)
+
+    def note_awaited_work(self, began_ns: int) -> None:
+        """Note that a thread has waited for some work, which may have looked like a heartbeat."""
+        if began_ns <= self._replayed_until_ns:
+            self._note_repeated_work()
+
+    def _note_repeated_work(self) -> None:
+        self._has_repeated_work = True
+        self.leave_untimed(-LONG_HOLD_S)
 
     @property
     def has_repeated_work(self) -> bool:

@@ -33,6 +33,7 @@ from quiesce._replay.context import (
     THIS_THREAD,
 )
 from quiesce._replay.thread_clock import is_users
+from quiesce._replay.thread_time import WorkEnd
 
 now = itertools.count(1).__next__
 # `threading.Lock` is written in C, so a wait for it has no frame and shows no wake-up.
@@ -70,6 +71,7 @@ class Subtask:
         inboxes: The users of the queues from which it has taken an item.
         unpassed: Those of a task's inboxes whose items it has not yet passed to its parent.
         ended_ns: When its work in a thread, or its last child's, ended on that thread's clock.
+        last_work: How its own work in a thread ended.
     """
 
     kind: Literal["agent", "task", "job", "thread"]
@@ -100,6 +102,7 @@ class Subtask:
     inboxes: tuple[Any, ...] = ()
     unpassed: tuple[Any, ...] = ()
     ended_ns: int = 0
+    last_work: WorkEnd | None = None
 
     def lineage(self) -> Iterator[Subtask]:
         """Yield this subtask and its ancestors, ending with the agent's own task."""

@@ -75,7 +75,7 @@ class ThreadJob:
     probe: ThreadProbe | None = None
 
     def note_end(self) -> WorkEnd:
-        work = self.time.progress()
+        work = self.subtask.last_work = self.time.progress()
         self.subtask.ended_ns = work.at_ns
         return work
 
@@ -88,11 +88,11 @@ class ThreadJob:
 
     @property
     def is_at_work(self) -> bool:
-        """Whether it is busy with work of its own. A pool's job that only polls or waits is too."""
+        """Whether it is busy with work of its own. A pool's job that polls may be, too."""
         if self.done or self.calls:
             return False
-        is_alone = not (self.is_background or self.children or self.subtask.has_called)
-        return not self.time.is_idle or (is_alone and self.is_executing)
+        may_poll = bool(self.subtask.timer_at) or not (self.children or self.subtask.has_called)
+        return not self.time.is_idle or (may_poll and self.is_executing and not self.is_background)
 
 
 class JobScheduler(Protocol):
@@ -346,7 +346,8 @@ class ThreadJobs:
         self._run.subtasks.may_wait_unseen = True
         sources = self._run.new_clock_and_random(name)
         starter = parent.time.clock if parent else self._run.clock.main
-        time = ThreadTime(sources.clock, self._run.clock, starter)
+        began_ns = parent.time.began_ns if parent else starter.span_us * 1000
+        time = ThreadTime(sources.clock, self._run.clock, starter, began_ns)
         job = ThreadJob(name, number, sources, subtask, time)
         self._run.clock.note_new_work()
         self._jobs[number] = self._open[number] = job
@@ -424,7 +425,8 @@ def run_as_job(job: ThreadJob, work: Callable[..., Any], /, *args: Any, **kwargs
     was_executing = job.is_executing
     job.is_executing = True
     if not was_executing:
-        job.time.start_after(THIS_THREAD.last_work)
+        job.time.resume()  # It may have waited for a thread of its pool.
+        job.time.follow(THIS_THREAD.last_work)
     try:
         if job.is_withdrawn:
             raise ThreadCancelled

@@ -32,6 +32,8 @@ class SharedTime(Protocol):
 
     def note_timely_wait(self, began_s: float, limit_s: float) -> None: ...
 
+    def note_awaited_work(self, began_ns: int) -> None: ...
+
 
 class WorkEnd(NamedTuple):
     """How far a rollout's code had come when it woke a thread.
@@ -40,11 +42,13 @@ class WorkEnd(NamedTuple):
         run: Identifies its run, and keeps nothing of it alive.
         is_service: Whether it is a plain thread without calls, or another thread's event loop.
             Those may work for any rollout, and no hold stops them.
+        began_ns: The `began_ns` of its thread.
     """
 
     run: object
     at_ns: int
     is_service: bool = False
+    began_ns: int = 0
 
 
 ON_EVENT_LOOP = WorkEnd(None, 0)
@@ -57,14 +61,17 @@ class ThreadTime:
     Attributes:
         is_waiting: Whether the thread is between `begin_wait` and `end_wait`.
         lead_ns: How far its clock was ahead of the run's timers when it began.
-        began_ns: When it was started, or last continued after a call or another thread's work.
+        began_ns: The time of the last event that its work depends on. A replay repeats the rest.
     """
 
-    def __init__(self, clock: ThreadClock, run: SharedTime, starter: ThreadClock) -> None:
+    def __init__(
+        self, clock: ThreadClock, run: SharedTime, starter: ThreadClock, began_ns: int
+    ) -> None:
         self.clock = clock
         self.is_waiting = False
         self._run = run
-        self.began_ns = self._wait_began_ns = starter.peek_ns()
+        self._wait_began_ns = starter.peek_ns()
+        self.began_ns = began_ns
         self._release = run.last_release
         self._run_at_wait_s = 0.0
         self._untimed_at_wait_s = 0.0
@@ -76,15 +83,15 @@ class ThreadTime:
 
     def progress(self) -> WorkEnd:
         """Return this thread's time, for whatever waits for it."""
-        return WorkEnd(self.clock.count, self._run.counted_ns(self.clock.peek_ns()))
+        at_ns = self._run.counted_ns(self.clock.peek_ns())
+        return WorkEnd(self.clock.count, at_ns, began_ns=self.began_ns)
 
-    def start_after(self, previous: WorkEnd | None) -> None:
-        """Start in a pool's thread, for whose previous job this one may have had to wait."""
-        began_ns = self.began_ns
-        if previous is not None and previous.run is self.clock.count:
-            began_ns = max(began_ns, previous.at_ns)
-        self.resume()
-        self.began_ns = began_ns  # A replay may have moved the clock before the thread woke up.
+    def follow(self, work: WorkEnd | None, *, has_waited: bool = False) -> None:
+        """Note that this thread could not continue before that work had come so far."""
+        if work is not None and work.run is self.clock.count:
+            self.began_ns = max(self.began_ns, work.began_ns)
+            if has_waited:
+                self._run.note_awaited_work(work.began_ns)
 
     @property
     def is_idle(self) -> bool:
@@ -123,6 +130,7 @@ class ThreadTime:
         """End a wait. Unless a rollout's code has done that, it has taken real time."""
         self.is_waiting = False
         self.end_idling()
+        self.follow(waker, has_waited=True)
         if waker is not None and waker.run is self.clock.count:
             self.resume(waker.at_ns)
             self.end_call()
@@ -139,7 +147,6 @@ class ThreadTime:
         # Only a saved reply makes a wait longer than it really was.
         if at_ns < self.clock.peek_ns() or self._release is not self._run.last_release:
             self.clock.resume_at(at_ns)
-        self.began_ns = at_ns
 
     def note_reply(self) -> None:
         """Note that the event which is being delivered ends a call of this thread."""
@@ -151,7 +158,7 @@ class ThreadTime:
             self._reply_span_us = None
             self._wait_began_ns = 0
             self.clock.resume_in(span_us, self._run.main.epoch_ns)
-            self.began_ns = self.clock.peek_ns()
+            self.began_ns = span_us * 1000
 
 
 def end_call() -> None:

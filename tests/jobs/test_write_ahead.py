@@ -715,6 +715,9 @@ async def test_a_limit_that_counts_a_threads_lost_work_is_marked_if_it_expires(
         ("pool", "clock", True),
         ("plain", "clock", True),
         ("calls first", "clock", True),
+        ("short items", "clock", True),
+        ("polls", "clock", True),
+        ("is polled", "clock", True),
         ("pool", "limit", True),
         ("pool", "neither", False),
         ("waits", "clock", False),
@@ -725,7 +728,8 @@ async def test_lost_work_of_a_threads_own_thread_is_marked_if_it_may_have_been_t
 ):
     monkeypatch.setenv("OPENAI_BASE_URL", f"{model.url}/v1")
     tasks = [{"thread": thread, "uses": uses}]
-    given = {"agent": timed_agents.calls_beside_own_thread, "group_size": 1}
+    agent = "polls_its_calls" if thread == "is polled" else "calls_beside_own_thread"
+    given = {"agent": getattr(timed_agents, agent), "group_size": 1}
     job = job_in(tmp_path / "run", model, **given)
     async with job, playing(job, model, holds=lambda it, _: it == "slow", held=1, tasks=tasks):
         await until(lambda: thread != "calls first" or model.calls["first", 0])

@@ -815,21 +815,29 @@ def queues_calls(task):
 
 def calls_beside_own_thread(task):
     """Call the model while a thread works or waits, and then read the clock or reach a limit."""
-    ended = threading.Event()
+    kind, began, ended = task["thread"], threading.Event(), threading.Event()
 
     def work():
-        if task["thread"] == "calls first":
+        if kind == "calls first":
             blocking_client.send(_request("first"))
-        if task["thread"] == "waits":
+        began.wait()
+        if kind == "waits":
             ended.wait()
         while not ended.is_set():
-            select.select([], [], [], 0.5)
+            (time.sleep if kind == "polls" else partial(select.select, [], [], []))(0.5)
+        if kind == "polls":
+            time.sleep(1)
 
     with ThreadPoolExecutor(1) as pool:
-        if task["thread"] in ("plain", "waits"):
-            threading.Thread(target=work, daemon=True).start()
-        else:
+        thread = threading.Thread(target=work, daemon=True)
+        if kind == "short items":
+            for _ in range(1000):
+                pool.submit(ended.wait, 0.1)
+        elif kind in ("pool", "calls first"):
             pool.submit(work)
+        else:
+            thread.start()
+        began.set()
         try:
             blocking_client.send(_request("slow"))
             blocking_client.send(_request("held"))
@@ -837,4 +845,17 @@ def calls_beside_own_thread(task):
             blocking_client.send(_request("last"))
         finally:
             ended.set()
+        if kind in ("polls", "waits"):
+            thread.join()
     return float(task["uses"] != "clock" or time.time() > 0)
+
+
+def polls_its_calls(task):
+    """Time the calls of another thread, and poll for their end."""
+    began_s = time.time()
+    with ThreadPoolExecutor(1) as pool:
+        calls = [pool.submit(blocking_client.send, _request(name)) for name in ("slow", "held")]
+        calls += [pool.submit(time.sleep, 1), pool.submit(blocking_client.send, _request("last"))]
+        while not calls[-1].done():
+            time.sleep(0.05)
+    return float(time.time() > began_s)

@@ -111,6 +111,7 @@ def _join(real: Any) -> Any:
             return not self.is_alive()  # This also notes how the wait has ended.
 
         note_join(self)
+        was_running = (joined := subtask_of(self)) is not None and joined.is_running
         if (job := THIS_THREAD.job) is not None:
             job.time.begin_wait()
         if has_thread_alarm() or scope_on_loop():
@@ -121,10 +122,13 @@ def _join(real: Any) -> Any:
             job.time.end_wait(None)
             if has_ended and not job.subtask.is_background:
                 job.time.note_success(timeout or 0.0)
-            if has_ended and (joined := subtask_of(self)) and joined.root is job.subtask.root:
+            if has_ended and joined and joined.root is job.subtask.root:
                 job.time.resume(joined.ended_ns)
+                job.time.follow(joined.last_work, has_waited=was_running)
             elif has_ended and job.children:  # It may be the thread of their pool.
                 job.time.resume(max(child.subtask.ended_ns for child in job.children))
+                for child in job.children:
+                    job.time.follow(child.subtask.last_work)
         if not has_ended:
             _note_timeout(timeout or 0.0)
             if (subtask := subtask_of(self)) is not None:
