@@ -187,6 +187,7 @@ class RunClock(WorkClock):
         ahead_us: How far `main` is ahead.
         untimed_s: The time that it has left out, although the run's work may have gone on.
         is_uncertain: Whether a measured time, or the outcome of a time limit, may be wrong.
+        has_replayed: Whether a saved event has set it.
         has_own_connection: Whether the run has opened a connection on the event loop.
         work_ended_s: The real time at which its last thread job ended.
     """
@@ -194,6 +195,7 @@ class RunClock(WorkClock):
     main: ThreadClock
     untimed_s = 0.0
     is_uncertain = False
+    has_replayed = False
     has_own_connection = False
     work_ended_s = -math.inf
     _held_before_work_s = 0.0
@@ -264,6 +266,7 @@ class RunClock(WorkClock):
     def set_to(self, event: Event) -> None:
         """Set the stopped clock to the time at which a saved event was delivered."""
         self.reset(event.at_us / 1e6)
+        self.has_replayed = True
         self._wall_offset_us = event.wall_us - event.at_us
         self.ahead_us = event.ahead_us
 
@@ -293,8 +296,8 @@ class RunClock(WorkClock):
         self._is_repeating_work = is_repeating
         self._loop.real_call_at(self._loop.real_time() + SHORT_S, decide)
 
-    def note_awaited_work(self, began_ns: int) -> None:
-        """Note that a thread has waited for some work, which may have looked like a heartbeat."""
+    def note_outcome_of_work(self, began_ns: int) -> None:
+        """Note that a thread has ended or woken another, and so was no mere heartbeat."""
         if began_ns <= self._replayed_until_ns:
             self._note_repeated_work()
 
@@ -589,6 +592,11 @@ class RunClock(WorkClock):
         self.is_uncertain |= self.has_repeated_work
         left_out_s = limit_s - (self.peek_s() - began_s)
         if self._watch.is_running and left_out_s >= min(LONG_HOLD_S, max(limit_s / 2, SHORT_S)):
+            self.is_uncertain = True
+
+    def check_thread_limit(self, due_ns: float) -> None:
+        """Doubt a thread's time limit that is overdue, because a replay has skipped its time."""
+        if self.has_replayed and self.shown_ns() >= due_ns + LONG_HOLD_S * 1e9:
             self.is_uncertain = True
 
     def note_timely_wait(self, began_s: float, limit_s: float) -> None:

@@ -780,7 +780,7 @@ class Scheduler(RunState):
         self._leave_saved_readings()
         self.clock.is_uncertain |= self.has_read_real_clock and bool(self.journal.delivered)
         self.clock.go_live(self.time())
-        if self.journal.delivered and self.jobs.are_unfinished:
+        if self.clock.has_replayed and self.jobs.are_unfinished:
             self.clock.look_for_repeated_work(self.jobs.are_at_work_since)
         self.replay_tasks = ()
         self.replayed.set()

@@ -161,6 +161,11 @@ class ThreadJobs:
     def are_unfinished(self) -> bool:
         return not all(job.done for job in list(self._jobs.values()))
 
+    def check_limits(self) -> None:
+        """Check the limits of the waits that have not ended, and may never end before the run."""
+        for job in list(self._jobs.values()) if self._run.clock.has_replayed else ():
+            job.time.check_limit()
+
     def are_at_work_since(self, at_ns: int) -> bool:
         """Return whether a thread is still at some work that it began by this time."""
         jobs = list(self._jobs.values())
@@ -315,6 +320,7 @@ class ThreadJobs:
         job.time.begin_idling()
         job.done = True
         ended_ns = job.note_end().at_ns
+        self._run.clock.note_outcome_of_work(job.time.began_ns)
         self._run.clock.work_ended_s = self._loop.real_time()
         if (starter := job.subtask.parent) is not None and starter.kind in ("agent", "task"):
             starter.ended_ns = ended_ns  # anyio wakes that task without an event of the job.

@@ -6,6 +6,7 @@ continues at its run's time. Any other wait, as for a process or a timeout, take
 
 from __future__ import annotations
 
+import math
 from time import monotonic  # the real one: patches leave this package alone
 from typing import NamedTuple, Protocol
 
@@ -32,7 +33,9 @@ class SharedTime(Protocol):
 
     def note_timely_wait(self, began_s: float, limit_s: float) -> None: ...
 
-    def note_awaited_work(self, began_ns: int) -> None: ...
+    def note_outcome_of_work(self, began_ns: int) -> None: ...
+
+    def check_thread_limit(self, due_ns: float) -> None: ...
 
 
 class WorkEnd(NamedTuple):
@@ -73,6 +76,7 @@ class ThreadTime:
         self._wait_began_ns = starter.peek_ns()
         self.began_ns = began_ns
         self._release = run.last_release
+        self._due_ns = math.inf
         self._run_at_wait_s = 0.0
         self._untimed_at_wait_s = 0.0
         self._reply_span_us: int | None = None
@@ -86,12 +90,10 @@ class ThreadTime:
         at_ns = self._run.counted_ns(self.clock.peek_ns())
         return WorkEnd(self.clock.count, at_ns, began_ns=self.began_ns)
 
-    def follow(self, work: WorkEnd | None, *, has_waited: bool = False) -> None:
+    def follow(self, work: WorkEnd | None) -> None:
         """Note that this thread could not continue before that work had come so far."""
         if work is not None and work.run is self.clock.count:
             self.began_ns = max(self.began_ns, work.began_ns)
-            if has_waited:
-                self._run.note_awaited_work(work.began_ns)
 
     @property
     def is_idle(self) -> bool:
@@ -108,13 +110,18 @@ class ThreadTime:
     def end_idling(self) -> None:
         self._idle = self.idle_s(), None
 
-    def begin_wait(self) -> None:
+    def begin_wait(self, limit_s: float = math.inf) -> None:
         self.is_waiting = True
         self.begin_idling()
         self._wait_began_ns = self.clock.peek_ns()
+        self._due_ns = self._wait_began_ns + limit_s * 1e9
         self._run_at_wait_s = self._run.peek_s()
         self._untimed_at_wait_s = self._run.untimed_s
         self._release = self._run.last_release
+
+    def check_limit(self) -> None:
+        """Have the run check that a replay has not delayed the limit of the current wait."""
+        self._run.check_thread_limit(max(self._due_ns, self.clock.peek_ns()))
 
     def note_timeout(self, limit_s: float) -> None:
         """Note that the last wait has reached its limit, which is in real time."""
@@ -128,10 +135,13 @@ class ThreadTime:
 
     def end_wait(self, waker: WorkEnd | None) -> None:
         """End a wait. Unless a rollout's code has done that, it has taken real time."""
+        self.check_limit()
+        self._due_ns = math.inf
         self.is_waiting = False
         self.end_idling()
-        self.follow(waker, has_waited=True)
         if waker is not None and waker.run is self.clock.count:
+            self.follow(waker)
+            self._run.note_outcome_of_work(waker.began_ns)
             self.resume(waker.at_ns)
             self.end_call()
         elif not self.has_waited_for_work(waker):

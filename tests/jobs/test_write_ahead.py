@@ -709,6 +709,27 @@ async def test_a_limit_that_counts_a_threads_lost_work_is_marked_if_it_expires(
     assert [(it.reward, it.uncertain_times) for [it] in groups] == [(0, True), (1, False)]
 
 
+@pytest.fixture
+def after_slow_reply(model, tmp_path, monkeypatch):
+    """Return a function that crashes a rollout in the call after a slow one, and continues it."""
+    monkeypatch.setenv("OPENAI_BASE_URL", f"{model.url}/v1")
+
+    async def play(agent, reply_s=2, **task):
+        given = {"agent": agent, "group_size": 1}
+        job = job_in(tmp_path / "run", model, **given)
+        async with job, playing(job, model, holds=lambda it, _: it == "slow", held=1, tasks=[task]):
+            await until(lambda: task.get("thread") != "calls first" or model.calls["first", 0])
+            await asyncio.sleep(reply_s)
+            model.holds = lambda it, _: it == "held"
+            await until(lambda: ("held", 0) in model.held)
+            folder = crash(tmp_path / "run")
+        [[rollout]] = await continued(folder, model, tasks=[task], **given)
+        assert model.calls["slow", 0] == 1
+        return rollout
+
+    return play
+
+
 @pytest.mark.parametrize(
     ("thread", "uses", "is_marked"),
     [
@@ -724,22 +745,20 @@ async def test_a_limit_that_counts_a_threads_lost_work_is_marked_if_it_expires(
     ],
 )
 async def test_lost_work_of_a_threads_own_thread_is_marked_if_it_may_have_been_timed(
-    model, tmp_path, monkeypatch, *, thread, uses, is_marked
+    after_slow_reply, thread, uses, is_marked
 ):
-    monkeypatch.setenv("OPENAI_BASE_URL", f"{model.url}/v1")
-    tasks = [{"thread": thread, "uses": uses}]
     agent = "polls_its_calls" if thread == "is polled" else "calls_beside_own_thread"
-    given = {"agent": getattr(timed_agents, agent), "group_size": 1}
-    job = job_in(tmp_path / "run", model, **given)
-    async with job, playing(job, model, holds=lambda it, _: it == "slow", held=1, tasks=tasks):
-        await until(lambda: thread != "calls first" or model.calls["first", 0])
-        await asyncio.sleep(2)
-        model.holds = lambda it, _: it == "held"
-        await until(lambda: ("held", 0) in model.held)
-        folder = crash(tmp_path / "run")
-    [[rollout]] = await continued(folder, model, tasks=tasks, **given)
+    rollout = await after_slow_reply(getattr(timed_agents, agent), thread=thread, uses=uses)
     assert (rollout.reward, rollout.uncertain_times) == (1, is_marked)
-    assert model.calls["slow", 0] == 1
+
+
+@pytest.mark.parametrize(("limit_s", "cancels"), [(2, False), (2, True), (600, True)])
+async def test_a_threads_timer_that_a_replay_has_delayed_is_marked(
+    after_slow_reply, limit_s, cancels
+):
+    agent = timed_agents.calls_beside_timer
+    rollout = await after_slow_reply(agent, reply_s=4, limit_s=limit_s, cancels=cancels)
+    assert (rollout.reward, rollout.uncertain_times) == (1, limit_s == 2)
 
 
 async def test_work_that_was_only_queued_in_a_pool_is_not_lost_work(model, tmp_path, monkeypatch):

@@ -859,3 +859,16 @@ def polls_its_calls(task):
         while not calls[-1].done():
             time.sleep(0.05)
     return float(time.time() > began_s)
+
+
+def calls_beside_timer(task):
+    """Make two calls while a timer runs, which may be cancelled, and read no clock."""
+    timer = threading.Timer(task["limit_s"], int)
+    timer.daemon = True
+    timer.start()
+    for name in ("slow", "held"):
+        blocking_client.send(_request(name))
+    if task["cancels"]:
+        timer.cancel()
+        timer.join()
+    return 1.0

@@ -25,6 +25,7 @@ from quiesce._replay.context import CURRENT, STEP_OF, THIS_THREAD
 from quiesce._replay.patches.attribution import acting_run
 from quiesce._replay.patches.plain_threads import note_join, subtask_of
 from quiesce._replay.patches.replacing import replace
+from quiesce._replay.thread_jobs import ThreadJob
 from quiesce._replay.thread_probe import waiting_frame
 
 POLLING_TIMEOUT_S = 2e6  # about the longest that `poll` accepts
@@ -83,7 +84,7 @@ class _WaitersLock:
         if limit_s == math.inf and self._lock.locked():
             subtasks.note_wait_of_step(sys._getframe(1), lambda: not self._is_released)
         if (job := THIS_THREAD.job) is not None:
-            job.time.begin_wait()
+            _begin_wait(job, limit_s or math.inf)
         if self._is_sliced:
             is_acquired = _wait(self._lock.acquire, limit_s)
         else:
@@ -95,6 +96,12 @@ class _WaitersLock:
         if not is_acquired and limit_s > 0:  # A pool checks for an idle thread without waiting.
             _note_timeout(limit_s)
         return is_acquired
+
+
+def _begin_wait(job: ThreadJob, limit_s: float) -> None:
+    is_timer = isinstance(threading.current_thread(), threading.Timer)
+    is_heartbeat = job.subtask.is_background and not is_timer
+    job.time.begin_wait(math.inf if is_heartbeat else limit_s)
 
 
 def _note_timeout(limit_s: float) -> None:
@@ -111,9 +118,8 @@ def _join(real: Any) -> Any:
             return not self.is_alive()  # This also notes how the wait has ended.
 
         note_join(self)
-        was_running = (joined := subtask_of(self)) is not None and joined.is_running
         if (job := THIS_THREAD.job) is not None:
-            job.time.begin_wait()
+            _begin_wait(job, timeout or math.inf)
         if has_thread_alarm() or scope_on_loop():
             has_ended = _wait(attempt, math.inf if timeout is None else timeout)
         else:
@@ -122,9 +128,9 @@ def _join(real: Any) -> Any:
             job.time.end_wait(None)
             if has_ended and not job.subtask.is_background:
                 job.time.note_success(timeout or 0.0)
-            if has_ended and joined and joined.root is job.subtask.root:
+            if has_ended and (joined := subtask_of(self)) and joined.root is job.subtask.root:
                 job.time.resume(joined.ended_ns)
-                job.time.follow(joined.last_work, has_waited=was_running)
+                job.time.follow(joined.last_work)
             elif has_ended and job.children:  # It may be the thread of their pool.
                 job.time.resume(max(child.subtask.ended_ns for child in job.children))
                 for child in job.children:

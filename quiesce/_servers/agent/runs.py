@@ -397,6 +397,7 @@ class LoopRun(ServerRun):
         clock = scheduler.clock
         readings = scheduler.readings
         clock.check_background_work()
+        scheduler.jobs.check_limits()
         # Code that has read two clocks may have compared them, as for a deadline.
         if readings.by_user and readings.has_true_time and not scheduler.has_real_clock:
             lag_us = wall_us() - (clock.shown_ns() + clock.main.epoch_ns) // 1000
