@@ -51,7 +51,7 @@ class VerifiersAgent:
         sampling: Sampling parameters, such as `temperature` and `max_tokens`.
 
     Raises:
-        ValueError: verifiers is not installed, or cannot load this environment.
+        ValueError: verifiers 0.4 is not installed, or cannot load this environment.
     """
 
     def __init__(
@@ -62,11 +62,12 @@ class VerifiersAgent:
         sampling: Mapping[str, Any] | None = None,
     ) -> None:
         try:
+            # This also refuses 0.5, whose dropped traces would be scored and trained on.
             from verifiers.v1.types import SamplingConfig
             from verifiers.v1.utils.loaders import load_environment, resolve_env_config
         except ImportError as error:
             raise ValueError(
-                f"VerifiersAgent needs verifiers 0.4 ({error}). Run: pip install 'verifiers>=0.4'"
+                f"VerifiersAgent needs verifiers 0.4 ({error}). Run: pip install 'verifiers==0.4.*'"
             ) from error
         self._config = {"taskset": {"id": env}} if isinstance(env, str) else dict(env)
         self._model, self._sampling = model, SamplingConfig(**(sampling or {}))

@@ -3,6 +3,7 @@
 import asyncio
 import json
 import pickle
+import re
 import sys
 from pathlib import Path
 from types import SimpleNamespace
@@ -163,6 +164,13 @@ def test_a_wrong_configuration_is_named(env, monkeypatch):
     monkeypatch.syspath_prepend(EXAMPLES / "verifiers")
     with pytest.raises(ValueError, match="misspelt"):
         quiesce.VerifiersAgent(env)
+
+
+def test_another_release_is_refused_with_the_tested_requirement(monkeypatch):
+    monkeypatch.delattr("verifiers.v1.types.SamplingConfig")  # as in verifiers 0.5
+    tested = (EXAMPLES / "verifiers/requirements.txt").read_text().split()[-1]
+    with pytest.raises(ValueError, match=re.escape(f"pip install '{tested}'")):
+        quiesce.VerifiersAgent("piggy-bank")
 
 
 def test_check_loop_takes_a_verifiers_agent(monkeypatch):
