@@ -62,6 +62,9 @@ class TimerScheduler(Protocol):
     def time(self) -> float:
         """Return the run's time as its timers count it, in seconds."""
 
+    def keep_time(self, place: str) -> None:
+        """Let `time` include the work that the loop's code has done up to this place."""
+
     def enqueue(
         self,
         kind: str,
@@ -95,6 +98,7 @@ class Timer(asyncio.TimerHandle):
         *,
         context: Context | None,
     ) -> None:
+        scheduler.keep_time(f"timer{scheduler.clock.next_timer}")
         super().__init__(scheduler.time() + delay_s, callback, args, scheduler.loop, context)
         self._scheduler = scheduler
         self.setter = subtasks.current()
@@ -322,6 +326,10 @@ class RunClock(WorkClock):
         self._watch = Stopwatch(self.holds.real_s, self.read_s())
         self._cancel_alarm()
         self.start()
+
+    @property
+    def next_timer(self) -> int:
+        return self._newest_timer + 1
 
     def add(self, timer: Timer) -> int:
         """Register a timer and return its number, which is the same in a replay."""

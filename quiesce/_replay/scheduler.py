@@ -366,6 +366,11 @@ class Scheduler(RunState):
         main = self.clock.main
         return (self.clock.event_us + main.last_ns // 1000 - main.span_us) / 1e6
 
+    def keep_time(self, place: str) -> None:
+        """Bring `time` up to date after blocking work on the event loop, also in a replay (H39)."""
+        if not self.over and self.jobs.current() is None:
+            self.clock.main.keep_time(place, is_live=self.replayed.is_set())
+
     @property
     def has_read_real_clock(self) -> bool:
         """Whether the user's code has made a reading that no replay repeats."""

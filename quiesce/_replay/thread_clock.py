@@ -33,6 +33,7 @@ Source = Callable[[], int]  # returns a monotonic time, in nanoseconds
 # A run or a session may record this many readings at once, and gets some back with each call.
 MAX_READINGS = 50_000
 READINGS_PER_CALL = 2_000
+MIN_WORK_NS = 10_000_000  # Shorter work is not worth a reading of its own.
 _OWN_PACKAGE = __name__.partition(".")[0]
 _PLACES: dict[object, str] = {}
 _AGENT_PACKAGES = set[str]()
@@ -146,6 +147,14 @@ class ThreadClock:
         if (old := self._old) is not None and old.reads < self._record.looks:
             return self._show(old)
         return self.read_ns(reader)
+
+    def keep_time(self, place: str, *, is_live: bool) -> None:
+        """Record the time if the thread has worked since its last reading, or repeat that."""
+        if place in self._due:
+            self._set(max(self.last_ns, next(self._due[place], 0)))
+        elif is_live and (at_ns := self.peek_ns()) >= self.last_ns + MIN_WORK_NS:
+            self.last_ns = at_ns
+            self._new.append((self.span_us, place, at_ns))
 
     def peek_ns(self) -> int:
         """Return the monotonic time without recording it."""

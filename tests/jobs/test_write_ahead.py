@@ -28,6 +28,7 @@ from quiesce.participants.controller.evidence import FailureEvidence
 from quiesce.participants.data_plane.log_participant import LogPart
 from quiesce.participants.gym.client.job_coordinator import JobCoordinator
 from quiesce.rollouts import read
+from quiesce.storage.journal.journal import STEP
 from quiesce.storage.parts.shared_log import SEGMENT_BYTES
 from tests.jobs import agents, timed_agents
 from tests.jobs.model import served, until
@@ -788,6 +789,42 @@ async def test_a_crash_during_a_slow_grader_does_not_undo_a_timeout(model, tmp_p
         (tmp_path / "go").touch()
     [[late]] = await continued(folder, model, tasks=tasks, **given)
     assert (late.reward, late.turns) == (0, 0)
+
+
+@pytest.mark.parametrize(("work", "calls_first"), [("step", False), ("method", True)])
+async def test_blocking_work_on_the_event_loop_is_logged_although_no_call_follows(
+    model, tmp_path, monkeypatch, work, calls_first
+):
+    def has_logged_work():
+        entries = (entry for one in read(tmp_path / "run") for entry in one.journal.entries)
+        return any(entry.server == STEP and entry.outcome for entry in entries)
+
+    monkeypatch.setenv("OPENAI_BASE_URL", f"{model.url}/v1")
+    calls, go = tmp_path / "calls", tmp_path / "go"
+    tasks = [{"work": work, "calls_first": calls_first, "calls": str(calls), "go": str(go)}]
+    given = {"agent": timed_agents.waits_after_blocking_work, "group_size": 1}
+    job = job_in(tmp_path / "run", model, **given)
+    async with job, playing(job, model, held=0, tasks=tasks):
+        await until(has_logged_work)
+        folder = crash(tmp_path / "run")
+        go.touch()
+    [[rollout]] = await continued(folder, model, tasks=tasks, **given)
+    assert calls.read_text() == "."
+    assert rollout.reward >= timed_agents.BLOCKED_S
+
+
+@pytest.mark.parametrize("work", ["step", "plain"])
+async def test_a_restored_limit_does_not_count_the_blocking_work_before_it(
+    model, tmp_path, monkeypatch, work
+):
+    monkeypatch.setenv("OPENAI_BASE_URL", f"{model.url}/v1")
+    tasks = [{"work": work, "calls": str(tmp_path / "calls")}]
+    given = {"agent": timed_agents.calls_after_blocking_work, "group_size": 1}
+    job = job_in(tmp_path / "run", model, **given)
+    async with job, playing(job, model, holds=lambda it, _: it == "held", held=1, tasks=tasks):
+        folder = crash(tmp_path / "run")
+    [[rollout]] = await continued(folder, model, tasks=tasks, **given)
+    assert (rollout.reward, rollout.doubtful) == (1, False)
 
 
 async def test_the_tail_ends_before_a_damaged_line(model, tmp_path):

@@ -20,6 +20,7 @@ from pathlib import Path
 import anyio.to_thread
 import httpx
 
+from quiesce import checkpointed
 from quiesce._replay.context import current_run
 from quiesce.gym import step
 from tests.jobs.agents import blocking_client, client
@@ -27,6 +28,7 @@ from tests.jobs.drilled_agents import _request
 from tests.jobs.model import wait_until
 
 LIMIT_S = 1.0
+BLOCKED_S = 6.0
 STARTED = {}
 PIPES = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE}
 LOCKS = {"lock": threading.Lock(), "semaphore": threading.Semaphore()}
@@ -871,4 +873,43 @@ def calls_beside_timer(task):
     if task["cancels"]:
         timer.cancel()
         timer.join()
+    return 1.0
+
+
+def _counted_work(path):
+    time.sleep(BLOCKED_S)
+    with open(path, "a") as calls:
+        calls.write(".")
+
+
+class Worker:
+    def work(self, path):
+        _counted_work(path)
+
+
+CheckpointedWorker = checkpointed("work")(Worker)
+
+
+def _block(task):
+    works = {"step": step(_counted_work), "method": CheckpointedWorker().work}
+    works.get(task["work"], lambda _: time.sleep(BLOCKED_S))(task["calls"])
+
+
+async def waits_after_blocking_work(task):
+    """Block the event loop in a step or a method, wait for a file, and return the time taken."""
+    if task["calls_first"]:
+        await client.send(_request("first"))
+    began_s = time.time()
+    _block(task)
+    await asyncio.to_thread(wait_until, Path(task["go"]).exists)
+    return time.time() - began_s
+
+
+async def calls_after_blocking_work(task):
+    """Block the event loop, and then call the model within a shorter time than that has taken."""
+    _block(task)
+    try:
+        await asyncio.wait_for(client.send(_request("held")), BLOCKED_S - 1)
+    except TimeoutError:
+        return 0.0
     return 1.0

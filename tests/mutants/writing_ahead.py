@@ -12,6 +12,8 @@ JOBS = "tests/jobs/test_write_ahead.py"
 CATCHES_UP = f"{JOBS}::test_a_session_catches_up_with_its_logged_journal[True]"
 STAYS = f"{JOBS}::test_the_log_stays_if_the_last_save_fails_and_has_no_cleanup_calls"
 COMPARED_AGAIN = f"{JOBS}::test_a_session_whose_rebuild_a_crash_has_interrupted_is_compared_again"
+BLOCKING_WORK = f"{JOBS}::test_blocking_work_on_the_event_loop_is_logged_although_no_call_follows"
+LIMIT_AFTER_WORK = f"{JOBS}::test_a_restored_limit_does_not_count_the_blocking_work_before_it"
 TOOL = "quiesce/_servers/resource/server.py"
 OF_TOOL = "tests/unit/quiesce/_servers/resource/test_session_log.py"
 VOIDS = f"{OF_TOOL}::test_a_later_run_voids_an_abandoned_copy_although_its_codec_lags"
@@ -31,6 +33,20 @@ ROWS = (
         without="if False:",
         protects="F14.1: a model call that the log implies is marked as interrupted",
         test=CATCHES_UP,
+    ),
+    Safeguard(
+        file="quiesce/_servers/runs/journal_log.py",
+        line="has_new_step or ",
+        without="",
+        protects="F14.1: a blocking step on the event loop is logged although no call follows",
+        test=BLOCKING_WORK,
+    ),
+    Safeguard(
+        file="quiesce/_replay/run_clock.py",
+        line='scheduler.keep_time(f"timer{scheduler.clock.next_timer}")',
+        without="pass",
+        protects="H39: a restored timer begins after the blocking work before it",
+        test=LIMIT_AFTER_WORK,
     ),
     Safeguard(
         file="quiesce/_servers/runs/journal_log.py",

@@ -378,9 +378,8 @@ class OutgoingCalls(CallSender):
             self._note_wait_in_vain(entry)
         if entry.call is not None and not self._run.over:
             self._run.has_cut_stream |= self._clock.call(entry.number).has_sent_piece
-        is_new = self._live.is_set() and not journal.entry(entry.number).abandoned
-        if is_new and self.journal_log is not None:
-            self.journal_log.write_soon(self._run)  # A crash must not undo a timeout (F14.1).
+        if not journal.entry(entry.number).abandoned:
+            self.log_soon()  # A crash must not undo a timeout.
         journal.abandon(entry)
         self._judge_cancellation(entry)
         self._clock.close_call(entry.number, is_delivered=False)
@@ -496,6 +495,11 @@ class OutgoingCalls(CallSender):
         if self.journal_log is not None and self.journal_log.is_behind(self._run):
             self._move(entry, RETRY)
             await self.journal_log.write(self._run)
+
+    def log_soon(self) -> None:
+        """Log what the run has just done, for a caller that cannot wait for the log (F14.1)."""
+        if self.journal_log is not None and self._live.is_set():
+            self.journal_log.write_soon(self._run)
 
     async def _log_outcome(self, entry: Entry) -> None:
         """Log a call's outcome with its times, because the event that has those comes later."""

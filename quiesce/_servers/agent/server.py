@@ -384,7 +384,7 @@ class AgentServerCore(RunServer[LoopRun]):
             except ReplayMismatch as mismatch:
                 run.diverge(str(mismatch))
         journal_log = self._journal_log
-        if journal_log is not None and not run.over and journal_log.lacks_own_event(run):
+        if journal_log is not None and not run.over and journal_log.lacks_own_work(run):
             # The trainer may hold this ending, and a crash must not undo it (F14.1).
             await journal_log.write(run)
         if run.scheduler.environments is not None and not run.over:

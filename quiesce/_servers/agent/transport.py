@@ -269,6 +269,7 @@ class JournalTransport(httpx.AsyncBaseTransport):
             return self._revealed(entry, entry.outcome)
         outcome = await work()
         self.calls.settle(entry, outcome)
+        self.calls.log_soon()
         self._run.scheduler.mark_active()
         return outcome
 
@@ -515,6 +516,7 @@ class JournalTransport(httpx.AsyncBaseTransport):
         `work` does internally.
         """
         entry = self._issue_step(name, digest, inputs)
+        self._run.scheduler.keep_time(f"step{entry.number}")
         context = context_of_step(self._run.scheduler.seeded, entry.number)
         begin = functools.partial(self.calls.begin_step, entry, work, context, extras)
         return await self._outcome_of(entry, begin)
@@ -530,8 +532,11 @@ class JournalTransport(httpx.AsyncBaseTransport):
         if entry.outcome is None:
             outcome = context_of_step(self._run.scheduler.seeded, entry.number).run(work)
             self.calls.settle(entry, outcome)
-            return outcome
-        return self._revealed(entry, entry.outcome)
+            self.calls.log_soon()
+        else:
+            outcome = self._revealed(entry, entry.outcome)
+        self._run.scheduler.keep_time(f"step{entry.number}")
+        return outcome
 
     def _revealed(self, entry: Entry, outcome: Reply | Failure) -> Reply | Failure:
         """Return a recorded outcome with its keys. A key that is gone ends the run."""

@@ -16,10 +16,10 @@ from quiesce.participants.data_plane.log_lines import JOURNAL, json_line
 from quiesce.participants.data_plane.log_sink import LogSink
 from quiesce.participants.gym.protocol.log_keys import journal_key
 from quiesce.storage.disk.appender import GroupCommit
-from quiesce.storage.journal.journal import REPLY, Record
+from quiesce.storage.journal.journal import REPLY, STEP, Record
 from quiesce.storage.parts.shared_log import id_of
 
-EVENT_DELAY_S = 1.0  # A call usually follows a timeout sooner than this, and its line has both.
+EVENT_DELAY_S = 1.0  # A call usually follows sooner than this, and then one line has both.
 
 
 @frozen
@@ -46,6 +46,10 @@ def adds_only_model_call(before: Record, now: Record) -> bool:
         and now.handovers == before.handovers
         and now.suspects == before.suspects
     )
+
+
+def _ended_steps(record: Record) -> int:
+    return sum(entry.server == STEP and entry.outcome is not None for entry in record.entries)
 
 
 class JournalLog:
@@ -75,14 +79,15 @@ class JournalLog:
         logged = self._logged.get(run)
         return logged is not None and adds_only_model_call(logged.record, run.record())
 
-    def lacks_own_event(self, run: ServerRun) -> bool:
-        """Return whether the log lacks an event that is no reply, such as a time limit's expiry."""
-        logged = self._logged.get(run)
-        events = run.record().events[len(logged.record.events) if logged else 0 :]
-        return any(event.kind != REPLY for event in events)
+    def lacks_own_work(self, run: ServerRun) -> bool:
+        """Return whether the log lacks a step's outcome, or an event such as a limit's expiry."""
+        logged, record = self._logged.get(run), run.record()
+        events = record.events[len(logged.record.events) if logged else 0 :]
+        has_new_step = _ended_steps(record) > (_ended_steps(logged.record) if logged else 0)
+        return has_new_step or any(event.kind != REPLY for event in events)
 
     def write_soon(self, run: ServerRun) -> None:
-        """Log a run's own events in the background, unless one of its calls does so first."""
+        """Log a run's own work in the background, unless one of its calls does so first."""
         if run.over or self._is_ending:
             return
         self._due.add(run)
@@ -99,7 +104,7 @@ class JournalLog:
         # Until its verdict, a journal says that the cancelled call has met an outage (W94).
         runs = [run for run in self._due if not run.awaits_verdict]
         self._due.difference_update(runs)
-        return [run for run in runs if not run.over and self.lacks_own_event(run)]
+        return [run for run in runs if not run.over and self.lacks_own_work(run)]
 
     async def write(self, *runs: ServerRun) -> None:
         """Return once the journals of these runs are durable."""
