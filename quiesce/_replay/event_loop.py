@@ -301,16 +301,18 @@ class RunAwareMixin(asyncio.BaseEventLoop):
         scheduler = CURRENT.get()
         if scheduler is None:
             return super().call_at(when, callback, *args, context=context)
+        scheduler.keep_time_of_timer()
         return Timer(scheduler, scheduler.delay_until(when), callback, args, context=context)
 
     def call_later(  # type: ignore[override]
         self, delay: float, callback: Any, *args: Any, context: Context | None = None
     ) -> asyncio.TimerHandle:
-        """Set a timer. Within a run, that needs no reading of the clock."""
+        """Set a timer. Within a run, that reads the clock only after blocking work."""
         scheduler = CURRENT.get()
         if scheduler is None:
             return super().call_later(delay, callback, *args, context=context)
         scheduler.subtasks.may_wait_unseen |= callback is END_OF_SLEEP
+        scheduler.keep_time_of_timer()
         return Timer(scheduler, delay, callback, args, context=context)
 
     def call_soon(  # type: ignore[override]

@@ -62,9 +62,6 @@ class TimerScheduler(Protocol):
     def time(self) -> float:
         """Return the run's time as its timers count it, in seconds."""
 
-    def keep_time(self, place: str) -> None:
-        """Let `time` include the work that the loop's code has done up to this place."""
-
     def enqueue(
         self,
         kind: str,
@@ -98,7 +95,6 @@ class Timer(asyncio.TimerHandle):
         *,
         context: Context | None,
     ) -> None:
-        scheduler.keep_time(f"timer{scheduler.clock.next_timer}")
         super().__init__(scheduler.time() + delay_s, callback, args, scheduler.loop, context)
         self._scheduler = scheduler
         self.setter = subtasks.current()

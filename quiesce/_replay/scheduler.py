@@ -371,6 +371,9 @@ class Scheduler(RunState):
         if not self.over and self.jobs.current() is None:
             self.clock.main.keep_time(place, is_live=self.replayed.is_set())
 
+    def keep_time_of_timer(self) -> None:
+        self.keep_time(f"timer{self.clock.next_timer}")
+
     @property
     def has_read_real_clock(self) -> bool:
         """Whether the user's code has made a reading that no replay repeats."""

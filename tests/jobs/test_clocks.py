@@ -395,3 +395,10 @@ async def test_a_task_that_outlives_its_rollout_waits_for_a_thread_as_usual(mode
         await job.play(1, [{}])
         [[rollout]] = await job.play(2, [{}])
     assert rollout.reward == await timed_agents.waits_for_anyio_thread()
+
+
+async def test_blocking_work_does_not_postpone_a_deadline(model, tmp_path):
+    agent = timed_agents.sets_deadline_before_blocking_work
+    async with Job(tmp_path, agent=agent, model=model.url) as job:
+        [[rollout]] = await job.play(1, [{}])
+    assert rollout.reward == await agent({}) == 1

@@ -913,3 +913,13 @@ async def calls_after_blocking_work(task):
     except TimeoutError:
         return 0.0
     return 1.0
+
+
+async def sets_deadline_before_blocking_work(_):
+    """Return whether a deadline that blocking work has passed precedes a shorter, later timer."""
+    loop = asyncio.get_running_loop()
+    deadline_s, is_due = loop.time() + 1, asyncio.Event()
+    time.sleep(1)  # noqa: ASYNC251
+    loop.call_at(deadline_s, is_due.set)
+    await asyncio.sleep(0.5)
+    return float(is_due.is_set())

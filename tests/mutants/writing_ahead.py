@@ -42,8 +42,8 @@ ROWS = (
         test=BLOCKING_WORK,
     ),
     Safeguard(
-        file="quiesce/_replay/run_clock.py",
-        line='scheduler.keep_time(f"timer{scheduler.clock.next_timer}")',
+        file="quiesce/_replay/scheduler.py",
+        line='self.keep_time(f"timer{self.clock.next_timer}")',
         without="pass",
         protects="H39: a restored timer begins after the blocking work before it",
         test=LIMIT_AFTER_WORK,
