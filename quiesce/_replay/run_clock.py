@@ -334,7 +334,11 @@ class RunClock(WorkClock):
         self._newest_timer += 1
         number = self._newest_timer
         self.timers[number] = timer
-        heapq.heappush(self._deadlines, (self.read_s() + timer.delay_s, number))
+        deadline_s = self.read_s() + timer.delay_s
+        heapq.heappush(self._deadlines, (deadline_s, number))
+        is_early = self.calls and self.is_live and timer.when() >= deadline_s + SHORT_S
+        if is_early and self.holds.read_held_s() - self._held_at_event_s >= SHORT_S:
+            self._last_overcharged_timer = number  # Its held call has not counted blocking work.
         self._set_alarm(timer.delay_s)
         return number
 
