@@ -1,6 +1,7 @@
 """Code that runs measures real time in a pause, and code that the pause holds does not (H39)."""
 
 import asyncio
+import contextlib
 import shutil
 import time
 
@@ -402,3 +403,17 @@ async def test_blocking_work_does_not_postpone_a_deadline(model, tmp_path):
     async with Job(tmp_path, agent=agent, model=model.url) as job:
         [[rollout]] = await job.play(1, [{}])
     assert rollout.reward == await agent({}) == 1
+
+
+@pytest.mark.parametrize("is_paused", [False, True])
+async def test_a_limit_that_counts_work_beside_a_held_call_is_marked(model, tmp_path, is_paused):
+    model.holds = lambda prompt, _: prompt == "held"
+    agent = timed_agents.blocks_beside_own_call
+    async with Job(tmp_path / "job", agent=agent, model=model.url) as job:
+        playing = asyncio.create_task(job.play(1, [{"folder": str(tmp_path)}]))
+        await until_begun(tmp_path, 1)
+        async with job.engine.paused("weights") if is_paused else contextlib.nullcontext():
+            (tmp_path / "go").touch()
+            await until_begun(tmp_path, 2)
+        [[rollout]] = await playing
+    assert rollout.uncertain_times == is_paused

@@ -923,3 +923,20 @@ async def sets_deadline_before_blocking_work(_):
     loop.call_at(deadline_s, is_due.set)
     await asyncio.sleep(0.5)
     return float(is_due.is_set())
+
+
+async def blocks_beside_own_call(task):
+    """Once the test says so, begin a call, and block for half of the time that it gets."""
+    loop, folder = asyncio.get_running_loop(), Path(task["folder"])
+    os.mkdir(folder / "began waiting")
+    while not os.access(folder / "go", os.F_OK):  # noqa: ASYNC110  A pause would hold any event.
+        await asyncio.sleep(0)
+    call = asyncio.create_task(client.send(_request("held")))
+    for _ in range(20):
+        await asyncio.sleep(0)
+    deadline_s = loop.time() + 2
+    time.sleep(1)  # noqa: ASYNC251
+    loop.call_at(deadline_s, call.cancel)
+    os.mkdir(folder / "began")
+    await asyncio.wait([call])
+    return 0.0

@@ -49,6 +49,13 @@ ROWS = (
         test=LIMIT_AFTER_WORK,
     ),
     Safeguard(
+        file="quiesce/_replay/run_clock.py",
+        line="is_early = self.calls and",
+        without="is_early = False and",
+        protects="H39: a timer that counts blocking work beside a held call is marked",
+        test="tests/jobs/test_clocks.py::test_a_limit_that_counts_work_beside_a_held_call_is_marked",
+    ),
+    Safeguard(
         file="quiesce/_servers/runs/journal_log.py",
         line="self._lifetime.cancelling() > 0",
         without="False",
