@@ -42,7 +42,6 @@ async def reference_job(shape: Shape) -> list[Table]:
             later.append(await _save_while_moving(job))
         await job.finish()
 
-    median = sorted(later, key=lambda save: save.pause_s)[LATER_SAVES // 2]
     turns = (shape.rollouts + shape.waiting) * shape.turns
     setup = {
         "rollouts": shape.rollouts,
@@ -56,8 +55,8 @@ async def reference_job(shape: Shape) -> list[Table]:
         first.size_bytes / MB,
         folder_bytes / MB,
         first.pause_s * MS,
-        median.pause_s * MS,
-        median.new_bytes / MB,
+        statistics.median(save.pause_s for save in later) * MS,
+        statistics.median(save.new_bytes for save in later) / MB,
         restore_s,
         replay_s,
     )
