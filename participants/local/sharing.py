@@ -8,10 +8,14 @@ cannot.
 from __future__ import annotations
 
 import gc
+import os
 import sys
+import threading
 from collections import Counter
 from collections.abc import Collection, Iterable, Iterator, MutableSequence
-from types import FunctionType, ModuleType
+from contextlib import contextmanager, suppress
+from functools import partial
+from types import FrameType, FunctionType, ModuleType
 from typing import Any
 
 from attrs import define, field
@@ -27,6 +31,13 @@ _REPLY_DEPTH = 3  # as in `(observation, reward, {"board": board})`
 _PLACE_DEPTH = 2  # how deep `objects_by_place` looks
 _LONG_LIST = 64  # items; a longer list is judged by its first and last one
 _CODE = (type, ModuleType, FunctionType)
+
+_FRAMES_LOCK = threading.RLock()
+os.register_at_fork(
+    before=_FRAMES_LOCK.acquire,
+    after_in_parent=_FRAMES_LOCK.release,
+    after_in_child=_FRAMES_LOCK.release,
+)
 
 
 class Separated(Exception):
@@ -84,7 +95,34 @@ def reconnect(
     outside = holder.outside()
     if not (shared := _referred_to_by_other_code(before, outside.values())):
         return reply
-    plan, in_reply, after = _Plan(), mutable_ids(reply), holder.parts()
+    make_plan = partial(
+        _make_plan, holder, before, reply,
+        returned_places=returned_places, replaced=replaced, untouched=untouched,
+    )  # fmt: skip
+    plan = None
+    with suppress(Separated):
+        plan = make_plan(shared)
+    if plan is None:
+        # The references may have come from `thread_frames`. Only this second count excludes
+        # them, because it makes the event loop wait.
+        with _FRAMES_LOCK:
+            shared = _referred_to_by_other_code(before, outside.values())
+        plan = make_plan(shared)
+    return plan.apply(holder, reply) if plan.originals else reply
+
+
+def _make_plan(
+    holder: Holder,
+    before: dict[str, Any],
+    reply: Any,
+    shared: Collection[int],
+    *,
+    returned_places: Collection[Place],
+    replaced: Collection[str],
+    untouched: Collection[str],
+) -> _Plan:
+    """Decide how to put back the objects with the ids in `shared`, or raise `Separated`."""
+    plan, in_reply, after, outside = _Plan(), mutable_ids(reply), holder.parts(), holder.outside()
     pending: list[tuple[Place, Any, Any]] = [
         ((name,), before[name], after[name]) for name in before.keys() & after.keys()
     ]
@@ -106,7 +144,7 @@ def reconnect(
             elif place[0] not in untouched:
                 raise Separated(place[0])
         pending += [((*place, key), *pair) for key, pair in _pairs(original, copy)]
-    return plan.apply(holder, reply) if plan.originals else reply
+    return plan
 
 
 def _is_new(place: Place, copy: Any, in_reply: Collection[int]) -> bool:
@@ -244,6 +282,21 @@ def _is_array(obj: Any) -> bool:
 
 
 # -- finding references --------------------------------------------------------------------------
+
+
+@contextmanager
+def thread_frames() -> Iterator[dict[int, FrameType]]:
+    """Lend the innermost frame of each thread, by the thread's id, for the length of the block.
+
+    A frame keeps its variables alive after its function has returned. So whoever holds one would
+    otherwise look like other code that refers to a session's objects.
+    """
+    with _FRAMES_LOCK:
+        frames = sys._current_frames()
+        try:
+            yield frames
+        finally:
+            frames.clear()  # It is in a cycle with the frame of this function.
 
 
 def _referents(obj: Any) -> list[Any]:

@@ -12,7 +12,6 @@ import contextlib
 import functools
 import hashlib
 import pickle
-import sys
 import threading
 from collections import Counter
 from collections.abc import Callable, Iterator, Mapping
@@ -32,6 +31,7 @@ from quiesce._replay.thread_clock import ThreadClock
 from quiesce._replay.thread_probe import ThreadProbe
 from quiesce._replay.thread_time import ThreadTime, WorkEnd, as_waker
 from quiesce.fsm.ports.outcome import Refused
+from quiesce.participants.local.sharing import thread_frames
 from quiesce.storage.journal.journal import JOB_EVENT, Journal
 from quiesce.storage.journal.reply import Reply
 from quiesce.storage.journal.saved_calls import FUTURE
@@ -174,7 +174,10 @@ class ThreadJobs:
     @property
     def are_busy(self) -> bool:
         """Whether a job is working, and waits neither for a lock nor for a thread of its pool."""
-        return bool(self.working_jobs()) and not all(self.locked(sys._current_frames()))
+        if not self.working_jobs():
+            return False
+        with thread_frames() as frames:
+            return not all(self.locked(frames))
 
     @property
     def are_executing(self) -> bool:

@@ -11,7 +11,6 @@ import asyncio
 import contextlib
 import itertools
 import math
-import sys
 from collections.abc import Awaitable, Callable, Iterator, Mapping
 from contextvars import Context
 from functools import partial
@@ -20,6 +19,7 @@ from typing import NamedTuple, Protocol
 
 from quiesce._replay.thread_probe import has_native_work
 from quiesce._replay.thread_time import ThreadTime
+from quiesce.participants.local.sharing import thread_frames
 
 EPSILON_S = 1e-6
 POLL_S = 0.25  # between two checks of a call that makes no progress
@@ -159,8 +159,8 @@ class HoldTimes:
                 self._resume_locked_threads()
 
     def _locked_threads(self) -> list[ThreadTime]:
-        frames = sys._current_frames()
-        return [each for waiter in list(self.waiters) for each in waiter.locked_threads(frames)]
+        with thread_frames() as frames:
+            return [each for waiter in list(self.waiters) for each in waiter.locked_threads(frames)]
 
     def _resume_locked_threads(self) -> None:
         """Take a delay off their clocks, unless they may be waiting for a native library."""
@@ -179,9 +179,9 @@ class HoldTimes:
             self._delayed_until_s = now_s
         if self.waiters and self.delayed_s - self._announced_s >= POLL_S:
             self._announced_s = self.delayed_s
-            frames = sys._current_frames()
-            for waiter in list(self.waiters):
-                waiter.on_peers_delayed(frames)
+            with thread_frames() as frames:
+                for waiter in list(self.waiters):
+                    waiter.on_peers_delayed(frames)
             self._resume_locked_threads()
 
     def watch_for_stalls(self) -> None:
@@ -209,8 +209,8 @@ class HoldTimes:
         return calls[:STALL_SAMPLE] + calls[-STALL_SAMPLE:]
 
     def _waiting_now(self) -> list[Waiter]:
-        frames = sys._current_frames()
-        return [waiter for waiter in self.waiters if waiter.is_waiting(frames)]
+        with thread_frames() as frames:
+            return [waiter for waiter in self.waiters if waiter.is_waiting(frames)]
 
     async def find_delays(self) -> None:
         """Note the delays of the oldest open calls, which are the likeliest to have any."""

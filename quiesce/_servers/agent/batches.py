@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-import sys
+from contextlib import ExitStack
 from functools import cached_property
 from types import FrameType
 from typing import Any
@@ -10,6 +10,7 @@ from typing import Any
 from quiesce._replay.patches.plain_threads import waiting_for_signals
 from quiesce._replay.scheduler import Scheduler
 from quiesce._replay.thread_probe import is_sleep
+from quiesce.participants.local.sharing import thread_frames
 from quiesce.storage.journal.unrecorded import CONNECTION, PROCESS
 
 
@@ -24,12 +25,12 @@ def note_start_of_batch(run: Scheduler) -> None:
             job.probe.note_cpu_time()
 
 
-class IdleRuns:
-    """One look at the runs of this process."""
+class IdleRuns(ExitStack):
+    """One look at the runs of this process, which lasts for a `with` block."""
 
     @cached_property
     def _frames(self) -> dict[int, FrameType]:
-        return sys._current_frames()
+        return self.enter_context(thread_frames())
 
     @cached_property
     def _at_signals(self) -> set[Any]:

@@ -222,16 +222,16 @@ class Conversations:
 
     def _followers_of(self, request: SentRequest) -> list[Conversations]:
         """Return the runs that have waited in memory since before a prompt that may be theirs."""
-        look = IdleRuns()
-        return [
-            other
-            for other in self._worker.idle
-            if other._idle_since < request.number
-            and other is not self
-            and other._run.scheduler in LIVE
-            and look.may_wait_for_batch(other._run.scheduler, other._idle_sleeps)
-            and any(self._quotes.may_ask_for(other._quotes, text) for text in request.texts)
-        ]
+        with IdleRuns() as look:
+            return [
+                other
+                for other in self._worker.idle
+                if other._idle_since < request.number
+                and other is not self
+                and other._run.scheduler in LIVE
+                and look.may_wait_for_batch(other._run.scheduler, other._idle_sleeps)
+                and any(self._quotes.may_ask_for(other._quotes, text) for text in request.texts)
+            ]
 
     def note_reply(self, request: SentRequest | None, body: bytes, *, is_turn: bool) -> None:
         if request is None:

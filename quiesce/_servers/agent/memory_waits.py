@@ -30,6 +30,7 @@ from quiesce.fsm.ports import portable
 from quiesce.fsm.ports.outcome import Refused
 from quiesce.participants.gym.protocol import wire
 from quiesce.participants.gym.protocol.ends import TIMEOUT, RunError
+from quiesce.participants.local.sharing import thread_frames
 from quiesce.storage.journal.journal import STEP
 from quiesce.storage.journal.saved_calls import has_replayed_step
 from quiesce.storage.journal.unrecorded import CONNECTION, side_effect
@@ -529,11 +530,13 @@ def _waits_for_permit(run: Scheduler) -> bool:
     """Return whether it waits for a lock, a semaphore, a pool's thread or a shared queue's item."""
     if any(is_open() for is_open in run.subtasks.permits or ()):
         return True
-    frames = sys._current_frames()
-    for job in run.jobs.working_jobs():
-        if job.thread not in frames or subtasks.is_acquiring(frames[job.thread]):
+    with thread_frames() as frames:
+        for job in run.jobs.working_jobs():
+            if job.thread not in frames or subtasks.is_acquiring(frames[job.thread]):
+                return True
+        if any(run.jobs.at_builtin_locks(frames)):
             return True
-    return any(run.jobs.at_builtin_locks(frames)) or waits_at_shared_queue(run)
+    return waits_at_shared_queue(run)
 
 
 def _connects(run: LoopRun) -> bool:
