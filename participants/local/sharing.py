@@ -8,13 +8,11 @@ cannot.
 from __future__ import annotations
 
 import gc
-import os
 import sys
 import threading
 from collections import Counter
 from collections.abc import Collection, Iterable, Iterator, MutableSequence
-from contextlib import contextmanager, suppress
-from functools import partial
+from contextlib import contextmanager
 from types import FrameType, FunctionType, ModuleType
 from typing import Any
 
@@ -31,13 +29,10 @@ _REPLY_DEPTH = 3  # as in `(observation, reward, {"board": board})`
 _PLACE_DEPTH = 2  # how deep `objects_by_place` looks
 _LONG_LIST = 64  # items; a longer list is judged by its first and last one
 _CODE = (type, ModuleType, FunctionType)
+_MAX_LOAN_WAIT_S = 5.0  # After that, a restore may needlessly repeat its calls, but cannot hang.
 
-_FRAMES_LOCK = threading.RLock()
-os.register_at_fork(
-    before=_FRAMES_LOCK.acquire,
-    after_in_parent=_FRAMES_LOCK.release,
-    after_in_child=_FRAMES_LOCK.release,
-)
+# Each open block of `thread_frames` holds one of these locks.
+_loans: set[threading.Lock] = set()
 
 
 class Separated(Exception):
@@ -95,34 +90,7 @@ def reconnect(
     outside = holder.outside()
     if not (shared := _referred_to_by_other_code(before, outside.values())):
         return reply
-    make_plan = partial(
-        _make_plan, holder, before, reply,
-        returned_places=returned_places, replaced=replaced, untouched=untouched,
-    )  # fmt: skip
-    plan = None
-    with suppress(Separated):
-        plan = make_plan(shared)
-    if plan is None:
-        # The references may have come from `thread_frames`. Only this second count excludes
-        # them, because it makes the event loop wait.
-        with _FRAMES_LOCK:
-            shared = _referred_to_by_other_code(before, outside.values())
-        plan = make_plan(shared)
-    return plan.apply(holder, reply) if plan.originals else reply
-
-
-def _make_plan(
-    holder: Holder,
-    before: dict[str, Any],
-    reply: Any,
-    shared: Collection[int],
-    *,
-    returned_places: Collection[Place],
-    replaced: Collection[str],
-    untouched: Collection[str],
-) -> _Plan:
-    """Decide how to put back the objects with the ids in `shared`, or raise `Separated`."""
-    plan, in_reply, after, outside = _Plan(), mutable_ids(reply), holder.parts(), holder.outside()
+    plan, in_reply, after = _Plan(), mutable_ids(reply), holder.parts()
     pending: list[tuple[Place, Any, Any]] = [
         ((name,), before[name], after[name]) for name in before.keys() & after.keys()
     ]
@@ -144,7 +112,7 @@ def _make_plan(
             elif place[0] not in untouched:
                 raise Separated(place[0])
         pending += [((*place, key), *pair) for key, pair in _pairs(original, copy)]
-    return plan
+    return plan.apply(holder, reply) if plan.originals else reply
 
 
 def _is_new(place: Place, copy: Any, in_reply: Collection[int]) -> bool:
@@ -291,12 +259,22 @@ def thread_frames() -> Iterator[dict[int, FrameType]]:
     A frame keeps its variables alive after its function has returned. So whoever holds one would
     otherwise look like other code that refers to a session's objects.
     """
-    with _FRAMES_LOCK:
-        frames = sys._current_frames()
+    frames: dict[int, FrameType] = {}
+    with (loan := threading.Lock()):
         try:
+            _loans.add(loan)
+            frames = sys._current_frames()
             yield frames
         finally:
             frames.clear()  # It is in a cycle with the frame of this function.
+            _loans.discard(loan)
+
+
+def _wait_for_lent_frames() -> None:
+    """Wait for the open blocks of `thread_frames`. Later ones see no function that has returned."""
+    for loan in _loans.copy():
+        if loan.acquire(timeout=_MAX_LOAN_WAIT_S):
+            loan.release()
 
 
 def _referents(obj: Any) -> list[Any]:
@@ -321,9 +299,9 @@ def _extra_references(root: object, excluded: Iterable[Any]) -> dict[int, int]:
     """Count, for each mutable object below `root`, the references that do not come from there."""
     objects = list(_reachable([root], excluded))
     inside = Counter(id(part) for obj in objects for part in _referents(obj))
-    return {
-        id(obj): sys.getrefcount(obj) - inside[id(obj)] for obj in objects[1:] if _is_mutable(obj)
-    }
+    mutable = list(filter(_is_mutable, objects[1:]))
+    _wait_for_lent_frames()
+    return {id(obj): sys.getrefcount(obj) - inside[id(obj)] for obj in mutable}
 
 
 # The references that the counting itself holds. Their number depends on the version of Python.

@@ -29,15 +29,16 @@ class Reader:
         return board.moves
 
 
-def load_later_state(session):
+def load(session, parts):
     holder = Holder(session, ())
     before = holder.parts()
-    holder.set_parts({"board": Board(moves=1)})
+    holder.set_parts(parts)
     sharing.reconnect(holder, before, None, returned_places=(), replaced=(), untouched=())
 
 
 @pytest.fixture
-def pool():
+def pool(monkeypatch):
+    monkeypatch.setattr(sharing, "_MAX_LOAN_WAIT_S", 600)
     gc.disable()
     with ThreadPoolExecutor(1) as pool:
         yield pool
@@ -57,21 +58,36 @@ def test_frames_keep_nothing_alive_after_their_block(pool):
     assert board() is None
 
 
-def test_state_loads_although_a_lent_frame_refers_to_a_part_of_it(pool):
-    session, reader = {"board": Board(moves=0)}, Reader()
+def state_after(moves):
+    return {"board": (board := Board(moves)), "visited": {board}}
+
+
+@pytest.mark.parametrize("moves", [0, 1], ids=["unchanged", "changed"])
+def test_state_loads_although_a_lent_frame_refers_to_a_part_of_it(pool, moves):
+    session, reader = state_after(moves=0), Reader()
     pool.submit(reader.read, session)
     reader.has_begun.wait()
     with sharing.thread_frames():
         reader.may_return.set()
-        loading = pool.submit(load_later_state, session)
+        loading = pool.submit(load, session, state_after(moves))
         wait([loading], timeout=1)
     loading.result()
-    assert session["board"].moves == 1
+    assert session["board"].moves == moves
+    assert session["visited"] == {session["board"]}
+
+
+def test_lending_frames_never_waits_for_another_thread(pool):
+    def count_threads():
+        with sharing.thread_frames() as frames:
+            return len(frames)
+
+    with sharing.thread_frames():
+        assert pool.submit(count_threads).result() >= 2
 
 
 def test_state_does_not_load_while_the_agent_refers_to_a_changed_part_of_it():
     session = {"board": Board(moves=0)}
     board = session["board"]
     with pytest.raises(sharing.Separated, match="board"):
-        load_later_state(session)
+        load(session, state_after(moves=1))
     assert board.moves == 0
