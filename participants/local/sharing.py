@@ -8,6 +8,7 @@ cannot.
 from __future__ import annotations
 
 import gc
+import os
 import sys
 import threading
 from collections import Counter
@@ -33,6 +34,7 @@ _MAX_LOAN_WAIT_S = 5.0  # After that, a restore may needlessly repeat its calls,
 
 # Each open block of `thread_frames` holds one of these locks.
 _loans: set[threading.Lock] = set()
+os.register_at_fork(after_in_child=_loans.clear)
 
 
 class Separated(Exception):
@@ -295,13 +297,20 @@ def _reachable(roots: Iterable[Any], excluded: Iterable[Any]) -> Iterator[Any]:
                 pending.append(part)
 
 
+def _references_from(objects: Iterable[Any]) -> Counter[int]:
+    """Count how often these objects refer to each object, by its id."""
+    return Counter(id(part) for obj in objects for part in _referents(obj))
+
+
 def _extra_references(root: object, excluded: Iterable[Any]) -> dict[int, int]:
     """Count, for each mutable object below `root`, the references that do not come from there."""
     objects = list(_reachable([root], excluded))
-    inside = Counter(id(part) for obj in objects for part in _referents(obj))
+    inside = _references_from(objects)
     mutable = list(filter(_is_mutable, objects[1:]))
     _wait_for_lent_frames()
-    return {id(obj): sys.getrefcount(obj) - inside[id(obj)] for obj in mutable}
+    counts = {id(obj): sys.getrefcount(obj) for obj in mutable}
+    inside &= _references_from(objects)  # Another thread may have taken an object out meanwhile.
+    return {number: count - inside[number] for number, count in counts.items()}
 
 
 # The references that the counting itself holds. Their number depends on the version of Python.

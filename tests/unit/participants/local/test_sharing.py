@@ -91,3 +91,12 @@ def test_state_does_not_load_while_the_agent_refers_to_a_changed_part_of_it():
     with pytest.raises(sharing.Separated, match="board"):
         load(session, state_after(moves=1))
     assert board.moves == 0
+
+
+def test_object_that_is_taken_out_during_the_count_is_seen_as_shared(monkeypatch):
+    session, taken = state_after(moves=0), []
+    board_ids, visited = {id(session["board"])}, weakref.ref(session["visited"])
+    monkeypatch.setattr(sharing, "_wait_for_lent_frames", lambda: taken.append(visited().pop()))
+    with pytest.raises(sharing.Separated, match="board"):
+        load(session, state_after(moves=1))
+    assert set(map(id, taken)) == board_ids
