@@ -280,7 +280,8 @@ class BatchSettings:
     def _tools(self) -> dict[str, Tool]:
         """Build a `Tool` for each --tool option. Raises ValueError for an unknown tool name."""
         forkable = {*self.forkable} - ({SANDBOX} if self.has_sandbox else set())
-        named = {*self.tool_modes, *forkable, *self.parallel_calls, *dict(self.reads)}
+        parallel = (choice.removesuffix("=off") for choice in self.parallel_calls)
+        named = {*self.tool_modes, *forkable, *parallel, *dict(self.reads)}
         if unknown := named - self.tools.keys():
             raise ValueError(
                 f"There is no tool {min(unknown)}, but another option names it. Add it with --tool."
@@ -293,7 +294,7 @@ class BatchSettings:
                 tool,
                 mode=mode,
                 forkable=name in self.forkable,
-                parallel_calls=name in self.parallel_calls,
+                parallel_calls=f"{name}=off" not in self.parallel_calls,
                 reads=[path for tool_name, path in self.reads if tool_name == name],
             )
         return tools

@@ -202,8 +202,8 @@ def _add_tools(parser: argparse.ArgumentParser) -> None:
     add(
         "--parallel-calls",
         action="append",
-        metavar="NAME",
-        help="let one rollout's calls to this tool overlap",
+        metavar="NAME[=off]",
+        help="whether one rollout's calls to this tool may overlap, as they do by default",
     )
     add(
         "--tool-reads",

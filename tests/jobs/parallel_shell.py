@@ -94,7 +94,7 @@ def job_in(folder, model, kind, **config):
         folder / "job",
         agent=partial(agent, model=f"{model}/v1"),
         model=model,
-        tools={"shell": quiesce.Tool(**where, parallel_calls=True)},
+        tools={"shell": quiesce.Tool(**where)},
         on_error="return",
         config={"snapshot_attempt_interval_s": 3600, **config},
     )

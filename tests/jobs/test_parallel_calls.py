@@ -6,10 +6,10 @@ import os
 import signal
 
 import pytest
+from starlette.responses import JSONResponse
 
-from quiesce import Refused, Tool
+from quiesce import Refused
 from quiesce._servers.http.listening import serving
-from quiesce.jobs.tools import named_tools
 from tests.jobs import parallel_shell as shell
 from tests.jobs.model import until, wait_until
 from tests.jobs.parallel_shell import AFTER, AMID, BEFORE, HISTORY, ONE_OPEN
@@ -134,16 +134,30 @@ async def test_a_fork_never_resends_overlapping_calls(model, tmp_path):
                 await job.fork(parent, turn=turn)
 
 
-def test_a_run_takes_the_option(model, tmp_path):
+@pytest.mark.parametrize(("choices", "most"), [([], 2), (["shell"], 2), (["shell=off"], 1)])
+def test_calls_overlap_in_a_run_unless_that_is_turned_off(model, tmp_path, choices, most):
     folder = Folder(tmp_path, model)
-    folder.write([{"log": str(tmp_path / "log")}])
-    agent = "--agent", f"{shell.__name__}:agent", "--tool", f"shell={shell.__name__}:app"
-    code, _, err = folder.run("--parallel-calls", "shell", agent=agent)
+    folder.write([{"wait_s": 60 if most > 1 else 0.5}])
+    agent = "--agent", f"{__name__}:call_twice", "--tool", f"shell={__name__}:counting_app"
+    code, _, err = folder.run(*(f"--parallel-calls={one}" for one in choices), agent=agent)
     assert code == 0, err
-    assert [result["reward"] for result in folder.results()] == [1]
+    assert [result["reward"] for result in folder.results()] == [most]
 
 
-def test_shared_state_is_refused():
-    tool = Tool(shell.app, codec=shell.codec, isolation="shared", parallel_calls=True)
-    with pytest.raises(ValueError, match="parallel_calls"):
-        named_tools({"shell": tool})
+barrier = asyncio.Barrier(2)
+
+
+async def counting_app(scope, receive, send):
+    """Answer with the number of calls that were open together."""
+    if scope["type"] == "http":
+        try:
+            await asyncio.wait_for(barrier.wait(), float(scope["query_string"]))
+        except TimeoutError:
+            await JSONResponse(1)(scope, receive, send)
+        else:
+            await JSONResponse(2)(scope, receive, send)
+
+
+async def call_twice(task, http):
+    calls = (http.post(f"http://shell/?{task['wait_s']}") for _ in range(2))
+    return max(reply.json() for reply in await asyncio.gather(*calls))

@@ -119,7 +119,7 @@ async def test_a_pause_gives_a_slow_call_no_extra_time(model, tmp_path, is_forwa
     [
         (False, {}),
         (False, {"codec": EmptyCodec()}),
-        (False, {"parallel_calls": True}),
+        (False, {"parallel_calls": False}),
         (True, {}),
         (True, {"mode": "attach"}),
     ],

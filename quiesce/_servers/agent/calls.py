@@ -935,8 +935,6 @@ class OutgoingCalls(CallSender):
         end_s = self._locked_at_s.get(entry.server, now_s()) + MAX_QUEUED_S
         if is_pipelined := request.extensions.get(PIPELINED):
             self._clock.call(entry.number).begin_try()
-        elif lock.locked():
-            _warn_of_queueing(entry.server)
         try:
             async with asyncio.timeout_at(end_s if len(self._tasks) > 1 else None):
                 await lock.acquire()
@@ -1093,15 +1091,6 @@ class OutgoingCalls(CallSender):
 def _is_for_model(request: httpx.Request) -> bool:
     return other_hosts.is_model_call(request.url.path, request.content)
 
-
-@cache
-def _warn_of_queueing(server: str) -> None:
-    log.warning(
-        "A call to %s waits for an earlier one of its rollout. A session's calls run one at a "
-        "time, so that a restore is exact. To let them overlap, pass Tool(parallel_calls=True) or "
-        '--parallel-calls NAME. If the tool keeps no state, give it mode="stateless" instead.',
-        server,
-    )
 
 
 @cache

@@ -19,7 +19,7 @@ from quiesce._servers.hold.codec_stalls import CodecStalls
 from quiesce._servers.hold.model_users import ModelUsers, ToolWork, tool_work
 from quiesce._servers.http.asgi import App
 from quiesce.fsm.running.timing import now_s
-from quiesce.participants.gym.protocol import wire, work
+from quiesce.participants.gym.protocol import recovery, wire, work
 
 LONG_S = 1.0  # A shorter tool call cannot have lost much time in a hold.
 TOGETHER_S = 0.005  # Calls that end within this time of each other were answered together.
@@ -83,6 +83,9 @@ class TimedTool:
         # An app may pass its headers on to another tool, and would not remove a trailer.
         scope["headers"] = [pair for pair in scope["headers"] if pair[0] != _READS_TRAILER]
         takes_trailer = work.READS_TRAILER in given and scope["method"] != "HEAD"
+        for request_id in given.get(recovery.OPEN_CALLS, "").split():
+            if request_id != key[1] and (other := self._calls.get((rollout_id, request_id))):
+                other.note_own_call()
         before = _CALL.get()
         with tool_work(self.users, given.get(wire.DURING_PAUSE, "")) as tool:
             call = self._calls[key] = _TimedCall(self, tool, rollout_id, send, takes_trailer)
@@ -175,6 +178,7 @@ class _TimedCall:
         self._is_finished = False
         self._doubtful_s = 0.0  # the time until a sibling called that a hold may have delayed
         self._late_siblings: list[_TimedCall] = []  # the calls of such siblings
+        self._may_have_waited = False  # for a call of its own rollout that a hold has delayed
         self.closed_s = math.inf
         self._exact_report = ""  # It stays empty if the call may have waited for a held rollout.
 
@@ -196,6 +200,9 @@ class _TimedCall:
         if not self._is_finished and self._held_s() >= LONG_HOLD_S:
             self._doubtful_s = self._worked_s()
             self._late_siblings.append(sibling)
+
+    def note_own_call(self) -> None:
+        self._may_have_waited |= self._held_s() >= LONG_HOLD_S
 
     def unheld_report(self) -> str:
         """Report the work outside holds, or return "" if the caller's estimate is as good."""
@@ -237,7 +244,8 @@ class _TimedCall:
         await self._tool.finish()
         server = self._server
         took_s = self._worked_s()
-        if not server.reports_work or await server.is_group_answer(self.rollout_id, took_s):
+        is_exact = server.reports_work and not self._may_have_waited
+        if not is_exact or await server.is_group_answer(self.rollout_id, took_s):
             return self._report(took_s)
         doubtful_s = self._doubtful_s
         if server.is_forwarded and self._held_s() >= LONG_HOLD_S:

@@ -442,9 +442,12 @@ class ResourceServerCore(Part[ResourceSession]):
         is_anew = request.headers.get(branching.BRANCH) == branching.ANEW
         is_anew &= caller.run > session.run
         if (group := session.group) is not None and group.is_running:
-            # Its calls may be waiting for one that the lost run would have made.
+            # Its calls may be waiting for one that the lost run would have made. A single call can
+            # still answer its repeat, unless the new run sends another beside it.
             is_known = not request.open_calls or group.has_any(caller.run, request.open_calls)
-            is_anew |= caller.run > group.run or not is_known
+            is_repeat = not group.has_overlapped and len(request.open_calls) <= 1
+            is_repeat &= request.id in group.replies or recovery.REWIND in request.headers
+            is_anew |= not is_repeat and (caller.run > group.run or not is_known)
         if caller.is_stale(*history) or not (is_anew or caller.has_newer_history(*history)):
             return
         if self.isolation == "shared":

@@ -423,7 +423,10 @@ def server_specs(
             ),
             codec_tools=[name for name, tool in named.items() if tool.codec is not None],
             parallel_tools={
-                name: tool.codec is not None for name, tool in named.items() if tool.parallel_calls
+                name: tool.codec is not None
+                for name, tool in named.items()
+                # Overlapping calls may need a new session after a crash, which shared state lacks.
+                if tool.parallel_calls and tool.mode != "stateless" and tool.isolation != "shared"
             },
             logs_journals=logs_journals,
         ),
@@ -566,7 +569,7 @@ class _Resource:
             clock=self.clock,
             models=self.models,
             # If a call may wait for another that is held, its time in a hold is not work.
-            reports_work=tool.isolation != "shared" and not tool.parallel_calls,
+            reports_work=tool.isolation != "shared",
             middleware=watch,
             log=context.open_log(name) if self.logs_sessions else None,
             **context.common_settings(),

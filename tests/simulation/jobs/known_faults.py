@@ -51,16 +51,6 @@ def _case(*events: Event, seed=0, **setup) -> Case:
 
 KNOWN_FAULTS = [
     KnownFault(
-        "a rollout's calls to one session run one at a time",
-        [
-            "has_slow_tools",
-            "parallel_tools limits_tool",
-            "tool=replay tool=codec tool=server tool=attached",
-        ],
-        ["slow job"],
-        _case(has_slow_tools=True, habits=("parallel_tools",)),
-    ),
-    KnownFault(
         "a judge's call in flight is sent again if a timed-out call's tool server restarts",
         ["kill_server", "flaw=tool_timeout", "tool=replay tool=codec tool=attached"],
         ["repeated work: judge"],

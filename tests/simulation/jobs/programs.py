@@ -206,7 +206,7 @@ def quiesce_run(machine: Machine, record: Record, timeout_s: float) -> None:
         f"--tool shell={TOOL_URL}" * (setup.tool == "stateless" or setup.proxies_sessions),
         "--tool-mode shell=attach" * (setup.tool == "attached"),
         "--tool-mode shell=stateless" * (setup.tool == "stateless"),
-        "--parallel-calls shell" * setup.parallel_calls,
+        "--parallel-calls shell=off" * (setup.tool == "attached" and not setup.parallel_calls),
         "--tool judge=http://judge --tool-mode judge=stateless" * (setup.judge == "declared"),
         "--trained-model policy" * (setup.judge == "on_policy_server"),
         f"--timeout {timeout_s:.1f}s" * setup.has_timeout,

@@ -23,7 +23,7 @@ from quiesce import FolderStore
 from quiesce._harbor.recorder import TrialRecorder
 from quiesce._replay import run_clock
 from quiesce._replay.context import CURRENT, TOOL_WORK
-from quiesce._servers.agent.calls import MAX_QUEUED_S, _warn_of_queueing
+from quiesce._servers.agent.calls import MAX_QUEUED_S
 from quiesce._servers.hold.model_users import ModelUsers, tool_work
 from quiesce._servers.terminal.client import Terminal, TerminalConnection
 from quiesce._servers.terminal.server import TerminalServer, TerminalSettings
@@ -456,12 +456,6 @@ async def test_a_call_is_not_charged_for_an_earlier_one_unless_that_hangs(
     run = job_with(tmp_path, two_calls).start(task={"kind": kind, "limit_s": 9, "each_s": each_s})
     assert reply_of(await run).result == in_time
 
-
-async def test_the_first_call_that_queues_names_the_option(tmp_path, caplog):
-    _warn_of_queueing.cache_clear()
-    task = {"kind": "own", "limit_s": 9, "each_s": [1, 1]}
-    await job_with(tmp_path, two_calls).start(task=task)
-    assert caplog.text.count("parallel_calls=True") == 1
 
 
 @LIMITS
