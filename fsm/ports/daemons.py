@@ -83,5 +83,13 @@ DAEMONS = DaemonExecutor()
 
 async def to_daemon(function: Callable[..., T], *arguments: Any) -> T:
     """Run the function in a daemon thread, like `asyncio.to_thread`."""
-    work = partial(contextvars.copy_context().run, function, *arguments)
-    return await asyncio.get_running_loop().run_in_executor(DAEMONS, work)
+    work: Callable[[], T] = partial(contextvars.copy_context().run, function, *arguments)
+    return await asyncio.get_running_loop().run_in_executor(DAEMONS, without_stop_iteration, work)
+
+
+def without_stop_iteration(function: Callable[..., T], *arguments: Any) -> T:
+    """Call a function for a future, which would refuse a `StopIteration` and stay pending."""
+    try:
+        return function(*arguments)
+    except StopIteration as error:
+        raise RuntimeError("A function in a thread raised StopIteration.") from error

@@ -366,10 +366,10 @@ class EnvironmentCall(StepCall):
         try:
             with self.environment.executing():
                 yield
-        except step_values.PASSED_ON as error:
-            self.own = Ending(error=error)
-        except asyncio.CancelledError:
-            if not self._is_cancelled:
+        except BaseException as error:
+            if step_values.is_own_error(error, self.run):
+                self.own = Ending(error=error)
+            elif not (self._is_cancelled and isinstance(error, asyncio.CancelledError)):
                 raise
         finally:
             self._task = self.clock = None

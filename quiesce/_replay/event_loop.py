@@ -24,7 +24,7 @@ from typing import TYPE_CHECKING, Any, cast
 from quiesce._replay import callers, meetings, subtasks
 from quiesce._replay.alarms import in_callers_scope
 from quiesce._replay.clock_and_random import wall_us
-from quiesce._replay.context import CURRENT, FOR_BLOCKING_CODE, STEP_OF, SUBTASK, TOOL_WORK
+from quiesce._replay.context import CURRENT, FOR_BLOCKING_CODE, SCOPE, STEP_OF, SUBTASK, TOOL_WORK
 from quiesce._replay.run_clock import END_OF_SLEEP, RunClock, Timer
 from quiesce._replay.scheduler import PendingEvent, Scheduler
 from quiesce._replay.subtasks import Subtask
@@ -239,6 +239,13 @@ class RunAwareMixin(asyncio.BaseEventLoop):
             for handle in held.values():
                 scheduler.admit_callback(handle)
                 ready.append(handle)
+
+    def stop(self) -> None:
+        """Stop the event loop. An agent that asks for that ends only its own rollout (L24)."""
+        if (scope := SCOPE.get()) is None:
+            super().stop()
+        else:
+            scope.fail("The agent stopped the event loop.")
 
     def time(self) -> float:
         """Return the calling run's own time, or the real time outside a run."""

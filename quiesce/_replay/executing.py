@@ -1,4 +1,4 @@
-"""Tracks whose code each thread executes, in a worker that has a supervisor (L19)."""
+"""Tracks whose code each thread executes (L19), and keeps its exits from ending the process."""
 
 from __future__ import annotations
 
@@ -10,6 +10,7 @@ from contextvars import ContextVar
 from typing import Any
 
 from quiesce._replay.context import SCOPE
+from quiesce._replay.patches.replacing import replace
 
 
 class _Executing(threading.local):
@@ -55,7 +56,11 @@ def in_tool_call(work: Callable[..., Any]) -> Callable[..., Any]:
     return work if call is None else code_of(call.watch)(work)
 
 
-def follow_callbacks(real: Any) -> Any:
+def install() -> None:
+    replace((asyncio.Handle, "_run", _follow_callbacks), mark="of_the_executing_run")
+
+
+def _follow_callbacks(real: Any) -> Any:
     """Wrap `asyncio.Handle._run`, so that each callback is attributed to its run."""
 
     def run(handle: Any) -> None:
@@ -64,11 +69,25 @@ def follow_callbacks(real: Any) -> Any:
         before = _EXECUTING.watch if scope is None else switch_to(scope.watch)
         try:
             real(handle)
+        except (SystemExit, KeyboardInterrupt) as error:  # asyncio lets only these end its loop.
+            if scope is None or not hasattr(handle._loop, "is_this_thread"):
+                raise
+            _contain_exit(handle, error)
         finally:
             if _EXECUTING.watch is not before:
                 switch_to(before)
 
     return run
+
+
+def _contain_exit(handle: Any, error: BaseException) -> None:
+    """Leave an exit to the code that awaits its task. If there is none, fail its rollout (L24)."""
+    task = getattr(handle._callback, "__self__", None)
+    subtask = getattr(task, "subtask", None)
+    if isinstance(task, asyncio.Task) and not (subtask and subtask.is_background):
+        return
+    if (scope := handle._context.get(SCOPE)) is not None:
+        scope.fail(f"A task or callback of the agent raised {error!r}.")
 
 
 @contextlib.asynccontextmanager

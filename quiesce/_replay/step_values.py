@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 import io
 import json
@@ -14,6 +15,7 @@ from types import NoneType
 from typing import Any, NamedTuple
 
 from quiesce._replay.call_inputs import MAX_VALUES, fields_of, leaves
+from quiesce._replay.thread_jobs import ThreadCancelled
 from quiesce.fsm.ports.outcome import QuiesceError
 from quiesce.participants import open_files
 from quiesce.storage.journal.credentials import known_keys
@@ -24,8 +26,6 @@ from quiesce.storage.journal.reply import Reply
 CHANGED_TYPE = "x-quiesce-changed"  # This header names what the conversion to JSON has changed.
 PICKLED = "content-type", "application/x-python-pickle"
 UNSAVED = Reply(200, (("x-quiesce-unsaved", "yes"),), b'"The outcome could not be saved."')
-# Code that a model has written may call `exit()`, which must not end the worker.
-PASSED_ON = Exception, SystemExit, KeyboardInterrupt
 MAX_OVERLAP_WORK = 1000  # Beyond this many candidates, NumPy takes two arrays to overlap.
 _JSON_SCALARS = frozenset({str, int, float, bool, NoneType})
 _CREDENTIAL_HEADER = re.compile(rb"authorization|api-key", re.IGNORECASE)
@@ -41,6 +41,16 @@ class Ending(NamedTuple):
         if self.error is not None:
             raise self.error
         return self.value
+
+
+def is_own_error(error: BaseException, run: Any) -> bool:
+    """Return whether a function has raised this by itself, and is not just being unwound."""
+    if not isinstance(error, asyncio.CancelledError):
+        return not isinstance(error, ThreadCancelled)
+    if run is None or run.over or not run.loop.is_this_thread():
+        return False
+    task = asyncio.current_task()
+    return task is not None and not task.cancelling()
 
 
 def failure_of(error: BaseException) -> Failure:

@@ -44,6 +44,7 @@ from quiesce._replay.mailbox import Mailbox
 from quiesce._replay.seeding import SeededGenerators
 from quiesce._replay.step_process import outcome_in_process
 from quiesce._replay.step_values import Ending
+from quiesce._replay.thread_jobs import ThreadCancelled
 from quiesce.participants.local import sharing
 from quiesce.participants.local.fingerprints import Given
 from quiesce.storage.journal.journal import Failure
@@ -279,7 +280,9 @@ class StepCall:
             with self._watching(bound) as results:
                 results.append(await bound())
             ending = Ending(results[0])
-        except step_values.PASSED_ON as error:
+        except BaseException as error:
+            if not step_values.is_own_error(error, self.run):
+                raise
             ending = Ending(error=error)
         finally:
             release_generators()
@@ -313,7 +316,7 @@ class StepCall:
             FORKED_STEP_OF.set(self.run)
             STEP_CALL.set(self.run and self)
             ending = _call(bound)
-            if ending.error is not None and not isinstance(ending.error, Exception):
+            if isinstance(ending.error, SystemExit | KeyboardInterrupt):
                 return step_values.failure_of(ending.error)  # It has ended only its own process.
             self._note_times(bound, ending.value)
             flags[0] = self.run is not None and self.run.readings.has_true_time
@@ -521,7 +524,9 @@ def _has_changed(given: Given, bound: Any, results: Iterable[object]) -> bool:
 def _call(bound: Callable[[], Any]) -> Ending:
     try:
         return Ending(bound())
-    except step_values.PASSED_ON as error:
+    except (asyncio.CancelledError, ThreadCancelled):
+        raise
+    except BaseException as error:  # noqa: BLE001  # The step's caller gets it.
         return Ending(error=error)
     finally:
         release_generators()

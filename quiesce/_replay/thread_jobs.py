@@ -30,6 +30,7 @@ from quiesce._replay.subtasks import Subtask, Subtasks
 from quiesce._replay.thread_clock import ThreadClock
 from quiesce._replay.thread_probe import ThreadProbe
 from quiesce._replay.thread_time import ThreadTime, WorkEnd, as_waker
+from quiesce.fsm.ports.daemons import without_stop_iteration
 from quiesce.fsm.ports.outcome import Refused
 from quiesce.participants.local.sharing import thread_frames
 from quiesce.storage.journal.journal import JOB_EVENT, Journal
@@ -251,7 +252,9 @@ class ThreadJobs:
         `submit` passes a function to the real executor, and returns a future.
         """
         job = self._new(_function_name(work))
-        in_run_context = functools.partial(copy_context().run, run_as_job, job, work)
+        in_run_context = functools.partial(
+            without_stop_iteration, copy_context().run, run_as_job, job, work
+        )
         return self._result_of(job, Context().run(submit, in_run_context))
 
     def follow(self, work: Future[Any], wrap: Callable[[Any], Any], subtask: Subtask | None) -> Any:

@@ -6,16 +6,17 @@ import asyncio
 import contextlib
 import contextvars
 import logging
+import os
 import signal
 import time
 from collections.abc import Iterable, Iterator
 from typing import Any
 
-from quiesce._replay import stalls
+from quiesce._replay import executing, stalls
 from quiesce._replay.event_loop import RunAwareLoop
 from quiesce._servers.hold.shutdown import ShutdownDelay
 from quiesce._servers.http.admission import SameOrigin
-from quiesce._servers.http.asgi import is_loopback
+from quiesce._servers.http.asgi import is_loopback, log_raised
 from quiesce._servers.http.listening import (
     SHUTDOWN_S,
     UNIX,
@@ -29,6 +30,8 @@ from quiesce.fsm.ports.config import Duration, seconds
 from quiesce.fsm.ports.logs import logger
 from quiesce.fsm.ports.secrets import hidden_from_children
 from quiesce.participants.gym.client import tls
+
+log = logger("quiesce.gym")
 
 PORT_IN_USE = 2  # exit code
 REUSED_BLOCK_BYTES = 16 << 20
@@ -80,10 +83,12 @@ def served(
     stop_signal: int | None = None,
     grace_s: Duration = 30.0,
     runs_user_code: bool = True,
+    is_supervised: bool = False,
 ) -> Iterator[asyncio.Runner]:
     """Do what `serve` does, and run the block before the remaining tasks are cancelled.
 
-    A server without user code gets asyncio's own event loop, whose callbacks cost less.
+    A server without user code gets asyncio's own event loop, whose callbacks cost less. One that
+    `is_supervised` ignores SIGINT, so any `KeyboardInterrupt` in it comes from the user's code.
     """
     import uvicorn
 
@@ -118,8 +123,31 @@ def served(
             _stop_at(stop_signal, server, runner.get_loop())
         if delay is not None:
             _delay_sigterm(delay, server, runner.get_loop())
-        runner.run(server.serve(sockets=[listener]))
+        serving = server.serve(sockets=[listener])
+        if is_supervised and runs_user_code:
+            _outlast_exits(_ServerTask(serving, loop=runner.get_loop()))
+        else:
+            runner.run(serving)
         yield runner
+
+
+class _ServerTask(asyncio.Task[None]):
+    def cancel(self, msg: Any = None) -> bool:
+        """Exit at once if a rollout cancels all tasks, so that the supervisor sees which (L21)."""
+        if executing.current_watch() is not None:
+            os._exit(1)
+        return super().cancel(msg)
+
+
+def _outlast_exits(task: asyncio.Task[None]) -> None:
+    """Run the server's task to its end, even if code of no known rollout calls `sys.exit` (L24)."""
+    while not task.done():
+        try:
+            task.get_loop().run_until_complete(task)
+        except (SystemExit, KeyboardInterrupt) as error:
+            if not task.done():
+                log_raised(log, "a task or callback", error)
+    task.result()
 
 
 def _reuse_large_blocks() -> None:

@@ -276,8 +276,6 @@ def loop_of(
             async with asyncio.timeout(timeout_s) as limit:
                 async with executing.enforcing(limit, timeout_s):
                     result = await (call(task, http) if takes_client else call(task))
-        except (SystemExit, KeyboardInterrupt) as error:  # it would end every rollout of the worker
-            raise RuntimeError(f"The agent raised {error!r}.") from error
         except Exception:
             if limit.expired():
                 raise RunFailed(TIMEOUT, describe_timeout(timeout_s)) from None

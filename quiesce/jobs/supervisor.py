@@ -258,7 +258,9 @@ class ServerSupervisor:
             return os.EX_CONFIG
         self._channel.close()
         address = self._network.listener_of(spec.name, app)
-        with served(*address, stop_signal=STOP, runs_user_code=runs_user_code) as runner:
+        with served(
+            *address, stop_signal=STOP, runs_user_code=runs_user_code, is_supervised=True
+        ) as runner:
             if runner.run(freeze_saved_runs()):
                 _exit(0)
         return 0

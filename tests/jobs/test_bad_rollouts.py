@@ -1,9 +1,10 @@
-"""Rollouts that hang or kill a real worker or tool of a job (L19 to L22, L23)."""
+"""Rollouts that hang or kill a real worker or tool of a job (L19 to L24)."""
 
 import asyncio
 import os
 import signal
 from functools import partial
+from itertools import product
 
 import pytest
 
@@ -37,10 +38,34 @@ async def play_beside_good_tasks(job, model, bad):
 async def test_a_rollout_that_kills_its_worker_fails_alone(model, tmp_path, monkeypatch):
     monkeypatch.setattr(recovery_steps, "MAX_RECOVERIES", 0)
     bad = [{"act": "segfault", "in_thread": True}, {"act": "exit"}, {"act": "kill"}]
+    bad.append({"act": "cancel_all"})
     rollouts = await play_beside_good_tasks(job_of(model, tmp_path), model, bad)
-    for rollout, cause in zip(rollouts, ["SIGSEGV", "status 3", "SIGKILL"], strict=True):
+    for rollout, cause in zip(
+        rollouts, ["SIGSEGV", "status 3", "SIGKILL", "status 1"], strict=True
+    ):
         assert rollout.end == "crash"
         assert cause in rollout.error
+
+
+async def test_any_exception_ends_only_its_own_rollout(model, tmp_path, capfd):
+    cases = [*product(bad_agents.AWAITED, bad_agents.ERRORS), ("group", "Failed")]
+    cases += product(bad_agents.PLACES.keys() - bad_agents.AWAITED, ["SystemExit"])
+    cases.remove(("step's task", "GeneratorExit"))
+    bad = [{"place": place, "error": error} for place, error in cases]
+    job = job_of(model, tmp_path, partial(bad_agents.raise_after_two_turns, model=model.url))
+    rollouts = await play_beside_good_tasks(job, model, bad)
+    assert {rollout.end for rollout in rollouts} == {"agent_error"}
+    assert "Restarting" not in capfd.readouterr().err
+
+
+async def test_any_exception_of_a_tool_fails_only_its_call(model, tmp_path, capfd):
+    cases = product(["agent", "gather"], bad_agents.ERRORS)
+    tasks = [{"place": place, "error": error} for place, error in cases]
+    tools = {bad_agents.TOOL: Tool(bad_agents.throwing_tool)}
+    async with job_of(model, tmp_path, bad_agents.call_throwing_tool, tools=tools) as job:
+        groups = await job.play(1, tasks)
+    assert [rollout.reward for (rollout,) in groups] == [500] * len(tasks)
+    assert "Restarting" not in capfd.readouterr().err
 
 
 async def test_a_rollout_that_blocks_or_kills_a_tool_fails_alone(model, tmp_path):

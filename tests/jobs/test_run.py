@@ -219,7 +219,7 @@ def test_an_agent_that_exits_or_hangs_fails_only_its_own_task(folder):
     code, _, err = folder.run("--timeout", 1, agent=("--agent", "tests.jobs.agents:misbehave"))
     assert (code, "Restarting" in err) == (3, False)
     assert [one["error"] for one in folder.results()] == [
-        "RuntimeError: The agent raised SystemExit(3).",
+        "SystemExit: 3",
         "TimeoutError: The rollout took more than 1 s.",
     ]
 

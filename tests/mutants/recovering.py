@@ -155,5 +155,9 @@ ROWS = (
     Safeguard("quiesce/jobs/workers/worker_monitor.py", "if is_repeat or ", "if ",
               "L23: a call that keeps killing its tool ends its own rollout",
               f"{MONITORED}::test_a_call_that_kills_a_tool_twice_is_convicted"),
+    Safeguard("quiesce/_replay/executing.py", "            _contain_exit(handle, error)",
+              "            raise",
+              "L24: an exit in a rollout's task does not end the worker",
+              "tests/jobs/test_bad_rollouts.py::test_any_exception_ends_only_its_own_rollout"),
 )
 # fmt: on

@@ -90,7 +90,7 @@ class ExternalEpisode:
             result = await self._work(self)
         except ends.Outage as outage:
             self._fail(outage)
-        except (Exception, SystemExit, asyncio.CancelledError) as error:  # noqa: BLE001  user code
+        except BaseException as error:  # noqa: BLE001  user code
             self._fail(RuntimeError(f"The episode failed with {type(error).__name__}: {error}"))
         else:
             if not self._end.done():

@@ -16,7 +16,7 @@ import httpx
 from attrs import evolve, frozen
 from starlette.requests import Request
 
-from quiesce._replay import callers
+from quiesce._replay import callers, executing
 from quiesce._replay.context import GUARD
 from quiesce._replay.meetings import HAS_MET
 from quiesce._replay.patches import (
@@ -72,7 +72,7 @@ from quiesce._servers.runs.rollout_states import (
     build_run_reply,
 )
 from quiesce._servers.runs.saved import AgentPart
-from quiesce._servers.runs.server import NO_RUN_TOKEN, RunServer, RunSettings
+from quiesce._servers.runs.server import NO_RUN_TOKEN, RunServer, RunSettings, ending_of
 from quiesce._servers.runs.service_router import ServiceRouter
 from quiesce._servers.runs.write_ahead import WriteAhead
 from quiesce.fsm.ports.logs import logger
@@ -179,6 +179,7 @@ class AgentServerCore(RunServer[LoopRun]):
         sockets.install()
         connections.install()
         plain_threads.install()
+        executing.install()
         side_effects.install()
         temporary_names.install()
         environment_host.register("quiesce._replay.environment_calls")
@@ -451,7 +452,9 @@ class AgentServerCore(RunServer[LoopRun]):
             ending = None, RunError(AGENT_ERROR, "CancelledError")
         except RunFailed as failure:
             ending = None, failure.error
-        except Exception as error:  # noqa: BLE001  # the loop is user code
+        except GeneratorExit:  # The collector may be closing this coroutine.
+            raise
+        except BaseException as error:  # noqa: BLE001  # the loop is user code
             if not (run.scheduler.over or open_files.is_shortage(error)):
                 log_raised(raised_log, f"the loop of {run.rollout_id}", error)
             ending = None, outages.error_of(error)
@@ -534,7 +537,7 @@ class AgentServerCore(RunServer[LoopRun]):
         if run.over:
             self._waits.is_damaged |= run.scheduler.has_met_peers
         else:
-            _, error = run.work.result()
+            _, error = ending_of(run.work)
             if error is None or not run.is_behind:
                 self._waits.note_replayed(run)
             if run.cancel_leftover_tasks():

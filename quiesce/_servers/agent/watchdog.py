@@ -195,8 +195,8 @@ class Watchdog:
         self._free_slots = list(range(activity.SLOTS - 1, LOOP_SLOT, -1))
         self._tasks = set[asyncio.Task[None]]()
         os.register_at_fork(after_in_child=lambda: setattr(self, "is_forked", True))
+        executing.install()
         replace(
-            (asyncio.Handle, "_run", executing.follow_callbacks),
             (os, "kill", self._noting_own_kill),
             (os, "killpg", self._noting_own_kill),
             (signal, "raise_signal", self._noting_own_kill),

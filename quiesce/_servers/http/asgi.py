@@ -218,9 +218,13 @@ async def call_buffered(app: App, scope: Any, body: bytes) -> tuple[Reply, bool]
             complete = not message.get("more_body", False)
 
     outage = ((ends.HEADER, ends.TOOL_SERVER),)
+    task = asyncio.current_task()
     try:
         await app(scope, receive, send)
-    except Exception as error:  # noqa: BLE001  an app may raise anything
+    except BaseException as error:  # An app may raise anything, and may run the model's code.
+        is_cancelled = task is not None and task.cancelling()
+        if isinstance(error, GeneratorExit) or (is_cancelled and not isinstance(error, Exception)):
+            raise
         if open_files.is_shortage(error):
             return Reply(500, outage, b"Too many open files"), False
         if not isinstance(error, AppStopped):

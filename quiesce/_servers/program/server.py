@@ -348,7 +348,9 @@ class ProgramServerCore(RunServer[ProgramRun]):
             if isinstance(error, HostUnusable):
                 await run.suspend(wire.NEEDS_REPAIR, str(error))
             return None, RunError.of_outage(SANDBOX, str(error))
-        except Exception as error:  # noqa: BLE001  sandbox and reward are user code
+        except GeneratorExit:  # The collector may be closing this coroutine.
+            raise
+        except BaseException as error:  # noqa: BLE001  sandbox and reward are user code
             if not isinstance(error, Outage | RunFailed):
                 log_raised(log, f"the sandbox or the reward of {run.rollout_id}", error)
             return None, outages.error_of(error)

@@ -457,7 +457,7 @@ class RunServer(Part[SavedRun | RetainedResult], Generic[R]):
         gate.wake_drain()
         if run.over:
             return
-        ending = await self._review(run, run.work.result())
+        ending = await self._review(run, ending_of(run.work))
         if not run.over:
             await gate.until_open()  # no result is recorded during a hold (H6)
         if run.over:
@@ -624,3 +624,11 @@ def _next_run(state: SavedRun | RetainedResult, incarnation: int) -> SavedRun | 
         return state
     reply = evolve(state.reply, attempt_index=attempt_index)
     return RetainedResult(reply, incarnation, restored=True)
+
+
+def ending_of(work: asyncio.Task[Ending]) -> Ending:
+    """Return the result and the error of a run's completed task, however that has ended (L24)."""
+    try:
+        return work.result()
+    except BaseException as error:  # noqa: BLE001  # The task runs user code.
+        return None, outages.error_of(error)

@@ -324,11 +324,9 @@ class ReplayServer(AgentServerCore):
         """Run the user's loop, and store in `raised` what it raises before it is stopped."""
         try:
             return await self._user_loop(task, http)
-        except (Exception, SystemExit, asyncio.CancelledError) as error:
+        except BaseException as error:
             if self._run.stop is None:
                 self.raised = error
-            if isinstance(error, SystemExit):  # it would end the other replays too
-                raise RuntimeError(f"the loop called sys.exit({error.code!r})") from error
             raise
 
 
