@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import shlex
 import shutil
 import sys
 from collections.abc import Callable, Mapping, Sequence
@@ -24,7 +23,7 @@ from quiesce._sandbox.port import (
     SandboxError,
     sandbox_of,
 )
-from quiesce._servers.program.command_line import arguments_of, filled
+from quiesce._servers.program.command_line import arguments_of, filled_script
 from quiesce._servers.program.server import Finished, SandboxReward
 from quiesce._servers.terminal.commands import (
     CopyFailed,
@@ -135,7 +134,7 @@ class _Check(SandboxReward):
 
     async def score(self, finished: Finished, name: str, env: Mapping[str, str]) -> dict[str, Any]:
         """Run the check command in the agent's sandbox, and return the reward and both outputs."""
-        line = filled(self.command, finished.task, quote=shlex.quote)
+        line = filled_script(self.command, finished.task)
         try:
             check = await self._run(finished, name, env, line)
         except SandboxError as error:

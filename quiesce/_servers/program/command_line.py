@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any
 
 from attrs import frozen
 
+from quiesce._servers.program.shell_fields import FIELD, script_indexes, script_with
 from quiesce.fsm.ports.parsing import suggestion
 from quiesce.storage.journal.tagged_values import as_text
 
@@ -37,7 +38,7 @@ def arguments_of(command: Command) -> list[str]:
     return arguments
 
 
-def filled(text: str, values: Mapping[str, Any], quote: Callable[[str], str] = str) -> str:
+def filled(text: str, values: Mapping[str, Any], convert: Callable[[str], str] = str) -> str:
     """Replace each `{name}` with its value. Raises ValueError for an unknown name."""
 
     def value_of(found: re.Match[str]) -> str:
@@ -50,9 +51,21 @@ def filled(text: str, values: Mapping[str, Any], quote: Callable[[str], str] = s
                 f"placeholders are {', '.join(values)}. Write {{{found[0]}}} for literal braces"
             )
         value = values[found[2]]
-        return quote(value if isinstance(value, str) else as_text(value))
+        return convert(value if isinstance(value, str) else as_text(value))
 
     return _FIELD.sub(value_of, text)
+
+
+def filled_script(script: str, values: Mapping[str, Any]) -> str:
+    """Fill in a shell script, whose `{name}` stay data. Raises ValueError for an unknown name."""
+    texts = []
+
+    def set_aside(text: str) -> str:
+        texts.append(text)
+        return FIELD
+
+    marked = filled(script, values, set_aside)
+    return script_with(marked, texts) if texts else marked
 
 
 @frozen
@@ -88,10 +101,14 @@ class CommandLine:
 
         values = {**task, "url": url}
         env = {key: filled(text, values) for key, text in {**ENV, **self.env}.items()}
+        scripts = set(script_indexes(self.command))
         return Launch(
             name=name,
             task=task,
-            command=[filled(argument, values) for argument in self.command],
+            command=[
+                (filled_script if index in scripts else filled)(argument, values)
+                for index, argument in enumerate(self.command)
+            ],
             env=env,
             files={path: filled(text, values) for path, text in self.files.items()},
             door=url,
