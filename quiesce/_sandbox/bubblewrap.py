@@ -10,7 +10,7 @@ import re
 import shutil
 import subprocess
 import sys
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from pathlib import Path
 
 from attrs import evolve
@@ -18,6 +18,7 @@ from attrs import evolve
 from quiesce._sandbox.base import INSTALL_DIR, INTERPRETER, SCRIPTS, shell_wrapper
 from quiesce._sandbox.local import check_hidden
 from quiesce._sandbox.port import SandboxError
+from quiesce._sandbox.private import covers, mountable, private_files, private_paths
 from quiesce._sandbox.workspace import TrackedFolder
 
 Mount = tuple[object, ...]  # the mount point, then the bubblewrap arguments that precede it
@@ -81,46 +82,58 @@ def prepare(
     folder: Path,
     layers: Mapping[str, Path | None],
     read_only: Sequence[Path],
-    copy: Callable[[Path, Path], None] | None,
+    copy: Callable[[Path, Path, Mapping[str, Path]], None] | None,
 ) -> tuple[list[str], list[TrackedFolder]]:
     """Prepare `folder` for one sandbox, and return its command line and its tracked folders.
 
     Args:
         layers: For each sandbox folder to save, the host folder with its initial files (its
             image), or None to start empty. The workspace comes first.
-        copy: The function that copies an image, or None to mount an overlay.
+        copy: The function that copies an image with its covers, or None to mount an overlay.
     """
     check_hidden(folder, filter(None, [*layers.values(), *read_only]))
     python = Path(sys.executable).resolve()
-    mounts, tops = [*system_mounts(), *_generated_files(folder)], []
+    prefix = Path(sys.base_prefix)
+    shown = mountable([*read_only, prefix, prefix.resolve(), python])
+    mounts = [*system_mounts(), *_host_mounts(shown, private_paths(read_only), folder)]
+    mounts += _generated_files(folder)
+    tops = []
     for number, (place, image) in enumerate(layers.items()):
         upper, work = folder / f"upper{number}", folder / f"work{number}"
         upper.mkdir()
         top = TrackedFolder(place, "program" if place == HOME and number else "task")
+        in_image = covers({".": image}, private_files(read_only), folder) if image else {}
         if image is not None:
             top = evolve(top, lower=f"{INSTALL_DIR}/lower{number}")
             mounts.append((top.lower, "--ro-bind", image))
+            mounts += [(f"{top.lower}/{at}", "--ro-bind", cover) for at, cover in in_image.items()]
         if image is not None and copy is None:
             work.mkdir()
             top = evolve(top, upper=f"{INSTALL_DIR}/upper{number}")
             mounts.append((place, "--overlay-src", image, "--overlay", upper, work))
             mounts.append((top.upper, "--ro-bind", upper))
+            mounts += [(f"{place}/{at}", "--ro-bind", cover) for at, cover in in_image.items()]
         else:
             if image is not None and copy is not None:
-                copy(image, upper)
+                copy(image, upper, in_image)
             mounts.append((place, "--bind", upper))
         tops.append(top)
     if SHARED_MEMORY not in layers:
         tops.append(TrackedFolder(SHARED_MEMORY, "program"))
     tops.append(TrackedFolder("/dev", "watched"))
-    prefix = Path(sys.base_prefix)
-    shown = (*read_only, prefix, prefix.resolve(), python)
-    mounts += [
-        (str(at), "--ro-bind", at) for at in shown if not any(map(at.is_relative_to, SYSTEM))
-    ]
     mounts += [(f"{INSTALL_DIR}/{name}", "--ro-bind", script) for name, script in SCRIPTS.items()]
     mounts.append((f"{INSTALL_DIR}/{INTERPRETER}", "--symlink", python))
     return command_line(bwrap, mounts), tops
+
+
+def _host_mounts(shown: Sequence[Path], private: Collection[Path], folder: Path) -> Iterator[Mount]:
+    """Yield the mounts of the host's paths, and those that cover what is private in them."""
+    system = [path for path in map(Path, SYSTEM) if not path.is_symlink()]
+    covered = covers({str(path): path for path in (*system, *shown)}, private, folder)
+    yield from ((place, "--ro-bind", cover) for place, cover in covered.items())
+    for path in shown:
+        if not any(map(path.is_relative_to, SYSTEM)) or any(map(path.is_relative_to, covered)):
+            yield str(path), "--ro-bind", path
 
 
 def command_line(bwrap: str, mounts: Iterable[Mount]) -> list[str]:

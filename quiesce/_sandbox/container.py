@@ -21,6 +21,7 @@ from quiesce._sandbox.base import (
 from quiesce._sandbox.engines import PerTask, container_name
 from quiesce._sandbox.local import Folder
 from quiesce._sandbox.port import Launch, SandboxError
+from quiesce._sandbox.private import read_only_mounts
 from quiesce._sandbox.proxies import Proxies
 from quiesce._sandbox.restore_plan import CONTAINER_TMPDIR
 from quiesce._sandbox.running import exec_in_tool
@@ -164,7 +165,7 @@ class ContainerSandbox(ToolSandbox):
         mounts = {
             INSTALL_DIR: await to_daemon(runtime.build, self._runtimes),
             f"{INSTALL_DIR}/host": sockets,
-            **{str(path): path for path in (() if part else self._read_only)},
+            **await to_daemon(read_only_mounts, () if part else self._read_only, folder),
         }
         with _listen(sockets) as listener:
             await self._engine.start(

@@ -41,6 +41,7 @@ from quiesce._sandbox.port import (
     call_tool,
     with_variables,
 )
+from quiesce._sandbox.private import read_only_mounts
 from quiesce._sandbox.proxies import Proxies
 from quiesce._sandbox.running import RunningSandbox
 from quiesce._sandbox.scratch import Scratch, is_in_memory
@@ -244,7 +245,7 @@ class GvisorSandbox(BaseSandbox[_Bundle, _RunningGvisor]):
         await self._engine("create", *self._engine.identity(folder), *flags, image.digest)
         root = await self._engine("mount", container_name(folder))
         python = await to_daemon(runtime.build, self._runtimes)
-        mounts = {INSTALL_DIR: python, **{str(path): path for path in self._read_only}}
+        mounts = {INSTALL_DIR: python, **await to_daemon(read_only_mounts, self._read_only, folder)}
         network = await connected_namespace(stack, folder / "network") if settings.network else ""
         config = _oci_config(root, image, settings, mounts, network)
         await to_daemon((folder / "config.json").write_text, json.dumps(config))

@@ -159,13 +159,18 @@ class ImageCopier:
 
     def __init__(self, bwrap: str) -> None:
         # An image may have files that their owner cannot read without this capability.
-        capable = [bwrap, "--unshare-user", "--cap-add", "CAP_DAC_OVERRIDE", "--bind", "/", "/"]
-        self._prefix = [] if os.geteuid() == 0 else capable
+        self._bwrap = [bwrap, "--unshare-user", "--cap-add", "CAP_DAC_OVERRIDE", "--bind", "/", "/"]
         self._promised_bytes = 0
 
-    def copy(self, image: Path, target: Path) -> None:
-        """Copy the image into `target`. Raise SandboxError if space is short or the copy fails."""
-        size_bytes = int(self._run(image, "du", "-sB1", image).split()[0])
+    def copy(self, image: Path, target: Path, covers: Mapping[str, Path]) -> None:
+        """Copy the image into `target`. Raise SandboxError if space is short or the copy fails.
+
+        `covers` has what to copy in place of some of the image's paths.
+        """
+        prefix: list[str | Path] = [] if os.geteuid() == 0 and not covers else [*self._bwrap]
+        for place, cover in covers.items():
+            prefix += ["--ro-bind", cover, image / place]
+        size_bytes = int(self._run(image, *prefix, "du", "-sB1", image).split()[0])
         with self._lock:
             # A full disk would fail the commands of running programs, and lower their rewards.
             free_bytes = shutil.disk_usage(target).free - self._promised_bytes
@@ -176,17 +181,16 @@ class ImageCopier:
                 )
             self._promised_bytes += size_bytes
         try:
-            self._run(
-                image, "cp", "-aT", "--reflink=auto", "--no-preserve=ownership", image, target
-            )
+            command = "cp", "-aT", "--reflink=auto", "--no-preserve=ownership", image, target
+            self._run(image, *prefix, *command)
         finally:
             with self._lock:
                 self._promised_bytes -= size_bytes
         target.chmod(target.stat().st_mode | stat.S_IRWXU)
 
     def _run(self, image: Path, *command: str | Path) -> bytes:
-        """Run a command that can read the whole image. Return stdout or raise SandboxError."""
-        done = subprocess.run([*self._prefix, *command], capture_output=True, check=False)
+        """Run a command on the image. Return stdout or raise SandboxError."""
+        done = subprocess.run(command, capture_output=True, check=False)
         if done.returncode:
             why = done.stderr.decode(errors="replace").strip()[-300:]
             raise SandboxError(f"cannot copy the image {image}: {why}")

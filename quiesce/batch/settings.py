@@ -49,6 +49,7 @@ class BatchSettings:
     Attributes:
         moved: `MODEL` and `TOOL`, if such a server has had several addresses in this folder. A
             recording does not say which of them has answered.
+        private_paths: The task files and the output folder, which no sandbox sees.
     """
 
     models: tuple[str, ...] = ()
@@ -83,6 +84,7 @@ class BatchSettings:
     clock: ClockKind = "active"
     no_call_retries: bool = False
     moved: tuple[str, ...] = ()
+    private_paths: tuple[str, ...] = ()
 
     def specs(
         self, workers: int, *, rescores: bool = False, may_use_log: bool = False
@@ -110,7 +112,8 @@ class BatchSettings:
         )  # fmt: skip
         if self.command is None:
             self._warn_of_replaced_url()
-        return [self._with_model(spec) for spec in specs]
+        private = tuple(map(Path, self.private_paths))
+        return [evolve(self._with_model(spec), private_paths=private) for spec in specs]
 
     def _with_model(self, spec: ServerSpec) -> ServerSpec:
         """Add the settings that point a server's `AsyncOpenAI()` at the policy, if it should.
@@ -217,7 +220,7 @@ class BatchSettings:
         names = [
             name
             for name in now
-            if name not in ("moved", "failed_reward")  # These change no rollout.
+            if name not in ("moved", "failed_reward", "private_paths")  # These change no rollout.
             if msgspec.to_builtins(now[name]) != msgspec.to_builtins(before[name])
         ]
         return [f"{name} was {before[name]!r}, and is now {now[name]!r}" for name in names]

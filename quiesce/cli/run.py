@@ -75,6 +75,20 @@ def _model_urls(given: tuple[str, ...]) -> tuple[str, ...]:
     raise Failed(f"Give the base URL of the model server with --model, or in {BASE_URL}.", USAGE)
 
 
+def _with_sandbox(settings: BatchSettings, tasks: TaskFile, out: str | None) -> BatchSettings:
+    """Choose the sandbox for these tasks, and say what it must not see."""
+    if tasks.is_harbor:
+        if settings.image:
+            raise Failed("Harbor tasks have their own images. Leave out --image.", USAGE)
+        settings = evolve(settings, sandbox=settings.sandbox or "container")
+    elif settings.sandbox and not settings.image:
+        raise Failed("--sandbox needs --image, or a folder of Harbor tasks.", USAGE)
+    if not settings.has_sandbox:
+        return settings
+    paths = [*tasks.files(), *([Path(out).expanduser()] if out else [])]
+    return evolve(settings, private_paths=tuple(map(os.path.abspath, paths)))
+
+
 def _concurrency(args: argparse.Namespace, settings: BatchSettings) -> int:
     default = SANDBOX_CONCURRENCY if settings.has_sandbox else SHARED["--concurrency"].run_default
     return cast("int", args.concurrency or default)
@@ -93,14 +107,9 @@ def _run(args: argparse.Namespace) -> int:
         selection = TaskSelection(tuple(args.only or ()), args.shuffle, args.limit)
         if args.check_tasks:
             return OK if check_tasks(args, tasks, selection) else SOME_FAILED
-        settings = _settings(args, BatchSettings())
         if tasks.is_harbor:
             tasks = with_findings(args, tasks)
-            if settings.image:
-                raise Failed("Harbor tasks have their own images. Leave out --image.", USAGE)
-            settings = evolve(settings, sandbox=settings.sandbox or "container")
-        elif settings.sandbox and not settings.image:
-            raise Failed("--sandbox needs --image, or a folder of Harbor tasks.", USAGE)
+        settings = _with_sandbox(_settings(args, BatchSettings()), tasks, args.out)
         if args.foreground:
             return _foreground(args, tasks, selection, settings)
         if args.drill:

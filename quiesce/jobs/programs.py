@@ -23,6 +23,7 @@ from quiesce._sandbox.port import (
     SandboxError,
     sandbox_of,
 )
+from quiesce._sandbox.private import is_environment
 from quiesce._servers.program.command_line import arguments_of, filled_script
 from quiesce._servers.program.server import Finished, SandboxReward
 from quiesce._servers.terminal.commands import (
@@ -54,13 +55,13 @@ def program_options(
     if agent.forkable:
         options.setdefault("keep_save_points", root / SAVE_POINTS)
     extra = [agent.read_only] if isinstance(agent.read_only, str) else agent.read_only
-    folders = []
+    installed: list[Path] = []
     if is_folder(agent.image, agent.sandbox):
-        folders = _installations(arguments_of(agent.command)[0])
-        path = ":".join([*(f"{folder}/bin" for folder in folders), bubblewrap.ENV["PATH"]])
+        installed, path = _installation(arguments_of(agent.command)[0])
         options["env"] = {"PATH": path, **options.get("env", {})}
     if "sandbox" not in options:
-        options["sandbox"] = sandbox_for(agent.image, agent.sandbox, [*folders, *map(Path, extra)])
+        read_only = [*installed, *map(Path, extra)]
+        options["sandbox"] = sandbox_for(agent.image, agent.sandbox, read_only)
     place = partial(_grading, options["sandbox"], clean_copy_folders(agent.clean_copy))
     if agent.check is not None:
         clean = place if agent.clean_copy else None
@@ -99,16 +100,23 @@ def _grading(
     return grading(sandbox, name, finished.task, clean_copy, env)
 
 
-def _installations(program: str) -> list[Path]:
-    """Return the prefixes in which the program, and the Python of this job, are installed."""
+def _installation(program: str) -> tuple[list[Path], str]:
+    """Return the host's paths that a program and this job's Python need, and a PATH for them.
+
+    A program that is not installed in an environment brings only its own file.
+    """
     found = shutil.which(program) if os.path.isabs(program) or "/" not in program else None
-    executables = [Path(found), Path(found).resolve()] if found else []
+    executables = [Path(found).absolute(), Path(found).resolve()] if found else []
     prefixes = [path.parent.parent for path in executables if path.parent.name == "bin"]
+    prefixes += [up for path in executables for up in path.parents if up.name == "node_modules"]
     prefixes += [Path(sys.prefix), Path(sys.base_prefix)]
-    # ~/bin and ~/.local/bin are not installations, and what lies beside them is private.
-    private = (Path("/"), Path.home(), Path.home() / ".local")
-    shown = [path for path in prefixes if path not in private and not path.is_relative_to("/usr")]
-    return list(dict.fromkeys(shown))
+    # The system's folders are mounted anyway, and a home folder holds more than programs.
+    others = (*map(Path, ("/", "/usr", "/usr/local")), Path.home(), Path.home() / ".local")
+    folders = [path for path in prefixes if path not in others and is_environment(path)]
+    files = [path for path in executables if not any(map(path.is_relative_to, folders))]
+    search = [*(f"{folder}/bin" for folder in folders), *bubblewrap.ENV["PATH"].split(":")]
+    search += [str(path.parent) for path in executables[:1]]
+    return list(dict.fromkeys([*folders, *files])), ":".join(dict.fromkeys(search))
 
 
 @frozen

@@ -21,6 +21,7 @@ import httpx
 from attrs import evolve, field, frozen
 
 from quiesce._replay.thread_clock import ClockKind
+from quiesce._sandbox.private import keep_private
 from quiesce._servers.agent.activity import ActivityRecord, Findings
 from quiesce._servers.http.asgi import App, encoded
 from quiesce._servers.policy.model_time import TIMER
@@ -252,6 +253,7 @@ class ServerSpec:
         masked_key: The model's key, to mask in results and errors.
         logs_journals: Whether it appends its journals to the job's row log (F14).
         uses_sandboxes: Whether the supervisor should import the code of sandboxes for it.
+        private_paths: What its sandboxes must not see, besides the server's own root.
     """
 
     kind: wire.Kind
@@ -262,11 +264,13 @@ class ServerSpec:
     masked_key: str | None = field(default=None, repr=False)
     logs_journals: bool = False
     uses_sandboxes: bool = False
+    private_paths: tuple[Path, ...] = ()
 
     def build(self, context: ServerContext) -> App:
         """Unpickle the server's builder, and return the ASGI app that it builds."""
         os.environ.update(self.environment)
         add_known_keys(dotenv_values(), [self.masked_key])
+        keep_private([context.root, *self.private_paths])
         build: Callable[[str, ServerContext], App] = loads(self.builder)
         return build(self.name, context)
 

@@ -312,6 +312,7 @@ async def scratch_servers(
 
     With `rescores`, the code that they load counts as that run's.
     """
+    specs = [evolve(spec, private_paths=(*spec.private_paths, folder)) for spec in specs]
     with tempfile.TemporaryDirectory(prefix="quiesce-fork-") as root:
         _share_sandbox_states(folder, Path(root))
         launcher = LocalLauncher(specs, Path(root), job_folder=folder if rescores else None)
