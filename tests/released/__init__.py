@@ -2,12 +2,12 @@
 
 Each release has a folder:
 
-    surface.json    the public API
     roots/          snapshots of jobs in simulated processes
     programs/       programs, each with what it had saved when it was killed
     agents/         programs that need an agent framework
     demos/          demos, each with what it had saved when it was killed
-    jobs/           the same for `Job`, `LocalJob`, `quiesce run` and the README's programs
+    jobs/           the same for `Job`, `LocalJob`, `quiesce run` and the manual's programs
+    frameworks/     the same for those of the manual's programs that need an agent framework
     terminals/      the same for a job with containers
 
 `python -m tests.released COMMIT` writes the folder of a new release. Without a commit it writes
@@ -25,8 +25,8 @@ import pytest
 pytest.register_assert_rewrite("tests.released.jobs")
 
 HERE = Path(__file__).parent
-# These commits are two builds of 0.1.0, then 0.2.0 and 0.3.0. The oldest comes first.
-RELEASES = ["e2608ce", "d18611c9", "8ccfb996", "d6839125"]
+# These commits are two builds of 0.1.0, then 0.2.0, 0.3.0 and 0.4.0. The oldest comes first.
+RELEASES = ["e2608ce", "d18611c9", "8ccfb996", "d6839125", "28e9c2e4"]
 UNRELEASED = HERE / "unreleased" / "roots" / "whole"
 # The newest root whose records are plain files, which a test can edit.
 JSONL_ROOT = HERE / "8ccfb996" / "roots" / "whole"

@@ -5,7 +5,8 @@ It writes the missing files of the release's folder, or those of them that match
 rest needs a checkout with the commit's packages. Programs and demos come from earlier releases.
 
 This needs the demo's environment. For the NeMo Gym demos, set QUIESCE_GYM_PYTHON to an interpreter
-that has NeMo Gym. Terminals need root and `make .venv-containers/ready`.
+that has NeMo Gym. Terminals need root and `make .venv-containers/ready`, and 'frameworks/*' needs
+the environment of `make test-agents`.
 """
 
 from __future__ import annotations
@@ -31,15 +32,10 @@ from tests.released import GONE, HERE, UNRELEASED, kept, pack, record_jobs, root
 from tests.released.demos import OPTIONS, RESTORED, between
 from tests.released.image import load_image
 from tests.released.programs import Job, play
-from tests.released.surface import surface
 from tests.terminal.containers import private_engines
 
 # A writer takes the path to write and an empty temporary folder.
 Writer = Callable[[Path, Path], None]
-
-
-def write_surface(target: Path, scratch: Path) -> None:
-    target.write_text(json.dumps(surface(), indent=1) + "\n")
 
 
 def write_program(earlier: Path, target: Path, scratch: Path) -> None:
@@ -66,8 +62,8 @@ def write_demo(earlier: Path, target: Path, scratch: Path) -> None:
 
 
 def write_job(source: Path, name: str, target: Path, scratch: Path) -> None:
-    if name in record_jobs.README_JOBS:
-        record_jobs.play_and_kill_readme(name, scratch / "now", source)
+    if name in record_jobs.MANUAL_JOBS:
+        record_jobs.play_and_kill_documented(record_jobs.MANUAL_JOBS[name], scratch / "now", source)
     else:
         record_jobs.play_and_kill(record_jobs.JOBS[name], scratch / "now", source)
     record_jobs.archive_job(scratch / "now", source, target)
@@ -83,14 +79,16 @@ def write_container(source: Path, name: str, target: Path, scratch: Path) -> Non
 def writers(commit: str, source: Path) -> dict[str, Writer]:
     """Return the writer of each file that this checkout can write for the commit."""
     found: dict[str, Writer] = {}
-    for name in (*record_jobs.JOBS, *record_jobs.README_JOBS):
+    for name in record_jobs.JOBS:
         found[f"jobs/{name}.tar.xz"] = partial(write_job, source, name)
+    for name, program in record_jobs.MANUAL_JOBS.items():
+        kind = "frameworks" if program.needs_framework else "jobs"
+        found[f"{kind}/{name}.tar.xz"] = partial(write_job, source, name)
     for name in record_jobs.TERMINALS:
         found[f"terminals/{name}.tar.xz"] = partial(write_container, source, name)
     if subprocess.call(["git", "diff", "--quiet", commit, "--", *PACKAGES], cwd=REPOSITORY):
         print(f"The packages differ from {commit}, so only jobs and terminals can be written.")
         return found
-    found["surface.json"] = write_surface
     for name in roots.JOBS:
         found[f"roots/{name}"] = partial(roots.write, name)
     for kind in ("programs", "agents", "demos"):

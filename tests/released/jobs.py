@@ -37,6 +37,7 @@ RECORDING = "recording.json"
 OUTPUT = "output.txt"
 README_PROGRAM = "train.py"
 MODEL_URL = re.compile(r"http://127\.0\.0\.1:\d+/v1")
+DETAILS = {"pair": [1, 2.5], "by_number": {"1": [None, True, "ü"]}}  # as JSON has them
 LIMIT_S = 240.0  # This limit only catches hangs.
 
 
@@ -45,11 +46,14 @@ class Recording:
     """How to continue a job, and what it had done when it was killed.
 
     Attributes:
-        command: Python's arguments, in which `{model}` stands for the model's URL.
+        command: Python's arguments, in which `{model}` stands for the model's URL, and
+            `{folder}` for the working folder.
         environment: The variables that the command needs.
         saved: The model calls that were saved, and so must not be repeated.
         held: The model calls that were in flight.
-        prints: For a program of the README, the output that the README promises.
+        sessions: The state of the service that survives the job.
+        exit_code: That of the command, once it has finished the job.
+        prints: For a program of the manual, the output that the manual promises.
         remaining: For such a program, the calls that an undisturbed run makes besides `saved`.
         rows: The rows of the finished rollouts by name, as the release itself read them back.
     """
@@ -59,6 +63,8 @@ class Recording:
     token_mode: bool = False
     saved: Sequence[list[str]] = ()
     held: Sequence[list[str]] = ()
+    sessions: Mapping[str, int] = field(factory=dict)
+    exit_code: int = 0
     prints: str = ""
     remaining: Sequence[list[str]] = ()
     rows: dict[str, Any] = field(factory=dict)
@@ -95,10 +101,10 @@ class RunningJob:
         self.wait_for((self.folder / "saved").exists)
         (self.folder / "saved").unlink()
 
-    def finish(self) -> str:
+    def finish(self, exit_code: int = 0) -> str:
         with contextlib.suppress(subprocess.TimeoutExpired):
             self.process.wait(LIMIT_S)
-        assert self.process.returncode == 0, self.output()
+        assert self.process.returncode == exit_code, self.output()
         return self.output()
 
 
@@ -131,20 +137,23 @@ def running(
     with (
         served(model.app) as address,
         served(model.app) as other_host,
+        served(model.app) as service,
         _new_queue() if "transfer_queue" in command else contextlib.nullcontext("") as queue,
         (folder / OUTPUT).open("w") as output,
     ):
         url = f"{address}/v1"
         if (program := folder / README_PROGRAM).exists():
             program.write_text(MODEL_URL.sub(url, program.read_text()))
+        words = [word.replace("{model}", url).replace("{folder}", str(folder)) for word in command]
         environment |= {
             "PYTHONPATH": str(source),
             "MODEL": url,
             "OTHER_HOST": f"{other_host}/v1",
+            "SERVICE": f"{service}/v1",
             "QUEUE": queue,
         }
         process = subprocess.Popen(
-            [sys.executable, *(word.replace("{model}", url) for word in command)],
+            [sys.executable, *words],
             cwd=folder,
             env=os.environ | environment,
             stdout=output,
@@ -171,7 +180,12 @@ def delivered(folder: Path) -> dict[str, Any]:
     [path] = filter(Path.exists, [folder / "results.jsonl", folder / "job" / "results.jsonl"])
     rollouts = read_lines(path)
     if path.parent != folder:
-        rollouts = [row | {"result": json.loads(row["result"]), "row": row} for row in rollouts]
+        rollouts = [
+            row | {"result": json.loads(row["result"] or "null"), "row": row} for row in rollouts
+        ]
+    for rollout in rollouts:
+        if error := rollout.get("error"):  # The agent raises what it would have returned.
+            rollout["result"] = json.loads(error[error.index("{") : error.rindex("}") + 1])
     by_name = {rollout["result"]["texts"][0]: rollout for rollout in rollouts}
     assert len(by_name) == len(rollouts), "A rollout was delivered twice."
     return by_name
@@ -181,9 +195,10 @@ def finish_and_check(folder: Path, source: Path = REPOSITORY) -> str:
     """Continue a job to its end, check its results and its model calls, and return its output."""
     recording = Recording.read(folder)
     model = Model(token_mode=recording.token_mode)
+    model.sessions.update(recording.sessions)
     has_step_log = (folder / "job" / "steps.jsonl").exists()
     with running(folder, recording.command, model, source, **recording.environment) as job:
-        output = job.finish()
+        output = job.finish(recording.exit_code)
     print(output)
     if recording.prints:
         assert prints_as_said(output, recording.prints)
@@ -206,7 +221,9 @@ def check_results(folder: Path, recording: Recording, model: Model, *, has_step_
         assert {column: rollouts[name]["row"][column] for column in row} == row
     for task in read_lines(folder / "tasks.jsonl"):
         for generation, turns in enumerate(task["turns"]):
-            _check_rollout(rollouts.pop(f"{task['name']}/{generation}"), task, turns)
+            rollout = rollouts.pop(f"{task['name']}/{generation}")
+            assert bool(rollout.get("error")) == (generation in task.get("fails", ()))
+            _check_rollout(rollout, task, turns)
     assert not rollouts
 
 
@@ -228,8 +245,9 @@ def _check_calls(recording: Recording, answered: list[list[str]], rollouts: dict
 
 def _check_archive(root: Path, rollouts: dict[str, Any]) -> None:
     archived = {one.result["texts"][0]: one for one in read(root / "rollouts") if one.result}
-    assert archived.keys() == rollouts.keys()
-    for name, rollout in rollouts.items():
+    succeeded = {name: one for name, one in rollouts.items() if not one.get("error")}
+    assert archived.keys() == succeeded.keys()
+    for name, rollout in succeeded.items():
         assert archived[name].result["texts"] == rollout["result"]["texts"]
         assert archived[name].result["reward"] == rollout["reward"]
         assert archived[name].turns == len(rollout["result"]["texts"]) // 2
@@ -237,7 +255,9 @@ def _check_archive(root: Path, rollouts: dict[str, Any]) -> None:
 
 def _check_step_log(root: Path, rollouts: dict[str, Any]) -> None:
     logged = [(line.step, one.reward) for line in read_steps(root) for one in chain(*line.groups)]
-    assert logged == [(one["step"], one["reward"]) for one in rollouts.values()]
+    assert logged == [
+        (one["step"], mock.ANY if one.get("error") else one["reward"]) for one in rollouts.values()
+    ]
 
 
 def _check_rollout(rollout: dict[str, Any], task: dict[str, Any], turns: int) -> None:
@@ -252,7 +272,9 @@ def _check_rollout(rollout: dict[str, Any], task: dict[str, Any], turns: int) ->
         assert observed == str(total)
         if task.get("sources") == "random":
             assert draws == [str(seeded.random())]
-    assert rollout["reward"] == total
+    assert rollout["reward"] == total or rollout.get("error")
+    if "state" in task and not rollout.get("error"):
+        assert rollout["result"]["details"] == DETAILS
     if task.get("sources") == "all":
         draws = [draw for text in texts[2::2] for draw in text.split()[1:7]]
         assert len(set(draws)) == len(draws), "A random generator has started again."

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import json
 import math
+import uuid
 import zlib
 
 from quiesce.participants.gym.servers.policy.tokens.proof import QUESTION
@@ -30,12 +31,12 @@ def logprob_of(token: int, version: int) -> float:
     return -version - token / 256
 
 
-def _text_of(content: str | list[dict[str, str]]) -> str:
-    return content if isinstance(content, str) else content[0]["text"]
+def _text_of(content: str | list[dict[str, str]] | None) -> str:
+    return content[0]["text"] if isinstance(content, list) else content or ""
 
 
 class Model:
-    """A fake model server whose tokens are bytes. It plays blackjack as the scripted model does.
+    """A fake model server whose tokens are bytes. It plays the manual as the scripted model does.
 
     A call is the list of its messages' texts, followed by the part of the reply that it came with.
 
@@ -43,6 +44,7 @@ class Model:
         max_turns: A call waits if its conversation already has this many replies.
         free_calls: This many calls are answered before any has to wait.
         held: The calls that wait. In token mode, each has got `PARTIAL_TOKENS` of its reply.
+        sessions: The total of each session of a service that survives the job.
     """
 
     def __init__(self, *, token_mode: bool = False, free_calls: int = 0) -> None:
@@ -50,8 +52,14 @@ class Model:
         self.free_calls = free_calls
         self.answered: list[list[str]] = []
         self.held: list[list[str]] = []
+        self.sessions: dict[str, int] = {}
         self._version = 0
-        routes = {"/v1/chat/completions": self._chat, "/v1/weights": self._load_weights}
+        routes = {
+            "/v1/chat/completions": self._chat,
+            "/v1/weights": self._load_weights,
+            "/v1/sessions": self._open_session,
+            "/v1/sessions/{name}": self._add_to_session,
+        }
         if token_mode:
             model = {"id": "policy", "owned_by": "sglang", "max_model_len": 4096}
             settings = {
@@ -88,12 +96,22 @@ class Model:
         self._version = await request.json()
         return JSONResponse({})
 
+    async def _open_session(self, request):
+        name = str(uuid.uuid4())
+        self.sessions[name] = 0
+        return JSONResponse(name)
+
+    async def _add_to_session(self, request):
+        name = request.path_params["name"]
+        self.sessions[name] += await request.json()
+        return JSONResponse(self.sessions[name])
+
     async def _chat(self, request):
         messages = (await request.json())["messages"]
-        texts = [_text_of(message["content"]) for message in messages]
+        texts = [_text_of(message.get("content")) for message in messages]
         if not await self._admit(request, [*texts, ""]):
             return JSONResponse({}, 499)
-        if texts[0].startswith("Your hand"):
+        if texts[0].startswith(("Your hand", "[[")):
             return JSONResponse(completion(generation_after(messages, answer(messages))))
         prompt = tokens_of(texts)
         ids = list(reply_to(texts).encode())

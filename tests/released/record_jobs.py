@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import io
 import json
+import re
 import shlex
 import shutil
 import subprocess
@@ -13,6 +14,7 @@ from collections import Counter
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from functools import partial
+from itertools import chain
 from pathlib import Path
 from typing import Any, Literal
 
@@ -25,7 +27,6 @@ from tests.released import HERE, pack, unpack
 from tests.released.jobs import (
     MODEL_URL,
     OUTPUT,
-    README_PROGRAM,
     Recording,
     delivered,
     finish_and_check,
@@ -42,6 +43,11 @@ UNFINISHED = [4, 5]
 
 def tasks_with(*groups: list[int]) -> list[dict[str, Any]]:
     return [{"name": f"task{n}", "turns": turns} for n, turns in enumerate(groups)]
+
+
+def tasks_in(*states: str, **fields: Any) -> list[dict[str, Any]]:
+    """Return a task for each of these classes of state_agents.py."""
+    return [{"name": state, "state": state, **fields} for state in states]
 
 
 ONE_STEP = tasks_with(FINISHED, HALF_FINISHED, UNFINISHED)
@@ -65,6 +71,17 @@ JOURNAL_TASKS = [
 ]
 SHELL_TASKS = [{"name": "shell", "turns": UNFINISHED, "sources": "constant"}]
 MISGRADED_TASKS = [task | {"misgraded": task["turns"] == FINISHED} for task in FIVE_STEPS]
+FAILING_TASKS = [
+    task | {"state": "Variable", "fails": [0] if task["turns"][0] <= SAVED_TURNS else []}
+    for task in FIVE_STEPS
+]
+SESSION_TASKS = [
+    *tasks_in("Object", "Folder", "Session", turns=HALF_FINISHED, sources="constant"),
+    *tasks_in("Attached", "AttachedWithKeys", "AttachedTool", turns=HALF_FINISHED),
+]
+STEP_TASKS = tasks_in("PlainSteps", "ExactSteps", "FailingOnce", turns=HALF_FINISHED)
+# A restore marks these. One of each group then finishes, and the other is killed again.
+MARKED_TASKS = tasks_in("ChangedInput", "Command", turns=[3, 5])
 SIGNED = {"QUIESCE_KEY": "0123456789abcdef" * 4}
 RUN = (
     "-m quiesce run tasks.jsonl --agent agents:with_tool --tool counter=agents:counter "
@@ -78,19 +95,43 @@ class Scenario:
 
     Attributes:
         held: How many rollouts are then waiting for the model.
+        saves: Whether it then takes a snapshot. Otherwise its newest work is only in the log.
         logs_a_turn: Whether they play one more turn after the last snapshot.
         restores_log: Whether a restore must keep that turn.
         fix: What follows a first start whose agent has a bug, if there is such a start.
+        held_after_restart: If not 0, a second start plays one more turn, and then so many wait.
+        exit_code: That of the start which finishes the job.
     """
 
     command: str
     tasks: Sequence[dict[str, Any]]
     held: int
     token_mode: bool = False
+    saves: bool = True
     logs_a_turn: bool = False
     restores_log: bool = False
     environment: Mapping[str, str] = field(factory=dict)
     fix: Literal["restart", "rescore"] | None = None
+    held_after_restart: int = 0
+    exit_code: int = 0
+
+
+@frozen
+class Documented:
+    """A program of the manual.
+
+    Attributes:
+        pages: Those that have its files. The last has its command.
+        command: A pattern that matches that command.
+        root: The folder of its job.
+        free_calls: The number of model calls before the kill.
+    """
+
+    pages: Sequence[str]
+    command: str
+    root: str
+    free_calls: int
+    needs_framework: bool = False
 
 
 JOBS = {
@@ -101,8 +142,7 @@ JOBS = {
     "token_mode": Scenario("trainer.py play", FIVE_STEPS, 3, token_mode=True),
     "randomness": Scenario("trainer.py randomness", RANDOM_TASKS, 6),
     "command": Scenario("trainer.py command", ONE_STEP, 3),
-    # An agent server's log is for its replicas. A restore is not promised to use it (L12).
-    "agent_log": Scenario("trainer.py agent_log", ONE_STEP, 3, logs_a_turn=True),
+    "agent_log": Scenario("trainer.py agent_log", ONE_STEP, 3, logs_a_turn=True, restores_log=True),
     "local_log": Scenario("trainer.py local_log", ONE_STEP, 3, logs_a_turn=True, restores_log=True),
     "signed": Scenario("trainer.py stream", FIVE_STEPS, 9, environment=SIGNED),
     "signed_bucket": Scenario("trainer.py bucket", FIVE_STEPS, 3, environment=SIGNED),
@@ -115,23 +155,51 @@ JOBS = {
     ),
     "shell": Scenario("trainer.py shell", SHELL_TASKS, 2),
     "transfer_queue": Scenario("trainer.py transfer_queue", FIVE_STEPS, 3),
+    # These need 0.4.0 or later.
+    "failures": Scenario("state_trainer.py failures", FAILING_TASKS, 3, saves=False),
+    "cache": Scenario("state_trainer.py cache", FAILING_TASKS, 3),
+    "run_failures": Scenario(
+        "-m quiesce run tasks.jsonl --agent state_agents:play --model {model} -n 2 "
+        "--concurrency 6 --token-ids --out job --bucket file://{folder}/bucket",
+        FAILING_TASKS,
+        5,
+        exit_code=3,
+    ),
+    "sessions": Scenario(
+        "state_trainer.py sessions",
+        SESSION_TASKS,
+        6,
+        logs_a_turn=True,
+        restores_log=True,
+        environment={"TMPDIR": "/tmp"},  # A saved folder returns only to the path that it had.
+    ),
+    "steps": Scenario("state_trainer.py steps", STEP_TASKS, 3, logs_a_turn=True, restores_log=True),
+    "marked": Scenario("state_trainer.py marked", MARKED_TASKS, 4, held_after_restart=2),
 }
 TERMINALS = {
     "container": Scenario("trainer.py container", tasks_with(UNFINISHED), 2),
     "container_shell": Scenario("trainer.py container_shell", SHELL_TASKS, 2),
 }
 GVISOR = Scenario("trainer.py gvisor", tasks_with(UNFINISHED), 2)
-# For each program of the README: how its command starts, its folder, and the calls before the kill.
-README_JOBS = {
-    "readme_train": (f"python {README_PROGRAM}", "run7", 90),
-    "readme_run": ("quiesce run", "run8", 200),
+QUICKSTART = "docs/guide/quickstart.md"
+MANUAL_JOBS = {
+    "readme_train": Documented(["README.md"], "python train.py", "run7", 90),
+    "readme_run": Documented(["README.md"], "quiesce run .*", "run8", 200),
+    # These need 0.4.0 or later.
+    "guide_quickstart": Documented([QUICKSTART], "python train.py", "run7", 260),
+    "guide_run": Documented(
+        [QUICKSTART, "docs/guide/run.md"], "quiesce run .* run8", "run8", 150, needs_framework=True
+    ),
+    "guide_agents": Documented(
+        ["docs/guide/agents.md"], "python train.py", "shop1", 20, needs_framework=True
+    ),
 }
 
 
 def check_out(commit: str, source: Path) -> None:
-    """Put a commit's packages and README into the folder `source`."""
+    """Put a commit's packages and manual into the folder `source`."""
     data = subprocess.check_output(
-        ["git", "archive", commit, "README.md", *PACKAGES], cwd=REPOSITORY
+        ["git", "archive", commit, "README.md", "docs", *PACKAGES], cwd=REPOSITORY
     )
     with tarfile.open(fileobj=io.BytesIO(data)) as tar:
         tar.extractall(source, filter="tar")
@@ -139,6 +207,7 @@ def check_out(commit: str, source: Path) -> None:
 
 def write_user_files(folder: Path, tasks: Sequence[dict[str, Any]]) -> None:
     shutil.copytree(HERE / "user_code", folder)
+    (folder / "bucket").mkdir()
     (folder / "tasks.jsonl").write_text("".join(json.dumps(task) + "\n" for task in tasks))
 
 
@@ -151,7 +220,7 @@ def play_and_kill(scenario: Scenario, folder: Path, source: Path) -> None:
     start = partial(running, folder, model=model, source=source, **scenario.environment)
     with start(command, **({"DRAFT": "1"} if scenario.fix else {})) as job:
         job.wait_until_held(model, scenario.held)
-        if command[0] == "-m":
+        if command[0] == "-m" or not scenario.saves:
             job.wait_for(lambda: _is_saved(folder / "job", model))
         else:
             job.save()
@@ -170,41 +239,54 @@ def play_and_kill(scenario: Scenario, folder: Path, source: Path) -> None:
             job.save()
             held = list(model.held)
         saved = [call for call in model.answered if "draft" not in "".join(call)]
+    if scenario.held_after_restart:
+        model.max_turns += 1
+        with start(command) as job:
+            job.wait_until_held(model, scenario.held_after_restart)
+            job.wait_for(lambda: _is_saved(folder / "job", model))
+            job.save()
+            held = list(model.held)
+        saved = model.answered
     Recording(
         command=command,
         environment=scenario.environment,
         token_mode=scenario.token_mode,
         saved=saved,
         held=held,
+        sessions=model.sessions,
+        exit_code=scenario.exit_code,
     ).write(folder)
 
 
-def play_and_kill_readme(name: str, folder: Path, source: Path) -> None:
-    """Leave a half-finished job of the release's README and its `Recording` in a new folder."""
-    start, root, free_calls = README_JOBS[name]
-    blocks = snippets(source / "README.md")
-    lines = [command for block in blocks for command in commands(block)]
-    [program] = [block.text for block in blocks if block.file == README_PROGRAM]
-    [write_tasks] = [command.line for command in lines if command.line.endswith("> tasks.jsonl")]
-    [shown] = [command for command in lines if command.line.startswith(start)]
+def play_and_kill_documented(program: Documented, folder: Path, source: Path) -> None:
+    """Leave a half-finished job of the release's manual and its `Recording` in a new folder."""
+    folder.mkdir()
+    pages = [snippets(source / page) for page in program.pages]
+    for block in chain(*pages):
+        if block.file:  # A new port in the code would count as a change of the agent.
+            text = re.sub(f'"{MODEL_URL.pattern}"', '__import__("os").environ["MODEL"]', block.text)
+            (folder / block.file).write_text(text)
+    lines = [command for block in pages[-1] for command in commands(block)]
+    for one in lines:
+        if one.line.endswith("> tasks.jsonl"):
+            subprocess.run(one.line, shell=True, cwd=folder, check=True)
+    [shown] = [one for one in lines if re.fullmatch(program.command, one.line)]
     words = shlex.split(MODEL_URL.sub("{model}", shown.line))
     command = words[1:] if words[0] == "python" else ["-m", *words]
-    folder.mkdir()
-    (folder / README_PROGRAM).write_text(program)
-    subprocess.run(write_tasks, shell=True, cwd=folder, check=True)
 
     undisturbed = Model()
     copy = shutil.copytree(folder, folder.with_name("undisturbed"))
     with running(copy, command, undisturbed, source) as job:
         job.finish()
 
-    model = Model(free_calls=free_calls)
+    model = Model(free_calls=program.free_calls)
     model.max_turns = 0
     with running(folder, command, model, source) as job:
-        job.wait_for(lambda: model.held and _is_saved(folder / root, model))
+        job.wait_for(lambda: model.held and _is_saved(folder / program.root, model))
         held = list(model.held)
     printed = job.output().splitlines()
     prints = [line for line in shown.prints.splitlines() if line not in (*printed, "...")]
+    prints = [line for line in prints if not line.startswith("Continuing")]  # It is a log message.
     remaining = Counter(map(tuple, undisturbed.answered)) - Counter(map(tuple, model.answered))
     Recording(
         command=command,

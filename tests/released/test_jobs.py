@@ -45,6 +45,7 @@ def test_a_killed_job_of_this_checkout_continues_from_an_archive(name: str, tmp_
     finish_and_check(tmp_path / "unpacked")
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("archive", LOCAL, ids=named)
 def test_local_rollouts_repeat_no_logged_turn_or_step(archive: Path, tmp_path: Path) -> None:
     unpack(archive, tmp_path)
@@ -53,6 +54,7 @@ def test_local_rollouts_repeat_no_logged_turn_or_step(archive: Path, tmp_path: P
     assert steps == turns - len(Recording.read(tmp_path).saved)
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("archive", kept("jobs/randomness.*"), ids=named)
 @pytest.mark.usefixtures("forked_interpreters")
 def test_rollouts_with_turns_of_two_releases_continue(archive: Path, tmp_path: Path) -> None:
@@ -68,6 +70,7 @@ def test_rollouts_with_turns_of_two_releases_continue(archive: Path, tmp_path: P
     finish_and_check(tmp_path)
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("archive", kept("jobs/transfer_queue.*"), ids=named)
 @pytest.mark.usefixtures("forked_interpreters")
 def test_a_job_on_transfer_queue_continues_without_it(archive: Path, tmp_path: Path) -> None:
@@ -76,6 +79,7 @@ def test_a_job_on_transfer_queue_continues_without_it(archive: Path, tmp_path: P
     finish_and_check(tmp_path)
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("archive", RESCORED, ids=named)
 @pytest.mark.usefixtures("forked_interpreters")
 def test_a_rescored_run_continues_and_is_rescored_again(archive: Path, tmp_path: Path) -> None:
@@ -96,6 +100,7 @@ def test_a_rescored_run_continues_and_is_rescored_again(archive: Path, tmp_path:
     assert [read_lines(tmp_path / "job" / f"results.{n}.jsonl") for n in (1, 2)] == backups
 
 
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("archive", kept("jobs/run.*"), ids=named)
 @pytest.mark.usefixtures("forked_interpreters")
 def test_a_kept_rollout_is_forked_with_the_stored_options(archive: Path, tmp_path: Path) -> None:

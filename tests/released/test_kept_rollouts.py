@@ -40,6 +40,16 @@ def test_kept_and_unfinished_rollouts_of_a_job_are_read_completely(archive, tmp_
         assert reply_to(texts) in json.dumps(turn)
 
 
+@pytest.mark.parametrize("archive", kept("jobs/marked.*"), ids=named)
+def test_a_recording_has_marked_rows(archive, tmp_path):
+    """Continuing the job checks that its finished rows are as they were recorded."""
+    unpack(archive, tmp_path)
+    rows = Recording.read(tmp_path).rows
+    assert rows["ChangedInput/0"]["uncertain_session_at"]
+    assert rows["Command/0"]["ran_again_at"]
+    assert rows["Command/0"]["repeated_effects_at"]
+
+
 @pytest.mark.parametrize("archive", kept("jobs/journals.*"), ids=named)
 def test_the_optional_fields_of_journals_are_read(archive, tmp_path):
     unpack(archive, tmp_path)
@@ -47,10 +57,11 @@ def test_the_optional_fields_of_journals_are_read(archive, tmp_path):
     assert journals["handover"].handovers
     assert [action.kind for action in journals["process"].unrecorded] == ["process"]
     assert "ran_again" in {one.kind for one in journals["process"].resumptions}
+    if named(archive).startswith("d6839125"):  # Later releases drop those calls.
+        assert any(entry.unused for entry in journals["changed"].entries)
     for name, field in [
         ("process", "inputs"),
         ("process", "times_ms"),
-        ("changed", "unused"),
         ("other_model", "other_model"),
         ("other_host", "is_other_host"),
         ("image", "holds_images"),

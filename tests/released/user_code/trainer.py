@@ -126,10 +126,12 @@ async def push_weights(job):
 def describe(rollout, step):
     fields = ("prompt_ids", "completion_ids", "logprobs", "mask", "policy_versions")
     [trajectory] = rollout.trajectories
+    error = getattr(rollout, "error", None)  # 0.2.0 lacks it.
     return {
         "step": step,
         "result": rollout.result,
-        "reward": rollout.reward,
+        "reward": None if error else rollout.reward,
+        "error": error,
         "row": rollout.row,
         "trajectory": {name: getattr(trajectory, name) for name in fields},
     }
