@@ -13,7 +13,6 @@ from attrs import asdict, evolve, field, frozen
 from quiesce._replay.thread_clock import ClockKind
 from quiesce._servers.terminal.options import SandboxKind
 from quiesce.fsm.ports import portable
-from quiesce.fsm.ports.logs import logger
 from quiesce.fsm.ports.secrets import redacted_url
 from quiesce.jobs.agents import Agent, CommandAgent, TerminalAgent
 from quiesce.jobs.checks.capacity import Capacity
@@ -25,6 +24,7 @@ from quiesce.jobs.tools import Tool
 from quiesce.jobs.workers.variables import (
     BASE_URL,
     DEFAULT_KEY,
+    NO_KEY,
     ModelAccess,
     openai_url,
     users_value,
@@ -33,8 +33,6 @@ from quiesce.participants.gym.protocol.placement import service_of
 from quiesce.participants.gym.protocol.wire import TERMINAL
 from quiesce.storage.journal.sampling import checked_sampling
 from quiesce.storage.journal.trained_models import TrainedModels
-
-log = logger("quiesce.job")
 
 FILE, FORMAT = "run.json", 1
 SANDBOX = "sandbox"  # what --forkable calls the sandbox of an agent
@@ -79,7 +77,7 @@ class BatchSettings:
     failed_reward: float = 0.0
     token_ids: bool = False
     api_key_env: str | None = None
-    keep_openai_key: bool = False
+    openai_base_url: str | None = None
     replay_effects: bool = False
     clock: ClockKind = "active"
     no_call_retries: bool = False
@@ -110,8 +108,13 @@ class BatchSettings:
             },
             waits_for_start=False, may_use_log=may_use_log,
         )  # fmt: skip
-        if self.command is None:
-            self._warn_of_replaced_url()
+        if self.command is None and self.openai_base_url is None and self._has_other_server():
+            raise ValueError(
+                f"{BASE_URL} ({redacted_url(users_value(BASE_URL))}) is another server than "
+                "--model, so a client without a base_url could mean either. If it is a judge's, "
+                "pass --openai-base-url keep. If it should call --model, pass --openai-base-url "
+                "replace."
+            )
         private = tuple(map(Path, self.private_paths))
         return [evolve(self._with_model(spec), private_paths=private) for spec in specs]
 
@@ -125,27 +128,23 @@ class BatchSettings:
         is_tool = spec.kind == "resource" and service_of(spec.name) != TERMINAL
         if not (runs_function or is_tool):
             return spec
-        if runs_function or users_value(BASE_URL).rstrip("/") in ("", self.openai_url()):
+        has_other = self._has_other_server()
+        if not has_other or (runs_function and self.openai_base_url == "replace"):
             spec = evolve(spec, environment={BASE_URL: self.openai_url()})
         urls = model_urls(self.models) + (["http://policy"] if runs_function else [])
-        key = self.api_key() if self.api_key_env else None
-        access = ModelAccess([*map(httpx.URL, urls)], key, is_inherited=not self.keep_openai_key)
-        return evolve(spec, model_access=access)
+        key = None
+        if self.api_key_env or has_other:  # The other server's key is not sent to the model.
+            key = self.api_key() or NO_KEY
+        return evolve(spec, model_access=ModelAccess([*map(httpx.URL, urls)], key))
 
-    def _warn_of_replaced_url(self) -> None:
-        own_url = users_value(BASE_URL)
-        if self._is_other_server(own_url):
-            about_key = f" The model also gets {DEFAULT_KEY}, unless you pass --api-key-env."
-            log.warning(
-                "--model replaces your %s (%s) in the agent, so a client without a base_url calls "
-                "the model under test. Give a judge's client its own base_url.%s",
-                BASE_URL,
-                redacted_url(own_url),
-                "" if self.api_key_env else about_key,
-            )
-
-    def _is_other_server(self, url: str) -> bool:
-        return bool(url) and url.rstrip("/").removesuffix("/v1") not in model_urls(self.models)
+    def _has_other_server(self) -> bool:
+        """Return whether the user's OPENAI_BASE_URL names another server than the model's."""
+        url = users_value(BASE_URL)
+        own, *models = (
+            root.lower().replace("//localhost", "//127.0.0.1")
+            for root in (*_roots((url,)), *model_urls(self.models))
+        )
+        return bool(url) and own not in models
 
     def code_version(self, folder: Path) -> CodeVersion:
         """Return the version of the code of the agent, its tools and its check."""
@@ -165,10 +164,9 @@ class BatchSettings:
 
     def api_key(self) -> str | None:
         """Return the API key. Raises ValueError if the --api-key-env variable is empty."""
-        if self.api_key_env is None and self._is_other_server(users_value(BASE_URL)):
-            key = os.environ.get(DEFAULT_KEY, "").strip()  # One in `.env` is for that server.
-        else:
-            key = users_value(self.api_key_env or DEFAULT_KEY)
+        if self.api_key_env is None and self._has_other_server():
+            return None  # OPENAI_API_KEY is for that server.
+        key = users_value(self.api_key_env or DEFAULT_KEY)
         if self.api_key_env and not key:
             # The name is not repeated, because people paste the key itself here.
             raise ValueError(

@@ -139,10 +139,12 @@ def _add_model(parser: argparse.ArgumentParser) -> None:
     _add_shared(group, "--trained-model", dest="trained_models", action="append")
     _add_shared(group, "--api-key-env")
     add(
-        "--keep-openai-key",
-        action="store_true",
-        help="do not put that key into OPENAI_API_KEY for the processes that the agent starts",
+        "--openai-base-url",
+        choices=["keep", "replace"],
+        help="if your OPENAI_BASE_URL is another server: keep it for a judge, or replace it with "
+        "--model",
     )
+    add("--keep-openai-key", action="store_true", help=argparse.SUPPRESS)  # It is always kept.
     _add_shared(group, "--no-call-retries")
 
 

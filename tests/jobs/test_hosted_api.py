@@ -8,8 +8,8 @@ import httpx
 import pytest
 
 from quiesce._servers.runs.retries import SEND_ONCE, retry_after_s
-from quiesce.jobs.launching import servers
-from quiesce.jobs.launching.servers import HostedApi
+from quiesce.jobs.workers import hosted_api
+from quiesce.jobs.workers.hosted_api import HostedApi
 
 KEY = "sk-0123456789"
 
@@ -22,7 +22,7 @@ def clock(monkeypatch):
     async def sleep(seconds):
         now[0] += seconds
 
-    monkeypatch.setattr(servers, "asyncio", type("Asyncio", (), {"sleep": sleep}))
+    monkeypatch.setattr(hosted_api, "asyncio", type("Asyncio", (), {"sleep": sleep}))
     return now
 
 
@@ -81,7 +81,7 @@ async def test_a_rate_limit_that_is_not_waited_for_delays_no_call(clock, text, a
 async def test_without_retry_after_only_a_rate_limited_call_is_retried(clock, status, is_repeated):
     api = HostedApi(httpx.MockTransport(lambda request: httpx.Response(status)), None)
     assert (await asyncio.wait_for(post(api), 60)).status_code == status
-    assert (clock[0] > servers.MAX_WAIT_S / 2) == is_repeated
+    assert (clock[0] > hosted_api.MAX_WAIT_S / 2) == is_repeated
 
 
 @pytest.mark.parametrize(

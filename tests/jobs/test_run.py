@@ -11,6 +11,7 @@ from unittest.mock import ANY
 
 import pyarrow.json
 import pytest
+from attrs import evolve
 from starlette.responses import JSONResponse
 
 from quiesce.batch.settings import BatchSettings
@@ -435,6 +436,26 @@ def test_a_check_gets_the_users_variables_and_none_that_lead_to_the_policy(folde
     assert json.loads(folder.results()[0]["result"])["check_output"] == "JUDGE_URL=mine\n"
 
 
+@pytest.mark.parametrize("more", [("--out", "out"), ("--drill",), ("--foreground",)])
+@pytest.mark.parametrize("place", ["environment", ".env"])
+def test_a_run_does_not_start_if_the_base_url_may_be_a_judges(
+    folder, monkeypatch, capsys, place, more
+):
+    model = folder.model
+    monkeypatch.chdir(folder.path)
+    monkeypatch.setenv("OPENAI_BASE_URL", f"{model.url}/judge" if place == "environment" else "")
+    (folder.path / ".env").write_text(f"OPENAI_BASE_URL={model.url}/judge" * (place == ".env"))
+    folder.write([{}])
+    assert main(["run", "tasks.jsonl", *AGENT, "--model", model.url, *more]) == 2
+    assert "--openai-base-url" in capsys.readouterr().err
+    assert not folder.out.exists()
+
+
+def test_a_base_url_that_spells_the_models_differently_needs_no_choice(monkeypatch):
+    monkeypatch.setenv("OPENAI_BASE_URL", "http://localhost:9/v1/")
+    assert BatchSettings(models=("http://127.0.0.1:8", "http://127.0.0.1:9"), agent="a:b").specs(1)
+
+
 @pytest.mark.parametrize(("own_url", "kinds"), [("", {"agent", "resource"}), ("judge", {"agent"})])
 def test_a_tool_is_pointed_at_the_policy_only_without_a_url_of_the_user(
     monkeypatch, own_url, kinds
@@ -443,7 +464,8 @@ def test_a_tool_is_pointed_at_the_policy_only_without_a_url_of_the_user(
     monkeypatch.setenv("OPENAI_API_KEY", KEY)
     before = dict(os.environ)
     tools = {"judge": "tests.jobs.agents:counter"}
-    specs = BatchSettings(models=(agents.TOOL,), agent=AGENT[1], tools=tools).specs(1)
+    run = BatchSettings(models=(agents.TOOL,), agent=AGENT[1], tools=tools)
+    specs = evolve(run, openai_base_url="replace").specs(1)
     assert {spec.kind for spec in specs if spec.environment} == kinds
     assert dict(os.environ) == before
 
@@ -455,6 +477,8 @@ def test_a_tool_has_a_key_although_the_user_has_set_only_a_url(monkeypatch, own_
     monkeypatch.delenv("OPENAI_API_KEY", raising=False)
     tools = {"judge": "tests.jobs.agents:counter"}
     run = BatchSettings(models=("http://llm",), agent=AGENT[1], tools=tools, api_key_env="POLICY")
-    [tool] = [spec for spec in run.specs(1) if spec.kind == "resource"]
+    [tool] = [
+        spec for spec in evolve(run, openai_base_url="keep").specs(1) if spec.kind == "resource"
+    ]
     assert tool.model_access.key == KEY
     assert KEY not in tool.environment.values()

@@ -67,6 +67,17 @@ print(json.dumps(asyncio.run(observe({"where": "Python"}))))
 with quiesce.BlockingJob("run", agent=observe, model="http://localhost:9") as job:
     print(json.dumps(job.evaluate([{"where": "a worker"}])[0][0].result))
 """
+CHILD = """
+import httpx, os, sys
+
+assert "of-the-model" not in str(os.environ)
+url = os.environ["OPENAI_BASE_URL"]
+client = httpx.Client(headers={"authorization": "Bearer " + os.environ["OPENAI_API_KEY"]})
+client.get(f"{url}/{sys.argv[1]}").raise_for_status()
+if sys.argv[1] != "other":
+    for outside in (httpx.URL(url).join("/v1/x"), url.removesuffix("v1") + "x", f"{url}/%2e%2e/x"):
+        assert client.get(outside).status_code == 404
+"""
 
 
 def output_of(*arguments, cwd, env):
@@ -147,30 +158,53 @@ def test_each_key_goes_only_to_its_own_server(tmp_path, servers, exported):
     model, judge, _ = servers
     (tmp_path / ".env").write_text("OPENAI_API_KEY=of-the-judge\n")
     env = {"MINE": "of-the-model", "OPENAI_API_KEY": exported, "OPENAI_BASE_URL": judge.url}
-    log = run(tmp_path, servers, source, "--api-key-env", "MINE", env=env)
+    run(tmp_path, servers, source, "--api-key-env", "MINE", "--openai-base-url", "keep", env=env)
     clients = ["urllib", "httpx", "aiohttp", "socket"]
     assert judge.keys() == dict.fromkeys(clients, "Bearer of-the-judge")
     assert model.seen.pop("own")["authorization"] == "Bearer own"
     assert model.keys() == dict.fromkeys([*clients, "early"], "Bearer of-the-model")
-    assert "OPENAI_BASE_URL" in log
 
 
-@pytest.mark.parametrize(("options", "key"), [([], "model"), (["--keep-openai-key"], "judge")])
-def test_a_process_gets_the_key_that_fits_its_url(tmp_path, servers, options, key):
+@pytest.mark.parametrize("choice", ["keep", "replace"])
+def test_a_judges_url_is_replaced_only_on_request_and_its_key_stays_its_own(
+    tmp_path, servers, choice
+):
     source = """
-    import subprocess
-
     def run(task):
-        line = "echo $OPENAI_API_KEY >> keys"
-        os.system(line)
-        for env in (None, os.environ.copy(), os.environ | {"OPENAI_BASE_URL": OTHER}):
-            subprocess.run(line, shell=True, env=env)
-        assert os.environ["OPENAI_API_KEY"] == "judge"
+        headers = {"authorization": "Bearer " + os.environ["OPENAI_API_KEY"]}
+        httpx.get(os.environ["OPENAI_BASE_URL"] + "/default", headers=headers)
+        httpx.get(f"{MODEL}/named", headers=headers)
     """
-    env = {"MINE": "model", "OPENAI_API_KEY": "judge"}
-    log = run(tmp_path, servers, source, "--api-key-env", "MINE", *options, env=env)
-    assert (tmp_path / "keys").read_text().split() == [key, key, key, "judge"]
-    assert ("--keep-openai-key" in log) == (key == "model")
+    model, judge, _ = servers
+    env = {"OPENAI_API_KEY": "of-the-judge", "OPENAI_BASE_URL": judge.url}
+    run(tmp_path, servers, source, "--openai-base-url", choice, env=env)
+    assert ("default" in judge.seen, "default" in model.seen) == (
+        choice == "keep",
+        choice != "keep",
+    )
+    assert "of-the-judge" not in str(model.seen)
+
+
+@pytest.mark.parametrize("kind", ["def", "async def"])
+def test_a_process_calls_the_model_without_having_its_key(tmp_path, servers, kind):
+    (tmp_path / "child.py").write_text(CHILD)
+    source = f"""
+    import subprocess, sys
+
+    {kind} run(task):
+        line = sys.executable + " child.py "
+        del os.environ["MINE"]
+        assert os.system(line + "system") == 0
+        elsewhere = os.environ | dict(OPENAI_BASE_URL=OTHER, no_proxy="*")
+        for name, env in dict(inherited=None, copied=os.environ.copy(), other=elsewhere).items():
+            subprocess.run(line + name, shell=True, env=env, check=True)
+    """
+    model, other, proxy = servers
+    env = {"MINE": "of-the-model", "OPENAI_API_KEY": "of-the-judge"}
+    env |= {"http_proxy": proxy.url, "no_proxy": ""}
+    run(tmp_path, servers, source, "--api-key-env", "MINE", env=env)
+    assert model.keys() == dict.fromkeys(["system", "inherited", "copied"], "Bearer of-the-model")
+    assert other.keys() == {"other": "Bearer of-the-judge"}
 
 
 def test_calls_use_the_proxy_exactly_if_the_agents_client_would(tmp_path, servers):

@@ -361,7 +361,7 @@ def test_subprocesses_of_a_stock_nemo_server_do_not_inherit_quiesce_secrets(
 
 SAID = re.compile("(^|_)(token|key|secret|password|authorization|credentials?|url)$")
 NO_SECRETS = {
-    "settings.BatchSettings.keep_openai_key",  # This is a flag.
+    "settings.BatchSettings.openai_base_url",  # This is "keep" or "replace".
     "settings.BatchSettings.reward_key", "agents.CommandAgent.reward_key",
     "agents.TerminalAgent.reward_key",  # These name a reward.
     "audit.Finish.token", "events.Effect.token", "frozenlake.LakeState.token",

@@ -30,7 +30,10 @@ urllib.request.urlopen(os.environ['OPENAI_BASE_URL'] + '/chat/completions', body
 
 @pytest.mark.parametrize(
     "agent",
-    [("--agent", "tests.jobs.terminal_agents:follow"), ("--command", PROGRAM)],
+    [
+        ("--agent", "tests.jobs.terminal_agents:follow", "--openai-base-url", "replace"),
+        ("--command", PROGRAM),
+    ],
     ids=["function", "program"],
 )
 def test_a_verifier_gets_the_judge_that_the_user_has_set(tmp_path, agent):

@@ -15,7 +15,8 @@ from quiesce._servers.runs.retries import SEND_ONCE
 from quiesce.fsm.ports.logs import logger
 from quiesce.fsm.ports.secrets import redacted_url
 from quiesce.jobs.errors import JobError
-from quiesce.jobs.launching.servers import HostedApi, model_urls
+from quiesce.jobs.launching.servers import model_urls
+from quiesce.jobs.workers.hosted_api import HostedApi
 from quiesce.jobs.workers.proxies import OutboundTransport
 
 log = logger("quiesce.job")

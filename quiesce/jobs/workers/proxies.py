@@ -9,20 +9,28 @@ from __future__ import annotations
 
 import urllib.request
 from collections.abc import MutableMapping, Sequence
+from typing import Any
 
 import httpx
+from starlette.datastructures import Headers
+from starlette.requests import Request
+from starlette.responses import Response, StreamingResponse
 
-from quiesce._replay.context import calling_run
-from quiesce._servers.http.asgi import is_loopback
+from quiesce._replay.context import SESSION, calling_run
+from quiesce._servers.http.asgi import encoded, is_loopback, serve_non_http
 from quiesce.fsm.ports.logs import logger
 from quiesce.jobs.workers.request_hooks import add_hook, is_below
 from quiesce.participants.gym.client import tls
 from quiesce.participants.gym.client.connections import KEEP_ALIVE, ConnectionPool
+from quiesce.participants.gym.protocol import wire
+from quiesce.storage.journal.reply import UNCOMPRESSED, reply_headers
+from quiesce.storage.journal.unrecorded import CONNECTION
 
 log = logger("quiesce.job")
 
 USES_PROXY = "X-quiesce-uses-proxy"
 DIRECT_CONNECT_S = 2.0  # A firewall may drop a direct connection without an answer.
+_HOP_HEADERS = {"host", "content-length", "connection", "transfer-encoding", *UNCOMPRESSED}
 _PROXY_REFUSALS = (403, 407, 502, 503, 504)
 
 
@@ -162,3 +170,51 @@ class _ProxyPool(ConnectionPool):
         return httpx.AsyncHTTPTransport(
             proxy=self._proxy, verify=tls.client_context(), socket_options=KEEP_ALIVE
         )
+
+
+class Proxy:
+    """An ASGI app that forwards every request to a server that is already running."""
+
+    takes_probes = True  # A resource server answers them itself for any other app.
+    is_proxy = True  # It reports its effects itself.
+
+    def __init__(self, origin: httpx.URL, transport: httpx.AsyncBaseTransport) -> None:
+        self._origin = origin
+        self._transport = transport
+
+    async def __call__(self, scope: Any, receive: Any, send: Any) -> None:
+        """Forward a request and stream back the response, or 502 if the server is unreachable."""
+        if scope["type"] == "lifespan":
+            await serve_non_http(scope, receive, send, self._transport.aclose)
+            return
+        query = b"?" + scope["query_string"] if scope["query_string"] else b""
+        headers = [pair for pair in Headers(scope=scope).items() if pair[0] not in _HOP_HEADERS]
+        url = self._origin.copy_with(raw_path=scope["raw_path"] + query)
+        if scope["type"] == "websocket":
+            from quiesce.jobs.workers.websocket_proxy import forward
+
+            await forward(url, headers, scope, receive, send)
+            return
+        # The server outlives a crash, and only a WebSocket's state ends with its connection (H48).
+        if (watch := getattr(SESSION.get(), "active_watch", None)) is not None:
+            watch.note_unrecorded(CONNECTION, "keeps its sessions in a server of its own")
+        request = Request(scope, receive)
+        outgoing = httpx.Request(
+            request.method,
+            url,
+            headers=[*encoded(headers), *encoded(UNCOMPRESSED.items())],
+            content=await request.body(),
+        )
+        try:
+            reply = await self._transport.handle_async_request(outgoing)
+        except httpx.TransportError as error:
+            text = f"{self._origin} did not answer: {error!r}"
+            failure = Response(text, 502, {wire.NO_REPLY: "yes"})
+            await failure(scope, receive, send)
+            return
+        response = StreamingResponse(reply.aiter_bytes(), reply.status_code)
+        response.raw_headers = encoded(reply_headers(reply.headers.raw))
+        try:
+            await response(scope, receive, send)
+        finally:
+            await reply.aclose()

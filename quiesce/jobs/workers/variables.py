@@ -12,14 +12,18 @@ import sys
 from collections.abc import Iterable, Mapping, MutableMapping, Sequence
 from contextvars import Context
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import httpx
 from attrs import field, frozen
 
 from quiesce._replay.patches.replacing import replace
+from quiesce._servers.http.asgi import LOOPBACK
 from quiesce.fsm.ports.logs import logger
-from quiesce.jobs.workers.request_hooks import add_hook, call_before, is_below
+from quiesce.jobs.workers.request_hooks import Hook, add_hook, call_before, is_below
+
+if TYPE_CHECKING:
+    from quiesce.jobs.workers.key_gateway import KeyGateway
 
 log = logger("quiesce.job")
 
@@ -28,24 +32,23 @@ DEFAULT_KEY = "OPENAI_API_KEY"
 OPENAI_URL = "https://api.openai.com/v1"
 NO_KEY = "unused"  # a placeholder, because clients refuse to start without a key
 
+_NO_PROXY = ("no_proxy", "NO_PROXY")
 _DOTENV_LINE = re.compile(r"""(?m)^[ \t]*(?:export +)?(\w+) *= *["']?([^\s"'#][^\s"']*)""")
 
 _left_behind = set[str]()
 
 
-@frozen
+@frozen(eq=False)
 class ModelAccess:
     """Lets `OpenAI()` call the model, although no variable that it reads has the model's key (W74).
 
     Attributes:
         urls: The model's base URLs.
         key: The model's key, if that is not simply the value of OPENAI_API_KEY.
-        is_inherited: Whether a process that inherits the model's URL gets that key with it.
     """
 
     urls: Sequence[httpx.URL] = field(repr=False)
     key: str | None = field(repr=False)
-    is_inherited: bool = True
 
     def install(self) -> None:
         """Set up this process, before it imports the user's code."""
@@ -54,10 +57,9 @@ class ModelAccess:
             os.environ.__class__ = _Variables
         if self.key is not None:
             add_hook(self._use_key)
-            if self.is_inherited:
-                replace((subprocess.Popen, "__init__", self._popen), mark="passes_key")
-                call_before(os, "system", self._export_key)
-                call_before(multiprocessing.process.BaseProcess, "start", self._export_key)
+            replace((subprocess.Popen, "__init__", self._popen), mark="uses_gateway")
+            call_before(os, "system", self._export)
+            call_before(multiprocessing.process.BaseProcess, "start", self._export)
 
     def _use_key(self, url: str, headers: MutableMapping[str, str], _has_proxy: object) -> None:
         """Give a request to the model its key, in place of one that came from OPENAI_API_KEY."""
@@ -72,32 +74,43 @@ class ModelAccess:
                 )
 
     def _for_child(self, variables: Mapping[str, str]) -> Mapping[str, str]:
-        """Return a new process's variables. Its requests pass no hook, so it needs the key."""
+        """Return a new process's variables. Its requests pass no hook, so it calls a gateway."""
         key = variables.get(DEFAULT_KEY)
+        url = variables.get(BASE_URL, "")
         is_default = key is not None and key in (NO_KEY, os.environ.get(DEFAULT_KEY))
-        calls_model = is_below(f"{variables.get(BASE_URL, '')}/", self.urls)
-        if self.key is None or key == self.key or not (is_default and calls_model):
+        bases = tuple(httpx.URL(openai_url(str(base))) for base in self.urls)
+        if key == self.key or not (is_default and is_below(f"{url}/", bases)):
             return variables
-        _warn_once(
-            f"A process that your code starts gets the model's URL in {BASE_URL}, and its key in "
-            f"{DEFAULT_KEY}. If that process calls another provider, pass --keep-openai-key."
-        )
-        return {**variables, DEFAULT_KEY: self.key}
+        # In a context of its own, the gateway is no part of the rollout that happens to start it.
+        changes = {BASE_URL: Context().run(_gateway, bases, self._use_key).url_for(url)}
+        if any(name.lower() in ("http_proxy", "all_proxy") for name in variables):
+            exempt = variables.get("no_proxy") or variables.get("NO_PROXY")
+            if exempt != "*":
+                changes |= dict.fromkeys(_NO_PROXY, f"{exempt},{LOOPBACK}" if exempt else LOOPBACK)
+        return {**variables, **changes}
 
-    def _export_key(self, *_: Any, **__: Any) -> None:
-        """Set the key that a new process inherits, without a change to `os.environ`."""
-        if (key := self._for_child(os.environ).get(DEFAULT_KEY)) is not None:
-            os.putenv(DEFAULT_KEY, key)
+    def _export(self, *_: Any, **__: Any) -> None:
+        """Set the variables that a new process inherits, without a change to `os.environ`."""
+        variables = self._for_child(os.environ)
+        for name in variables.keys() & {BASE_URL, *_NO_PROXY}:
+            os.putenv(name, variables[name])
 
     def _popen(self, real: Any) -> Any:
         def init(*arguments: Any, **options: Any) -> None:
             if options.get("env") is None:
-                self._export_key()
+                self._export()
             elif options["env"] is not os.environb:
                 options["env"] = self._for_child(options["env"])
             real(*arguments, **options)
 
         return init
+
+
+@functools.cache
+def _gateway(bases: tuple[httpx.URL, ...], add_key: Hook) -> KeyGateway:
+    from quiesce.jobs.workers.key_gateway import KeyGateway
+
+    return KeyGateway(bases, add_key)
 
 
 @frozen
