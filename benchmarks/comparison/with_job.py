@@ -75,7 +75,6 @@ async def main(folder: Path, model: str, scenario: dict[str, Any], tool: str, sa
         tools={"shell": tools[tool]},
         tasks=[sizes.task(group) for group in range(sizes.groups)],
         group_size=sizes.group_size,
-        on_error="return",
     ) as job:
         await take_commands(Loop(job, Trainer(folder, sizes), sizes))
 

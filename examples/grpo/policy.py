@@ -26,8 +26,8 @@ def forward(weights, before, last):
 
 def grpo_update(weights, batch, rewards):
     """Return the weights after one step of gradient ascent. `rewards` has a row for each group."""
-    baseline = np.nanmean(rewards, 1, keepdims=True)
-    advantages = (rewards - baseline) / (np.nanstd(rewards, 1, keepdims=True) + 1e-4)
+    baseline = np.mean(rewards, 1, keepdims=True)
+    advantages = (rewards - baseline) / (np.std(rewards, 1, keepdims=True) + 1e-4)
 
     ids = batch["input_ids"]
     rows, columns = batch["loss_mask"].nonzero()

@@ -24,12 +24,6 @@ def push(weights):
     httpx.put(f"{MODEL}/weights", json=lists, timeout=600).raise_for_status()
 
 
-def reward_of(rollout):
-    if rollout.end == "lost":  # An outage is not the policy's fault, so it gets no score.
-        return np.nan
-    return 0.0 if rollout.error else rollout.reward
-
-
 def main():
     with quiesce.BlockingJob(
         "run",
@@ -37,7 +31,6 @@ def main():
         model=MODEL,
         tools={GAME: tool},
         group_size=GROUP_SIZE,
-        on_error="return",
         policy_options={"reset_cache": False},  # This model server has no prefix cache.
     ) as job:
         weights = dict(np.load(f"step_{job.step}.npz")) if job.step else initial_weights()
@@ -46,9 +39,9 @@ def main():
                 push(weights)
             groups = job.play(step, tasks(step))
             batch = padded_batch([rollout for group in groups for rollout in group])
-            rewards = np.array([[reward_of(rollout) for rollout in group] for group in groups])
+            rewards = np.array([[rollout.reward for rollout in group] for group in groups])
             weights = grpo_update(weights, batch, rewards)
-            print(f"step {step} reward {np.nanmean(rewards):.2f}", flush=True)
+            print(f"step {step} reward {rewards.mean():.2f}", flush=True)
             if step % CHECKPOINT_EVERY == 0:
                 job.checkpoint(partial(np.savez, f"step_{step}.npz", **weights))
 

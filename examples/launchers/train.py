@@ -18,7 +18,6 @@ async def main(args):
         agent=partial(blackjack.play, model=args.model),
         model=args.model,
         group_size=2,
-        on_error="return",
         workers=args.workers,
         cluster="ray" if args.ray else None,
         notices=[quiesce.Signal(grace_s=args.grace_s)],
@@ -28,7 +27,7 @@ async def main(args):
         for step in range(job.step + 1, args.steps + 1):
             groups = await job.play(step, blackjack.tasks_of(step))
             # Train here. Use asyncio.to_thread, because the last save needs the event loop.
-            reward = mean(0.0 if one.error else one.reward for group in groups for one in group)
+            reward = mean(one.reward for group in groups for one in group)
             checkpoint = args.folder / f"step_{step}.txt"
             await job.checkpoint(partial(checkpoint.write_text, f"{reward}\n"))
             print(f"step {step}: mean reward {reward:.3f}", flush=True)

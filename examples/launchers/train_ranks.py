@@ -44,14 +44,13 @@ def lead(args, ranks):
         agent=partial(blackjack.play, model=args.model),
         model=args.model,
         group_size=2,
-        on_error="return",
         notices=[quiesce.Signal(grace_s=args.grace_s)],
         config={"snapshot_attempt_interval_s": args.save_every},
     ) as job:
         baseline = torch.load(args.folder / f"step_{job.step}.pt") if job.step else torch.zeros(())
         for step in range(job.step + 1, args.steps + 1):
             groups = job.play(step, blackjack.tasks_of(step))
-            rewards = [0.0 if one.error else one.reward for group in groups for one in group]
+            rewards = [one.reward for group in groups for one in group]
             baseline = train(*broadcast(ranks, (baseline, rewards)))
             job.checkpoint(partial(torch.save, baseline, args.folder / f"step_{step}.pt"))
             print(f"step {step}: baseline {baseline:.6f}", flush=True)

@@ -27,7 +27,7 @@ class Rollouts(TrainerCallback):
             "completion_ids": [sequence.completion_ids for sequence in sequences],
             "logprobs": [sequence.logprobs for sequence in sequences],
             "env_mask": [sequence.mask for sequence in sequences],
-            "score": [0.0 if rollout.error else rollout.reward for rollout in rollouts],
+            "score": [rollout.reward for rollout in rollouts],
         }
 
     def on_step_end(self, args: Any, state: Any, control: Any, **_: Any) -> None:

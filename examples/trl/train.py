@@ -56,7 +56,6 @@ def main(folder: Path, step: int | None = None) -> None:
             group_size=GROUP_SIZE,
             concurrency=GROUP_SIZE,  # the model server takes one request at a time
             step=step,
-            on_error="return",
             policy_options={"tokens": "required"},
         ) as job,
     ):

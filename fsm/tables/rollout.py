@@ -61,6 +61,8 @@ ROLLOUT = StateTable("rollout", "queued", EVENTS, (
 OWN_FAILURES = frozenset(
     {"agent_error", "timeout", "max_turns", "crash", "task_error", "bad_result"}
 )
+# These also end a run that no outage has touched, but say nothing about its sample.
+RUN_FAILURES = OWN_FAILURES | {"uncaptured"}
 
 
 @frozen
@@ -72,7 +74,8 @@ class ErrorPolicy:
         last_resort: `REPORT` or `GIVE_UP`, for a rollout that has no retry left.
         compares: Whether other rollouts count as evidence of whose fault a failure is.
         stops: Whether the job stops if that evidence shows that every task fails alike.
-        trusts_samples: Whether a failure that follows a turn is always an outcome.
+        trusts_samples: Whether the agent's failure after a turn is always an outcome, and whether
+            outages never are.
         waits_for_start: Whether outages are waited out even if nothing has worked yet.
     """
 

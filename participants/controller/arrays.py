@@ -162,12 +162,20 @@ def _sequences(rows: Iterable[Row | HasRow], need_logprobs: bool) -> Iterator[_S
                 f"Item {index} is a {type(row).__name__}, not a training row or a rollout. Pass "
                 "the values of a dict of rows, or the rollouts of all groups in one list."
             )
-        reward = float(row.get("reward", "nan"))
+        reward = _reward_of(item, row)
         marks = marks_of(row)
         for trajectory in trajectories(row, need_logprobs=need_logprobs):
             length = len(trajectory.prompt_ids) + len(trajectory.completion_ids)
             tokens = _per_token(trajectory, length, row)
             yield _Sequence(tokens, length, len(trajectory.prompt_ids), index, reward, marks)
+
+
+def _reward_of(item: Row | HasRow, row: Row) -> float:
+    """Return a rollout's `reward`, which covers failures, or a plain row's. Without one, NaN."""
+    try:
+        return float(item.reward if hasattr(item, "reward") else row.get("reward", "nan"))
+    except ValueError:
+        return float("nan")
 
 
 def _per_token(trajectory: Trajectory, length: int, row: Row) -> dict[str, Array]:

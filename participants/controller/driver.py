@@ -59,6 +59,7 @@ class _Run:
         reason: The code under which the ledger and the costs record its start-over or drop.
         retries_left: How many more start-overs that count the rollout may have.
         is_excused: Whether its start-over does not count.
+        is_tasks_outage: Whether it keeps meeting outages while other rollouts succeed.
         keeps_slot: Whether its next run is sent at once, because no server has it until then.
     """
 
@@ -70,6 +71,7 @@ class _Run:
     reply: wire.RunReply | None = None
     reason: str = LOOP_FAILED
     is_excused: bool = False
+    is_tasks_outage: bool = False
     keeps_slot: bool = False
 
     @property
@@ -282,6 +284,8 @@ class RolloutDriver:
             return OUTAGE
         if error.kind == ends.BAD_RESULT:  # Every sample would return the same types (W39).
             run.retries_left = 0
+        if error.kind == ends.UNCAPTURED and ends.AGENT_ERROR in self.policy.reported:
+            run.retries_left = 0  # The sample may have caused it.
         return BROKEN if error.kind == ends.SETUP_ERROR else FAILED
 
     async def _score(self, run: _Run) -> str:
@@ -322,6 +326,8 @@ class RolloutDriver:
             return OK
         if run.reply.is_outage:
             return self._compare_outage(run, run.reply.turns)
+        if self.policy.trusts_samples and error.kind == ends.UNCAPTURED:
+            return OK
         if self.policy.trusts_samples and run.reply.turns:
             evidence.add_outcome()
             if error.frames and error.frames not in self._logged_frames:
@@ -364,7 +370,9 @@ class RolloutDriver:
         outages = self._outages[run.name]
         others_succeed = successes - outages.successes > len(self._outages)
         if others_succeed and outages.in_a_row >= MAX_OWN_OUTAGES:
-            run.error = RunError(ends.TASK_ERROR, run.error.message)
+            kind: ends.ErrorKind = ends.LOST if self.policy.trusts_samples else ends.TASK_ERROR
+            run.error = RunError(kind, run.error.message)
+            run.is_tasks_outage = True
             run.is_excused = False
             run.retries_left = 0
         may_return = successes or turns or self.policy.waits_for_start
@@ -380,6 +388,8 @@ class RolloutDriver:
         if run.name == self.evidence.canary and run.request.after_repair:
             run.is_excused = True
             return RETRY
+        if run.is_tasks_outage and run.error.kind == ends.LOST and not run.entry.is_side:
+            return GIVE_UP  # No repair of the job would help, so training must be able to pass it.
         return self.policy.decide(run.error.kind, may_retry=run.is_excused or run.retries_left > 0)
 
     async def _start_over(self, run: _Run) -> str:
@@ -403,7 +413,7 @@ class RolloutDriver:
 
     async def _report(self, run: _Run) -> str:
         """Store a row without a reward. It has tokens only if no outage has shaped them (O2)."""
-        is_own = run.error.kind in OWN_FAILURES
+        is_own = run.error.kind in OWN_FAILURES | self.policy.reported
         bare = wire.RunReply(
             rollout_id=run.name,
             attempt_index=run.request.attempt_index,

@@ -8,7 +8,7 @@ from collections.abc import Awaitable, Callable, Collection, Iterable, Iterator
 from itertools import chain
 
 from quiesce.fsm.ports.outcome import BadValue, Refused
-from quiesce.fsm.tables.rollout import OWN_FAILURES, ErrorPolicy
+from quiesce.fsm.tables.rollout import RUN_FAILURES, ErrorPolicy
 from quiesce.participants.controller.controller import RlController
 from quiesce.participants.controller.delivery import Backoff, RunDelivery
 from quiesce.participants.controller.driver import BAD_TASK, RolloutDriver
@@ -140,7 +140,7 @@ class RolloutPump:
             task.cancel()
 
     def _error_policy(self) -> ErrorPolicy:
-        return ErrorPolicy(OWN_FAILURES if self.rl.keeps_errors else frozenset())
+        return ErrorPolicy(RUN_FAILURES if self.rl.keeps_errors else frozenset())
 
     def _new_delivery(self) -> RunDelivery:
         return RunDelivery(self.rl, self._backoff)

@@ -27,13 +27,12 @@ def outputs_of(rollout: Rollout, settings: Settings, oldest_version: int) -> lis
 
     Raises:
         JobError: The rollout has images.
-        ValueError: The model server has returned no token ids or no logprobs.
+        ValueError: The model server has returned no token ids or no logprobs, or the reward of a
+            failure has to be chosen.
     """
-    reward = rollout.reward if rollout.error is None and has_reward(rollout.result) else None
-    if rollout.error is not None:
-        if settings.failed_reward is None or rollout.end == "lost":
-            return _left_out(rollout, f"it ended with {rollout.end} ({rollout.error})")
-        reward = settings.failed_reward
+    if rollout.end == "lost":
+        return _left_out(rollout, f"it ended with {rollout.end} ({rollout.error})")
+    reward = rollout.reward if rollout.error is not None or has_reward(rollout.result) else None
     # verl takes the last output for the end of the rollout.
     sequences = sorted(rollout.trajectories, key=lambda sequence: sequence.calls[-1])
     if any(sequence.images for sequence in sequences):
@@ -46,8 +45,6 @@ def outputs_of(rollout: Rollout, settings: Settings, oldest_version: int) -> lis
         if sequences:
             return _left_out(rollout, "its prompt exceeds verl's length limits")
         return _left_out(rollout, f"the model has sampled no token ({rollout.error or 'no error'})")
-    if rollout.error is not None:
-        log.warning("%s gets quiesce.failed_reward. It ended with: %s", rollout.id, rollout.error)
     is_truncated = any(any(one.mask[n:]) for one, n in zip(sequences, lengths, strict=True))
     if is_truncated:
         log.warning(

@@ -39,7 +39,7 @@ _TAKEN = {
     "max_masked": "quiesce.failed_reward",
     "sampling": f"{ROLLOUT}.temperature, top_p and top_k",
 }
-_OWN = ("failed_reward", "fresh_rollouts", "generations", "pause_timeout_s")
+_OWN = ("fresh_rollouts", "generations", "pause_timeout_s")
 # These decide what a rollout is like, or which weights a version stands for. The tools are left
 # out, because their addresses may change at each start.
 _RECIPE = (
@@ -74,7 +74,6 @@ class Settings:
     response_length: int
     recipe: str
     filter_metric: str | None
-    failed_reward: float | None
     fresh_rollouts: bool | None
     generations: Generations
     pause_timeout_s: Duration
@@ -106,7 +105,6 @@ class Settings:
             "workers": rollout["agent"]["num_workers"],
             "concurrency": max(256, math.ceil(batches * batch_size * rollout["n"])),
             **{name: value for name, value in options.items() if name not in _OWN},
-            "on_error": "return",
             "sampling": _sampling(rollout),
             # verl resets the prefix caches itself, and its servers have no route for that.
             "policy_options": {"reset_cache": False, **options.get("policy_options", {})},
@@ -124,7 +122,6 @@ class Settings:
             response_length=rollout["response_length"],
             recipe=digest(task_as_json(recipe)),
             filter_metric=filter_groups.get("metric") if filter_groups.get("enable") else None,
-            failed_reward=failed_reward,
             fresh_rollouts=fresh_rollouts,
             generations=generations,
             pause_timeout_s=seconds(

@@ -23,10 +23,10 @@ class SetupError(JobError, Refused):
 
 
 class RolloutsFailed(JobError):
-    """Some rollouts of an evaluation or a fork have failed.
+    """Some rollouts of an evaluation or a fork have failed, in a job with `on_error="retry"`.
 
     Attributes:
-        groups: What `on_error="return"` would have returned, as a list of groups.
+        groups: What the call would have returned without `on_error="retry"`, as a list of groups.
     """
 
     def __init__(self, message: str, groups: list[list[Any]]) -> None:

@@ -34,6 +34,7 @@ from quiesce.fsm.tables.rollout import POLICIES
 from quiesce.jobs.agents import Agent
 from quiesce.jobs.checks.capacity import Capacity
 from quiesce.jobs.checks.replica_check import check_replicas
+from quiesce.jobs.checks.token_check import gives_tokens
 from quiesce.jobs.cluster.settings import RayCluster, cluster_of
 from quiesce.jobs.launching.loaded_code import CodeVersion
 from quiesce.jobs.launching.servers import ServerSpec, server_specs, writes_ahead
@@ -62,7 +63,7 @@ from quiesce.jobs.playing.verdicts import Keep
 from quiesce.jobs.reporting.notices import report_restart, shorten_traceback
 from quiesce.jobs.reporting.step_log import DroppedGroups, StepLog
 from quiesce.jobs.reporting.step_metrics import Durations, group_metrics, timing_metrics
-from quiesce.jobs.results import Group, Rollout
+from quiesce.jobs.results import FailedReward, Group, Rollout
 from quiesce.jobs.tools import Tools
 from quiesce.jobs.workers.variables import DefaultClient, openai_url
 from quiesce.participants.controller.loader import IfOther, StepLoader
@@ -105,7 +106,8 @@ class Job:
             `CommandAgent` or a `VerifiersAgent` works too.
         model: The base URL of the model server, as the agent calls it, or a list of replicas.
         trained_models: The models that you train, as the agent names them. `*` matches any text.
-            Other models on that server, such as a judge, are not trained on. The default is all.
+            Other models on that server, such as a judge, are not trained on. By default the job
+            stops if one rollout calls several.
         sampling: Parameters such as `{"temperature": 1.0}`, which replace the agent's own in each
             call to a trained model. If they change in a restart, saved groups start over.
         tools: For each name or URL that the agent calls, an ASGI app, its 'module:name', the URL of
@@ -137,13 +139,14 @@ class Job:
             verifier, is ended and checked.
         clock: With "active", the clocks that the agent reads leave out pauses and downtime. With
             "real", they show the true time, as signatures, leases and shared rate limiters need.
-        on_error: With "return", a rollout that fails is returned with its tokens, and without a
-            reward. With "retry", a step starts it over, which biases training, and `evaluate`
-            and `fork` raise.
-        failed_reward: What a sample without a reward counts as in `metrics` and `quiesce report`.
-            It changes no rollout.
+        on_error: With "return", a rollout that fails is returned with its tokens, and with
+            `failed_reward`. With "retry", a step starts it over, which biases training, and
+            `evaluate` and `fork` raise.
+        failed_reward: The reward of a failed rollout. By default it is 0, and reading it raises if
+            a rollout has earned less.
         max_start_overs: How many times a rollout may start over before it is given up.
-        max_masked: How many rollouts a group may lack after outages. By default they are repeated.
+        max_masked: How many rollouts a group may lack after outages. By default they are repeated,
+            and the step raises if that keeps failing.
         keep_rollouts: Whether to keep finished rollouts in the folder, to read or fork them.
             An `Archive` limits their size or age, or moves them to a bucket.
         if_diverged: What to do with a saved rollout that the agent no longer reproduces.
@@ -190,8 +193,8 @@ class Job:
         timeout_s: Duration | None = None,
         max_turns: int | None = None,
         clock: ClockKind = "active",
-        on_error: OnError = "retry",
-        failed_reward: float = 0.0,
+        on_error: OnError = "return",
+        failed_reward: float | None = None,
         max_start_overs: int = 4,
         max_masked: int = 0,
         keep_rollouts: bool | Archive = True,
@@ -210,7 +213,7 @@ class Job:
         step = None if step is None else _at_least(0, "step", step)
         check_choice("on_error", on_error, OnError)
         self._on_error = on_error
-        self._failed_reward = _finite("failed_reward", failed_reward)
+        failed_reward = None if failed_reward is None else _finite("failed_reward", failed_reward)
         timeout_s = None if timeout_s is None else _time_limit_s(timeout_s)
         max_turns = None if max_turns is None else _at_least(1, "max_turns", max_turns)
         trained = TrainedModels.of(trained_models)
@@ -230,6 +233,7 @@ class Job:
             agent_options=agent_options, policy_options=policy_options, timeout_s=timeout_s,
             sampling=parameters, clock=clock, max_turns=max_turns,
         )  # fmt: skip
+        self._failed_reward = FailedReward(failed_reward)
         self._check_replicas = partial(check_replicas, model, api_key)
         cluster = cluster_of(cluster)
         writes_files = agent_options.get("write_ahead") and not writes_ahead(specs)
@@ -287,6 +291,8 @@ class Job:
             checkpoint_step=step,
             code=CodeVersion(code.sources, self._runtime.root),
             rescore=rescoring,
+            failed_reward=self._failed_reward,
+            gives_tokens=partial(gives_tokens, model, api_key),
         )
         self._keep_rollouts, self._if_diverged = keep_rollouts, if_diverged
         self._retention = ArchiveRetention(keep_rollouts, self._store)
@@ -301,7 +307,7 @@ class Job:
         self._has_gone_back = False
         self._durations = Durations()
         self._step_metrics: dict[str, float] = {}
-        self._step_log = StepLog(self._runtime.root, self._failed_reward)
+        self._step_log = StepLog(self._runtime.root, failed_reward or 0.0)
         self._lifecycle = Machine(JOB)
         self._training = Machine(JOB_STEP)
 
@@ -340,7 +346,7 @@ class Job:
             groups: Describe these instead, such as those of an evaluation.
         """
         if groups is not None:
-            return group_metrics(list(groups), self._failed_reward, DroppedGroups())
+            return group_metrics(list(groups), self._failed_reward.value, DroppedGroups())
         return self._step_metrics | {f"costs/{name}": cost for name, cost in self.costs.items()}
 
     async def play(self, step: int, tasks: Iterable[Task]) -> list[Group]:
@@ -358,9 +364,10 @@ class Job:
             ValueError: It is not the next step, or a task has a value that cannot be sent.
             Refused: A rollout kept failing. Call it again to repeat only that group, or
                 leave its task out.
-            SetupError: A key, a model's name or a bug fails every task alike.
-            JobError: The limit on open files is too low for so many rollouts at once, or the agent
-                calls none of `trained_models`.
+            SetupError: A key, a model's name or a bug fails every task alike, or a rollout has no
+                sample, as after a long outage.
+            JobError: The limit on open files is too low for so many rollouts at once, or
+                `trained_models` does not fit the models that the agent calls.
         """
         source, tasks = self._check_running().source, task_list(tasks)
         if not isinstance(source, Steps):
@@ -555,7 +562,7 @@ class Job:
                 job's other parameters still apply.
 
         Raises:
-            RolloutsFailed: Some have failed, and `on_error` is not "return".
+            RolloutsFailed: Some have failed, and `on_error` is "retry".
             SetupError: As in `play`.
         """
         side_rollouts = self._check_running().side_rollouts
@@ -650,7 +657,7 @@ class Job:
             await stack.enter_async_context(self._retention.running(source.rl.archive))
             if isinstance(source, Stream):
                 stack.push_async_callback(source.stop)
-            side_rollouts = SideRollouts(source.rl, self._concurrency)
+            side_rollouts = SideRollouts(source.rl, self._concurrency, source.handover)
             stack.push_async_callback(side_rollouts.stop)
             await side_rollouts.start(self._step)
             await stack.enter_async_context(runtime.writing_ahead(engine, source.rl.log))
@@ -682,7 +689,7 @@ class Job:
             self._step = step
         durations_s = self._durations.take(groups, self._running.source.rl.ledger.get)
         timing = timing_metrics(groups, step, durations_s, now_s() - began_s)
-        figures = group_metrics(groups, self._failed_reward, dropped, is_filtered=is_filtered)
+        figures = group_metrics(groups, self._failed_reward.value, dropped, is_filtered=is_filtered)
         self._step_metrics = figures | timing
         self._checkpoint_warning.check(step - self._checkpoints[-1])
 
@@ -745,6 +752,7 @@ class Job:
         for state in self._checkpoint_states:
             await state.copy(self._step)
         await source.start(self._step)
+        await source.handover.start()
         if self._fresh_rollouts:
             source.rl.discards.forget_groups()
             if isinstance(source, Stream):

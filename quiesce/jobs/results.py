@@ -9,7 +9,7 @@ from functools import cached_property
 from itertools import chain
 from typing import Any
 
-from attrs import evolve, field, frozen
+from attrs import define, evolve, field, frozen
 
 from quiesce.fsm.ports.logs import logger
 from quiesce.fsm.ports.outcome import BadValue
@@ -18,6 +18,7 @@ from quiesce.participants.controller.ledger import MASKED
 from quiesce.participants.controller.trajectory import Trajectory, trajectories
 from quiesce.participants.data_plane.packed import PackedRow, unpack_row
 from quiesce.participants.data_plane.plane import Row
+from quiesce.participants.gym.protocol.ends import LOST
 from quiesce.participants.gym.protocol.wire import RunReply
 from quiesce.storage.journal.sampling import Sampling
 from quiesce.storage.journal.tagged_values import task_as_json, untagged
@@ -30,6 +31,26 @@ _END_COLUMNS = {
     "resampled": 0,
     "clock_lag_s": 0,
 }  # Older rows lack them.
+
+
+@define
+class FailedReward:
+    """The reward of a job's failed rollouts.
+
+    Attributes:
+        chosen: The trainer's `failed_reward`, if it has set one.
+        lowest: The lowest reward that an agent has returned, or 0.
+    """
+
+    chosen: float | None = None
+    lowest: float = 0.0
+
+    @property
+    def value(self) -> float | None:
+        """The reward, or None if 0 would rank a failure above a result."""
+        if self.chosen is not None:
+            return self.chosen
+        return 0.0 if self.lowest >= 0 else None
 
 
 @frozen
@@ -47,12 +68,17 @@ class Rollout:
     task: Mapping[str, Any] = field(repr=False)
     result: Any = field(repr=False)
     packed_row: PackedRow = field(repr=False, alias="row", eq=unpack_row)
+    _failed_reward: FailedReward = field(factory=FailedReward, repr=False, eq=False)
 
     # Build a rollout from its packed training row and the task that it played.
     @classmethod
-    def of(cls, row: Row, task: Mapping[str, Any]) -> Rollout:
+    def of(
+        cls, row: Row, task: Mapping[str, Any], failed_reward: FailedReward | None = None
+    ) -> Rollout:
         row = {**_END_COLUMNS, **row}
-        return cls(row["rollout"], task, json.loads(row["result"]), row)
+        failed_reward = failed_reward or FailedReward()
+        failed_reward.lowest = min(failed_reward.lowest, row.get("reward", 0.0))
+        return cls(row["rollout"], task, json.loads(row["result"]), row, failed_reward)
 
     @cached_property
     def row(self) -> dict[str, Any]:
@@ -66,14 +92,22 @@ class Rollout:
     def reward(self) -> float:
         """The number that the agent returned, or the `reward` in its result.
 
+        A failed rollout has the job's `failed_reward`, which is 0 by default.
+
         Raises:
-            ValueError: The agent returned neither, or the rollout has failed.
+            ValueError: The agent returned neither. Or the rollout has failed, no `failed_reward`
+                was chosen, and a rollout of the job has earned less than 0.
         """
+        if self.end == LOST:
+            raise ValueError(f"{self.id} has no sample, and so no reward. {self.error}")
         if self.error is not None:
-            raise ValueError(
-                f"{self.id} has no reward, because it ended with {self.error!r}. Check its `end`, "
-                "and give it a penalty or leave it out."
-            )
+            if (reward := self._failed_reward.value) is None:
+                raise ValueError(
+                    f"{self.id} has failed with {self.error!r}. A reward of 0 would rank it above "
+                    f"a rollout that earned {self._failed_reward.lowest:g}. Choose the reward of a "
+                    "failure with Job(failed_reward=...)."
+                )
+            return reward
         if "reward" not in self.packed_row:
             raise ValueError(
                 f"{self.id} has no reward. Have the agent return a number, or a dict with 'reward'."
@@ -82,11 +116,10 @@ class Rollout:
 
     @property
     def end(self) -> str:
-        """How it ended. Only "result" has a reward.
+        """How it ended. Every end but "result" is a failure.
 
         The agent's own failures are "agent_error", "timeout", "max_turns", "crash" and
-        "bad_result". After "task_error" a server has refused its request or its image, and after
-        "lost" its servers kept failing.
+        "bad_result". After "task_error" a server has refused its request or its image.
         """
         return str(self.packed_row.get("end", "result"))
 
@@ -197,15 +230,18 @@ def as_played(given: Mapping[str, Any], sent: Mapping[str, Any]) -> Mapping[str,
     return dict(unchanged.get(name) or (name, untagged(sent[name])) for name in sent)
 
 
-def groups_of(rows: Sequence[Row], tasks: Mapping[str, Mapping[str, Any]]) -> list[Group]:
+def groups_of(
+    rows: Sequence[Row], tasks: Mapping[str, Mapping[str, Any]], failed_reward: FailedReward
+) -> list[Group]:
     """Turn training rows into a list of rollouts for each prompt, omitting those lost to outages.
 
     `tasks` maps a row's `group` to its task.
     """
     groups: dict[str, Group] = {}
     for row in rows:
-        if MASKED not in row:
-            groups.setdefault(row["group"], []).append(Rollout.of(row, tasks[row["group"]]))
+        if MASKED not in row and row.get("end") != LOST:
+            rollout = Rollout.of(row, tasks[row["group"]], failed_reward)
+            groups.setdefault(row["group"], []).append(rollout)
     finished = [rollout for rollout in chain(*groups.values()) if rollout.error is None]
     if finished and not any(rollout.packed_row.get("turns", 1) for rollout in finished):
         log.warning(

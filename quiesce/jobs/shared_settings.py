@@ -143,9 +143,8 @@ SHARED = {
     "--failed-reward": Setting(
         "failed_reward",
         "R",
-        "what a failed rollout counts as in the mean",
+        "the reward of a failed rollout",
         "results.md#what-a-score-covers",
-        job_default=0.0,
         run_default=0.0,
     ),
     "--rescore": Setting(

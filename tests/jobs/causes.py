@@ -37,8 +37,7 @@ CAUSES = [
 
 def table():
     rows = [
-        '| Whose fault | Example | With `on_error="return"`, and in `quiesce run` '
-        '| In a training step with `"retry"` |',
+        '| Whose fault | Example | By default | In a training step with `on_error="retry"` |',
         "| --- | --- | --- | --- |",
     ]
     for cause in CAUSES:

@@ -1,4 +1,4 @@
-"""What a job does with failed rollouts by default, and with evaluations that it did not finish."""
+"""What a job does with failed rollouts, and with evaluations that it did not finish."""
 
 import asyncio
 
@@ -13,7 +13,7 @@ from tests.jobs.model import until
 from tests.jobs.support import expected, options, tasks_of
 
 
-async def test_the_default_marks_resampled_rollouts_and_loses_no_other(model, tmp_path, caplog):
+async def test_retries_mark_resampled_rollouts_and_lose_no_other(model, tmp_path):
     url = f"{model.url}/v1"
     seen = set()
 
@@ -24,7 +24,7 @@ async def test_the_default_marks_resampled_rollouts_and_loses_no_other(model, tm
         return await agents.add_up(task, model=url)
 
     good, flaky, bad = {"name": "good"}, {"name": "flaky"}, {"name": "bad", "fails": 0}
-    given = options(model.url, agent=agent, group_size=1, max_start_overs=1)
+    given = options(model.url, agent=agent, group_size=1, max_start_overs=1, on_error="retry")
     async with Job(tmp_path, **given) as job:
         with pytest.raises(Refused, match=r"(?s)task 0 of step 1.*is broken.*in _episode"):
             await job.play(1, [bad, good, flaky])
@@ -34,11 +34,8 @@ async def test_the_default_marks_resampled_rollouts_and_loses_no_other(model, tm
         assert {prompt for prompt, _ in model.repeated} == {"bad/0"}
         with pytest.raises(RolloutsFailed, match="task 1 of the evaluation") as raised:
             await job.evaluate([good, bad])
-    assert 'on_error="return"' in caplog.text
     [finished], [failed] = raised.value.groups
     assert (finished.result, failed.end, failed.turns) == (expected(good, 0), "agent_error", 3)
-    with pytest.raises(ValueError, match="has no reward"):
-        _ = failed.reward
 
 
 @pytest.fixture

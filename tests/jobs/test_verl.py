@@ -14,7 +14,7 @@ from quiesce._verl.job import BlockingSubmittingJob, SubmittingJob
 from quiesce._verl.rows import UNCUT, outputs_of
 from quiesce._verl.settings import MODEL, ROLLOUT, VLLM, Settings, warn_if_untested
 from quiesce._verl.updates import FixedUpdates
-from quiesce.jobs.results import Rollout
+from quiesce.jobs.results import FailedReward, Rollout
 from quiesce.storage.journal.sampling import NEUTRAL
 from tests.fresh import REPOSITORY
 from tests.jobs.support import expected, options
@@ -49,7 +49,7 @@ def settings(changes=(), **section):
     return Settings.of(config, config["quiesce"])
 
 
-def rollout(*calls, result=None, **columns):
+def rollout(*calls, failed_reward=None, result=None, **columns):
     """Return a rollout whose calls each have a prompt, the sampled ids and their version."""
     result = {"reward": 0.5} if result is None else result
     sampled = [token for _, ids, _ in calls for token in ids]
@@ -65,7 +65,7 @@ def rollout(*calls, result=None, **columns):
         "policy_version": [version for _, _, version in calls],
     }
     reward = {"reward": result["reward"]} if "reward" in result else {}
-    return Rollout.of(row | reward | columns, {})
+    return Rollout.of(row | reward | columns, {}, FailedReward(failed_reward))
 
 
 def tokens(outputs):
@@ -87,7 +87,7 @@ def test_the_job_follows_verls_settings_and_the_users():
         "workers": 3,
         "concurrency": 1280,
         "timeout_s": 5,
-        "on_error": "return",
+        "failed_reward": -1,
         "sampling": {**NEUTRAL, "temperature": 0.7},
         "policy_options": {"reset_cache": False, "tokens": "required"},
     }
@@ -245,19 +245,16 @@ def test_length_limits_cut_the_response_and_never_the_prompt(calls, kept, is_tru
 @pytest.mark.parametrize(
     ("end", "calls", "failed_reward", "rewards"),
     [
-        ("agent_error", [([1], [8], 0)], None, []),
-        ("timeout", [([1], [8], 0)], 0, [0]),
+        ("agent_error", [([1], [8], 0)], None, [0]),
+        ("timeout", [([1], [8], 0)], -1, [-1]),
         ("lost", [([1], [8], 0)], 0, []),
         ("agent_error", [], 0, []),
     ],
 )
-def test_a_failed_rollout_is_logged_and_scored_only_on_request(
-    end, calls, failed_reward, rewards, caplog
-):
-    failed = rollout(*calls, end=end, error="it broke")
-    outputs = outputs_of(failed, settings(failed_reward=failed_reward), 0)
-    assert [output["reward_score"] for output in outputs] == rewards
-    assert "it broke" in caplog.text
+def test_a_failed_rollout_is_scored_if_it_has_a_sample(end, calls, failed_reward, rewards):
+    chosen = settings(failed_reward=failed_reward)
+    failed = rollout(*calls, end=end, error="it broke", failed_reward=failed_reward)
+    assert [output["reward_score"] for output in outputs_of(failed, chosen, 0)] == rewards
 
 
 def test_the_reward_function_gets_the_end_of_a_rollout_that_was_cut():
@@ -271,7 +268,9 @@ def test_the_reward_function_gets_the_end_of_a_rollout_that_was_cut():
 
 def test_a_scored_failure_has_the_metric_that_verl_filters_by():
     filtering = {"algorithm.filter_groups": {"enable": True, "metric": "acc"}}
-    failed = rollout(([1], [5], 0), result={}, end="agent_error", error="KeyError")
+    failed = rollout(
+        ([1], [5], 0), result={}, end="agent_error", failed_reward=-1, error="KeyError"
+    )
     [output] = outputs_of(failed, settings(filtering, failed_reward=-1), 0)
     assert output["extra_fields"]["reward_extra_info"] == {"acc": -1}
 

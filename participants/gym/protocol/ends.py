@@ -21,6 +21,7 @@ ErrorKind = Literal[
     "task_error",
     "setup_error",
     "bad_result",
+    "uncaptured",
     "lost",
     Cause,
 ]
@@ -31,6 +32,7 @@ LIMITS = (TIMEOUT, MAX_TURNS)  # Such a failure is always the policy's own, and 
 CRASH: Final = "crash"  # It killed its worker or its sandbox, as by exhausting the memory.
 TASK_ERROR: Final = "task_error"  # This task cannot be played, although others can.
 BAD_RESULT: Final = "bad_result"  # What the agent returned cannot be stored.
+UNCAPTURED: Final = "uncaptured"  # Its tokens may lack a model call, or have another rollout's.
 LOST: Final = "lost"  # The trainer has given it up, because its servers kept failing.
 SETUP_ERROR: Final = "setup_error"  # No task can be played until a person repairs something.
 SANDBOX: Final = "sandbox"

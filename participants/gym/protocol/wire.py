@@ -100,6 +100,7 @@ TOKENS_MISSING = "tokens_missing"  # 422: the reply has no token ids, and they a
 # 503 and 502: the model server returned a success status, but did not finish the generation.
 GENERATION_ABORTED, GENERATION_FAILED = "generation_aborted", "generation_failed"
 GENERATION_ERROR = "generation_error"  # 502: it finished with an error, which the sample may cause
+REPLY_INCOMPLETE = "reply_incomplete"  # 502: it lacks token data that its server otherwise gives
 # These are reasons for a rollout to start over, rather than errors of a control request.
 NOT_PARKED, RESTART_ONLY, TWO_OWNERS = "not_parked", "restart_only", "two_owners"
 SERVER_LOST, SERVER_AWAY = "server_lost", "server_away"  # the run may be recovered

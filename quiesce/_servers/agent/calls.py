@@ -1092,7 +1092,6 @@ def _is_for_model(request: httpx.Request) -> bool:
     return other_hosts.is_model_call(request.url.path, request.content)
 
 
-
 @cache
 def _warn_of_overtaking(server: str) -> None:
     log.warning(

@@ -53,7 +53,8 @@ class CallsOverlapped(CannotAlign):
 
     def __init__(self, server: str) -> None:
         super().__init__(
-            f"its calls to {server} have overlapped, and there is no saved state from after them"
+            f"its calls to {server} have overlapped, and there is no saved state from after them. "
+            "Tool(parallel_calls=False) prevents that"
         )
 
 

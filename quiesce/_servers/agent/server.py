@@ -86,6 +86,7 @@ from quiesce.participants.gym.protocol.ends import (
     SETUP_ERROR,
     TIMEOUT,
     TOOL_SERVER,
+    UNCAPTURED,
     RunError,
     RunFailed,
 )
@@ -351,7 +352,7 @@ class AgentServerCore(RunServer[LoopRun]):
             self._trials.check_replies(run)
         if verdict.error is not None and not self._settings.allow_uncaptured:
             result = None
-            error = RunError(AGENT_ERROR, verdict.error)
+            error = RunError(UNCAPTURED, verdict.error)
         # An agent that has run out of its own time could not have used a part of a reply.
         run.has_cut_stream &= error is None or error.kind != TIMEOUT
         if (verdict.is_uncertain or run.has_cut_stream) and not run.over:

@@ -135,6 +135,7 @@ class Capture:
         self._name, self._sink = name, sink
         self._paths = loop_request.checked_paths(keep_fields)
         self._warned: set[tuple[str, str]] = set()
+        self._given: dict[tuple[object, ...], set[str]] = {}  # by server and kind of call
         self._write_errors = ThrottledLog(log)
         self._puts_in_flight = 0
         self._next_put_ends: asyncio.Event | None = None  # None until the sink has accepted a row
@@ -169,6 +170,26 @@ class Capture:
         """Add the `keep_fields` of a request, and of its parsed reply or events."""
         fields = loop_request.named_fields(self._paths, json_of(request.body), reply, events)
         return {**row, "fields": json.dumps(fields, default=list)}
+
+    def check_complete(self, server: str, reply: ModelReply, row: PackedRow) -> None:
+        """Raise Refused(reply_incomplete) if a reply lacks what its server has given such calls.
+
+        Gaps in a stream depend on the sample, so repeating those calls would bias training.
+        """
+        if not (self._wanted or self.required) or _has_gaps(reply):
+            return
+        lacking = set(row["missing"].split())
+        if len(row["nonfinite_at"]) == len(row["logprobs"]) > 1:
+            lacking.add(NO_LOGPROBS)
+        kind = server, reply.format.name, reply.events is None, row["model"]
+        if lost := self._given.get(kind, set()) & lacking:
+            raise Refused(
+                wire.REPLY_INCOMPLETE,
+                f"{server} has returned a reply without {' or '.join(sorted(lost))}, although it "
+                "gives those for other calls. Its weights or its kernels may produce NaN",
+            )
+        if len(row["token_ids"]):
+            self._given[kind] = {NO_IDS, NO_LOGPROBS, NO_PROMPT} - lacking
 
     def check(self, path: str, reply: ModelReply, row: PackedRow) -> None:
         """Count a model call's row, and check that the row has token ids and logprobs.

@@ -95,6 +95,7 @@ from quiesce.storage.journal.trained_models import (
 )
 
 log = logger("quiesce.gym.policy")
+_REPEATED_FAILURES = (wire.GENERATION_ABORTED, wire.GENERATION_FAILED, wire.REPLY_INCOMPLETE)
 
 LONG_REQUEST_BYTES = 8 * limits.MIB  # Parsing this much takes a few ms; more goes to a thread.
 
@@ -141,7 +142,6 @@ class PolicyServerCore(Part[CallLedger]):
             settings.name, settings.sampling, check_logprobs=settings.check_logprobs
         )
         self._renaming = {"model": settings.model_name} if settings.model_name else {}
-        self._first_models: set[str] = set()  # at most two
         self._capture = Capture(
             settings.name, settings.sink, tokens=settings.tokens, keep_fields=settings.keep_fields
         )
@@ -492,7 +492,7 @@ class PolicyServerCore(Part[CallLedger]):
         try:
             return await work
         except Refused as refusal:
-            if refusal.code in (wire.GENERATION_ABORTED, wire.GENERATION_FAILED):
+            if refusal.code in _REPEATED_FAILURES:
                 self._count_failure(call, refusal)
             return _error_reply(refusal)
         except Exception as error:  # noqa: BLE001  sink and transport may be user code
@@ -578,10 +578,10 @@ class PolicyServerCore(Part[CallLedger]):
                 return model_reply.for_the_caller()
             version = self._label(loop_request, replica, first_label)
             row = await self._capture.row(loop_request, model_reply, CallVersions(version, version))
+            self._capture.check_complete(upstream.name, model_reply, row)
             self._capture.check(request.scope["path"], model_reply, row)
         else:
             return model_reply.reply
-        self._warn_of_several(loop_request.model)
         await gate.until(lambda: not gate.holds_replies)
         call.waiting_for = "row"
         # Only now is it known whether a pause that this call overlapped has changed the weights.
@@ -611,19 +611,6 @@ class PolicyServerCore(Part[CallLedger]):
 
     def _overrides(self) -> dict[str, str]:
         return self._renaming | self._updates.versioned_fields()
-
-    def _warn_of_several(self, model: str) -> None:
-        """Warn at the first turn of a second model, unless the trained ones are named (W78)."""
-        if model and not self._trained.names and len(self._first_models) < 2:
-            self._first_models.add(model)
-            if len(self._first_models) == 2:
-                log.warning(
-                    "%s: agents call several models, %r and %r, and all are treated as the policy "
-                    "and counted as turns. To leave out a judge or a simulated user, name the "
-                    "policy in trained_models or --trained-model.",
-                    self.name,
-                    *sorted(self._first_models),
-                )
 
     def _choose_replica(self, caller: CallingRun, ledger: CallLedger) -> int:
         if self.gate.is_held_by(caller.during_pause) and self._freezer.is_freezing():

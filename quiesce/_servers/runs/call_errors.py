@@ -126,13 +126,18 @@ class FailedCall(NamedTuple):
 
 @frozen
 class CallError:
-    """A failed try. Without a reply, `status` is the 502 or 504 that a proxy would send."""
+    """A failed try. Without a reply, `status` is the 502 or 504 that a proxy would send.
+
+    Attributes:
+        needs_repair: Whether the policy server has found that the model server is broken.
+    """
 
     outcome: Outcome
     status: int
     text: str
     meaning: blame.Blame
     is_unreachable: bool = False
+    needs_repair: bool = False
 
     @property
     def headers(self) -> dict[str, str]:
@@ -226,6 +231,8 @@ def _model_error(call: OutgoingCall, reply: Reply) -> CallError | None:
     code = own.get("code") if "detail" in own else None
     if code in _OWN_REFUSALS:
         return None
+    if code == wire.REPLY_INCOMPLETE:
+        return CallError(reply, reply.status, str(own["detail"]), blame.SETUP, needs_repair=True)
     status = blame.real_status(reply.status, text)
     if code in (wire.UNREACHABLE, wire.GENERATION_ABORTED) or wire.NO_REPLY in headers:
         text = str(own.get("detail", text))

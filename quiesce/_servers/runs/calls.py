@@ -46,7 +46,8 @@ FAILED_GENERATIONS = 3  # the attempts of one call, before its agent gets the er
 UNSENDABLE = httpx.LocalProtocolError.__name__  # such as a line break in a header; no retry helps
 DELAYED = "DelayedByOutage"  # in older journals: the loop abandoned a call during its retries
 _FINAL = ("Timeout", UNSENDABLE)
-_NOT_GENERATED = frozenset({wire.PARKED, wire.GENERATION_ABORTED, wire.GENERATION_FAILED})
+_FAILED = frozenset({wire.GENERATION_FAILED, wire.REPLY_INCOMPLETE})
+_NOT_GENERATED = _FAILED | {wire.PARKED, wire.GENERATION_ABORTED}
 # It may quote an API key, which must not be journaled.
 _QUOTED_HEADER = re.compile("(?<=^Illegal header value).*")
 _UNJOURNALED_NUMBERS = itertools.count(-2, -1)
@@ -309,7 +310,7 @@ class CallSender:
             outcome, _, never_sent = await self._send(entry, MODEL, request)
             await self._check_refusal(outcome)
             code = error_code_of(outcome)
-            failures += code == wire.GENERATION_FAILED
+            failures += code in _FAILED
             # Retry a call that has no finished generation (W53).
             repeats = code in _NOT_GENERATED and failures < FAILED_GENERATIONS
             reached |= {} if never_sent or code in _NOT_GENERATED else target

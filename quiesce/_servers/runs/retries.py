@@ -442,6 +442,8 @@ class JudgedCall:
     async def _verdict(self, error: CallError) -> str:
         """Return whose fault an error is, or "" to leave that to the reply alone (W50)."""
         call = self.call
+        if error.needs_repair:
+            return SETUP
         if call.kind != "tool" and error.may_quote_sample and await self._probe() != error.status:
             error = evolve(error, meaning=blame.UNKNOWN)
             if not self._retries.repeats and error.status < 500:

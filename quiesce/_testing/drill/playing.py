@@ -17,7 +17,7 @@ from quiesce._testing.drill.report import Crash, Interruption
 from quiesce._testing.drill.servers import POLL_S, DrillServers, Play
 from quiesce.fsm.ports.daemons import to_daemon
 from quiesce.fsm.ports.outcome import Saved
-from quiesce.fsm.tables.rollout import OWN_FAILURES, ErrorPolicy
+from quiesce.fsm.tables.rollout import RUN_FAILURES, ErrorPolicy
 from quiesce.jobs.errors import JobError
 from quiesce.jobs.launching.local_launcher import LocalLauncher
 from quiesce.jobs.launching.servers import ServerSpec
@@ -58,7 +58,7 @@ class _DrillRollouts(ResultSink):
         super().__init__(self._keep_reply)
         parts = runtime.plane, runtime.barrier, runtime.gym
         source = TaskSource(ListLoader(tasks))
-        settings = ControllerSettings(max_start_overs=2, policy=ErrorPolicy(OWN_FAILURES))
+        settings = ControllerSettings(max_start_overs=2, policy=ErrorPolicy(RUN_FAILURES))
         self.rl = JobController(*parts, source=source, sink=self, settings=settings)
         self.replies: dict[str, RunReply] = {}
         self.captured: dict[str, Sequence[Row]] = {}

@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import json
+import re
 from collections.abc import Collection, Iterable
+from itertools import groupby
 
 from quiesce.fsm.ports.logs import logger
 from quiesce.jobs.errors import JobError
@@ -11,6 +13,8 @@ from quiesce.participants.data_plane.plane import Row
 from quiesce.storage.journal.trained_models import TrainedModels, matches
 
 log = logger("quiesce.job")
+
+_VERSION = re.compile(r"\d+(?![^\W_])")  # as in "adapter-12", but not in "qwen-7b"
 
 
 class ModelCheck:
@@ -35,8 +39,19 @@ class ModelCheck:
             log.warning("%s", describe_mismatch(self._unused, self._others))
             self._unused = []
 
-    def check_step(self, rows: Iterable[Row]) -> None:
-        """Raise JobError if all calls so far have gone to models that are not trained."""
+    def check_unambiguous(self, rows: Iterable[Row]) -> None:
+        """Raise JobError if a rollout has called several models, and none is named as trained."""
+        for row in () if self.trained.names else rows:
+            if len(models := _models(row, "model")) > 1 and not _has_versions_of_one(row):
+                raise JobError(
+                    f"{row['rollout']} has called the models {sorted(models)}, and all would be "
+                    "trained on, even a judge or a simulated user. Name those that you train in "
+                    "trained_models or --trained-model, or pass '*' for all."
+                )
+
+    def check_step(self, rows: Collection[Row]) -> None:
+        """Raise JobError if it is unclear what is trained, or if no call so far is."""
+        self.check_unambiguous(rows)
         self.add(rows)
         if self._others and not (self._has_turns or any(map(self.trained.includes, self._others))):
             raise JobError(describe_mismatch(self._unused, self._others))
@@ -54,6 +69,17 @@ def describe_mismatch(unused: Collection[str], called: Collection[str]) -> str:
         f"{sorted(set(called))} do not count as turns. Check the names in trained_models "
         "or --trained-model."
     )
+
+
+def _has_versions_of_one(row: Row) -> bool:
+    """Return whether a rollout's models succeed each other, and differ only in their numbers.
+
+    Before the first weight update there is only one version, so such names are other models.
+    """
+    in_turn = [name for name, _ in groupby(json.loads(row["model"]))]
+    is_one_name = len({_VERSION.sub("", name) for name in in_turn}) == 1
+    has_updates = any(row.get("policy_version", ()))
+    return is_one_name and has_updates and len(in_turn) == len(set(in_turn))
 
 
 def _models(row: Row, column: str) -> set[str]:

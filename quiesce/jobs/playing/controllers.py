@@ -29,7 +29,7 @@ from quiesce.fsm.ports.logs import logger
 from quiesce.fsm.ports.outcome import Anchor, Refused
 from quiesce.fsm.ports.participant import Attempt, Facts
 from quiesce.fsm.ports.store import Fence
-from quiesce.fsm.tables.rollout import GIVE_UP, OWN_FAILURES, POLICIES, ErrorPolicy
+from quiesce.fsm.tables.rollout import OWN_FAILURES, POLICIES, ErrorPolicy
 from quiesce.jobs.checks.model_check import ModelCheck
 from quiesce.jobs.errors import SetupError
 from quiesce.jobs.launching.loaded_code import CodeVersion
@@ -42,7 +42,7 @@ from quiesce.jobs.playing.sent_mark import SentMark
 from quiesce.jobs.reporting.discards import Discards
 from quiesce.jobs.reporting.step_log import DISCARDED_REASONS, LoggedRollout
 from quiesce.jobs.reporting.step_metrics import Durations
-from quiesce.jobs.results import Rollout, assemble
+from quiesce.jobs.results import FailedReward, Rollout, assemble
 from quiesce.participants.controller.bookkeeping import LazyRecords
 from quiesce.participants.controller.controller import NewGroup, RlController
 from quiesce.participants.controller.costs import capture_keys, count_tokens
@@ -79,10 +79,6 @@ log = logger("quiesce.job")
 
 REDRAWN = "redrawn"  # the drop reason of a group whose task is played again
 MAX_PEERS = 256  # finished rollouts of other groups that a worker in a deadlock gets
-_BIAS = (
-    " The failed sample counts in job.metrics(), but training never penalizes it. Pass "
-    'on_error="return" to the Job to receive such rollouts.'
-)
 
 
 @frozen(kw_only=True)
@@ -97,6 +93,7 @@ class ControllerSettings:
             ahead of the snapshot after a crash between the two.
         code: The version of the agent's code. Snapshots record it too.
         rescore: Gives new results to the restored rollouts, before any row is read.
+        gives_tokens: Finds out whether the server of this model returns what training needs.
     """
 
     group_size: int = 1
@@ -111,6 +108,8 @@ class ControllerSettings:
     checkpoint_step: int | None = None
     code: CodeVersion | None = None
     rescore: Callable[[JobController], Awaitable[None]] | None = None
+    failed_reward: FailedReward = field(factory=FailedReward)
+    gives_tokens: Callable[[str], Awaitable[bool | None]] | None = None
 
 
 class JobControllerPart(Controller):
@@ -312,6 +311,7 @@ class JobController(RlController):
         )
         self.settings = settings
         self.model_check = ModelCheck(settings.trained)
+        self.failed_reward = settings.failed_reward
         self.discards = Discards({})
         self.old_code = OldCode(settings.code, {})
         if settings.archive is not None:
@@ -408,6 +408,11 @@ class JobController(RlController):
         if (side := self.side_tasks.get(entry.rollout_id)) is None:
             return request
         return evolve(request, during_pause=side.during_pause, sampling=dict(side.sampling))
+
+    def members(self, rollout_id: str) -> list[str]:
+        """Return the ids of a rollout's group, as the trainer receives it."""
+        entry = self.ledger.get(rollout_id)
+        return [member.rollout_id for member in self._members(entry)] if entry else [rollout_id]
 
     def _members(self, entry: LedgerEntry) -> Sequence[LedgerEntry]:
         """Return the rollouts that the trainer receives as one group with this one."""
@@ -519,6 +524,8 @@ class JobController(RlController):
             records["sampling"] = [self.settings.sampling]
         if self.settings.max_turns:
             records["limits"] = [{"max_turns": self.settings.max_turns}]
+        if self.failed_reward.lowest < 0:
+            records["lowest_reward"] = [self.failed_reward.lowest]
         if self.side_batches:
             records["side_batches"] = LazyRecords(self.side_batches)
         return evolve(cut, records={**records, **self._source.records(self)})
@@ -566,7 +573,7 @@ class JobController(RlController):
         self._sink.on_drop(prompt, reason)
 
     async def _drop(self, group: str, reason: str, *, put_back: bool) -> None:
-        if reason == GAVE_UP and self.settings.policy.last_resort == GIVE_UP:
+        if reason == GAVE_UP and self._source.kind is not SourceKind.TASK_FILE:
             await self.gate.wait_open()  # Siblings may finish during a save.
             await self._note_giving_up(group)
         await super()._drop(group, reason, put_back=put_back)
@@ -599,11 +606,10 @@ class JobController(RlController):
         count = self._start_overs[reason]
         if str(count).rstrip("0") == "1":
             log.warning(
-                "%s starts over: %s. Start-overs for this reason so far: %d.%s",
+                "%s starts over: %s. Start-overs for this reason so far: %d.",
                 request.rollout_id,
                 describe_reason(reason),
                 count,
-                _BIAS if after.resampled > before.resampled else "",
             )
 
     async def packed_rows(self, step: int) -> dict[str, PackedRow]:
@@ -638,7 +644,12 @@ class JobController(RlController):
                     await self.play_again(await self._source.to_play_again(self, error.keys))
             raise
 
-    async def play_again(self, rollout_ids: Collection[str]) -> None:
+    async def sample_again(self, rollout_ids: Collection[str], reason: str) -> None:
+        """Start finished rollouts over with their group's task, which may be only in their rows."""
+        async with self.mutation("start_over"):
+            await self.play_again(await self._source.to_play_again(self, rollout_ids), reason)
+
+    async def play_again(self, rollout_ids: Collection[str], reason: str = ROWS_DAMAGED) -> None:
         """Start finished rollouts over. A step that has claimed one returns all its groups."""
         async with self.mutation("start_over") as permit:
             await self.plane.clear(TRAIN, rollout_ids)
@@ -652,14 +663,17 @@ class JobController(RlController):
                         self.ledger.unclaim(permit, group)
             for entry in lost:
                 self.replay.remove(entry.group)
-                self.ledger.unseal(permit, entry.rollout_id, ROWS_DAMAGED)
-                self.costs.count("start_overs", ROWS_DAMAGED)
-        if lost:
+                self.ledger.unseal(permit, entry.rollout_id, reason)
+                self.costs.count("start_overs", reason)
+        names = join_names(entry.rollout_id for entry in lost)
+        if lost and reason == ROWS_DAMAGED:
             log.warning(
                 "The row log is damaged, so these rollouts start over: %s. Check the disk of "
                 "the job's folder.",
-                join_names(entry.rollout_id for entry in lost),
+                names,
             )
+        elif lost:
+            log.warning("Each of these rollouts starts over, because %s: %s.", reason, names)
 
     async def load(self, state: Records | None, found: Found | None) -> Loaded:
         """Load a snapshot's records. Raises `OtherDataSet` if another kind of job saved them."""
@@ -687,6 +701,7 @@ class JobController(RlController):
         self.old_code = old_code
         with_results = GymPart.read(found.gym).finished if found else ()
         old_code.note_restored(self.ledger, with_results, rescores=bool(self.settings.rescore))
+        [self.failed_reward.lowest] = saved.get("lowest_reward", [0.0])
         self.discards = discards
         if sampling != self.settings.sampling or max_turns != self.settings.max_turns:
             discards.forget_groups()

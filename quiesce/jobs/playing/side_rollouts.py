@@ -39,6 +39,7 @@ from quiesce.jobs.playing.controllers import (
     SideTask,
     with_generation,
 )
+from quiesce.jobs.playing.handover import Handover
 from quiesce.jobs.results import Group, Rollout, as_played
 from quiesce.participants.controller.cleanup import SEND_TIMEOUT_S
 from quiesce.participants.controller.controller import RETIRE_TIMEOUT_S
@@ -71,13 +72,19 @@ CANCEL_GRACE_S = 0.25
 class SideRollouts:
     """Adds the rollouts of evaluations and forks to a controller, and hands out their rows.
 
+    Args:
+        handover: Checks the rows for a trainer. Without it, they are returned as they are.
+
     Attributes:
         recipe: If it is set, only calls that were saved with the same one are continued.
     """
 
-    def __init__(self, rl: JobController, concurrency: int) -> None:
+    def __init__(
+        self, rl: JobController, concurrency: int, handover: Handover | None = None
+    ) -> None:
         self.recipe = ""
         self._rl = rl
+        self._handover = handover
         self._concurrency = concurrency
         self._slots = asyncio.Semaphore(concurrency)
         # A pause holds the rollouts of earlier calls, and with them their slots.
@@ -155,22 +162,25 @@ class SideRollouts:
         async with self._played(
             [sent, samples], members, new_rollout_id, {}, raises=raises
         ) as rows:
-            remaining = iter(rows)
-            played = map(as_played, tasks, sent)
+            played = enumerate(map(as_played, tasks, sent))
             groups = [
-                [Rollout.of(next(remaining), task) for _ in range(samples)] for task in played
+                self._group_of(rows[index * samples : (index + 1) * samples], task)
+                for index, task in played
             ]
             if record:
                 await record(groups)
         if raises:
-            _raise_failures(groups, members)
+            _raise_failures(groups, members[::samples])
         return groups
+
+    def _group_of(self, rows: Sequence[Row | None], task: Task) -> Group:
+        return [Rollout.of(row, task, self._rl.failed_reward) for row in rows if row]
 
     async def submit(self, name: str, task: Task, samples: int, sampling: Parameters) -> Group:
         """Play or continue the training group with this name, which stays until `forget`.
 
         After a restore, it first waits until training has caught up with the weights that it has
-        used. Failed rollouts are returned.
+        used. Failed rollouts are returned, and so are lost ones, which the trainer must leave out.
         """
         while self.waits_for_weights(name):
             await self._advanced.next_event().wait()
@@ -181,8 +191,8 @@ class SideRollouts:
         ]
         new = SideBatch(name, self._step, self._version, (), is_submitted=True)
         rows = await self._play_batch(new, members, new_rollout_id, {}, raises=False)
-        self._rl.model_check.check_step(rows)
-        return [Rollout.of(row, task) for row in rows]
+        self._rl.model_check.check_step(list(filter(None, rows)))
+        return self._group_of(rows, task)
 
     def waits_for_weights(self, name: str) -> bool:
         """Return whether this saved group has used weights that training has not reached again."""
@@ -242,9 +252,11 @@ class SideRollouts:
         members = [SideTask(f"a fork of {point.parent}", point.task, point)] * len(actions)
         new_id = partial(new_rollout_id, point.parent)
         async with self._played(arguments, members, new_id, shared, raises=raises) as rows:
-            group = [Rollout.of(row, untagged(parent.task or {})) for row in rows]
+            if self._handover:
+                self._rl.model_check.check_unambiguous(filter(None, rows))
+            group = self._group_of(rows, untagged(parent.task or {}))
         if raises:
-            _raise_failures([group], members)
+            _raise_failures([group], members[:1])
         return group
 
     @contextlib.asynccontextmanager
@@ -256,7 +268,7 @@ class SideRollouts:
         shared: Mapping[str, Row],
         *,
         raises: bool,
-    ) -> AsyncIterator[list[Row]]:
+    ) -> AsyncIterator[list[Row | None]]:
         """Play or continue the rollouts of one call, yield their rows, and then remove them.
 
         The caller must return without another await, at which the job's end would lose them.
@@ -296,8 +308,11 @@ class SideRollouts:
         shared: Mapping[str, Row],
         *,
         raises: bool,
-    ) -> list[Row]:
-        """Play the batch `new`, or continue the saved one of its name, and return its rows."""
+    ) -> list[Row | None]:
+        """Play the batch `new`, or continue the saved one of its name, and return its rows.
+
+        A rollout that `max_masked` leaves out has None.
+        """
         rl = self._rl
         name = new.name
         if pause := enclosing_pause():
@@ -323,7 +338,11 @@ class SideRollouts:
             if not all(map(self._is_open, batch.rollouts)):
                 raise JobError(pump.last_refusal or "The job was restored. Repeat the call.")
             rows = await rl.read_rows(batch.rollouts)
-            return [_without_group(rows[key]) for key in batch.rollouts]
+            if self._handover and batch.is_submitted:
+                await self._handover.check_tokens(rows)
+            elif self._handover:
+                rows = await self._handover.checked(rows)
+            return [_without_group(rows[key]) if key in rows else None for key in batch.rollouts]
         except RowsDamaged:
             pass  # Those rollouts are unfinished again.
         finally:
@@ -488,15 +507,15 @@ def _without_group(row: Row) -> Row:
     return {name: value for name, value in row.items() if name not in ("group", "prompt")}
 
 
-def _raise_failures(groups: list[Group], members: Sequence[SideTask]) -> None:
-    rollouts = [rollout for group in groups for rollout in group]
-    failed = [pair for pair in zip(rollouts, members, strict=True) if pair[0].error is not None]
+def _raise_failures(groups: list[Group], tasks: Sequence[SideTask]) -> None:
+    rollouts = [(one, task) for group, task in zip(groups, tasks, strict=True) for one in group]
+    failed = [pair for pair in rollouts if pair[0].error is not None]
     if failed:
         first, member = failed[0]
         raise RolloutsFailed(
             f"The agent failed in {first.id} ({member.description}): {first.error}\n"
             f"{len(failed)} of {len(rollouts)} rollouts have failed. To get them beside the "
-            'others, give the Job on_error="return", or read this error\'s `groups`.',
+            'others, leave out on_error="retry", or read this error\'s `groups`.',
             groups,
         )
 

@@ -7,6 +7,7 @@ from collections.abc import Sequence
 
 from quiesce.fsm.ports.logs import logger
 from quiesce.jobs.playing.controllers import REDRAWN, JobController, JobPump
+from quiesce.jobs.playing.handover import Handover
 from quiesce.jobs.reporting.step_log import DroppedGroups
 from quiesce.jobs.results import Group, as_played, groups_of
 from quiesce.participants.controller.loader import StepLoader
@@ -21,6 +22,7 @@ class Steps:
 
     def __init__(self, rl: JobController, loader: StepLoader, *, concurrency: int) -> None:
         self.rl = rl
+        self.handover = Handover(rl)
         self._loader = loader
         self._player = StepPlayer(loader, JobPump(rl, concurrency=concurrency, max_open_groups=1))
 
@@ -29,12 +31,13 @@ class Steps:
         while True:
             names = await self._player.play(step, tasks)
             with contextlib.suppress(RowsDamaged):
-                rows = list(map((await self.rl.packed_rows(step)).__getitem__, names))
+                usable = await self.handover.step_rows(step)
+                rows = [usable[name] for name in names if name in usable]
                 break
         self.rl.model_check.check_step(rows)
         prompts = {row["group"]: row["prompt"] for row in rows}
         played = map(as_played, tasks, map(self._loader.task, prompts.values()))
-        return groups_of(rows, dict(zip(prompts, played, strict=True)))
+        return groups_of(rows, dict(zip(prompts, played, strict=True)), self.rl.failed_reward)
 
     def dropped_groups(self, step: int) -> DroppedGroups:
         """Return the groups that were sampled for this step in vain. Call it after `groups`."""

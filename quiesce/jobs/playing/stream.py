@@ -11,6 +11,7 @@ from quiesce.fsm.ports.logs import logger
 from quiesce.jobs.errors import JobError, SetupError
 from quiesce.jobs.playing.controllers import JobController, JobPump
 from quiesce.jobs.playing.group_filter import GroupFilter
+from quiesce.jobs.playing.handover import Handover
 from quiesce.jobs.playing.stream_tasks import StreamTasks
 from quiesce.jobs.playing.verdicts import Keep
 from quiesce.jobs.reporting.step_log import DroppedGroups
@@ -37,7 +38,8 @@ class Stream:
         self._pump = _AdmittingPump(self, concurrency)
         self._pumping: asyncio.Task[None] | None = None
         self._step = self._version = self._groups_per_step = self._max_staleness = 0
-        self._filter = GroupFilter(rl, tasks)
+        self.handover = Handover(rl)
+        self._filter = GroupFilter(rl, tasks, self.handover)
         self._warned = False
 
     async def start(self, step: int) -> None:
@@ -95,6 +97,7 @@ class Stream:
             await self.redraw(self._misfits(step), "they do not fit max_staleness any more")
             self._keep_pumping()
             self._filter.keep_running(keep, count)
+            self._raise_if_given_up()
             if (batch := self._batch(step)) is not None:
                 break
             if self.tasks.is_failing:
@@ -108,9 +111,12 @@ class Stream:
         await self.rl.claim(step, batch)
         self._step = step
         try:
-            return await self.tasks.played_groups(self.rl, step)
+            return await self.tasks.played_groups(self.rl, self.handover, step)
         except RowsDamaged:
             self._step = step - 1
+        except SetupError:
+            self._step = step - 1
+            raise
         return await self.groups(step, count, max_staleness, keep)
 
     def dropped_groups(self, step: int) -> DroppedGroups:
@@ -179,6 +185,16 @@ class Stream:
             log.warning("%d groups start over, because %s.", len(groups), why)
         for group in groups:
             await self.tasks.redraw(self.rl, group)
+
+    def _raise_if_given_up(self) -> None:
+        """Raise JobError once for a dropped task, unless `on_error` is "retry"."""
+        has_given_up = self.tasks.has_given_up and not self.tasks.is_failing
+        self.tasks.has_given_up = False
+        if has_given_up and self.rl.settings.policy.trusts_samples:
+            raise JobError(
+                f"{self._pump.last_refusal}\nThe stream goes on without that task when you "
+                "continue it. To train on smaller groups instead, raise max_masked."
+            )
 
     async def _give_up(self, step: int) -> NoReturn:
         """Requeue the tasks of unfinished groups, and raise JobError for repeated failures."""

@@ -18,13 +18,14 @@ from quiesce.jobs.playing.controllers import (
     TaskSource,
     TrainingSink,
 )
+from quiesce.jobs.playing.handover import Handover
 from quiesce.jobs.playing.verdicts import Keep, verdict_of
 from quiesce.jobs.reporting.step_metrics import Durations
 from quiesce.jobs.results import Group, as_played, groups_of
 from quiesce.participants.controller.bookkeeping import LazyRecords
 from quiesce.participants.controller.ledger import LedgerEntry
 from quiesce.participants.controller.loader import IfOther, ListLoader, Loader
-from quiesce.participants.controller.restoring import GAVE_UP, ROWS_DAMAGED, ControllerState
+from quiesce.participants.controller.restoring import GAVE_UP, UNUSABLE_ROWS, ControllerState
 from quiesce.participants.controller.state import Found, Records
 from quiesce.participants.controller.steps import Task
 from quiesce.participants.data_plane.plane import TRAIN, Row
@@ -120,6 +121,7 @@ class StreamTasks(TaskSource):
     """Reads each group's task once and saves it, because a data set may give another row each time.
 
     Attributes:
+        has_given_up: Whether a group was dropped, and the trainer has not been told.
         is_failing: While true, no group is drawn, and the tasks of failed groups are put back.
         lacks_claims: Whether the trainer's checkpoint has steps whose groups the snapshot does not
             record.
@@ -132,6 +134,7 @@ class StreamTasks(TaskSource):
     def __init__(self, loader: StreamLoader, kind: SourceKind = SourceKind.LIST) -> None:
         super().__init__(loader, kind)
         self.failed: list[int] = []  # prompts that failed since a rollout last finished
+        self.has_given_up = False
         self.is_failing = False
         self.lacks_claims = False
         self._sent_tasks: dict[str, _GroupTask] = {}  # by group
@@ -169,7 +172,7 @@ class StreamTasks(TaskSource):
         A group plays one task. So if no row has it any more, all its rollouts start over.
         """
         entries = map(rl.ledger.get, rl.ledger.unsent())
-        groups = {entry.group for entry in entries if entry and entry.reason == ROWS_DAMAGED}
+        groups = {entry.group for entry in entries if entry and entry.reason in UNUSABLE_ROWS}
         for group in groups:
             await rl.play_again(await self._recover_task(rl, group))
 
@@ -191,19 +194,22 @@ class StreamTasks(TaskSource):
     def _hold_task(self, member: LedgerEntry, text: str) -> None:
         self._sent_tasks[member.group] = _GroupTask(member.group, text)
 
-    async def played_groups(self, rl: JobController, step: int) -> list[Group]:
+    async def played_groups(self, rl: JobController, handover: Handover, step: int) -> list[Group]:
         """Return the groups that a step has claimed, with the tasks that they played."""
-        rows = (await rl.packed_rows(step)).values()
+        rows = (await handover.step_rows(step)).values()
         rl.model_check.check_step(rows)
         groups = self._groups_of(rl, rows)
         for name in rl.replay.claimed_by(step) or ():
             self._given_tasks.pop(name, None)
         return groups
 
-    async def finished_group(self, rl: JobController, name: str) -> Group | None:
+    async def finished_group(
+        self, rl: JobController, handover: Handover, name: str
+    ) -> Group | None:
         """Return a complete group that no step has claimed, or None if it was dropped meanwhile."""
         try:
-            rows = await rl.read_rows(entry.row_key for entry in rl.ledger.group(name))
+            stored = await rl.read_rows(entry.row_key for entry in rl.ledger.group(name))
+            rows = await handover.checked(stored)
         except KeyError:
             if name in rl.replay.buffered:
                 raise
@@ -214,9 +220,8 @@ class StreamTasks(TaskSource):
         rows = list(map(dict, stored))
         texts = {row["group"]: row.pop(TASK_COLUMN) for row in rows if TASK_COLUMN in row}
         names = dict.fromkeys(row["group"] for row in rows)
-        return groups_of(
-            rows, {name: self._played_task(rl, name, texts.get(name)) for name in names}
-        )
+        tasks = {name: self._played_task(rl, name, texts.get(name)) for name in names}
+        return groups_of(rows, tasks, rl.failed_reward)
 
     def _played_task(self, rl: JobController, group: str, text: str | None) -> Task:
         entry = rl.ledger.group(group)[0]
@@ -284,6 +289,7 @@ class StreamSink(TrainingSink):
 
     def on_drop(self, prompt: int, reason: str) -> None:
         if reason == GAVE_UP:
+            self._tasks.has_given_up = True
             self._tasks.failed.append(prompt)
             if self._tasks.is_failing or len(self._tasks.failed) >= MAX_FAILED_GROUPS:
                 self._tasks.stop_drawing()

@@ -128,7 +128,9 @@ class Verdicts:
             with contextlib.suppress(KeyError):  # The disk has damaged them.
                 rows = list((await get_packed(rl.plane, TRAIN, verdict.copies)).values())
             async with self.judging:
-                for group in groups_of(rows, {name: untagged(json.loads(verdict.task))}):
+                for group in groups_of(
+                    rows, {name: untagged(json.loads(verdict.task))}, rl.failed_reward
+                ):
                     await verdict_of(keep, group)
                 self._add(verdict)
 

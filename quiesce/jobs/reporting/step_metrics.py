@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections import Counter, defaultdict
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from itertools import chain
@@ -67,12 +68,15 @@ def timing_metrics(
 
 def group_metrics(
     groups: Sequence[Group],
-    failed_reward: float,
+    failed_reward: float | None,
     dropped: DroppedGroups,
     *,
     is_filtered: bool = False,
 ) -> dict[str, float]:
-    """Return the figures of any groups. One that has no values, such as a reward, is left out."""
+    """Return the figures of any groups. One that has no values, such as a reward, is left out.
+
+    Without a `failed_reward`, the figures of rewards that would need it are NaN.
+    """
     logged = [[LoggedRollout.of(rollout) for rollout in group] for group in groups]
     metrics = _outcomes(logged, dropped.given_up, failed_reward)
     if is_filtered or dropped.rejected:
@@ -90,16 +94,19 @@ def group_metrics(
 
 
 def _outcomes(
-    groups: list[list[LoggedRollout]], given_up: list[list[LoggedRollout]], failed_reward: float
+    groups: list[list[LoggedRollout]],
+    given_up: list[list[LoggedRollout]],
+    failed_reward: float | None,
 ) -> dict[str, float]:
     rollouts = list(chain(*groups))
     sampled = list(chain(rollouts, *given_up))
     metrics: dict[str, float] = {"groups": len(groups), "rollouts": len(rollouts)}
     samples = Samples.of(sampled)
     if samples and gives_rewards(len(samples.survivors), samples.unscored):
-        rewards = samples.rewards(failed_reward)
-        metrics |= _summary("reward", rewards)
-        metrics["reward/std"] = pstdev(rewards)
+        rewards = samples.rewards(failed_reward or 0.0)
+        figures = _summary("reward", rewards) | {"reward/std": pstdev(rewards)}
+        is_known = failed_reward is not None or len(samples.scored) == len(samples)
+        metrics |= figures if is_known else dict.fromkeys(figures, math.nan)
         metrics["reward/count"] = len(samples)
         metrics["reward/survivor_count"] = len(samples.survivors)
         if samples.survivors:
@@ -107,7 +114,7 @@ def _outcomes(
         # A discarded attempt gives the trainer no signal.
         trained = (Samples.of(replace(one, resampled=0) for one in group) for group in groups)
         metrics["reward/uniform_groups"] = fmean(
-            len(set(group.rewards(failed_reward))) < 2 for group in trained
+            len(set(group.rewards(failed_reward or 0.0))) < 2 for group in trained
         )
     if replies := sum(one.replies for one in sampled):
         metrics["truncated_reply_share"] = sum(one.truncated_replies for one in sampled) / replies

@@ -107,9 +107,10 @@ class Record:
 def new_job(machine: Machine) -> quiesce.Job:
     setup = machine.case.setup
     user = machine.import_user_code()
+    forking = {"forkable": setup.forks, "parallel_calls": not setup.forks}
     tool = {
-        "replay": quiesce.Tool(user.app_by_header, forkable=True) if setup.forks else user.app,
-        "codec": quiesce.Tool(user.app_by_header, codec=user.codec, forkable=setup.forks),
+        "replay": quiesce.Tool(user.app_by_header, **forking) if setup.forks else user.app,
+        "codec": quiesce.Tool(user.app_by_header, codec=user.codec, **forking),
         "stateless": quiesce.Tool(mode="stateless"),
         "server": TOOL_URL,
         "attached": quiesce.Tool(

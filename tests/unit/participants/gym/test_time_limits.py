@@ -457,7 +457,6 @@ async def test_a_call_is_not_charged_for_an_earlier_one_unless_that_hangs(
     assert reply_of(await run).result == in_time
 
 
-
 @LIMITS
 async def test_a_websocket_message_is_charged_for_the_one_before(tmp_path, limit_s, in_time):
     async def loop(_: Any, http: httpx.AsyncClient) -> None:
