@@ -9,7 +9,8 @@ from pathlib import Path
 
 import httpx
 from starlette.applications import Starlette
-from starlette.responses import JSONResponse
+from starlette.requests import Request
+from starlette.responses import JSONResponse, Response
 from starlette.routing import Route
 
 from quiesce._servers.agent import withholding
@@ -256,3 +257,16 @@ async def _echo(request):
 
 
 echo = Starlette(routes=[Route("/add/{key}", _echo, methods=["POST"])])
+
+
+_TURNED_AWAY = set()
+
+
+async def busy_once(scope, receive, send):
+    """Turn away each task's first call, with the status and headers that the task names."""
+    if scope["type"] == "http":
+        task = await Request(scope, receive).json()
+        response = Response("", task["status"], task["headers"])
+        is_first = task["name"] not in _TURNED_AWAY
+        _TURNED_AWAY.add(task["name"])
+        await (response if is_first else Response(""))(scope, receive, send)

@@ -292,6 +292,21 @@ async def test_a_rollout_with_state_waits_out_a_brief_outage_of_its_judge(tmp_pa
     assert (rollout.reward, rollout.ran_again) == (6, False)
 
 
+@pytest.mark.parametrize("mode", ["replay", "stateless"])
+async def test_a_served_apps_error_is_an_outage_only_if_it_says_so(tmp_path, model, mode):
+    errors = [(503, {}), (429, {}), (502, {}), (500, {"retry-after": "1"})]
+    errors.append((503, {"x-quiesce-outage": "tool_server"}))
+    tasks = [
+        task | {"status": status, "headers": headers}
+        for task, (status, headers) in zip(
+            tasks_for(model, len(errors), tool="http://api"), errors, strict=True
+        )
+    ]
+    tools = {"api": Tool(f"{AGENTS}:busy_once", mode=mode)}
+    rollouts = await play(tmp_path, model, "runs_code", tasks, tools=tools)
+    assert [it.reward for it in rollouts] == [0, 0, 0, 0, 1]
+
+
 async def test_closing_a_session_does_not_hide_its_outage(tmp_path, model):
     statuses = iter([503])
 

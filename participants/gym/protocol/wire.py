@@ -51,6 +51,7 @@ MODEL_ERROR = "x-quiesce-model-error"  # in a policy server's reply: it failed d
 RESENT = "x-quiesce-resent"  # a lost policy server may have begun to generate this call
 PROBE = "x-quiesce-probe"  # in a request that checks a server: the rollout whose call has failed
 NO_REPLY = "x-quiesce-no-reply"  # in the 502 of a job's proxy: the tool has not answered
+FROM_APP = "x-quiesce-from-app"  # in an error reply: an app that the job serves has chosen it
 SAMPLED_AGAIN = "x-quiesce-sampled-again"  # in a policy server's reply: it replaces a lost sample
 DURING_PAUSE = "x-quiesce-during-pause"  # `RunRequest.during_pause` of the calling run
 SAMPLING = "x-quiesce-sampling"  # `RunRequest.sampling` of the calling run, as JSON

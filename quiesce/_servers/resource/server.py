@@ -129,6 +129,7 @@ class ResourceSettings(ServerSettings):
         clock: With "real", the clocks of replayed sessions count the downtime.
         models: The URLs of the model. The app's own calls to them stay out of weight updates (U6).
         reports_work: With `models`, whether responses say how long the app has worked on them.
+        marks_app_errors: Whether the app's own errors are marked as such, and so are no outage.
         middleware: Wraps the handler of all requests outside the control routes.
         log: The job's row log, to which sessions are appended between snapshots (F14).
     """
@@ -147,6 +148,7 @@ class ResourceSettings(ServerSettings):
     clock: ClockKind = "active"
     models: Sequence[str] = ()
     reports_work: bool = False
+    marks_app_errors: bool = False
     middleware: Callable[[App], App] | None = None
     log: LogSink | None = None
 
@@ -272,7 +274,17 @@ class ResourceServerCore(Part[ResourceSession]):
 
     def _app(self, rollout_id: str) -> App:
         """Return the wrapped app, as this rollout's calls reach it."""
-        return with_timed_pieces(self._protocols.wrap(self.inner, rollout_id))
+        return with_timed_pieces(self._protocols.wrap(self._call_app, rollout_id))
+
+    async def _call_app(self, scope: Any, receive: Any, send: Any) -> None:
+        async def send_marked(message: dict[str, Any]) -> None:
+            status = message["status"] if message["type"] == "http.response.start" else 200
+            if status == 429 or status >= 500:
+                mark = wire.FROM_APP.encode(), b"yes"
+                message = {**message, "headers": [*message.get("headers", ()), mark]}
+            await send(message)
+
+        await self.inner(scope, receive, send_marked if self._settings.marks_app_errors else send)
 
     def capabilities(self) -> wire.Capabilities:
         """Describe this server to the trainer: its kind, name and how its sessions are saved."""
@@ -297,7 +309,7 @@ class ResourceServerCore(Part[ResourceSession]):
         if is_tool_probe and not getattr(self.inner, "takes_probes", False):
             await Response(status_code=204)(scope, receive, send)  # The app's process responds.
         elif self.mode == "stateless" or (not marked and subscribes(request)):
-            await self.inner(scope, receive, send)  # it changes nothing, and may never end
+            await self._call_app(scope, receive, send)  # it changes nothing, and may never end
         elif not marked:
             await self._serve_other_call(scope, receive, send)
         else:

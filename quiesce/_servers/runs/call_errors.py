@@ -265,10 +265,11 @@ def was_cut_off(outcome: Outcome) -> bool:
 
 
 def asks_to_wait(reply: Reply) -> bool:
-    """Return whether a tool says "try later", or reports an outage."""
+    """Return whether a running server says "try later", or any tool reports an outage."""
     headers = dict(reply.headers)
     has_time = reply.status >= 500 and "retry-after" in headers
-    return has_time or reply.status in (429, 503) or ends.HEADER in headers
+    is_busy = (has_time or reply.status in (429, 503)) and wire.FROM_APP not in headers
+    return is_busy or ends.HEADER in headers
 
 
 def retry_after_s(headers: Mapping[str, str]) -> float | None:

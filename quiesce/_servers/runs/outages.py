@@ -57,6 +57,8 @@ def describe_failure(outcome: Outcome, *, model: bool) -> str:
         return ""
     if model and wire.MODEL_ERROR in dict(outcome.headers):
         return f"an error with status {outcome.status}"
+    if not model and wire.FROM_APP in dict(outcome.headers):
+        return ""
     failed = _is_model_failure(outcome) if model else blame.is_tool_unavailable(outcome.status)
     return f"status {outcome.status}" if failed else ""
 

@@ -467,6 +467,7 @@ class _Resource:
             models=self.models,
             # If a call may wait for another that is held, its time in a hold is not work.
             reports_work=tool.isolation != "shared",
+            marks_app_errors=tool.app is not None,
             middleware=watch,
             log=context.open_log(name) if self.logs_sessions else None,
             **context.common_settings(),
