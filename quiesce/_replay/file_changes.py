@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import errno
 import os
 import shutil
 import stat
@@ -93,21 +94,31 @@ class FileHistory:
         return changes
 
     def apply(self, changes: list[Change]) -> None:
-        """Make these changes on disk. Raises OSError."""
+        """Make these changes on disk, and touch nothing that a link shares. Raises OSError."""
+        # The replay may have linked a template's files into the folder, so those are replaced.
+        linked = {change.path: inode for change in changes if (inode := _linked_inode(change.path))}
+        first_names: dict[tuple[int, int, int, bytes], Path] = {}
         for change in changes:
             path = Path(change.path)
-            is_folder = path.is_dir() and not path.is_symlink()
-            if not is_folder:
-                if not (stat.S_ISREG(change.mode) and path.is_file()) or path.is_symlink():
-                    path.unlink(missing_ok=True)
-            elif not stat.S_ISDIR(change.mode):
-                shutil.rmtree(path)
-            if change.mode:
-                content = binary_deltas.decode(change.delta, self._contents.get(change.path, b""))
-                self._contents[change.path] = content
+            if path.parent.resolve() != path.parent:
+                raise OSError(errno.ELOOP, "a symbolic link has replaced its folder", change.path)
+            if not change.mode:
+                _remove(path)
+                continue
+            content = binary_deltas.decode(change.delta, self._contents.get(change.path, b""))
+            self._contents[change.path] = content
+            if change.path not in linked:
                 _write(path, change, content)
+            elif not _is_unchanged(path, change, content):
+                _remove(path)
+                # Names that have changed alike were still one file after the call.
+                file = linked[change.path], change.mode, change.mtime_ns, content
+                if (first := first_names.setdefault(file, path)) == path:
+                    _write(path, change, content)
+                else:
+                    os.link(first, path, follow_symlinks=False)
         for change in reversed(changes):  # A folder may become read-only only once it is filled.
-            if change.mode and not stat.S_ISLNK(change.mode):
+            if stat.S_ISDIR(change.mode):
                 os.chmod(change.path, stat.S_IMODE(change.mode))
 
 
@@ -121,11 +132,42 @@ def _read(path: str, mode: int) -> bytes:
     return b""
 
 
+def _linked_inode(path: str) -> int | None:
+    """Return the inode of a regular file that has other names too."""
+    try:
+        status = os.lstat(path)
+    except (FileNotFoundError, NotADirectoryError):
+        return None
+    return status.st_ino if stat.S_ISREG(status.st_mode) and status.st_nlink > 1 else None
+
+
+def _is_unchanged(path: Path, change: Change, content: bytes) -> bool:
+    """Return whether a file is as saved. A new or removed link to it counts as a change too."""
+    try:
+        status = path.lstat()
+    except FileNotFoundError:
+        return False
+    is_alike = (status.st_mode, status.st_mtime_ns) == (change.mode, change.mtime_ns)
+    return is_alike and stat.S_ISREG(change.mode) and path.read_bytes() == content
+
+
+def _remove(path: Path) -> None:
+    if path.is_dir() and not path.is_symlink():
+        shutil.rmtree(path)
+    else:
+        path.unlink(missing_ok=True)
+
+
 def _write(path: Path, change: Change, content: bytes) -> None:
+    """Write a path without hard links. A file keeps its inode, which the agent may have open."""
+    is_same_kind = path.is_dir() if stat.S_ISDIR(change.mode) else path.is_file()
+    if path.is_symlink() or stat.S_ISLNK(change.mode) or not is_same_kind:
+        _remove(path)
     if stat.S_ISDIR(change.mode):
         path.mkdir(exist_ok=True)
     elif stat.S_ISLNK(change.mode):
         path.symlink_to(os.fsdecode(content))
     else:
-        path.write_bytes(content)  # The agent may have the file open, so its inode stays.
+        path.write_bytes(content)
+        path.chmod(stat.S_IMODE(change.mode))
         os.utime(path, ns=(change.mtime_ns, change.mtime_ns))
