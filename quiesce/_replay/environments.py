@@ -189,6 +189,11 @@ class Environment:
         """Whether one of its methods or hooks is running, whose own calls are part of it."""
         return bool(self._executing)
 
+    @property
+    def _is_in_copied_job(self) -> bool:
+        """Whether the saved session is that of another folder, whose job may still be using it."""
+        return self.run.step_marks is not None and self.run.step_marks.is_copy
+
     @contextlib.contextmanager
     def executing(self) -> Iterator[None]:
         self._executing.append(None)  # Unlike `+=`, this is safe in threads.
@@ -353,6 +358,8 @@ class Environment:
         async with self._reviving:
             if self.attaches and self.phase != "ready" and self.run.on_rerun is None:
                 raise Untrusted("it belongs to the rollout that this one was forked from")
+            if self.attaches and self.phase != "ready" and self._is_in_copied_job:
+                raise Untrusted("it belongs to the job that this one was copied from")
             with self.executing():
                 if self.phase == "unloaded":
                     await in_thread(functools.partial(Context().run, self._load))
@@ -390,6 +397,8 @@ class Environment:
                 state = binary_deltas.decode(saved.delta, state)
             is_closed = saved.is_closed
         if is_closed or self.options.close is None or self.origin.make is None:
+            return
+        if self._is_in_copied_job:
             return
         was_attached = False
         try:

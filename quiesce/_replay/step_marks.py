@@ -7,6 +7,10 @@ up only if its journal has all their outcomes. A missing file proves nothing, so
 A step that asks for its key adds a line with that key and a digest of its inputs. The next run may
 then repeat it, but must do so before any other step (H51). Calls to an attached tool are noted in
 the same way (H54).
+
+A copy of that file lacks what the run did later. No program can copy a file's change time, and
+renaming a folder or mounting it elsewhere leaves that time alone. So a second file gets a *stamp*
+after each line: the first file's inode and change time, and the beginning of the run's journal.
 """
 
 from __future__ import annotations
@@ -22,12 +26,13 @@ from pathlib import Path
 from time import time  # the real one: patches leave this package alone
 
 from quiesce.storage.disk import durable
-from quiesce.storage.journal.journal import Record
+from quiesce.storage.journal.journal import Beginning, Record
 from quiesce.storage.journal.saved_calls import is_user_step
 
 FOLDER = ".steps"
 MAX_AGE_S = 7 * 24 * 3600  # for the file of a killed rollout that no job has continued
 MAX_BYTES = 1 << 20
+MAX_STAMPS_BYTES = 16 << 20
 _KEY_LINE = re.compile(rb"(\d+):([0-9a-f]{32}):([0-9a-f]{16}|)")
 
 
@@ -35,26 +40,34 @@ class StepMarks:
     """The file of one rollout, as one of its runs uses it. Any thread may use this.
 
     Args:
+        beginning: That of the run's journal. It changes when the rollout runs again.
         saved: The journal that the run continues, if any.
         skips_steps: Whether it continues after a crash, and takes steps from that journal.
 
     Attributes:
         may_lack_step: Whether the lost run may have begun a step that the journal lacks.
+        is_copy: Whether the file was copied, so that another job may still use its sessions.
     """
 
     def __init__(
-        self, root: Path, rollout_id: str, seed: str, saved: Record | None, *, skips_steps: bool
+        self,
+        root: Path,
+        rollout_id: str,
+        beginning: Beginning,
+        saved: Record | None,
+        *,
+        skips_steps: bool,
     ) -> None:
         self._root = root
-        self._name = hashlib.sha256(f"{rollout_id} {seed}".encode()).hexdigest()[:32]
+        self._name = hashlib.sha256(f"{rollout_id} {beginning.seed}".encode()).hexdigest()[:32]
+        self._stamps_name = f"{self._name}.stamps"
+        self._beginning = beginning
         self._lock = threading.Lock()
         self._exists = self._is_closed = False
         self._keys: dict[tuple[int, str], str] = {}  # of the steps to repeat, by number and inputs
+        self.is_copy = False
         if saved is not None:
-            self._exists = skips_steps and Context().run(self._has_only_steps_of, saved)
-            if not self._exists:
-                self._keys.clear()
-                Context().run(self._remove)
+            Context().run(self._take_over, saved, skips_steps=skips_steps)
         self.may_lack_step = skips_steps and not self._exists
 
     @property
@@ -96,12 +109,28 @@ class StepMarks:
             if self._exists:
                 Context().run(self._remove)
 
-    def _has_only_steps_of(self, saved: Record) -> bool:
-        try:
-            with durable.closing(durable.open_below(self._root, (FOLDER,))) as folder:
+    def _take_over(self, saved: Record, *, skips_steps: bool) -> None:
+        """Continue the lost run's file if it fits the journal, and otherwise delete it."""
+        with (
+            contextlib.suppress(OSError),
+            durable.closing(durable.open_below(self._root, (FOLDER,))) as folder,
+        ):
+            identity = self._identity(folder)
+            self.is_copy = True
+            stamps = durable.read_file(self._stamps_name, MAX_STAMPS_BYTES, folder)
+            self.is_copy = identity not in stamps
+            # Otherwise the file is of other sessions, as if the rollout has run again elsewhere.
+            if skips_steps and _stamp(identity, saved.beginning) in stamps:
                 lines = durable.read_file(self._name, MAX_BYTES, folder).split()
-        except OSError:
-            return False
+                if self._beginning != saved.beginning:
+                    self._write(folder, self._stamps_name, _stamp(identity, self._beginning))
+                self._exists = self._has_only_steps_of(saved, lines)
+        if not self._exists:
+            self._keys.clear()
+            if not (self.is_copy and skips_steps):  # The run that replaces this one must see that.
+                self._remove()
+
+    def _has_only_steps_of(self, saved: Record, lines: list[bytes]) -> bool:
         ended = {
             b"%d" % each.number
             for each in saved.entries
@@ -125,17 +154,36 @@ class StepMarks:
         with durable.closing(durable.open_below(self._root, (FOLDER,), make_from=0)) as folder:
             if not self._exists:
                 self._exists = True
-                with contextlib.suppress(FileExistsError):  # The process of a step has made it.
-                    durable.close(durable.create_file(self._name, folder))
-            with durable.closing(durable.append_to(self._name, folder)) as file:
-                durable.write_all(file, line, self._name)
-                if syncs:
-                    os.fsync(file)
+                for name in (self._name, self._stamps_name):
+                    with contextlib.suppress(FileExistsError):  # The process of a step has made it.
+                        durable.close(durable.create_file(name, folder))
+            self._write(folder, self._name, line, syncs=syncs)
+            stamp = _stamp(self._identity(folder), self._beginning)
+            self._write(folder, self._stamps_name, stamp, syncs=syncs)
         _remove_old_files(self._root)
 
+    @staticmethod
+    def _write(folder: int, name: str, line: bytes, *, syncs: bool = False) -> None:
+        with durable.closing(durable.append_to(name, folder)) as file:
+            durable.write_all(file, line, name)
+            if syncs:
+                os.fsync(file)
+
+    def _identity(self, folder: int) -> bytes:
+        """Return what tells the file from a copy. Other hosts have other device numbers."""
+        # NFS may answer `stat` from its cache, but not after `open`.
+        with durable.closing(durable.append_to(self._name, folder)) as file:
+            status = os.fstat(file)
+        return b"%d:%d:" % (status.st_ino, status.st_ctime_ns)
+
     def _remove(self) -> None:
-        with contextlib.suppress(OSError):
-            durable.remove_below(self._root, (FOLDER, self._name))
+        for name in (self._name, self._stamps_name):
+            with contextlib.suppress(OSError):
+                durable.remove_below(self._root, (FOLDER, name))
+
+
+def _stamp(identity: bytes, beginning: Beginning) -> bytes:
+    return b"%s%d\n" % (identity, beginning.wall_us)
 
 
 @functools.cache

@@ -333,7 +333,7 @@ class LoopRun(ServerRun):
             scheduler.step_marks = StepMarks(
                 self.root,
                 self.rollout_id,
-                self.journal.beginning.seed,
+                self.journal.beginning,
                 self.plan.journal,
                 skips_steps=self.follows_lost_run and self.plan.way != "rerun_with_steps",
             )
