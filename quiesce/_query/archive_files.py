@@ -15,7 +15,7 @@ from quiesce.participants.histories.found import Head, StoredHistory
 
 Warn = Callable[[str], None]
 BUFFER_BYTES = 1 << 20
-MOVED = "moved_to.txt"  # names the bucket to which an archive folder's files were moved
+MOVED = "moved_to.txt"  # names the bucket that has the files which an archive folder lacks
 
 
 class ArchivedLine(NamedTuple):

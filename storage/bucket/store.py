@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import errno
 import hashlib
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -109,6 +109,7 @@ class BucketStore(FolderStore):
 
     _root: BucketRoot
     remote_files: RemoteFiles | None = None  # A job on a cluster sets this.
+    upload_archive: Callable[[], None] | None = None  # A job sets this. It blocks (F9.11).
 
     def __init__(
         self,
@@ -141,6 +142,8 @@ class BucketStore(FolderStore):
         try:
             await super().seal(draft, body)
             await self._upload(own)
+            if self.upload_archive is not None:
+                await to_daemon(self.upload_archive)
         except BaseException as error:
             own.fail(f"uploading ended with {error!r}")
             self._root.list_soon()

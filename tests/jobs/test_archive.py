@@ -1,6 +1,7 @@
-"""Finished rollouts that have moved to a bucket can be read and forked."""
+"""Finished rollouts reach a job's bucket, and can be read and forked from there."""
 
 import json
+import shutil
 
 from quiesce import Archive, Job
 from quiesce.object_store import BucketStore
@@ -34,3 +35,19 @@ def test_a_run_moves_its_histories_to_a_bucket(model, tmp_path):
     assert [it.rollout_id for it in read(url)] == ["p0_g0", "p1_g0"]
     _, out, _ = folder.quiesce("fork", "out", "p1_g0", "--turn", 1, "--archive-url", url, "--json")
     assert [fork["result"] for fork in json.loads(out)] == [expected(tasks[1], 0)]
+
+
+async def test_each_snapshot_in_a_bucket_comes_with_its_conversations(model, tmp_path):
+    (tmp_path / "bucket").mkdir()
+    url = f"file://{tmp_path}/bucket"
+    async with Job(BucketStore(url, tmp_path / "one"), **options(model.url)) as job:
+        [[parent, other]] = await job.play(1, tasks_of(1, 1))
+        await job.checkpoint()
+        await job.save()
+        shutil.copytree(tmp_path / "bucket", tmp_path / "after_kill")
+    assert {it.rollout_id for it in read(tmp_path / "one/rollouts")} == {parent.id, other.id}
+    url = f"file://{tmp_path}/after_kill"
+    assert {it.rollout_id: it.turns for it in read(url)} == {parent.id: 3, other.id: 3}
+    async with Job(BucketStore(url, tmp_path / "two"), **options(model.url)) as job:
+        [fork] = await job.fork(parent.id, turn=1, n=1)
+    assert fork.trajectories == parent.trajectories

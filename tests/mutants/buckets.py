@@ -76,5 +76,8 @@ ROWS = (
     Safeguard("quiesce/batch/saved_files.py", ' or not self.is_from_elsewhere()', "",
               "F9.10: the folder that wrote a snapshot keeps its newer results",
               "tests/unit/quiesce/batch/test_saved_files.py::test_only_another_folder_gets_the_saved_files"),
+    Safeguard("storage/bucket/store.py", "await to_daemon(self.upload_archive)", "pass",
+              "F9.11: a snapshot in a bucket comes with the conversations of its results",
+              "tests/jobs/test_archive.py::test_each_snapshot_in_a_bucket_comes_with_its_conversations"),
 )
 # fmt: on

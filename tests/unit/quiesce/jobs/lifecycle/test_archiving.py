@@ -7,12 +7,13 @@ from unittest import mock
 import pytest
 
 from quiesce import Archive, FolderStore, MemoryStore
-from quiesce._query.archive_files import files_in
+from quiesce._query.archive_files import MOVED, files_in
 from quiesce._query.bucket_archive import BucketArchive
 from quiesce._query.search import Search, read
 from quiesce.fsm.ports.parsing import size_bytes
 from quiesce.jobs.lifecycle import archiving
 from quiesce.jobs.lifecycle.archiving import ArchiveRetention
+from quiesce.object_store import BucketStore
 from quiesce.participants.histories.archive import RolloutArchive
 from quiesce.storage.bucket.requests import Bucket
 from tests.jobs.model import until
@@ -120,3 +121,68 @@ def test_a_wrong_limit_is_refused(name, value):
 def test_a_wrong_bucket_is_refused(bucket):
     with pytest.raises(ValueError, match="URL"):
         ArchiveRetention(Archive(bucket=bucket), MemoryStore())
+
+
+@contextlib.asynccontextmanager
+async def saving(url, staging, key=None):
+    """Yield the archive of a job with a bucket, its retention, and what each of its saves calls."""
+    staging.mkdir(exist_ok=True)
+    store = BucketStore(url, staging, key=key)
+    archive = RolloutArchive(staging / "rollouts")
+    retention = ArchiveRetention(Archive(), store)
+    async with retention.running(archive):
+        yield archive, retention, store.upload_archive
+
+
+async def test_each_save_uploads_the_new_lines_until_the_complete_file_replaces_them(tmp_path, url):
+    async with saving(url, tmp_path / "one") as (archive, _, save):
+        for count, name in enumerate(IDS[:3], 1):
+            await archive.keep(ended(name), 1)
+            save()
+            save()
+            assert list(read(url)) == [ended(name) for name in IDS[:count]]
+        assert len(list(tmp_path.glob("bucket/rollouts/tails/*"))) == 3
+        search = Search(url, None, None, pytest.fail)
+        runs = search.runs()
+    assert not list(tmp_path.glob("bucket/rollouts/tails/*"))
+    assert [search.load(run).history for run in runs] == [ended(name) for name in IDS[:3]]
+    assert ids_in(url) == ids_in(archive.folder) == IDS[:3]
+
+
+async def test_a_tail_whose_response_was_lost_does_no_harm(tmp_path, url):
+    async with saving(url, tmp_path / "one") as (archive, _, save):
+        await archive.keep(ended("p0"), 1)
+        BucketArchive(url).upload_tail(*files_in(archive.folder), 0)
+        await archive.keep(ended("p1"), 1)
+        save()
+        assert list(read(url)) == [ended("p0"), ended("p1")]
+
+
+@pytest.mark.parametrize("key", [None, b"k" * 32], ids=["unsigned", "signed"])
+async def test_another_disk_gets_the_files_that_it_lacks_unless_they_escape_its_key(
+    tmp_path, url, key
+):
+    async with saving(url, tmp_path / "one") as (lost, _, save):
+        for name in IDS[:2]:
+            await lost.keep(ended(name), 1)
+            save()
+        async with saving(url, tmp_path / "two", key) as (archive, retention, _):
+            await archive.keep(ended("p2"), 2)
+            await retention.synchronize(archive)
+        assert ids_in(archive.folder) == (["p2"] if key else IDS[:3])
+        assert (archive.folder / MOVED).exists() == (retention.bucket is None) == bool(key)
+        assert ids_in(url) == IDS[:3]
+
+
+async def test_a_save_waits_only_for_the_last_file_of_earlier_starts(tmp_path, url):
+    (tmp_path / "one").mkdir()
+    for number, name in enumerate(IDS[:3]):
+        await RolloutArchive(tmp_path / "one/rollouts").keep(ended(name), number)
+        os.utime(files_in(tmp_path / "one/rollouts")[-1], (1e9 + number, 1e9 + number))
+    with mock.patch.object(BucketArchive, "upload", side_effect=ConnectionResetError):
+        async with saving(url, tmp_path / "one") as (_, _, save):
+            save()
+    assert ids_in(url) == ["p2"]
+    async with saving(url, tmp_path / "one"):
+        pass
+    assert ids_in(url) == IDS[:3]
