@@ -119,7 +119,7 @@ from quiesce.participants.histories.live import (
     with_plain_rows,
 )
 from quiesce.storage.journal.model_apis.api import Action
-from quiesce.storage.journal.tagged_values import task_as_json
+from quiesce.storage.journal.values import encode_task, task_digest
 
 _log = logger("quiesce.controller")
 
@@ -724,7 +724,7 @@ class RlController:
 
     def _task(self, prompt: int, generation: object) -> dict[str, Any]:
         """Return the loader's task for a prompt, with the rollout's index in its group added."""
-        return {**self.loader.task(prompt), "generation": generation}
+        return {**encode_task(self.loader.task(prompt)), "generation": generation}
 
     async def keep(self, request: RunRequest, reply: RunReply) -> None:
         """Archive the history of a run that has ended, if `keep_rollouts` is set.
@@ -829,7 +829,7 @@ class RlController:
     def _prompt_of(self, parent: History, point: ForkPoint) -> int:
         """Return the parent's prompt index, or raise `Refused` if forks could not be trained on."""
         prompt, generation = parent.prompt, point.task.get("generation")
-        if prompt is None or task_as_json(self._task(prompt, generation)) != point.task:
+        if prompt is None or task_digest(self._task(prompt, generation)) != task_digest(point.task):
             why = "Its task is not in this controller's loader. Fork it with a Runner."
         elif not parent.rows.keys() >= set(point.rows):
             why = "Its token-capture rows were not loaded. Read it with forkable=True."

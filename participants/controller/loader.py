@@ -19,7 +19,7 @@ from quiesce.participants.controller.bookkeeping import SplitRecord
 from quiesce.participants.controller.training_rows import digest
 from quiesce.participants.gym.protocol.merge import join_names
 from quiesce.storage.journal.json_values import to_builtins
-from quiesce.storage.journal.tagged_values import task_as_json
+from quiesce.storage.journal.values import EncodedTask, encode_task, plain_task
 
 _log = logger("quiesce.controller")
 
@@ -342,7 +342,7 @@ def _task_digest(task: Mapping[str, Any]) -> str:
     try:
         return digest(task)
     except (TypeError, ValueError):
-        return digest(task_as_json(task))
+        return digest(plain_task(task))
 
 
 class StepLoader:
@@ -379,7 +379,7 @@ class StepLoader:
         self._position.steps[str(step)] = prompts
         numbers = prompts.numbers
         # Copy them, because the trainer may edit its tasks before the last sibling has started.
-        self._tasks = {n: task_as_json(task) for n, task in zip(numbers, tasks, strict=True)}
+        self._tasks = {n: encode_task(task) for n, task in zip(numbers, tasks, strict=True)}
         self._to_draw = [number for number in numbers if number not in drawn]
         return numbers
 
@@ -430,7 +430,7 @@ class StepLoader:
 
     def task(self, index: int) -> dict[str, Any]:
         """Return a copy of the current step's task with this prompt number."""
-        return dict(self._tasks[index])
+        return EncodedTask(self._tasks[index])
 
     def state_dict(self) -> dict[str, Any]:
         """Return the loader's position as JSON data."""

@@ -18,7 +18,7 @@ from quiesce.participants.controller.loader import StepLoader
 from quiesce.participants.controller.pumps import RolloutPump
 from quiesce.participants.controller.restoring import GAVE_UP, OTHER_PROMPTS, RESTORED
 from quiesce.participants.data_plane.plane import Barrier, DataPlane
-from quiesce.storage.journal.tagged_values import task_as_json
+from quiesce.storage.journal.values import plain_task
 
 _log = logger("quiesce.controller")
 Task = Mapping[str, Any]
@@ -95,7 +95,7 @@ class StepRollouts:
                 `masked`.
 
         Raises:
-            ValueError: The step already has another batch, or a task is not JSON. Nothing has
+            ValueError: The step already has another batch, or a task cannot be sent. Nothing has
                 changed.
             Refused: A rollout started over too often, or its result cannot be sent. The code is
                 `gave_up`.
@@ -129,7 +129,7 @@ class StepPlayer:
                 "use quiesce.rollouts.Runner.", step,
             )  # fmt: skip
         for number, task in enumerate(tasks):
-            task_as_json(task, f"task {number} of step {step} is not JSON")
+            plain_task(task, f"task {number} of step {step} cannot be sent")
         await self._drop(step, self._loader.outdated(step, tasks))
         self._rl.losses.step_requested(step)
         async with self._rl.mutation("draw") as permit:  # Draw all of the step's prompts or none.

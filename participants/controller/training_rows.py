@@ -17,6 +17,7 @@ from quiesce.participants.gym.protocol.wire import RESUMPTIONS, RunReply
 from quiesce.storage.journal.json_values import as_json, finite
 from quiesce.storage.journal.tagged_values import untagged
 
+PICKLE = "result_pickle"
 _FEW_ROLLOUTS = 64
 
 Rollbacks = Sequence[Sequence[int]]
@@ -100,8 +101,15 @@ def assemble(calls: Sequence[Row], reply: RunReply) -> dict[str, Any]:
     row |= {f"{kind}_at": list(reply.resumptions.get(kind, ())) for kind in RESUMPTIONS}
     if reply.other_models or "model" in row:
         row["other_models"] = json.dumps(reply.other_models)
-    result = json.dumps(untagged(reply.result), sort_keys=True)
-    return row | {"reward": reward(reply), "turns": reply.turns, "result": result}
+    return row | {"reward": reward(reply), "turns": reply.turns} | result_columns(reply)
+
+
+def result_columns(reply: RunReply) -> dict[str, str]:
+    """Return the result as JSON, and the pickle of what JSON has changed, if anything."""
+    columns = {"result": json.dumps(untagged(reply.result))}
+    if reply.result_pickle and reply.result is not None:
+        columns[PICKLE] = reply.result_pickle
+    return columns
 
 
 def with_rolled_back(row: Row, rollbacks: Rollbacks) -> dict[str, Any]:

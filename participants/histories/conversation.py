@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import json
 import re
 from bisect import bisect_left
 from collections.abc import Iterator, Sequence
@@ -12,6 +13,7 @@ from typing import Any, Literal, TypedDict
 from quiesce.participants.histories.history import History, requests_of, turns_of
 from quiesce.participants.histories.local_calls import as_model_request, with_json_replies
 from quiesce.participants.histories.prompt_diff import Prompt, PromptDiff, PromptDiffer
+from quiesce.storage.journal.inert_pickle import json_of_pickle
 from quiesce.storage.journal.journal import REPLY, STEP, Entry, Failure, Record
 from quiesce.storage.journal.json_values import mapping, mappings
 from quiesce.storage.journal.model_apis import api_of, replies, sse
@@ -26,7 +28,8 @@ from quiesce.storage.journal.model_apis.content import (
 from quiesce.storage.journal.model_apis.replies import Tokens, body_text
 from quiesce.storage.journal.model_apis.requests import Request
 from quiesce.storage.journal.program_journal import SHELL, ProgramJournal
-from quiesce.storage.journal.reply import Reply
+from quiesce.storage.journal.reply import PICKLED, Reply
+from quiesce.storage.journal.values import without_pickle
 
 Kind = Literal["tool", "step", "command", "model"]
 State = Literal["answered", "failed", "abandoned", "open"]
@@ -134,6 +137,10 @@ def _kind(entry: Entry) -> Kind:
 
 def _result(reply: Reply) -> str:
     """Return the response as text. A stream of one event, as MCP servers send, is unwrapped."""
+    if PICKLED in reply.headers:
+        match json_of_pickle(reply.body):
+            case [value, error]:
+                return json.dumps(value if error is None else error, ensure_ascii=False)
     if sse.looks_like_a_stream(reply.body):
         events = [event for event in sse.split_events(reply.body) if mappings([sse.data_of(event)])]
         if len(events) == 1:
@@ -254,7 +261,7 @@ def conversation(history: History) -> Conversation:
     reader.read()
     return Conversation(
         rollout_id=history.rollout_id, run=history.run,
-        task=value_of(journal.task) if journal.task else None,
+        task=without_pickle(value_of(journal.task)) if journal.task else None,
         end=history.end, result=history.result, error=history.error,
         began=_start_time_iso(journal), took_s=reader.times.last_s,
         tokens=replies.total(turn["tokens"] for turn in reader.turns), notes=reader.notes,

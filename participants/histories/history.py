@@ -14,6 +14,7 @@ from quiesce.participants.gym.protocol.wire import RunReply
 from quiesce.storage.journal.deltas import Patcher, without_excerpts
 from quiesce.storage.journal.journal import Beginning, Entry, Record
 from quiesce.storage.journal.records import decode_journal
+from quiesce.storage.journal.values import EncodedTask
 
 NO_JOURNAL = Record(Beginning("", 0, 0))
 
@@ -64,7 +65,8 @@ class History:
     @property
     def task(self) -> dict[str, Any] | None:
         """The rollout's task, or None if its agent server did not record it."""
-        return json.loads(self.journal.task) if self.journal.task else None
+        task = json.loads(self.journal.task) if self.journal.task else None
+        return EncodedTask(task) if type(task) is dict else task
 
     @property
     def turns(self) -> int:

@@ -29,6 +29,7 @@ from quiesce.participants.histories.live import (
 )
 from quiesce.storage.journal.journal import SHARED
 from quiesce.storage.journal.model_apis.api import Action
+from quiesce.storage.journal.values import encode_task
 
 _FORK_SUFFIX = re.compile(r"\.f[0-9a-f]{10}$")
 
@@ -73,7 +74,7 @@ class Runner:
         Raises:
             Refused: The run was ended before the agent returned a result or raised an error.
         """
-        return await self._play(self._request(new_rollout_id(), task, None), {})
+        return await self._play(self._request(new_rollout_id(), encode_task(task), None), {})
 
     async def history(self, rollout_id: str) -> History:
         """Return the history so far of a rollout that is in flight.

@@ -48,7 +48,7 @@ from quiesce.participants.transfer_queue.contents import CHECKPOINT
 from quiesce.storage.folder.reader import open_snapshot, read_manifest
 from quiesce.storage.format.manifest import Manifest, check_formats
 from quiesce.storage.journal.journal import Kind
-from quiesce.storage.journal.tagged_values import result_as_json
+from quiesce.storage.journal.values import plain_result
 from quiesce.storage.parts.part import SavedFolder, has_records
 
 # -- training rows and token-capture rows --------------------------------------------------------
@@ -100,7 +100,7 @@ def _with_training_row(found: StoredHistory, row: Row) -> StoredHistory:
 def _result(row: Row) -> Any:
     """Return the result stored in a training row, or else only its reward, or else None."""
     with contextlib.suppress(KeyError, TypeError, ValueError):
-        return result_as_json(json.loads(row["result"]), "")
+        return plain_result(json.loads(row["result"]))
     return {"reward": row["reward"]} if "reward" in row else None
 
 

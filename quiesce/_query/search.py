@@ -33,6 +33,7 @@ from quiesce.storage.disk.tree import MAX_THREADS, run_parallel
 from quiesce.storage.folder.key import load_key
 from quiesce.storage.format.names import split_url
 from quiesce.storage.journal.model_apis.content import value_of
+from quiesce.storage.journal.values import without_pickle
 
 log = logger("quiesce.rollouts")
 
@@ -344,7 +345,7 @@ def summarize(found: StoredHistory) -> dict[str, Any]:
         **{name: number(found) for name, number in NUMBERS.items()},
         "prompt": history.prompt,
         "parent": history.parent or found.parent,
-        "task": value_of(history.journal.task) if history.journal.task else None,
+        "task": without_pickle(value_of(history.journal.task)) if history.journal.task else None,
         "error": history.error,
         "reason": found.reason,
         "source": found.source,

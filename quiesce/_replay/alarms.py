@@ -215,11 +215,6 @@ def has_thread_alarm() -> bool:
     return _THREAD.signals is not None and _THREAD.signals.may_interrupt
 
 
-def is_alarm_set() -> bool:
-    """Return whether this worker thread has an alarm that has yet to go off."""
-    return _THREAD.signals is not None and _THREAD.signals.left_s > 0
-
-
 @contextlib.contextmanager
 def ending_step_alarm() -> Iterator[None]:
     """Cancel an alarm that a step leaves set in its caller's thread, as a replay has none."""

@@ -204,7 +204,7 @@ class EnvironmentCall(StepCall):
         run = environment.run
         # A hook that loads a snapshot discards whatever an interrupted call has done.
         is_repeatable = environment.has_hooks and not environment.attaches
-        super().__init__(environment.name, run, is_exact=True, is_repeatable=is_repeatable)
+        super().__init__(environment.name, run, is_repeatable=is_repeatable)
         self.environment = environment
         self.closes = method.name == environment.options.close
         self._needs_result = method.name in environment.options.methods
@@ -389,12 +389,12 @@ class EnvironmentCall(StepCall):
 
     def _outcome_of(self, ending: Ending) -> Reply | Failure:
         environment = self.environment
-        # `exact_outcome` loads a copy, whose hooks or finalizer could end the session.
+        # `outcome_of` loads a copy, whose hooks or finalizer could end the session.
         try:
             has_object = id(environment.target) in sharing.mutable_ids(ending.value)
         except Exception:  # noqa: BLE001  # The export fails likewise, and reports it.
             has_object = True
-        outcome = step_values.UNSAVED if has_object else step_values.exact_outcome(ending)
+        outcome = step_values.UNSAVED if has_object else step_values.outcome_of(ending)
         if step_values.may_have_key(ending, outcome):
             outcome = step_values.UNSAVED
         if environment.is_unsaved or isinstance(outcome, Failure):

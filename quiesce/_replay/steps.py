@@ -24,8 +24,8 @@ from typing import Any, ClassVar, ParamSpec, TypeVar, overload
 from attrs import define, field
 
 from quiesce._moved import recorded_name
-from quiesce._replay import call_inputs, step_values, step_warnings
-from quiesce._replay.alarms import ending_step_alarm, is_alarm_set
+from quiesce._replay import call_inputs, step_values
+from quiesce._replay.alarms import ending_step_alarm
 from quiesce._replay.blocking import call_blocking
 from quiesce._replay.callers import unrecorded_step
 from quiesce._replay.clock_and_random import ClockAndRandom
@@ -48,7 +48,7 @@ from quiesce._replay.thread_jobs import ThreadCancelled
 from quiesce.participants.local import sharing
 from quiesce.participants.local.fingerprints import Given
 from quiesce.storage.journal.journal import Failure
-from quiesce.storage.journal.reply import Reply
+from quiesce.storage.journal.reply import PICKLED, Reply
 from quiesce.storage.journal.unrecorded import (
     CONNECTION,
     STEP_CHANGE,
@@ -61,6 +61,7 @@ from quiesce.storage.journal.unrecorded import (
 P = ParamSpec("P")
 T = TypeVar("T")
 
+RAISED = 422  # the status of an exception, so that a repair repeats its step and a reader sees it
 MAX_COMPARED = 2_000  # objects in a step's inputs, which are read before and after each call
 INTERRUPTED = Unrecorded(CONNECTION, "has a step with a connection, which a crash has interrupted")
 EXPIRED = Unrecorded(CONNECTION, "has a step with a connection, which has failed after a crash")
@@ -72,10 +73,9 @@ _CHANGES = (
 
 
 class StepFailed(Exception):
-    """The function of a `step` raised, returned a result that is not JSON, or lost its process.
+    """The process of a `step` has crashed, exited or run out of time, or its outcome has no copy.
 
-    The journal stores only the error's text, so the first run and a replay both raise this. A step
-    with `exact` raises it only if its process gives no result.
+    A replay also raises it for a step's error that release 0.4.0 or an earlier one has recorded.
     """
 
 
@@ -83,7 +83,7 @@ class StepFailed(Exception):
 def step(
     work: Callable[P, T],
     *,
-    exact: bool = False,
+    exact: bool = True,
     process: bool = False,
     timeout_s: float | None = None,
     repeatable: bool = False,
@@ -93,7 +93,7 @@ def step(
 @overload
 def step(
     *,
-    exact: bool = False,
+    exact: bool = True,
     process: bool = False,
     timeout_s: float | None = None,
     repeatable: bool = False,
@@ -103,7 +103,7 @@ def step(
 def step(
     work: Callable[P, T] | None = None,
     *,
-    exact: bool = False,
+    exact: bool = True,  # noqa: ARG001
     process: bool = False,
     timeout_s: float | None = None,
     repeatable: bool = False,
@@ -113,9 +113,8 @@ def step(
     Use it as `@step` or as `step(work)(arguments)`, for I/O and other work in an agent loop that a
     replay cannot repeat. Outside a rollout, the function is simply called.
 
-    Without `exact`, the result is stored as JSON and returned as JSON reads it, so a tuple or an
-    array becomes a list. If the function raises, or its result is not JSON, the call raises
-    `StepFailed`.
+    The caller gets the function's own value or exception, and a replay gets an equal copy. If none
+    can be made, a restored rollout runs its steps again.
 
     A restore skips the function, so it should change no memory that the agent reads later. If it
     changes its arguments, object or closure, a restored rollout is marked `uncertain_session`.
@@ -123,8 +122,7 @@ def step(
     Args:
         work: The function, which sees the real clock and real ids. A coroutine function stays
             one. Any other function blocks the event loop or thread that calls it.
-        exact: Return the function's own value, and raise its own exception. A replay gets a copy
-            from a pickle. If no equal copy can be made, a restored rollout runs its steps again.
+        exact: It has no effect, because every step is exact.
         process: Call the function in a forked process, also outside a rollout. It has a main thread
             and real randomness there, and a crash raises `StepFailed`.
         timeout_s: Kill that process after this many seconds, and raise `StepFailed`.
@@ -143,9 +141,7 @@ def step(
     if timeout_s is not None and not timeout_s > 0:
         raise ValueError(f"A step's timeout_s must be positive or None, but is {timeout_s!r}.")
     if work is None:
-        return functools.partial(
-            step, exact=exact, process=process, timeout_s=timeout_s, repeatable=repeatable
-        )
+        return functools.partial(step, process=process, timeout_s=timeout_s, repeatable=repeatable)
     name = recorded_name(work)
 
     @functools.wraps(work)
@@ -153,7 +149,7 @@ def step(
         """Return the step's recorded result, or await `work` and record its result."""
         run = _current_scheduler()
         bound: Any = functools.partial(work, *args, **kwargs)
-        call = StepCall(name, run, is_exact=exact, is_repeatable=repeatable)
+        call = StepCall(name, run, is_repeatable=repeatable)
         outcome = functools.partial(call.await_here, bound)
         if process:
             outcome = functools.partial(call.await_process, lambda: asyncio.run(bound()), timeout_s)
@@ -174,7 +170,7 @@ def step(
         """Return the step's recorded result, or call `work` and record its result."""
         run = _current_scheduler()
         bound: Any = functools.partial(work, *args, **kwargs)
-        call = StepCall(name, run, is_exact=exact, is_repeatable=repeatable)
+        call = StepCall(name, run, is_repeatable=repeatable)
         if run is None:
             with unrecorded_step():
                 if not process:
@@ -190,10 +186,6 @@ def step(
             outcome = run.transport.step_now(name, digest, lambda: call.call_here(bound), inputs)
             return call.ending(outcome).result()
         here = functools.partial(call.call_here, bound)
-        # A plain step would turn its caller's alarm into `StepFailed`, and may run a loop itself.
-        if not exact and (is_alarm_set() or asyncio._get_running_loop()):
-            elsewhere = call.record(digest, lambda: asyncio.to_thread(here), inputs)
-            return call_blocking(elsewhere, run).result()
         mailbox = Mailbox()
         recording = call.record(digest, lambda: mailbox.submit(ending_step_alarm()(here)), inputs)
         return mailbox.call(recording, run.loop).result()
@@ -225,7 +217,7 @@ class StepCall:
 
     Attributes:
         run: The scheduler of the run that records it, or None.
-        own: With `is_exact`, how the function has ended, if it was called.
+        own: How the function has ended, if it was called.
         random: What its unseeded generators draw from.
         has_connected: Whether the function has used a connection.
         has_handle: Whether it is given a connection, a process or an open file.
@@ -236,7 +228,6 @@ class StepCall:
     is_environment: ClassVar[bool] = False
     name: str
     run: Any
-    is_exact: bool
     is_repeatable: bool
     own: Ending | None = None
     has_connected: bool = False
@@ -263,7 +254,6 @@ class StepCall:
         """Return what the caller gets for an outcome. One that cannot be restored ends the run."""
         if self.own is not None:
             return self.own
-        step_warnings.check_outcome(self.name, outcome)
         if isinstance(outcome, Failure):
             return Ending(error=StepFailed(f"{outcome.kind}: {outcome.message}"))
         # Unpickling may read the clock, which the saved run did not do here.
@@ -335,8 +325,8 @@ class StepCall:
             self.run.readings.has_true_time = True
         if has_connected:
             self.note_connection("a server")
-        if not self.is_exact or isinstance(outcome, Failure):
-            self._check_session(has_failed=isinstance(outcome, Failure))
+        if isinstance(outcome, Failure):
+            self._check_session(has_failed=True)
             return outcome
         if (ending := step_values.ending_of(outcome)) is None:
             return Failure("PicklingError", "The step's outcome cannot be copied from its process.")
@@ -362,9 +352,8 @@ class StepCall:
         try:
             yield results
         finally:
-            returned = results if self.is_exact else ()
             is_due = not self.run.has_noted(STEP_CHANGE)
-            if is_due and Context().run(_has_changed, given, bound, returned):
+            if is_due and Context().run(_has_changed, given, bound, results):
                 self.note_change("arguments, object or closure change during it, or are returned")
 
     def note_change(self, what: str) -> None:
@@ -443,21 +432,22 @@ class StepCall:
             call_inputs.note_times(run, [*call_inputs.given_to(bound), result])
 
     def _encode(self, ending: Ending) -> Reply | Failure:
-        return (step_values.exact_outcome if self.is_exact else step_values.json_outcome)(ending)
+        outcome = step_values.outcome_of(ending)
+        if ending.error is not None and isinstance(outcome, Reply) and PICKLED in outcome.headers:
+            return Reply(RAISED, outcome.headers, outcome.body)
+        return outcome
 
     def _encode_own(self, ending: Ending, bound: Any) -> Reply | Failure:
         """Encode an ending that the live caller gets itself, and not as a copy."""
         outcome = self._encode(ending)
-        is_pickle = isinstance(outcome, Reply) and step_values.PICKLED in outcome.headers
+        is_pickle = isinstance(outcome, Reply) and PICKLED in outcome.headers
         with contextlib.suppress(Exception):  # This runs user code, and reads other threads' data.
             if is_pickle and step_values.loses_identity(ending.value, bound):
                 return step_values.UNSAVED
         return outcome
 
     def _keep(self, ending: Ending, outcome: Reply | Failure) -> Reply | Failure:
-        """Retain an exact step's ending for its caller, and return the outcome to record."""
-        if not self.is_exact:
-            return outcome
+        """Retain a step's ending for its caller, and return the outcome to record."""
         self.own = ending
         if step_values.may_have_key(ending, outcome):
             outcome = step_values.UNSAVED

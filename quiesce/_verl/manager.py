@@ -35,7 +35,7 @@ from quiesce.participants.controller.restoring import GAVE_UP
 from quiesce.participants.controller.steps import Task
 from quiesce.participants.controller.training_rows import digest
 from quiesce.participants.gym.protocol.ends import LIMITS
-from quiesce.storage.journal.tagged_values import task_as_json
+from quiesce.storage.journal.values import EncodedTask, plain_task
 
 log = logger("quiesce.job")
 
@@ -410,11 +410,13 @@ def _item(column: Any, index: int) -> Any:
 
 
 def _task_of(prompt: Prompt) -> Task:
-    return {name: prompt[name] for name in sorted(prompt) if name not in _NOT_IN_TASK}
+    """Return a row's plain form. Its arrays and tensors are only how verl has batched it."""
+    row = {name: prompt[name] for name in sorted(prompt) if name not in _NOT_IN_TASK}
+    return EncodedTask(plain_task(row, "a row of verl's data set cannot be sent"))
 
 
 def _digest(prompt: Prompt) -> str:
-    return digest(task_as_json(_task_of(prompt), "a row of verl's data set cannot be sent"))
+    return digest(_task_of(prompt))
 
 
 def _goes_back(trainer: Any) -> bool:

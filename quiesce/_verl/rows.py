@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 from collections.abc import Mapping
 from typing import Any
 
@@ -32,7 +33,8 @@ def outputs_of(rollout: Rollout, settings: Settings, oldest_version: int) -> lis
     """
     if rollout.end == "lost":
         return _left_out(rollout, f"it ended with {rollout.end} ({rollout.error})")
-    reward = rollout.reward if rollout.error is not None or has_reward(rollout.result) else None
+    result = json.loads(rollout.packed_row["result"])
+    reward = rollout.reward if rollout.error is not None or has_reward(result) else None
     # verl takes the last output for the end of the rollout.
     sequences = sorted(rollout.trajectories, key=lambda sequence: sequence.calls[-1])
     if any(sequence.images for sequence in sequences):
@@ -55,9 +57,9 @@ def outputs_of(rollout: Rollout, settings: Settings, oldest_version: int) -> lis
     extra_fields = {
         "rollout": rollout.id,
         "end": rollout.end,
-        "result": rollout.result,
+        "result": result,
         "truncated": is_truncated,
-        "reward_extra_info": _metrics(rollout.result),
+        "reward_extra_info": _metrics(result),
     }
     if rollout.error is not None and settings.filter_metric:  # verl raises if a rollout lacks it.
         extra_fields["reward_extra_info"] = {settings.filter_metric: reward}

@@ -17,7 +17,7 @@ from quiesce.jobs.job import Job
 from quiesce.participants.controller.training_rows import digest
 from quiesce.storage.journal.json_values import finite
 from quiesce.storage.journal.sampling import NEUTRAL, Parameters, checked_sampling
-from quiesce.storage.journal.tagged_values import task_as_json
+from quiesce.storage.journal.values import plain_task
 
 log = logger("quiesce.job")
 
@@ -120,7 +120,7 @@ class Settings:
             validation_group_size=rollout["val_kwargs"]["n"],
             prompt_length=rollout["prompt_length"],
             response_length=rollout["response_length"],
-            recipe=digest(task_as_json(recipe)),
+            recipe=digest(plain_task(recipe)),
             filter_metric=filter_groups.get("metric") if filter_groups.get("enable") else None,
             fresh_rollouts=fresh_rollouts,
             generations=generations,

@@ -53,6 +53,7 @@ from quiesce.participants.histories.conversation import tokens
 from quiesce.participants.histories.history import History
 from quiesce.storage.journal.tagged_values import untagged
 from quiesce.storage.journal.trained_models import SENT_MODEL
+from quiesce.storage.journal.values import readable, without_pickle
 
 log = logger("quiesce.run")
 
@@ -299,7 +300,7 @@ class ResultCollector(ResultSink):
         index = members[0].prompt
         if index in self._results.finished:
             return
-        task = json.dumps(self._tasks.task(index))
+        task = task_text(self._tasks.task(index))
         rows = list(map(_with_true_digest, rows))
         self._results.add(
             [
@@ -379,6 +380,11 @@ def _result_row(code: CodeVersion, calls: Sequence[Row], reply: RunReply) -> dic
     if (reward := reward_of(reply)) is not None:
         row["reward"] = reward
     return row
+
+
+def task_text(task: Mapping[str, Any]) -> str:
+    """Return an encoded task as plain JSON."""
+    return json.dumps(readable(untagged(dict(without_pickle(task)))))
 
 
 def result_text(result: Any) -> str:

@@ -27,7 +27,7 @@ from quiesce._query.search import FoundRun, Search
 from quiesce._replay.other_hosts import is_model_route
 from quiesce._servers.terminal.harbor_tasks import FOLDER_FIELD
 from quiesce.batch.agent_errors import AgentErrors, without_secrets
-from quiesce.batch.collector import result_text, reward_of
+from quiesce.batch.collector import result_text, reward_of, task_text
 from quiesce.batch.results_file import (
     RESULTS_FILE,
     RETRIED_FILE,
@@ -69,7 +69,7 @@ from quiesce.participants.histories.rescoring import (
 from quiesce.storage.disk.line_file import LineFile
 from quiesce.storage.folder.store import FolderStore
 from quiesce.storage.journal.journal import Entry
-from quiesce.storage.journal.tagged_values import task_as_json
+from quiesce.storage.journal.values import EncodedTask
 
 log = logger("quiesce.run")
 
@@ -274,13 +274,13 @@ class Rescoring:
             return [self._keep(row, NotRescored(NO_TASK)) for row in rows]
         offset, size_bytes = self._places[index]
         line = os.pread(self._task_copies.fileno(), size_bytes, offset)
-        task = json.loads(line)
+        task = EncodedTask(json.loads(line))
         old_names = set(names_of(json.loads(rows[0].task)))
         if old_names and (names := names_of(task)) and old_names.isdisjoint(names):
             why = NotRescored(OTHER_TASK, f"It was {min(old_names)!r}, and is now {min(names)!r}.")
             return [self._keep(row, why) for row in rows]
         new = await asyncio.gather(*(self._rescore_or_keep(row, task) for row in rows))
-        text = json.dumps(task)
+        text = task_text(task)
         # A failed rollout may keep the old task, because --retry-failed has to accept the new one.
         is_current = all(row.task == text or row.failed for row in new)
         if is_current and any(row.task != text for row in rows):
@@ -306,7 +306,7 @@ class Rescoring:
             raise NotRescored(NO_LINE)
         old = await to_daemon(self._recording_of, row)
         newest = self._recordings[row.id][-1].head
-        played = task_as_json(with_generation(task, row.sample))
+        played = with_generation(task, row.sample)
         if FOLDER_FIELD in task and (digest := (old.task or {}).get("digest")):
             # The first command carries the task, so corrected tests would make it another call.
             played["digest"] = digest
@@ -340,7 +340,7 @@ class Rescoring:
             error=failure.message.encode(errors="replace").decode() if failure else "",
             turns=new.turns,
             agent_digest=self._code.digest,
-            task=json.dumps(task),
+            task=task_text(task),
             result=result_text(reply.result),
         )
 

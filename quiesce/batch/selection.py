@@ -20,6 +20,8 @@ from attrs import evolve, frozen
 
 from quiesce.batch.task_files import Task, TaskFile, TaskFileError
 from quiesce.batch.task_files.overview import TaskOverview
+from quiesce.storage.journal.tagged_values import TAG
+from quiesce.storage.journal.values import decode_task, encode_task
 
 NAME_FIELDS = ("name", "id", "task_id", "instance_id")
 _INDEXES = re.compile(r"([0-9]+)(-([0-9]*))?")
@@ -27,7 +29,11 @@ _INDEXES = re.compile(r"([0-9]+)(-([0-9]*))?")
 
 def line_of(task: Task) -> bytes:
     """Encode a task's fields as one line of JSON."""
-    return msgspec.json.encode(task.fields) + b"\n"
+    with contextlib.suppress(TypeError, ValueError):  # Most tasks are JSON, and this is faster.
+        line = msgspec.json.encode(task.fields)
+        if TAG.encode() not in line and msgspec.json.decode(line) == task.fields:
+            return line + b"\n"
+    return msgspec.json.encode(encode_task(task.fields)) + b"\n"
 
 
 @frozen
@@ -66,7 +72,7 @@ class TaskSelection:
     def read(self, tasks: TaskFile) -> dict[int, dict[str, Any]]:
         """Return the fields of the chosen tasks by index, in their order. Raises TaskFileError."""
         with contextlib.closing(self.choose(tasks)) as chosen:
-            return {index: json.loads(line) for index, line in chosen.lines()}
+            return {index: decode_task(json.loads(line)) for index, line in chosen.lines()}
 
     def _rank(self, index: int) -> bytes:
         # Unlike `random.shuffle`, a hash gives the same order in every release of Python.

@@ -26,6 +26,7 @@ from quiesce.jobs.errors import JobError
 from quiesce.participants.gym.protocol.merge import join_names
 from quiesce.storage.disk.line_file import LineFile
 from quiesce.storage.format.jsontext import loads
+from quiesce.storage.journal.values import EncodedTask, without_pickle
 
 FILE = "started.jsonl"
 _WITH_INDEX = re.compile(rb"\[([0-9]+),(\{.*\})(,[0-9]+)?\]\n")
@@ -159,7 +160,7 @@ class TaskLog:
     def task(self, index: int) -> dict[str, Any]:
         """Read the fields of a started, unfinished task from the log."""
         task: dict[str, Any] = json.loads(self._read(self._unfinished[index]))
-        return self.misread.unfinished.get(index, task)
+        return self.misread.unfinished.get(index) or EncodedTask(task)
 
     def state_dict(self) -> dict[str, Any]:
         """Return the state to save in a snapshot."""
@@ -215,13 +216,19 @@ class TaskLog:
         """Raise JobError if a task is missing or has changed since it was logged as started."""
         if task is None:
             raise self._make_missing_error(index)
-        if line_of(task)[:-1] == logged:
+        if (line := line_of(task)[:-1]) == logged:
             return
-        before = json.loads(logged)
-        now = task.fields
+        before = without_pickle(json.loads(logged))
+        now = without_pickle(json.loads(line))
+        # A task that an earlier release has started continues with the values that it had then.
+        earlier = task.earlier_reading()
         # Nothing has changed if only the order of the fields differs.
-        different = [key for key in before | now if _text(before, key) != _text(now, key)]
-        if changed := [key for key in different if not was_misread(before, task, key)]:
+        different = [
+            key
+            for key in before | now
+            if _text(before, key) not in (_text(now, key), _text(earlier.fields, key))
+        ]
+        if changed := [key for key in different if not was_misread(before, earlier, key)]:
             key = changed[0]
             raise self._make_error(
                 f"{os.fspath(self._tasks.path)}, {task.where}: task {index} has changed since it "
@@ -229,7 +236,7 @@ class TaskLog:
                 f"and now has {_text(now, key):.80}."
             )
         if different:
-            self.misread.add(index, task)
+            self.misread.add(index, earlier)
 
     def _make_missing_error(self, index: int) -> JobError:
         count = sum(1 for _ in self._tasks)

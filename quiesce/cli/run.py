@@ -153,7 +153,7 @@ def _foreground(
     rollout = asyncio.run(play_in_foreground(f"p{index}_g0", task, settings))
     lines = [f"task         {index} (nothing was saved)", f"turns        {rollout.turns:,}"]
     if rollout.error is None:
-        lines.append(f"result       {json.dumps(rollout.result, ensure_ascii=False)}")
+        lines.append(f"result       {json.dumps(_plain_result(rollout), ensure_ascii=False)}")
     else:
         lines.append(f"error        {rollout.error:.300}")
     print_lines(lines)
@@ -265,6 +265,10 @@ def _play(run: BatchRun) -> int | None:
     return None
 
 
+def _plain_result(rollout: Any) -> Any:
+    return json.loads(rollout.packed_row["result"])
+
+
 def _stamp(tasks: TaskFile) -> list[tuple[int, int]]:
     """Return the size and modification time of each file, to detect changes."""
     try:
@@ -310,13 +314,13 @@ def _fork(args: argparse.Namespace) -> int:
             "id": child.id,
             "turns": child.turns,
             "reward": child.row.get("reward"),
-            "result": child.result,
+            "result": _plain_result(child),
             "doubtful": child.doubtful,
         }
         for child in forks
     ]
     lines = [
-        f"{child.id}  {child.turns} turns  {json.dumps(child.result):.100}"
+        f"{child.id}  {child.turns} turns  {json.dumps(_plain_result(child)):.100}"
         + ("  (doubtful)" if child.doubtful else "")
         for child in forks
     ]

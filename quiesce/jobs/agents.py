@@ -10,7 +10,9 @@ import inspect
 import os
 import re
 from collections.abc import Callable, Mapping, Sequence
+from decimal import Decimal
 from functools import partial
+from numbers import Real
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -27,7 +29,7 @@ from quiesce.fsm.ports.importing import import_object
 from quiesce.fsm.ports.parsing import check_choice
 from quiesce.participants.gym.protocol.ends import MAX_TURNS, TIMEOUT, RunFailed, describe_timeout
 from quiesce.storage.journal.json_values import to_builtins
-from quiesce.storage.journal.tagged_values import task_as_json
+from quiesce.storage.journal.values import plain_result, plain_task
 
 if TYPE_CHECKING:
     from quiesce._sandbox.port import CommandSandbox
@@ -211,7 +213,7 @@ def _terminal_loop(agent: TerminalAgent, timeout_s: float | None) -> Loop:
                 f"The task {harbor['name']} has a separate verifier, which needs the task's own "
                 "images. Give the agent no `image` and no sandbox object."
             )
-        connection, result = TerminalConnection(http, task_as_json(task)), None
+        connection, result = TerminalConnection(http, plain_task(task)), None
         terminal = Terminal(connection, harbor.get("user"))
         tool = terminal if inspect.iscoroutinefunction(function) else BlockingTerminal(terminal)
         limit_s = timeout_s or harbor.get("timeout_s")
@@ -222,14 +224,15 @@ def _terminal_loop(agent: TerminalAgent, timeout_s: float | None) -> Loop:
             playing = _call(function, task, tool)
             try:
                 returned = await (turn_limit.enforce(playing) if turn_limit else playing)
-                result = _with_reward(to_builtins(returned))
+                result = _with_reward(returned)
             except RunFailed as failed:
                 if failed.error.kind != MAX_TURNS:
                     raise
                 ending = {"limit": MAX_TURNS}
         connection.has_agent_ended = True
         if not isinstance(result, Mapping):
-            result = {} if result is None else {"answer": result}
+            fields = {} if result is None else plain_result(result)
+            result = fields if isinstance(fields, Mapping) else {"answer": result}
         if harbor:
             verified = await run_verifier(connection, harbor, clean_copy)
             result = {name: value for name, value in result.items() if name != "reward"}
@@ -280,7 +283,7 @@ def loop_of(
             if limit.expired():
                 raise RunFailed(TIMEOUT, describe_timeout(timeout_s)) from None
             raise
-        return _with_reward(to_builtins(result))
+        return _with_reward(result)
 
     return loop
 
@@ -305,9 +308,18 @@ def _takes_client(function: Any) -> bool:
 
 
 def _with_reward(result: Any) -> Any:
-    """Wrap a numeric result as `{"reward": ...}`, and turn a boolean reward into a float."""
-    if isinstance(result, int | float):
-        return {"reward": float(result)}
-    if isinstance(result, Mapping) and isinstance(result.get("reward"), bool):
-        return {**result, "reward": float(result["reward"])}
+    """Wrap a numeric result as `{"reward": ...}`, and make a float of a reward that JSON lacks."""
+    if (number := _number_in(result)) is not None:
+        return {"reward": float(number)}
+    fields = result if isinstance(result, Mapping) else plain_result(result)
+    reward = _number_in(fields.get("reward")) if isinstance(fields, Mapping) else None
+    if reward is not None and type(reward) not in (int, float):
+        return {**fields, "reward": float(reward)}
     return result
+
+
+def _number_in(value: Any) -> Any:
+    """Return a number, or the one in a scalar of NumPy or torch. Otherwise return None."""
+    if getattr(value, "ndim", None) == 0:
+        value = to_builtins(value)
+    return value if isinstance(value, Real | Decimal) else None

@@ -21,7 +21,13 @@ from quiesce.participants.data_plane.plane import Row
 from quiesce.participants.gym.protocol.ends import LOST
 from quiesce.participants.gym.protocol.wire import RunReply
 from quiesce.storage.journal.sampling import Sampling
-from quiesce.storage.journal.tagged_values import task_as_json, untagged
+from quiesce.storage.journal.values import (
+    EncodedTask,
+    decode_result,
+    decode_task,
+    plain_task,
+    without_pickle,
+)
 
 log = logger("quiesce.job")
 _END_COLUMNS = {
@@ -66,7 +72,7 @@ class Rollout:
 
     id: str
     task: Mapping[str, Any] = field(repr=False)
-    result: Any = field(repr=False)
+    result: Any = field(repr=False, eq=False)  # The row has it too, and arrays do not compare.
     packed_row: PackedRow = field(repr=False, alias="row", eq=unpack_row)
     _failed_reward: FailedReward = field(factory=FailedReward, repr=False, eq=False)
 
@@ -78,7 +84,8 @@ class Rollout:
         row = {**_END_COLUMNS, **row}
         failed_reward = failed_reward or FailedReward()
         failed_reward.lowest = min(failed_reward.lowest, row.get("reward", 0.0))
-        return cls(row["rollout"], task, json.loads(row["result"]), row, failed_reward)
+        result = decode_result(json.loads(row["result"]), row.get(training_rows.PICKLE, ""))
+        return cls(row["rollout"], task, result, row, failed_reward)
 
     @cached_property
     def row(self) -> dict[str, Any]:
@@ -215,19 +222,12 @@ Group = list[Rollout]
 
 
 def as_played(given: Mapping[str, Any], sent: Mapping[str, Any]) -> Mapping[str, Any]:
-    """Return the task that was sent as JSON, with the trainer's own objects where they still match.
-
-    An array in `given` thus stays an array, unless the trainer has edited it since.
-    """
-    unchanged = {}
-    for key, value in dict(given).items():
-        with contextlib.suppress(BadValue):
-            [(name, converted)] = task_as_json({key: value}).items()
-            if name in sent and json.dumps(converted) == json.dumps(sent[name]):
-                unchanged[name] = key, value
-    if len(unchanged) == len(sent) == len(dict(given)):
-        return given
-    return dict(unchanged.get(name) or (name, untagged(sent[name])) for name in sent)
+    """Return the task that was sent, which is the trainer's own unless that was edited since."""
+    with contextlib.suppress(BadValue):
+        is_same = json.dumps(plain_task(given)) == json.dumps(without_pickle(sent))
+        if is_same and type(given) is not EncodedTask:
+            return given
+    return decode_task(sent)
 
 
 def groups_of(
@@ -265,7 +265,7 @@ def assemble(calls: Sequence[Row], reply: RunReply) -> dict[str, Any]:
         return training_rows.assemble(calls, reply) | lag
     row = training_rows.assemble(calls, evolve(reply, result={"reward": 0.0}))
     del row["reward"]
-    return row | lag | {"result": json.dumps(untagged(reply.result), sort_keys=True)}
+    return row | lag | training_rows.result_columns(reply)
 
 
 def has_reward(result: object) -> bool:

@@ -47,6 +47,8 @@ class _Unpickler(pickle.Unpickler):
 
     def find_class(self, _module: str, name: str) -> Any:
         """Return a harmless placeholder class, so that unpickling imports and runs no code."""
+        if name == "class_named":  # `pickling` refers to the classes of a script in this way.
+            return lambda module, name, *_: self.find_class(module, name)
         return type("StandIn", (_StandIn,), {"name": name})
 
 

@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import dataclasses
+import gc
 import json
 import sys
 from collections import UserString
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from enum import Enum
+from itertools import chain
 from pathlib import PurePath
 from types import NoneType
 from typing import Any
@@ -63,9 +65,9 @@ def finite(value: Any) -> float | None:
     return float(value) if is_number and abs(value) <= sys.float_info.max else None
 
 
-# -- users' values: tasks, results and training rows (W39) ---------------------------------------
-# The conversion is one-way, so an array may arrive as a list. Saved state has to come back
-# unchanged, and follows the stricter rules of `strict.encoded` (S12).
+# -- users' values as JSON (W39) -----------------------------------------------------------------
+# The conversion is one-way, so an array becomes a list. `values` builds on it to give back equal
+# tasks and results. Saved state follows the stricter rules of `strict.encoded` (S12).
 
 
 def as_json(value: Any, name: str, where: str = "") -> Any:
@@ -81,7 +83,7 @@ def as_json(value: Any, name: str, where: str = "") -> Any:
     # Wrap the value, so that it is nested as deeply as in the message that carries it.
     where, message = where or f"the {name} is not JSON", {name: value}
     try:
-        message = to_builtins(message)
+        message = message if is_json(value) else to_builtins(message)
         text = json.dumps(message, allow_nan=False).encode()
         read = strict_loads(text)
         if strict.is_too_deep(read, text):
@@ -99,6 +101,30 @@ def dumps(value: Any, name: str) -> str:
         return json.dumps(as_json(value, name))
 
 
+def is_json(value: Any, *, may_share: bool = True) -> bool:
+    """Return quickly whether a value has only JSON's own types, and is not nested too deeply.
+
+    Args:
+        may_share: Whether one list or dict may occur in several places.
+    """
+    level = [value]
+    seen = set[int]()
+    for _ in range(strict.MAX_NESTING):
+        if _SCALARS.issuperset(map(type, level)):
+            return True
+        containers = [item for item in level if type(item) not in _SCALARS]
+        distinct = {id(item): item for item in containers}
+        if not may_share:
+            if len(distinct) < len(containers) or not seen.isdisjoint(distinct):
+                return False
+            seen.update(distinct)
+        keys = chain.from_iterable(item for item in containers if type(item) is dict)
+        if not ({dict, list}.issuperset(map(type, containers)) and {str} >= {*map(type, keys)}):
+            return False
+        level = gc.get_referents(*distinct.values())  # This lists a whole level's members in C.
+    return False
+
+
 def to_builtins(value: Any) -> Any:
     """Convert everything like a number, string, list or mapping to the built-in type.
 
@@ -114,7 +140,9 @@ def to_builtins(value: Any) -> Any:
     # what `dict()` accepts as a mapping
     if hasattr(value, "keys") and hasattr(value, "__getitem__"):
         members = dict(value)
-        converted = dict(zip(map(_key, members), map(to_builtins, members.values()), strict=True))
+        converted = dict(
+            zip(map(json_key, members), map(to_builtins, members.values()), strict=True)
+        )
         return converted if len(converted) == len(members) else members
     if hasattr(value, "tolist"):  # arrays and scalars of numpy, torch, jax, arrow
         is_time = getattr(getattr(value, "dtype", None), "kind", None) in _TIMES
@@ -140,7 +168,7 @@ def _refusal(message: Any, where: str, error: Exception) -> BadValue:
     return BadValue(where, repr(error))
 
 
-def _key(key: Any) -> Any:
+def json_key(key: Any) -> Any:
     """Convert a mapping's key to a built-in scalar if possible, or else return it unchanged."""
     converted = to_builtins(key)
     return converted if type(converted) in _SCALARS else key

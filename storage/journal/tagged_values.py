@@ -6,14 +6,13 @@ A tagged value is `{"__quiesce__": KIND, "value": ...}`. Reading one never runs 
 from __future__ import annotations
 
 import base64
-import json
 import math
 import sys
 import zlib
 from collections import Counter, OrderedDict, defaultdict, deque
 from collections.abc import Callable, Mapping
 from contextlib import suppress
-from datetime import date, datetime, time, timedelta
+from datetime import UTC, date, datetime, time, timedelta
 from decimal import Decimal
 from importlib import import_module
 from types import NoneType
@@ -21,29 +20,9 @@ from typing import Any
 from uuid import UUID
 
 from quiesce.fsm.ports.outcome import BadValue
-from quiesce.storage.journal.json_values import as_json, to_builtins
 
 TAG = "__quiesce__"
 _PLAIN = frozenset({str, int, bool, NoneType})
-
-
-def task_as_json(task: Any, where: str = "") -> Any:
-    """Return a task as JSON data. Raises `BadValue`, whose message begins with `where`."""
-    return _converted(task, "task", where, lambda plain: _map_leaves(plain, _tag_scalar))
-
-
-def result_as_json(result: Any, where: str) -> Any:
-    """Return a result as JSON data. Any number in it may be NaN or infinite, except its reward."""
-
-    def tag_metrics(value: Any) -> Any:
-        if not isinstance(value, dict):
-            return value
-        return {
-            key: item if key == "reward" else _map_leaves(item, _tag_float)
-            for key, item in value.items()
-        }
-
-    return _converted(result, "result", where, tag_metrics)
 
 
 def state_as_json(state: Any, path: str) -> Any:
@@ -77,7 +56,7 @@ def state_as_json(state: Any, path: str) -> Any:
     if is_numpy and state.dtype.kind in "biufU":
         shape = list(state.shape)
         return _tagged("array", [state.dtype.str, shape, state_as_json(state.tolist(), path)])
-    if (scalar := _tag_scalar(state)) is not state or kind is float:
+    if (scalar := tag_scalar(state)) is not state or kind is float:
         return scalar
     raise BadValue(
         f"{path} cannot be saved",
@@ -96,11 +75,16 @@ def untagged(value: Any) -> Any:
     return {key: untagged(item) for key, item in value.items()}
 
 
-def as_text(value: Any) -> str:
-    """Return a task's value for a command line: dates in ISO 8601, and bytes in base64."""
-    value = task_as_json(value)
-    text = value["value"] if _kind_of(value) else value
-    return text if isinstance(text, str) else json.dumps(value)
+def is_tagged(value: Any) -> bool:
+    return _kind_of(value) is not None
+
+
+def keeps_its_type(value: Any) -> bool:
+    """Return whether `untagged` gives back this scalar as it was. Any image counts as such."""
+    if type(value) in (datetime, time):
+        return value.tzinfo in (None, UTC) and not value.fold
+    is_image = _is_instance(value, "PIL.Image", "Image")
+    return is_image or type(value) in (float, bytes, date, timedelta, Decimal, UUID)
 
 
 def _kind_of(value: Any) -> str | None:
@@ -109,33 +93,16 @@ def _kind_of(value: Any) -> str | None:
     return kind if isinstance(kind := value[TAG], str) and kind in _READERS else None
 
 
-def _converted(value: Any, name: str, where: str, with_tags: Callable[[Any], Any]) -> Any:
-    try:
-        return as_json(value, name, where)
-    except BadValue:
-        with suppress(Exception):  # The user's classes may raise anything.
-            value = with_tags(to_builtins(value))
-    return as_json(value, name, where)
-
-
-def _map_leaves(value: Any, convert: Callable[[Any], Any]) -> Any:
-    if isinstance(value, dict):
-        return {key: _map_leaves(item, convert) for key, item in value.items()}
-    if isinstance(value, list):
-        return [_map_leaves(item, convert) for item in value]
-    return convert(value)
-
-
 def _tagged(kind: str, value: Any) -> dict[str, Any]:
     return {TAG: kind, "value": value}
 
 
-def _tag_float(value: Any) -> Any:
+def tag_float(value: Any) -> Any:
     is_nonfinite = isinstance(value, float) and not math.isfinite(value)
     return _tagged("float", repr(float(value))) if is_nonfinite else value
 
 
-def _tag_scalar(value: Any) -> Any:
+def tag_scalar(value: Any) -> Any:
     """Return the tagged form of a value that has one, and any other value unchanged."""
     if _is_instance(value, "numpy", "datetime64"):
         item = value.item()  # It is a bare number if the unit is finer than a microsecond.
@@ -151,7 +118,7 @@ def _tag_scalar(value: Any) -> Any:
         return _tagged("decimal" if isinstance(value, Decimal) else "uuid", str(value))
     if _is_instance(value, "PIL.Image", "Image"):
         return _tagged("image", _write_image(value))
-    return _tag_float(value)
+    return tag_float(value)
 
 
 def _is_instance(value: object, module: str, name: str) -> bool:
@@ -170,7 +137,7 @@ def _write_image(image: Any) -> dict[str, Any]:
     return {
         "mode": image.mode,
         "size": list(image.size),
-        "pixels": _tag_scalar(pixels),
+        "pixels": tag_scalar(pixels),
         "palette": palette,
         "format": image.format,
         "info": info,

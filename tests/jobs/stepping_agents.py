@@ -5,7 +5,7 @@ import sqlite3
 import sys
 import threading
 
-from quiesce.gym import StepFailed, step
+from quiesce.gym import step
 from tests.jobs.agents import blocking_client, client
 
 BODY = {"model": "m", "messages": [{"role": "user", "content": "go"}]}
@@ -24,7 +24,7 @@ def uses_own_thread(task, *, url):
     LOCAL.number = 1
     database = sqlite3.connect(":memory:")
     with LOCK:
-        reward = step(_query, exact=task["exact"])(database)
+        reward = step(_query)(database)
     database.close()
     return reward + signal.alarm(0)  # The step's alarm has ended with it.
 
@@ -37,9 +37,7 @@ async def exits(task, *, url):
     await client.post(url, json=BODY)
     try:
         if task["is_async"]:
-            await step(_exit, exact=task["exact"])(1)
-        step(sys.exit, exact=task["exact"])(1)
+            await step(_exit)(1)
+        step(sys.exit)(1)
     except SystemExit as error:
         return error.code
-    except StepFailed:
-        return 0

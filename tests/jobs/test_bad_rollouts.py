@@ -50,7 +50,6 @@ async def test_a_rollout_that_kills_its_worker_fails_alone(model, tmp_path, monk
 async def test_any_exception_ends_only_its_own_rollout(model, tmp_path, capfd):
     cases = [*product(bad_agents.AWAITED, bad_agents.ERRORS), ("group", "Failed")]
     cases += product(bad_agents.PLACES.keys() - bad_agents.AWAITED, ["SystemExit"])
-    cases.remove(("step's task", "GeneratorExit"))
     bad = [{"place": place, "error": error} for place, error in cases]
     job = job_of(model, tmp_path, partial(bad_agents.raise_after_two_turns, model=model.url))
     rollouts = await play_beside_good_tasks(job, model, bad)

@@ -13,10 +13,9 @@ async def rewards(function, tasks, model, folder):
 
 
 async def test_a_step_runs_in_the_thread_that_calls_it(model, tmp_path):
-    tasks = [{"exact": False}, {"exact": True}]
-    assert await rewards(stepping_agents.uses_own_thread, tasks, model, tmp_path) == [1, 1]
+    assert await rewards(stepping_agents.uses_own_thread, [{}], model, tmp_path) == [1]
 
 
 async def test_a_step_that_exits_ends_only_its_call(model, tmp_path):
-    tasks = [{"exact": exact, "is_async": it} for exact in (False, True) for it in (False, True)]
-    assert await rewards(stepping_agents.exits, tasks, model, tmp_path) == [0, 0, 1, 1]
+    tasks = [{"is_async": False}, {"is_async": True}]
+    assert await rewards(stepping_agents.exits, tasks, model, tmp_path) == [1, 1]

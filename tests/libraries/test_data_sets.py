@@ -6,7 +6,7 @@ from functools import partial
 import pytest
 
 from quiesce import Job
-from quiesce.storage.journal.tagged_values import task_as_json, untagged
+from quiesce.storage.journal.values import decode_task, encode_task
 from tests.jobs import agents
 from tests.jobs.model import Model
 from tests.jobs.support import options
@@ -22,7 +22,7 @@ def test_an_image_keeps_its_pixels_and_its_metadata(mode):
     image = image.convert("RGB").quantize(7) if mode == "P" else image.convert(mode)
     image.info["dpi"] = (72, 72)
     image.format = "TIFF"
-    copy = untagged(json.loads(json.dumps(task_as_json({"image": image}))))["image"]
+    copy = decode_task(json.loads(json.dumps(encode_task({"image": image}))))["image"]
     assert (copy.mode, copy.format, copy.info) == (mode, "TIFF", image.info)
     assert (copy.tobytes(), copy.getpalette()) == (image.tobytes(), image.getpalette())
 

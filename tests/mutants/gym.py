@@ -159,7 +159,7 @@ ROWS = (
     Safeguard("quiesce/_servers/runs/resume.py", "(request.expect_call, request.lineage) == (call, state.lineage)", "True",
               "R7: only a caller that knows a continuation's position can claim it",
               f"{OF_AGENT}::test_only_a_matching_request_can_claim_a_continuation"),
-    Safeguard("quiesce/_servers/runs/resume.py", "digest_of(request.task) != state.task_digest", "False",
+    Safeguard("quiesce/_servers/runs/resume.py", "task_digest(request.task) != state.task_digest", "False",
               "W9: a continuation resumes only with its own task",
               f"{OF_AGENT}::test_only_a_matching_request_can_claim_a_continuation"),
     Safeguard(AGENT, 'run.cancel(wire.STALE_ATTEMPT, "a snapshot was restored")', "pass",

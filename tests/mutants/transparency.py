@@ -81,7 +81,7 @@ ROWS = (
     Safeguard("quiesce/_replay/steps.py", "run.has_unchecked_session |= run.has_noted(STEP_CONNECTION)", "pass",
               "H47: a session that may have expired is marked",
               "tests/jobs/test_outside_state.py::test_a_logged_step_is_not_executed_again_but_its_session_is_in_doubt"),
-    Safeguard("quiesce/_replay/steps.py", "Context().run(_has_changed, given, bound, returned)", "False",
+    Safeguard("quiesce/_replay/steps.py", "Context().run(_has_changed, given, bound, results)", "False",
               "H55: a step's change is noticed",
               "tests/unit/quiesce/_replay/test_step_changes.py::test_a_lost_change_is_marked[argument]"),
     Safeguard("quiesce/_servers/agent/runs.py", "is_skipped and scheduler.has_noted(STEP_CHANGE)", "False",

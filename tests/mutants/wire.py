@@ -78,7 +78,7 @@ ROWS = (
     Safeguard("storage/journal/saved_calls.py", "self._has_skipped_step or ", "",
               "H26: a run that differs executes its steps",
               "tests/unit/quiesce/_replay/test_rerun.py::test_a_step_is_repeated_if_the_run_may_need_its_effect"),
-    Safeguard("quiesce/_replay/step_values.py", "_is_same(tuple(ending), pickle.loads(body), {})", "True",
+    Safeguard("storage/journal/pickling.py", "_is_same(value, copy, {})", "True",
               "W18: a pickle that changes a value is not saved",
               "tests/unit/quiesce/_replay/test_step_values.py::test_a_step_whose_outcome_cannot_be_saved_runs_again"),
     Safeguard("quiesce/_replay/callers.py", " or (helper is not None and helper.is_shared)", "",

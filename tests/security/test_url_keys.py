@@ -10,7 +10,7 @@ from starlette.responses import JSONResponse
 from quiesce.batch.settings import BatchSettings
 from quiesce.fsm.ports.logs import logger
 from quiesce.fsm.ports.secrets import redacted_url
-from quiesce.gym import StepFailed, step
+from quiesce.gym import step
 from quiesce.jobs.errors import JobError
 from quiesce.storage.journal.credentials import recorded_route
 from quiesce.storage.journal.journal import STEP, Journal, new_record, truncated
@@ -36,7 +36,7 @@ def world(root, name, key, seen):
         for _ in range(2):
             body = {"messages": [{"role": "user", "content": str(seen)}]}
             await http.post("http://policy/v1/chat/completions", json=body)
-            with pytest.raises(StepFailed) as failed:
+            with pytest.raises(OSError, match="Cannot reach") as failed:
                 search(key)
             reply = await http.post("http://tools/add", params={name: key}, json={})
             seen.append([reply.json(), reply.headers["link"], str(failed.value)])
@@ -65,7 +65,7 @@ async def test_a_quoted_key_is_not_saved_and_a_restored_loop_sees_it(tmp_path, m
     reply = await later.run(**CONTINUE)
 
     def turns(plain, quoted):
-        error = f"OSError: Cannot reach http://search?k={quoted}"
+        error = f"Cannot reach http://search?k={quoted}"
         return [[plain, f"/next?{name}={quoted}", error]] * 2
 
     assert seen == turns(KEY, f"made%2Fup%2B{CORE}%3D%3D")

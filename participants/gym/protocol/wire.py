@@ -8,11 +8,12 @@ imports neither of them.
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
+from contextlib import suppress
 from typing import Any, Literal
 
 from attrs import asdict, field, frozen
 
-from quiesce.fsm.ports.outcome import Refused
+from quiesce.fsm.ports.outcome import BadValue, Refused
 from quiesce.fsm.ports.store import Fence, FileEntry
 from quiesce.fsm.tables import hold
 from quiesce.participants.gym.protocol.ends import (
@@ -24,7 +25,8 @@ from quiesce.participants.gym.protocol.ends import (
     RunError,
     end_of,
 )
-from quiesce.storage.journal.tagged_values import task_as_json
+from quiesce.storage.journal.json_values import as_json, is_json
+from quiesce.storage.journal.values import encode_task
 
 SCHEMA_VERSION = 1
 PREFIX = "/ng-control/v1"
@@ -132,6 +134,7 @@ UNSENDABLE = "the loop's result is not JSON"
 _OPTIONAL = frozenset(
     {
         "with_journal",
+        "result_pickle",
         "past",
         "go_back",
         "during_pause",
@@ -535,12 +538,14 @@ class Report(WireReport):
 
 
 def _task(value: Mapping[str, Any]) -> dict[str, Any]:
-    """Convert a task to JSON data, or raise an error that names the bad key (W39).
+    """Encode a task, or raise an error that names the bad key (W39).
 
-    As a converter of `RunRequest`, it covers every sender.
+    JSON data counts as encoded already, as it is in a request that a server reads.
     """
-    task: dict[str, Any] = task_as_json(value)
-    return task
+    with suppress(BadValue):  # It has NaN.
+        if is_json(value):
+            return dict(as_json(value, "task"))
+    return dict(encode_task(value))
 
 
 @frozen
@@ -631,7 +636,7 @@ class RunReply:
     Attributes:
         rollout_id: The rollout's id.
         attempt_index: The number of this run of the rollout, from 0.
-        result: What the loop returned.
+        result: What the loop returned, as JSON data.
         result_digest: A digest that identifies the result.
         rows: The keys of the history's token-capture rows, in the order of the calls.
         turns: The number of model calls in the history.
@@ -654,6 +659,7 @@ class RunReply:
             the model had answered no agent yet (O3).
         refused_in: The number of the run that got that error. It is not sent if 0.
         is_unsampled: Whether the model is known to have refused it without sampling anything.
+        result_pickle: What `result` has changed. It is sent only if there is something.
     """
 
     rollout_id: str
@@ -675,6 +681,7 @@ class RunReply:
     refusal: str = ""
     refused_in: int = 0
     is_unsampled: bool = False
+    result_pickle: str = field(default="", repr=False)
 
     @property
     def end(self) -> End:

@@ -23,6 +23,7 @@ import httpx
 from attrs import evolve
 
 from quiesce._replay import other_hosts, stream_progress
+from quiesce._replay.context import SCOPE
 from quiesce._replay.event_loop import yielding_chunks
 from quiesce._replay.fast_forward import FastForward
 from quiesce._replay.subtasks import Subtasks
@@ -322,7 +323,13 @@ class OutgoingCalls(CallSender):
         delivery = self._run_and_deliver(entry, work, in_replay=not self._live.is_set())
         task = scheduler.loop.create_task(delivery, context=context)
         self._tasks[entry.number] = task
-        task.add_done_callback(lambda _: self._tasks.pop(entry.number), context=Context())
+        task.add_done_callback(partial(self._forget, entry, context.get(SCOPE)), context=Context())
+
+    def _forget(self, entry: Entry, scope: Any, task: asyncio.Task[None]) -> None:
+        """Drop a call's completed task, and fail a run that would wait for it in vain (L24)."""
+        del self._tasks[entry.number]
+        if scope is not None and not task.cancelled() and (error := task.exception()):
+            scope.fail(f"The step {entry.route} raised {type(error).__name__}.")
 
     def is_postponed(self, entry: Entry) -> bool:
         """Return whether the saved run had this call's reply, but its time had not yet come.

@@ -6,7 +6,7 @@ import asyncio
 import contextlib
 import math
 from collections.abc import Mapping, Sequence
-from contextvars import copy_context
+from contextvars import Context, copy_context
 from copy import deepcopy
 from functools import partial
 from pathlib import Path
@@ -95,9 +95,9 @@ from quiesce.participants.gym.saved.chunked_records import Read
 from quiesce.storage.journal.journal import Record, ReplayMismatch
 from quiesce.storage.journal.records import decode_journal
 from quiesce.storage.journal.resume import ResumePlan
-from quiesce.storage.journal.tagged_values import untagged
 from quiesce.storage.journal.trained_models import TrainedModels
 from quiesce.storage.journal.unrecorded import DIVERGED, STEP_CHANGE, rerun_reason, side_effect
+from quiesce.storage.journal.values import decode_task
 
 log = logger("quiesce.gym.agent")
 raised_log = logger("quiesce.gym.agent.raised")  # `quiesce run` shows tracebacks in its place.
@@ -445,7 +445,8 @@ class AgentServerCore(RunServer[LoopRun]):
         try:
             async with httpx.AsyncClient(transport=transport, timeout=None) as http, scope:
                 with watchdog.watching(run, scope) if watchdog else contextlib.nullcontext():
-                    playing = self._loop(untagged(run.task), http)
+                    # Loading may read the clock, or import a module only in one of the runs.
+                    playing = self._loop(Context().run(decode_task, run.task), http)
                     result = await (limit.enforce(playing) if limit else playing)
                     await callers.let_subtasks_end(run.scheduler)
                     ending: Ending = result, None

@@ -13,7 +13,7 @@ from attrs import frozen
 
 from quiesce._servers.program.shell_fields import FIELD, script_indexes, script_with
 from quiesce.fsm.ports.parsing import suggestion
-from quiesce.storage.journal.tagged_values import as_text
+from quiesce.storage.journal.values import as_text
 
 if TYPE_CHECKING:
     from quiesce._sandbox.port import Launch

@@ -91,8 +91,8 @@ from quiesce.storage.journal.credentials import add_known_keys
 from quiesce.storage.journal.journal import Journal, ReplayMismatch, other_models
 from quiesce.storage.journal.recorder import RECORDERS
 from quiesce.storage.journal.resume import ResumePlan
-from quiesce.storage.journal.tagged_values import untagged
 from quiesce.storage.journal.trained_models import ModelNames, TrainedModels
+from quiesce.storage.journal.values import decode_task
 
 SHOWN_CHARS = 500  # characters of a program's output that an error or a result shows
 STILL_RUNNING = Exit(124, "")  # for a program that runs on after a limit; `timeout`'s exit code
@@ -338,7 +338,7 @@ class ProgramServerCore(RunServer[ProgramRun]):
         except SandboxCrashed as error:
             # A Harbor task's verifier gives a reward even then, so that breaking it gains nothing.
             if run.exit and isinstance(self._reward, SandboxReward):
-                scored = self._reward.after_crash(untagged(run.task), str(error))
+                scored = self._reward.after_crash(decode_task(run.task), str(error))
                 if scored is not None:
                     return scored, None
             return None, RunError(CRASH, str(error))
@@ -394,7 +394,7 @@ class ProgramServerCore(RunServer[ProgramRun]):
                     await asyncio.wait_for(_wait_for_exit(probe, program), probe.timeout_s)
             if ended := run.exit:  # The tests may have run the agent's code.
                 env = command_env(launch)
-                task = untagged(run.task)
+                task = decode_task(run.task)
                 await self._result(
                     Finished(task, ended.code, ended.output, program, None, probe.name, env)
                 )
@@ -494,7 +494,7 @@ class ProgramServerCore(RunServer[ProgramRun]):
                 self.counts[f"ended_by_{limit}"] += 1
             run.exit = ended
             env = command_env(launch)
-            task = untagged(run.task)
+            task = decode_task(run.task)
             return await self._result(
                 Finished(task, ended.code, ended.output, program, limit, attempt.name, env)
             )

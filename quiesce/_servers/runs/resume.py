@@ -9,11 +9,11 @@ from quiesce._servers.runs.rollout_states import RolloutState, ServerRun
 from quiesce.fsm.ports.outcome import Refused
 from quiesce.participants.gym.protocol import ends, wire
 from quiesce.participants.gym.saved.agents import RetainedResult, SavedRun, read_runs
-from quiesce.storage.format.jsontext import digest_of
 from quiesce.storage.journal.journal import STEP, Journal, rewound
 from quiesce.storage.journal.json_values import mapping
 from quiesce.storage.journal.records import decode_journal
 from quiesce.storage.journal.resume import MAX_GO_BACKS, ResumePlan
+from quiesce.storage.journal.values import task_digest
 
 Saved = SavedRun | RetainedResult
 
@@ -66,7 +66,7 @@ def expected_state(request: wire.RunRequest, state: RolloutState | None) -> Save
         last = state.journal.last_call()
         call = None if last is None else last.call
         if (request.expect_call, request.lineage) == (call, state.lineage):
-            if digest_of(request.task) != state.task_digest:
+            if task_digest(request.task) != state.task_digest:
                 raise Refused(
                     wire.REPLAY_MISMATCH,
                     f"Cannot continue {request.rollout_id}, because it was saved with another "
@@ -134,8 +134,8 @@ def _before_failure(reply: wire.RunReply, request: wire.RunRequest) -> SavedRun:
         if any(entry.server != STEP for entry in later):
             raise refusal
         record = rewound(record, failed.number)
-    task_digest = digest_of(request.task)
-    return SavedRun(request.rollout_id, request.run, request.lineage, task_digest, Journal(record))
+    digest = task_digest(request.task)
+    return SavedRun(request.rollout_id, request.run, request.lineage, digest, Journal(record))
 
 
 def _matches_request(found: SavedRun | RetainedResult, request: wire.RunRequest) -> bool:
@@ -145,4 +145,4 @@ def _matches_request(found: SavedRun | RetainedResult, request: wire.RunRequest)
     """
     if isinstance(found, RetainedResult):
         return found.run.attempt_index >= request.lineage
-    return (found.lineage, found.task_digest) == (request.lineage, digest_of(request.task))
+    return (found.lineage, found.task_digest) == (request.lineage, task_digest(request.task))

@@ -11,16 +11,16 @@ from typing import Any
 from attrs import evolve
 
 from quiesce._replay.work_time import WorkClock
-from quiesce.fsm.ports.outcome import BadValue, Refused
+from quiesce.fsm.ports.outcome import Refused
 from quiesce.participants.gym.protocol import wire
 from quiesce.participants.gym.protocol.ends import BAD_RESULT, RunError
 from quiesce.participants.gym.saved.agents import RetainedResult, SavedRun
-from quiesce.storage.format.jsontext import canonical, digest_of
+from quiesce.storage.format.jsontext import digest_of
 from quiesce.storage.journal.journal import Journal, Record, other_models
 from quiesce.storage.journal.records import encode_journal
 from quiesce.storage.journal.resume import ResumePlan
-from quiesce.storage.journal.tagged_values import result_as_json
 from quiesce.storage.journal.unrecorded import side_effect
+from quiesce.storage.journal.values import encode_result, task_digest, without_pickle
 
 # The places where a call in flight can be. A call that waits at the gate counts as parked (H5).
 GATE, MODEL, RESOURCE, RETRY, STEP = "gate", "model", "resource", "retry", "step"
@@ -49,7 +49,10 @@ class ServerRun:
         mark_dirty: Callable[[str], None],
     ) -> None:
         self.rollout_id, self.run, self.lineage = request.rollout_id, request.run, request.lineage
-        self.task, self.task_digest = request.task, digest_of(request.task)
+        self.task = request.task
+        if journal.task and journal.task == json.dumps(plain := without_pickle(request.task)):
+            self.task = plain  # Up to release 0.4.0 its agent got this, and made its calls with it.
+        self.task_digest = task_digest(request.task)
         self.journal, self._mark_dirty = journal, partial(mark_dirty, request.rollout_id)
         self.in_flight: dict[int, str] = {}  # the place of each call in flight, by its number
         # The ids of the model calls whose generation a crash may have interrupted (T5).
@@ -180,22 +183,19 @@ RolloutState = ServerRun | SavedRun | RetainedResult
 
 
 def build_run_reply(run: ServerRun, result: Any, failure: RunError | None) -> wire.RunReply:
-    """Build the response to /run.
-
-    The result is converted to JSON and back, so that it is the same before and after a restore.
-    Tuples become lists, for example. A result that cannot be converted is reported as an error.
-    """
+    """Build the response to /run. A result whose reward is not finite is reported as an error."""
     try:
-        result = json.loads(canonical(result_as_json(result, wire.UNSENDABLE)))
-    except BadValue as problem:
-        result = None
+        plain, pickled = encode_result(result, wire.UNSENDABLE)
+    except Exception as problem:  # noqa: BLE001  # A thread of the agent may still be changing it.
+        plain, pickled = None, ""
         failure = failure or RunError(BAD_RESULT, str(problem))
-    result = run.journal.masked_result(result, run.task)
+    result = run.journal.masked_result(plain, run.task)
     error = None if failure is None else run.journal.keys.mask_error(failure.message)
     return wire.RunReply(
         rollout_id=run.rollout_id,
         attempt_index=run.run.attempt_index,
         result=result,
+        result_pickle=pickled if result == plain else "",
         result_digest=digest_of({"result": result, "error": error}),
         rows=run.journal.rows(),
         turns=len(run.journal.committed()),

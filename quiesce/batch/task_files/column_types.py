@@ -10,6 +10,7 @@ from typing import Any
 
 from quiesce.batch.task_files.json_reader import parse_json
 from quiesce.batch.task_files.task import ReadError, Task, excerpt
+from quiesce.storage.journal.values import readable
 
 _MISSING = frozenset({"", "nan", "na", "n/a", "null", "none"})
 _BOOLEANS = {
@@ -41,7 +42,7 @@ def apply_column_types(
             try:
                 fields[name] = _convert(fields[name], type_name, decimal)
             except (ValueError, RecursionError) as error:
-                found = excerpt(_as_text(fields[name]))
+                found = excerpt(_as_text(readable(fields[name])))
                 raise ReadError(
                     f"Cannot read {found} in column {name!r} as {type_name}. {error}", task.where
                 ) from None
@@ -65,13 +66,13 @@ def check_columns_exist(
 
 def _convert(value: Any, type_name: str, decimal: str | None) -> Any:
     """Convert a value to the named column type. Missing values become None."""
-    if value is None:
+    if type_name == "json" and not isinstance(value, str | bytes):
+        return value
+    if (value := readable(value)) is None:
         return None
     if type_name == "text":
         return _as_text(value)
     if not isinstance(value, str):
-        if type_name == "json":
-            return value
         # A number from JSON or Parquet is not ambiguous, whatever --decimal says.
         value, decimal = _as_text(value), "."
     text = value.strip()

@@ -1,6 +1,6 @@
 """Read tasks from an .xlsx workbook. Importing this module needs the `excel` extra.
 
-A sheet is read like the CSV file with the same cells, so both follow the same rules.
+A sheet's layout is read like the CSV file with the same cells, so both follow the same rules.
 """
 
 from __future__ import annotations
@@ -61,18 +61,46 @@ warnings.filterwarnings("ignore", category=UserWarning, module="openpyxl")
 def read_excel(
     path: Path, sheet_name: str | None, options: TableOptions, typed: Collection[str]
 ) -> Iterator[Task]:
-    """Yield one task for each row of a sheet that is not blank. All its values are text."""
+    """Yield one task for each row of a sheet that is not blank. A cell keeps its type."""
     try:
         with path.open("rb") as file:  # With a path, openpyxl would go by the extension.
             workbook = _Workbook(file)
             sheet = _Sheet(workbook, workbook.choose_sheet(sheet_name))
             header, _ = read_header(sheet.lines(), evolve(options, delimiter=",", quotes=True))
-            yield from tasks_of(sheet.rows(header, TaskTable(header, typed)), options)
+            for task in tasks_of(sheet.rows(header, TaskTable(header, typed)), options):
+                yield _with_values(task, typed)
     except _DAMAGE as error:
         raise ReadError(
             f"The file is not a valid Excel workbook ({error}). Save it again as .xlsx. If it is "
             "another ZIP archive, unpack it."
         ) from error
+
+
+class _CellText(str):
+    """The text of a cell that holds something else, or nothing. The layout goes by the texts."""
+
+    value: Any
+
+
+def _with_values(task: Task, typed: Collection[str]) -> Task:
+    """Give each field its cell's value, unless --column-type is to convert its text."""
+    texts = {
+        name: str(text)
+        for name, text in task.fields.items()
+        if isinstance(text, _CellText) and name not in typed
+    }
+    fields = {
+        name: text.value if name in texts else str(text) for name, text in task.fields.items()
+    }
+    return evolve(task, fields=fields, texts=texts)
+
+
+def _cell_text(value: Any) -> str:
+    if isinstance(value, str):
+        return _text_of(value)
+    text = _CellText(_text_of(value))
+    text.value = value
+    return text
 
 
 class _SheetParser(WorkSheetParser):  # type: ignore[misc]
@@ -237,7 +265,7 @@ class _Sheet:
             row = self._texts(cells)
             merged = [(area, text) for area, text in merged if area.max_row >= number]
             for area in self._merged_from.get(number, ()):
-                if text := "".join(row[area.min_col - 1 : area.min_col]):
+                if area.min_col <= len(row) and (text := row[area.min_col - 1]):
                     merged.append((area, text))
             if number <= header.last_line or not "".join(row).strip(BLANK):
                 continue
@@ -271,10 +299,10 @@ class _Sheet:
         return None
 
     def _texts(self, cells: list[Cell]) -> list[str]:
-        row = [""] * self._width
+        row = [_cell_text(None)] * self._width
         for cell in cells:
             if cell["column"] <= self._width:
-                row[cell["column"] - 1] = _text_of(cell["value"])
+                row[cell["column"] - 1] = _cell_text(cell["value"])
         return row
 
     def _check_value(self, cell: Cell) -> None:

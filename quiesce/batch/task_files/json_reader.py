@@ -23,7 +23,6 @@ _LOOKAHEAD = 32
 # Joining files leaves their byte order marks between values.
 _NOT_SPACE = re.compile(r"[^ \t\r\n\ufeff]")
 _SURROGATE_ESCAPE = re.compile(r"\\u[dD][89a-fA-F]")
-_CONSTANTS = {"NaN": None, "Infinity": "Infinity", "-Infinity": "-Infinity"}
 
 # Longer lines go to the scanner, because one line may hold the whole file.
 _MAX_LINE_LENGTH = 1 << 20
@@ -79,9 +78,7 @@ def _finite_float(text: str) -> float:
     return value
 
 
-_DECODER = json.JSONDecoder(
-    object_pairs_hook=_unique_keys, parse_float=_finite_float, parse_constant=_CONSTANTS.get
-)
+_DECODER = json.JSONDecoder(object_pairs_hook=_unique_keys, parse_float=_finite_float)
 
 
 def _check_surrogates(value: Any) -> None:

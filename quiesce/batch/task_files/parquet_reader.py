@@ -2,14 +2,10 @@
 
 from __future__ import annotations
 
-import base64
 import contextlib
-import json
-import math
 import re
 import uuid
 from collections.abc import Callable, Collection, Iterator, Mapping
-from datetime import date, datetime, timedelta
 from itertools import islice, pairwise
 from pathlib import Path
 from typing import Any
@@ -25,8 +21,6 @@ from quiesce.batch.task_files.task import MAX_RECORD_SIZE, OversizedRecord, Read
 _BATCH_ROWS = 512
 _BATCH_BYTES = 1 << 24
 _FEATHER_MAGIC = b"ARROW1"
-_EPOCH = datetime(1970, 1, 1)
-_FRACTION_DIGITS = {"s": 0, "ms": 3, "us": 6, "ns": 9}
 _JSON = "arrow.json"
 
 
@@ -42,7 +36,7 @@ def _parse_json_cell(text: str) -> Any:
 
 _EXTENSIONS: dict[str, Callable[[Any], Any]] = {
     _JSON: _parse_json_cell,
-    "arrow.uuid": lambda value: str(uuid.UUID(bytes=value)),
+    "arrow.uuid": lambda value: uuid.UUID(bytes=value),
     "arrow.bool8": bool,
 }
 # The stored values of these extension types need no decoding.
@@ -53,7 +47,7 @@ _PLAIN_EXTENSIONS = re.compile(
 
 
 def read_columns(path: Path, format_name: str, typed: Mapping[str, str]) -> Iterator[Task]:
-    """Yield one task for each row, with its values in their JSON form.
+    """Yield one task for each row, with its values as pyarrow gives them.
 
     `format_name` is "parquet" or "arrow". `typed` has the types of --column-type, whose columns
     must exist.
@@ -180,7 +174,7 @@ def _checked(field: Any, column_type: str | None) -> Any:
 
 
 def _rows(batch: Any, fields: list[Any], first_row: int) -> Iterator[tuple[Any, ...]]:
-    """Yield each row of an Arrow batch as JSON values. `first_row` is for error messages."""
+    """Yield each row of an Arrow batch. `first_row` is for error messages."""
     if batch.get_total_buffer_size() > MAX_RECORD_SIZE:
         # A slice of a dictionary or a view would count the values of all rows.
         sized = [c for c in batch.columns if not re.search(r"dictionary<|_view\b", str(c.type))]
@@ -190,11 +184,11 @@ def _rows(batch: Any, fields: list[Any], first_row: int) -> Iterator[tuple[Any, 
     columns = []
     for field, column in zip(fields, batch.columns, strict=True):
         try:
-            columns.append(_to_json(column, field))
-        except (ValueError, OverflowError, RecursionError) as error:
+            columns.append(_values(column, field))
+        except (ValueError, TypeError, OverflowError, RecursionError) as error:
             if len(batch) == 1:
                 raise ReadError(
-                    f"Column {field.name!r} has no JSON form ({error}). Correct or drop it.",
+                    f"Column {field.name!r} cannot be read ({error}). Correct or drop it.",
                     f"row {first_row}",
                 ) from error
             # Convert the rows one by one, to name the row at fault and yield those before it.
@@ -204,52 +198,45 @@ def _rows(batch: Any, fields: list[Any], first_row: int) -> Iterator[tuple[Any, 
     yield from zip(*columns, strict=True)
 
 
-def _to_json(array: Any, field: Any) -> list[Any]:
-    """Convert an Arrow array, whose field in the schema is `field`, to a list of JSON values."""
+def _values(array: Any, field: Any) -> list[Any]:
+    """Convert an Arrow array, whose field in the schema is `field`, to a list of values."""
     array = getattr(array, "storage", array)
     kind = array.type
     if decode := _EXTENSIONS.get(_extension_of(field)):
         return _map(decode, array)
     if types.is_dictionary(kind):
-        return _to_json(array.dictionary_decode(), field.with_type(kind.value_type))
+        return _values(array.dictionary_decode(), field.with_type(kind.value_type))
     if types.is_union(kind) or types.is_interval(kind) or types.is_run_end_encoded(kind):
         raise ValueError(f"its type is {kind}")
     if types.is_nested(kind):
         present = array.is_valid().to_pylist()
-        values = _nested_to_json(array)
+        values = _nested_values(array)
         return [value if valid else None for value, valid in zip(values, present, strict=True)]
-    if types.is_floating(kind):
-        return _map(_float_to_json, array.cast(pa.float64()) if types.is_float16(kind) else array)
-    if types.is_decimal(kind):
-        return _map(lambda value: format(value, "f"), array)
     if types.is_temporal(kind):
-        return _temporal_to_json(array)
-    if "binary" in str(kind):
-        return _map(lambda value: base64.b64encode(value).decode(), array)
-    return list(array.to_pylist())
+        return _times_of(array)
+    return list((array.cast(pa.float64()) if types.is_float16(kind) else array).to_pylist())
 
 
-def _nested_to_json(array: Any) -> list[Any]:
-    """Convert an Arrow array of structs, maps or lists to a list of JSON values."""
+def _nested_values(array: Any) -> list[Any]:
+    """Convert an Arrow array of structs, maps or lists to a list of Python's values."""
     kind = array.type
     if types.is_struct(kind):
         names = [field.name for field in kind]
-        children = list(map(_to_json, array.flatten(), kind))
+        children = list(map(_values, array.flatten(), kind))
         rows = zip(*children, strict=True) if children else [()] * len(array)
         return [_object(names, values) for values in rows]
     if types.is_map(kind):
         offsets = array.offsets.to_pylist()
         used = slice(offsets[0], offsets[-1])
-        keys = _to_json(array.keys[used], kind.key_field)
-        keys = [key if isinstance(key, str) else json.dumps(key) for key in keys]
-        items = _to_json(array.items[used], kind.item_field)
+        keys = _values(array.keys[used], kind.key_field)
+        items = _values(array.items[used], kind.item_field)
         bounds = pairwise(offset - used.start for offset in offsets)
         return [_object(keys[start:end], items[start:end]) for start, end in bounds]
-    elements = iter(_to_json(array.flatten(), kind.value_field))
+    elements = iter(_values(array.flatten(), kind.value_field))
     return [list(islice(elements, length or 0)) for length in array.value_lengths().to_pylist()]
 
 
-def _object(keys: list[str], values: Collection[Any]) -> dict[str, Any]:
+def _object(keys: list[Any], values: Collection[Any]) -> dict[Any, Any]:
     """Build a dict from keys and values. Raises ValueError for a repeated key."""
     members = dict(zip(keys, values, strict=True))
     if len(members) != len(keys):
@@ -257,33 +244,12 @@ def _object(keys: list[str], values: Collection[Any]) -> dict[str, Any]:
     return members
 
 
-def _float_to_json(value: float) -> float | str | None:
-    """Return a finite float unchanged, NaN as None, and infinity as a string."""
-    if math.isfinite(value):
-        return value
-    return None if math.isnan(value) else json.dumps(value)
-
-
-def _temporal_to_json(array: Any) -> list[Any]:
-    """Format dates and times as ISO 8601, from raw integers to preserve nanoseconds."""
-    kind = array.type
-    if types.is_date(kind):
-        return _map(date.isoformat, array)
-    digits = _FRACTION_DIGITS[kind.unit]
-
-    def to_iso(ticks: int) -> str:
-        """Format a count of the column's time units as an ISO 8601 time or duration."""
-        is_duration = types.is_duration(kind)
-        seconds, rest = divmod(abs(ticks) if is_duration else ticks, 10**digits)
-        fraction = f".{rest:0{digits}}".rstrip("0") if rest else ""
-        if is_duration:
-            return f"{'-' if ticks < 0 else ''}PT{seconds}{fraction}S"
-        moment = _EPOCH + timedelta(seconds=seconds)
-        if types.is_time(kind):
-            return moment.time().isoformat() + fraction
-        return moment.isoformat() + fraction + ("Z" if kind.tz else "")
-
-    return _map(to_iso, array.view(pa.int32() if kind.bit_width == 32 else pa.int64()))
+def _times_of(array: Any) -> list[Any]:
+    """Return dates, times or durations. Only pandas has types that hold nanoseconds."""
+    try:
+        return list(array.to_pylist())
+    except ValueError as error:
+        raise ValueError("install pandas for its nanoseconds") from error
 
 
 def _map(convert: Callable[[Any], Any], array: Any) -> list[Any]:

@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection
+from collections.abc import Collection, Mapping
 from typing import Any
 
 from attrs import field, frozen
+
+from quiesce.storage.journal.values import readable
 
 # In characters of text, or bytes of a binary format. It is more than an agent server accepts.
 MAX_RECORD_SIZE = 100_000_000
@@ -33,13 +35,19 @@ class Task:
 
     Attributes:
         where: Where the task starts, such as "line 12" or, in Parquet, "row 7".
-        fields: The task's values by name. They are plain JSON values.
+        fields: The task's values by name.
         corrected: The fields that release 0.3.0 left out, left empty, or left as JSON text.
+        texts: The text of each cell of a workbook that holds anything else.
     """
 
     where: str
     fields: dict[str, Any]
     corrected: Collection[str] = field(default=(), eq=False)
+    texts: Mapping[str, str] = field(factory=dict, eq=False, repr=False)
+
+    def earlier_reading(self) -> Task:
+        """Return the task as release 0.4.0 read it, with only JSON values."""
+        return Task(self.where, readable({**self.fields, **self.texts}), self.corrected)
 
 
 class TaskFileError(ValueError):

@@ -143,7 +143,7 @@ class TaskFile:
         for path, partition in partitions.items():
             suffix = "" if path == self.path else f" of {path}"
             for task in self._read(path, partition):
-                yield Task(task.where + suffix, task.fields, task.corrected) if suffix else task
+                yield evolve(task, where=task.where + suffix) if suffix else task
         if task is None:
             raise _error(self.path, str(EmptyFile()))
 
@@ -300,7 +300,7 @@ class TaskFile:
 def _in_partition(task: Task, partition: Mapping[str, Any]) -> Task:
     """Add the fields of a task's folders, except those that the file has too."""
     added = {name: value for name, value in partition.items() if name not in task.fields}
-    return Task(task.where, task.fields | added, {*task.corrected, *added})
+    return evolve(task, fields=task.fields | added, corrected={*task.corrected, *added})
 
 
 @contextmanager

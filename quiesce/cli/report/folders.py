@@ -39,6 +39,7 @@ from quiesce.storage.disk.line_file import LineFile
 from quiesce.storage.folder.root import read_records
 from quiesce.storage.journal.json_values import finite, mapping
 from quiesce.storage.journal.model_apis.content import value_of
+from quiesce.storage.journal.values import without_pickle
 
 PREVIEW_CHARS = 200
 MASKED_CHARS = 2000  # A text is masked before it is cut, so that no part of a key remains.
@@ -364,7 +365,7 @@ class _Reader:
                 is_added = rollout.result.id.endswith(f"_g{task.get('generation')}")
                 if is_added or found.history.prompt is None:
                     task.pop("generation", None)
-                return task
+                return dict(without_pickle(task))
         return None
 
     def _task(self, contents: Any, rollouts: Sequence[RolloutFigures]) -> PlayedTask:

@@ -74,6 +74,7 @@ from quiesce.participants.histories.archive import RolloutArchive
 from quiesce.participants.histories.forking import ForkPoint
 from quiesce.storage.journal.sampling import Parameters, checked_sampling
 from quiesce.storage.journal.trained_models import TrainedModels, model_of
+from quiesce.storage.journal.values import encode_task
 
 log = logger("quiesce.job")
 
@@ -391,7 +392,7 @@ class JobController(RlController):
     def _task_of(self, entry: LedgerEntry) -> dict[str, Any]:
         if entry.is_side:
             return self.side_tasks[entry.rollout_id].task
-        return with_generation(self._source.task_of(entry), entry.generation)
+        return with_generation(encode_task(self._source.task_of(entry)), entry.generation)
 
     def _request(self, entry: LedgerEntry) -> RunRequest:
         request = super()._request(entry)

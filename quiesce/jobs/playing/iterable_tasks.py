@@ -36,7 +36,7 @@ from quiesce.participants.controller.state import Found, Records
 from quiesce.participants.controller.steps import Task
 from quiesce.participants.controller.training_rows import digest
 from quiesce.participants.data_plane.plane import Row
-from quiesce.storage.journal.tagged_values import task_as_json, untagged
+from quiesce.storage.journal.values import EncodedTask, encode_task, plain_task
 
 log = logger("quiesce.job")
 
@@ -150,8 +150,7 @@ class IterableLoader:
         self.position.spare.append(index)
 
     def task(self, index: int) -> dict[str, Any]:
-        task: dict[str, Any] = untagged(json.loads(self.tasks[str(index)].text))
-        return task
+        return EncodedTask(json.loads(self.tasks[str(index)].text))
 
     def state_dict(self) -> dict[str, Any]:
         return {**strict.write(self.position), **self.versions.to_json()}
@@ -227,7 +226,7 @@ class IterableLoader:
         )
 
     def _next_task(self) -> dict[str, Any] | None:
-        """Return the next task as JSON data, and pass over single items that have no such form."""
+        """Return the next task encoded, and pass over single items that cannot be."""
         bad_in_a_row = 0
         while (item := self.reader.read()) is not END:
             try:
@@ -241,7 +240,7 @@ class IterableLoader:
 
 
 def _as_task(item: Any, where: str) -> dict[str, Any]:
-    task = task_as_json(item, where)
+    task = encode_task(item, where)
     if not isinstance(task, dict):
         raise BadValue(where, f"It is a {type(item).__name__}. Yield one dict at a time")
     return task
@@ -249,7 +248,7 @@ def _as_task(item: Any, where: str) -> dict[str, Any]:
 
 def _digest_of(item: Any) -> str:
     try:
-        return digest(task_as_json(item))[:DIGEST_CHARS]
+        return digest(plain_task(item))[:DIGEST_CHARS]
     except BadValue:
         return ""
 

@@ -12,6 +12,7 @@ from quiesce.jobs.launching.loaded_code import CodeVersion
 from quiesce.participants.controller.bookkeeping import LazyRecords
 from quiesce.participants.controller.ledger import MASKED, LedgerEntry, RolloutLedger
 from quiesce.participants.controller.state import Records
+from quiesce.participants.controller.training_rows import PICKLE
 from quiesce.participants.data_plane.packed import PackedRow
 from quiesce.participants.gym.protocol.wire import RunReply
 from quiesce.participants.histories.history import History
@@ -124,6 +125,7 @@ class OldCode:
         current = dict(row)
         if known.rescored:
             current.pop("reward", None)  # The new result may have none.
+            current.pop(PICKLE, None)
             current |= json.loads(known.rescored)
         if digest := self._other_digest(entry):
             current[COLUMN] = digest

@@ -28,6 +28,7 @@ from quiesce.jobs.results import assemble
 from quiesce.jobs.sandboxes import SAVE_POINTS
 from quiesce.participants.controller.ledger import LedgerEntry
 from quiesce.participants.controller.results import end_columns
+from quiesce.participants.controller.training_rows import PICKLE
 from quiesce.participants.data_plane.memory import MemoryDataPlane
 from quiesce.participants.gym.client.actor import GymCoordinator
 from quiesce.participants.gym.protocol import wire
@@ -43,7 +44,7 @@ log = logger("quiesce.job")
 
 MAX_WITHHELD_RUNS = 6  # Each waits longer for its judge (W88).
 TRIES = 3  # for a rollout whose worker dies
-_RESULT_COLUMNS: Sequence[str] = ("reward", "result", "end", "error")
+_RESULT_COLUMNS: Sequence[str] = ("reward", "result", PICKLE, "end", "error")
 REFUSING_TURNS = {
     "_refuses_turns": True,
     "tokens": "given",

@@ -62,7 +62,7 @@ from quiesce.participants.histories.runner import new_rollout_id
 from quiesce.storage.journal.model_apis.api import Action
 from quiesce.storage.journal.reply import Reply
 from quiesce.storage.journal.sampling import Parameters
-from quiesce.storage.journal.tagged_values import task_as_json, untagged
+from quiesce.storage.journal.values import decode_task, encode_task, without_pickle
 
 log = logger("quiesce.job")
 # A call that is cancelled because the job ends must keep its rollouts for the last snapshot.
@@ -151,7 +151,7 @@ class SideRollouts:
 
         `record` gets the groups, even failed ones, while snapshots still save them.
         """
-        sent = [task_as_json(task, f"task {n} is not JSON") for n, task in enumerate(tasks)]
+        sent = [encode_task(task, f"task {n} cannot be sent") for n, task in enumerate(tasks)]
         members = [
             SideTask(
                 f"task {index} of the evaluation", with_generation(task, sample), sampling=sampling
@@ -159,9 +159,8 @@ class SideRollouts:
             for index, task in enumerate(sent)
             for sample in range(samples)
         ]
-        async with self._played(
-            [sent, samples], members, new_rollout_id, {}, raises=raises
-        ) as rows:
+        arguments = [list(map(without_pickle, sent)), samples]
+        async with self._played(arguments, members, new_rollout_id, {}, raises=raises) as rows:
             played = enumerate(map(as_played, tasks, sent))
             groups = [
                 self._group_of(rows[index * samples : (index + 1) * samples], task)
@@ -184,7 +183,7 @@ class SideRollouts:
         """
         while self.waits_for_weights(name):
             await self._advanced.next_event().wait()
-        sent = task_as_json(task)
+        sent = encode_task(task)
         members = [
             SideTask("a task of the trainer", with_generation(sent, sample), sampling=sampling)
             for sample in range(samples)
@@ -248,13 +247,13 @@ class SideRollouts:
             for entry in turns_of(parent.journal)[: point.turns]
             if isinstance(entry.outcome, Reply)
         ]
-        arguments = [point.parent, point.task, replies, repr(actions)]
+        arguments = [point.parent, without_pickle(point.task), replies, repr(actions)]
         members = [SideTask(f"a fork of {point.parent}", point.task, point)] * len(actions)
         new_id = partial(new_rollout_id, point.parent)
         async with self._played(arguments, members, new_id, shared, raises=raises) as rows:
             if self._handover:
                 self._rl.model_check.check_unambiguous(filter(None, rows))
-            group = self._group_of(rows, untagged(parent.task or {}))
+            group = self._group_of(rows, decode_task(point.task))
         if raises:
             _raise_failures([group], members[:1])
         return group

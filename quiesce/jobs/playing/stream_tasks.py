@@ -29,7 +29,7 @@ from quiesce.participants.controller.restoring import GAVE_UP, UNUSABLE_ROWS, Co
 from quiesce.participants.controller.state import Found, Records
 from quiesce.participants.controller.steps import Task
 from quiesce.participants.data_plane.plane import TRAIN, Row
-from quiesce.storage.journal.tagged_values import task_as_json
+from quiesce.storage.journal.values import EncodedTask, encode_task
 
 MAX_FAILED_GROUPS = 16  # this many failures in a row point to the agent, not to a task
 # A finished group keeps its task in its first rows. There are two, in case one gets damaged.
@@ -242,11 +242,10 @@ class StreamTasks(TaskSource):
         """Return a copy of the group's task, which the first call reads from the data set."""
         if entry.group not in self._sent_tasks:
             given = self.loader.task(entry.prompt)
-            text = json.dumps(task_as_json(given))
+            text = json.dumps(encode_task(given))
             self._sent_tasks[entry.group] = _GroupTask(entry.group, text)
             self._given_tasks[entry.group] = given
-        task: Task = json.loads(self._sent_tasks[entry.group].task)
-        return task
+        return EncodedTask(json.loads(self._sent_tasks[entry.group].task))
 
     def records(self, rl: JobController) -> Records:
         """Return the state for a snapshot, and forget the tasks that are no longer needed."""

@@ -24,7 +24,7 @@ from quiesce.participants.controller.bookkeeping import LazyRecords
 from quiesce.participants.controller.training_rows import digest
 from quiesce.participants.data_plane.packed import get_packed, put_packed
 from quiesce.participants.data_plane.plane import TRAIN, Row
-from quiesce.storage.journal.tagged_values import untagged
+from quiesce.storage.journal.values import decode_task
 
 log = logger("quiesce.job")
 
@@ -129,7 +129,7 @@ class Verdicts:
                 rows = list((await get_packed(rl.plane, TRAIN, verdict.copies)).values())
             async with self.judging:
                 for group in groups_of(
-                    rows, {name: untagged(json.loads(verdict.task))}, rl.failed_reward
+                    rows, {name: decode_task(json.loads(verdict.task))}, rl.failed_reward
                 ):
                     await verdict_of(keep, group)
                 self._add(verdict)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import math
 from collections import Counter, defaultdict
 from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -86,7 +87,7 @@ def group_metrics(
     metrics |= _summary("longest_prompt_tokens", longest)
     results = defaultdict[str, list[float]](list)
     for rollout in chain(*groups):
-        for name, number in _numbers(rollout.result, "result"):
+        for name, number in _numbers(json.loads(rollout.packed_row["result"]), "result"):
             results[name].append(number)
     results.pop("result/reward", None)
     commonest = sorted(results, key=lambda name: -len(results[name]))[:MAX_RESULT_KEYS]

@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 from starlette.responses import JSONResponse
 
-from quiesce._replay.steps import StepFailed, step
+from quiesce._replay.steps import step
 from quiesce._servers.http.asgi import call_buffered
 from quiesce._servers.http.listening import listening
 from quiesce.participants import open_files
@@ -64,7 +64,7 @@ async def catches(shortage):
 async def catches_from_a_step(shortage):
     try:
         return await step(raises)(shortage)
-    except StepFailed:
+    except OSError:
         return 0.0
 
 
@@ -84,7 +84,7 @@ async def test_code_that_exceeds_the_limit_of_its_own_sandbox_keeps_its_reward(t
             return sandbox.submit(os.pipe).result()
 
     async def agent(task, http):
-        with pytest.raises(StepFailed, match=r"OSError.*open files"):
+        with pytest.raises(OSError, match="open files"):
             execute()
         return 0.0
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import json
+import threading
 
 import numpy as np
 import pytest
@@ -37,24 +38,24 @@ def with_values(*values: object, epochs: int | None = 1, **options: object) -> C
     return trainer
 
 
-async def test_a_non_json_prompt_is_logged_once_and_the_other_prompts_continue(caplog):
-    trainer = with_values(1j, np.int64(3))
+async def test_an_unsendable_prompt_is_logged_once_and_the_other_prompts_continue(caplog):
+    trainer = with_values(threading.Lock(), np.int64(3))
     await rollout_pump(trainer).run()
     assert asked(trainer) == ["p1_g0", "p1_g1"]
     assert trainer.rl.ledger.totals.dropped == {BAD_TASK: 1}
     (said,) = caplog.messages
-    assert said.startswith("p0 (prompt 0) is dropped: the task is not JSON: task.value")
+    assert said.startswith("p0 (prompt 0) is dropped: the task cannot be sent: task.value")
 
 
 @pytest.mark.parametrize("epochs", [1, None])
 async def test_a_data_set_without_any_sendable_task_raises(epochs):
     with pytest.raises(ExceptionGroup) as raised:
-        await rollout_pump(with_values(1j, 1j, epochs=epochs)).run()
+        await rollout_pump(with_values(threading.Lock(), threading.Lock(), epochs=epochs)).run()
     assert raised.group_contains(ValueError, match="data set.*task.value")
 
 
 async def test_many_bad_prompts_among_good_ones_do_not_end_the_job():
-    trainer = with_values(0, *[1j] * (MAX_BAD_TASKS // 2), epochs=3)
+    trainer = with_values(0, *[threading.Lock()] * (MAX_BAD_TASKS // 2), epochs=3)
     await rollout_pump(trainer, max_open_groups=9).run()
     assert trainer.rl.conservation()["buffered"] == 3
 
@@ -104,10 +105,10 @@ async def test_a_failing_assemble_function_drops_the_group():
     assert trainer.rl.ledger.totals.dropped == {GAVE_UP: 1}
 
 
-async def test_a_step_names_the_non_json_key_of_a_task_before_anything_is_drawn():
+async def test_a_step_names_the_unsendable_key_of_a_task_before_anything_is_drawn():
     trainer, steps = opened()
-    with pytest.raises(ValueError, match=r"task 1 of step 1 is not JSON: task\.n"):
-        await steps.play(1, [{"n": 0}, {"n": 1j}])
+    with pytest.raises(ValueError, match=r"task 1 of step 1 cannot be sent: task\.n"):
+        await steps.play(1, [{"n": 0}, {"n": threading.Lock()}])
     assert trainer.rl.loader.drawn == 0
     rows = await steps.play(np.int64(1), [{"n": np.int64(0)}])
     assert await steps.play(1, [{"n": 0}]) == rows

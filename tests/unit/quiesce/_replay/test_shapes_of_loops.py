@@ -29,7 +29,7 @@ import httpx
 import numpy
 import pytest
 
-from quiesce._replay.steps import StepFailed, step
+from quiesce._replay.steps import step
 from quiesce._servers.resource.server import ResourceServer
 from quiesce._testing.loop_check.in_process import (
     DeterministicLoop,
@@ -525,7 +525,7 @@ async def steps(task, http):
     said = [await ask(http, f"{roll(6)}")]
     try:
         await fails()
-    except StepFailed as failed:
+    except KeyError as failed:
         said.append(await ask(http, f"slow {failed}"))
     rolled = await asyncio.gather(*[asyncio.to_thread(roll, n + 2) for n in range(3)])
     return [*said, await ask(http, f"{rolled}")]

@@ -96,7 +96,7 @@ def add_by_rebinding(held):
     [
         step(add),
         step(add_async),
-        step(add_and_raise, exact=True),
+        step(add_and_raise),
         lambda held: asyncio.to_thread(step(add), held),
         lambda held: step(lambda: add(held))(),
         lambda held: step(held.world.items.add)(0),
@@ -104,7 +104,7 @@ def add_by_rebinding(held):
         add_by_rebinding,
         lambda held: step(lambda *, given=held: add(given))(),
         lambda held: step(lambda call: call())(lambda given=held: add(given)),
-        lambda held: step(lambda: held.world, exact=True)().items.add(0),
+        lambda held: step(lambda: held.world)().items.add(0),
         lambda held: step(Shop(held).buy)(),
         read_from_file,
     ],
@@ -135,7 +135,7 @@ def test_a_rerun_that_skips_the_change_is_marked(tmp_path):
 
 
 def test_a_result_that_cannot_be_read_does_not_fail_its_step(tmp_path):
-    work = step(lambda: [weakref.proxy(Hand())], exact=True)
+    work = step(lambda: [weakref.proxy(Hand())])
     assert play(tmp_path, lambda _: len(work()), crash_after_s=1000) == (0, set())
 
 
@@ -154,7 +154,7 @@ def test_a_step_that_only_uses_its_clients_and_locks_is_not_marked(tmp_path):
     def depth(level):
         return level and depth(level - 1)
 
-    @step(exact=True)
+    @step
     def use(lock, log, *_):
         with lock:
             log.debug("used")

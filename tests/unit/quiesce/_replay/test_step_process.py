@@ -36,13 +36,12 @@ async def eventually(condition):
         (lambda: signal.raise_signal(signal.SIGKILL), None, "signal 9"),
         (lambda: os._exit(0), None, "exit code 0"),
         (lambda: sys.exit(0), None, "SystemExit"),
-        (lambda: 1 / 0, None, "ZeroDivisionError"),
     ],
 )
 async def test_a_failure_raises_step_failed_in_and_outside_a_run(tmp_path, work, timeout_s, error):
     async def loop(*_):
         with pytest.raises(StepFailed, match=error):
-            step(work, process=True, timeout_s=timeout_s, exact="Exit" in error)()
+            step(work, process=True, timeout_s=timeout_s)()
         return 1
 
     assert (await GymHarness(tmp_path, loop).run()).result == await loop()

@@ -1,4 +1,4 @@
-"""An exact step gives its caller the function's own outcome, also after a restore (W18)."""
+"""A step gives its caller the function's own outcome, also after a restore (W18)."""
 
 import asyncio
 import dataclasses
@@ -11,9 +11,10 @@ import httpx
 import numpy as np
 import pytest
 
-from quiesce._replay import step_values, step_warnings
+from quiesce._replay import step_values
 from quiesce._replay.step_values import Ending
 from quiesce.gym import Outage, StepFailed, step
+from quiesce.storage.journal.reply import PICKLED, Reply
 from tests.gym_world import GymHarness
 from tests.unit.quiesce._replay.crashing import Crashes, chat
 
@@ -96,12 +97,12 @@ def play(root, value, way="loop"):
     seen = []
     calls = []
 
-    @step(exact=True)
+    @step
     def work():
         calls.append(None)
         return giving(value)
 
-    @step(exact=True)
+    @step
     async def work_async():
         return work()
 
@@ -148,7 +149,7 @@ def test_a_step_whose_pickle_no_longer_loads_runs_again(tmp_path, monkeypatch, w
 
 
 def test_a_pickle_of_a_class_that_is_gone_gives_no_ending(monkeypatch):
-    outcome = step_values.exact_outcome(Ending(Hit(1)))
+    outcome = step_values.outcome_of(Ending(Hit(1)))
     monkeypatch.delattr(sys.modules[__name__], "Hit")
     assert step_values.ending_of(outcome) is None
 
@@ -156,18 +157,18 @@ def test_a_pickle_of_a_class_that_is_gone_gives_no_ending(monkeypatch):
 def test_a_new_object_and_separate_arrays_lose_no_identity():
     array = np.arange(4)
     assert not step_values.loses_identity([Plain(), Hit, array[::2], array[1::2], None], giving)
-    assert step_values.ending_of(step_values.exact_outcome(Ending(Plain()))).value.rows
+    assert step_values.ending_of(step_values.outcome_of(Ending(Plain()))).value.rows
 
 
 def test_a_list_that_occurs_twice_stays_one_list():
     row = [0]
-    first, second = step_values.ending_of(step_values.exact_outcome(Ending([row, row]))).value
+    first, second = step_values.ending_of(step_values.outcome_of(Ending([row, row]))).value
     assert first is second
 
 
 async def test_the_live_caller_gets_the_same_object(tmp_path):
     async def loop(task, http):
-        return [step(giving, exact=True)(value) is value for value in (SAVED[0], MISSING)]
+        return [step(giving)(value) is value for value in (SAVED[0], MISSING)]
 
     assert (await GymHarness(tmp_path, loop).run()).result == [True, True]
 
@@ -175,13 +176,13 @@ async def test_the_live_caller_gets_the_same_object(tmp_path):
 async def test_an_outage_that_the_agent_catches_still_counts(tmp_path):
     async def loop(task, http):
         with pytest.raises(Outage):
-            step(giving, exact=True)(Outage("tool_server", "The judge is down."))
+            step(giving)(Outage("tool_server", "The judge is down."))
 
     assert (await GymHarness(tmp_path, loop).run()).is_outage
 
 
 def test_a_process_passes_on_values_and_exceptions():
-    work = step(giving, exact=True, process=True)
+    work = step(giving, process=True)
     assert work({1: (2,)}) == {1: (2,)}
     with pytest.raises(NotFound, match="no page"):
         work(NotFound("page"))
@@ -189,15 +190,13 @@ def test_a_process_passes_on_values_and_exceptions():
         work(Lossy())
 
 
-@pytest.mark.parametrize(
-    ("value", "warnings"), [([{"a": [1.5, None]}], 0), ([(1,)], 1), ({"a": {1: 2}}, 1), (Hit(1), 1)]
-)
-async def test_the_first_value_that_json_changes_gets_a_warning(
-    tmp_path, caplog, monkeypatch, value, warnings
-):
+async def test_the_flag_of_earlier_releases_changes_nothing(tmp_path):
     async def loop(task, http):
-        return [step(giving)(value), step(giving)(value)]
+        return [step(giving, exact=exact)((1,)) == (1,) for exact in (False, True)]
 
-    monkeypatch.setattr(step_warnings, "_warned", set())
-    assert (await GymHarness(tmp_path, loop).run()).error is None
-    assert caplog.text.count("exact=True") == warnings
+    assert (await GymHarness(tmp_path, loop).run()).result == [True, True]
+
+
+def test_an_exception_that_an_earlier_release_has_pickled_loads():
+    body = b"(Ncquiesce._replay.step_values\n_new_exception\n(cbuiltins\nKeyError\ntRt."
+    assert type(step_values.ending_of(Reply(200, (PICKLED,), body)).error) is KeyError

@@ -14,7 +14,7 @@ import uuid
 import pytest
 
 from quiesce._replay.patches import clocks
-from quiesce._replay.steps import StepFailed, step
+from quiesce._replay.steps import step
 from quiesce.storage.journal.records import OLDER_FORM
 from tests.gym_world import GymHarness, fence
 from tests.unit.quiesce._replay.support import ASK, restored, saved_at_the_model
@@ -36,7 +36,7 @@ async def test_a_step_runs_once_and_its_result_is_replayed(tmp_path):
 
     async def loop(task, http):
         drawn = await asyncio.gather(draws(1), draws(1), draws(2))
-        with pytest.raises(StepFailed, match="LookupError: gone"):
+        with pytest.raises(LookupError, match="gone"):
             fails()
         await http.post("http://policy/v1/chat/completions", json=ASK)
         return drawn
@@ -134,16 +134,3 @@ async def test_a_journal_in_an_older_format_is_rejected_with_a_clear_error(tmp_p
                 else map(json.loads, (journal.parent / f"{name}.jsonl").read_text().splitlines())
             )
         )
-
-
-async def test_a_step_that_returns_no_json_is_named(tmp_path, caplog):
-    @step
-    def quote():
-        return object()
-
-    async def loop(task, http):
-        with pytest.raises(StepFailed):
-            quote()
-
-    assert (await GymHarness(tmp_path, loop).run()).error is None
-    assert "quote returned a value that is not JSON" in caplog.text

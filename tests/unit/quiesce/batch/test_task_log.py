@@ -9,6 +9,7 @@ from quiesce.batch.selection import TaskSelection
 from quiesce.batch.task_files import TaskFile
 from quiesce.batch.task_log import TaskLog, accept_changes
 from quiesce.jobs.errors import JobError
+from quiesce.storage.journal.values import decode_task
 
 
 def write(folder, tasks):
@@ -62,6 +63,14 @@ def test_only_a_change_to_a_task_that_has_started_is_refused(tmp_path):
         write(tmp_path, tasks)
         with pytest.raises(JobError, match=problem):
             draw_all(tmp_path, ("0",))
+
+
+def test_a_task_that_an_earlier_release_has_started_continues_as_it_was_read(tmp_path):
+    write(tmp_path, [{"limit": float("inf")}] * 2)
+    (tmp_path / "started.jsonl").write_text('{"limit":"Infinity"}\n')
+    for _ in range(2):
+        tasks = [decode_task(task) for task, _ in draw_all(tmp_path).values()]
+        assert tasks == [{"limit": "Infinity"}, {"limit": float("inf")}]
 
 
 @pytest.mark.parametrize("bit", [0, 2, 5, 7])

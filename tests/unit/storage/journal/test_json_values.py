@@ -1,4 +1,4 @@
-"""Tasks, results and steps all accept any value that has a JSON equivalent (W39)."""
+"""Any value that has a JSON equivalent becomes that (W39)."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ import attrs
 import numpy as np
 import pytest
 
-from quiesce._replay.steps import StepFailed, step
+from quiesce._replay.steps import step
 from quiesce.fsm.ports.outcome import BadValue
 from quiesce.participants.gym.protocol.wire import UNSENDABLE
 from quiesce.storage.journal.json_values import as_json
@@ -103,8 +103,6 @@ async def test_tasks_steps_and_results_accept_the_same_values_and_survive_a_rest
 
 async def test_a_step_may_return_nan_but_a_loop_may_not(tmp_path):
     async def loop(task, http):
-        with pytest.raises(StepFailed, match=r"result\.image: a value of type bytes"):
-            step(lambda: {"image": b""})()
         return {"turns": np.int64(1), "reward": step(lambda: np.float32("nan"))()}
 
     reply = await GymHarness(tmp_path, loop).run()

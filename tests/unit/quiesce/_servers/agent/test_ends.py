@@ -12,7 +12,7 @@ from starlette.responses import Response
 from starlette.routing import Route
 
 from quiesce._testing.virtual_time import run
-from quiesce.gym import Outage, StepFailed, step
+from quiesce.gym import Outage, step
 from tests.gym_world import GymHarness, fence
 from tests.unit.quiesce._servers.agent.support import ASK, make_flaky
 
@@ -116,7 +116,7 @@ async def wrapped(*_):
 
 
 async def in_a_step(*_):
-    with contextlib.suppress(StepFailed):
+    with contextlib.suppress(Outage):
         await step(dies)()
     return NOTHING
 
@@ -132,7 +132,7 @@ async def test_an_error_message_that_looks_like_an_outage_is_an_agent_error(tmp_
         raise ValueError("the sandbox failed: says the model")
 
     async def loop(*_):
-        with contextlib.suppress(StepFailed):
+        with contextlib.suppress(ValueError):
             step(fails)()
         fails()
 

@@ -29,7 +29,7 @@ def table(cell: str) -> str:
         ("1\xa0234,5", "float --decimal comma", 1234.5),
         ("TRUE", "bool", True),
         ("no", "bool", False),
-        ('{"a": [1, NaN]}', "json", {"a": [1, None]}),
+        ('{"a": [1, Infinity]}', "json", {"a": [1, float("inf")]}),
     ],
 )
 def test_a_cell_is_converted(files, cell, flags, value) -> None:

@@ -22,27 +22,28 @@ def workbook(*merged, **sheets):
     return content.getvalue()
 
 
-def test_cells_become_the_text_of_their_values(files):
+def test_cells_keep_their_values_and_have_a_text(files):
     cells = {
         "007": "007",
         'say "a,b"_x000D_\nnow': 'say "a,b"\r\nnow',
         42: "42",
-        0.1 + 0.2: "0.3",
+        0.3: "0.3",
         True: "TRUE",
         None: "",
         datetime(2024, 1, 2): "2024-01-02",
         datetime(2024, 1, 2, 3, 4): "2024-01-02T03:04:00",
     }
     content = workbook(tasks=[["id", "task"], *enumerate(cells)])
-    assert files.read("t.xlsx", content, "--column-type id=int") == [
-        {"id": number, "task": text} for number, text in enumerate(cells.values())
-    ]
+    tasks = list(files.write("t.xlsx", content))
+    assert repr([task.fields["task"] for task in tasks[2:]]) == repr([*cells][2:])
+    texts = [task["task"] for task in files.read("t.xlsx", content, "--column-type task=text")]
+    assert texts == [task.earlier_reading().fields["task"] for task in tasks] == [*cells.values()]
 
 
 def test_titles_and_blank_rows_and_columns_are_skipped(files):
     rows = [["My tasks"], [], [None, "id", "task"], [None, 1, "a\nb"], [], [None, 2]]
     content = workbook(tasks=rows)
-    assert files.read("t.xlsx", content) == [{"id": "1", "task": "a\nb"}, {"id": "2", "task": ""}]
+    assert files.read("t.xlsx", content) == [{"id": 1, "task": "a\nb"}, {"id": 2, "task": None}]
     assert files.places("t.xlsx", content) == ["row 4", "row 6"]
 
 
@@ -79,7 +80,7 @@ def test_cells_that_are_merged_for_the_layout_add_no_tasks_or_fields(files):
 def test_a_widened_prompt_does_not_become_the_answer(files):
     rows = [["task", "answer", "low", "high"], ["a", None, 5]]
     [task] = files.read("t.xlsx", workbook("A2:B2", "C2:D2", tasks=rows))
-    assert task == {"task": "a", "answer": "", "low": "5", "high": "5"}
+    assert task == {"task": "a", "answer": None, "low": 5, "high": 5}
 
 
 def test_a_heading_across_the_table_is_refused(files):
@@ -90,7 +91,7 @@ def test_a_heading_across_the_table_is_refused(files):
 def test_a_header_of_two_rows_needs_names(files):
     content = workbook("A1:A2", tasks=[["task", "answer"], [None, "in metres"], ["a", 2]])
     assert "--header-line 2 --columns" in files.error("t.xlsx", content)
-    assert files.read("t.xlsx", content, "--header-line 2 --columns q,a") == [{"q": "a", "a": "2"}]
+    assert files.read("t.xlsx", content, "--header-line 2 --columns q,a") == [{"q": "a", "a": 2}]
 
 
 def test_a_space_in_the_last_cell_of_a_sheet_is_skipped(files):

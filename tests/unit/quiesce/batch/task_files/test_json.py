@@ -55,16 +55,17 @@ def test_a_bare_string_is_the_task_field(files, content) -> None:
 @pytest.mark.parametrize(
     ("text", "value"),
     [
-        ("[NaN]", [None]),
+        ("[NaN]", [float("nan")]),
         ('"NaN"', "NaN"),
-        ("-Infinity", "-Infinity"),
+        ("-Infinity", float("-inf")),
         ("123456789012345678901234567890", 123456789012345678901234567890),
         (r'"\ud83d\ude00 \u003a \\ud83d"', "😀 : \\ud83d"),
         ('"a\u2028b\x85c"', "a\u2028b\x85c"),
     ],
 )
-def test_values_are_strict_json(files, template, text, value) -> None:
-    assert files.read("t.jsonl", template % f'{{"id":1,"v":{text}}}') == [{"id": 1, "v": value}]
+def test_values_are_those_of_pythons_json(files, template, text, value) -> None:
+    tasks = files.read("t.jsonl", template % f'{{"id":1,"v":{text}}}')
+    assert repr(tasks) == repr([{"id": 1, "v": value}])
 
 
 @pytest.mark.parametrize("template", ['{"a":0}\n%s\n{"a":0}\n', '[{"a":0},\n%s,\n{"a":0}]'])

@@ -12,7 +12,7 @@ import pytest
 
 from quiesce.batch.task_files import TaskFile
 
-NANOSECONDS = 1_704_164_645_000_000_001
+NANOSECONDS = 1_704_164_645_000_001_000
 
 
 def parquet(table: pa.Table, **options) -> bytes:
@@ -32,7 +32,7 @@ def parquet(table: pa.Table, **options) -> bytes:
         (pa.date32(), date(2024, 1, 2), "2024-01-02"),
         (pa.time32("ms"), time(3, 4, 5, 500_000), "03:04:05.5"),
         (pa.timestamp("ms"), -500, "1969-12-31T23:59:59.5"),
-        (pa.timestamp("ns", "Asia/Tokyo"), NANOSECONDS, "2024-01-02T03:04:05.000000001Z"),
+        (pa.timestamp("ns", "Asia/Tokyo"), NANOSECONDS, "2024-01-02T03:04:05.000001Z"),
         (pa.duration("ms"), -90_500, "-PT90.5S"),
         (pa.decimal128(20, 9), Decimal("0.000000010"), "0.000000010"),
         (pa.binary(), b"\xff\x00", "/wA="),
@@ -48,11 +48,12 @@ def parquet(table: pa.Table, **options) -> bytes:
     ],
     ids=str,
 )
-def test_each_type_has_a_json_form(files, kind, stored, value) -> None:
+def test_a_value_keeps_its_type_and_has_the_text_of_earlier_releases(files, kind, stored, value):
     table = pa.table({"v": pa.array([stored, None, stored] * 300, kind)})
-    assert (
-        files.read("t.parquet", parquet(table)) == [{"v": value}, {"v": None}, {"v": value}] * 300
-    )
+    tasks = list(files.write("t.parquet", parquet(table)))
+    own = table.to_pylist(maps_as_pydicts="strict")
+    assert repr([task.fields for task in tasks]) == repr(own)
+    assert [task.earlier_reading().fields["v"] for task in tasks] == [value, None, value] * 300
 
 
 def test_lists_of_a_fixed_size_are_lists(files) -> None:
