@@ -75,6 +75,7 @@ url = os.environ["OPENAI_BASE_URL"]
 client = httpx.Client(headers={"authorization": "Bearer " + os.environ["OPENAI_API_KEY"]})
 client.get(f"{url}/{sys.argv[1]}").raise_for_status()
 if sys.argv[1] != "other":
+    client.post(f"{url}/chat/completions", json={"messages": []}).raise_for_status()
     for outside in (httpx.URL(url).join("/v1/x"), url.removesuffix("v1") + "x", f"{url}/%2e%2e/x"):
         assert client.get(outside).status_code == 404
 """
@@ -203,7 +204,9 @@ def test_a_process_calls_the_model_without_having_its_key(tmp_path, servers, kin
     env = {"MINE": "of-the-model", "OPENAI_API_KEY": "of-the-judge"}
     env |= {"http_proxy": proxy.url, "no_proxy": ""}
     run(tmp_path, servers, source, "--api-key-env", "MINE", env=env)
-    assert model.keys() == dict.fromkeys(["system", "inherited", "copied"], "Bearer of-the-model")
+    calls = ["system", "inherited", "copied", "completions"]
+    assert model.keys() == dict.fromkeys(calls, "Bearer of-the-model")
+    assert json.loads((tmp_path / "out/summary.json").read_text())["marks"] == {}
     assert other.keys() == {"other": "Bearer of-the-judge"}
 
 

@@ -14,6 +14,7 @@ import uvicorn
 from starlette.datastructures import MutableHeaders
 from starlette.responses import Response
 
+from quiesce._replay.callers import unrecorded_step
 from quiesce._servers.http.asgi import LOOPBACK, segments
 from quiesce._servers.http.header_limits import configuration
 from quiesce._servers.http.listening import listening
@@ -60,6 +61,7 @@ class KeyGateway:
                 scope = {**scope, "raw_path": route}
                 headers = cast("MutableMapping[str, str]", MutableHeaders(scope=scope))
                 self._add_key(f"{base}/", headers, None)
-                await Proxy(base, self._transport)(scope, receive, send)
+                with unrecorded_step():  # It would pass for a thread that samples for rollouts.
+                    await Proxy(base, self._transport)(scope, receive, send)
                 return
         await Response(status_code=404)(scope, receive, send)
