@@ -100,7 +100,7 @@ class Rescoring:
             model's last reply.
 
     Attributes:
-        summary: The statistics of the new results.
+        summary: The statistics of the new results. All are rescored, but only its chosen count.
         left: How many rollouts have kept their results, for each reason.
     """
 
@@ -378,6 +378,7 @@ class Rescoring:
         accept_changes(self._folder, self._changed_tasks)
         draft.seek(0)
         results.replace(draft)
+        self.summary.write_chosen(self._folder)
         self.summary.write(self._folder, self._costs)
         if not self.left:
             generation = {name: getattr(self._earlier, name) for name in GENERATION_SETTINGS}

@@ -7,7 +7,7 @@ import contextlib
 import json
 import re
 import zlib
-from collections.abc import Callable, Collection, Container, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterator, Sequence
 from itertools import chain
 from pathlib import Path
 
@@ -75,6 +75,7 @@ class ResultsFile:
     The results of each task are appended together, and only once. With `retry_failed`, the tasks
     that have a failed rollout move to `retried.jsonl`, and return once those were played again. So
     do the tasks that have lost a line to damage (F13.4).
+    Only the summary's chosen tasks are retried for their failures.
 
     Raises:
         JobError: The file has lines that a run did not write.
@@ -86,13 +87,13 @@ class ResultsFile:
         summary: BatchSummary,
         *,
         retry_failed: bool = False,
-        chosen: Container[int] | None = None,
     ) -> None:
         self._file, self.summary, self.finished = (
             LineFile(folder / RESULTS_FILE),
             summary,
             IndexSet(),
         )
+        self._has_reward = False
         self._unscored_start_bytes = 0
         self._lacks_columns = False  # An earlier release began the file.
         self._retried = LineFile(folder / RETRIED_FILE)
@@ -101,8 +102,7 @@ class ResultsFile:
         ] = {}  # the offset and size of each task's lines
 
         def retries_failures(results: Sequence[RolloutResult]) -> bool:
-            is_chosen = chosen is None or results[0].task_index in chosen
-            return retry_failed and is_chosen and _has_failure(results)
+            return retry_failed and summary.covers(results[0].task_index) and _has_failure(results)
 
         def is_retried(results: Sequence[RolloutResult]) -> bool:
             return has_damage(results) or retries_failures(results)
@@ -230,7 +230,7 @@ class ResultsFile:
         Otherwise Hugging Face `datasets` would infer that the reward column is empty.
         """
         is_late = self._unscored_start_bytes > MAX_UNSCORED_START_BYTES
-        if is_late and self.summary.survivors:
+        if is_late and self._has_reward:
             self._file.sync()
             first = next(data for data, results in self._tasks() if _has_reward(results))
             self._file.replace(chain([first], (data for data, _ in self._tasks() if data != first)))
@@ -256,7 +256,8 @@ class ResultsFile:
         """
         self.finished.add(results[0].task_index)
         self.summary.add(results)
-        if not self.summary.survivors:
+        self._has_reward = self._has_reward or _has_reward(results)
+        if not self._has_reward:
             self._unscored_start_bytes += len(data)
 
     def _tasks(self) -> Iterator[tuple[bytes, list[RolloutResult]]]:

@@ -125,9 +125,8 @@ class BatchRun:
     """One `quiesce run`, which plays the tasks that have no results in the output folder yet.
 
     Attributes:
-        summary: The statistics of all results in the folder, including earlier invocations.
+        summary: The statistics of the chosen tasks, including the results of earlier invocations.
         costs: What crashes and outages have cost.
-        not_chosen: How many of the summary's tasks are outside this invocation's selection.
         has_opened_results: Whether it has read the results, and so has applied `retry_failed`.
     """
 
@@ -168,7 +167,6 @@ class BatchRun:
         self._errors = AgentErrors()
         self._agent_digest = ""
         self._misread = MisreadTasks()
-        self.not_chosen = 0
         self.has_opened_results = False
 
     async def play(self) -> None:
@@ -179,6 +177,7 @@ class BatchRun:
         chosen = None
         if not self._selection.is_everything:
             chosen = await to_daemon(self._selection.choose, self._tasks)
+        self.summary.chosen = chosen
         scan = TaskScan(self._tasks, self.folder, chosen)
         scanning = asyncio.create_task(scan.run())
         try:
@@ -240,8 +239,6 @@ class BatchRun:
             )
         yield from self._errors.lines()
         yield from self._misread.lines(self.folder / results_file.RESULTS_FILE)
-        if self.not_chosen:
-            yield f"not chosen   {self.not_chosen:,} of these tasks; an earlier start began them"
 
     async def _play(self, scan: TaskScan, scanning: asyncio.Task[None]) -> None:
         """Restore the last snapshot, open the results file, and play the remaining tasks."""
@@ -262,22 +259,19 @@ class BatchRun:
             self._settings.write(self.folder)
         self._announce_long_read()
         results = await to_daemon(
-            lambda: ResultsFile(
-                self.folder, self.summary, retry_failed=self._retry_failed, chosen=scan.chosen
-            )
+            lambda: ResultsFile(self.folder, self.summary, retry_failed=self._retry_failed)
         )
         self.has_opened_results = True
         with contextlib.closing(results), contextlib.closing(tasks):
             begun = {entry.prompt for entry in collector.rl.ledger.entries() if not entry.is_closed}
             begun.update(results.being_retried)
             await to_daemon(tasks.open, results.finished, begun, scan.chosen)
-            if scan.chosen is not None:
-                self._count_not_chosen(scan.chosen, results.finished, begun)
-                scan.total = len(scan.chosen) + self.not_chosen
+            self.summary.write_chosen(self.folder)
+            extra = self._count_begun_by_others(results.finished, begun)
             if not self._capacity.allows(self._concurrency):  # Few enough tasks may be left.
                 scan.resume()
                 await scanning
-                left = (scan.total or 0) - self.summary.tasks
+                left = (scan.total or 0) + extra - self.summary.tasks
                 self._capacity.check(left * self._settings.samples)
             self._report_start(len(collector.continuing(results)), restored)
             with self._write_summary_on_exit(collector):
@@ -363,17 +357,16 @@ class BatchRun:
                 "; ".join(changes),
             )
 
-    def _count_not_chosen(
-        self, chosen: ChosenTasks, finished: Collection[int], begun: Collection[int]
-    ) -> None:
-        extra = sum(index not in chosen and index not in finished for index in begun)
-        self.not_chosen = extra + sum(index not in chosen for index in finished)
+    def _count_begun_by_others(self, finished: Collection[int], begun: Collection[int]) -> int:
+        """Return how many unfinished tasks this run plays although they are not chosen."""
+        extra = sum(not self.summary.covers(index) and index not in finished for index in begun)
         if extra:
             log.info(
                 "An earlier start has begun %s that you have not chosen now. This run finishes "
                 "that work too, so that none of it is lost.",
                 counted(extra, "task"),
             )
+        return extra
 
     def _announce_long_read(self) -> None:
         """Log that earlier results are being checked, if there are enough to take a while."""

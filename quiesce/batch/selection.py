@@ -154,6 +154,9 @@ class ChosenTasks:
     def __len__(self) -> int:
         return len(self._offsets)
 
+    def __iter__(self) -> Iterator[int]:
+        return iter(self._offsets)
+
     def __contains__(self, index: object) -> bool:
         return index in self._offsets
 

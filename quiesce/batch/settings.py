@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 from pathlib import Path
 from typing import Any
 
@@ -12,7 +11,6 @@ from attrs import asdict, evolve, field, frozen
 
 from quiesce._replay.thread_clock import ClockKind
 from quiesce._servers.terminal.options import SandboxKind
-from quiesce.fsm.ports import portable
 from quiesce.fsm.ports.secrets import redacted_url
 from quiesce.jobs.agents import Agent, CommandAgent, TerminalAgent
 from quiesce.jobs.checks.capacity import Capacity
@@ -31,6 +29,7 @@ from quiesce.jobs.workers.variables import (
 )
 from quiesce.participants.gym.protocol.placement import service_of
 from quiesce.participants.gym.protocol.wire import TERMINAL
+from quiesce.storage.disk.line_file import write_atomically
 from quiesce.storage.journal.sampling import checked_sampling
 from quiesce.storage.journal.trained_models import TrainedModels
 
@@ -187,16 +186,10 @@ class BatchSettings:
 
     def write(self, folder: Path) -> None:
         """Write the settings without passwords, and without the values of environment variables."""
-        draft = folder / f"{FILE}.tmp"
         record = {"format": FORMAT, **asdict(self._without_secrets())}
         if earlier := self.read(folder):
             record["moved"] = self.moved_since(earlier)
-        with open(draft, "wb") as file:
-            file.write(msgspec.json.format(msgspec.json.encode(record)) + b"\n")
-            file.flush()
-            os.fsync(file.fileno())
-            portable.flush_drive(file.fileno())
-        draft.replace(folder / FILE)
+        write_atomically(folder / FILE, [msgspec.json.format(msgspec.json.encode(record)), b"\n"])
 
     @classmethod
     def read(cls, folder: Path) -> BatchSettings | None:

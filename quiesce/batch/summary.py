@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
+import contextlib
 import json
 from collections import Counter
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -12,8 +13,10 @@ from quiesce.batch.rollout_result import PROVENANCE, RolloutResult
 from quiesce.fsm.ports.logs import counted
 from quiesce.jobs.launching.user_code import is_same_code
 from quiesce.jobs.reporting.scores import OUTAGE_ENDS, Samples, TaskMean, gives_rewards, mean_of
+from quiesce.storage.disk.line_file import write_atomically
 
 SUMMARY_FILE = "summary.json"
+CHOSEN_FILE = "chosen.json"
 MAX_VALUES = 20  # of each provenance column, in a summary
 SHOWN_VALUES = 4
 OTHERS = "others"
@@ -28,6 +31,8 @@ class BatchSummary:
         failed_reward: What a sample without a reward counts as.
 
     Attributes:
+        chosen: The indexes of the tasks that were asked for, or None for all. No others count.
+        not_chosen: How many other tasks have results.
         count: How many samples the mean and pass@k cover.
         survivors: How many rollouts have a reward in the end.
         resampled: How many had failed, and were replaced by another attempt.
@@ -38,6 +43,8 @@ class BatchSummary:
         self.samples = samples
         self._pass_reward = pass_reward
         self._failed_reward = failed_reward
+        self.chosen: Collection[int] | None = None
+        self.not_chosen = 0
         self.rollouts = 0
         self.count = 0
         self.survivors = 0
@@ -60,8 +67,14 @@ class BatchSummary:
         self._passes = dict.fromkeys(sorted({*powers, samples}), 0.0)
         self._pass_counts = Counter[int]()
 
+    def covers(self, task_index: int) -> bool:
+        return self.chosen is None or task_index in self.chosen
+
     def add(self, results: Sequence[RolloutResult]) -> None:
-        """Add the results of all samples of one task to the statistics."""
+        """Add the results of all samples of one task to the statistics, if it is chosen."""
+        if results and not self.covers(results[0].task_index):
+            self.not_chosen += 1
+            return
         self.tasks += 1
         self.rollouts += len(results)
         for result in results:
@@ -161,6 +174,7 @@ class BatchSummary:
             "rollouts": self.rollouts,
             "failed": self.failed,
             "skipped": len(self.skipped),
+            "not_chosen": self.not_chosen,
             "unscored": self.unscored,
             "verifier_errors": self.verifier_errors,
             **{key: dict(self.provenance[column]) for column, (key, _) in PROVENANCE.items()},
@@ -185,6 +199,17 @@ class BatchSummary:
             "skipped_tasks": dict(self.skipped),
         }
 
+    def write_chosen(self, folder: Path) -> None:
+        """Record which tasks the score covers, so that a report has them even after a kill."""
+        if self.chosen is None:
+            (folder / CHOSEN_FILE).unlink(missing_ok=True)
+        else:
+            write_atomically(folder / CHOSEN_FILE, [json.dumps(sorted(self.chosen)).encode()])
+
+    def read_chosen(self, folder: Path) -> None:
+        with contextlib.suppress(FileNotFoundError, ValueError, TypeError):
+            self.chosen = frozenset(json.loads((folder / CHOSEN_FILE).read_bytes()))
+
     def write(self, folder: Path, costs: Mapping[str, float]) -> None:
         """Replace `summary.json` atomically, so that a kill or a full disk leaves a valid file."""
         draft = folder / f"{SUMMARY_FILE}.tmp"
@@ -199,6 +224,8 @@ class BatchSummary:
                 f"skipped      {len(self.skipped):,} more tasks, which the score leaves out; "
                 f"{SUMMARY_FILE} has the reasons"
             )
+        if self.not_chosen:
+            yield f"not chosen   {self.not_chosen:,} more tasks have results, but are not scored"
         if with_score:
             yield from self._score_lines()
         yield from self._provenance_lines()

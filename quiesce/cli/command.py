@@ -129,6 +129,15 @@ def print_result(args: argparse.Namespace, facts: Any, lines: Iterable[str]) -> 
         print_lines(lines)
 
 
+def write_private(file: Path, text: str) -> None:
+    """Write a page that only this user can read, because it has tasks or conversations."""
+    with open(file, "w", encoding="utf-8", opener=partial(os.open, mode=0o600)) as out:
+        if file.is_file():
+            with contextlib.suppress(PermissionError):  # Some file systems have no modes.
+                os.fchmod(out.fileno(), 0o600)
+        out.write(text)
+
+
 def at_least(least: int, most: float = math.inf) -> Callable[[str], int]:
     """Return an argparse type that parses an integer from `least` to `most`."""
 

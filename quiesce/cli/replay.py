@@ -88,15 +88,16 @@ def _run(arguments: argparse.Namespace) -> int:
     try:
         # `check` is imported here so that a missing extra is reported before any work.
         from quiesce._testing.replay_check import check, containment  # noqa: F401
+        from quiesce.cli.masking import Masker
     except ModuleNotFoundError as error:
         raise Failed(str(missing_extra("quiesce replay", "server", error)), USAGE) from None
     with asyncio.Runner(loop_factory=asyncio.SelectorEventLoop) as runner:
         with _redirect_loop_output():
             report = runner.run(_replay_all(arguments, _import_agents(arguments.loop)))
         width = shutil.get_terminal_size((100, 24)).columns
-        print_result(
-            arguments, report.facts(), report.lines(arguments.loop, width, every=arguments.all)
-        )
+        masker = Masker(arguments.root)
+        lines = report.lines(arguments.loop, width, every=arguments.all)
+        print_result(arguments, masker.value(report.facts()), map(masker.text, lines))
         if not report.replayed:
             raise Failed(f"nothing was replayed, so {arguments.loop} was not checked")
         code = REFUSED if report.findings else OK

@@ -7,8 +7,10 @@ import re
 from itertools import islice
 from typing import TYPE_CHECKING
 
+from attrs import evolve
+
 from quiesce._query.locations import OK, USAGE, Failed, path_of
-from quiesce.cli.command import MAX_LINES, Command, print_json, print_lines
+from quiesce.cli.command import MAX_LINES, Command, print_json, print_lines, write_private
 from quiesce.cli.finding import StoredHistory, add_source, find_run
 
 if TYPE_CHECKING:
@@ -55,9 +57,9 @@ def _run(args: argparse.Namespace) -> int:
     """Run `quiesce rollout`, and return its exit code."""
     # Imported here because they load httpx and the model server formats, which other commands do
     # not need.
+    from quiesce.cli.masking import Masker
     from quiesce.cli.transcript import Screen, missing_calls_note, page, sections, summary
     from quiesce.fsm.ports.logs import counted
-    from quiesce.participants.histories.conversation import conversation
 
     if args.format and (args.turns or args.html):
         raise Failed("--format atif prints the whole rollout. Remove --turns and --html.", USAGE)
@@ -65,7 +67,9 @@ def _run(args: argparse.Namespace) -> int:
         raise Failed("--token-ids needs --format atif.", USAGE)
     file = None if args.html is None else path_of(args.html)
     found = find_run(args, args.id, with_rows=args.token_ids)
-    readable = conversation(found.history)
+    masker = Masker(args.root)
+    found = evolve(found, reason=masker.value(found.reason))
+    readable = masker.conversation(found.history)
     if note := missing_calls_note(found):
         readable["notes"] = [note]
     name, count = readable["rollout_id"], len(readable["turns"])
@@ -80,7 +84,7 @@ def _run(args: argparse.Namespace) -> int:
         )
     head, chosen = summary(found, readable), set(turns)
     if file is not None:
-        file.write_text(page(name, head, list(sections(readable, chosen))), encoding="utf-8")
+        write_private(file, page(name, head, list(sections(readable, chosen))))
     if args.json:
         facts = {"state": found.state, "source": found.source, **readable}
         print_json(

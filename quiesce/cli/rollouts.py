@@ -15,7 +15,7 @@ from typing import Any, get_args
 from quiesce._query.locations import OK, USAGE, Failed
 from quiesce._query.search import FoundRun
 from quiesce.cli.command import Command, at_least, print_json, print_lines
-from quiesce.cli.finding import add_source, search
+from quiesce.cli.finding import StoredHistory, add_source, search
 from quiesce.fsm.ports import parsing
 from quiesce.fsm.ports.logs import counted, plain
 from quiesce.participants.gym.protocol.ends import OUTAGES
@@ -97,7 +97,7 @@ def _run(args: argparse.Namespace) -> int:
     # Imported here because they load all model server formats, which would slow other subcommands.
 
     from quiesce._query.search import Selection, summarize
-    from quiesce.participants.histories.conversation import conversation
+    from quiesce.cli.masking import Masker
 
     ranges = {name: getattr(args, name) for name in NUMBERS if getattr(args, name)}
     selection = Selection(
@@ -107,16 +107,20 @@ def _run(args: argparse.Namespace) -> int:
     source = search(args)
     runs = source.runs(every=args.all)
     chosen = selection.of(runs, source)
+    masker = Masker(args.root)
+
+    def facts(found: StoredHistory) -> Any:
+        return masker.value(summarize(found))
+
     if args.jsonl:
         for found in chosen:
-            print_json(
-                summarize(found) | {"conversation": conversation(found.history)}, indent=None
-            )
+            readable = masker.conversation(found.history)
+            print_json(facts(found) | {"conversation": readable}, indent=None)
     elif args.json:
-        print_json([summarize(found) for found in chosen])
+        print_json([facts(found) for found in chosen])
     else:
         table = Table(runs, every=args.all)
-        print_lines(table.lines(map(summarize, chosen)))
+        print_lines(table.lines(map(facts, chosen)))
         print_lines(
             table.summary(source.snapshot, len(source.files), stopped=source.trainer_stopped)
         )

@@ -115,7 +115,7 @@ def _run(args: argparse.Namespace) -> int:
         if args.drill:
             return _drill(args, tasks, selection, settings)
         if args.rescore or args.rerun_tools:
-            return _rescore(args, tasks, settings)
+            return _rescore(args, tasks, selection, settings)
         archive = Archive(
             max_size=args.archive_size, max_age=args.archive_age, bucket=args.archive_url
         )
@@ -189,7 +189,9 @@ def _drill(
     return REPEATS_EFFECTS if report.repeats_effects else OK
 
 
-def _rescore(args: argparse.Namespace, tasks: TaskFile, settings: BatchSettings) -> int:
+def _rescore(
+    args: argparse.Namespace, tasks: TaskFile, selection: TaskSelection, settings: BatchSettings
+) -> int:
     """Run `quiesce run --rescore`, and return its exit code."""
     from quiesce.batch.rescore import Rescoring
 
@@ -201,8 +203,6 @@ def _rescore(args: argparse.Namespace, tasks: TaskFile, settings: BatchSettings)
             "--retry-failed.",
             USAGE,
         )
-    if args.limit or args.only:
-        print_problem("run", "--rescore takes all results, whatever --limit and --only choose.")
     if stopped := _sync_bucket(args, tasks, settings, has_new_results=False):
         return stopped
     rescoring = Rescoring(
@@ -215,6 +215,9 @@ def _rescore(args: argparse.Namespace, tasks: TaskFile, settings: BatchSettings)
         reruns_tools=args.rerun_tools,
         archive_url=args.archive_url,
     )
+    if not selection.is_everything:
+        with contextlib.closing(selection.choose(tasks)) as chosen:
+            rescoring.summary.chosen = chosen
     try:
         asyncio.run(rescoring.run())
     except KeyboardInterrupt:

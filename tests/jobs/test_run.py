@@ -155,6 +155,53 @@ def test_appended_tasks_are_run_and_other_changes_are_reported(folder, model):
     assert model.repeated == set()
 
 
+def test_a_score_covers_only_the_chosen_tasks(folder):
+    (folder.path / "graded.py").write_text("def run(task):\n    return 1 / task['n']")
+    folder.write([{"n": n} for n in (0, 1, 2, 4)])
+
+    def scored(*options):
+        code, out, err = folder.run(*options, agent=("--agent", "graded:run"))
+        summary = json.loads((folder.out / "summary.json").read_text())
+        assert f"mean reward  {summary['mean_reward']:.4g}" in out, err
+        _, report, _ = folder.quiesce("report", "out")
+        assert f"mean reward {summary['mean_reward']:.4g} " in report
+        return code, summary["mean_reward"], summary["not_chosen"], len(folder.results())
+
+    assert scored("--only", "0-1") == (3, 0.5, 0, 2)
+    assert scored("--only", "2-3") == (0, 0.375, 2, 4)
+    assert scored("--only", "3", "--rescore")[1:] == (0.25, 3, 4)
+    assert scored() == (3, 0.4375, 0, 4)
+
+
+PRINTS_KEY = """
+import httpx, os
+
+def run(task):
+    body = {"messages": [{"role": "user", "content": "It printed\\n" + os.environ["LOGIN"]}]}
+    httpx.post(os.environ["OPENAI_BASE_URL"] + "/chat/completions", json=body)
+    return 1
+"""
+
+
+def test_no_export_has_the_key_even_in_a_shell_without_it_and_files_are_private(folder):
+    key = "plain0words0of0nobody"
+    (folder.path / "prints.py").write_text(PRINTS_KEY)
+    folder.write([{"note": key}])
+    folder.out.mkdir(0o755)
+    (page := folder.path / "page.html").touch(0o644)
+    folder.run("--api-key-env", "LOGIN", agent=("--agent", "prints:run"), env={"LOGIN": key})
+    formats = [(), ("--json",), ("--format", "atif"), ("--html", page.name)]
+    lines = [("rollout", "out", "p0_g0", *options) for options in formats]
+    lines += [("rollouts", "out/rollouts", *options) for options in [(), ("--json",), ("--jsonl",)]]
+    for line in [*lines, ("report", "out")]:
+        code, out, err = folder.quiesce(*line)
+        file = {"report": folder.path / "report.html"}.get(line[0], page)
+        text = file.read_text() if "wrote" in out else out
+        assert (code, key in text, "***" in text or file != page) == (0, False, True), (line, err)
+    for file in (page, folder.path / "report.html", folder.out / "run.json"):
+        assert file.stat().st_mode & 0o077 == 0
+
+
 def test_another_selection_continues_the_run_and_repeats_no_call(folder, model):
     folder.write(tasks := tasks_of("", 8))
     model.holds = lambda prompt, turn: prompt == "st6/0" and turn == 2

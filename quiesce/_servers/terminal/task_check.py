@@ -38,6 +38,7 @@ from quiesce._servers.terminal.solutions import has_solution, run_solution
 from quiesce.fsm.ports.daemons import to_daemon
 from quiesce.fsm.ports.logs import logger
 from quiesce.fsm.ports.parsing import check_choice
+from quiesce.storage.disk.line_file import PRIVATE
 
 log = logger("quiesce.run")
 
@@ -229,6 +230,7 @@ def _shortened(text: str) -> str:
 def _store(finding: TaskFinding, path: Path) -> None:
     path.parent.mkdir(parents=True, exist_ok=True)
     draft = path.with_suffix(f".{secrets.token_hex(4)}.tmp")  # Two tasks may have equal files.
+    draft.touch(PRIVATE)  # It has the output of commands.
     draft.write_bytes(msgspec.json.format(msgspec.json.encode(finding)) + b"\n")
     draft.replace(path)
 

@@ -6,7 +6,14 @@ import argparse
 from functools import partial
 
 from quiesce._query.locations import OK, path_of
-from quiesce.cli.command import Command, at_least, finite_number, print_problem, print_result
+from quiesce.cli.command import (
+    Command,
+    at_least,
+    finite_number,
+    print_problem,
+    print_result,
+    write_private,
+)
 
 CONVERSATIONS = 1000
 
@@ -51,7 +58,7 @@ def _run(args: argparse.Namespace) -> int:
     report = ReportFigures(
         [read_folder(path, fields, warn) for path in paths], fields, args.failed_reward
     )
-    file.write_text(page(report, args.conversations), encoding="utf-8")
+    write_private(file, page(report, args.conversations))
     print_result(args, report.facts(), [*report.lines(), f"wrote {file}"])
     return OK
 

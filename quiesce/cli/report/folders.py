@@ -26,7 +26,7 @@ from quiesce.batch.rollout_result import RolloutResult
 from quiesce.batch.run import DIGEST_FILE
 from quiesce.batch.settings import BatchSettings
 from quiesce.batch.summary import SUMMARY_FILE, BatchSummary
-from quiesce.cli.report.masking import Masker
+from quiesce.cli.masking import Masker
 from quiesce.fsm.ports.logs import counted
 from quiesce.jobs.errors import JobError
 from quiesce.jobs.reporting.step_log import LoggedRollout, LoggedStep, read_steps
@@ -162,7 +162,7 @@ def _read(root: Path, fields: Sequence[str], warn: Warn) -> Folder:
         path=root,
         settings=settings,
         archive=Search(root / FOLDER, None, None, warn) if has_archive else None,
-        masker=Masker(settings.api_key_env if settings else None),
+        masker=Masker(root),
         recovery=Recovery(max(len(restores) - 1, 0), status.get("costs") or summary.get("costs")),
     )
     if (pass_reward := finite(summary.get("pass_reward"))) is not None:
@@ -220,26 +220,34 @@ class _Reader:
         """Read the tasks of a run that have all their results. Raises JobError if it was edited."""
         folder = self._folder
         summary = BatchSummary(samples)
+        summary.read_chosen(folder.path)
         file = LineFile(folder.path / RESULTS_FILE)
         flaws: list[int] = []
         with contextlib.suppress(FileNotFoundError):
             for _, results in read_tasks(file, samples, IndexSet(), flaws.append):
                 summary.add(results)
-                contents = value_of(results[0].task)
-                folder.tasks.append(self._task(contents, [*map(self._of_result, results)]))
+                if summary.covers(results[0].task_index):
+                    contents = value_of(results[0].task)
+                    folder.tasks.append(self._task(contents, [*map(self._of_result, results)]))
+        if summary.not_chosen:
+            folder.notices.append(
+                f"The page leaves out {counted(summary.not_chosen, 'finished task')} that the "
+                "last command did not choose."
+            )
         if flaws:
             folder.notices.append(
                 f"Line {min(flaws):,} of {RESULTS_FILE} is damaged, or its task is still being "
                 "written. Rollouts that lack a result are left out."
             )
         folder.measured.update(summary.provenance)
+        total = len(summary.chosen or ())
         with contextlib.suppress(FileNotFoundError, ValueError, TypeError):
-            total, _ = json.loads((folder.path / DIGEST_FILE).read_bytes())
-            if len(folder.tasks) < total:
-                folder.notices.append(
-                    f"Only {len(folder.tasks):,} of {total:,} tasks have finished. Quick tasks "
-                    "finish first, so the score may still change."
-                )
+            total = total or int(json.loads((folder.path / DIGEST_FILE).read_bytes())[0])
+        if len(folder.tasks) < total:
+            folder.notices.append(
+                f"Only {len(folder.tasks):,} of {total:,} tasks have finished. Quick tasks "
+                "finish first, so the score may still change."
+            )
 
     def _of_result(self, result: RolloutResult) -> RolloutFigures:
         result.task = ""

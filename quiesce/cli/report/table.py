@@ -16,7 +16,6 @@ from quiesce.cli.report.figures import ReportFigures, is_unscored, label_of
 from quiesce.cli.report.folders import Folder, PlayedTask, RolloutFigures
 from quiesce.cli.report.markup import Markup, tag
 from quiesce.fsm.ports.logs import plain
-from quiesce.participants.histories.conversation import conversation
 
 MAX_ROWS = 200_000  # of each folder
 MAX_CONVERSATION_BYTES = 10 * 10**6  # of each folder, so that the page can still be mailed
@@ -109,11 +108,7 @@ def _conversation_page(folder: Folder, rollout: RolloutFigures) -> str | None:
     """Return the page of `quiesce rollout --html` without keys, or None if it was not kept."""
     if (found := folder.load(rollout.run)) is None:
         return None
-    original = conversation(found.history)
-    readable = folder.masker.value(original)
-    if readable != original:  # Masking has moved the parts of messages that repeat a result.
-        for message in (new for turn in readable["turns"] for new in turn["messages"] or ()):
-            message["repeats"] = None
+    readable = folder.masker.conversation(found.history)
     if note := transcript.missing_calls_note(found):
         readable["notes"] = [note]
     if rollout.result.reward != (found.reward if found.history.error is None else None):

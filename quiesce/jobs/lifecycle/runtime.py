@@ -37,6 +37,8 @@ from quiesce.jobs.lifecycle.engine import JobEngine
 from quiesce.jobs.lifecycle.growth import DiskWarning
 from quiesce.jobs.playing.controllers import JobController, JobControllerPart
 from quiesce.jobs.playing.ledger_log import LedgerLog, QueueingBarrier
+from quiesce.jobs.reporting.key_digests import KeyDigests
+from quiesce.jobs.workers.variables import DEFAULT_KEY, users_value
 from quiesce.participants.data_plane.log_participant import LogPart
 from quiesce.participants.data_plane.log_plane import LogDataPlane
 from quiesce.participants.data_plane.memory import MemoryDataPlane
@@ -190,6 +192,9 @@ class Runtime:
         is_signed = isinstance(self._store, FolderStore) and self._store.is_signed
         mode = modes_for(getattr(self._store, "access", "private")).file
         self._stack.enter_context(rl.using_root(self.root, mode, is_signed=is_signed))
+        keys = [*(spec.masked_key for spec in self.specs), users_value(DEFAULT_KEY)]
+        with contextlib.suppress(OSError):  # A full disk must not prevent a restore.
+            KeyDigests(self.root).add(filter(None, keys))
         return engine
 
     async def restore(self, engine: Engine, **options: Any) -> Restored:

@@ -110,7 +110,9 @@ def test_garbage_across_a_newline_costs_only_the_lines_that_it_hit(tmp_path, sta
 def test_one_retry_plays_both_the_failed_and_the_damaged_samples(tmp_path, starts):
     (tmp_path / "results.jsonl").write_bytes(INTACT.replace(b"p0_g1", b"p0\0g1"))
     for retry_failed in starts:
-        results = ResultsFile(tmp_path, BatchSummary(3), retry_failed=retry_failed, chosen={0})
+        summary = BatchSummary(3)
+        summary.chosen = {0}
+        results = ResultsFile(tmp_path, summary, retry_failed=retry_failed)
         with contextlib.closing(results):
             samples = results.samples_to_play(0)
     assert samples == [0, 1]

@@ -94,7 +94,9 @@ def test_only_the_chosen_tasks_are_retried(tmp_path):
     with opened(tmp_path) as results:
         for index in range(2):
             results.add([replace(one, status="failed") for one in results_of(index, [None, None])])
-    retrying = ResultsFile(tmp_path, BatchSummary(samples=2), retry_failed=True, chosen={1})
+    summary = BatchSummary(samples=2)
+    summary.chosen = {1}
+    retrying = ResultsFile(tmp_path, summary, retry_failed=True)
     with contextlib.closing(retrying):
         assert (list(retrying.finished), list(retrying.being_retried)) == ([0], [1])
 

@@ -17,8 +17,8 @@ from attrs import evolve
 
 from quiesce.batch.settings import BatchSettings
 from quiesce.cli import main
+from quiesce.cli.masking import Masker
 from quiesce.cli.report import table
-from quiesce.cli.report.masking import Masker
 from quiesce.jobs.reporting.step_log import StepLog
 from quiesce.jobs.results import Rollout
 from quiesce.participants.histories.archive import RolloutArchive

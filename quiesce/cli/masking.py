@@ -1,12 +1,18 @@
-"""Masks the keys in recorded text, because a report is made to be sent to others."""
+"""Masks the keys in recorded text, because pages and exports are made to be sent to others."""
 
 from __future__ import annotations
 
+import contextlib
+import json
 import re
+from pathlib import Path
 from typing import Any
 
 from quiesce.fsm.ports.secrets import MIN_KEY_CHARS, redacted_urls
+from quiesce.jobs.reporting.key_digests import KeyDigests
 from quiesce.jobs.workers.variables import DEFAULT_KEY, dotenv_values, users_value
+from quiesce.participants.histories.conversation import Conversation, conversation
+from quiesce.participants.histories.history import History
 from quiesce.storage.journal.credentials import (
     is_credential,
     keys_in_environment,
@@ -28,17 +34,31 @@ _KNOWN_SHAPES = re.compile(
 
 
 class Masker:
-    """Masks the keys of this environment, and whatever is named or shaped like a key.
+    """Masks a job's keys, those of this environment, and whatever is named or shaped like a key.
 
     Args:
-        variable: The variable that held the model's key, if it was not the default one.
+        source: The job's folder, or a snapshot, an archive or one of its files in there.
     """
 
-    def __init__(self, variable: str | None = None) -> None:
-        keys = [users_value(variable or DEFAULT_KEY), *keys_in_environment()]
+    def __init__(self, source: Path | str = ".") -> None:
+        path = Path(source).expanduser().absolute()
+        root = next((up for up in (path, *path.parents[:2]) if (up / "root.json").exists()), path)
+        self._digests = KeyDigests(root)
+        keys = [users_value(DEFAULT_KEY), *keys_in_environment()]
         keys += [value for name, value in dotenv_values().items() if _is_key(name, value)]
+        with contextlib.suppress(OSError, ValueError, KeyError, TypeError):
+            keys.append(users_value(json.loads((root / "run.json").read_bytes())["api_key_env"]))
         forms = {form for key in keys if len(key) >= MIN_KEY_CHARS for form in url_forms(key)}
         self._keys = sorted(forms, key=len, reverse=True)
+
+    def conversation(self, history: History) -> Conversation:
+        """Return a rollout's conversation without keys."""
+        original = conversation(history)
+        masked: Conversation = self.value(original)
+        if masked != original:  # Masking has moved the parts of messages that repeat a result.
+            for message in (new for turn in masked["turns"] for new in turn["messages"] or ()):
+                message["repeats"] = None
+        return masked
 
     def text(self, text: str) -> str:
         named = [
@@ -46,7 +66,7 @@ class Masker:
             for found in _ASSIGNMENT.finditer(text)
             if _is_key(found["name"], found["value"])
         ]
-        for key in dict.fromkeys([*self._keys, *named]):
+        for key in dict.fromkeys([*self._keys, *self._digests.keys_in(text), *named]):
             text = text.replace(key, MASK)
         return redacted_urls(_KNOWN_SHAPES.sub(MASK, text))
 
