@@ -140,6 +140,8 @@ class ResultCollector(ResultSink):
         self._has_worked = False
         self._false_starts = 0
         self._renames_model = settings.model_name is not None
+        self._collects_tokens = settings.token_ids
+        self._uses_models = self._renames_model or self._collects_tokens
         self._on_reply = on_reply
         self._withheld: dict[str, str] = {}  # the cause of each group's false start
         self._restored: set[str] = set()  # rollouts that continue, and have not ended yet
@@ -190,30 +192,31 @@ class ResultCollector(ResultSink):
         """Record a finished rollout's reply. Raises JobError if the models' names seem wrong."""
         # A restored rollout may have made its calls before the names were corrected.
         may_be_stale = reply.rollout_id in self._restored and _is_false_start(reply)
-        renamed = await self._wrongly_renamed(reply)
+        mistaken = await self._mistaken_models(reply)
         self._restored.discard(reply.rollout_id)
-        if may_be_stale or renamed:
+        if may_be_stale or mistaken:
             await self.rl.start_over(request, FALSE_START, counted=False)
-            if renamed and self._renames_model and not self.rl.settings.trained.names:
+            if mistaken and self._uses_models and not self.rl.settings.trained.names:
+                harm = "be replaced by --model-name" if self._renames_model else "be trained on"
                 raise JobError(
-                    f"The agent calls several models, {sorted(renamed)}, and --model-name has "
-                    "replaced them all, so the model may have judged itself. That rollout is not "
-                    "scored. Name the one to replace with --trained-model, or pass "
-                    "--trained-model '*' for all."
+                    f"The agent calls several models, {sorted(mistaken)}, and all would {harm}, "
+                    "even a judge. That rollout is not scored. Name the policy with "
+                    "--trained-model, or pass --trained-model '*' for all."
                 )
             return False
         self._on_reply(reply)
         return True
 
-    async def _wrongly_renamed(self, reply: RunReply) -> set[str]:
-        """Return the model names that --model-name has replaced, if one may be a judge's."""
-        if reply.is_outage or not (self._renames_model or reply.rollout_id in self._restored):
+    async def _mistaken_models(self, reply: RunReply) -> set[str]:
+        """Return the models that were renamed or gave tokens, if one may be a judge."""
+        if reply.is_outage or not (self._uses_models or reply.rollout_id in self._restored):
             return set()
         try:
             calls = await get_packed(self.rl.plane, CAPTURE, reply.rows)
         except KeyError:  # The rollout starts over when its row is built.
             return set()
-        names = {str(call["model"]) for call in calls.values() if SENT_MODEL in call}
+        used = (call for call in calls.values() if SENT_MODEL in call or self._collects_tokens)
+        names = {str(call.get("model", "")) for call in used}
         trained = self.rl.settings.trained
         are_right = all(map(trained.includes, names)) if trained.names else len(names) < 2
         return set() if are_right else names
