@@ -374,9 +374,10 @@ class Participant:
             they are not reported as held (S17).
         repeats_precopy: Set it to True to have `precopy` called once more if the other participants
             took much longer for theirs (H11).
-        belongs_to_checkpoint: Set it to True if training changes its state. A `Job` then calls
-            `commit` at each checkpoint, and restores that state, so that a step that is trained
-            again does not count twice (R18).
+        belongs_to_checkpoint: Whether a `Job` restores its state as of the trainer's checkpoint, so
+            that a step that is trained again does not count twice (R18). By default it does, unless
+            the participant has hooks that pause it. A cache sets False, and comes back as of the
+            newest snapshot.
     """
 
     name: str
@@ -386,7 +387,7 @@ class Participant:
     restore_step: str = "restore_gym"
     saves_hold_rollouts: bool = True
     repeats_precopy: bool = False
-    belongs_to_checkpoint: bool = False
+    belongs_to_checkpoint: bool | None = None
 
     # -- save and restore ----------------------------------------------------------------------
 

@@ -105,6 +105,7 @@ class Settings:
             "workers": rollout["agent"]["num_workers"],
             "concurrency": max(256, math.ceil(batches * batch_size * rollout["n"])),
             **{name: value for name, value in options.items() if name not in _OWN},
+            **({"fresh_rollouts": False} if fresh_rollouts is False else {}),
             "sampling": _sampling(rollout),
             # verl resets the prefix caches itself, and its servers have no route for that.
             "policy_options": {"reset_cache": False, **options.get("policy_options", {})},

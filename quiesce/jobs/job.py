@@ -40,9 +40,14 @@ from quiesce.jobs.launching.loaded_code import CodeVersion
 from quiesce.jobs.launching.servers import ServerSpec, server_specs, writes_ahead
 from quiesce.jobs.launching.user_code import WorkerCode
 from quiesce.jobs.lifecycle.archiving import Archive, ArchiveRetention
-from quiesce.jobs.lifecycle.checkpoint_state import CheckpointState
+from quiesce.jobs.lifecycle.checkpoint_state import (
+    MAX_LATE_STEPS,
+    CheckpointState,
+    belongs_to_checkpoint,
+)
 from quiesce.jobs.lifecycle.engine import JobEngine
 from quiesce.jobs.lifecycle.growth import CheckpointWarning
+from quiesce.jobs.lifecycle.positions import Positions
 from quiesce.jobs.lifecycle.runtime import Runtime, can_hold_log, config_of, default_notices
 from quiesce.jobs.lifecycle.weights import paused_for_weights, set_policy_version
 from quiesce.jobs.options import AgentOptions, ConfigOptions, PolicyOptions
@@ -80,7 +85,7 @@ from quiesce.storage.journal.trained_models import TrainedModels
 
 log = logger("quiesce.job")
 
-# The newest snapshot of each of this many checkpoints is retained, so that a trainer can go back.
+# The newest snapshot of each of this many checkpoints is retained, with its rollouts.
 RETAINED_CHECKPOINTS = 3
 OnError = Literal["retry", "return"]
 
@@ -119,8 +124,8 @@ class Job:
         if_other: What a restore does if `tasks` has changed, as for `ListLoader`.
         step: The step of the checkpoint that you have loaded, if you choose it yourself. By default
             the job chooses, and `job.step` tells you which one to load.
-        fresh_rollouts: Whether to play the tasks of all saved rollouts again. Set it when you go
-            back to an earlier `step` on purpose, and do not want what the abandoned weights played.
+        fresh_rollouts: Whether to play the tasks of all saved rollouts again. By default that
+            happens if `step` goes back to before the newest checkpoint.
         rescore: Whether to compute the results of saved rollouts again, from the model's recorded
             replies. "rerun_tools" also executes their tools and steps again. By default they keep
             their results, marked `old_code` if the code of the agent or of a tool has changed.
@@ -153,8 +158,7 @@ class Job:
         config: Keys of `Config` to change, such as `{"keep_latest": 3}`. A `Config` object replaces
             all of the job's defaults, including its periodic saves.
         participants: Additional state of the trainer's process, to save in the same snapshots. It
-            comes back as of the newest one, which may be steps ahead of `job.step`, unless it
-            sets `belongs_to_checkpoint`.
+            comes back as of `job.step`, unless it sets `belongs_to_checkpoint = False`.
         notices: What announces a preemption. The default is SIGTERM with 30 seconds of grace.
         policy_options: Additional arguments of `PolicyServer`, such as `pause_routes`. In a job,
             `token_mode` is "auto" by default.
@@ -183,7 +187,7 @@ class Job:
         epochs: int | None = 1,
         if_other: IfOther = "raise",
         step: int | None = None,
-        fresh_rollouts: bool = False,
+        fresh_rollouts: bool | None = None,
         rescore: bool | Literal["rerun_tools"] = False,
         concurrency: int = 256,
         workers: int = 1,
@@ -212,16 +216,15 @@ class Job:
         self._concurrency = _at_least(1, "concurrency", concurrency)
         step = None if step is None else _at_least(0, "step", step)
         check_choice("on_error", on_error, OnError)
-        self._on_error = on_error
-        failed_reward = None if failed_reward is None else _finite("failed_reward", failed_reward)
+        self._failed_reward = FailedReward(_finite_or_none("failed_reward", failed_reward))
         timeout_s = None if timeout_s is None else _time_limit_s(timeout_s)
         max_turns = None if max_turns is None else _at_least(1, "max_turns", max_turns)
         trained = TrainedModels.of(trained_models)
         parameters = checked_sampling(sampling)
         participants = list(participants)
-        self._participants = [it for it in participants if not _belongs_to_checkpoint(it)]
+        self._participants = [it for it in participants if not belongs_to_checkpoint(it)]
         self._checkpoint_states = [
-            CheckpointState(it, step) for it in participants if _belongs_to_checkpoint(it)
+            CheckpointState(it, step) for it in participants if belongs_to_checkpoint(it)
         ]
         self._copying_states = asyncio.Lock()
         specs = server_specs(
@@ -233,7 +236,6 @@ class Job:
             agent_options=agent_options, policy_options=policy_options, timeout_s=timeout_s,
             sampling=parameters, clock=clock, max_turns=max_turns,
         )  # fmt: skip
-        self._failed_reward = FailedReward(failed_reward)
         self._check_replicas = partial(check_replicas, model, api_key)
         cluster = cluster_of(cluster)
         writes_files = agent_options.get("write_ahead") and not writes_ahead(specs)
@@ -303,11 +305,13 @@ class Job:
         self._version = self._step  # the weights version that rollouts are labelled with
         self._play_task: asyncio.Task[Any] | None = None  # the task that called `play` last
         self._has_sent_weights = False
+        self._trained = self._step  # the newest step of `new_weights` or `skip_update`
+        self._positions = Positions(self._runtime.root, self._store, self._checkpoint_states)
         self._fresh_rollouts = fresh_rollouts
         self._has_gone_back = False
         self._durations = Durations()
         self._step_metrics: dict[str, float] = {}
-        self._step_log = StepLog(self._runtime.root, failed_reward or 0.0)
+        self._step_log = StepLog(self._runtime.root, self._failed_reward.chosen or 0.0)
         self._lifecycle = Machine(JOB)
         self._training = Machine(JOB_STEP)
 
@@ -450,7 +454,7 @@ class Job:
             step: The step that was skipped, if you play the next step while you train.
         """
         source = self._check_running().source
-        skipped = self._trained_step(step)
+        skipped = self._trained = self._trained_step(step)
         if isinstance(source, Stream):
             source.skip_update(skipped)
 
@@ -478,6 +482,10 @@ class Job:
             PauseFailed: The rollouts could not be held, and the block has not run.
         """
         running, version = self._check_running(), self._trained_step(step)
+        self._trained = version
+        if self._checkpoints[-1] < version < self._step:  # Training lags behind `job.step`.
+            async with self._copying_states:
+                await self._note_step(version)
         async with paused_for_weights(running.engine, generations, timeout_s) as active:
             self._lifecycle.fire("update")
             self._has_sent_weights = True
@@ -509,7 +517,8 @@ class Job:
         Args:
             save: Writes the checkpoint. It may be async. Otherwise it runs in a thread. Leave it
                 out if the checkpoint has just been written.
-            step: The step of the checkpoint, if you play the next step while you train.
+            step: The step of the checkpoint, if it is not `job.step`. Participants and a sampler
+                are saved as they were after that step.
 
         Returns:
             The outcome of the snapshot's save.
@@ -571,7 +580,7 @@ class Job:
         samples = _at_least(1, "samples", samples)
         self._capacity.check(len(tasks) * samples)
         self._runtime.warn_if_version_is_unknown()
-        raises = self._on_error != "return"
+        raises = self._settings.policy is POLICIES["retry"]
         record = partial(self._log_step, self._step, is_evaluation=True)
         return await side_rollouts.evaluate(
             tasks, samples, checked_sampling(sampling), raises=raises, record=record
@@ -614,7 +623,7 @@ class Job:
         )
         self._runtime.warn_if_version_is_unknown()
         n = self._settings.group_size if n is None and actions is None else n
-        raises = self._on_error != "return"
+        raises = self._settings.policy is POLICIES["retry"]
         return await running.side_rollouts.fork(parent, turn, n, actions, raises=raises)
 
     async def __aenter__(self) -> Self:
@@ -657,7 +666,7 @@ class Job:
             await stack.enter_async_context(self._retention.running(source.rl.archive))
             if isinstance(source, Stream):
                 stack.push_async_callback(source.stop)
-            side_rollouts = SideRollouts(source.rl, self._concurrency, source.handover)
+            side_rollouts = SideRollouts(source.rl, self._concurrency, source.row_check)
             stack.push_async_callback(side_rollouts.stop)
             await side_rollouts.start(self._step)
             await stack.enter_async_context(runtime.writing_ahead(engine, source.rl.log))
@@ -686,12 +695,21 @@ class Job:
         self._running.side_rollouts.advance(step, None if self._has_sent_weights else step)
         await self._running.source.rl.flush_log()
         async with self._copying_states:  # A checkpoint in the background must not get this step.
+            if self._step < step:
+                await self._note_step(self._step)
             self._step = step
         durations_s = self._durations.take(groups, self._running.source.rl.ledger.get)
         timing = timing_metrics(groups, step, durations_s, now_s() - began_s)
         figures = group_metrics(groups, self._failed_reward.value, dropped, is_filtered=is_filtered)
         self._step_metrics = figures | timing
         self._checkpoint_warning.check(step - self._checkpoints[-1])
+
+    async def _note_step(self, step: int) -> None:
+        """Take the trainer's present state as that after this step, for a checkpoint of it."""
+        if isinstance(source := self._running.source, Stream):
+            source.tasks.note_step(step)
+        for state in self._checkpoint_states:
+            await state.note_step(step)
 
     async def _log_step(
         self,
@@ -719,16 +737,22 @@ class Job:
         rl = controller(source=source, sink=TrainingSink(self._durations))
         return Steps(rl, loader, concurrency=self._concurrency)
 
-    async def _restore(self, runtime: Runtime, engine: Engine, source: Steps | Stream) -> None:
+    async def _restore(self, runtime: Runtime, engine: JobEngine, source: Steps | Stream) -> None:
         """Restore the snapshot for the trainer's checkpoint, if any, and continue from its step."""
         step = self._settings.checkpoint_step
         chooses = step is not None and getattr(self._store, "unrestored", None)
 
+        wants_rollouts = self._fresh_rollouts is False and step in await self._saved_steps()
+        position = None if step is None or wants_rollouts else await self._positions.read(step)
+        anchors: list[int] = []  # the steps of the snapshots that were considered, newest first
+
         def up_to_step(anchor: Anchor) -> bool:
+            anchors.append(anchor.step)
+            if position is not None and anchors[0] > self._step:
+                self._positions.go_back_to(position, source.rl)
+                return True
             return anchor.step <= self._step
 
-        if step is not None:
-            self._has_gone_back = max(await self._saved_steps(), default=step) > step
         try:
             restored = await runtime.restore(
                 engine,
@@ -743,39 +767,31 @@ class Job:
             )
             raise
         if step is None and restored.anchor is not None:
-            self._step = self._version = restored.anchor.step
+            self._step = self._version = self._trained = restored.anchor.step
+        self._has_gone_back = bool(anchors) and anchors[0] > self._step
         saved_steps = await self._saved_steps()
         self._checkpoints.clear()
         self._checkpoints.extend(
             [*(saved for saved in saved_steps if saved < self._step), self._step]
         )
         for state in self._checkpoint_states:
-            await state.copy(self._step)
+            await state.note_step(self._step)
+            state.prepare_checkpoint(self._step)
         await source.start(self._step)
-        await source.handover.start()
-        if self._fresh_rollouts:
+        await source.row_check.start()
+        if self._has_gone_back if self._fresh_rollouts is None else self._fresh_rollouts:
             source.rl.discards.forget_groups()
             if isinstance(source, Stream):
                 await source.tasks.forget_rejections(source.rl)
-            await source.redraw(source.rl.waiting_groups(), "fresh_rollouts is set")
-        elif self._has_gone_back and (saved_groups := source.rl.waiting_groups()):
-            log.warning(
-                "The job goes back to step %d, and the next steps get %d saved groups, which the "
-                "abandoned weights may have played. To start them over, pass "
-                "fresh_rollouts=True.",
-                *(self._step, len(saved_groups)),
-            )
+            why = "the job goes back" if self._has_gone_back else "fresh_rollouts is set"
+            await source.redraw(source.rl.waiting_groups(), why)
+        if self._has_gone_back:
+            await engine.save_in_turn()  # The next start could not tell that this one went back.
+            await self._positions.remove_after(self._step)
+        if restored.anchor is None or not await self._positions.read(self._step):
+            await self._positions.write(self._step, source.rl)
         if restored.anchor is not None:
             report_restart(runtime.root, self._step, source.rl.ledger)
-        is_ahead = any(entry.needs_row for entry in source.rl.ledger.unclaimed())
-        if self._participants and is_ahead:
-            log.warning(
-                "The job continues after step %d, but the state of %s is from a later snapshot. "
-                "What training adds to that state would count twice, so give such a participant "
-                "belongs_to_checkpoint = True.",
-                self._step,
-                ", ".join(participant.name for participant in self._participants),
-            )
         marked = sum(map(source.rl.old_code.is_marked, source.rl.ledger.entries()))
         if marked and self._settings.rescore is None:
             log.warning(
@@ -796,19 +812,25 @@ class Job:
         The yielded list receives the outcome of that save when the block ends.
         """
         running = self._check_running()
-        # A checkpoint may be written in the background. So it shows that the trainer lags behind
-        # `job.step` only if its weights have not been sent yet.
-        trained = None if step is None else self._played_step(step)
-        if trained is None or self._version < trained < self._step:
-            trained = self._trained_step(step)
+        trained = self._trained_step(None) if step is None else self._played_step(step)
+        is_late = self._is_late(trained)
         source = running.source
+        has_sampler = isinstance(self._tasks, IterableTasks) and self._tasks.loader.reader.has_state
+        is_forgotten = is_late and trained < self._step - MAX_LATE_STEPS
+        if is_forgotten and (has_sampler or self._checkpoint_states):
+            raise ValueError(
+                f"The job no longer has the state of its participants or its sampler after step "
+                f"{trained}. Call checkpoint() within {MAX_LATE_STEPS} steps of that step."
+            )
         # If only the checkpoint survives a crash, a snapshot must know which groups it used.
         saves_first = isinstance(source, Stream) or bool(self._checkpoint_states)
         async with self._copying_states:
             if isinstance(source, Stream):
-                await source.tasks.prepare_checkpoint(source.rl, trained)
+                await source.tasks.prepare_checkpoint(source.rl, trained, is_late=is_late)
             for state in self._checkpoint_states:
-                await state.copy(trained)
+                if not is_late:
+                    await state.note_step(trained)
+                state.prepare_checkpoint(trained)
 
         async def commit() -> None:
             if trained > self._checkpoints[-1]:
@@ -817,10 +839,23 @@ class Job:
                     # The release would end the tail of an earlier checkpoint's snapshot (F14.2).
                     await running.engine.save_in_commit()
                 await source.saved(trained)
+                await self._positions.write(trained, source.rl)
 
         writing = running.engine.checkpointing(trained, commit, saves_first=saves_first)
         async with writing as outcomes:
             yield outcomes
+
+    def _is_late(self, step: int) -> bool:
+        """Return whether the trainer has trained further steps since this one of its checkpoint.
+
+        Otherwise it may have played ahead. That shows in the steps that it sends weights for.
+        """
+        if step == self._step or self._trained > step:
+            return step < self._step
+        plays_beside = self._play_task is not asyncio.current_task()
+        if self._has_sent_weights and self._trained < step and plays_beside:
+            self._training.fire("older")
+        return self._training.state != "ahead"
 
     def _played_step(self, requested: object) -> int:
         step = _at_least(self._checkpoints[-1], "step", requested)
@@ -858,7 +893,9 @@ class Job:
         return self._running
 
 
-def _finite(name: str, value: float) -> float:
+def _finite_or_none(name: str, value: float | None) -> float | None:
+    if value is None:
+        return None
     if finite(to_builtins(value)) is None:
         raise ValueError(f"{name} must be a finite number, not {value!r:.80}.")
     return float(value)
@@ -877,10 +914,6 @@ def _at_least(least: int, name: str, argument: object) -> int:
 def servers_of(job: Job) -> tuple[Sequence[ServerSpec], Sequence[str]]:
     """Return the servers that a job would start, and the names of its trained models."""
     return job._runtime.specs, job._settings.trained.names
-
-
-def _belongs_to_checkpoint(participant: object) -> bool:
-    return isinstance(participant, Participant) and participant.belongs_to_checkpoint
 
 
 def _time_limit_s(argument: Duration) -> float:

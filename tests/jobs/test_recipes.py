@@ -176,7 +176,7 @@ async def test_fresh_rollouts_teach_a_sampler_nothing_of_the_abandoned_weights(m
     assert sorted(pools.outcomes) == [1, 2, 4, 6, 8, 10]
 
 
-async def test_going_back_marks_the_abandoned_rollouts_or_plays_them_again(model, tmp_path, caplog):
+async def test_going_back_marks_the_abandoned_rollouts_or_plays_them_again(model, tmp_path):
     def job_at(**more):
         return Job(tmp_path, **options(model.url, tasks=iter(tasks_of(0, 4)), **more))
 
@@ -186,13 +186,12 @@ async def test_going_back_marks_the_abandoned_rollouts_or_plays_them_again(model
             await push(job)
             if job.step in (1, 4):
                 await job.checkpoint()
-    async with job_at(step=1) as job:
+    async with job_at(step=1, fresh_rollouts=False) as job:
         await push(job)
         stream = job.stream(1, max_staleness=0)
         await anext(stream)
         await push(job)
         batch = padded_batch(flat(await anext(stream)))
-    assert "fresh_rollouts=True" in caplog.text
     assert not model.repeated
     assert batch["is_rolled_back"].all()
     assert (batch["rolled_back"] == batch["loss_mask"]).all()

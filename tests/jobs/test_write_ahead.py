@@ -1010,7 +1010,6 @@ async def test_the_log_stays_if_the_last_save_fails_and_has_no_cleanup_calls(
 
 class Steps(quiesce.Participant):
     name = "steps"
-    belongs_to_checkpoint = True
 
     def __init__(self):
         self.trained = []
@@ -1053,6 +1052,7 @@ async def test_a_participant_that_belongs_to_the_checkpoint_counts_each_step_onc
 
 class Counter(quiesce.Participant):
     name = "counter"
+    belongs_to_checkpoint = False
 
 
 @pytest.mark.sampled(2)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import hashlib
 import math
 import tempfile
 from collections.abc import Callable, Mapping
@@ -15,25 +16,36 @@ from attrs import evolve, frozen
 from quiesce.fsm.ports.daemons import to_daemon
 from quiesce.fsm.ports.logs import logger
 from quiesce.fsm.ports.participant import (
-    HOOKS,
     Attempt,
     Facts,
     OperationView,
     Participant,
+    Pause,
     Restore,
     check,
     overridden_hook,
 )
-from quiesce.fsm.ports.store import Draft, PartWriter, RestoredRecords
+from quiesce.fsm.ports.store import Draft, FileEntry, PartWriter, RestoredRecords, SavedSnapshot
 from quiesce.storage.format import names
 from quiesce.storage.format.jsontext import appender, line
+from quiesce.storage.parts.part import SavedFolder
 
 log = logger("quiesce.job")
 
 T = TypeVar("T")
 
-USED_HOOKS = ("describe", "commit", "restore", "resume", "rollback")
+# A participant with one of these changes while rollouts play, so it has no state "after a step".
+PAUSE_HOOKS = ("pause", "prepare", "drain", "renew", "fence", "take_over", "leave_out_silent")
+MAX_LATE_STEPS = 16  # by which a checkpoint may follow its step
 LATER = "later_checkpoints"  # the fact with the facts of the checkpoints that are being written
+
+
+def belongs_to_checkpoint(participant: Participant) -> bool:
+    """Return whether a restart takes this participant back to the trainer's checkpoint."""
+    check(participant)
+    if participant.belongs_to_checkpoint is None:
+        return not any(overridden_hook(participant, hook) for hook in PAUSE_HOOKS)
+    return participant.belongs_to_checkpoint
 
 
 class _MemoryPart:
@@ -92,17 +104,32 @@ class _MemoryPart:
 
 
 @frozen
-class _Copy:
-    """What a participant's `commit` has written and returned."""
+class StateCopy:
+    """What a participant's `commit` and `cut` have written and returned."""
 
-    files: Mapping[str, bytearray]
-    facts: Facts
+    files: dict[str, bytearray]
+    facts: dict[str, Any]
+    format_version: int
 
     def write_to(self, part: PartWriter) -> None:
-        for name, content in self.files.items():
-            (part.path / name).parent.mkdir(parents=True, exist_ok=True)
-            (part.path / name).write_bytes(content)
+        self._write_files(part.path)
         part.adopt()
+
+    def as_part_of(self, snapshot: SavedSnapshot, name: str, root: Path) -> SavedSnapshot:
+        """Return the snapshot with this copy as the part `name`. Its files go below `root`."""
+        self._write_files(root / snapshot.id / name)
+        entries = [
+            FileEntry(f"{name}/{file}", len(content), hashlib.sha256(content).hexdigest())
+            for file, content in self.files.items()
+        ]
+        saved = SavedFolder(root, snapshot.id, name, entries)
+        return evolve(snapshot, facts={**snapshot.facts, name: self.facts}, part=lambda _: saved)
+
+    def _write_files(self, folder: Path) -> None:
+        folder.mkdir(parents=True, exist_ok=True)
+        for name, content in self.files.items():
+            (folder / name).parent.mkdir(parents=True, exist_ok=True)
+            (folder / name).write_bytes(content)
 
 
 class CheckpointState(Participant):
@@ -113,15 +140,17 @@ class CheckpointState(Participant):
 
     Args:
         loaded_step: The step of the checkpoint that the trainer has loaded, if it has said so.
+
+    Attributes:
+        going_back_to: The copy to restore in place of the snapshot's.
     """
 
     def __init__(self, inner: Participant, loaded_step: int | None) -> None:
-        check(inner)
-        for hook in HOOKS:
-            if hook not in USED_HOOKS and overridden_hook(inner, hook):
+        for hook in PAUSE_HOOKS:
+            if overridden_hook(inner, hook):
                 raise ValueError(
                     f"The participant {inner.name!r} belongs to the checkpoint, so its hook "
-                    f"{hook} would never be called. Use only {', '.join(USED_HOOKS)}."
+                    f"{hook} would never be called. Remove that hook, or belongs_to_checkpoint."
                 )
         self.name = inner.name
         self.format_version = inner.format_version
@@ -130,15 +159,33 @@ class CheckpointState(Participant):
         self.restore_step = inner.restore_step
         self._inner = inner
         self._loaded_step = loaded_step
-        self._copies: dict[int, _Copy] = {}  # by step
+        self.going_back_to: StateCopy | None = None
+        self._copies: dict[int, StateCopy] = {}  # of checkpoints, by step
+        self._recent: dict[int, StateCopy] = {}  # of the steps that may yet get a checkpoint
+        self._restored_files = contextlib.ExitStack()
 
-    async def copy(self, step: int) -> None:
-        """Take the participant's present state as that of this step's checkpoint."""
-        self._loaded_step = None
+    async def note_step(self, step: int) -> None:
+        """Take the participant's present state as that after this step."""
         part = _MemoryPart()
         attempt = Attempt(self.name, cast("OperationView", part), cast("Draft", part))
-        facts = await self._inner.commit(attempt)
-        self._copies[step] = _Copy(part.files, facts or {})
+        facts = {**(await self._inner.commit(attempt) or {})}
+        facts |= await self._inner.cut(attempt) or {}
+        stored = {key: value for key, value in facts.items() if not key.startswith("_")}
+        copy = StateCopy(part.files, stored, self.format_version)
+        recent = {at: one for at, one in self._recent.items() if at >= step - MAX_LATE_STEPS}
+        # Equal copies share their memory.
+        self._recent = recent | {step: next(filter(copy.__eq__, recent.values()), copy)}
+
+    def prepare_checkpoint(self, step: int) -> None:
+        """Put the state that was noted for this step into the snapshots."""
+        self._loaded_step = None
+        self._restored_files.close()
+        self._recent = {at: copy for at, copy in self._recent.items() if at >= step}
+        self._copies[step] = self._recent[step]
+
+    def copy_of(self, step: int) -> StateCopy:
+        """Return the state at the newest checkpoint, or at one that is being written."""
+        return self._copies[step]
 
     async def commit(self, attempt: Attempt) -> Facts:
         assert attempt.anchor is not None
@@ -162,7 +209,11 @@ class CheckpointState(Participant):
         assert snapshot is not None
         step = self._loaded_step
         later = snapshot.facts.get(self.name, {}).get(LATER, {})
-        if step is not None and str(step) in later:
+        if self.going_back_to is not None:
+            root = Path(self._restored_files.enter_context(tempfile.TemporaryDirectory()))
+            as_part = partial(self.going_back_to.as_part_of, snapshot, self.name, root)
+            snapshot = await restore.in_thread(as_part)
+        elif step is not None and str(step) in later:
             saved = snapshot.part(self._subfolder(step))
             facts = {**snapshot.facts, self.name: later[str(step)]}
             snapshot = evolve(snapshot, facts=facts, part=lambda _: saved)
@@ -183,7 +234,20 @@ class CheckpointState(Participant):
         if isinstance(attempt, Restore):
             await self._inner.resume(attempt)
 
+    async def preflight(self, attempt: Attempt) -> None:
+        await self._inner.preflight(attempt)
+
+    async def after_publish(self, attempt: Attempt) -> None:
+        await self._inner.after_publish(attempt)
+
+    async def new_weights(self, pause: Pause) -> None:
+        await self._inner.new_weights(pause)
+
+    async def reconcile(self, restore: Restore) -> None:
+        await self._inner.reconcile(restore)
+
     async def rollback(self, restore: Restore) -> None:
+        self._restored_files.close()
         await self._inner.rollback(restore)
 
     def _subfolder(self, step: int) -> str:

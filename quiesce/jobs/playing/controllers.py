@@ -48,7 +48,7 @@ from quiesce.participants.controller.controller import NewGroup, RlController
 from quiesce.participants.controller.costs import capture_keys, count_tokens
 from quiesce.participants.controller.delivery import RunDelivery
 from quiesce.participants.controller.dispatch import DispatchGate, GymCalls
-from quiesce.participants.controller.ledger import BAD_RESULT, MASKED, LedgerEntry
+from quiesce.participants.controller.ledger import BAD_RESULT, MASKED, LedgerEntry, RolloutLedger
 from quiesce.participants.controller.loader import Loader, OtherDataSet
 from quiesce.participants.controller.participant import Controller
 from quiesce.participants.controller.pumps import RolloutPump
@@ -287,7 +287,11 @@ class JobPump(RolloutPump):
 
 @final
 class JobController(RlController):
-    """The controller of every job. It adds evaluations, pacing and repairs to the public one."""
+    """The controller of every job. It adds evaluations, pacing and repairs to the public one.
+
+    Attributes:
+        going_back_to: A result of `position`, which the restore loads in place of the snapshot.
+    """
 
     def __init__(
         self,
@@ -312,6 +316,7 @@ class JobController(RlController):
         )
         self.settings = settings
         self.model_check = ModelCheck(settings.trained)
+        self.going_back_to: Records | None = None
         self.failed_reward = settings.failed_reward
         self.discards = Discards({})
         self.old_code = OldCode(settings.code, {})
@@ -531,6 +536,17 @@ class JobController(RlController):
             records["side_batches"] = LazyRecords(self.side_batches)
         return evolve(cut, records={**records, **self._source.records(self)})
 
+    async def position(self) -> Records:
+        """Return the state without any rollout, and with the untrained tasks to be drawn again."""
+        async with self.barrier.cut():
+            loader = self.state().records["loader"]
+            totals = self.ledger.totals.after_drop(REDRAWN, self.open_groups)
+            entries = (it for it in self.ledger.entries() if not (it.is_closed or it.is_side))
+            prompts = list({entry.group: entry.prompt for entry in entries}.values())
+            of_source = self._source.records(self)
+        empty = ControllerState(RolloutLedger((), totals)).records()
+        return {**of_source, **empty, "tasks": [], "loader": loader, "open": prompts}
+
     async def servers_are_unchanged(self, saved: Fence) -> bool:
         return isinstance(self.gym, JobCoordinator) and await self.gym.is_unchanged(saved)
 
@@ -678,6 +694,22 @@ class JobController(RlController):
 
     async def load(self, state: Records | None, found: Found | None) -> Loaded:
         """Load a snapshot's records. Raises `OtherDataSet` if another kind of job saved them."""
+        if self.going_back_to is not None and state is not None and found is not None:
+            return await self._load_position(self.going_back_to, state, found)
+        return await self._load_records(state, found)
+
+    async def _load_position(self, position: Records, saved: Records, found: Found) -> Loaded:
+        """Continue from an earlier checkpoint, and discard all that the snapshot has played."""
+        lasting = {name: saved[name] for name in ("costs", "lowest_reward") if name in saved}
+        nothing = Found(incarnation=found.incarnation, anchor_step=self.settings.checkpoint_step)
+        loaded = await self._load_records({**position, **lasting}, nothing)
+        if self._journals is not None:
+            self._journals.keep_only(())
+        for prompt in position["open"] if self._source.kind is not SourceKind.STEPS else ():
+            self.loader.put_back(prompt)
+        return evolve(loaded, discard=tuple(sorted(GymPart.read(found.gym).rollouts())))
+
+    async def _load_records(self, state: Records | None, found: Found | None) -> Loaded:
         saved = state or {}
         ours = self._source.kind
         if saved.get("loader") and (kind := SourceKind.decode(saved["loader"][0])) != ours:

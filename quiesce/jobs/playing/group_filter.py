@@ -7,7 +7,7 @@ from collections.abc import Sequence
 
 from quiesce.fsm.ports.logs import logger
 from quiesce.jobs.playing.controllers import JobController
-from quiesce.jobs.playing.handover import Handover
+from quiesce.jobs.playing.row_check import RowCheck
 from quiesce.jobs.playing.stream_tasks import StreamTasks
 from quiesce.jobs.playing.verdicts import Keep
 from quiesce.jobs.reporting.discards import FILTERED
@@ -24,10 +24,10 @@ class GroupFilter:
     It runs in the background, so that a rejected group is replaced while the trainer trains.
     """
 
-    def __init__(self, rl: JobController, tasks: StreamTasks, handover: Handover) -> None:
+    def __init__(self, rl: JobController, tasks: StreamTasks, row_check: RowCheck) -> None:
         self._rl = rl
         self._tasks = tasks
-        self._handover = handover
+        self._row_check = row_check
         self._keep: Keep | None = None
         self._accepted: set[str] = set()
         self._judging: asyncio.Task[None] | None = None
@@ -71,7 +71,7 @@ class GroupFilter:
             waiting = (name for name in rl.replay.buffered if name not in self._accepted)
             if (name := next(waiting, None)) is None:
                 await changed.wait()
-            elif (group := await self._tasks.finished_group(rl, self._handover, name)) is not None:
+            elif (group := await self._tasks.finished_group(rl, self._row_check, name)) is not None:
                 figures = list(map(LoggedRollout.of, group))  # `keep` may edit the list.
                 is_kept = await self._tasks.judge(rl, name, group, keep)
                 await self._apply(name, figures, is_kept=is_kept)

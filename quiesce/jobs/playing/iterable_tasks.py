@@ -23,6 +23,7 @@ from quiesce.fsm.ports import strict
 from quiesce.fsm.ports.logs import logger
 from quiesce.fsm.ports.outcome import BadValue
 from quiesce.fsm.ports.parsing import check_choice
+from quiesce.jobs.lifecycle.checkpoint_state import MAX_LATE_STEPS
 from quiesce.jobs.playing.controllers import JobController, SourceKind
 from quiesce.jobs.playing.stream_tasks import TASK_COLUMN, DrawVersions, StreamTasks
 from quiesce.jobs.playing.task_reader import END, SamplerState, TaskReader
@@ -261,6 +262,7 @@ class IterableTasks(StreamTasks):
     def __init__(self, loader: IterableLoader) -> None:
         super().__init__(loader, SourceKind.ITERABLE)
         self._bookmarks: dict[str, Bookmark] = {}  # by step, of checkpoints
+        self._recent: dict[int, Bookmark] = {}  # of the steps that may yet get a checkpoint
         self._verdicts = Verdicts()
         self._bookmarking = asyncio.Lock()
         self._provisional: set[int] = set()  # the steps whose bookmarks were taken during `keep`
@@ -292,8 +294,18 @@ class IterableTasks(StreamTasks):
         except Exception as error:  # noqa: BLE001  The stream raises it.
             self.error = error
 
-    async def prepare_checkpoint(self, rl: JobController, step: int) -> None:
+    def note_step(self, step: int) -> None:
         if self.loader.reader.has_state:
+            self._recent[step] = self.loader.bookmark(step, self._verdicts.count)
+            self._recent.pop(step - MAX_LATE_STEPS - 1, None)
+
+    async def prepare_checkpoint(
+        self, rl: JobController, step: int, *, is_late: bool = False
+    ) -> None:
+        if self.loader.reader.has_state and is_late:
+            async with rl.mutation("draw"):
+                self._bookmarks.setdefault(str(step), self._recent[step])
+        elif self.loader.reader.has_state:
             async with self._bookmarking:
                 if not await self._verdicts.wait_for_keep():
                     self._provisional.add(step)

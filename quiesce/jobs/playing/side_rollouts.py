@@ -39,7 +39,7 @@ from quiesce.jobs.playing.controllers import (
     SideTask,
     with_generation,
 )
-from quiesce.jobs.playing.handover import Handover
+from quiesce.jobs.playing.row_check import RowCheck
 from quiesce.jobs.results import Group, Rollout, as_played
 from quiesce.participants.controller.cleanup import SEND_TIMEOUT_S
 from quiesce.participants.controller.controller import RETIRE_TIMEOUT_S
@@ -73,18 +73,18 @@ class SideRollouts:
     """Adds the rollouts of evaluations and forks to a controller, and hands out their rows.
 
     Args:
-        handover: Checks the rows for a trainer. Without it, they are returned as they are.
+        row_check: Checks the rows for a trainer. Without it, they are returned as they are.
 
     Attributes:
         recipe: If it is set, only calls that were saved with the same one are continued.
     """
 
     def __init__(
-        self, rl: JobController, concurrency: int, handover: Handover | None = None
+        self, rl: JobController, concurrency: int, row_check: RowCheck | None = None
     ) -> None:
         self.recipe = ""
         self._rl = rl
-        self._handover = handover
+        self._row_check = row_check
         self._concurrency = concurrency
         self._slots = asyncio.Semaphore(concurrency)
         # A pause holds the rollouts of earlier calls, and with them their slots.
@@ -251,7 +251,7 @@ class SideRollouts:
         members = [SideTask(f"a fork of {point.parent}", point.task, point)] * len(actions)
         new_id = partial(new_rollout_id, point.parent)
         async with self._played(arguments, members, new_id, shared, raises=raises) as rows:
-            if self._handover:
+            if self._row_check:
                 self._rl.model_check.check_unambiguous(filter(None, rows))
             group = self._group_of(rows, decode_task(point.task))
         if raises:
@@ -337,10 +337,10 @@ class SideRollouts:
             if not all(map(self._is_open, batch.rollouts)):
                 raise JobError(pump.last_refusal or "The job was restored. Repeat the call.")
             rows = await rl.read_rows(batch.rollouts)
-            if self._handover and batch.is_submitted:
-                await self._handover.check_tokens(rows)
-            elif self._handover:
-                rows = await self._handover.checked(rows)
+            if self._row_check and batch.is_submitted:
+                await self._row_check.check_tokens(rows)
+            elif self._row_check:
+                rows = await self._row_check.checked(rows)
             return [_without_group(rows[key]) if key in rows else None for key in batch.rollouts]
         except RowsDamaged:
             pass  # Those rollouts are unfinished again.

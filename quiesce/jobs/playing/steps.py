@@ -7,7 +7,7 @@ from collections.abc import Sequence
 
 from quiesce.fsm.ports.logs import logger
 from quiesce.jobs.playing.controllers import REDRAWN, JobController, JobPump
-from quiesce.jobs.playing.handover import Handover
+from quiesce.jobs.playing.row_check import RowCheck
 from quiesce.jobs.reporting.step_log import DroppedGroups
 from quiesce.jobs.results import Group, as_played, groups_of
 from quiesce.participants.controller.loader import StepLoader
@@ -22,7 +22,7 @@ class Steps:
 
     def __init__(self, rl: JobController, loader: StepLoader, *, concurrency: int) -> None:
         self.rl = rl
-        self.handover = Handover(rl)
+        self.row_check = RowCheck(rl)
         self._loader = loader
         self._player = StepPlayer(loader, JobPump(rl, concurrency=concurrency, max_open_groups=1))
 
@@ -31,7 +31,7 @@ class Steps:
         while True:
             names = await self._player.play(step, tasks)
             with contextlib.suppress(RowsDamaged):
-                usable = await self.handover.step_rows(step)
+                usable = await self.row_check.step_rows(step)
                 rows = [usable[name] for name in names if name in usable]
                 break
         self.rl.model_check.check_step(rows)

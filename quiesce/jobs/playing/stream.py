@@ -11,7 +11,7 @@ from quiesce.fsm.ports.logs import logger
 from quiesce.jobs.errors import JobError, SetupError
 from quiesce.jobs.playing.controllers import JobController, JobPump
 from quiesce.jobs.playing.group_filter import GroupFilter
-from quiesce.jobs.playing.handover import Handover
+from quiesce.jobs.playing.row_check import RowCheck
 from quiesce.jobs.playing.stream_tasks import StreamTasks
 from quiesce.jobs.playing.verdicts import Keep
 from quiesce.jobs.reporting.step_log import DroppedGroups
@@ -38,8 +38,8 @@ class Stream:
         self._pump = _AdmittingPump(self, concurrency)
         self._pumping: asyncio.Task[None] | None = None
         self._step = self._version = self._groups_per_step = self._max_staleness = 0
-        self.handover = Handover(rl)
-        self._filter = GroupFilter(rl, tasks, self.handover)
+        self.row_check = RowCheck(rl)
+        self._filter = GroupFilter(rl, tasks, self.row_check)
         self._warned = False
 
     async def start(self, step: int) -> None:
@@ -111,7 +111,7 @@ class Stream:
         await self.rl.claim(step, batch)
         self._step = step
         try:
-            return await self.tasks.played_groups(self.rl, self.handover, step)
+            return await self.tasks.played_groups(self.rl, self.row_check, step)
         except RowsDamaged:
             self._step = step - 1
         except SetupError:

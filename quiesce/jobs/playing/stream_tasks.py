@@ -18,7 +18,7 @@ from quiesce.jobs.playing.controllers import (
     TaskSource,
     TrainingSink,
 )
-from quiesce.jobs.playing.handover import Handover
+from quiesce.jobs.playing.row_check import RowCheck
 from quiesce.jobs.playing.verdicts import Keep, verdict_of
 from quiesce.jobs.reporting.step_metrics import Durations
 from quiesce.jobs.results import Group, as_played, groups_of
@@ -146,8 +146,16 @@ class StreamTasks(TaskSource):
     def look_ahead(self) -> None:
         """Find out whether the data set has ended, although no group may be drawn now."""
 
-    async def prepare_checkpoint(self, rl: JobController, step: int) -> None:
-        """Add to the state what a restart from the checkpoint of `step` will need."""
+    def note_step(self, step: int) -> None:
+        """Take the data set's present state as that after this step, for a late checkpoint."""
+
+    async def prepare_checkpoint(
+        self, rl: JobController, step: int, *, is_late: bool = False
+    ) -> None:
+        """Add to the state what a restart from the checkpoint of `step` will need.
+
+        If that `is_late`, the trainer has moved on, and the noted state applies.
+        """
 
     async def forget_before(self, rl: JobController, step: int) -> None:
         """Discard what only a restart from an earlier checkpoint would need."""
@@ -194,9 +202,9 @@ class StreamTasks(TaskSource):
     def _hold_task(self, member: LedgerEntry, text: str) -> None:
         self._sent_tasks[member.group] = _GroupTask(member.group, text)
 
-    async def played_groups(self, rl: JobController, handover: Handover, step: int) -> list[Group]:
+    async def played_groups(self, rl: JobController, row_check: RowCheck, step: int) -> list[Group]:
         """Return the groups that a step has claimed, with the tasks that they played."""
-        rows = (await handover.step_rows(step)).values()
+        rows = (await row_check.step_rows(step)).values()
         rl.model_check.check_step(rows)
         groups = self._groups_of(rl, rows)
         for name in rl.replay.claimed_by(step) or ():
@@ -204,12 +212,12 @@ class StreamTasks(TaskSource):
         return groups
 
     async def finished_group(
-        self, rl: JobController, handover: Handover, name: str
+        self, rl: JobController, row_check: RowCheck, name: str
     ) -> Group | None:
         """Return a complete group that no step has claimed, or None if it was dropped meanwhile."""
         try:
             stored = await rl.read_rows(entry.row_key for entry in rl.ledger.group(name))
-            rows = await handover.checked(stored)
+            rows = await row_check.checked(stored)
         except KeyError:
             if name in rl.replay.buffered:
                 raise

@@ -16,7 +16,7 @@ from quiesce.participants.data_plane.row_index import RowsDamaged
 from quiesce.participants.gym.protocol import ends
 
 
-class Handover:
+class RowCheck:
     """Reads the rows of finished groups for the trainer.
 
     Its methods raise `RowsDamaged` if they have started rollouts over. The caller then waits for
