@@ -112,11 +112,13 @@ class _ScanEntry(Struct, gc=False):
     Attributes:
         stamp: A value that changes whenever the file does.
         sparse: The numbers of the chunks that hold data, or None if the file is not sparse.
+        is_linked: Whether the file has other names, which may be outside the saved folders.
     """
 
     node: Node
     stamp: str
     sparse: list[Count] | None = None
+    is_linked: bool = False
 
 
 class _Scan(Struct):
@@ -367,6 +369,8 @@ class Workspace:
         to_write = await to_daemon(lambda: changes(_without(now, kept), _without(wanted, kept)))
         if to_write:
             intact = await to_daemon(mtime_only_changes, now, to_write)
+            for page in self._pages.values():  # A template may share such a file's time.
+                intact -= {path for path, entry in page.seen.items() if entry.is_linked}
             await self._write(to_write, contents, running.open_files, intact)
             await self._scan(contents, to_write)
         self._origin.setup = plan.setup_after(kept, now, wanted)

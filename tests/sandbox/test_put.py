@@ -159,3 +159,13 @@ async def test_a_replay_handles_a_folder_that_one_turn_deletes_and_a_later_one_r
         await replay.put(state)
     assert await replay.tree() == await box.tree()
     assert (await replay.save()).contents == states[-1].contents
+
+
+async def test_a_file_that_is_linked_to_an_unsaved_template_is_replaced(lab):
+    box = await lab.start()
+    await box.sh("echo head > /tmp/list; touch -d 2001-01-01 /tmp/list")
+    state = await box.save()
+    box = await lab.start()
+    await box.sh("cd /tmp; mkdir -p .quiesce; echo head > .quiesce/list; ln .quiesce/list list")
+    await box.put(state)
+    await box.sh("cd /tmp; test .quiesce/list -nt list")

@@ -355,6 +355,8 @@ def _describe_change(key: Any, status: os.stat_result | None) -> Message:
     size = seen["node"].get("size", 0)
     if status is not None and status.st_blocks * 512 < size:
         seen["sparse"] = list(chunks_with_data(path, size))
+    if status is not None and stat.S_ISREG(status.st_mode) and status.st_nlink > 1:
+        seen["is_linked"] = True
     return seen
 
 
