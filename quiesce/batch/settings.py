@@ -73,7 +73,7 @@ class BatchSettings:
     max_turns: int | None = None
     timeout_s: float | None = None
     samples: int = 1
-    failed_reward: float = 0.0
+    failed_reward: float | None = None
     token_ids: bool = False
     api_key_env: str | None = None
     openai_base_url: str | None = None

@@ -28,7 +28,8 @@ class BatchSummary:
     Args:
         samples: The number of rollouts of each task.
         pass_reward: The least reward with which a rollout passes.
-        failed_reward: What a sample without a reward counts as.
+        failed_reward: What a sample without a reward counts as. None means 0, unless a reward is
+            lower. There is then no mean, because failing would raise it.
 
     Attributes:
         chosen: The indexes of the tasks that were asked for, or None for all. No others count.
@@ -39,10 +40,14 @@ class BatchSummary:
         outages: How many rollouts are left out.
     """
 
-    def __init__(self, samples: int, pass_reward: float = 1.0, failed_reward: float = 0.0) -> None:
+    def __init__(
+        self, samples: int, pass_reward: float = 1.0, failed_reward: float | None = None
+    ) -> None:
         self.samples = samples
         self._pass_reward = pass_reward
-        self._failed_reward = failed_reward
+        self._failed_reward = failed_reward or 0.0
+        self._is_chosen = failed_reward is not None
+        self._lowest_reward = 0.0
         self.chosen: Collection[int] | None = None
         self.not_chosen = 0
         self.rollouts = 0
@@ -99,6 +104,7 @@ class BatchSummary:
         self.survivors += len(samples.survivors)
         self.unscored += samples.unscored
         self._failures += samples.failures
+        self._lowest_reward = min([self._lowest_reward, *samples.survivors])
         if count:
             self._reward.add(mean_of(samples.rewards(self._failed_reward)), count)
         if samples.survivors:
@@ -139,8 +145,15 @@ class BatchSummary:
 
     @property
     def mean_reward(self) -> float | None:
-        """The mean over all samples, or None if there are none or the agent gives no rewards."""
-        return self._reward.mean if gives_rewards(self.survivors, self.unscored) else None
+        """The mean over all samples, or None if there are none or some rewards are unknown."""
+        is_known = gives_rewards(self.survivors, self.unscored) and not self.needs_failed_reward
+        return self._reward.mean if is_known else None
+
+    @property
+    def needs_failed_reward(self) -> bool:
+        """Whether the default of 0 would rank a sample without a reward above one that has one."""
+        has_failures = bool(self._failures or self.unscored)
+        return has_failures and self._lowest_reward < 0 and not self._is_chosen
 
     @property
     def standard_error(self) -> float | None:
@@ -259,6 +272,11 @@ class BatchSummary:
             yield f"mean reward  {self.mean_reward:.4g}{spread}"
             passes = ", ".join(f"pass@{k} {share:.3f}" for k, share in self.pass_at_k.items())
             yield f"passed       {passes} (reward >= {self._pass_reward:g})"
+        elif self.needs_failed_reward:
+            yield (
+                f"mean reward  unknown, because a failure would count as 0 and a sample has earned "
+                f"{self._lowest_reward:g}; run the same command with --failed-reward"
+            )
         elif self.unscored:
             yield f"mean reward  none, because {self.unscored:,} rollouts returned no reward"
         for label, text in self.details().items():

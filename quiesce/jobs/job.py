@@ -311,7 +311,7 @@ class Job:
         self._has_gone_back = False
         self._durations = Durations()
         self._step_metrics: dict[str, float] = {}
-        self._step_log = StepLog(self._runtime.root, self._failed_reward.chosen or 0.0)
+        self._step_log = StepLog(self._runtime.root, self._failed_reward.chosen)
         self._lifecycle = Machine(JOB)
         self._training = Machine(JOB_STEP)
 

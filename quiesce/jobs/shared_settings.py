@@ -145,7 +145,6 @@ SHARED = {
         "R",
         "the reward of a failed rollout",
         "results.md#what-a-score-covers",
-        run_default=0.0,
     ),
     "--rescore": Setting(
         "rescore",

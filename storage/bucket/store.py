@@ -123,6 +123,7 @@ class BucketStore(FolderStore):
         super().__init__(staging, keep_latest=keep_latest, access=access, key=key)
         self._root = BucketRoot(self.root, access, Bucket(bucket), self._root.key)
         self._publisher = BucketPublisher(self._root, self._run)
+        self._bucket = self._root.bucket  # A job keeps its checkpoints' positions there.
         self._place = self._root.bucket.place  # A job may keep its archive there too.
         self._sealing = 0  # how many drafts may rely on objects that no layout lists yet
 

@@ -7,6 +7,7 @@ import pytest
 
 from quiesce import Job, Participant, SnapshotRejected
 from quiesce.jobs.lifecycle.checkpoint_state import MAX_LATE_STEPS
+from quiesce.object_store import BucketStore
 from quiesce.storage.folder.store import FolderStore
 from tests.jobs.support import options, tasks_of
 
@@ -199,6 +200,19 @@ async def test_going_back_draws_the_samples_again_only_once(model, tmp_path, has
         async with job_in(tmp_path, model, step=1) as job:
             await job.play(2, tasks_of(2, 1, turns=1))
         assert model.calls["s2t0/0", 0] == 2
+
+
+async def test_a_job_goes_back_from_its_bucket_alone(model, tmp_path):
+    def job_on(disk, **more):
+        store = BucketStore(f"file://{tmp_path}/bucket", tmp_path / disk)
+        return job_in(store, model, tasks=TASKS, **more)
+
+    (tmp_path / "bucket").mkdir()
+    async with job_on("lost") as job:
+        names = await train(job, model, last=6)
+    async with job_on("new", step=1) as job:
+        names[1:] = await train(job, model)
+    assert sorted(names) == [task["name"] for task in TASKS]
 
 
 async def test_a_position_that_the_key_has_not_signed_is_not_loaded(model, tmp_path):

@@ -58,7 +58,7 @@ def report(tmp_path, capsys):
 
 
 async def test_discarded_failures_count_in_a_job_and_its_report(tmp_path, url, report):
-    new_job = partial(Job, tmp_path / "job", agent=agent, model=url, group_size=2)
+    new_job = partial(Job, tmp_path / "job", agent=agent, model=url, group_size=2, on_error="retry")
     tasks = tasks_for(url, "1 xx1", "1 ?1")
     async with new_job() as job:
         groups = await job.play(1, tasks)
@@ -90,7 +90,7 @@ async def test_discarded_failures_count_in_a_job_and_its_report(tmp_path, url, r
 
 async def test_the_groups_that_a_stream_gives_up_count(tmp_path, url, report):
     tasks = tasks_for(url, "1 1", "2 x", "1 1", "2 x")
-    options = {"group_size": 2, "concurrency": 1, "max_start_overs": 1}
+    options = {"group_size": 2, "concurrency": 1, "max_start_overs": 1, "on_error": "retry"}
     means = []
     async with Job(
         tmp_path / "job", agent=agent, model=url, tasks=tasks, failed_reward=-1, **options
@@ -127,6 +127,23 @@ def test_the_figures_from_before_a_filter_survive_a_kill(tmp_path, url, report):
     assert (score["mean"], score["unfiltered"]["mean"]) == pytest.approx((0.5, 24 / 16))
 
 
+def test_a_run_has_no_mean_while_a_failure_would_outrank_a_reward(tmp_path, model, url):
+    folder = Folder(tmp_path, model)
+    folder.write([{"url": url, "n": 0, "scripts": ["2", "x"]}])
+
+    def mean(*flags):
+        folder.run("-n", 2, *flags, agent=("--agent", f"{__name__}:negated"))
+        return json.loads((tmp_path / "out/summary.json").read_text())["mean_reward"]
+
+    assert mean() is None
+    assert cli.main(["report", str(tmp_path / "out"), "--json"]) == 2
+    assert mean("--failed-reward", -4) == -3
+
+
+async def negated(task):
+    return -(await agent(task))["reward"]
+
+
 def test_retrying_a_run_does_not_erase_its_failures(tmp_path, model, url, report):
     folder = Folder(tmp_path, model)
     folder.write(tasks_for(url, "1 1", "1 x1"))
@@ -145,7 +162,7 @@ def test_retrying_a_run_does_not_erase_its_failures(tmp_path, model, url, report
     assert run("--retry-failed", "--failed-reward", -1) == pytest.approx((0.5, 0.75, 0.2))
 
 
-@pytest.mark.parametrize("reward", [math.nan, math.inf, "low", None])
+@pytest.mark.parametrize("reward", [math.nan, math.inf, "low"])
 def test_the_reward_of_a_failure_must_be_a_number(tmp_path, reward):
     with pytest.raises(ValueError, match="failed_reward"):
         Job(tmp_path, agent=agent, model="http://127.0.0.1:9", failed_reward=reward)

@@ -14,7 +14,7 @@ ROWS = (
               "tests/model/test_failures.py::test_the_table_holds"),
     Safeguard("participants/controller/results.py", "entry.resampled", "0",
               "O2: no rollout is sampled again unnoticed",
-              f"{OF_JOBS}::test_the_default_marks_resampled_rollouts_and_loses_no_other"),
+              f"{OF_JOBS}::test_retries_mark_resampled_rollouts_and_lose_no_other"),
     Safeguard("participants/controller/evidence.py", "math.log(FALSE_ALARM_RATE, rate)", "0",
               "O3: a weak policy is not taken for a broken set-up",
               "tests/unit/participants/controller/test_evidence.py::test_only_an_unlikely_streak_stops_a_job"),

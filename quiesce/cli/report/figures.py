@@ -199,8 +199,8 @@ class ReportFigures:
         self, folders: Sequence[Folder], fields: Sequence[str], failed_reward: float | None = None
     ) -> None:
         if failed_reward is None:
-            failed_reward = folders[0].failed_reward
-            if (other := folders[-1].failed_reward) != failed_reward:
+            failed_reward = _failed_reward_of(folders[0])
+            if (other := _failed_reward_of(folders[-1])) != failed_reward:
                 raise Failed(
                     f"One folder counts a failure as {failed_reward:g}, and the other as "
                     f"{other:g}. Choose one reward for both with --failed-reward.",
@@ -328,6 +328,20 @@ def _notices(folder: Folder) -> Iterator[str]:
             f"After a crash, {counted(repeated, 'rollout')} may have had an effect twice, which "
             "can change a reward."
         )
+
+
+def _failed_reward_of(folder: Folder) -> float:
+    """Return what a folder's failures count as. Raises `Failed` if the user has to choose that."""
+    summary = BatchSummary(1, failed_reward=folder.failed_reward)
+    for task in folder.tasks:
+        summary.add(task.results)
+    if summary.needs_failed_reward:
+        raise Failed(
+            "A failure would count as 0, which is more than some rewards. Choose its reward with "
+            "--failed-reward.",
+            USAGE,
+        )
+    return folder.failed_reward or 0.0
 
 
 def _names(folders: Sequence[Folder]) -> list[str]:

@@ -124,7 +124,7 @@ class Folder:
     masker: Masker
     recovery: Recovery
     pass_reward: float = 1.0
-    failed_reward: float = 0.0
+    failed_reward: float | None = None
     tasks: list[PlayedTask] = field(factory=list)
     evaluations: list[list[PlayedTask]] = field(factory=list)
     measured: dict[str, Counter[str]] = field(factory=lambda: defaultdict(Counter))

@@ -7,9 +7,11 @@ from __future__ import annotations
 
 import contextlib
 import hmac
+import re
 import zlib
 from collections.abc import Sequence
 from pathlib import Path
+from typing import TYPE_CHECKING
 
 import msgspec
 
@@ -25,9 +27,13 @@ from quiesce.storage.folder.key import normalized
 from quiesce.storage.folder.store import FolderStore, root_key_of
 from quiesce.storage.format import jsontext
 
+if TYPE_CHECKING:
+    from quiesce.storage.bucket.requests import Bucket
+
 log = logger("quiesce.job")
 
 FOLDER = "positions"
+_NAME = re.compile(r"step_(\d+)")
 _SIGNATURE_BYTES = 32
 
 
@@ -46,13 +52,14 @@ class Position(msgspec.Struct, frozen=True):
 
 
 class Positions:
-    """One file for each checkpoint in a job's folder."""
+    """One file for each checkpoint, in a job's bucket if it has one, or else in its folder."""
 
     def __init__(self, root: Path, store: Store, states: Sequence[CheckpointState]) -> None:
         self._folder = root / FOLDER
         key = root_key_of(store) if isinstance(store, FolderStore) else None
         self._key = normalized(key or b"")
         self._states = states
+        self._bucket: Bucket | None = getattr(store, "_bucket", None)
 
     async def write(self, step: int, rl: JobController) -> None:
         """Store a position. A failure only warns, because no restart after a crash needs it."""
@@ -65,7 +72,7 @@ class Positions:
     async def read(self, step: int) -> Position | None:
         """Return a position, unless it is missing, damaged, or of another key or participant."""
         try:
-            data = await to_daemon(self._path(step).read_bytes)
+            data = await to_daemon(self._read, f"step_{step}")
         except OSError:
             return None
         body = data[_SIGNATURE_BYTES:]
@@ -84,23 +91,35 @@ class Positions:
 
     async def remove_after(self, step: int) -> None:
         """Remove the positions of the training that the job has left."""
-        await to_daemon(self._remove_after, step)
+        with contextlib.suppress(OSError):  # The next checkpoints replace them.
+            await to_daemon(self._remove_after, step)
+
+    def _read(self, name: str) -> bytes:
+        if self._bucket is None:
+            return (self._folder / name).read_bytes()
+        if (found := self._bucket.names(FOLDER).get(name)) is None:
+            raise FileNotFoundError(name)
+        return b"".join(self._bucket.download(f"{FOLDER}/{name}", found.size_bytes))
 
     def _write(self, step: int, records: Records, copies: dict[str, StateCopy]) -> None:
         controller = jsontext.canonical({name: list(lines) for name, lines in records.items()})
         body = zlib.compress(msgspec.msgpack.encode(Position(step, controller, copies)), 1)
+        data = self._signature(body) + body
+        if self._bucket is not None:
+            self._bucket.upload(f"{FOLDER}/step_{step}", len(data), iter([data]))
+            return
         if not durable.exists(self._folder):
             durable.make_directory(self._folder, durable.inherited_mode(self._folder.parent))
-        write_atomically(self._path(step), [self._signature(body), body])
+        write_atomically(self._folder / f"step_{step}", [data])
 
     def _remove_after(self, step: int) -> None:
-        for path in self._folder.glob("step_*"):
-            with contextlib.suppress(OSError, ValueError):
-                if int(path.name.removeprefix("step_")) > step:
-                    path.unlink()
-
-    def _path(self, step: int) -> Path:
-        return self._folder / f"step_{step}"
+        names = self._bucket.names(FOLDER) if self._bucket else durable.names_in(self._folder)
+        later = [name for name in names if (at := _NAME.fullmatch(name)) and int(at[1]) > step]
+        if self._bucket is not None:
+            self._bucket.delete(f"{FOLDER}/{name}" for name in later)
+            return
+        for name in later:
+            durable.remove_file(self._folder / name)
 
     def _signature(self, body: bytes) -> bytes:
         return hmac.digest(self._key, b"position\0" + body, "sha256")

@@ -92,13 +92,13 @@ class LoggedStep(msgspec.Struct):
     sampling: dict[str, int]
     groups: list[list[LoggedRollout]]
     dropped: DroppedGroups = msgspec.field(default_factory=DroppedGroups)
-    failed_reward: float = 0.0
+    failed_reward: float | None = None
 
 
 class StepLog:
     """Appends to the file in a job's root."""
 
-    def __init__(self, root: Path, failed_reward: float = 0.0) -> None:
+    def __init__(self, root: Path, failed_reward: float | None = None) -> None:
         self._failed_reward = failed_reward
         self._file = LineFile(root / FILE, open_inheriting)
         self._is_open = False
