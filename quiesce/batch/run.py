@@ -199,7 +199,7 @@ class BatchRun:
                 chosen.close()
 
     async def sync(self, *, has_new_results: bool) -> None:
-        """Give the folder and the bucket the same results, and play nothing (F9.10).
+        """Give the folder and the bucket the same results and histories, and play nothing (F9.10).
 
         Afterwards this folder has written the newest snapshot, so no start replaces its files.
 
@@ -222,7 +222,8 @@ class BatchRun:
                 )
             await to_daemon(self._saved_files.install)
             await runtime.gym.restore_logged_sessions()
-            async with self._retention.running(rl.archive if has_new_results else None):
+            async with self._retention.running(rl.archive):
+                await self._retention.synchronize(rl.archive)
                 outcome = await engine.save_in_turn()
         if not isinstance(outcome, Saved):
             raise JobError(f"Could not save to the bucket: {outcome}. Run the same command again.")
@@ -277,6 +278,8 @@ class BatchRun:
             with self._write_summary_on_exit(collector):
                 async with self._retention.running(collector.rl.archive):
                     await self._collect(engine, collector, results, scan, scanning)
+                    with contextlib.suppress(OSError):  # The end of the block reports it.
+                        await self._retention.synchronize(collector.rl.archive)
             await to_daemon(results.move_a_reward_to_the_start)
         if tasks.error is not None:
             raise tasks.error

@@ -51,3 +51,18 @@ async def test_each_snapshot_in_a_bucket_comes_with_its_conversations(model, tmp
     async with Job(BucketStore(url, tmp_path / "two"), **options(model.url)) as job:
         [fork] = await job.fork(parent.id, turn=1, n=1)
     assert fork.trajectories == parent.trajectories
+
+
+def test_a_run_that_loses_its_disk_ends_with_all_its_conversations(model, tmp_path):
+    (tmp_path / "bucket").mkdir()
+    url = f"file://{tmp_path}/bucket"
+    folder = Folder(tmp_path, model)
+    folder.write(tasks := tasks_of(""))
+    assert folder.run("--bucket", url, "--limit", "1")[0] == 0
+    shutil.rmtree(folder.out)
+    assert folder.run("--bucket", url)[0] == 0
+    for place in (folder.out, url):
+        assert {it.rollout_id: it.turns for it in read(place)} == {"p0_g0": 3, "p1_g0": 3}
+    shutil.rmtree(folder.out / "rollouts")
+    assert folder.run("--bucket", url, "--rescore")[0] == 0
+    folder.assert_complete(tasks)
