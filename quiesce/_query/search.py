@@ -107,7 +107,7 @@ class Search:
         # The URL is not followed, because whoever wrote the folder would choose where we connect.
         with contextlib.suppress(OSError):
             url = durable.read_file(folder / archive_files.MOVED, 1000).decode(errors="replace")
-            self._warn(f"Finished rollouts were moved to {url.strip()!r}. Read them from there.")
+            self._warn(f"Some finished rollouts are only in {url.strip()!r}. Read them there.")
 
     def _warn(self, problem: str) -> None:
         """Report a problem, unless MAX_WARNINGS have already been reported."""
