@@ -41,7 +41,6 @@ from quiesce.jobs.launching.servers import ServerSpec, server_specs, writes_ahea
 from quiesce.jobs.launching.user_code import WorkerCode
 from quiesce.jobs.lifecycle.archiving import Archive, ArchiveRetention
 from quiesce.jobs.lifecycle.checkpoint_state import (
-    MAX_LATE_STEPS,
     CheckpointState,
     belongs_to_checkpoint,
 )
@@ -62,7 +61,12 @@ from quiesce.jobs.playing.iterable_tasks import IterableLoader, IterableTasks
 from quiesce.jobs.playing.side_rollouts import SideRollouts, saved_history
 from quiesce.jobs.playing.steps import Steps
 from quiesce.jobs.playing.stream import Stream
-from quiesce.jobs.playing.stream_tasks import StreamSink, StreamTasks, VersionedLoader
+from quiesce.jobs.playing.stream_tasks import (
+    MAX_LATE_STEPS,
+    StreamSink,
+    StreamTasks,
+    VersionedLoader,
+)
 from quiesce.jobs.playing.task_reader import is_list, task_list
 from quiesce.jobs.playing.verdicts import Keep
 from quiesce.jobs.reporting.notices import report_restart, shorten_traceback

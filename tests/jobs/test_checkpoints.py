@@ -6,7 +6,7 @@ import shutil
 import pytest
 
 from quiesce import Job, Participant, SnapshotRejected
-from quiesce.jobs.lifecycle.checkpoint_state import MAX_LATE_STEPS
+from quiesce.jobs.playing.stream_tasks import MAX_LATE_STEPS
 from quiesce.object_store import BucketStore
 from quiesce.storage.folder.store import FolderStore
 from tests.jobs.support import options, tasks_of

@@ -9,6 +9,12 @@ OF_JOBS = "tests/jobs/test_failed_rollouts.py"
 
 # fmt: off
 ROWS = (
+    Safeguard("quiesce/jobs/playing/row_check.py", "counts[members[0]] > allowed", "False",
+              "O7: a rollout without a sample stops its step",
+              "tests/jobs/test_row_check.py::test_a_rollout_with_an_uncaptured_call_gets_no_reward"),
+    Safeguard("quiesce/jobs/lifecycle/positions.py", "data[:_SIGNATURE_BYTES], self", "self._signature(body), self",
+              "R19: a position is loaded only with the store's signature",
+              "tests/jobs/test_checkpoints.py::test_a_position_that_the_key_has_not_signed_is_not_loaded"),
     Safeguard("fsm/tables/rollout.py", "RETRY if may_retry else self.last_resort", "RETRY",
               "O1: no retry is unbounded",
               "tests/model/test_failures.py::test_the_table_holds"),

@@ -300,8 +300,8 @@ ROWS = (
     ),
     Safeguard(
         file="quiesce/jobs/job.py",
-        line="await state.copy(trained)",
-        without="state._copies[trained] = state._copies[min(state._copies)]",
+        line="await state.note_step(trained)",
+        without="state._recent[trained] = state._recent[min(state._recent)]",
         protects="R18: a participant is copied at each checkpoint",
         test=f"{JOBS}::test_a_participant_that_belongs_to_the_checkpoint_counts_each_step_once",
     ),

@@ -26,6 +26,7 @@ from quiesce.fsm.ports.participant import (
     overridden_hook,
 )
 from quiesce.fsm.ports.store import Draft, FileEntry, PartWriter, RestoredRecords, SavedSnapshot
+from quiesce.jobs.playing.stream_tasks import MAX_LATE_STEPS
 from quiesce.storage.format import names
 from quiesce.storage.format.jsontext import appender, line
 from quiesce.storage.parts.part import SavedFolder
@@ -36,7 +37,6 @@ T = TypeVar("T")
 
 # A participant with one of these changes while rollouts play, so it has no state "after a step".
 PAUSE_HOOKS = ("pause", "prepare", "drain", "renew", "fence", "take_over", "leave_out_silent")
-MAX_LATE_STEPS = 16  # by which a checkpoint may follow its step
 LATER = "later_checkpoints"  # the fact with the facts of the checkpoints that are being written
 
 

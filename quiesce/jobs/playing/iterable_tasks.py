@@ -23,9 +23,8 @@ from quiesce.fsm.ports import strict
 from quiesce.fsm.ports.logs import logger
 from quiesce.fsm.ports.outcome import BadValue
 from quiesce.fsm.ports.parsing import check_choice
-from quiesce.jobs.lifecycle.checkpoint_state import MAX_LATE_STEPS
 from quiesce.jobs.playing.controllers import JobController, SourceKind
-from quiesce.jobs.playing.stream_tasks import TASK_COLUMN, DrawVersions, StreamTasks
+from quiesce.jobs.playing.stream_tasks import MAX_LATE_STEPS, TASK_COLUMN, DrawVersions, StreamTasks
 from quiesce.jobs.playing.task_reader import END, SamplerState, TaskReader
 from quiesce.jobs.playing.verdicts import Keep, Verdicts
 from quiesce.jobs.results import Group

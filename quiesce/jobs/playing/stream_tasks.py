@@ -32,6 +32,7 @@ from quiesce.participants.data_plane.plane import TRAIN, Row
 from quiesce.storage.journal.values import EncodedTask, encode_task
 
 MAX_FAILED_GROUPS = 16  # this many failures in a row point to the agent, not to a task
+MAX_LATE_STEPS = 16  # by which a checkpoint may follow its step
 # A finished group keeps its task in its first rows. There are two, in case one gets damaged.
 TASK_COLUMN = "group_task"
 TASK_COPIES = 2
