@@ -19,10 +19,10 @@ from quiesce.jobs.launching.loaded_code import CodeVersion
 from quiesce.jobs.launching.servers import ServerSpec, model_urls, server_specs
 from quiesce.jobs.launching.user_code import sources_of
 from quiesce.jobs.tools import Tool
+from quiesce.jobs.workers.hosted_api import NO_KEY
 from quiesce.jobs.workers.variables import (
     BASE_URL,
     DEFAULT_KEY,
-    NO_KEY,
     ModelAccess,
     openai_url,
     users_value,

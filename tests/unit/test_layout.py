@@ -22,6 +22,7 @@ PLACES = {
         "participants/transfer_queue",
         "quiesce/jobs/launching/serializing",
         "quiesce/jobs/session_dict",
+        "storage/journal/pickling",
     ),
     "obstore": ("storage/bucket",),
     "ray": (

@@ -9,6 +9,7 @@ import os
 import socket
 import stat
 import sys
+import threading
 from collections.abc import AsyncIterator
 from pathlib import Path
 from typing import Any
@@ -21,6 +22,21 @@ from quiesce.participants import open_files
 UNIX = "unix:"
 BACKLOG = 2048
 SHUTDOWN_S = 2  # Runs can last for hours, so a shutdown does not wait for them.
+
+
+def serve_in_thread(app: Any, name: str) -> int:
+    """Serve an ASGI app on loopback for as long as this process lives, and return its port."""
+    import uvicorn
+
+    from quiesce._servers.http.header_limits import configuration
+
+    listener = listening(LOOPBACK, 0)
+    server = uvicorn.Server(configuration(app, lifespan="off"))
+    threading.Thread(
+        target=lambda: asyncio.run(server.serve([listener])), name=name, daemon=True
+    ).start()
+    port: int = listener.getsockname()[1]
+    return port
 
 
 @contextlib.asynccontextmanager

@@ -12,12 +12,12 @@ from quiesce._servers.policy.model_time import TIMER
 from quiesce._servers.runs import call_errors, retries
 from quiesce.fsm.ports.logs import logger
 from quiesce.fsm.ports.secrets import MIN_KEY_CHARS
-from quiesce.jobs.workers.variables import NO_KEY
 from quiesce.participants.gym.protocol.blame import TRY_LATER, blame_for
 from quiesce.storage.journal.reply import reply_headers
 
 log = logger("quiesce.job")
 
+NO_KEY = "unused"  # a placeholder, because clients refuse to start without a key
 MAX_WAIT_S = 300.0  # for the rate limit of a call that belongs to no rollout
 
 

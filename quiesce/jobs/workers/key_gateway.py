@@ -2,22 +2,18 @@
 
 from __future__ import annotations
 
-import asyncio
 import hmac
 import secrets
-import threading
 from collections.abc import MutableMapping, Sequence
 from typing import Any, cast
 
 import httpx
-import uvicorn
 from starlette.datastructures import MutableHeaders
 from starlette.responses import Response
 
 from quiesce._replay.callers import unrecorded_step
 from quiesce._servers.http.asgi import LOOPBACK, segments
-from quiesce._servers.http.header_limits import configuration
-from quiesce._servers.http.listening import listening
+from quiesce._servers.http.listening import serve_in_thread
 from quiesce.jobs.workers.hosted_api import HostedApi
 from quiesce.jobs.workers.proxies import OutboundTransport, Proxy
 from quiesce.jobs.workers.request_hooks import Hook, is_below
@@ -39,12 +35,7 @@ class KeyGateway:
         self._add_key = add_key
         self._secrets = [secrets.token_hex(16) for _ in bases]
         self._transport = HostedApi(OutboundTransport(), None)  # It masks the key in errors.
-        listener = listening(LOOPBACK, 0)
-        self._port = listener.getsockname()[1]
-        server = uvicorn.Server(configuration(self, lifespan="off"))
-        threading.Thread(
-            target=lambda: asyncio.run(server.serve([listener])), name="key gateway", daemon=True
-        ).start()
+        self._port = serve_in_thread(self, "key gateway")
 
     def url_for(self, url: str) -> str:
         """Return what a process calls in place of a URL that is below one of the bases."""

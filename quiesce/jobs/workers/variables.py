@@ -20,6 +20,7 @@ from attrs import field, frozen
 from quiesce._replay.patches.replacing import replace
 from quiesce._servers.http.asgi import LOOPBACK
 from quiesce.fsm.ports.logs import logger
+from quiesce.jobs.workers.hosted_api import NO_KEY
 from quiesce.jobs.workers.request_hooks import Hook, add_hook, call_before, is_below
 
 if TYPE_CHECKING:
@@ -30,7 +31,6 @@ log = logger("quiesce.job")
 BASE_URL = "OPENAI_BASE_URL"
 DEFAULT_KEY = "OPENAI_API_KEY"
 OPENAI_URL = "https://api.openai.com/v1"
-NO_KEY = "unused"  # a placeholder, because clients refuse to start without a key
 
 _NO_PROXY = ("no_proxy", "NO_PROXY")
 _DOTENV_LINE = re.compile(r"""(?m)^[ \t]*(?:export +)?(\w+) *= *["']?([^\s"'#][^\s"']*)""")

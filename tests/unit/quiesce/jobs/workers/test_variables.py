@@ -6,7 +6,8 @@ import pytest
 
 from quiesce.jobs.launching.interpreter import HASH_SEED, InterpreterSettings
 from quiesce.jobs.workers import variables
-from quiesce.jobs.workers.variables import DEFAULT_KEY, NO_KEY, ModelAccess
+from quiesce.jobs.workers.hosted_api import NO_KEY
+from quiesce.jobs.workers.variables import DEFAULT_KEY, ModelAccess
 
 
 @pytest.fixture(autouse=True)
