@@ -311,10 +311,9 @@ def _with_reward(result: Any) -> Any:
     """Wrap a numeric result as `{"reward": ...}`, and make a float of a reward that JSON lacks."""
     if (number := _number_in(result)) is not None:
         return {"reward": float(number)}
-    fields = result if isinstance(result, Mapping) else plain_result(result)
-    reward = _number_in(fields.get("reward")) if isinstance(fields, Mapping) else None
+    reward = _number_in(result.get("reward")) if isinstance(result, Mapping) else None
     if reward is not None and type(reward) not in (int, float):
-        return {**fields, "reward": float(reward)}
+        return {**result, "reward": float(reward)}
     return result
 
 

@@ -123,6 +123,8 @@ def encode_result(result: Any, where: str) -> tuple[Any, str]:
     if type(plain) is dict and is_tagged(reward := plain.get("reward")):
         as_json({"reward": untagged(reward)}, "result", where)
     if type(result) is not dict:
+        if type(plain) is dict and type(plain.get("reward")) is bool:
+            plain["reward"] = float(plain["reward"])  # The object itself stays as it is.
         return plain, "" if _is_unchanged(result, _is_float) else _pickled([result], _safe_pickle)
     changed = _changed_fields(result, plain, _is_float)
     return plain, _pickled(changed, _safe_pickle) if changed else ""
@@ -145,6 +147,8 @@ def decode_result(plain: Any, pickled: str) -> Any:
 def _result_leaf(value: Any, _: str) -> Any:
     if isinstance(value, float):
         return tag_float(value)
+    if type(value).__module__ == "numpy" and hasattr(value, "astype"):  # its dates, above all
+        return value.astype(str).tolist()
     with suppress(ValueError, OverflowError):  # such as pandas' NaT
         if (text := _text_of(value)) is not None:
             return text

@@ -187,6 +187,12 @@ def test_a_result_whose_class_is_gone_has_its_plain_form(monkeypatch):
     assert decode_result(plain, pickled) == {"reward": 1, "hit": {"page": 2}}
 
 
+def test_an_object_gives_its_reward_as_a_number():
+    verdict = dataclasses.make_dataclass("Verdict", ["reward", "day"])
+    plain, _ = encode_result(verdict(np.True_, np.datetime64("2020-01-02")), "")
+    assert repr(plain) == "{'reward': 1.0, 'day': '2020-01-02'}"
+
+
 def test_a_reward_must_be_finite():
     with pytest.raises(BadValue, match=r"result\.reward"):
         encode_result({"reward": math.nan}, "")

@@ -71,12 +71,12 @@ async def test_a_run_that_expects_saved_state_is_refused_if_there_is_none(tmp_pa
     assert world.upstream.asked == []
 
 
-@pytest.mark.parametrize("outcome", ["raises", "not json"])
+@pytest.mark.parametrize("outcome", ["raises", "no number"])
 async def test_a_failing_loop_produces_a_reply_with_an_error(tmp_path, outcome):
     async def loop(task, http):
         if outcome == "raises":
             raise LookupError("no such thing")
-        return object()
+        return {"reward": float("nan")}
 
     world = GymHarness(tmp_path, loop)
     reply = await world.run()

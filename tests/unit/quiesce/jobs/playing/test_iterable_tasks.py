@@ -1,6 +1,7 @@
 """An iterable's tasks are neither repeated nor left out by a restart."""
 
 import json
+import threading
 import uuid
 
 import pytest
@@ -158,9 +159,11 @@ def test_a_task_is_copied_when_it_is_drawn():
 
 
 def test_one_bad_task_is_left_out_but_a_bad_data_set_raises(caplog):
-    assert draw(IterableLoader(iter([{"n": 0}, {"n": 1j}, 5, {"n": 3}]), 1, "raise")) == [0, 3]
+    assert draw(
+        IterableLoader(iter([{"n": 0}, {"n": threading.Lock()}, 5, {"n": 3}]), 1, "raise")
+    ) == [0, 3]
     assert len(caplog.messages) == 2
-    for tasks in ([[{"n": 0}]], [{"n": 0}, *[{"n": 1j}] * 100]):
+    for tasks in ([[{"n": 0}]], [{"n": 0}, *[{"n": threading.Lock()}] * 100]):
         with pytest.raises(BadValue):
             draw(IterableLoader(iter(tasks), 1, "raise"))
 
