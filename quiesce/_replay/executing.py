@@ -10,7 +10,6 @@ from contextvars import ContextVar
 from typing import Any
 
 from quiesce._replay.context import SCOPE
-from quiesce._replay.patches.replacing import replace
 
 
 class _Executing(threading.local):
@@ -56,11 +55,7 @@ def in_tool_call(work: Callable[..., Any]) -> Callable[..., Any]:
     return work if call is None else code_of(call.watch)(work)
 
 
-def install() -> None:
-    replace((asyncio.Handle, "_run", _follow_callbacks), mark="of_the_executing_run")
-
-
-def _follow_callbacks(real: Any) -> Any:
+def follow_callbacks(real: Any) -> Any:
     """Wrap `asyncio.Handle._run`, so that each callback is attributed to its run."""
 
     def run(handle: Any) -> None:

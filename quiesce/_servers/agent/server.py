@@ -16,10 +16,11 @@ import httpx
 from attrs import evolve, frozen
 from starlette.requests import Request
 
-from quiesce._replay import callers, executing
+from quiesce._replay import callers
 from quiesce._replay.context import GUARD
 from quiesce._replay.meetings import HAS_MET
 from quiesce._replay.patches import (
+    callbacks,
     clocks,
     connections,
     http_clients,
@@ -180,7 +181,7 @@ class AgentServerCore(RunServer[LoopRun]):
         sockets.install()
         connections.install()
         plain_threads.install()
-        executing.install()
+        callbacks.install()
         side_effects.install()
         temporary_names.install()
         environment_host.register("quiesce._replay.environment_calls")

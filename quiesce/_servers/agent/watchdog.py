@@ -18,6 +18,7 @@ import msgspec
 
 from quiesce._replay import executing
 from quiesce._replay.context import CURRENT
+from quiesce._replay.patches import callbacks
 from quiesce._replay.patches.replacing import replace
 from quiesce._replay.run_clock import due_time_s
 from quiesce._replay.scope import Scope
@@ -195,7 +196,7 @@ class Watchdog:
         self._free_slots = list(range(activity.SLOTS - 1, LOOP_SLOT, -1))
         self._tasks = set[asyncio.Task[None]]()
         os.register_at_fork(after_in_child=lambda: setattr(self, "is_forked", True))
-        executing.install()
+        callbacks.install()
         replace(
             (os, "kill", self._noting_own_kill),
             (os, "killpg", self._noting_own_kill),
