@@ -32,6 +32,10 @@ class SubmittingJob(Job):
         self._capacity.check(rollouts)
         return self._running.side_rollouts.first_step(name)
 
+    def note_reward(self, reward: float) -> None:
+        """Take account of a reward that the trainer has computed itself."""
+        self._failed_reward.note(reward)
+
     def is_at_checkpoint(self) -> bool:
         return self._checkpoints[-1] == self._step > 0
 

@@ -268,8 +268,20 @@ class _Training:
     async def _deliver(self, prompt: Prompt, group: Group, partition: str, version: int) -> None:
         is_training = partition == "train"
         settings = self._settings if is_training else evolve(self._settings, filter_metric=None)
-        rollouts = [outputs_of(rollout, settings, version) for rollout in group]
-        written = await next(self._writers).put_rows.remote(prompt, rollouts, partition)
+        rollouts: list[list[Output]] = [[] for _ in group]
+        written = [False] * len(group)
+        # Failures come last, because their reward must not outrank one that verl computes.
+        for has_failed in sorted({rollout.error is not None for rollout in group}):
+            some = [
+                outputs_of(one, settings, version) if (one.error is not None) == has_failed else []
+                for one in group
+            ]
+            rewards = await next(self._writers).put_rows.remote(prompt, some, partition)
+            for member, reward in rewards.items():
+                rollouts[member] = some[member]
+                written[member] = True
+                if reward is not None:
+                    self._job.in_thread.note_reward(reward)
         if is_training:
             await self._check_progress(self._in_flight[prompt["uid"]], group, written)
         status = "finished" if all(written) else "failure"
@@ -277,7 +289,7 @@ class _Training:
         if is_training:
             self._counts.update(
                 rollouts=len(group),
-                rows=sum(map(len, itertools.compress(rollouts, written))),
+                rows=sum(map(len, rollouts)),
                 failed=sum(rollout.error is not None for rollout in group),
                 left_out=written.count(False),
                 truncated=sum(rows[0]["extra_fields"]["truncated"] for rows in rollouts if rows),
@@ -371,17 +383,19 @@ class RowWriter:
 
     async def put_rows(
         self, prompt: Prompt, rollouts: Sequence[Sequence[Output]], partition: str
-    ) -> list[bool]:
-        """Write a group's rows, and return whether each rollout has any."""
+    ) -> dict[int, float | None]:
+        """Write a group's rows, and return the reward of each member that has any."""
         hidden = ("validate", "__rollout_n__", "__do_sample__")
         fields = {name: value for name, value in prompt.items() if name not in hidden}
         score = self._worker._compute_score
         if "validate" in inspect.signature(score).parameters:  # after verl 0.9.1
             score = partial(score, validate=partition == "val")
 
-        async def put(member: int, outputs: Sequence[Output]) -> bool:
+        rewards: dict[int, float | None] = {}
+
+        async def put(member: int, outputs: Sequence[Output]) -> None:
             if not outputs:
-                return False
+                return
             last = outputs[-1]
             uncut = last.pop(UNCUT, {})
             scored = AgentLoopOutput(**(last | uncut))
@@ -394,13 +408,14 @@ class RowWriter:
             except ray.exceptions.RayTaskError as error:
                 name = outputs[0]["extra_fields"]["rollout"]
                 log.warning("%s is left out, because verl could not score it: %s", name, error)
-                return False
+                return
             parsed[-1].reward_score = scored.reward_score
             parsed[-1].extra_fields["reward_extra_info"] = scored.extra_fields["reward_extra_info"]
             await self._worker._agent_loop_postprocess(parsed, partition == "val", **row)
-            return True
+            rewards[member] = scored.reward_score
 
-        return list(await asyncio.gather(*itertools.starmap(put, enumerate(rollouts))))
+        await asyncio.gather(*itertools.starmap(put, enumerate(rollouts)))
+        return rewards
 
 
 def _item(column: Any, index: int) -> Any:

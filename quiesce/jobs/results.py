@@ -58,6 +58,9 @@ class FailedReward:
             return self.chosen
         return 0.0 if self.lowest >= 0 else None
 
+    def note(self, reward: float) -> None:
+        self.lowest = min(self.lowest, reward)
+
 
 @frozen
 class Rollout:
@@ -83,7 +86,7 @@ class Rollout:
     ) -> Rollout:
         row = {**_END_COLUMNS, **row}
         failed_reward = failed_reward or FailedReward()
-        failed_reward.lowest = min(failed_reward.lowest, row.get("reward", 0.0))
+        failed_reward.note(row.get("reward", 0.0))
         result = decode_result(json.loads(row["result"]), row.get(training_rows.PICKLE, ""))
         return cls(row["rollout"], task, result, row, failed_reward)
 

@@ -35,6 +35,7 @@ ACTS = {
     "segfault": segfault,
     "exit": lambda: os._exit(3),
     "kill": lambda: os.kill(os.getpid(), signal.SIGKILL),
+    "hang_up": lambda: os.kill(os.getpid(), signal.SIGHUP),
     "cancel_all": lambda: [task.cancel() for task in asyncio.all_tasks()],
     "block": lambda: threading.Event().wait(),
     "hold_gil": lambda: sum(itertools.repeat(0)),

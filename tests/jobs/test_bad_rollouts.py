@@ -38,10 +38,10 @@ async def play_beside_good_tasks(job, model, bad):
 async def test_a_rollout_that_kills_its_worker_fails_alone(model, tmp_path, monkeypatch):
     monkeypatch.setattr(recovery_steps, "MAX_RECOVERIES", 0)
     bad = [{"act": "segfault", "in_thread": True}, {"act": "exit"}, {"act": "kill"}]
-    bad.append({"act": "cancel_all"})
+    bad += [{"act": "cancel_all"}, {"act": "hang_up"}]
     rollouts = await play_beside_good_tasks(job_of(model, tmp_path), model, bad)
     for rollout, cause in zip(
-        rollouts, ["SIGSEGV", "status 3", "SIGKILL", "status 1"], strict=True
+        rollouts, ["SIGSEGV", "status 3", "SIGKILL", "status 1", "SIGKILL"], strict=True
     ):
         assert rollout.end == "crash"
         assert cause in rollout.error

@@ -42,11 +42,10 @@ SETTINGS = [
     "+quiesce.tools.schedule.mode=stateless",
 ]
 MODES = {
-    # Here verl's reward function scores, and failed rollouts are left out.
+    # Here verl's reward function scores.
     "sync": [
         f"quiesce.agent={verl_agent.__name__}:play_unscored",
         f"reward.custom_reward_function.path={verl_agent.__file__}",
-        "quiesce.failed_reward=null",
     ],
     "colocate_async": ["actor_rollout_ref.actor.ppo_mini_batch_size=1"],  # two updates a step
     "separate_async": [],
@@ -142,7 +141,7 @@ def reward_of(index, cards):
     return -abs(total - game.TARGET) / game.TARGET
 
 
-def expected_rows(mode, step, life):
+def expected_rows(step, life):
     """Build a step's rows from what the model has generated, without any code of quiesce."""
     rollouts = defaultdict(list)
     for told in of("turn", life):
@@ -153,8 +152,6 @@ def expected_rows(mode, step, life):
     for (index, member), turns in rollouts.items():
         reward = reward_of(index, [turn["card"] for turn in turns])
         if (index, member) == (FAILING_GAME, FAILING_MEMBER):
-            if mode == "sync":
-                continue
             reward = FAILED_REWARD
         # The agent does not send the reasoning of turn 1 back, so turn 2 begins another sequence.
         sequences = [turns[:2], turns[2:]] if index == verl_servers.SPLIT_GAME else [turns]
@@ -184,10 +181,10 @@ def comparable(row):
     return json.dumps(row | {"rm_scores": scores, "advantages": None}, sort_keys=True)
 
 
-def check_rows(mode, life):
+def check_rows(life):
     """Check an attempt that has generated all the tokens that it trains on."""
     for told in of("learns", life):
-        expected = expected_rows(mode, told["step"], life)
+        expected = expected_rows(told["step"], life)
         assert sorted(map(comparable, told["rows"])) == sorted(map(comparable, expected)), (
             f"the rows of step {told['step']} are not what the model has generated"
         )
@@ -212,7 +209,7 @@ def check_validation(life):
     assert all(abs(reward - mean) < 1e-6 for reward in logged.values())
 
 
-def check_metrics(mode, life):
+def check_metrics(life):
     totals = Counter()
     for told in of("logs", life):
         totals.update(told["data"])
@@ -221,7 +218,7 @@ def check_metrics(mode, life):
     assert totals["quiesce/rows"] == sum(len(told["rows"]) for told in of("learns", life))
     assert totals["quiesce/rows"] > totals["quiesce/rollouts"]
     assert totals["quiesce/failed"] == epochs
-    assert totals["quiesce/left_out"] == (epochs if mode == "sync" else 0)
+    assert totals["quiesce/left_out"] == 0
     assert totals["quiesce/truncated"] == epochs * SIBLINGS
 
 
@@ -247,7 +244,7 @@ def check_going_back(mode, folder):
     (folder / "life_0.jsonl").rename(folder / "whole.jsonl")
     (life,) = harness.run(partial(live, mode, back), folder, [None], quiesce=True)
     assert [told["step"] for told in of("learns", life)] == list(range(step + 1, STEPS + 1))
-    check_rows(mode, life)
+    check_rows(life)
 
 
 def check_error_stops_verl(mode, folder):
@@ -289,9 +286,9 @@ def check_program(folder):
 def check_mode(mode, folder, kills, *, short):
     attempt = partial(live, mode, [])
     (whole,) = harness.run(attempt, folder / "whole", [None], quiesce=True)
-    check_rows(mode, whole)
+    check_rows(whole)
     check_validation(whole)
-    check_metrics(mode, whole)
+    check_metrics(whole)
     lives = harness.run(attempt, folder / "killed", [*kills, None], quiesce=True)
     harness.check_batches(whole, lives)
     harness.check_no_warnings(folder / "killed")

@@ -17,7 +17,7 @@ from typing import Any, NoReturn
 import msgspec
 
 from quiesce._replay import executing
-from quiesce._replay.context import CURRENT
+from quiesce._replay.context import CURRENT, SCOPE
 from quiesce._replay.patches import callbacks
 from quiesce._replay.patches.replacing import replace
 from quiesce._replay.run_clock import due_time_s
@@ -209,7 +209,12 @@ class Watchdog:
         fatal = [(signal.SIGKILL,), *((target, signal.SIGKILL) for target in group)]
         faults = [(self.pid, number) for number in FAULTS]
 
+        hangups = [(signal.SIGHUP,), (self.pid, signal.SIGHUP)]
+
         def send(*arguments: int) -> None:
+            if arguments in hangups and SCOPE.get() is not None and not self.is_forked:
+                # The worker would take it for its supervisor's order, and exit without a culprit.
+                arguments = (*arguments[:-1], signal.SIGKILL)
             if arguments in fatal and not self.is_forked:
                 self.record.fields[activity.HAS_KILLED_ITSELF] = True
             if arguments in faults and not self.is_forked:

@@ -23,9 +23,9 @@ from quiesce.jobs.playing.controllers import JobController
 from quiesce.participants.controller.state import Records
 from quiesce.storage.disk import durable
 from quiesce.storage.disk.line_file import write_atomically
-from quiesce.storage.folder.key import normalized
 from quiesce.storage.folder.store import FolderStore, root_key_of
 from quiesce.storage.format import jsontext
+from quiesce.storage.format.manifest import normalized
 
 if TYPE_CHECKING:
     from quiesce.storage.bucket.requests import Bucket
