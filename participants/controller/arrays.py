@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from array import array
 from collections.abc import Iterable, Iterator
-from typing import TYPE_CHECKING, Any, Literal, NamedTuple, Protocol
+from typing import TYPE_CHECKING, Any, Literal, NamedTuple, Protocol, cast
 
 from quiesce.fsm.ports.importing import missing_extra
 from quiesce.fsm.ports.parsing import check_choice
@@ -171,11 +171,10 @@ def _sequences(rows: Iterable[Row | HasRow], need_logprobs: bool) -> Iterator[_S
 
 
 def _reward_of(item: Row | HasRow, row: Row) -> float:
-    """Return a rollout's `reward`, which covers failures, or a plain row's. Without one, NaN."""
-    try:
-        return float(item.reward if hasattr(item, "reward") else row.get("reward", "nan"))
-    except ValueError:
-        return float("nan")
+    """Return a row's reward or NaN. A failed rollout has one that its row lacks."""
+    if getattr(item, "error", None) is not None:
+        return float(cast("Any", item).reward)
+    return float(row.get("reward", "nan"))
 
 
 def _per_token(trajectory: Trajectory, length: int, row: Row) -> dict[str, Array]:

@@ -34,7 +34,7 @@ class SubmittingJob(Job):
 
     def note_reward(self, reward: float) -> None:
         """Take account of a reward that the trainer has computed itself."""
-        self._failed_reward.note(reward)
+        self._settings.failed_reward.note(reward)
 
     def is_at_checkpoint(self) -> bool:
         return self._checkpoints[-1] == self._step > 0

@@ -18,7 +18,7 @@ from quiesce.fsm.ports.outcome import SaveOutcome
 from quiesce.fsm.ports.participant import Generations
 from quiesce.fsm.ports.pause_block import inside_pause
 from quiesce.fsm.running.pause_steps import ActivePause
-from quiesce.jobs.job import Job
+from quiesce.jobs.job import CALLING_THREAD, Job
 from quiesce.jobs.lifecycle.runtime import default_notices
 from quiesce.jobs.playing.verdicts import Keep
 from quiesce.jobs.reporting.notices import shorten_traceback
@@ -155,7 +155,10 @@ class BlockingJob:
         if not self._ready.done():
             raise ValueError("The job is not running. Use it inside `with BlockingJob(...)`.")
 
+        caller = threading.get_ident()
+
         async def run() -> T:
+            CALLING_THREAD.set(caller)
             return await function()
 
         future, coroutine = Future[T](), run()

@@ -8,6 +8,7 @@ import inspect
 import os
 from collections import deque
 from collections.abc import AsyncIterator, Callable, Iterable, Sequence
+from contextvars import ContextVar
 from datetime import timedelta
 from functools import partial
 from types import TracebackType
@@ -91,6 +92,7 @@ log = logger("quiesce.job")
 
 # The newest snapshot of each of this many checkpoints is retained, with its rollouts.
 RETAINED_CHECKPOINTS = 3
+CALLING_THREAD = ContextVar[int | None]("calling_thread", default=None)  # of a `BlockingJob`
 OnError = Literal["retry", "return"]
 
 
@@ -220,7 +222,6 @@ class Job:
         self._concurrency = _at_least(1, "concurrency", concurrency)
         step = None if step is None else _at_least(0, "step", step)
         check_choice("on_error", on_error, OnError)
-        self._failed_reward = FailedReward(_finite_or_none("failed_reward", failed_reward))
         timeout_s = None if timeout_s is None else _time_limit_s(timeout_s)
         max_turns = None if max_turns is None else _at_least(1, "max_turns", max_turns)
         trained = TrainedModels.of(trained_models)
@@ -297,7 +298,7 @@ class Job:
             checkpoint_step=step,
             code=CodeVersion(code.sources, self._runtime.root),
             rescore=rescoring,
-            failed_reward=self._failed_reward,
+            failed_reward=FailedReward(_finite_or_none("failed_reward", failed_reward)),
             gives_tokens=partial(gives_tokens, model, api_key),
         )
         self._keep_rollouts, self._if_diverged = keep_rollouts, if_diverged
@@ -308,14 +309,15 @@ class Job:
         self._checkpoints = deque([self._step], maxlen=RETAINED_CHECKPOINTS)
         self._version = self._step  # the weights version that rollouts are labelled with
         self._play_task: asyncio.Task[Any] | None = None  # the task that called `play` last
-        self._has_sent_weights = False
+        self._player: object = None  # the task or thread that has last waited for a step
+        self._updater: object = None  # the one that has last sent weights
         self._trained = self._step  # the newest step of `new_weights` or `skip_update`
         self._positions = Positions(self._runtime.root, self._store, self._checkpoint_states)
         self._fresh_rollouts = fresh_rollouts
         self._has_gone_back = False
         self._durations = Durations()
         self._step_metrics: dict[str, float] = {}
-        self._step_log = StepLog(self._runtime.root, self._failed_reward.chosen)
+        self._step_log = StepLog(self._runtime.root, self._settings.failed_reward.chosen)
         self._lifecycle = Machine(JOB)
         self._training = Machine(JOB_STEP)
 
@@ -354,7 +356,7 @@ class Job:
             groups: Describe these instead, such as those of an evaluation.
         """
         if groups is not None:
-            return group_metrics(list(groups), self._failed_reward.value, DroppedGroups())
+            return group_metrics(list(groups), self._settings.failed_reward.value, DroppedGroups())
         return self._step_metrics | {f"costs/{name}": cost for name, cost in self.costs.items()}
 
     async def play(self, step: int, tasks: Iterable[Task]) -> list[Group]:
@@ -492,7 +494,7 @@ class Job:
                 await self._note_step(version)
         async with paused_for_weights(running.engine, generations, timeout_s) as active:
             self._lifecycle.fire("update")
-            self._has_sent_weights = True
+            self._updater = _caller()
             running.side_rollouts.advance(self._step, version)
             try:
                 await running.source.rl.flush_log()  # It says which weights evaluations have used.
@@ -695,8 +697,9 @@ class Job:
         is_filtered: bool = False,
     ) -> None:
         """Move on to the step whose groups the trainer has waited for since `began_s`."""
+        self._player = _caller()
         # A trainer that never calls `new_weights` may load this step's weights at any time.
-        self._running.side_rollouts.advance(step, None if self._has_sent_weights else step)
+        self._running.side_rollouts.advance(step, None if self._updater else step)
         await self._running.source.rl.flush_log()
         async with self._copying_states:  # A checkpoint in the background must not get this step.
             if self._step < step:
@@ -704,7 +707,9 @@ class Job:
             self._step = step
         durations_s = self._durations.take(groups, self._running.source.rl.ledger.get)
         timing = timing_metrics(groups, step, durations_s, now_s() - began_s)
-        figures = group_metrics(groups, self._failed_reward.value, dropped, is_filtered=is_filtered)
+        figures = group_metrics(
+            groups, self._settings.failed_reward.value, dropped, is_filtered=is_filtered
+        )
         self._step_metrics = figures | timing
         self._checkpoint_warning.check(step - self._checkpoints[-1])
 
@@ -746,8 +751,10 @@ class Job:
         step = self._settings.checkpoint_step
         chooses = step is not None and getattr(self._store, "unrestored", None)
 
-        wants_rollouts = self._fresh_rollouts is False and step in await self._saved_steps()
-        position = None if step is None or wants_rollouts else await self._positions.read(step)
+        # A position has no rollouts, and only the participants that belong to the checkpoint.
+        wants_more = self._fresh_rollouts is False or self._participants
+        has_snapshot = wants_more and step in await self._saved_steps()
+        position = None if step is None or has_snapshot else await self._positions.read(step)
         anchors: list[int] = []  # the steps of the snapshots that were considered, newest first
 
         def up_to_step(anchor: Anchor) -> bool:
@@ -852,12 +859,13 @@ class Job:
     def _is_late(self, step: int) -> bool:
         """Return whether the trainer has trained further steps since this one of its checkpoint.
 
-        Otherwise it may have played ahead. That shows in the steps that it sends weights for.
+        Otherwise it has played ahead. That shows in the steps that it sends weights for, or before
+        those in another task or thread that waits for the rollouts.
         """
         if step == self._step or self._trained > step:
             return step < self._step
-        plays_beside = self._play_task is not asyncio.current_task()
-        if self._has_sent_weights and self._trained < step and plays_beside:
+        plays_beside = self._player != (self._updater or _caller())
+        if self._trained < step and plays_beside:
             self._training.fire("older")
         return self._training.state != "ahead"
 
@@ -895,6 +903,10 @@ class Job:
         if self._lifecycle.state not in ("running", "updating"):
             raise ValueError("The job is not running. Use it inside `async with Job(...) as job:`.")
         return self._running
+
+
+def _caller() -> object:
+    return CALLING_THREAD.get() or asyncio.current_task()
 
 
 def _finite_or_none(name: str, value: float | None) -> float | None:

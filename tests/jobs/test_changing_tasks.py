@@ -32,7 +32,7 @@ def assert_played_its_task(group):
 
 
 async def test_a_streamed_group_keeps_its_task_through_a_restart_and_a_retry(model, tmp_path):
-    given = options(model.url, tasks=ChangingRow(), epochs=3, concurrency=1)
+    given = options(model.url, tasks=ChangingRow(), epochs=3, concurrency=1, on_error="retry")
     # The first group finishes, the second has one rollout in flight, and the third has none.
     model.holds = lambda prompt, turn: len(model.calls) == 7
     async with Job(tmp_path, **given) as job:

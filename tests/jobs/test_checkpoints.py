@@ -5,7 +5,7 @@ import shutil
 
 import pytest
 
-from quiesce import Job, Participant, SnapshotRejected
+from quiesce import BlockingJob, Job, Participant, SnapshotRejected
 from quiesce.jobs.playing.stream_tasks import MAX_LATE_STEPS
 from quiesce.object_store import BucketStore
 from quiesce.storage.folder.store import FolderStore
@@ -121,6 +121,24 @@ async def test_a_trainer_that_plays_ahead_saves_the_state_of_the_trained_step(
                 await job.checkpoint(step=2)
     async with job_in(tmp_path, model, participants=[state := Trained()]) as job:
         assert (job.step, state.steps) == (2, [1, 2])
+
+
+@pytest.mark.parametrize("streams", [False, True])
+def test_a_late_checkpoint_has_its_state_if_updates_are_rare(model, tmp_path, streams):
+    def job_with(state):
+        tasks = {"tasks": TASKS} if streams else {}
+        return BlockingJob(tmp_path, **options(model.url, participants=[state], **tasks))
+
+    with job_with(state := Trained()) as job:
+        with job.new_weights():
+            pass
+        stream = job.stream(1, max_staleness=3)
+        for step in (1, 2):
+            next(stream) if streams else job.play(step, tasks_of(step, 1, turns=1))
+            state.steps.append(step)
+        job.checkpoint(step=1)
+    with job_with(state := Trained()) as job:
+        assert (job.step, state.steps) == (1, [1])
 
 
 async def test_a_checkpoint_that_is_too_late_is_refused_before_it_is_written(model, tmp_path):

@@ -70,7 +70,8 @@ async def test_a_failure_never_outranks_a_negative_reward_even_after_a_restart(m
         with pytest.raises(ValueError, match="failed_reward"):
             _ = failed.reward
         assert math.isnan(job.metrics()["reward/mean"])
-        assert math.isnan(padded_batch([failed])["rewards"][0])
+        with pytest.raises(ValueError, match="failed_reward"):
+            padded_batch([failed])
     async with job_in(tmp_path, model, failed_reward=-2) as job:
         assert rewards(await job.play(2, failing)) == [[1, -2]]
     assert not model.repeated
@@ -133,7 +134,8 @@ async def test_training_can_pass_a_task_that_alone_has_outages(model, tmp_path, 
 
 
 @pytest.mark.parametrize(
-    "models", [["policy", "judge"], ["", "judge"], ["qwen-7b", "qwen-72b"], ["a-1", "a-2", "a-1"]]
+    "models",
+    [["policy", "judge"], ["", "judge"], ["qwen-7b", "qwen-72b"], ["a-3", "a-0"], ["a-3", "a-9"]],
 )
 async def test_a_second_model_stops_the_job_until_the_policy_is_named(model, tmp_path, models):
     tasks = [{"name": "a", "models": models}]
@@ -182,6 +184,20 @@ async def test_a_reply_without_logprobs_is_the_servers_failure(model, tmp_path, 
     async with job_in(tmp_path, model, group_size=1) as job:
         assert masks(await job.play(2, tasks)) == [[2]]
     assert not model.repeated
+
+
+async def test_a_restart_without_a_repair_trains_on_no_part_of_a_broken_rollout(model, tmp_path):
+    tasks = [{"name": "b", "models": ["policy"] * 2}]
+    model.refuse = lambda _: reply_with([None, None]) if model.calls else None
+    async with job_in(tmp_path, model, group_size=1) as job:
+        with pytest.raises(SetupError):
+            await job.play(1, tasks)
+    async with job_in(tmp_path, model, group_size=1) as job:
+        with pytest.raises(ValueError, match="no logprobs"):
+            masks(await job.play(1, tasks))
+    model.refuse = lambda _: None
+    async with job_in(tmp_path, model, group_size=1) as job:
+        assert masks(await job.play(1, tasks)) == [[2]]
 
 
 async def test_a_single_bad_token_is_only_masked(model, tmp_path):

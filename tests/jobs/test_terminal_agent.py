@@ -215,7 +215,9 @@ async def test_an_agent_is_verified_at_the_turn_limit(model, tmp_path):
     # An overlay has no room for the tests, so this is the reward that their verifier gives.
     options = {"image": tmp_path / "image", "verifier_error_reward": 0.5}
     agent = TerminalAgent(limited_agents.works_and_retries, **options)
-    async with Job(tmp_path / "job", agent=agent, model=model.url, workers=1, max_turns=2) as job:
+    async with Job(
+        tmp_path / "job", agent=agent, model=model.url, workers=1, max_turns=2, trained_models="*"
+    ) as job:
         groups = await job.play(1, harbor.tasks(tmp_path / "tasks"))
     ended = [(it.end, it.turns, it.reward, it.result["limit"]) for [it] in groups]
     assert ended == [("result", 2, 0.5, "max_turns")] * 2

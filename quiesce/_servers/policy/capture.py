@@ -181,7 +181,7 @@ class Capture:
         lacking = set(row["missing"].split())
         if len(row["nonfinite_at"]) == len(row["logprobs"]) > 1:
             lacking.add(NO_LOGPROBS)
-        kind = server, reply.format.name, reply.events is None, row["model"]
+        kind = server, reply.format.name, reply.events is None
         if lost := self._given.get(kind, set()) & lacking:
             raise Refused(
                 wire.REPLY_INCOMPLETE,

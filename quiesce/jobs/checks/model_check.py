@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 import re
 from collections.abc import Collection, Iterable
-from itertools import groupby
+from itertools import groupby, pairwise
 
 from quiesce.fsm.ports.logs import logger
 from quiesce.jobs.errors import JobError
@@ -72,14 +72,19 @@ def describe_mismatch(unused: Collection[str], called: Collection[str]) -> str:
 
 
 def _has_versions_of_one(row: Row) -> bool:
-    """Return whether a rollout's models succeed each other, and differ only in their numbers.
+    """Return whether a rollout's models differ only in numbers that have risen with an update.
 
-    Before the first weight update there is only one version, so such names are other models.
+    A call that an update has held names the older model, so consecutive numbers need no new label.
     """
-    in_turn = [name for name, _ in groupby(json.loads(row["model"]))]
-    is_one_name = len({_VERSION.sub("", name) for name in in_turn}) == 1
-    has_updates = any(row.get("policy_version", ()))
-    return is_one_name and has_updates and len(in_turn) == len(set(in_turn))
+    names = [name for name, _ in groupby(json.loads(row["model"]))]
+    labels = set(row.get("policy_version", ()))
+    if len({_VERSION.sub("", name) for name in names}) > 1 or not any(labels):
+        return False
+    numbers = (tuple(map(int, _VERSION.findall(name))) for name in names)
+    return all(
+        before < after and (len(labels) > 1 or sum(after) == sum(before) + 1)
+        for before, after in pairwise(numbers)
+    )
 
 
 def _models(row: Row, column: str) -> set[str]:

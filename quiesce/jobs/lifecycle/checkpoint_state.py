@@ -15,6 +15,7 @@ from attrs import evolve, frozen
 
 from quiesce.fsm.ports.daemons import to_daemon
 from quiesce.fsm.ports.logs import logger
+from quiesce.fsm.ports.outcome import Anchor
 from quiesce.fsm.ports.participant import (
     Attempt,
     Facts,
@@ -57,6 +58,12 @@ class _MemoryPart:
     def __init__(self) -> None:
         self.files: dict[str, bytearray] = {}
         self._folders = contextlib.ExitStack()
+
+    def __getattr__(self, name: str) -> Any:
+        raise AttributeError(
+            f"A participant that belongs to the checkpoint is copied outside any save, so there is "
+            f"no {name!r}. If it needs the snapshot, set belongs_to_checkpoint = False."
+        )
 
     def part(self, _: str) -> Self:
         return self
@@ -167,9 +174,13 @@ class CheckpointState(Participant):
     async def note_step(self, step: int) -> None:
         """Take the participant's present state as that after this step."""
         part = _MemoryPart()
-        attempt = Attempt(self.name, cast("OperationView", part), cast("Draft", part))
+        anchor = Anchor(step, f"step {step}")
+        attempt = Attempt(
+            self.name, cast("OperationView", part), cast("Draft", part), anchor=anchor
+        )
         facts = {**(await self._inner.commit(attempt) or {})}
         facts |= await self._inner.cut(attempt) or {}
+        await self._inner.resume(attempt)
         stored = {key: value for key, value in facts.items() if not key.startswith("_")}
         copy = StateCopy(part.files, stored, self.format_version)
         recent = {at: one for at, one in self._recent.items() if at >= step - MAX_LATE_STEPS}

@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 from collections import Counter
 from collections.abc import Mapping
+from itertools import accumulate, pairwise
 
 from quiesce.jobs.errors import SetupError
 from quiesce.jobs.playing.controllers import JobController
@@ -14,6 +15,8 @@ from quiesce.participants.data_plane.packed import PackedRow
 from quiesce.participants.data_plane.plane import TRAIN, Row
 from quiesce.participants.data_plane.row_index import RowsDamaged
 from quiesce.participants.gym.protocol import ends
+
+_NO_LOGPROBS = "logprobs"  # in the column `missing`
 
 
 class RowCheck:
@@ -40,6 +43,12 @@ class RowCheck:
         return await self.checked(await self._rl.packed_rows(step))
 
     async def checked(self, rows: Mapping[str, PackedRow]) -> dict[str, PackedRow]:
+        """Return the rows of complete groups that have a sample, once they have tokens too."""
+        usable = await self.with_samples(rows)
+        await self.check_tokens(usable)
+        return usable
+
+    async def with_samples(self, rows: Mapping[str, PackedRow]) -> dict[str, PackedRow]:
         """Return the rows of complete groups, without those that `max_masked` leaves out.
 
         Raises:
@@ -58,17 +67,22 @@ class RowCheck:
                     "and start again. The other rollouts are kept. To train on smaller groups "
                     "instead, raise max_masked.",
                 )
-        usable = {name: row for name, row in rows.items() if name not in lacking}
-        await self.check_tokens(usable)
-        return usable
+        return {name: row for name, row in rows.items() if name not in lacking}
 
     async def check_tokens(self, rows: Mapping[str, PackedRow]) -> None:
         """Start rollouts over, once, that lack the tokens which the model server now gives."""
-        sampled = {name: row for name, row in rows.items() if row["turns"]}
-        names = {name for name, row in sampled.items() if not _has_tokens(row)}
-        if len(names) < len(sampled):
+        gaps = {name: _gaps_of(row) for name, row in rows.items() if row["turns"]}
+        if not all(map(all, gaps.values())):
             self._gives_tokens = True
-        names -= self._sampled_again
+        # In this process the policy server refuses a broken reply, unless it has seen no other. A
+        # reply without ids may also have gaps that depend on the sample, so it is not repeated.
+        names = {
+            name
+            for name, of_calls in gaps.items()
+            if name not in self._sampled_again
+            if set(of_calls) == {_NO_LOGPROBS}
+            or (name in self._restored and (all(of_calls) or _NO_LOGPROBS in of_calls))
+        }
         probe = self._rl.settings.gives_tokens
         if self._gives_tokens is None and probe and (restored := names & self._restored):
             self._gives_tokens = await probe(json.loads(rows[min(restored)]["model"])[0])
@@ -93,9 +107,12 @@ def _is_lost(row: Row) -> bool:
     return row.get("end") == ends.LOST or was_misfiled
 
 
-def _has_tokens(row: Row) -> bool:
-    """Return whether a call of the rollout has token ids, and whether any logprob is finite."""
-    gaps = (set(missing.split()) for missing in json.loads(row.get("missing", '[""]')))
-    logprobs = len(row.get("logprobs", ()))
-    all_fail = len(row.get("nonfinite_at", ())) == logprobs > 1
-    return any(not gap for gap in gaps) and not all_fail
+def _gaps_of(row: Row) -> list[str]:
+    """Return the token data that each call lacks. Several logprobs that all fail count as none."""
+    gaps: list[str] = json.loads(row.get("missing", '[""]'))
+    nonfinite = set(row.get("nonfinite_at", ()))
+    bounds = pairwise(accumulate(row.get("logprob_counts", ()) if nonfinite else (), initial=0))
+    for call, (start, stop) in enumerate(bounds):
+        if stop - start > 1 and nonfinite.issuperset(range(start, stop)):
+            gaps[call] = gaps[call] or _NO_LOGPROBS
+    return gaps

@@ -337,10 +337,10 @@ class SideRollouts:
             if not all(map(self._is_open, batch.rollouts)):
                 raise JobError(pump.last_refusal or "The job was restored. Repeat the call.")
             rows = await rl.read_rows(batch.rollouts)
-            if self._row_check and batch.is_submitted:
+            if self._row_check and not batch.is_submitted:
+                rows = await self._row_check.with_samples(rows)
+            if self._row_check and (batch.is_submitted or members[0].point):
                 await self._row_check.check_tokens(rows)
-            elif self._row_check:
-                rows = await self._row_check.checked(rows)
             return [_without_group(rows[key]) if key in rows else None for key in batch.rollouts]
         except RowsDamaged:
             pass  # Those rollouts are unfinished again.
