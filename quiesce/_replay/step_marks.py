@@ -118,7 +118,8 @@ class StepMarks:
             identity = self._identity(folder)
             self.is_copy = True
             stamps = durable.read_file(self._stamps_name, MAX_STAMPS_BYTES, folder)
-            self.is_copy = identity not in stamps
+            # A command such as `chmod` changes the time too, but not the inode.
+            self.is_copy = not stamps.startswith(identity[: identity.index(b":") + 1])
             # Otherwise the file is of other sessions, as if the rollout has run again elsewhere.
             if skips_steps and _stamp(identity, saved.beginning) in stamps:
                 lines = durable.read_file(self._name, MAX_BYTES, folder).split()

@@ -104,6 +104,7 @@ def _run(args: argparse.Namespace) -> int:
         if args.out is None and not (args.drill or args.foreground):
             raise Failed("Give the folder for the results with --out.", USAGE)
         tasks = task_files.from_arguments(Path(args.tasks).expanduser(), args, args.more_tasks)
+        tasks = evolve(tasks, cells_as_text=args.command_line is not None)
         selection = TaskSelection(tuple(args.only or ()), args.shuffle, args.limit)
         if args.check_tasks:
             return OK if check_tasks(args, tasks, selection) else SOME_FAILED

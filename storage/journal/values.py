@@ -15,6 +15,7 @@ from collections.abc import Callable, Mapping
 from contextlib import suppress
 from datetime import UTC, date, datetime, time, timedelta
 from decimal import Decimal
+from numbers import Real
 from types import NoneType
 from typing import Any
 from uuid import UUID
@@ -120,11 +121,16 @@ def encode_result(result: Any, where: str) -> tuple[Any, str]:
     if result is None or (copy := _json_copy(result)) is not None:
         return result if result is None else copy, ""
     plain = plain_result(result)
+    if isinstance(number := to_builtins(getattr(result, "reward", None)), Real | Decimal):
+        if type(plain) is not dict:  # It has no pickle, so it is stored field by field.
+            return encode_result(
+                {**getattr(result, "__dict__", {}), "reward": float(number)}, where
+            )
+        # The object itself stays as it is.
+        plain["reward"] = number if type(number) is int else plain_result(float(number))
     if type(plain) is dict and is_tagged(reward := plain.get("reward")):
         as_json({"reward": untagged(reward)}, "result", where)
     if type(result) is not dict:
-        if type(plain) is dict and type(plain.get("reward")) is bool:
-            plain["reward"] = float(plain["reward"])  # The object itself stays as it is.
         return plain, "" if _is_unchanged(result, _is_float) else _pickled([result], _safe_pickle)
     changed = _changed_fields(result, plain, _is_float)
     return plain, _pickled(changed, _safe_pickle) if changed else ""
@@ -218,11 +224,26 @@ def _json_copy(value: Any) -> Any:
     return None
 
 
-def _plain(value: Any, leaf: Leaf, path: str, enclosing: tuple[int, ...] = ()) -> Any:
-    """Return the plain form of any value. A dict keeps the number and the order of its items."""
-    if id(value) in enclosing or len(enclosing) > MAX_DEPTH:
+def _plain(
+    value: Any,
+    leaf: Leaf,
+    path: str,
+    enclosing: Mapping[int, Any] = {},
+    cyclic: dict[int, Any] | None = None,
+) -> Any:
+    """Return the plain form of any value. A dict keeps the number and the order of its items.
+
+    Args:
+        enclosing: The containers around the value, by their ids.
+        cyclic: Those that lead to a cycle. Each is shown once, because a graph has too many paths.
+    """
+    cyclic = {} if cyclic is None else cyclic
+    if id(value) in enclosing or id(value) in cyclic or len(enclosing) > MAX_DEPTH:
+        cyclic.update(enclosing)
         return "..."
-    enclosing = (*enclosing, id(value))
+    if type(value) in (str, bool, NoneType):
+        return value
+    enclosing = {**enclosing, id(value): value}
     if type(value) not in (dict, list, tuple):
         with suppress(Exception):  # The user's classes may raise anything.
             value = to_builtins(value)
@@ -235,7 +256,7 @@ def _plain(value: Any, leaf: Leaf, path: str, enclosing: tuple[int, ...] = ()) -
     if isinstance(value, list | tuple):
         if {int, float}.issuperset(map(type, value)) and (copy := _json_copy(list(value))):
             return copy  # This is much faster for an array.
-        return [_plain(item, leaf, f"{path}[{n}]", enclosing) for n, item in enumerate(value)]
+        return [_plain(it, leaf, f"{path}[{n}]", enclosing, cyclic) for n, it in enumerate(value)]
     if isinstance(value, set | frozenset):
         return sorted((_plain(item, leaf, path, enclosing) for item in value), key=json.dumps)
     if not isinstance(value, dict):
@@ -248,7 +269,7 @@ def _plain(value: Any, leaf: Leaf, path: str, enclosing: tuple[int, ...] = ()) -
         is_reserved = name == TAG and (len(enclosing) == 1 or is_tagged(value))
         while name in members or (is_reserved and name == TAG):
             name += "_"
-        members[name] = _plain(item, leaf, f"{path}.{name}", enclosing)
+        members[name] = _plain(item, leaf, f"{path}.{name}", enclosing, cyclic)
     return members
 
 
@@ -288,19 +309,26 @@ def _with_fields(fields: Mapping[str, Any], changed: Mapping[str, Any]) -> dict[
 
 def _pickled(value: Any, dumps: Callable[[Any], bytes | None]) -> str:
     """Return a pickle in base64, in which each part that has none is replaced by its plain form."""
+    copies: dict[int, tuple[Any, Any]] = {}  # Each has its original, which keeps the id in use.
 
-    def storable(part: Any, enclosing: tuple[int, ...]) -> Any:
+    def storable(part: Any, depth: int) -> Any:
+        if id(part) not in copies:
+            copies[id(part)] = part, "..."
+            copies[id(part)] = part, copy_of(part, depth)
+        return copies[id(part)][1]
+
+    def copy_of(part: Any, depth: int) -> Any:
         if dumps(part) is not None:
             return part
-        if id(part) not in enclosing and len(enclosing) < MAX_DEPTH // 2:
-            enclosing = (*enclosing, id(part))
-            if type(part) in (list, tuple):
-                return type(part)(storable(item, enclosing) for item in part)
-            if isinstance(part, Mapping):
-                return {key: storable(item, enclosing) for key, item in part.items()}
+        if depth >= MAX_DEPTH // 2:
+            return "..."
+        if type(part) in (list, tuple):
+            return type(part)(storable(item, depth + 1) for item in part)
+        if isinstance(part, Mapping):
+            return {key: storable(item, depth + 1) for key, item in part.items()}
         return untagged(plain_result(part))
 
-    return base64.b64encode(dumps(value) or dumps(storable(value, ())) or b"").decode()
+    return base64.b64encode(dumps(value) or dumps(storable(value, 0)) or b"").decode()
 
 
 def _unpickled(text: str) -> Any:

@@ -144,6 +144,11 @@ async def _gathering(name):
     await asyncio.gather(throw_async(name))
 
 
+async def _cancel_own_task(_):
+    asyncio.current_task().cancel()
+    await asyncio.Event().wait()
+
+
 async def _blocking(function, name):
     function(name)
 
@@ -165,6 +170,7 @@ AWAITED = {
 PLACES = AWAITED | {
     "group": _in_group,
     "own context": _in_own_context,
+    "cancelled step": step(_cancel_own_task),
     "task": lambda name: _unawaited(lambda loop: loop.create_task(throw_async(name))),
     "callback": lambda name: _unawaited(lambda loop: loop.call_soon(throw, name)),
     "timer": lambda name: _unawaited(lambda loop: loop.call_later(0.01, throw, name)),

@@ -29,8 +29,12 @@ asyncio.run(main(*sys.argv[1:]))
 """
 
 
-@pytest.mark.parametrize("kind", ["object", "tool"])
-def test_a_backup_opens_new_sessions_and_the_renamed_original_keeps_its_own(kind, tmp_path):
+@pytest.mark.parametrize(
+    ("kind", "is_touched"), [("object", False), ("object", True), ("tool", False)]
+)
+def test_a_backup_opens_new_sessions_and_the_renamed_original_keeps_its_own(
+    kind, is_touched, tmp_path
+):
     service = attached_agents.Service() if kind == "tool" else environment_agents.Service()
     service.tally = environment_agents.TALLY
     with Model().running() as model, served(service.app) as url:
@@ -59,5 +63,9 @@ def test_a_backup_opens_new_sessions_and_the_renamed_original_keeps_its_own(kind
         kill_at(3)
         model.release()
         assert rows_in(tmp_path / "backup") == [[1, True]] * 2
-        assert rows_in((tmp_path / "original").rename(tmp_path / "renamed")) == [[1, False]] * 2
+        if is_touched:  # That loses the evidence, but the job still closes its old sessions.
+            for path in (tmp_path / "original/job").rglob("*"):
+                path.chmod(path.stat().st_mode)
+        renamed = (tmp_path / "original").rename(tmp_path / "renamed")
+        assert rows_in(renamed) == [[1, is_touched]] * 2
     assert not service.sessions

@@ -328,7 +328,9 @@ class OutgoingCalls(CallSender):
     def _forget(self, entry: Entry, scope: Any, task: asyncio.Task[None]) -> None:
         """Drop a call's completed task, and fail a run that would wait for it in vain (L24)."""
         del self._tasks[entry.number]
-        if scope is not None and not task.cancelled() and (error := task.exception()):
+        if scope is None or self._run.over:
+            return
+        if error := asyncio.CancelledError() if task.cancelled() else task.exception():
             scope.fail(f"The step {entry.route} raised {type(error).__name__}.")
 
     def is_postponed(self, entry: Entry) -> bool:

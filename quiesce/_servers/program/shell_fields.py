@@ -14,6 +14,7 @@ import re
 import shlex
 from collections.abc import Iterator, Mapping, Sequence
 from enum import Enum
+from itertools import pairwise
 
 from attrs import define, field, frozen
 
@@ -23,6 +24,7 @@ _SHELLS = ("sh", "bash", "dash", "ash", "ksh", "zsh", "$SHELL", "${SHELL}")
 _SHELLS_OF_USERS = ("su", "runuser")
 _COMMAND_OPTION = re.compile(r"-[A-Za-z]*c[A-Za-z]*|--command")
 _OPTION_WITH_VALUE = re.compile(r"[-+][A-Za-z]*[oO]|--rcfile|--init-file")
+_INPUT_OPTION = re.compile(r"-[A-Za-z]*s[A-Za-z]*|/dev/stdin")
 _WORD_ENDS = " \t\n;&|()<>"
 
 
@@ -62,6 +64,19 @@ def script_indexes(words: Sequence[str]) -> Iterator[int]:
                 break
             elif program in _SHELLS:
                 break
+
+
+def _runs_its_input(words: Sequence[str]) -> bool:
+    """Return whether a command starts a shell without a script file, as `sh -e` does."""
+    for start, word in enumerate(words):
+        if posixpath.basename(word) in _SHELLS:
+            for previous, argument in pairwise(words[start:]):
+                if _INPUT_OPTION.fullmatch(argument):
+                    break
+                if not (argument.startswith(("-", "+")) or _OPTION_WITH_VALUE.fullmatch(previous)):
+                    return False
+            return True
+    return False
 
 
 def _insertions(script: str, data: Mapping[int, str], depth: int) -> dict[int, str]:
@@ -145,11 +160,11 @@ class _Scanner:
             inputs = pipeline.inputs
             for words in filter(None, pipeline.commands):
                 texts = [word.text for word in words]
-                operands = [text for text in texts if not text.startswith("-")]
-                yield from (words[index] for index in script_indexes(texts))
+                scripts = [words[index] for index in script_indexes(texts)]
+                yield from scripts
                 if "eval" in texts[:2]:  # It may follow a keyword such as `if`.
                     yield _joined(words[texts.index("eval") + 1 :])
-                elif operands and posixpath.basename(operands[-1]) in _SHELLS:
+                elif not scripts and _runs_its_input(texts):
                     yield from inputs
                     inputs = []
                 elif texts[0] == "echo":

@@ -45,9 +45,13 @@ class Task:
     corrected: Collection[str] = field(default=(), eq=False)
     texts: Mapping[str, str] = field(factory=dict, eq=False, repr=False)
 
+    def with_texts(self) -> Task:
+        """Return the task with the text of each cell of a workbook instead of its value."""
+        return Task(self.where, {**self.fields, **self.texts}, self.corrected)
+
     def earlier_reading(self) -> Task:
         """Return the task as release 0.4.0 read it, with only JSON values."""
-        return Task(self.where, readable({**self.fields, **self.texts}), self.corrected)
+        return Task(self.where, readable(self.with_texts().fields), self.corrected)
 
 
 class TaskFileError(ValueError):

@@ -77,6 +77,7 @@ class TaskFile:
         more_paths: Further shards, as from a glob that the shell has expanded.
         split: Which of a folder's data sets to read.
         sheet: Which of a workbook's sheets to read.
+        cells_as_text: Whether a workbook's cells give their texts, as a command line needs them.
         skip_unsupported: Whether to leave out the Harbor tasks that cannot be played.
         skipped: Why each of those was left out, by its name. The first iteration fills it.
         review: Returns a Harbor task as it should be played, or a `RefusedTask`.
@@ -100,6 +101,7 @@ class TaskFile:
     more_paths: tuple[Path, ...] = field(default=(), kw_only=True)
     split: str | None = field(default=None, kw_only=True)
     sheet: str | None = field(default=None, kw_only=True)
+    cells_as_text: bool = field(default=False, kw_only=True)
     skip_unsupported: bool = field(default=False, kw_only=True)
     review: Callable[[dict[str, Any]], Any] | None = field(default=None, kw_only=True, eq=False)
     skipped: dict[str, str] = field(factory=dict, init=False, eq=False)
@@ -143,7 +145,8 @@ class TaskFile:
         for path, partition in partitions.items():
             suffix = "" if path == self.path else f" of {path}"
             for task in self._read(path, partition):
-                yield evolve(task, where=task.where + suffix) if suffix else task
+                read = task.with_texts() if self.cells_as_text and task.texts else task
+                yield evolve(read, where=task.where + suffix) if suffix else read
         if task is None:
             raise _error(self.path, str(EmptyFile()))
 

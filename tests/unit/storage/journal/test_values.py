@@ -8,8 +8,10 @@ import math
 import pickle
 import threading
 from collections import Counter, OrderedDict, defaultdict, deque, namedtuple
+from decimal import Decimal
+from fractions import Fraction
 from pathlib import PurePosixPath
-from types import MappingProxyType
+from types import MappingProxyType, SimpleNamespace
 
 import httpx
 import numpy as np
@@ -179,6 +181,22 @@ def test_a_detail_may_be_circular_deep_or_huge():
     assert result["circle"][0] is result["circle"]
     assert result["huge"] == 10**5000
     assert returned({"reward": 1, "deep": deep})["reward"] == 1
+
+
+def test_a_detail_may_be_a_graph():
+    grid = {(x, y): {"lock": threading.Lock()} for x in range(12) for y in range(12)}
+    for (x, y), cell in grid.items():
+        around = (x - 1, y), (x + 1, y), (x, y - 1), (x, y + 1)
+        cell["neighbours"] = [grid[place] for place in around if place in grid]
+    assert returned({"reward": 1, "start": grid[0, 0]})["reward"] == 1
+
+
+@pytest.mark.parametrize("reward", [0.5, Decimal("0.5"), Fraction(1, 2), np.float32(0.5)])
+@pytest.mark.parametrize("detail", ["text", threading.Lock()], ids=["text", "lock"])
+def test_any_object_keeps_its_reward(reward, detail):
+    for kind in (SimpleNamespace, dataclasses.make_dataclass("Verdict", ["reward", "detail"])):
+        plain, _ = encode_result(kind(reward=reward, detail=detail), "")
+        assert repr(plain["reward"]) == "0.5"
 
 
 def test_a_result_whose_class_is_gone_has_its_plain_form(monkeypatch):

@@ -44,6 +44,8 @@ WRAPPERS = [
     lambda script: f"env -i /bin/bash -eo pipefail -c -- {double_quoted(script)} name",
     lambda script: f"true && eval {shlex.quote(script)}",
     lambda script: f"bash <<'END{len(script)}'\n{script}\nEND{len(script)}",
+    lambda script: f"bash -eo pipefail <<'END{len(script)}'\n{script}\nEND{len(script)}",
+    lambda script: f"env sh -s -- a <<'END{len(script)}'\n{script}\nEND{len(script)}",
 ]
 
 

@@ -5,6 +5,7 @@ import sys
 from datetime import datetime
 
 import pytest
+from attrs import evolve
 
 openpyxl = pytest.importorskip("openpyxl")
 
@@ -38,6 +39,8 @@ def test_cells_keep_their_values_and_have_a_text(files):
     assert repr([task.fields["task"] for task in tasks[2:]]) == repr([*cells][2:])
     texts = [task["task"] for task in files.read("t.xlsx", content, "--column-type task=text")]
     assert texts == [task.earlier_reading().fields["task"] for task in tasks] == [*cells.values()]
+    for_command = evolve(files.write("t.xlsx", content), cells_as_text=True)
+    assert [task.fields["task"] for task in for_command] == texts
 
 
 def test_titles_and_blank_rows_and_columns_are_skipped(files):
