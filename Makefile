@@ -156,7 +156,7 @@ mutants: .venv/test ## Remove each safeguard, and expect its test to fail
 # Tests that start Ray share one worker, because two at once would be slow to start.
 slow: $(FULL)/demo ## Test with real Ray, TransferQueue and a model, and run the model checker
 	$(FULL)/bin/pytest tests/unit/participants/transfer_queue/test_columns.py $(ARGS) $(THEN) \
-	$(FULL)/bin/pytest tests/unit/quiesce/_query -k transfer_queues $(ARGS) $(THEN) \
+	$(FULL)/bin/pytest tests/unit/quiesce/query -k transfer_queues $(ARGS) $(THEN) \
 	$(FULL)/bin/pytest -n 2 --dist loadgroup -m slow $(ARGS) $(END)
 
 SOAK_S ?= 7200
@@ -170,7 +170,7 @@ test-stores: .venv-stores/ready ## Test a job on emulators of S3, GCS and Azure;
 
 test-agents: .venv-agents/ready ## Test agents and environments of other frameworks
 	$(ON_LOOPBACK) .venv-agents/bin/pytest -n auto --maxprocesses 4 --dist loadgroup --loop-table \
-		tests/unit/quiesce/_replay/test_shapes_of_loops.py tests/unit/quiesce/_servers/policy/test_capture.py \
+		tests/unit/quiesce/replay/test_shapes_of_loops.py tests/unit/quiesce/servers/policy/test_capture.py \
 		tests/agents $(ARGS)
 
 test-environments: .venv-environments/ready ## Test the example environments, MCP 2 and ATIF; needs Python 3.12

@@ -21,9 +21,9 @@ from benchmarks.saves import MS, Stopwatch, middle
 from benchmarks.simulated_nodes import ROLLOUTS_PER_NODE, TURNS, Costs, simulate
 from benchmarks.tables import Table
 from benchmarks.workload import Shape
-from quiesce._servers.http.listening import serving
 from quiesce.demo import local_ray
 from quiesce.participants.gym.client.fan_out import BRANCHES, Wave
+from quiesce.servers.http.listening import serving
 
 RELAYS, WORKERS, ROLLOUTS, REPEATS = 4, 32, 1000, 5
 REQUESTS = 5  # the number of requests that each server gets in a pause

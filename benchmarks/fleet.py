@@ -15,7 +15,7 @@ from typing import Any
 
 import httpx
 
-from quiesce._engine.planning import lognormal_factor
+from quiesce.engine.planning import lognormal_factor
 
 TOKEN = secrets.token_hex(16)
 

@@ -17,9 +17,9 @@ from benchmarks import terminal
 from benchmarks.programs import make_image, show
 from benchmarks.report import machine
 from quiesce import CommandAgent, Job, TerminalAgent
-from quiesce._servers.http.listening import serving
-from quiesce._testing.loop_check.model import ScriptedModel
+from quiesce.checks.loop_check.model import ScriptedModel
 from quiesce.sandbox import OverlaySandbox
+from quiesce.servers.http.listening import serving
 
 FORKS, FILES, TURN, ROUNDS = 8, 5000, 5, 5
 PROGRAM = f"""

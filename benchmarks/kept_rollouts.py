@@ -23,7 +23,7 @@ from quiesce.participants.histories.archive import RolloutArchive
 from quiesce.participants.histories.history import History
 from quiesce.storage.journal.deltas import Patcher
 from quiesce.storage.journal.journal import Beginning, Entry, Record
-from quiesce.storage.journal.reply import Reply
+from quiesce.util.reply import Reply
 
 READ, GENERATED = 300, 200  # new tokens in each turn
 ROLLOUTS = 100_000

@@ -16,7 +16,7 @@ from starlette.responses import Response
 from starlette.types import Receive, Scope, Send
 
 from benchmarks.workload import CHARS_PER_TOKEN, CHAT, GENERATED_TOKENS, Script, Shape
-from quiesce._servers.http.listening import serving
+from quiesce.servers.http.listening import serving
 
 NEVER = 1 << 30  # a turn that no rollout reaches
 

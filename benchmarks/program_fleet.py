@@ -25,13 +25,13 @@ from benchmarks import program_agent
 from benchmarks.fleet import TOKEN, Model, Rows
 from benchmarks.program_agent import Task
 from benchmarks.saves import Job
-from quiesce._sandbox import bubblewrap
-from quiesce._testing.in_process import ByHost, InProcess
+from quiesce.checks.in_process import ByHost, InProcess
 from quiesce.gym import GymCoordinator, GymServer, PolicyServer, ProgramServer, RunRequest
+from quiesce.models.apis import chat
+from quiesce.models.apis.api import Generation, ToolCall
 from quiesce.sandbox import Contents, ExecSandbox, OverlaySandbox, Sandbox, State
-from quiesce.storage.journal.model_apis import chat
-from quiesce.storage.journal.model_apis.api import Generation, ToolCall
-from quiesce.storage.journal.reply import call_id
+from quiesce.sandboxes.backends import bubblewrap
+from quiesce.util.reply import call_id
 
 AGENT, PYTHON = Path(program_agent.__file__).resolve(), Path(sys.executable).resolve()
 READ_ONLY = (*bubblewrap.SYSTEM, sys.base_prefix, os.path.realpath(sys.base_prefix), AGENT)

@@ -27,7 +27,7 @@ from benchmarks.model import NEVER, Model
 from benchmarks.saves import MS
 from benchmarks.tables import Table
 from benchmarks.workload import Shape, check_rows
-from quiesce._servers.http.listening import serving
+from quiesce.servers.http.listening import serving
 
 MODEL = "model"
 TOOL = "tool"

@@ -14,9 +14,9 @@ from benchmarks.measure import timed
 from benchmarks.peers.loop import client
 from benchmarks.workload import Script, Shape, Shells, agent, checksum_of
 from quiesce import Job, Saved, Tool
-from quiesce._servers.http.listening import serving
 from quiesce.participants.gym.client.connections import ConnectionPool
 from quiesce.participants.gym.protocol import wire
+from quiesce.servers.http.listening import serving
 
 
 class SlowShells(Shells):

@@ -19,10 +19,10 @@ import httpx
 from benchmarks.programs import show
 from benchmarks.report import machine
 from quiesce import Job, Terminal, TerminalAgent
-from quiesce._servers.http.listening import serving
-from quiesce._servers.terminal.images import SANDBOXES
-from quiesce._testing.loop_check.model import ScriptedModel
+from quiesce.checks.loop_check.model import ScriptedModel
 from quiesce.sandbox import CommandSandbox, Contents, ExecRequest, Launch
+from quiesce.sandboxes.terminal.images import SANDBOXES
+from quiesce.servers.http.listening import serving
 
 TURNS, MODEL_S = 10, 2.0
 CONFIG = {"snapshot_attempt_interval_s": 1}

@@ -17,7 +17,6 @@ if sys.platform == "win32":
 
 from quiesce import _moved
 from quiesce.fsm.ports.config import EngineConfig as Config
-from quiesce.fsm.ports.importing import missing_extra
 from quiesce.fsm.ports.outcome import (
     Aborted,
     AbortReason,
@@ -28,7 +27,6 @@ from quiesce.fsm.ports.outcome import (
     NotReleased,
     Paused,
     PauseFailed,
-    QuiesceError,
     Refused,
     Restored,
     RestoreFailed,
@@ -47,6 +45,8 @@ from quiesce.fsm.ports.store import SavedPart
 from quiesce.fsm.ports.token import RestoreToken
 from quiesce.jobs.cluster.settings import RayCluster
 from quiesce.jobs.errors import JobError, Preempted, RolloutsFailed, SetupError
+from quiesce.util.errors import QuiesceError
+from quiesce.util.importing import missing_extra
 
 _moved.install()
 
@@ -129,38 +129,38 @@ _CORE_NAMES = {  # a name, and the module that defines it
     "ActivePause": "quiesce.fsm.running.pause_steps",
     "Archive": "quiesce.jobs.lifecycle.archiving",
     "AsyncBarrier": "quiesce.participants.data_plane.barrier",
-    "BlockingEngine": "quiesce._engine.blocking",
-    "BlockingPause": "quiesce._engine.blocking",
-    "Engine": "quiesce._engine.engine",
-    "Estimate": "quiesce._engine.estimate",
-    "Fault": "quiesce._testing.memory",
+    "BlockingEngine": "quiesce.engine.blocking",
+    "BlockingPause": "quiesce.engine.blocking",
+    "Engine": "quiesce.engine.engine",
+    "Estimate": "quiesce.engine.estimate",
+    "Fault": "quiesce.checks.memory",
     "FolderStore": "quiesce.storage.folder.store",
-    "MemoryParticipant": "quiesce._testing.memory",
+    "MemoryParticipant": "quiesce.checks.memory",
     "MemoryStore": "quiesce.storage.memory.store",
-    "Preemption": "quiesce._engine.preemption",
-    "Signal": "quiesce._engine.preemption",
-    "TooManyFailures": "quiesce._engine.failures",
+    "Preemption": "quiesce.engine.preemption",
+    "Signal": "quiesce.engine.preemption",
+    "TooManyFailures": "quiesce.engine.failures",
     "checkpointed": "quiesce.participants.local.sessions",
-    "ray_drain": "quiesce._engine.preemption",
+    "ray_drain": "quiesce.engine.preemption",
 }
 _LAZY_NAMES = {
     **_CORE_NAMES,
     "AgentOptions": "quiesce.jobs.options",
     "BlockingJob": "quiesce.jobs.blocking",
     "CommandAgent": "quiesce.jobs.agents",
-    "CommandResult": "quiesce._servers.terminal.client",
+    "CommandResult": "quiesce.sandboxes.terminal.client",
     "ConfigOptions": "quiesce.jobs.options",
     "Job": "quiesce.jobs.job",
     "PolicyOptions": "quiesce.jobs.options",
     "Rollout": "quiesce.jobs.results",
-    "Sampling": "quiesce.storage.journal.sampling",
+    "Sampling": "quiesce.models.sampling",
     "SessionDict": "quiesce.jobs.session_dict",
-    "Terminal": "quiesce._servers.terminal.client",
+    "Terminal": "quiesce.sandboxes.terminal.client",
     "TerminalAgent": "quiesce.jobs.agents",
     "Tool": "quiesce.jobs.tools",
-    "VerifiersAgent": "quiesce.jobs.verifiers_agent",
-    "call_id": "quiesce._replay.steps",
-    "step": "quiesce._replay.steps",
+    "VerifiersAgent": "quiesce.integrations.verifiers",
+    "call_id": "quiesce.replay.steps",
+    "step": "quiesce.replay.steps",
 }
 
 # Type checkers see the imports and not `__getattr__`, so they still report a misspelled name.
@@ -176,15 +176,14 @@ if TYPE_CHECKING:
     from quiesce import spans as spans
     from quiesce import testing as testing
     from quiesce import transfer_queue as transfer_queue
-    from quiesce._engine.blocking import BlockingEngine, BlockingPause
-    from quiesce._engine.engine import Engine
-    from quiesce._engine.estimate import Estimate
-    from quiesce._engine.failures import TooManyFailures
-    from quiesce._engine.preemption import Preemption, Signal, ray_drain
-    from quiesce._replay.steps import call_id, step
-    from quiesce._servers.terminal.client import CommandResult, Terminal
-    from quiesce._testing.memory import Fault, MemoryParticipant
+    from quiesce.checks.memory import Fault, MemoryParticipant
+    from quiesce.engine.blocking import BlockingEngine, BlockingPause
+    from quiesce.engine.engine import Engine
+    from quiesce.engine.estimate import Estimate
+    from quiesce.engine.failures import TooManyFailures
+    from quiesce.engine.preemption import Preemption, Signal, ray_drain
     from quiesce.fsm.running.pause_steps import ActivePause
+    from quiesce.integrations.verifiers import VerifiersAgent
     from quiesce.jobs.agents import CommandAgent, TerminalAgent
     from quiesce.jobs.blocking import BlockingJob
     from quiesce.jobs.job import Job
@@ -193,11 +192,12 @@ if TYPE_CHECKING:
     from quiesce.jobs.results import Rollout
     from quiesce.jobs.session_dict import SessionDict
     from quiesce.jobs.tools import Tool
-    from quiesce.jobs.verifiers_agent import VerifiersAgent
+    from quiesce.models.sampling import Sampling
     from quiesce.participants.data_plane.barrier import AsyncBarrier
     from quiesce.participants.local.sessions import checkpointed
+    from quiesce.replay.steps import call_id, step
+    from quiesce.sandboxes.terminal.client import CommandResult, Terminal
     from quiesce.storage.folder.store import FolderStore
-    from quiesce.storage.journal.sampling import Sampling
     from quiesce.storage.memory.store import MemoryStore
 else:
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import importlib.util
 import sys
+from functools import reduce
 from importlib.machinery import ModuleSpec
 from types import ModuleType
 
@@ -58,7 +59,6 @@ MOVED = {
     **_RECORDED,
     "batch.line_file": "storage.disk.line_file",
     "blocking": "_engine.blocking",
-    "engine": "_engine.engine",
     "estimate": "_engine.estimate",
     "failures": "_engine.failures",
     "finding": "_query",
@@ -79,18 +79,61 @@ MOVED = {
     "participants.gym.servers.hold.chunked_records": "participants.gym.saved.chunked_records",
     "participants.transfer_queue.sink": "participants.transfer_queue.cluster",
 }
-_PRESENT_NAMES = {f"quiesce.{old}": f"quiesce.{new}" for old, new in MOVED.items()}
-_RECORDED_NAMES = {f"quiesce.{new}": f"quiesce.{old}" for old, new in _RECORDED.items()}
+# The same for the names of version 0.4.0.
+_MOVED_SINCE = {
+    "_engine": "engine",
+    "_harbor": "integrations.harbor",
+    "_monitoring": "monitoring",
+    "_query": "query",
+    "_replay": "replay",
+    "_sandbox": "sandboxes.backends",
+    "_servers": "servers",
+    "_servers.nemo": "integrations.nemo_gym",
+    "_servers.program": "sandboxes.program",
+    "_servers.terminal": "sandboxes.terminal",
+    "_testing": "checks",
+    "_verl": "integrations.verl",
+    "batch": "run",
+    "fsm.ports.daemons": "util.daemons",
+    "fsm.ports.importing": "util.importing",
+    "fsm.ports.logs": "util.logs",
+    "fsm.ports.parsing": "util.parsing",
+    "fsm.ports.portable": "util.portable",
+    "fsm.ports.secrets": "util.secrets",
+    "fsm.ports.shielding": "util.shielding",
+    "fsm.ports.strict": "util.strict",
+    "fsm.ports.syntax": "util.syntax",
+    "jobs.verifiers_agent": "integrations.verifiers",
+    "participants.cancellation": "util.cancellation",
+    "participants.error_log": "util.error_log",
+    "participants.open_files": "util.open_files",
+    "storage.format.jsontext": "util.jsontext",
+    "storage.journal.images": "models.images",
+    "storage.journal.json_values": "util.json_values",
+    "storage.journal.model_apis": "models.apis",
+    "storage.journal.reply": "util.reply",
+    "storage.journal.sampling": "models.sampling",
+    "storage.journal.scanning": "util.scanning",
+    "storage.journal.trained_models": "models.trained_models",
+}
+_TO_PRESENT = [
+    {f"quiesce.{old}": f"quiesce.{new}" for old, new in moves.items()}
+    for moves in (MOVED, _MOVED_SINCE)
+]
+_TO_RECORDED = [
+    {f"quiesce.{new}": f"quiesce.{old}" for old, new in moves.items()}
+    for moves in (_MOVED_SINCE, _RECORDED)
+]
 
 
 def present_name(module: str) -> str:
     """Return the name that a module has now, which is the given one unless it was moved."""
-    return _renamed(module, _PRESENT_NAMES)
+    return reduce(_renamed, _TO_PRESENT, module)
 
 
 def recorded_name(function: object) -> str:
     """Return a function's name in journals. It stays the same if quiesce moves the function."""
-    module = _renamed(str(getattr(function, "__module__", "")), _RECORDED_NAMES)
+    module = reduce(_renamed, _TO_RECORDED, str(getattr(function, "__module__", "")))
     return f"{module}.{getattr(function, '__qualname__', type(function).__name__)}"
 
 

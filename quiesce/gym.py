@@ -7,27 +7,27 @@
 
 from typing import TYPE_CHECKING, Any
 
-from quiesce.fsm.ports.importing import missing_extra
 from quiesce.participants.gym.client.actor import GymCoordinator, NemoGymActor, start_actor
 from quiesce.participants.gym.client.client import GymServer
 from quiesce.participants.gym.participant import Gym
 from quiesce.participants.gym.protocol.ends import Outage
 from quiesce.participants.gym.protocol.wire import RunReply, RunRequest
+from quiesce.util.importing import missing_extra
 
 if TYPE_CHECKING:
-    from quiesce._replay.steps import StepFailed, step
-    from quiesce._servers.agent.server import AgentServer
-    from quiesce._servers.nemo.wrapping import (
+    from quiesce.integrations.nemo_gym.wrapping import (
         checkpointed,
         checkpointed_nemo_server,
     )
-    from quiesce._servers.policy.model_servers import PauseRoutes
-    from quiesce._servers.policy.server import PolicyServer
-    from quiesce._servers.policy.sink import HttpSink, receiving
-    from quiesce._servers.program.server import Finished, ProgramServer
-    from quiesce._servers.resource.options import SessionCodec
-    from quiesce._servers.resource.server import ResourceServer
-    from quiesce._servers.serve import serve
+    from quiesce.replay.steps import StepFailed, step
+    from quiesce.sandboxes.program.server import Finished, ProgramServer
+    from quiesce.servers.agent.server import AgentServer
+    from quiesce.servers.policy.model_servers import PauseRoutes
+    from quiesce.servers.policy.server import PolicyServer
+    from quiesce.servers.policy.sink import HttpSink, receiving
+    from quiesce.servers.resource.options import SessionCodec
+    from quiesce.servers.resource.server import ResourceServer
+    from quiesce.servers.serve import serve
 
 __all__ = [
     "AgentServer",
@@ -55,20 +55,20 @@ __all__ = [
 ]
 
 _SERVERS = {
-    "AgentServer": "_servers.agent.server",
-    "Finished": "_servers.program.server",
-    "HttpSink": "_servers.policy.sink",
-    "PauseRoutes": "_servers.policy.model_servers",
-    "PolicyServer": "_servers.policy.server",
-    "ProgramServer": "_servers.program.server",
-    "ResourceServer": "_servers.resource.server",
-    "SessionCodec": "_servers.resource.options",
-    "StepFailed": "_replay.steps",
-    "checkpointed": "_servers.nemo.wrapping",
-    "checkpointed_nemo_server": "_servers.nemo.wrapping",
-    "receiving": "_servers.policy.sink",
-    "serve": "_servers.serve",
-    "step": "_replay.steps",
+    "AgentServer": "servers.agent.server",
+    "Finished": "sandboxes.program.server",
+    "HttpSink": "servers.policy.sink",
+    "PauseRoutes": "servers.policy.model_servers",
+    "PolicyServer": "servers.policy.server",
+    "ProgramServer": "sandboxes.program.server",
+    "ResourceServer": "servers.resource.server",
+    "SessionCodec": "servers.resource.options",
+    "StepFailed": "replay.steps",
+    "checkpointed": "integrations.nemo_gym.wrapping",
+    "checkpointed_nemo_server": "integrations.nemo_gym.wrapping",
+    "receiving": "servers.policy.sink",
+    "serve": "servers.serve",
+    "step": "replay.steps",
 }
 
 

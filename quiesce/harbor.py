@@ -14,8 +14,8 @@ from collections.abc import Awaitable, Callable
 from functools import partial
 from typing import Any
 
-from quiesce._servers.terminal.harbor_tasks import tasks
-from quiesce._servers.terminal.task_check import checked_tasks
+from quiesce.sandboxes.terminal.harbor_tasks import tasks
+from quiesce.sandboxes.terminal.task_check import checked_tasks
 
 __all__ = ["checked_tasks", "tasks", "terminus_2"]
 
@@ -32,7 +32,7 @@ def terminus_2(model_name: str, **options: Any) -> Callable[..., Awaitable[None]
 
 def _needs_harbor(module: str) -> Any:
     try:
-        return importlib.import_module(f"quiesce._harbor.{module}")
+        return importlib.import_module(f"quiesce.integrations.harbor.{module}")
     except ModuleNotFoundError as error:
         advice = "Install it with: pip install 'harbor==0.26.*' 'quiesce[server]'"
         raise ModuleNotFoundError(

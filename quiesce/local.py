@@ -6,11 +6,9 @@ from collections.abc import AsyncIterator, Callable, Iterable
 from contextlib import asynccontextmanager, suppress
 from pathlib import Path
 
-from quiesce._engine.engine import Engine
+from quiesce.engine.engine import Engine
 from quiesce.fsm.ports.config import Duration, EngineConfig
-from quiesce.fsm.ports.logs import logger
 from quiesce.fsm.ports.outcome import Anchor
-from quiesce.fsm.ports.parsing import check_choice
 from quiesce.fsm.ports.participant import IfDiverged
 from quiesce.fsm.ports.store import Store
 from quiesce.participants.local.participant import LocalRollouts
@@ -18,6 +16,8 @@ from quiesce.participants.local.playing import play, recorded
 from quiesce.participants.local.sessions import checkpointed
 from quiesce.participants.local.versions import Provenance
 from quiesce.storage.folder.store import FolderStore
+from quiesce.util.logs import logger
+from quiesce.util.parsing import check_choice
 
 __all__ = ["LocalJob", "LocalRollouts", "Provenance", "checkpointed", "play", "recorded"]
 log = logger("quiesce.local")

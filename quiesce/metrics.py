@@ -14,10 +14,8 @@ import time
 from collections import Counter as Counted
 from collections.abc import Iterator
 
-from quiesce._engine.blocking import BlockingEngine
-from quiesce._engine.engine import Engine
-from quiesce._monitoring.watch import outcome_to_json
-from quiesce.fsm.ports.importing import missing_extra
+from quiesce.engine.blocking import BlockingEngine
+from quiesce.engine.engine import Engine
 from quiesce.fsm.ports.outcome import (
     Aborted,
     NotPaused,
@@ -29,8 +27,10 @@ from quiesce.fsm.ports.outcome import (
     Unresolved,
 )
 from quiesce.fsm.ports.participant import Outcome
+from quiesce.monitoring.watch import outcome_to_json
 from quiesce.participants.controller.costs import MEANINGS, Costs
 from quiesce.participants.local.participant import LocalRollouts
+from quiesce.util.importing import missing_extra
 
 try:
     from prometheus_client import REGISTRY, CollectorRegistry, Counter, Gauge, Histogram

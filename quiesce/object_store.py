@@ -3,7 +3,7 @@
 >>> from quiesce.object_store import BucketStore
 """
 
-from quiesce.fsm.ports.importing import missing_extra
+from quiesce.util.importing import missing_extra
 
 try:
     from quiesce.storage.bucket.store import BucketStore

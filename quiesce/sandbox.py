@@ -3,13 +3,13 @@
 See docs/reference/sandboxes.md.
 """
 
-from quiesce._sandbox.by_exec import ExecSandbox, Provider
-from quiesce._sandbox.container import ContainerSandbox
-from quiesce._sandbox.contents import Contents
-from quiesce._sandbox.gvisor import GvisorSandbox
-from quiesce._sandbox.nemo_gym import NemoGymProvider
-from quiesce._sandbox.overlay import OverlaySandbox
-from quiesce._sandbox.port import (
+from quiesce.sandboxes.backends.by_exec import ExecSandbox, Provider
+from quiesce.sandboxes.backends.container import ContainerSandbox
+from quiesce.sandboxes.backends.contents import Contents
+from quiesce.sandboxes.backends.gvisor import GvisorSandbox
+from quiesce.sandboxes.backends.nemo_gym import NemoGymProvider
+from quiesce.sandboxes.backends.overlay import OverlaySandbox
+from quiesce.sandboxes.backends.port import (
     CommandSandbox,
     ExecRequest,
     ExecResult,

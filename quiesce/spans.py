@@ -11,13 +11,13 @@ from __future__ import annotations
 
 import time
 
-from quiesce._engine.blocking import BlockingEngine
-from quiesce._engine.engine import Engine
-from quiesce._monitoring.timeline import TimelineSpan, spans_from_json, spans_to_json
-from quiesce._monitoring.watch import outcome_to_json
-from quiesce.fsm.ports.importing import missing_extra
+from quiesce.engine.blocking import BlockingEngine
+from quiesce.engine.engine import Engine
 from quiesce.fsm.ports.outcome import Skipped
 from quiesce.fsm.ports.participant import Outcome
+from quiesce.monitoring.timeline import TimelineSpan, spans_from_json, spans_to_json
+from quiesce.monitoring.watch import outcome_to_json
+from quiesce.util.importing import missing_extra
 
 try:
     from opentelemetry import trace

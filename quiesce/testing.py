@@ -23,31 +23,31 @@ The checks, which also need the extra `server`:
 import importlib
 from typing import TYPE_CHECKING, Any
 
-from quiesce.fsm.ports.importing import missing_extra
+from quiesce.util.importing import missing_extra
 
 try:
-    from quiesce._testing.conformance import Conformance
-    from quiesce._testing.conformance.barrier import BarrierConformance
-    from quiesce._testing.conformance.data_plane import (
+    from quiesce.checks.conformance import Conformance
+    from quiesce.checks.conformance.barrier import BarrierConformance
+    from quiesce.checks.conformance.data_plane import (
         CaptureSinkConformance,
         DataPlaneConformance,
     )
-    from quiesce._testing.conformance.plugin import IN_PROCESS
-    from quiesce._testing.conformance.rl_state import RlStateConformance
-    from quiesce._testing.conformance.sandbox import SandboxConformance
-    from quiesce._testing.conformance.servers import ServerConformance
+    from quiesce.checks.conformance.plugin import IN_PROCESS
+    from quiesce.checks.conformance.rl_state import RlStateConformance
+    from quiesce.checks.conformance.sandbox import SandboxConformance
+    from quiesce.checks.conformance.servers import ServerConformance
 except ModuleNotFoundError as error:
     raise missing_extra("the conformance suite", "testing", error) from error
 
 if TYPE_CHECKING:
-    from quiesce._testing.drill.check import check_job
-    from quiesce._testing.local_check import check_local_loop
-    from quiesce._testing.loop_check import LoopReport, ToolCall
-    from quiesce._testing.loop_check.check import check_loop
-    from quiesce._testing.program_check import ProgramReport, check_program
-    from quiesce._testing.replay_check.check import replay
-    from quiesce._testing.replay_check.verdict import Verdict
-    from quiesce._testing.session_check import check_sessions
+    from quiesce.checks.drill.check import check_job
+    from quiesce.checks.local_check import check_local_loop
+    from quiesce.checks.loop_check import LoopReport, ToolCall
+    from quiesce.checks.loop_check.check import check_loop
+    from quiesce.checks.program_check import ProgramReport, check_program
+    from quiesce.checks.replay_check.check import replay
+    from quiesce.checks.replay_check.verdict import Verdict
+    from quiesce.checks.session_check import check_sessions
 
 __all__ = [
     "IN_PROCESS",
@@ -70,16 +70,16 @@ __all__ = [
     "replay",
 ]
 _LAZY_NAMES = {
-    "LoopReport": "_testing.loop_check",
-    "ProgramReport": "_testing.program_check",
-    "ToolCall": "_testing.loop_check",
-    "Verdict": "_testing.replay_check.verdict",
-    "check_job": "_testing.drill.check",
-    "check_local_loop": "_testing.local_check",
-    "check_loop": "_testing.loop_check.check",
-    "check_program": "_testing.program_check",
-    "check_sessions": "_testing.session_check",
-    "replay": "_testing.replay_check.check",
+    "LoopReport": "checks.loop_check",
+    "ProgramReport": "checks.program_check",
+    "ToolCall": "checks.loop_check",
+    "Verdict": "checks.replay_check.verdict",
+    "check_job": "checks.drill.check",
+    "check_local_loop": "checks.local_check",
+    "check_loop": "checks.loop_check.check",
+    "check_program": "checks.program_check",
+    "check_sessions": "checks.session_check",
+    "replay": "checks.replay_check.check",
 }
 
 

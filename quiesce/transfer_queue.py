@@ -1,6 +1,6 @@
 """TransferQueue as the data plane (extra `tq`)."""
 
-from quiesce.fsm.ports.importing import missing_extra
+from quiesce.util.importing import missing_extra
 
 try:
     from quiesce.participants.transfer_queue.cluster import TransferQueueSink, connect, start, stop

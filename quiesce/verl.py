@@ -20,7 +20,7 @@ def __getattr__(name: str) -> object:
     if name != "JobManager":
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
     try:
-        return importlib.import_module("quiesce._verl.manager").JobManager
+        return importlib.import_module("quiesce.integrations.verl.manager").JobManager
     except ModuleNotFoundError as error:
         advice = "Install it with: pip install 'verl==0.9.1' 'quiesce[server]'"
         raise ModuleNotFoundError(

@@ -13,13 +13,13 @@ from typing import Any
 import msgspec
 from attrs import frozen
 
-from quiesce._servers.agent.server import AgentServer
-from quiesce._servers.hold.routes import Route
-from quiesce._servers.http.asgi import STATUS
-from quiesce._servers.policy.server import PolicyServer
-from quiesce._servers.resource.server import ResourceServer
 from quiesce.participants.data_plane.memory import MemoryDataPlane
 from quiesce.participants.gym.protocol import wire
+from quiesce.servers.agent.server import AgentServer
+from quiesce.servers.hold.routes import Route
+from quiesce.servers.http.asgi import STATUS
+from quiesce.servers.policy.server import PolicyServer
+from quiesce.servers.resource.server import ResourceServer
 
 REF = "#/components/schemas/{name}"
 KINDS = "x-servers"  # which kinds of server have the route

@@ -13,16 +13,16 @@ import httpx
 from starlette.requests import Request
 
 from quiesce import Anchor, Config, Engine, FolderStore
-from quiesce._servers.agent.server import AgentServer
-from quiesce._servers.policy.server import PolicyServer
-from quiesce._servers.resource.server import ResourceServer
-from quiesce._testing.in_process import ByHost, InProcess
+from quiesce.checks.in_process import ByHost, InProcess
 from quiesce.participants.controller.controller import RlController
 from quiesce.participants.controller.loader import ListLoader
 from quiesce.participants.controller.pumps import RolloutPump
 from quiesce.participants.data_plane.barrier import AsyncBarrier
 from quiesce.participants.data_plane.memory import MemoryDataPlane
 from quiesce.participants.gym.protocol import wire
+from quiesce.servers.agent.server import AgentServer
+from quiesce.servers.policy.server import PolicyServer
+from quiesce.servers.resource.server import ResourceServer
 from tests.gym_world import TOKEN, Counter, play
 from tests.harness.job import agent_server, all_participants, coordinator
 from tests.harness.model import MockModel

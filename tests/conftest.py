@@ -14,10 +14,10 @@ from typing import Any
 
 import pytest
 
-from quiesce._monitoring import watch
-from quiesce._servers.hold.part import ExportCache, IsIdle
 from quiesce.demo.local_ray import private_home
 from quiesce.fsm.running.execution import Execution
+from quiesce.monitoring import watch
+from quiesce.servers.hold.part import ExportCache, IsIdle
 from tests import own_mounts
 from tests.harness.closing import stop_timers_before_loops_close
 from tests.harness.processes import answer_errors_without_threads, was_killed

@@ -10,11 +10,11 @@ from typing import Any
 
 import httpx
 
-from quiesce._testing.in_process import InProcess
-from quiesce._testing.one_rollout import ROLLOUT, TOKEN
-from quiesce.fsm.ports import strict
+from quiesce.checks.in_process import InProcess
+from quiesce.checks.one_rollout import ROLLOUT, TOKEN
 from quiesce.fsm.ports.store import Fence, FileEntry
 from quiesce.participants.gym.protocol import wire
+from quiesce.util import strict
 
 TIMED: dict[str, Any] = {"label": "test", "timeout_s": 30.0}
 

@@ -11,12 +11,12 @@ from attrs import define, field
 
 from quiesce.fsm.ports.outcome import Anchor
 from quiesce.fsm.ports.participant import Attempt, Restore
-from quiesce.fsm.ports.secrets import bearer
 from quiesce.fsm.ports.store import Fence, FileEntry
 from quiesce.participants.gym.client.actor import GymCoordinator
 from quiesce.participants.gym.client.connections import MinimalClient
 from quiesce.participants.gym.client.fan_out import FanOut, deliver
 from quiesce.participants.gym.protocol import wire
+from quiesce.util.secrets import bearer
 from tests.scripted_gym import RUN_TOKEN, TOKEN, ScriptedGym
 
 T = TypeVar("T")

@@ -14,11 +14,11 @@ from starlette.requests import Request
 from starlette.responses import JSONResponse
 from starlette.routing import Route
 
-from quiesce._servers.resource.server import ResourceServerCore, ResourceSettings
-from quiesce._testing.in_process import ByHost
-from quiesce._testing.loop_check.servers import InProcessServers
+from quiesce.checks.in_process import ByHost
+from quiesce.checks.loop_check.servers import InProcessServers
 from quiesce.gym import GymCoordinator, GymServer
 from quiesce.participants.gym.protocol import wire
+from quiesce.servers.resource.server import ResourceServerCore, ResourceSettings
 from tests.gym_protocol import (
     TIMED,
     TOKEN,

@@ -6,7 +6,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from quiesce._testing.loop_check.report import (
+from quiesce.checks.loop_check.report import (
     EXACT,
     RAN_AGAIN,
     STARTED_OVER,

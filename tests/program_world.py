@@ -14,14 +14,14 @@ import httpx
 import pytest
 
 from quiesce import Config, Engine, FolderStore, Refused, Saved
-from quiesce._servers.program.server import ProgramServerCore, ProgramSettings
-from quiesce._testing.in_process import ByHost, InProcess
-from quiesce._testing.loop_check.model import ScriptedModel, numbered
+from quiesce.checks.in_process import ByHost, InProcess
+from quiesce.checks.loop_check.model import ScriptedModel, numbered
 from quiesce.controller import DataPlanePart, MemoryDataPlane
 from quiesce.gym import Gym, GymCoordinator, GymServer, PolicyServer, RunRequest
+from quiesce.models.apis.api import ToolCall
 from quiesce.participants.gym.protocol import placement
 from quiesce.sandbox import Exit, State
-from quiesce.storage.journal.model_apis.api import ToolCall
+from quiesce.sandboxes.program.server import ProgramServerCore, ProgramSettings
 
 TOKEN, ROLLOUT = "secret", "p0_g0"
 TOOLS = [{"type": "function", "function": {"name": "bash"}}]

@@ -16,7 +16,7 @@ from importlib.machinery import PathFinder
 
 NAME = "_quiesce_quick_start"
 CACHE = os.path.join(sys.prefix, f"{NAME}.{sys.hexversion:x}.marshal")
-CACHED_MODULES = ("batch.run", "cli", "demo.trainer", "gym", "jobs.job", "local", "testing")
+CACHED_MODULES = ("run.run", "cli", "demo.trainer", "gym", "jobs.job", "local", "testing")
 
 
 class CompilerHook:

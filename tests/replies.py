@@ -12,13 +12,13 @@ from typing import Any
 
 from attrs import Factory, frozen
 
-from quiesce.storage.journal.model_apis import APIS, api_of
-from quiesce.storage.journal.model_apis.api import (
+from quiesce.models.apis import APIS, api_of
+from quiesce.models.apis.api import (
     DONE,
     Generation,
     ModelApi,
 )
-from quiesce.storage.journal.model_apis.sse import event_of
+from quiesce.models.apis.sse import event_of
 
 IDS, LOGPROBS = [11, 12], [-0.25, -0.5]
 PROMPT = [1, 2, 3]

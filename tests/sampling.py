@@ -91,10 +91,10 @@ NEAR_DEPENDENCIES = (
     "tests/unit/fsm/running/test_gc_control.py",  # Python's garbage collector
     "tests/unit/participants/gym/client/test_http1.py",  # h11
     "tests/unit/participants/gym/protocol/",  # msgspec, cattrs
-    "tests/unit/quiesce/_replay/patches/",  # aiohttp, httpx, asyncio
-    "tests/unit/quiesce/_replay/test_collector.py",  # Python's garbage collector
-    "tests/unit/quiesce/batch/task_files/test_excel.py",  # openpyxl
-    "tests/unit/storage/journal/test_json_values.py",  # msgspec
+    "tests/unit/quiesce/replay/patches/",  # aiohttp, httpx, asyncio
+    "tests/unit/quiesce/replay/test_collector.py",  # Python's garbage collector
+    "tests/unit/quiesce/run/task_files/test_excel.py",  # openpyxl
+    "tests/unit/quiesce/util/test_json_values.py",  # msgspec
     "tests/unit/quiesce/cli/test_trace.py",  # OpenTelemetry
     "tests/unit/storage/bucket/",  # obstore, botocore
     "tests/unit/storage/format/",  # msgspec, cattrs

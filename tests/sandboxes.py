@@ -17,7 +17,6 @@ from typing import Any
 import pytest
 from attrs import frozen
 
-from quiesce._sandbox import bubblewrap
 from quiesce.sandbox import (
     Contents,
     ExecRequest,
@@ -28,6 +27,7 @@ from quiesce.sandbox import (
     SandboxError,
     State,
 )
+from quiesce.sandboxes.backends import bubblewrap
 
 HELPERS = Path(__file__).parent / "sandbox"
 # Containers get the oldest Python that they support, if pyenv has it.

@@ -25,24 +25,24 @@ from attrs import define, evolve
 from starlette.requests import Request
 from starlette.responses import Response
 
-from quiesce._servers.hold.gate import ServerGate
-from quiesce._servers.hold.part import PartExport
-from quiesce._servers.hold.routes import ControlPlane, Route
-from quiesce._servers.hold.settings import ServerSettings
-from quiesce._servers.http.admission import Admission
-from quiesce._servers.http.asgi import (
+from quiesce.checks.in_process import InProcess
+from quiesce.fsm.ports.outcome import Refused
+from quiesce.participants.gym.client.client import GymServer
+from quiesce.participants.gym.protocol import wire
+from quiesce.participants.gym.protocol.deltas import TrackedDict, lists_of
+from quiesce.servers.hold.gate import ServerGate
+from quiesce.servers.hold.part import PartExport
+from quiesce.servers.hold.routes import ControlPlane, Route
+from quiesce.servers.hold.settings import ServerSettings
+from quiesce.servers.http.admission import Admission
+from quiesce.servers.http.asgi import (
     call_buffered,
     error_response,
     handle_errors,
     json_response,
     parse_message,
 )
-from quiesce._testing.in_process import InProcess
-from quiesce.fsm.ports import strict
-from quiesce.fsm.ports.outcome import Refused
-from quiesce.participants.gym.client.client import GymServer
-from quiesce.participants.gym.protocol import wire
-from quiesce.participants.gym.protocol.deltas import TrackedDict, lists_of
+from quiesce.util import strict
 
 TOKEN, RUN_TOKEN = "a-token-for-tests", "another-token-for-tests"
 MESSAGES: dict[str, type] = {

@@ -10,7 +10,7 @@ import re
 
 import pytest
 
-OF_THE_SUITE = "quiesce/_testing/conformance/"
+OF_THE_SUITE = "quiesce/checks/conformance/"
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:

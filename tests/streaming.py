@@ -9,7 +9,7 @@ from typing import Any
 
 import httpx
 
-from quiesce._testing.in_process import read_body
+from quiesce.checks.in_process import read_body
 from quiesce.participants.gym.protocol import wire
 from tests.gym_world import GymHarness
 

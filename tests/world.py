@@ -14,7 +14,7 @@ from typing import Any, TypeVar
 
 from attrs import define, field
 
-from quiesce._testing.memory import MemoryParticipant, _Call
+from quiesce.checks.memory import MemoryParticipant, _Call
 from quiesce.fsm.ports.config import EngineConfig
 from quiesce.fsm.ports.outcome import Unavailable
 from quiesce.fsm.ports.participant import Attempt, Participant, Restore

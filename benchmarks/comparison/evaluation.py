@@ -25,7 +25,7 @@ from benchmarks.comparison.kill import share_generated
 from benchmarks.comparison.scenario import Row
 from benchmarks.measure import file_sizes, temporary_folder
 from benchmarks.workload import CHAT, GENERATED_TOKENS
-from quiesce._servers.http.listening import serving
+from quiesce.servers.http.listening import serving
 
 KILLED_AT = 0.6  # the share of all calls that the model has received
 POLL_S = 0.25

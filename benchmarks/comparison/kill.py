@@ -20,7 +20,7 @@ from benchmarks.comparison.tools import TOOL_LOG, Sandbox, finished_calls
 from benchmarks.measure import file_sizes, temporary_folder
 from benchmarks.model import Model
 from benchmarks.workload import GENERATED_TOKENS, Shape
-from quiesce._servers.http.listening import serving
+from quiesce.servers.http.listening import serving
 
 RUNS_AT_ONCE = 14  # They mostly sleep.
 

@@ -6,8 +6,8 @@ import asyncio
 
 from benchmarks.peers.loop import checksum_of_history, client, contend, generate, script_of, setup
 from benchmarks.workload import SHELLS, Shell
-from quiesce._servers.http.listening import serving
 from quiesce.participants.gym.protocol import wire
+from quiesce.servers.http.listening import serving
 
 
 async def rollout(number: int, tool_url: str | None) -> str:

@@ -9,8 +9,8 @@ from typing import Any, Final, Literal, TypeVar
 
 from attrs import Attribute, field, fields_dict, frozen
 
-from quiesce.fsm.ports import parsing
-from quiesce.fsm.ports.strict import BadInput
+from quiesce.util import parsing
+from quiesce.util.strict import BadInput
 
 T = TypeVar("T")
 Duration = float | str | timedelta

@@ -12,32 +12,10 @@ from typing import Any
 
 from attrs import field, frozen
 
-from quiesce.fsm.ports.logs import plain
-from quiesce.fsm.ports.secrets import redacted_urls
-
-
-class QuiesceError(Exception):
-    """The base class of quiesce's own errors.
-
-    These errors can be pickled with their attributes, so they cross process boundaries. Their text
-    is one line without control characters, because it may quote servers, codecs and files. The
-    attributes keep the original text.
-    """
-
-    def __str__(self) -> str:
-        return plain(redacted_urls(super().__str__()))
-
-    def __reduce__(self) -> tuple[Any, ...]:
-        return _rebuilt, (type(self), self.args, self.__dict__)
-
-
-def _rebuilt(
-    kind: type[QuiesceError], args: tuple[Any, ...], state: dict[str, Any]
-) -> QuiesceError:
-    """Recreate a pickled error without calling its `__init__`."""
-    error = kind.__new__(kind, *args)
-    error.__dict__.update(state)
-    return error
+from quiesce.util.errors import BadValue as BadValue  # noqa: PLC0414  # Pickles name it here.
+from quiesce.util.errors import QuiesceError
+from quiesce.util.errors import _rebuilt as _rebuilt  # noqa: PLC0414  # Pickles name it here.
+from quiesce.util.logs import plain
 
 
 class Refused(QuiesceError):
@@ -83,21 +61,6 @@ class NotReleased(Refused):
 
 class InvariantError(QuiesceError):
     """A bug in quiesce or a participant caused an unexpected error or an impossible state (S9)."""
-
-
-class BadValue(QuiesceError, ValueError):
-    """A participant provided a value that a snapshot cannot hold (S12).
-
-    Attributes:
-        where: The document, record or fact, with the path of keys, such as `state.json:
-            loader.cursor[3]`.
-        why: What is wrong with the value.
-        participant: The value's owner, if the error is raised outside that participant's hooks.
-    """
-
-    def __init__(self, where: str, why: str, participant: str | None = None) -> None:
-        super().__init__(f"{where}: {why}")
-        self.where, self.why, self.participant = where, why, participant
 
 
 DAMAGED = "replace it with an intact copy, or use an older snapshot with restore(if_bad='older')"

@@ -8,8 +8,8 @@ from typing import Any, Self
 
 from attrs import frozen
 
-from quiesce.fsm.ports import strict
 from quiesce.fsm.ports.store import Fence
+from quiesce.util import strict
 
 
 @frozen(kw_only=True)

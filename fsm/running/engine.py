@@ -24,7 +24,6 @@ from typing import Any, Literal, TypeGuard, TypeVar, overload
 from attrs import evolve
 
 from quiesce.fsm.ports.config import Duration, EngineConfig, seconds
-from quiesce.fsm.ports.logs import logger
 from quiesce.fsm.ports.outcome import (
     Aborted,
     AbortReason,
@@ -39,7 +38,6 @@ from quiesce.fsm.ports.outcome import (
     SkipReason,
     Unresponsive,
 )
-from quiesce.fsm.ports.parsing import check_choice
 from quiesce.fsm.ports.participant import (
     Generations,
     IfDiverged,
@@ -87,6 +85,8 @@ from quiesce.fsm.tables.save import (
     STAYING,
 )
 from quiesce.fsm.tables.table import StateTable
+from quiesce.util.logs import logger
+from quiesce.util.parsing import check_choice
 
 log = logger("quiesce.engine")
 

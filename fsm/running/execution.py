@@ -14,7 +14,6 @@ from collections.abc import Mapping
 
 from attrs import evolve, frozen
 
-from quiesce.fsm.ports.logs import logger
 from quiesce.fsm.ports.outcome import AbortReason, Cause, SnapshotRejected
 from quiesce.fsm.ports.participant import overridden_hook
 from quiesce.fsm.running.machine import Machine
@@ -22,6 +21,7 @@ from quiesce.fsm.running.operation import HookFailed, Operation, being_cancelled
 from quiesce.fsm.running.operation_steps import OperationSteps
 from quiesce.fsm.tables.save import CANCELLED, HOLD_LOST, LATE, OK
 from quiesce.fsm.tables.table import NO_DEADLINE, RUN, Row, StateTable
+from quiesce.util.logs import logger
 
 log = logger("quiesce.engine")
 

@@ -8,10 +8,10 @@ from contextlib import asynccontextmanager, contextmanager
 from contextvars import ContextVar
 from typing import Any
 
-from quiesce.fsm.ports.logs import logger
 from quiesce.fsm.ports.outcome import Skip, SkipReason
 from quiesce.fsm.running.operation import Operation
 from quiesce.fsm.running.operation_steps import ParticipantRelease
+from quiesce.util.logs import logger
 
 log = logger("quiesce.engine")
 

@@ -10,22 +10,16 @@ from itertools import starmap
 from subprocess import SubprocessError
 from typing import Any, TypeVar
 
-from quiesce.fsm.ports.daemons import DAEMONS
-from quiesce.fsm.ports.outcome import (
-    AbortReason,
-    BadValue,
-    Cause,
-    Refused,
-    SnapshotRejected,
-    Unavailable,
-)
+from quiesce.fsm.ports.outcome import AbortReason, Cause, Refused, SnapshotRejected, Unavailable
 from quiesce.fsm.ports.participant import Participant, overridden_hook, ranks
-from quiesce.fsm.ports.shielding import shield
 from quiesce.fsm.ports.store import MANIFEST_BYTES, TOO_LONG, Fence
-from quiesce.fsm.ports.strict import encoded
 from quiesce.fsm.running.timing import SaveBudget
 from quiesce.fsm.running.trace import Trace
 from quiesce.fsm.tables.save import CLAIMED, FAILED, HOLD_LOST, LATE
+from quiesce.util.daemons import DAEMONS
+from quiesce.util.errors import BadValue
+from quiesce.util.shielding import shield
+from quiesce.util.strict import encoded
 
 T = TypeVar("T")
 ParticipantCall = Callable[[Participant], Coroutine[Any, Any, Any]]

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from functools import partial
 
-from quiesce.fsm.ports.logs import logger
 from quiesce.fsm.ports.outcome import Cause, Paused
 from quiesce.fsm.ports.participant import Generations, Participant, Pause
 from quiesce.fsm.ports.store import Fence
@@ -12,6 +11,7 @@ from quiesce.fsm.running.operation import HookFailed, Operation, gather_all, wit
 from quiesce.fsm.running.operation_steps import EngineContext
 from quiesce.fsm.running.save_steps import SaveSteps
 from quiesce.fsm.tables.pause import PAUSE
+from quiesce.util.logs import logger
 
 log = logger("quiesce.engine")
 

@@ -9,15 +9,15 @@ from typing import Any, Literal
 
 from attrs import frozen
 
-from quiesce.fsm.ports.logs import logger
 from quiesce.fsm.ports.outcome import Anchor, SnapshotRejected
-from quiesce.fsm.ports.parsing import check_choice
 from quiesce.fsm.ports.participant import IfDiverged, Participant, Restore
 from quiesce.fsm.ports.store import NEWEST, SavedSnapshot, SnapshotSelector
 from quiesce.fsm.ports.token import RestoreToken
 from quiesce.fsm.running.operation import Operation
 from quiesce.fsm.running.operation_steps import EngineContext, OperationSteps, ParticipantRelease
 from quiesce.fsm.tables.restore import RESTORES
+from quiesce.util.logs import logger
+from quiesce.util.parsing import check_choice
 
 IfNone = Literal["start", "raise"]
 IfBad = Literal["raise", "older"]

@@ -10,7 +10,6 @@ from typing import Any
 
 from attrs import asdict
 
-from quiesce.fsm.ports.logs import logger
 from quiesce.fsm.ports.outcome import Anchor, InvariantError, Skip, SkipReason
 from quiesce.fsm.ports.participant import Attempt, Participant
 from quiesce.fsm.ports.store import Draft, Fence, Publication
@@ -25,6 +24,7 @@ from quiesce.fsm.running.operation import (
 )
 from quiesce.fsm.running.operation_steps import EngineContext, OperationSteps, ParticipantRelease
 from quiesce.fsm.tables.save import SAVES
+from quiesce.util.logs import logger
 
 log = logger("quiesce.engine")
 

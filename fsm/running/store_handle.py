@@ -5,10 +5,10 @@ from __future__ import annotations
 import asyncio
 from typing import Any
 
-from quiesce.fsm.ports.logs import logger
-from quiesce.fsm.ports.shielding import shield
 from quiesce.fsm.ports.store import Fence, SavedSnapshot, Store
 from quiesce.fsm.running.operation import SLOW_STORE
+from quiesce.util.logs import logger
+from quiesce.util.shielding import shield
 
 log = logger("quiesce.engine")
 

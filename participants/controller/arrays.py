@@ -6,14 +6,14 @@ from array import array
 from collections.abc import Iterable, Iterator
 from typing import TYPE_CHECKING, Any, Literal, NamedTuple, Protocol, cast
 
-from quiesce.fsm.ports.importing import missing_extra
-from quiesce.fsm.ports.parsing import check_choice
 from quiesce.participants.controller.marks import MARKS, marks_of
 from quiesce.participants.controller.trajectory import Trajectory, trajectories
 from quiesce.participants.data_plane.packed import PROMPT, PackedRow, as_tokens
 from quiesce.participants.data_plane.plane import Row
 from quiesce.participants.data_plane.tokens import TokenSpans
 from quiesce.participants.gym.protocol.weights import UNKNOWN_VERSION
+from quiesce.util.importing import missing_extra
+from quiesce.util.parsing import check_choice
 
 if TYPE_CHECKING:
     from numpy.typing import NDArray

@@ -19,9 +19,9 @@ from typing import Any
 import attrs
 from attrs import frozen
 
-from quiesce.fsm.ports import strict
 from quiesce.fsm.ports.store import PartWriter
 from quiesce.participants.controller.state import Records
+from quiesce.util import strict
 
 NAME = "bookkeeping"
 _LONGEST = "ledger"  # Its keys, which contain no slash, are used without a prefix.

@@ -7,7 +7,6 @@ import re
 from contextlib import AbstractAsyncContextManager
 from typing import Protocol, cast
 
-from quiesce.fsm.ports.logs import logger
 from quiesce.fsm.ports.outcome import Refused
 from quiesce.participants.controller.costs import capture_keys
 from quiesce.participants.controller.dispatch import CleanupCalls, DispatchGate, GymCalls, call_gym
@@ -15,7 +14,8 @@ from quiesce.participants.controller.forks import ForkedGroups
 from quiesce.participants.controller.ledger import MutationPermit, RolloutLedger
 from quiesce.participants.controller.loader import Loader
 from quiesce.participants.data_plane.plane import CAPTURE, DataPlane, owner_of
-from quiesce.participants.error_log import ThrottledLog
+from quiesce.util.error_log import ThrottledLog
+from quiesce.util.logs import logger
 
 _log = logger("quiesce.controller")
 _acks_log = logger("quiesce.acks")

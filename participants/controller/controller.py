@@ -33,9 +33,8 @@ from typing import Any, NamedTuple, cast
 
 from attrs import evolve
 
-from quiesce.fsm.ports.logs import logger
 from quiesce.fsm.ports.outcome import Anchor, InvariantError, Refused, Unavailable
-from quiesce.participants.cancellation import CallCanceller
+from quiesce.models.apis.api import Action
 from quiesce.participants.controller import restoring
 from quiesce.participants.controller.arrays import with_arrays
 from quiesce.participants.controller.cleanup import AckOutbox, Reconciler
@@ -93,7 +92,6 @@ from quiesce.participants.data_plane.packed import (
     with_packed_lists,
 )
 from quiesce.participants.data_plane.plane import CAPTURE, TRAIN, Barrier, DataPlane
-from quiesce.participants.error_log import ThrottledLog
 from quiesce.participants.gym.client.ray_handle import as_local_actor
 from quiesce.participants.gym.protocol.branching import NOT_FORKABLE
 from quiesce.participants.gym.protocol.merge import join_names
@@ -118,8 +116,10 @@ from quiesce.participants.histories.live import (
     fetch_history,
     with_plain_rows,
 )
-from quiesce.storage.journal.model_apis.api import Action
 from quiesce.storage.journal.values import encode_task, task_digest
+from quiesce.util.cancellation import CallCanceller
+from quiesce.util.error_log import ThrottledLog
+from quiesce.util.logs import logger
 
 _log = logger("quiesce.controller")
 

@@ -7,7 +7,6 @@ from collections.abc import Awaitable, Callable
 
 from attrs import frozen
 
-from quiesce.fsm.ports.logs import logger
 from quiesce.fsm.ports.outcome import Refused, Unavailable
 from quiesce.fsm.running.machine import Machine
 from quiesce.fsm.tables.recover import AWAY, RECOVER
@@ -16,9 +15,10 @@ from quiesce.participants.controller.controller import RlController
 from quiesce.participants.controller.dispatch import NO_ANSWER, DispatchGate, call_gym
 from quiesce.participants.controller.recovery_steps import SURELY_LOST, RecoverySteps, event_of
 from quiesce.participants.controller.results import ROWS_MISSING
-from quiesce.participants.error_log import ServerErrorLog
 from quiesce.participants.gym.protocol import wire
 from quiesce.participants.gym.protocol.branching import NOT_FORKABLE
+from quiesce.util.error_log import ServerErrorLog
+from quiesce.util.logs import logger
 
 _log = logger("quiesce.pump")
 # A run that is refused with one of these codes can never finish.

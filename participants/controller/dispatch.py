@@ -6,13 +6,14 @@ import asyncio
 from collections.abc import Awaitable, Callable, Coroutine, Mapping, Sequence
 from typing import Any, Protocol, TypeVar
 
-from quiesce.fsm.ports.outcome import BadValue, Refused
+from quiesce.fsm.ports.outcome import Refused
 from quiesce.participants.controller.ledger import LedgerEntry
 from quiesce.participants.controller.loader import Loader
 from quiesce.participants.gym.protocol.ends import SANDBOX
 from quiesce.participants.gym.protocol.placement import home, service_of
 from quiesce.participants.gym.protocol.recovery import Outlook
 from quiesce.participants.gym.protocol.wire import ResultRef, RunReply, RunRequest
+from quiesce.util.errors import BadValue
 
 T = TypeVar("T")
 

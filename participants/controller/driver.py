@@ -8,8 +8,7 @@ from typing import NamedTuple
 
 from attrs import define, evolve, field
 
-from quiesce.fsm.ports.logs import logger
-from quiesce.fsm.ports.outcome import BadValue, InvariantError, Refused
+from quiesce.fsm.ports.outcome import InvariantError, Refused
 from quiesce.fsm.running.machine import Machine
 from quiesce.fsm.tables.recover import LOST
 from quiesce.fsm.tables.rollout import (
@@ -35,10 +34,12 @@ from quiesce.participants.controller.evidence import (
 from quiesce.participants.controller.ledger import BAD_RESULT, LOOP_FAILED, LedgerEntry
 from quiesce.participants.controller.restoring import GAVE_UP
 from quiesce.participants.controller.results import ROWS_MISSING
-from quiesce.participants.error_log import ThrottledLog
 from quiesce.participants.gym.protocol import ends, wire
 from quiesce.participants.gym.protocol.branching import NOT_FORKABLE
 from quiesce.participants.gym.protocol.ends import RunError
+from quiesce.util.error_log import ThrottledLog
+from quiesce.util.errors import BadValue
+from quiesce.util.logs import logger
 
 _log = logger("quiesce.pump")
 NO_TASK = "no_task"  # A group was dropped because the loader did not return its prompt.

@@ -7,9 +7,9 @@ from typing import Any
 
 from attrs import asdict, define, field, frozen
 
-from quiesce.fsm.ports import strict
 from quiesce.participants.controller.ledger import LedgerEntry, RolloutLedger
 from quiesce.participants.histories.forking import ForkPoint
+from quiesce.util import strict
 
 
 @frozen

@@ -15,14 +15,14 @@ from typing import Any, Literal, cast
 
 from attrs import evolve, field, frozen
 
-from quiesce.fsm.ports import strict
 from quiesce.fsm.ports.outcome import InvariantError
 from quiesce.fsm.running.machine import IllegalEvent, Machine
 from quiesce.fsm.tables import ledger as table
 from quiesce.participants.controller.bookkeeping import LazyRecords
 from quiesce.participants.data_plane.participant import TRAINING_ROW
 from quiesce.participants.gym.protocol.wire import NEEDS_REPAIR, ResultRef
-from quiesce.storage.journal.json_values import to_builtins
+from quiesce.util import strict
+from quiesce.util.json_values import to_builtins
 
 RolloutState = Literal["reserved", "dispatched", "sealed", "claimed", "trained", "dropped"]
 UNFINISHED: tuple[RolloutState, ...] = ("reserved", "dispatched")

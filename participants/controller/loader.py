@@ -13,13 +13,13 @@ from typing import Any, Literal, Protocol, get_args
 
 from attrs import evolve, field, fields_dict, frozen
 
-from quiesce.fsm.ports import strict
-from quiesce.fsm.ports.logs import logger
 from quiesce.participants.controller.bookkeeping import SplitRecord
 from quiesce.participants.controller.training_rows import digest
 from quiesce.participants.gym.protocol.merge import join_names
-from quiesce.storage.journal.json_values import to_builtins
 from quiesce.storage.journal.values import EncodedTask, encode_task, plain_task
+from quiesce.util import strict
+from quiesce.util.json_values import to_builtins
+from quiesce.util.logs import logger
 
 _log = logger("quiesce.controller")
 

@@ -8,13 +8,13 @@ from collections.abc import Mapping, Sequence, Sized
 
 from attrs import frozen
 
-from quiesce.fsm.ports.logs import logger
 from quiesce.participants.controller.costs import RESTORE, STEP_MISMATCH, Costs
 from quiesce.participants.controller.state import Loaded
 from quiesce.participants.controller.training_queue import SAME_NUMBER
 from quiesce.participants.data_plane.packed import get_packed
 from quiesce.participants.data_plane.plane import TRAIN, DataPlane, batches
 from quiesce.participants.gym.protocol.wire import describe_reason
+from quiesce.util.logs import logger
 
 _log = logger("quiesce.controller")
 

@@ -9,7 +9,6 @@ from typing import Any, cast
 
 from attrs import frozen
 
-from quiesce.fsm.ports import strict
 from quiesce.fsm.ports.outcome import DAMAGED, Skip, SkipReason, SnapshotRejected
 from quiesce.fsm.ports.participant import Attempt, Facts, Participant, Pause, Restore
 from quiesce.fsm.ports.store import Fence, PartWriter, SavedPart
@@ -36,6 +35,7 @@ from quiesce.participants.controller.state import (
 from quiesce.participants.data_plane.participant import INSPECTED
 from quiesce.participants.data_plane.plane import owner_of
 from quiesce.storage.parts.part import has_records
+from quiesce.util import strict
 
 SETTLE_S = 5.0
 INDEX = "index"  # {"records": {name: how many}, "counts": {...}}

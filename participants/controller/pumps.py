@@ -7,7 +7,7 @@ import contextlib
 from collections.abc import Awaitable, Callable, Collection, Iterable, Iterator
 from itertools import chain
 
-from quiesce.fsm.ports.outcome import BadValue, Refused
+from quiesce.fsm.ports.outcome import Refused
 from quiesce.fsm.tables.rollout import RUN_FAILURES, ErrorPolicy
 from quiesce.participants.controller.controller import RlController
 from quiesce.participants.controller.delivery import Backoff, RunDelivery
@@ -15,6 +15,7 @@ from quiesce.participants.controller.driver import BAD_TASK, RolloutDriver
 from quiesce.participants.controller.ledger import LedgerEntry
 from quiesce.participants.controller.loader import StepLoader
 from quiesce.participants.controller.restoring import GAVE_UP
+from quiesce.util.errors import BadValue
 
 ADMIT_EVERY_S = 5.0
 MAX_BAD_TASKS = 100  # So many in a row mean that the data set is broken, not one prompt.

@@ -6,10 +6,10 @@ from collections.abc import Collection, Iterable
 
 from attrs import frozen
 
-from quiesce.participants.cancellation import CallCanceller
 from quiesce.participants.controller.costs import Costs
 from quiesce.participants.controller.ledger import RolloutLedger
 from quiesce.participants.gym.protocol.wire import RunReply, capture_key
+from quiesce.util.cancellation import CallCanceller
 
 
 @frozen

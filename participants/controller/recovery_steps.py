@@ -11,8 +11,7 @@ from typing import cast
 
 from attrs import evolve
 
-from quiesce.fsm.ports.logs import logger
-from quiesce.fsm.ports.outcome import BadValue, Refused
+from quiesce.fsm.ports.outcome import Refused
 from quiesce.fsm.tables.recover import AWAY, LOST, SILENT
 from quiesce.fsm.tables.save import FAILED, OK
 from quiesce.participants.controller.controller import RlController
@@ -21,6 +20,8 @@ from quiesce.participants.controller.ledger import LedgerEntry
 from quiesce.participants.gym.protocol import wire
 from quiesce.participants.gym.protocol.placement import home, service_of
 from quiesce.participants.gym.protocol.recovery import Outlook
+from quiesce.util.errors import BadValue
+from quiesce.util.logs import logger
 
 _log = logger("quiesce.pump")
 

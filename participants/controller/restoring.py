@@ -22,7 +22,6 @@ from typing import Any
 
 from attrs import evolve, field, frozen
 
-from quiesce.fsm.ports import strict
 from quiesce.fsm.ports.outcome import InvariantError, Refused
 from quiesce.fsm.tables import ledger as table
 from quiesce.participants.controller.bookkeeping import SplitRecord
@@ -41,6 +40,7 @@ from quiesce.participants.data_plane.participant import ROW_MISSING
 from quiesce.participants.gym.protocol.merge import join_names
 from quiesce.participants.gym.protocol.placement import home, service_of
 from quiesce.participants.gym.protocol.wire import NEEDS_REPAIR, capture_key
+from quiesce.util import strict
 
 # Human-readable reasons for starting over. Gym supplies further reasons as codes.
 NOT_IN_GYM = "Gym has no part of it"

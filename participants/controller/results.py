@@ -35,7 +35,7 @@ from quiesce.participants.data_plane.tokens import TokenSpans
 from quiesce.participants.gym.protocol.wire import REPEATED_EFFECTS, RunReply, error_in
 from quiesce.participants.histories.history import History
 from quiesce.participants.histories.images import omitted_images, with_images
-from quiesce.storage.journal.json_values import to_builtins
+from quiesce.util.json_values import to_builtins
 
 ROWS_MISSING = "rows_missing"
 

@@ -9,7 +9,6 @@ from itertools import chain
 from pathlib import Path
 from typing import Any
 
-from quiesce.fsm.ports.logs import logger
 from quiesce.fsm.ports.outcome import Refused
 from quiesce.fsm.ports.pause_block import enclosing_pause
 from quiesce.participants.controller.controller import RlController
@@ -19,6 +18,7 @@ from quiesce.participants.controller.pumps import RolloutPump
 from quiesce.participants.controller.restoring import GAVE_UP, OTHER_PROMPTS, RESTORED
 from quiesce.participants.data_plane.plane import Barrier, DataPlane
 from quiesce.storage.journal.values import plain_task
+from quiesce.util.logs import logger
 
 _log = logger("quiesce.controller")
 Task = Mapping[str, Any]

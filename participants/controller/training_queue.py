@@ -10,9 +10,9 @@ from collections.abc import Collection
 
 from attrs import define, field
 
-from quiesce.fsm.ports.logs import logger
 from quiesce.fsm.ports.outcome import Anchor, InvariantError
 from quiesce.participants.controller.ledger import Totals
+from quiesce.util.logs import logger
 
 _log = logger("quiesce.controller")
 

@@ -9,13 +9,13 @@ from collections.abc import Iterable, Mapping, Sequence
 from operator import methodcaller
 from typing import Any, TypeVar
 
-from quiesce.fsm.ports.outcome import BadValue
 from quiesce.participants.data_plane.joining import join_calls
 from quiesce.participants.data_plane.plane import Row, owner_of
 from quiesce.participants.gym.protocol.weights import UNKNOWN_VERSION
 from quiesce.participants.gym.protocol.wire import RESUMPTIONS, RunReply
-from quiesce.storage.journal.json_values import as_json, finite
 from quiesce.storage.journal.tagged_values import untagged
+from quiesce.util.errors import BadValue
+from quiesce.util.json_values import as_json, finite
 
 PICKLE = "result_pickle"
 _FEW_ROLLOUTS = 64

@@ -13,12 +13,12 @@ from typing import Any, TypeVar
 
 from attrs import field, frozen
 
-from quiesce.fsm.ports.logs import logger
 from quiesce.participants.controller.ledger import MASKED
 from quiesce.participants.data_plane.packed import PROMPT
 from quiesce.participants.data_plane.plane import Row
 from quiesce.participants.data_plane.tokens import TokenSpans
 from quiesce.participants.gym.protocol.wire import NONFINITE_LOGPROB
+from quiesce.util.logs import logger
 
 T = TypeVar("T")
 log = logger("quiesce.controller")

@@ -14,6 +14,7 @@ from typing import Any, NamedTuple
 
 import msgspec
 
+from quiesce.models.trained_models import model_of
 from quiesce.participants.data_plane import encoding
 from quiesce.participants.data_plane.joining import join_calls, with_current_columns
 from quiesce.participants.data_plane.packed import (
@@ -25,9 +26,8 @@ from quiesce.participants.data_plane.packed import (
 )
 from quiesce.participants.data_plane.plane import CAPTURE, Tag
 from quiesce.participants.data_plane.tokens import Chunk, PrefixTree
-from quiesce.storage.format.jsontext import loads
-from quiesce.storage.journal.trained_models import model_of
 from quiesce.storage.parts.shared_log import id_of, line_of
+from quiesce.util.jsontext import loads
 
 JOURNAL = "journal"  # Each line continues its base, and the key names a run.
 LEDGER = "ledger"  # These lines are not indexed, because only a restore reads them.

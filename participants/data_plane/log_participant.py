@@ -13,7 +13,6 @@ from typing import cast
 
 import msgspec
 
-from quiesce.fsm.ports.daemons import to_daemon
 from quiesce.fsm.ports.outcome import Skip, SkipReason, SnapshotRejected
 from quiesce.fsm.ports.participant import Attempt, Facts, Pause, Restore
 from quiesce.fsm.ports.store import Fence, RestoredRecords
@@ -41,6 +40,7 @@ from quiesce.participants.data_plane.row_index import LoggedRow
 from quiesce.storage.folder.draft import FolderPart
 from quiesce.storage.parts.part import SavedFolder
 from quiesce.storage.parts.shared_log import LogPosition, LogSegment
+from quiesce.util.daemons import to_daemon
 
 DISK_TIMEOUT_S = 60.0
 

@@ -14,8 +14,6 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-from quiesce.fsm.ports.daemons import to_daemon
-from quiesce.fsm.ports.logs import logger
 from quiesce.participants.data_plane.log_lines import (
     JOURNAL,
     LEDGER,
@@ -47,6 +45,8 @@ from quiesce.storage.parts.shared_log import (
     key_of_log,
     read_lines,
 )
+from quiesce.util.daemons import to_daemon
+from quiesce.util.logs import logger
 
 _log = logger("quiesce.data_plane")
 

@@ -18,7 +18,6 @@ import msgspec
 
 from quiesce.participants.data_plane.log_lines import LEDGER, head_of, json_line, parse_line
 from quiesce.participants.data_plane.plane import CAPTURE
-from quiesce.storage.format.jsontext import loads
 from quiesce.storage.journal.journal import SHARED
 from quiesce.storage.parts.shared_log import (
     SEGMENT_BYTES,
@@ -27,6 +26,7 @@ from quiesce.storage.parts.shared_log import (
     Place,
     lines_after,
 )
+from quiesce.util.jsontext import loads
 
 FACT = "tail"
 END_FACT = "log_end"  # Every job saves it, to count the turns that a crash loses.

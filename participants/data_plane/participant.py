@@ -10,7 +10,6 @@ from typing import Any, TypeVar, cast
 
 from attrs import field, frozen
 
-from quiesce.fsm.ports.logs import logger
 from quiesce.fsm.ports.outcome import Refused, SnapshotRejected
 from quiesce.fsm.ports.participant import Attempt, Facts, Participant, Restore
 from quiesce.fsm.ports.store import Fence, Location, PartWriter, RestoredRecords, SavedPart
@@ -45,6 +44,7 @@ from quiesce.participants.data_plane.records import (
     parse_content,
 )
 from quiesce.participants.data_plane.tokens import Chunk, PrefixTree
+from quiesce.util.logs import logger
 
 # Pickles from earlier releases look these names up in this module.
 Barrier, CaptureSink, check_row = port.Barrier, port.CaptureSink, port.check_row

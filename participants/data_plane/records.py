@@ -13,18 +13,18 @@ from typing import Any, TypeVar, cast
 
 from attrs import field, fields, frozen
 
-from quiesce.fsm.ports.logs import logger
 from quiesce.fsm.ports.outcome import SnapshotRejected
 from quiesce.fsm.ports.store import Location, SavedPart
-from quiesce.fsm.ports.strict import BadInput, read
 from quiesce.participants.data_plane import encoding
 from quiesce.participants.data_plane.log_lines import index_name
 from quiesce.participants.data_plane.packed import PackedRow
 from quiesce.participants.data_plane.plane import TRAIN, Tag
 from quiesce.participants.data_plane.saved_log import SavedRowLog, positions_name, rows_by_position
 from quiesce.participants.data_plane.tokens import Chunk
-from quiesce.storage.format.jsontext import loads
 from quiesce.storage.parts.part import SavedFolder, has_records, reject
+from quiesce.util.jsontext import loads
+from quiesce.util.logs import logger
+from quiesce.util.strict import BadInput, read
 
 T = TypeVar("T")
 _log = logger("quiesce.data_plane")

@@ -26,7 +26,6 @@ from typing import Any, TypeVar
 
 from attrs import asdict, evolve
 
-from quiesce.fsm.ports.logs import logger
 from quiesce.fsm.ports.outcome import (
     NotReleased,
     Refused,
@@ -54,6 +53,7 @@ from quiesce.participants.gym.protocol.recovery import Outlook, Recall
 from quiesce.participants.gym.shutdowns import ServerShutdowns
 from quiesce.participants.gym.versions import VersionHistory, WeightsLog, has_log_tail
 from quiesce.storage.parts.part import carry_files
+from quiesce.util.logs import logger
 
 log = logger("quiesce.gym")
 T = TypeVar("T")

@@ -6,12 +6,12 @@ import asyncio
 import contextlib
 from collections.abc import Awaitable, Callable, Sequence
 
-from quiesce.fsm.ports.logs import logger
 from quiesce.fsm.ports.outcome import Refused
 from quiesce.participants.gym.client.actor import GymCoordinator
 from quiesce.participants.gym.client.client import cancel_all
 from quiesce.participants.gym.client.shutdowns import MAX_RETRY_S, Shutdowns
 from quiesce.participants.gym.protocol import merge, placement
+from quiesce.util.logs import logger
 
 log = logger("quiesce.gym")
 

@@ -7,13 +7,13 @@ from typing import Any
 
 from attrs import evolve, frozen
 
-from quiesce.fsm.ports import strict
-from quiesce.fsm.ports.daemons import to_daemon
-from quiesce.fsm.ports.logs import logger
 from quiesce.fsm.ports.outcome import Anchor
 from quiesce.fsm.ports.participant import HookContext, Restore
 from quiesce.participants.gym.protocol.weights import UNKNOWN_VERSION, WeightsState
 from quiesce.storage.disk import durable, tree
+from quiesce.util import strict
+from quiesce.util.daemons import to_daemon
+from quiesce.util.logs import logger
 
 log = logger("quiesce.gym")
 

@@ -17,16 +17,16 @@ from pathlib import Path
 
 from attrs import define
 
-from quiesce.fsm.ports.daemons import DAEMONS
-from quiesce.fsm.ports.logs import logger
-from quiesce.fsm.ports.shielding import shield
-from quiesce.participants.error_log import ThrottledLog
 from quiesce.participants.histories.archive_format import encode_line
 from quiesce.participants.histories.history import History
 from quiesce.storage.disk import durable
 from quiesce.storage.disk.appender import GroupCommit, LineAppender
 from quiesce.storage.disk.line_file import LineFile, open_inheriting
 from quiesce.storage.disk.paths import resolve_user_path
+from quiesce.util.daemons import DAEMONS
+from quiesce.util.error_log import ThrottledLog
+from quiesce.util.logs import logger
+from quiesce.util.shielding import shield
 
 log = logger("quiesce.rollouts")
 

@@ -29,10 +29,10 @@ from quiesce.participants.histories.found import Head, StoredHistory, generated
 from quiesce.participants.histories.history import NO_JOURNAL, History
 from quiesce.participants.histories.images import filled_rows, with_images
 from quiesce.participants.histories.live import existing_rows
-from quiesce.storage.format import jsontext
 from quiesce.storage.journal.deltas import Patch, Patcher
 from quiesce.storage.journal.journal import Record
 from quiesce.storage.journal.records import decode_journal, encode_journal
+from quiesce.util import jsontext
 
 VERSION = 2
 READABLE_VERSIONS = 1, VERSION

@@ -7,16 +7,16 @@ from collections.abc import Mapping
 from datetime import datetime, timedelta
 from typing import Any
 
-from quiesce.participants.data_plane.packed import unpack_row
-from quiesce.participants.histories.conversation import Conversation, Turn
-from quiesce.participants.histories.history import History, turns_of
-from quiesce.storage.journal.model_apis.content import (
+from quiesce.models.apis.content import (
     ASSISTANT,
     Message,
     RecordedToolCall,
     message,
     value_of,
 )
+from quiesce.participants.data_plane.packed import unpack_row
+from quiesce.participants.histories.conversation import Conversation, Turn
+from quiesce.participants.histories.history import History, turns_of
 
 SCHEMA_VERSION = "ATIF-v1.7"
 _SOURCES = {"system": "system", "developer": "system", ASSISTANT: "agent"}

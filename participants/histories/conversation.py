@@ -10,14 +10,8 @@ from collections.abc import Iterator, Sequence
 from datetime import UTC, datetime
 from typing import Any, Literal, TypedDict
 
-from quiesce.participants.histories.history import History, requests_of, turns_of
-from quiesce.participants.histories.local_calls import as_model_request, with_json_replies
-from quiesce.participants.histories.prompt_diff import Prompt, PromptDiff, PromptDiffer
-from quiesce.storage.journal.inert_pickle import json_of_pickle
-from quiesce.storage.journal.journal import REPLY, STEP, Entry, Failure, Record
-from quiesce.storage.journal.json_values import mapping, mappings
-from quiesce.storage.journal.model_apis import api_of, replies, sse
-from quiesce.storage.journal.model_apis.content import (
+from quiesce.models.apis import api_of, replies, sse
+from quiesce.models.apis.content import (
     Message,
     Repeat,
     message,
@@ -25,11 +19,17 @@ from quiesce.storage.journal.model_apis.content import (
     value_of,
     without_base64,
 )
-from quiesce.storage.journal.model_apis.replies import Tokens, body_text
-from quiesce.storage.journal.model_apis.requests import Request
+from quiesce.models.apis.replies import Tokens, body_text
+from quiesce.models.apis.requests import Request
+from quiesce.participants.histories.history import History, requests_of, turns_of
+from quiesce.participants.histories.local_calls import as_model_request, with_json_replies
+from quiesce.participants.histories.prompt_diff import Prompt, PromptDiff, PromptDiffer
+from quiesce.storage.journal.inert_pickle import json_of_pickle
+from quiesce.storage.journal.journal import REPLY, STEP, Entry, Failure, Record
 from quiesce.storage.journal.program_journal import SHELL, ProgramJournal
-from quiesce.storage.journal.reply import PICKLED, Reply
 from quiesce.storage.journal.values import without_pickle
+from quiesce.util.json_values import mapping, mappings
+from quiesce.util.reply import PICKLED, Reply
 
 Kind = Literal["tool", "step", "command", "model"]
 State = Literal["answered", "failed", "abandoned", "open"]

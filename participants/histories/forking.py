@@ -9,6 +9,7 @@ from typing import Any
 from attrs import evolve, field, frozen
 
 from quiesce.fsm.ports.outcome import Refused
+from quiesce.models.apis.api import Action, ToolCall
 from quiesce.participants.data_plane.plane import Row
 from quiesce.participants.gym.protocol.branching import NOT_FORKABLE
 from quiesce.participants.histories.history import NO_JOURNAL, History, requests_of, turns_of
@@ -22,13 +23,12 @@ from quiesce.storage.journal.journal import (
     Record,
     truncated,
 )
-from quiesce.storage.journal.json_values import json_of, mapping
-from quiesce.storage.journal.model_apis.api import Action, ToolCall
 from quiesce.storage.journal.program_journal import fork_details
 from quiesce.storage.journal.recorder import RECORDERS
 from quiesce.storage.journal.records import decode_journal, encode_journal
-from quiesce.storage.journal.reply import Reply, call_number
 from quiesce.storage.journal.seeds import derived_seed, new_seed
+from quiesce.util.json_values import json_of, mapping
+from quiesce.util.reply import Reply, call_number
 
 
 @frozen(kw_only=True)
@@ -220,7 +220,7 @@ def _replies(
             "Fork at an earlier turn, or without actions."
         )
     # This is imported here because it needs httpx, which `import quiesce` does not load.
-    from quiesce.storage.journal.model_apis.scripted import response_to
+    from quiesce.models.apis.scripted import response_to
 
     *_, (entry, body) = requests_of(journal)
     request, path = mapping(json_of((body or "").encode())), entry.route.partition("?")[0]

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any, Literal, NamedTuple
 
 from attrs import frozen
 
-from quiesce.storage.journal.json_values import finite, mapping
+from quiesce.util.json_values import finite, mapping
 
 if TYPE_CHECKING:  # every `quiesce` command imports this module
     from quiesce.participants.histories.history import History

@@ -8,11 +8,11 @@ from typing import Any
 
 from attrs import evolve
 
+from quiesce.models.images import ImageIds, image_json, images_in
 from quiesce.participants.data_plane.plane import Row
 from quiesce.participants.gym.protocol.wire import RunReply
 from quiesce.participants.histories.history import History, requests_of
-from quiesce.storage.journal.images import ImageIds, image_json, images_in
-from quiesce.storage.journal.json_values import json_of, mapping
+from quiesce.util.json_values import json_of, mapping
 
 
 def omitted_images(row: Row) -> list[str]:

@@ -15,9 +15,9 @@ from attrs import evolve
 
 from quiesce.storage.journal.inert_pickle import json_of_pickle
 from quiesce.storage.journal.journal import Entry, Failure, Record
-from quiesce.storage.journal.json_values import mapping
 from quiesce.storage.journal.pickled import pickles_in
-from quiesce.storage.journal.reply import Reply
+from quiesce.util.json_values import mapping
+from quiesce.util.reply import Reply
 
 _GENERATED_IDS = ("token_ids", "tokens", "response_ids", "output_ids")
 

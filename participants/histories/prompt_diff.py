@@ -11,8 +11,8 @@ from typing import Any
 
 from attrs import field, frozen
 
-from quiesce.storage.journal.model_apis import api_of
-from quiesce.storage.journal.model_apis.content import (
+from quiesce.models.apis import api_of
+from quiesce.models.apis.content import (
     ASSISTANT,
     Message,
     ids_text,

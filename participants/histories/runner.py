@@ -12,6 +12,7 @@ from typing import Any
 
 from quiesce.fsm.ports.outcome import Refused
 from quiesce.fsm.ports.pause_block import enclosing_pause
+from quiesce.models.apis.api import Action
 from quiesce.participants.data_plane.plane import CAPTURE, DataPlane, Row
 from quiesce.participants.gym.client.ray_handle import as_local_actor
 from quiesce.participants.gym.protocol.placement import home, service_of
@@ -28,7 +29,6 @@ from quiesce.participants.histories.live import (
     with_plain_rows,
 )
 from quiesce.storage.journal.journal import SHARED
-from quiesce.storage.journal.model_apis.api import Action
 from quiesce.storage.journal.values import encode_task
 
 _FORK_SUFFIX = re.compile(r"\.f[0-9a-f]{10}$")

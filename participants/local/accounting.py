@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterable, Mapping
 
-from quiesce.fsm.ports.logs import logger
 from quiesce.fsm.ports.outcome import Anchor
 from quiesce.participants.local.catch_up import group_of
 from quiesce.participants.local.history import LocalHistory
+from quiesce.util.logs import logger
 
 log = logger("quiesce.local")
 

@@ -14,7 +14,7 @@ from math import inf
 
 from attrs import field, frozen
 
-from quiesce.fsm.ports.logs import logger
+from quiesce.util.logs import logger
 
 log = logger("quiesce.local")
 # How long to wait for a rollout that is due. If it never comes, the GPUs idle for all this time.

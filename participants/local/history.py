@@ -15,8 +15,8 @@ from typing import Literal, TypeVar
 from attrs import evolve, field, frozen
 
 from quiesce.storage.journal.journal import Entry, Record, Resumption
-from quiesce.storage.journal.reply import Reply, call_id
 from quiesce.storage.journal.session_state import SessionStates
+from quiesce.util.reply import Reply, call_id
 
 T = TypeVar("T")
 UNKNOWN_VERSION = -1

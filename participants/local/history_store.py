@@ -9,7 +9,6 @@ from typing import Any, get_args
 
 from attrs import evolve
 
-from quiesce.fsm.ports.logs import logger
 from quiesce.participants.histories.archive import RolloutArchive
 from quiesce.participants.histories.history import History
 from quiesce.participants.local.accounting import LostCallTracker
@@ -27,6 +26,7 @@ from quiesce.participants.local.records import stored_form
 from quiesce.participants.local.run import RunOptions, warn_once
 from quiesce.participants.local.versions import PolicyVersions, Provenance, with_rollback
 from quiesce.participants.local.write_ahead import LogEntry, Unlogged, WriteAheadWriter
+from quiesce.util.logs import logger
 
 log = logger("quiesce.local")
 

@@ -18,9 +18,9 @@ from typing import Any, Literal
 
 from attrs import field, frozen
 
-from quiesce.fsm.ports.syntax import statements_of
 from quiesce.participants.local import libraries
 from quiesce.participants.local.fingerprints import Fingerprint
+from quiesce.util.syntax import statements_of
 
 # "effect" is a statement such as `log.append(line)`, whose result the method does not use.
 Access = Literal["read", "assign", "effect"]

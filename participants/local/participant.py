@@ -14,7 +14,6 @@ from typing import Any
 from attrs import evolve, frozen
 
 from quiesce.fsm.ports.config import Duration, seconds
-from quiesce.fsm.ports.daemons import to_daemon
 from quiesce.fsm.ports.outcome import Refused, SnapshotRejected
 from quiesce.fsm.ports.participant import Attempt, Facts, Participant, Pause, Restore
 from quiesce.fsm.ports.store import Fence, LogAccess, SavedPart
@@ -25,6 +24,7 @@ from quiesce.participants.local.history import LocalHistory
 from quiesce.participants.local.history_store import HistoryStore, log
 from quiesce.participants.local.run import warn_once
 from quiesce.participants.local.write_ahead import Cut, WriteAheadWriter
+from quiesce.util.daemons import to_daemon
 
 LOG_POSITION = "log_position"  # a key in a snapshot's facts
 

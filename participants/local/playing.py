@@ -26,8 +26,8 @@ from quiesce.participants.local.run import (
     warn_once,
 )
 from quiesce.storage.journal.journal import new_record
-from quiesce.storage.journal.json_values import as_json
 from quiesce.storage.journal.url_keys import masked_error, masked_result
+from quiesce.util.json_values import as_json
 
 T = TypeVar("T")
 MAX_REPEATS, REPEAT_DELAY_S = 60, 1.0  # for a call whose reply `repeat_if` rejects

@@ -14,13 +14,13 @@ from typing import Any
 import msgspec
 from attrs import field, frozen
 
-from quiesce.fsm.ports import strict
 from quiesce.fsm.ports.store import PartWriter, RestoredRecords, SavedPart
 from quiesce.participants.local import older_formats
 from quiesce.participants.local.catch_up import Schedule
 from quiesce.participants.local.history import Label, LocalHistory
 from quiesce.storage.journal.records import decode_journal, encode_journal
 from quiesce.storage.journal.session_state import SessionStates
+from quiesce.util import strict
 
 PARTS, SCHEDULE = "journal_parts", "schedule"
 # What earlier releases wrote in place of `PARTS`.

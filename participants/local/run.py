@@ -11,7 +11,6 @@ from typing import Any, NoReturn
 
 from attrs import evolve, frozen
 
-from quiesce.fsm.ports.logs import logger
 from quiesce.participants.local import libraries, pickles
 from quiesce.participants.local.history import (
     Abandoned,
@@ -31,8 +30,9 @@ from quiesce.storage.journal.credentials import recorded_body
 from quiesce.storage.journal.deltas import Patch, Patcher, without_excerpts
 from quiesce.storage.journal.journal import Entry
 from quiesce.storage.journal.pickled import PickleDelta, ReplyCodec, recorded_deltas
-from quiesce.storage.journal.reply import Reply, call_id
 from quiesce.storage.journal.session_state import SessionState, SessionStates
+from quiesce.util.logs import logger
+from quiesce.util.reply import Reply, call_id
 
 log = logger("quiesce.local")
 

@@ -11,7 +11,6 @@ from typing import Any, Literal, TypeVar
 
 from attrs import define, frozen
 
-from quiesce.fsm.ports.parsing import check_choice
 from quiesce.participants import environment_host
 from quiesce.participants.local.fingerprints import MAX_OBJECTS, Fingerprint, Given
 from quiesce.participants.local.libraries import has_own_setstate
@@ -28,6 +27,7 @@ from quiesce.participants.local.playing import (
 )
 from quiesce.participants.local.run import LiveSession, Outcome, SessionCall
 from quiesce.participants.local.states import StateExporter
+from quiesce.util.parsing import check_choice
 
 C = TypeVar("C", bound=type)
 Function = Callable[..., Any]

@@ -16,14 +16,14 @@ from typing import Any
 import msgspec
 from attrs import define, evolve, field, frozen
 
-from quiesce.fsm.ports.daemons import SerialDaemonExecutor, to_daemon
-from quiesce.fsm.ports.logs import logger
 from quiesce.fsm.ports.store import Fence, LogAccess
-from quiesce.participants.error_log import ThrottledLog
 from quiesce.participants.local.catch_up import Schedule, group_of
 from quiesce.participants.local.history import LocalHistory
 from quiesce.participants.local.records import decode_history, name_in
 from quiesce.storage.disk import durable
+from quiesce.util.daemons import SerialDaemonExecutor, to_daemon
+from quiesce.util.error_log import ThrottledLog
+from quiesce.util.logs import logger
 
 log = logger("quiesce.local")
 

@@ -28,7 +28,6 @@ from attrs import asdict, evolve
 from quiesce.fsm.ports.outcome import Refused, Skip, SkipReason, SnapshotRejected
 from quiesce.fsm.ports.participant import Attempt, Facts, Restore
 from quiesce.fsm.ports.store import Location, PartWriter, SavedPart
-from quiesce.fsm.ports.strict import write
 from quiesce.participants.data_plane.packed import PackedRow, check_packed
 from quiesce.participants.data_plane.participant import (
     PARTITIONS,
@@ -56,6 +55,7 @@ from quiesce.participants.transfer_queue.plane import (
     TransferQueuePlane,
 )
 from quiesce.storage.parts.part import check_bytes
+from quiesce.util.strict import write
 
 RowReader = Callable[[str, Iterable[str]], AsyncIterator[Mapping[str, Any]]]
 

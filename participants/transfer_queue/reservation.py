@@ -11,7 +11,7 @@ from typing import Any
 import ray
 from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
-from quiesce.fsm.ports.daemons import to_daemon
+from quiesce.util.daemons import to_daemon
 
 # Ray takes a moment to notice that a process was killed, and much longer for a lost node.
 TRIES = 20

@@ -5,7 +5,6 @@ from __future__ import annotations
 import os
 import sys
 
-from quiesce._query.locations import INTERRUPTED, OK, REFUSED, Failed, explain_os_error
 from quiesce.cli.adopt import ADOPT
 from quiesce.cli.command import Command, parse, print_problem
 from quiesce.cli.demo import DEMO
@@ -25,6 +24,7 @@ from quiesce.cli.trace import TRACE
 from quiesce.cli.verify import VERIFY
 from quiesce.fsm.ports.outcome import SnapshotRejected
 from quiesce.fsm.running import gc_control
+from quiesce.query.locations import INTERRUPTED, OK, REFUSED, Failed, explain_os_error
 
 # The subcommands, in the order in which `quiesce --help` lists them.
 COMMANDS: tuple[Command, ...] = (

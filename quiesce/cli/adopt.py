@@ -6,8 +6,8 @@ import argparse
 
 from attrs import asdict
 
-from quiesce._query.locations import OK, USAGE, Failed, root_of
 from quiesce.cli.command import Command, print_result
+from quiesce.query.locations import OK, USAGE, Failed, root_of
 from quiesce.storage.folder.maintenance import rename_back
 from quiesce.storage.format.names import long_id
 

@@ -13,17 +13,17 @@ from typing import Any
 import msgspec
 from attrs import evolve
 
-from quiesce._query.locations import INTERRUPTED, USAGE, Failed
-from quiesce._sandbox.port import SandboxError
-from quiesce._servers.terminal.harbor_tasks import RefusedTask, read_tasks
-from quiesce._servers.terminal.harbor_verifier import Scoring
-from quiesce._servers.terminal.task_check import USABLE, TaskCheck, TaskFinding, report_lines
-from quiesce.batch import task_log
-from quiesce.batch.run import CHECKS_FOLDER, refuse_foreign_folder
-from quiesce.batch.selection import TaskSelection
-from quiesce.batch.task_files import TaskFile
 from quiesce.cli.command import print_lines
-from quiesce.fsm.ports.logs import logger
+from quiesce.query.locations import INTERRUPTED, USAGE, Failed
+from quiesce.run import task_log
+from quiesce.run.run import CHECKS_FOLDER, refuse_foreign_folder
+from quiesce.run.selection import TaskSelection
+from quiesce.run.task_files import TaskFile
+from quiesce.sandboxes.backends.port import SandboxError
+from quiesce.sandboxes.terminal.harbor_tasks import RefusedTask, read_tasks
+from quiesce.sandboxes.terminal.harbor_verifier import Scoring
+from quiesce.sandboxes.terminal.task_check import USABLE, TaskCheck, TaskFinding, report_lines
+from quiesce.util.logs import logger
 
 log = logger("quiesce.run")
 

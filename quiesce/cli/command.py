@@ -18,13 +18,13 @@ from typing import Any, NoReturn
 
 from attrs import frozen
 
-from quiesce._monitoring.history import deleted_latest_snapshot
-from quiesce._query.locations import USAGE
-from quiesce.fsm.ports import parsing
-from quiesce.fsm.ports.logs import plain
-from quiesce.fsm.ports.parsing import nearest
-from quiesce.fsm.ports.secrets import KEY, redacted
+from quiesce.monitoring.history import deleted_latest_snapshot
+from quiesce.query.locations import USAGE
 from quiesce.storage.folder.key import KEY_FILE, load_key
+from quiesce.util import parsing
+from quiesce.util.logs import plain
+from quiesce.util.parsing import nearest
+from quiesce.util.secrets import KEY, redacted
 
 MAX_CHARS, MAX_LINES = (
     10_000,

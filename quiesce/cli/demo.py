@@ -13,12 +13,12 @@ from typing import Any
 
 from attrs import fields
 
-from quiesce._query.locations import INTERRUPTED, OK, REFUSED, USAGE, Failed
 from quiesce.cli.command import Command, print_lines
 from quiesce.demo import sabotage
 from quiesce.demo.options import ALL, ENVS, LOSSES, MODEL_SERVERS, NEMO_GYM, PROGRAMS, Options
-from quiesce.fsm.ports.importing import install_command
-from quiesce.fsm.ports.logs import plain
+from quiesce.query.locations import INTERRUPTED, OK, REFUSED, USAGE, Failed
+from quiesce.util.importing import install_command
+from quiesce.util.logs import plain
 
 # The modules that each extra provides.
 MODULES = {
@@ -115,8 +115,8 @@ def _check(options: Options, folder: Path | None) -> None:
             f"this demo needs {', '.join(_absent(*missing))}. Run: {_install(missing)}", USAGE
         )
     if options.env == PROGRAMS:
-        from quiesce._sandbox import bubblewrap
-        from quiesce._sandbox.port import SandboxError
+        from quiesce.sandboxes.backends import bubblewrap
+        from quiesce.sandboxes.backends.port import SandboxError
 
         try:
             bubblewrap.find()

@@ -7,14 +7,14 @@ from collections.abc import Iterator
 from functools import partial
 from typing import TYPE_CHECKING
 
-from quiesce._query.locations import Failed
 from quiesce.cli.command import print_problem
-from quiesce.fsm.ports.parsing import suggestion
-from quiesce.fsm.ports.secrets import redacted_url
 from quiesce.participants.histories.found import StoredHistory
+from quiesce.query.locations import Failed
+from quiesce.util.parsing import suggestion
+from quiesce.util.secrets import redacted_url
 
 if TYPE_CHECKING:
-    from quiesce._query.search import Search
+    from quiesce.query.search import Search
 
 __all__ = ["StoredHistory", "add_source", "find_run", "newest_runs", "search"]
 
@@ -43,7 +43,7 @@ def search(args: argparse.Namespace, *, with_rows: bool = False) -> Search:
     `Search.saved` lists the rollouts as the snapshot has them, even if they have ended since.
     """
     # Imported here because it loads every participant, which other commands do not need.
-    from quiesce._query.search import Search
+    from quiesce.query.search import Search
 
     warn = partial(print_problem, args.command.name)
     return Search(args.root, args.snapshot, args.key, warn, forkable=with_rows)

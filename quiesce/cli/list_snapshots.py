@@ -8,12 +8,10 @@ from typing import Any
 
 from attrs import asdict
 
-from quiesce._monitoring.history import SnapshotLog, snapshot_logs
-from quiesce._query.locations import OK, explain_os_error, fetched_root, load_catalog
 from quiesce.cli.command import Command, print_result, warn_if_last_deleted
-from quiesce.fsm.ports.logs import counted
 from quiesce.fsm.ports.outcome import DAMAGED, SnapshotRejected
-from quiesce.fsm.ports.parsing import format_size
+from quiesce.monitoring.history import SnapshotLog, snapshot_logs
+from quiesce.query.locations import OK, explain_os_error, fetched_root, load_catalog
 from quiesce.storage.disk import durable
 from quiesce.storage.disk.paths import is_root
 from quiesce.storage.folder.access import sign_command
@@ -22,6 +20,8 @@ from quiesce.storage.folder.reader import check_files, read_manifest
 from quiesce.storage.folder.root import read_identity
 from quiesce.storage.format.manifest import SIGN_COMMAND, check_root
 from quiesce.storage.format.names import MANIFEST
+from quiesce.util.logs import counted
+from quiesce.util.parsing import format_size
 
 TAKEN = "<- restore() takes this one"
 # For a snapshot whose files are not checked: the local copy of a bucket may have only the manifest,

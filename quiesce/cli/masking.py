@@ -8,7 +8,6 @@ import re
 from pathlib import Path
 from typing import Any
 
-from quiesce.fsm.ports.secrets import MIN_KEY_CHARS, redacted_urls
 from quiesce.jobs.reporting.key_digests import KeyDigests
 from quiesce.jobs.workers.variables import DEFAULT_KEY, dotenv_values, users_value
 from quiesce.participants.histories.conversation import Conversation, conversation
@@ -19,6 +18,7 @@ from quiesce.storage.journal.credentials import (
     looks_like_key,
     url_forms,
 )
+from quiesce.util.secrets import MIN_KEY_CHARS, redacted_urls
 
 MASK = "***"
 # A name and its value, as in a header, a shell, source code, or JSON within JSON.

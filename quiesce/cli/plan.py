@@ -8,12 +8,12 @@ from typing import get_args
 
 from attrs import asdict, evolve
 
-from quiesce._engine import planning
-from quiesce._engine.planning import WRITE_S, Cost, Workload
-from quiesce._query.locations import OK, USAGE, Failed
 from quiesce.cli.command import Command, at_least, duration_s, print_result
+from quiesce.engine import planning
+from quiesce.engine.planning import WRITE_S, Cost, Workload
 from quiesce.fsm.ports.config import Drain, EngineConfig
-from quiesce.fsm.ports.parsing import number
+from quiesce.query.locations import OK, USAGE, Failed
+from quiesce.util.parsing import number
 
 DEFAULTS = EngineConfig()
 DRAIN_TIMEOUT_S = DEFAULTS.prepare_timeout_s

@@ -8,11 +8,11 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
-from quiesce._query.locations import INTERRUPTED, OK, REFUSED, USAGE, Failed, load_catalog, root_of
 from quiesce.cli.command import Command, age_s, at_least, print_problem, print_result
 from quiesce.fsm.ports.outcome import SnapshotRejected
-from quiesce.fsm.ports.parsing import format_size
+from quiesce.query.locations import INTERRUPTED, OK, REFUSED, USAGE, Failed, load_catalog, root_of
 from quiesce.storage.folder.maintenance import Pruned, PruneRule, prune, would_prune
+from quiesce.util.parsing import format_size
 
 
 def _arguments(parser: argparse.ArgumentParser) -> None:

@@ -20,14 +20,14 @@ from typing import TYPE_CHECKING, Any
 
 from attrs import asdict, define, field
 
-from quiesce._query.locations import OK, REFUSED, USAGE, Failed
-from quiesce._testing.differences import first_difference
-from quiesce._testing.replay_check import verdict as outcomes
-from quiesce._testing.replay_check.verdict import SKIPPED, Act, Verdict, skipped
+from quiesce.checks.differences import first_difference
+from quiesce.checks.replay_check import verdict as outcomes
+from quiesce.checks.replay_check.verdict import SKIPPED, Act, Verdict, skipped
 from quiesce.cli.command import Command, duration_s, print_problem, print_result
 from quiesce.cli.finding import add_source, search
-from quiesce.fsm.ports.importing import import_object, missing_extra
-from quiesce.fsm.ports.logs import logger, plain
+from quiesce.query.locations import OK, REFUSED, USAGE, Failed
+from quiesce.util.importing import import_object, missing_extra
+from quiesce.util.logs import logger, plain
 
 if TYPE_CHECKING:
     from quiesce.participants.histories.found import StoredHistory
@@ -87,7 +87,7 @@ def _run(arguments: argparse.Namespace) -> int:
     """Run `quiesce replay`, and return its exit code."""
     try:
         # `check` is imported here so that a missing extra is reported before any work.
-        from quiesce._testing.replay_check import check, containment  # noqa: F401
+        from quiesce.checks.replay_check import check, containment  # noqa: F401
         from quiesce.cli.masking import Masker
     except ModuleNotFoundError as error:
         raise Failed(str(missing_extra("quiesce replay", "server", error)), USAGE) from None
@@ -108,13 +108,13 @@ def _run(arguments: argparse.Namespace) -> int:
 
 def _import_agents(name: str) -> dict[Kind, Any]:
     """Import what --loop names, and return the agent for each kind of rollout. Raises `Failed`."""
-    from quiesce._replay.patches.clocks import install_clocks
-    from quiesce._sandbox.port import SandboxError
-    from quiesce._servers.program.server import ProgramServer
-    from quiesce._testing.replay_check.check import kinds_played_by
+    from quiesce.checks.replay_check.check import kinds_played_by
+    from quiesce.integrations.verifiers import VerifiersAgent
     from quiesce.jobs.agents import CommandAgent, TerminalAgent, loop_of
     from quiesce.jobs.programs import program_options
-    from quiesce.jobs.verifiers_agent import VerifiersAgent
+    from quiesce.replay.patches.clocks import install_clocks
+    from quiesce.sandboxes.backends.port import SandboxError
+    from quiesce.sandboxes.program.server import ProgramServer
 
     install_clocks()
     try:
@@ -145,7 +145,7 @@ def _import_agents(name: str) -> dict[Kind, Any]:
 
 async def _replay_all(arguments: argparse.Namespace, agents: Mapping[Kind, Any]) -> ReplayReport:
     """Replay each selected rollout through the agent loop, and return the report."""
-    from quiesce._testing.replay_check.check import replay
+    from quiesce.checks.replay_check.check import replay
 
     report = ReplayReport()
     for found in _selected(arguments):

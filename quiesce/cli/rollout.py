@@ -9,9 +9,9 @@ from typing import TYPE_CHECKING
 
 from attrs import evolve
 
-from quiesce._query.locations import OK, USAGE, Failed, path_of
 from quiesce.cli.command import MAX_LINES, Command, print_json, print_lines, write_private
 from quiesce.cli.finding import StoredHistory, add_source, find_run
+from quiesce.query.locations import OK, USAGE, Failed, path_of
 
 if TYPE_CHECKING:
     from quiesce.participants.histories.conversation import Conversation
@@ -59,7 +59,7 @@ def _run(args: argparse.Namespace) -> int:
     # not need.
     from quiesce.cli.masking import Masker
     from quiesce.cli.transcript import Screen, missing_calls_note, page, sections, summary
-    from quiesce.fsm.ports.logs import counted
+    from quiesce.util.logs import counted
 
     if args.format and (args.turns or args.html):
         raise Failed("--format atif prints the whole rollout. Remove --turns and --html.", USAGE)

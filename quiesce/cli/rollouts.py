@@ -12,14 +12,14 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from itertools import chain, islice
 from typing import Any, get_args
 
-from quiesce._query.locations import OK, USAGE, Failed
-from quiesce._query.search import FoundRun
 from quiesce.cli.command import Command, at_least, print_json, print_lines
 from quiesce.cli.finding import StoredHistory, add_source, search
-from quiesce.fsm.ports import parsing
-from quiesce.fsm.ports.logs import counted, plain
 from quiesce.participants.gym.protocol.ends import OUTAGES
 from quiesce.participants.histories.found import Head, State, names_of
+from quiesce.query.locations import OK, USAGE, Failed
+from quiesce.query.search import FoundRun
+from quiesce.util import parsing
+from quiesce.util.logs import counted, plain
 
 STATES = get_args(State)
 ENDS = ("result", "agent_error", *OUTAGES, "unfinished")
@@ -96,8 +96,8 @@ def _run(args: argparse.Namespace) -> int:
         raise Failed("choose --json or --jsonl", USAGE)
     # Imported here because they load all model server formats, which would slow other subcommands.
 
-    from quiesce._query.search import Selection, summarize
     from quiesce.cli.masking import Masker
+    from quiesce.query.search import Selection, summarize
 
     ranges = {name: getattr(args, name) for name in NUMBERS if getattr(args, name)}
     selection = Selection(

@@ -17,24 +17,25 @@ from typing import TYPE_CHECKING, Any, cast
 
 from attrs import evolve, fields_dict
 
-from quiesce._query.locations import INTERRUPTED, OK, USAGE, Failed, path_of
-from quiesce.batch import task_files
-from quiesce.batch.selection import TaskSelection
-from quiesce.batch.task_files import TaskFile, TaskFileError
 from quiesce.cli.command import Command, print_lines, print_problem, print_result
 from quiesce.cli.run_options import add_fork_arguments, add_run_arguments
-from quiesce.fsm.ports.importing import missing_extra
-from quiesce.fsm.ports.logs import logger
-from quiesce.fsm.ports.outcome import QuiesceError, SnapshotRejected
-from quiesce.fsm.ports.secrets import redacted_url
+from quiesce.fsm.ports.outcome import SnapshotRejected
 from quiesce.jobs.cluster.settings import cluster_of
 from quiesce.jobs.errors import Preempted
 from quiesce.jobs.lifecycle.archiving import Archive
 from quiesce.jobs.shared_settings import SHARED
+from quiesce.query.locations import INTERRUPTED, OK, USAGE, Failed, path_of
+from quiesce.run import task_files
+from quiesce.run.selection import TaskSelection
+from quiesce.run.task_files import TaskFile, TaskFileError
+from quiesce.util.errors import QuiesceError
+from quiesce.util.importing import missing_extra
+from quiesce.util.logs import logger
+from quiesce.util.secrets import redacted_url
 
 if TYPE_CHECKING:
-    from quiesce.batch.run import BatchRun
-    from quiesce.batch.settings import BatchSettings
+    from quiesce.run.run import BatchRun
+    from quiesce.run.settings import BatchSettings
 
 SOME_FAILED = 3  # exit status
 REPEATS_EFFECTS = 4  # exit status of a drill
@@ -97,9 +98,9 @@ def _concurrency(args: argparse.Namespace, settings: BatchSettings) -> int:
 def _run(args: argparse.Namespace) -> int:
     """Run `quiesce run`, repeating it if the task file changes, and return its exit code."""
     with _explained("quiesce run"):
-        from quiesce.batch.run import BatchRun
-        from quiesce.batch.settings import BatchSettings
         from quiesce.cli.check_tasks import check_tasks, with_findings
+        from quiesce.run.run import BatchRun
+        from quiesce.run.settings import BatchSettings
 
         if args.out is None and not (args.drill or args.foreground):
             raise Failed("Give the folder for the results with --out.", USAGE)
@@ -146,7 +147,7 @@ def _foreground(
     args: argparse.Namespace, tasks: TaskFile, selection: TaskSelection, settings: BatchSettings
 ) -> int:
     """Run `quiesce run --foreground`, and return its exit code."""
-    from quiesce.batch.foreground import play_in_foreground
+    from quiesce.run.foreground import play_in_foreground
 
     if args.ray or args.drill or args.rescore:
         raise Failed("--foreground plays one task. Leave out --ray, --drill and --rescore.", USAGE)
@@ -165,8 +166,8 @@ def _drill(
     args: argparse.Namespace, tasks: TaskFile, selection: TaskSelection, settings: BatchSettings
 ) -> int:
     """Run `quiesce run --drill`, and return its exit code."""
-    from quiesce._testing.drill.check import run_drill
-    from quiesce._testing.drill.report import DrillReport
+    from quiesce.checks.drill.check import run_drill
+    from quiesce.checks.drill.report import DrillReport
 
     if args.ray:
         raise Failed("A drill runs on this machine. Leave out --ray.", USAGE)
@@ -194,7 +195,7 @@ def _rescore(
     args: argparse.Namespace, tasks: TaskFile, selection: TaskSelection, settings: BatchSettings
 ) -> int:
     """Run `quiesce run --rescore`, and return its exit code."""
-    from quiesce.batch.rescore import Rescoring
+    from quiesce.run.rescore import Rescoring
 
     if not args.rescore:
         raise Failed("--rerun-tools applies only to --rescore.", USAGE)
@@ -234,7 +235,7 @@ def _sync_bucket(
     args: argparse.Namespace, tasks: TaskFile, settings: BatchSettings, *, has_new_results: bool
 ) -> int | None:
     """Exchange results with the run's bucket. Return an exit status if Ctrl-C stopped that."""
-    from quiesce.batch.run import BatchRun, refuse_folder_of_bucket
+    from quiesce.run.run import BatchRun, refuse_folder_of_bucket
 
     folder = Path(args.out).expanduser()
     if not args.bucket:
@@ -284,8 +285,8 @@ def _stamp(tasks: TaskFile) -> list[tuple[int, int]]:
 def _fork(args: argparse.Namespace) -> int:
     """Run `quiesce fork`, and return its exit code."""
     with _explained("quiesce fork"):
-        from quiesce.batch.fork import fork
-        from quiesce.batch.settings import BatchSettings
+        from quiesce.run.fork import fork
+        from quiesce.run.settings import BatchSettings
 
         folder, replies = path_of(args.run), args.say or []
         if not folder.is_dir():
@@ -369,7 +370,7 @@ def _explained(command: str) -> Iterator[None]:
     except ValueError as error:
         raise Failed(str(error), USAGE) from None
     except QuiesceError as error:
-        from quiesce.batch.agent_errors import without_secrets
+        from quiesce.run.agent_errors import without_secrets
 
         raise Failed(without_secrets(str(error))) from None
     finally:

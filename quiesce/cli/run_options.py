@@ -6,9 +6,9 @@ import argparse
 import sys
 from typing import Any
 
-from quiesce.batch import task_files
 from quiesce.cli.command import age_s, at_least, duration_s, finite_number, size_bytes
 from quiesce.jobs.shared_settings import REQUIRED, SHARED
+from quiesce.run import task_files
 
 
 def add_run_arguments(parser: argparse.ArgumentParser) -> None:

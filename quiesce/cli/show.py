@@ -7,8 +7,11 @@ import os
 from collections.abc import Callable
 from pathlib import Path
 
-from quiesce._monitoring.history import snapshot_logs
-from quiesce._query.locations import (
+from quiesce.cli.command import Command, add_snapshot, print_result, warn_if_last_deleted
+from quiesce.cli.list_snapshots import entry
+from quiesce.fsm.ports.outcome import SnapshotRejected
+from quiesce.monitoring.history import snapshot_logs
+from quiesce.query.locations import (
     OK,
     USAGE,
     Failed,
@@ -18,9 +21,6 @@ from quiesce._query.locations import (
     locate,
     path_of,
 )
-from quiesce.cli.command import Command, add_snapshot, print_result, warn_if_last_deleted
-from quiesce.cli.list_snapshots import entry
-from quiesce.fsm.ports.outcome import SnapshotRejected
 from quiesce.storage.folder.maintenance import Catalog, CatalogEntry
 from quiesce.storage.folder.reader import verify_any_name
 
@@ -52,7 +52,7 @@ def _run(args: argparse.Namespace) -> int:
             "give the path of a snapshot or of a snapshot root (see quiesce show --help)", USAGE
         )
     # Imported here because it loads every participant, which would slow other subcommands.
-    from quiesce._query import inspection
+    from quiesce.query import inspection
 
     if args.why_not is not None:
         return _why_not(args, inspection.verify)

@@ -7,7 +7,6 @@ from functools import partial
 
 from attrs import asdict
 
-from quiesce._query.locations import OK, REFUSED, USAGE, Failed, opened_root
 from quiesce.cli.command import (
     Command,
     add_snapshot,
@@ -16,6 +15,7 @@ from quiesce.cli.command import (
     print_problem,
     print_result,
 )
+from quiesce.query.locations import OK, REFUSED, USAGE, Failed, opened_root
 from quiesce.storage.folder.key import KEY_FILE, MAKE_ONE
 from quiesce.storage.folder.maintenance import Signed, sign
 

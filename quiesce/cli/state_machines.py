@@ -7,7 +7,6 @@ from typing import Any
 
 from attrs import asdict
 
-from quiesce._query.locations import OK, REFUSED, USAGE, Failed
 from quiesce.cli.command import Command, at_least, print_json, print_lines, print_result
 from quiesce.fsm.checking.diagram import markdown, mermaid
 from quiesce.fsm.checking.explore import EVERY_TABLE, SIZES, Check
@@ -15,6 +14,7 @@ from quiesce.fsm.tables.job import JOB, JOB_STEP
 from quiesce.fsm.tables.ledger import LEDGER
 from quiesce.fsm.tables.sandbox import SANDBOX
 from quiesce.fsm.tables.table import StateTable
+from quiesce.query.locations import OK, REFUSED, USAGE, Failed
 
 TABLES: dict[str, StateTable] = {
     table.name: table for table in (*EVERY_TABLE, JOB, JOB_STEP, LEDGER, SANDBOX)

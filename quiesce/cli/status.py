@@ -8,11 +8,11 @@ from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import Any
 
-from quiesce._monitoring import watch
-from quiesce._monitoring.status import read_status, status_lines, with_liveness
-from quiesce._query.locations import OK, Failed, locate, path_of
 from quiesce.cli.command import Command, print_result
+from quiesce.monitoring import watch
+from quiesce.monitoring.status import read_status, status_lines, with_liveness
 from quiesce.participants.controller.costs import MEANINGS, RESTORE
+from quiesce.query.locations import OK, Failed, locate, path_of
 
 LITTLE_BYTES = 2**20
 LABELS = {"held_s": "seconds held", "ends": "rollout runs ended"}

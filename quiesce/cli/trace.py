@@ -9,12 +9,12 @@ from itertools import islice
 from pathlib import Path
 from typing import Any
 
-from quiesce._monitoring import timeline
-from quiesce._monitoring.history import HISTORY, save_entries, save_entry
-from quiesce._monitoring.page import page
-from quiesce._query.locations import OK, Failed, locate, path_of
 from quiesce.cli.command import Command, add_snapshot, print_result
-from quiesce.fsm.ports.strict import BadInput
+from quiesce.monitoring import timeline
+from quiesce.monitoring.history import HISTORY, save_entries, save_entry
+from quiesce.monitoring.page import page
+from quiesce.query.locations import OK, Failed, locate, path_of
+from quiesce.util.strict import BadInput
 
 MOST_COMPARED = 1000  # a week of saves, ten minutes apart
 

@@ -18,11 +18,11 @@ from typing import Any, Literal
 from attrs import frozen
 
 from quiesce.cli.command import MAX_CHARS
-from quiesce.fsm.ports.logs import counted, plain
+from quiesce.models.apis.content import Message, value_of, without_base64
+from quiesce.models.apis.replies import Tokens
 from quiesce.participants.histories.conversation import SHORTEST_REPEAT, Call, Conversation, Turn
 from quiesce.participants.histories.found import StoredHistory
-from quiesce.storage.journal.model_apis.content import Message, value_of, without_base64
-from quiesce.storage.journal.model_apis.replies import Tokens
+from quiesce.util.logs import counted, plain
 
 Kind = Literal["input", "output", "thought", "aside", "data", "note", "problem"]
 ONE_LINE, DEEPEST = 80, 8  # JSON that is shorter, or nested more deeply, is printed on one line

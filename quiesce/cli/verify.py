@@ -7,7 +7,6 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
-from quiesce._query.locations import OK, REFUSED, Failed, RootLocation, fetched_root
 from quiesce.cli.command import (
     Command,
     add_snapshot,
@@ -16,12 +15,13 @@ from quiesce.cli.command import (
     print_problem,
     warn_if_last_deleted,
 )
-from quiesce.fsm.ports.logs import counted
 from quiesce.fsm.ports.outcome import SnapshotRejected
+from quiesce.query.locations import OK, REFUSED, Failed, RootLocation, fetched_root
 from quiesce.storage.disk import durable
 from quiesce.storage.folder.access import exposure_warning, infer_access
 from quiesce.storage.folder.reader import describe_strays
 from quiesce.storage.format import names
+from quiesce.util.logs import counted
 
 
 def _arguments(parser: argparse.ArgumentParser) -> None:
@@ -76,7 +76,7 @@ def _verdicts(where: RootLocation, key: bytes | None) -> Iterator[dict[str, Any]
 def _verdict(folder: Path, key: bytes | None) -> dict[str, Any]:
     """Verify one snapshot, and return the result, whose `problem` is None if it is intact."""
     # Imported here because it loads every participant, which would slow other subcommands.
-    from quiesce._query import inspection
+    from quiesce.query import inspection
 
     try:
         return inspection.verify(folder, key) | {"problem": None}

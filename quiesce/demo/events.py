@@ -29,8 +29,8 @@ from typing import Any, Literal
 
 from attrs import define, field, frozen
 
-from quiesce.fsm.ports import strict
 from quiesce.participants.gym.protocol import wire
+from quiesce.util import strict
 
 # -- the event log ---------------------------------------------------------------------------------
 

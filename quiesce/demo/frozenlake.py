@@ -22,8 +22,8 @@ from starlette.routing import Route
 
 from quiesce.demo.events import EffectLog
 from quiesce.demo.options import MAX_TURNS
-from quiesce.fsm.ports import strict
 from quiesce.participants.gym.protocol import wire
+from quiesce.util import strict
 
 ACTIONS = ("left", "down", "right", "up")  # Gymnasium's numbers 0 to 3
 MIN_TURNS = 12

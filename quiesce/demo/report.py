@@ -18,7 +18,7 @@ from rich.text import Text
 from quiesce.demo.audit import Audit, Figures
 from quiesce.demo.events import Progress, RolloutProgress
 from quiesce.demo.options import NEMO_GYM, Options
-from quiesce.fsm.ports.logs import counted, plain
+from quiesce.util.logs import counted, plain
 
 QUIET_S = 30.0  # without a live display, the longest time between two lines
 SLOW_START_S = 60.0

@@ -23,10 +23,10 @@ from starlette.requests import Request
 from starlette.responses import JSONResponse, Response
 from starlette.routing import Route
 
-from quiesce.storage.journal.model_apis import chat, responses
-from quiesce.storage.journal.model_apis.api import Generation, ToolCall
-from quiesce.storage.journal.model_apis.fields import MAX_ID
-from quiesce.storage.journal.model_apis.sse import event_of
+from quiesce.models.apis import chat, responses
+from quiesce.models.apis.api import Generation, ToolCall
+from quiesce.models.apis.fields import MAX_ID
+from quiesce.models.apis.sse import event_of
 
 Body = Mapping[str, Any]
 
@@ -169,7 +169,7 @@ def _text(message: Body) -> str:
 
 def main(arguments: list[str] | None = None) -> None:
     """Serve the scripted model on 127.0.0.1, at the port that the arguments give."""
-    from quiesce._servers.serve import serve
+    from quiesce.servers.serve import serve
 
     parser = argparse.ArgumentParser(prog="python -m quiesce.demo.scripted", description=__doc__)
     parser.add_argument("--port", type=int, required=True)

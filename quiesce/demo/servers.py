@@ -18,11 +18,11 @@ from typing import TYPE_CHECKING, Any
 import httpx
 from starlette.types import ASGIApp
 
-from quiesce._servers.serve import serve
 from quiesce.demo.events import EventLog
 from quiesce.demo.options import PROGRAMS
 from quiesce.participants.data_plane.plane import CaptureSink
 from quiesce.participants.gym.client.connections import ConnectionPool
+from quiesce.servers.serve import serve
 
 if TYPE_CHECKING:
     from quiesce.demo.spec import Spec
@@ -51,7 +51,7 @@ def agent(spec: Spec, name: str) -> ASGIApp:
 
         return server.agent(spec, name)
 
-    from quiesce._servers.agent.server import AgentServer
+    from quiesce.servers.agent.server import AgentServer
 
     calls = {other: spec.url(other) for other, kind in spec.servers.items() if kind != "agent"}
     root, run_token = spec.places.snapshots, spec.run_token
@@ -60,7 +60,7 @@ def agent(spec: Spec, name: str) -> ASGIApp:
 
 def policy(spec: Spec, name: str) -> ASGIApp:
     """Wait until the trainer's data plane is up, then build the named policy server's app."""
-    from quiesce._servers.policy.server import PolicyServer
+    from quiesce.servers.policy.server import PolicyServer
 
     # The import takes seconds, so do it while Ray starts.
     if spec.options.data_plane == "transfer_queue":
@@ -91,9 +91,9 @@ class LoggingTransport(ConnectionPool):
 
 def resource(spec: Spec, name: str) -> ASGIApp:
     """Build the app of the named FrozenLake tool server."""
-    from quiesce._servers.resource.server import ResourceServer
     from quiesce.demo.frozenlake import Lake
     from quiesce.demo.sabotage import double_effect
+    from quiesce.servers.resource.server import ResourceServer
 
     lake = Lake(spec.places.effects)
     # Sabotage inside `ResourceServer`, whose record of answered requests would otherwise undo it.

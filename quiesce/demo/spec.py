@@ -15,8 +15,8 @@ from quiesce.demo.frozenlake_env import FrozenLake
 from quiesce.demo.nemo.env import NemoGym
 from quiesce.demo.options import GENERATIONS, NEMO_GYM, PROGRAMS, DemoPaths, Options
 from quiesce.demo.programs.env import Programs
-from quiesce.fsm.ports.strict import read, write
 from quiesce.participants.gym.protocol.wire import Kind
+from quiesce.util.strict import read, write
 
 
 @frozen(kw_only=True)

@@ -21,8 +21,6 @@ from typing import Any
 
 from attrs import evolve, frozen
 
-from quiesce._monitoring.history import HISTORY
-from quiesce._monitoring.watch import STATUS
 from quiesce.demo import local_ray, sabotage
 from quiesce.demo.audit import Audit, Evidence, Finish
 from quiesce.demo.envs import DemoFailed
@@ -31,9 +29,11 @@ from quiesce.demo.options import LOST_AFTER_S, REWIND_AFTER_KILL, REWIND_BY, Dem
 from quiesce.demo.processes import ProcessGroup, free_ports, signals_deferred
 from quiesce.demo.report import Display, Story
 from quiesce.demo.spec import Spec, env_of
-from quiesce.fsm.ports.logs import counted
+from quiesce.monitoring.history import HISTORY
+from quiesce.monitoring.watch import STATUS
 from quiesce.storage.folder.maintenance import AbandonReason, read_catalog
 from quiesce.storage.folder.reader import read_manifest
+from quiesce.util.logs import counted
 
 POLL_S = 0.1
 RAY_ATTEMPTS = 3

@@ -38,7 +38,6 @@ from quiesce.demo.options import (
 )
 from quiesce.demo.spec import Spec, write_atomically
 from quiesce.fsm.ports.outcome import Anchor
-from quiesce.fsm.ports.shielding import shield
 from quiesce.gym import receiving
 from quiesce.participants.controller.controller import RlController
 from quiesce.participants.controller.ledger import RolloutLedger
@@ -55,6 +54,7 @@ from quiesce.participants.gym.participant import Gym
 from quiesce.participants.histories.archive import FOLDER as KEPT_ROLLOUTS
 from quiesce.storage.disk import durable
 from quiesce.storage.folder.maintenance import read_catalog
+from quiesce.util.shielding import shield
 
 BOOTSTRAP = Anchor(0, "bootstrap")  # the initial weights, before the first step
 MAX_BYTES = 1 << 28

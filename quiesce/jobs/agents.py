@@ -19,21 +19,21 @@ from typing import TYPE_CHECKING, Any
 import httpx
 from attrs import field, frozen
 
-from quiesce._replay import executing
-from quiesce._replay.context import current_run
-from quiesce._replay.thread_clock import count_as_users
-from quiesce._servers.program.command_line import Command, arguments_of
-from quiesce._servers.runs.options import Loop
-from quiesce._servers.terminal.options import SandboxKind
-from quiesce.fsm.ports.importing import import_object
-from quiesce.fsm.ports.parsing import check_choice
 from quiesce.participants.gym.protocol.ends import MAX_TURNS, TIMEOUT, RunFailed, describe_timeout
-from quiesce.storage.journal.json_values import to_builtins
+from quiesce.replay import executing
+from quiesce.replay.context import current_run
+from quiesce.replay.thread_clock import count_as_users
+from quiesce.sandboxes.program.command_line import Command, arguments_of
+from quiesce.sandboxes.terminal.options import SandboxKind
+from quiesce.servers.runs.options import Loop
 from quiesce.storage.journal.values import plain_result, plain_task
+from quiesce.util.importing import import_object
+from quiesce.util.json_values import to_builtins
+from quiesce.util.parsing import check_choice
 
 if TYPE_CHECKING:
-    from quiesce._sandbox.port import CommandSandbox
-    from quiesce._servers.terminal.harbor_verifier import Scoring
+    from quiesce.sandboxes.backends.port import CommandSandbox
+    from quiesce.sandboxes.terminal.harbor_verifier import Scoring
 
 Folder = str | os.PathLike[str]
 
@@ -86,7 +86,7 @@ class CommandAgent:
     verifier_error_reward: float = field(default=0.0, kw_only=True)
 
     def __attrs_post_init__(self) -> None:
-        from quiesce._servers.terminal.commands import clean_copy_folders
+        from quiesce.sandboxes.terminal.commands import clean_copy_folders
 
         arguments_of(self.command)
         if self.sandbox is not None:
@@ -111,7 +111,7 @@ def plays_harbor_tasks(agent: CommandAgent) -> bool:
 
 
 def scoring_of(agent: CommandAgent | TerminalAgent) -> Scoring:
-    from quiesce._servers.terminal.harbor_verifier import Scoring
+    from quiesce.sandboxes.terminal.harbor_verifier import Scoring
 
     return Scoring(agent.reward_key, agent.verifier_error_reward)
 
@@ -157,8 +157,8 @@ class TerminalAgent:
     verifier_error_reward: float = field(default=0.0, kw_only=True)
 
     def __attrs_post_init__(self) -> None:
-        from quiesce._sandbox.port import CommandSandbox
-        from quiesce._servers.terminal.commands import clean_copy_folders
+        from quiesce.sandboxes.backends.port import CommandSandbox
+        from quiesce.sandboxes.terminal.commands import clean_copy_folders
 
         clean_copy_folders(self.clean_copy)
         scoring_of(self)
@@ -186,15 +186,15 @@ def _terminal_function(named: Callable[..., Any] | str) -> Callable[..., Any]:
 
 def _terminal_loop(agent: TerminalAgent, timeout_s: float | None) -> Loop:
     """Return the loop that runs a terminal agent, and then its task's verifier if there is one."""
-    from quiesce._sandbox.port import CommandSandbox
-    from quiesce._servers.terminal.client import (
+    from quiesce.sandboxes.backends.port import CommandSandbox
+    from quiesce.sandboxes.terminal.client import (
         BlockingTerminal,
         Terminal,
         TerminalConnection,
         run_verifier,
     )
-    from quiesce._servers.terminal.commands import clean_copy_folders
-    from quiesce._servers.terminal.harbor_tasks import FOLDER_FIELD, SEPARATE_FIELD
+    from quiesce.sandboxes.terminal.commands import clean_copy_folders
+    from quiesce.sandboxes.terminal.harbor_tasks import FOLDER_FIELD, SEPARATE_FIELD
 
     function = _terminal_function(agent.function)
     clean_copy = clean_copy_folders(agent.clean_copy)

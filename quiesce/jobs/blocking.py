@@ -10,9 +10,9 @@ from concurrent.futures import Future, wait
 from types import TracebackType
 from typing import Any, Self, TypeVar
 
-from quiesce._engine.blocking import SIGNALS_EVERY_S
-from quiesce._engine.engine import Engine
-from quiesce._engine.preemption import Notice, Signal
+from quiesce.engine.blocking import SIGNALS_EVERY_S
+from quiesce.engine.engine import Engine
+from quiesce.engine.preemption import Notice, Signal
 from quiesce.fsm.ports.config import Duration
 from quiesce.fsm.ports.outcome import SaveOutcome
 from quiesce.fsm.ports.participant import Generations
@@ -23,9 +23,9 @@ from quiesce.jobs.lifecycle.runtime import default_notices
 from quiesce.jobs.playing.verdicts import Keep
 from quiesce.jobs.reporting.notices import shorten_traceback
 from quiesce.jobs.results import Group, Rollout
+from quiesce.models.apis.api import Action
+from quiesce.models.sampling import Sampling
 from quiesce.participants.controller.steps import Task
-from quiesce.storage.journal.model_apis.api import Action
-from quiesce.storage.journal.sampling import Sampling
 
 T = TypeVar("T")
 

@@ -5,7 +5,8 @@ from __future__ import annotations
 import signal
 from typing import Any
 
-from quiesce.fsm.ports.outcome import QuiesceError, Refused, SaveOutcome
+from quiesce.fsm.ports.outcome import Refused, SaveOutcome
+from quiesce.util.errors import QuiesceError
 
 
 class JobError(QuiesceError):

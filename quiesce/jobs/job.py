@@ -17,13 +17,10 @@ from typing import Any, Literal, Self, cast
 import httpx
 from attrs import evolve, frozen
 
-from quiesce._engine.engine import Engine
-from quiesce._engine.preemption import Notice
-from quiesce._replay.thread_clock import ClockKind
+from quiesce.engine.engine import Engine
+from quiesce.engine.preemption import Notice
 from quiesce.fsm.ports.config import Duration, EngineConfig, seconds
-from quiesce.fsm.ports.logs import counted, logger
 from quiesce.fsm.ports.outcome import Anchor, Refused, SaveOutcome, SnapshotRejected
-from quiesce.fsm.ports.parsing import check_choice
 from quiesce.fsm.ports.participant import Generations, IfDiverged, Participant
 from quiesce.fsm.ports.pause_block import enclosing_pause
 from quiesce.fsm.ports.store import Store
@@ -76,17 +73,20 @@ from quiesce.jobs.reporting.step_metrics import Durations, group_metrics, timing
 from quiesce.jobs.results import FailedReward, Group, Rollout
 from quiesce.jobs.tools import Tools
 from quiesce.jobs.workers.variables import DefaultClient, openai_url
+from quiesce.models.apis.api import Action
+from quiesce.models.sampling import Sampling, checked_sampling
+from quiesce.models.trained_models import TrainedModels
 from quiesce.participants.controller.loader import IfOther, StepLoader
 from quiesce.participants.controller.steps import Task
 from quiesce.participants.data_plane.participant import DataPlanePart
 from quiesce.participants.data_plane.plane import DataPlane
 from quiesce.participants.histories.archive import FOLDER
+from quiesce.replay.thread_clock import ClockKind
 from quiesce.storage.base.store import BaseStore
 from quiesce.storage.folder.store import FolderStore
-from quiesce.storage.journal.json_values import finite, to_builtins
-from quiesce.storage.journal.model_apis.api import Action
-from quiesce.storage.journal.sampling import Sampling, checked_sampling
-from quiesce.storage.journal.trained_models import TrainedModels
+from quiesce.util.json_values import finite, to_builtins
+from quiesce.util.logs import counted, logger
+from quiesce.util.parsing import check_choice
 
 log = logger("quiesce.job")
 

@@ -8,12 +8,12 @@ from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from pathlib import Path
 from typing import Any, TypedDict
 
-from quiesce._servers.policy.model_servers import Known, PauseRoutes
-from quiesce._servers.policy.options import TokenMode, Tokens
-from quiesce._servers.runs.options import Mode
 from quiesce.fsm.ports.config import Drain, Duration, ReleaseAt, Straggler
-from quiesce.fsm.ports.parsing import suggestion
 from quiesce.participants.gym.protocol.wire import Isolation, ResumeMethod
+from quiesce.servers.policy.model_servers import Known, PauseRoutes
+from quiesce.servers.policy.options import TokenMode, Tokens
+from quiesce.servers.runs.options import Mode
+from quiesce.util.parsing import suggestion
 
 
 class ConfigOptions(TypedDict, total=False):
@@ -88,9 +88,9 @@ class AgentOptions(TypedDict, total=False):
 
 # For each server: its module, and arguments that can be accepted without importing that.
 _SERVERS: Mapping[str, tuple[str, Collection[str]]] = {
-    "PolicyServer": ("quiesce._servers.policy.server", PolicyOptions.__optional_keys__),
+    "PolicyServer": ("quiesce.servers.policy.server", PolicyOptions.__optional_keys__),
     "AgentServer": (
-        "quiesce._servers.agent.server",
+        "quiesce.servers.agent.server",
         {
             "mode",
             "isolation",
@@ -102,7 +102,7 @@ _SERVERS: Mapping[str, tuple[str, Collection[str]]] = {
             "allow_uncaptured",
         },
     ),
-    "ProgramServer": ("quiesce._servers.program.server", ()),
+    "ProgramServer": ("quiesce.sandboxes.program.server", ()),
 }
 
 

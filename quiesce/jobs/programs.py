@@ -14,8 +14,10 @@ from typing import Any
 
 from attrs import frozen
 
-from quiesce._sandbox import bubblewrap
-from quiesce._sandbox.port import (
+from quiesce.jobs.agents import CommandAgent, is_folder, plays_harbor_tasks, scoring_of
+from quiesce.jobs.sandboxes import SAVE_POINTS, sandbox_for
+from quiesce.sandboxes.backends import bubblewrap
+from quiesce.sandboxes.backends.port import (
     CommandSandbox,
     ExecRequest,
     Exit,
@@ -23,10 +25,10 @@ from quiesce._sandbox.port import (
     SandboxError,
     sandbox_of,
 )
-from quiesce._sandbox.private import is_environment
-from quiesce._servers.program.command_line import arguments_of, filled_script
-from quiesce._servers.program.server import Finished, SandboxReward
-from quiesce._servers.terminal.commands import (
+from quiesce.sandboxes.backends.private import is_environment
+from quiesce.sandboxes.program.command_line import arguments_of, filled_script
+from quiesce.sandboxes.program.server import Finished, SandboxReward
+from quiesce.sandboxes.terminal.commands import (
     CopyFailed,
     Exec,
     clean_copy_folders,
@@ -34,10 +36,8 @@ from quiesce._servers.terminal.commands import (
     has_lost_tools,
     script,
 )
-from quiesce._servers.terminal.harbor_verifier import failure, verify
-from quiesce.fsm.ports.logs import logger
-from quiesce.jobs.agents import CommandAgent, is_folder, plays_harbor_tasks, scoring_of
-from quiesce.jobs.sandboxes import SAVE_POINTS, sandbox_for
+from quiesce.sandboxes.terminal.harbor_verifier import failure, verify
+from quiesce.util.logs import logger
 
 log = logger("quiesce.job")
 

@@ -11,8 +11,7 @@ from typing import Any
 
 from attrs import define, evolve, field, frozen
 
-from quiesce.fsm.ports.logs import logger
-from quiesce.fsm.ports.outcome import BadValue
+from quiesce.models.sampling import Sampling
 from quiesce.participants.controller import training_rows
 from quiesce.participants.controller.ledger import MASKED
 from quiesce.participants.controller.trajectory import Trajectory, trajectories
@@ -20,7 +19,6 @@ from quiesce.participants.data_plane.packed import PackedRow, unpack_row
 from quiesce.participants.data_plane.plane import Row
 from quiesce.participants.gym.protocol.ends import LOST
 from quiesce.participants.gym.protocol.wire import RunReply
-from quiesce.storage.journal.sampling import Sampling
 from quiesce.storage.journal.values import (
     EncodedTask,
     decode_result,
@@ -28,6 +26,8 @@ from quiesce.storage.journal.values import (
     plain_task,
     without_pickle,
 )
+from quiesce.util.errors import BadValue
+from quiesce.util.logs import logger
 
 log = logger("quiesce.job")
 _END_COLUMNS = {

@@ -9,13 +9,13 @@ from collections.abc import Sequence
 from functools import partial
 from pathlib import Path
 
-from quiesce._sandbox.overlay import OverlaySandbox
-from quiesce._sandbox.port import CommandSandbox
-from quiesce._servers.program.command_line import filled
-from quiesce._servers.terminal.fallback import gvisor_or_container
-from quiesce._servers.terminal.images import SANDBOXES, task_sandbox
-from quiesce._servers.terminal.options import SandboxKind
 from quiesce.jobs.agents import Folder, is_folder
+from quiesce.sandboxes.backends.overlay import OverlaySandbox
+from quiesce.sandboxes.backends.port import CommandSandbox
+from quiesce.sandboxes.program.command_line import filled
+from quiesce.sandboxes.terminal.fallback import gvisor_or_container
+from quiesce.sandboxes.terminal.images import SANDBOXES, task_sandbox
+from quiesce.sandboxes.terminal.options import SandboxKind
 
 SAVE_POINTS = "save_points"  # in a job's folder: the sandbox states that are retained for forks
 

@@ -14,9 +14,9 @@ import cloudpickle
 from attrs import define, field
 from starlette.datastructures import Headers
 
-from quiesce._servers.http.asgi import App
-from quiesce.fsm.ports.importing import import_object
 from quiesce.participants.gym.protocol import wire
+from quiesce.servers.http.asgi import App
+from quiesce.util.importing import import_object
 
 MIN_KEY_CHARS = 8  # A shorter key may occur in another rollout's call by chance.
 

@@ -29,18 +29,18 @@ if __name__ == "__main__":
 
 from attrs import define, evolve
 
-from quiesce._replay.patches.clocks import install_clocks
-from quiesce._replay.scheduler import freeze_saved_runs
-from quiesce._servers.serve import served
-from quiesce.fsm.ports import portable, strict
-from quiesce.fsm.ports.logs import logger
-from quiesce.fsm.ports.secrets import redacted_urls
 from quiesce.fsm.running import gc_control
 from quiesce.jobs.launching.code_recorder import record_loaded_code
 from quiesce.jobs.launching.interpreter import InterpreterSettings
 from quiesce.jobs.launching.servers import ServerContext, ServerSpec
 from quiesce.jobs.workers.worker_monitor import WorkerMonitor, describe_exit
 from quiesce.participants.gym.protocol import wire
+from quiesce.replay.patches.clocks import install_clocks
+from quiesce.replay.scheduler import freeze_saved_runs
+from quiesce.servers.serve import served
+from quiesce.util import portable, strict
+from quiesce.util.logs import logger
+from quiesce.util.secrets import redacted_urls
 
 log = logger("quiesce.job")
 
@@ -59,13 +59,13 @@ POLICY_GC_THRESHOLDS = (50_000, 2, 2)
 # These are imported once, before the forks. A module that an agent server imported later would also
 # bind the patched clocks.
 SERVER_MODULES = (
-    "quiesce._servers.agent.server",
-    "quiesce._servers.http.header_limits",  # with uvicorn
-    "quiesce._servers.policy.server",
-    "quiesce._servers.resource.server",
+    "quiesce.servers.agent.server",
+    "quiesce.servers.http.header_limits",  # with uvicorn
+    "quiesce.servers.policy.server",
+    "quiesce.servers.resource.server",
     "quiesce.jobs.workers.watched_tool",
 )
-SANDBOX_MODULES = ("quiesce._servers.terminal.server", "quiesce.jobs.programs")
+SANDBOX_MODULES = ("quiesce.sandboxes.terminal.server", "quiesce.jobs.programs")
 
 
 @define

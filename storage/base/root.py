@@ -8,7 +8,6 @@ from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 from typing import Protocol
 
-from quiesce.fsm.ports.logs import logger
 from quiesce.fsm.ports.outcome import SnapshotRejected
 from quiesce.fsm.ports.store import Fence, SavedSnapshot
 from quiesce.storage.format import names
@@ -20,6 +19,7 @@ from quiesce.storage.format.lineage import (
     eligible,
 )
 from quiesce.storage.format.manifest import Manifest
+from quiesce.util.logs import logger
 
 log = logger("quiesce.storage")
 

@@ -20,9 +20,7 @@ from typing import Any, Generic, TypeVar
 
 from attrs import asdict, evolve
 
-from quiesce.fsm.ports.logs import logger
 from quiesce.fsm.ports.outcome import Anchor, SnapshotRejected
-from quiesce.fsm.ports.shielding import shield
 from quiesce.fsm.ports.store import (
     NEWEST,
     Draft,
@@ -52,6 +50,8 @@ from quiesce.storage.format.manifest import (
     parse_body,
     schema_version_for,
 )
+from quiesce.util.logs import logger
+from quiesce.util.shielding import shield
 
 log = logger("quiesce.storage")
 T = TypeVar("T")

@@ -37,13 +37,13 @@ from obstore.store import (
     from_url,
 )
 
-from quiesce.fsm.ports import portable
-from quiesce.fsm.ports.importing import install_command
-from quiesce.fsm.ports.logs import logger
-from quiesce.fsm.ports.secrets import redacted, redacted_url
 from quiesce.storage.disk.paths import unexpanded
 from quiesce.storage.disk.tree import MAX_THREADS, run_parallel
 from quiesce.storage.format.manifest import LIMIT_BYTES
+from quiesce.util import portable
+from quiesce.util.importing import install_command
+from quiesce.util.logs import logger
+from quiesce.util.secrets import redacted, redacted_url
 
 if TYPE_CHECKING:
     from botocore.session import Session

@@ -19,7 +19,6 @@ from collections.abc import Iterator, Sequence
 from functools import partial
 from pathlib import Path
 
-from quiesce.fsm.ports.logs import logger
 from quiesce.fsm.ports.outcome import SnapshotRejected
 from quiesce.fsm.ports.store import Fence, FileEntry
 from quiesce.storage.bucket.layout import DATA, Extent, Layout, layout_name, read_layout
@@ -36,6 +35,7 @@ from quiesce.storage.folder.root import Root, incarnation_name, is_lineage
 from quiesce.storage.format import names
 from quiesce.storage.format.manifest import LIMIT_BYTES, Manifest
 from quiesce.storage.parts.part import HashingWriter
+from quiesce.util.logs import logger
 
 log = logger("quiesce.storage")
 LIST_EVERY = 256  # sweeps, to find what requests that arrived late have left

@@ -14,8 +14,6 @@ from typing import Any
 
 from obstore.store import ObjectStore
 
-from quiesce.fsm.ports.daemons import to_daemon
-from quiesce.fsm.ports.logs import logger
 from quiesce.fsm.ports.store import Draft, Fence, FileEntry, SavedSnapshot
 from quiesce.storage.bucket.direct import BucketAddress, RemoteFiles
 from quiesce.storage.bucket.requests import Bucket
@@ -27,6 +25,8 @@ from quiesce.storage.folder.draft import FolderDraft, Publisher
 from quiesce.storage.folder.store import FolderStore
 from quiesce.storage.format import names
 from quiesce.storage.format.manifest import LIMIT_BYTES
+from quiesce.util.daemons import to_daemon
+from quiesce.util.logs import logger
 
 log = logger("quiesce.storage")
 

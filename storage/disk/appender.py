@@ -13,9 +13,9 @@ import os
 from collections.abc import Awaitable, Callable, Sequence
 from typing import Generic, TypeVar
 
-from quiesce.fsm.ports import portable
-from quiesce.fsm.ports.daemons import SerialDaemonExecutor
 from quiesce.storage.disk import durable
+from quiesce.util import portable
+from quiesce.util.daemons import SerialDaemonExecutor
 
 RETRY_EVERY_S = 0.5
 

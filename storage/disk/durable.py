@@ -22,8 +22,8 @@ from collections.abc import Callable, Iterator
 from functools import cache
 from pathlib import Path
 
-from quiesce.fsm.ports import portable
-from quiesce.fsm.ports.logs import logger
+from quiesce.util import portable
+from quiesce.util.logs import logger
 
 log = logger("quiesce.storage")
 

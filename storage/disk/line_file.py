@@ -9,9 +9,9 @@ from collections.abc import Callable, Iterable, Iterator
 from itertools import count
 from pathlib import Path
 
-from quiesce.fsm.ports import portable
 from quiesce.storage.disk import durable
 from quiesce.storage.disk.appender import LineAppender, append_durably, in_own_thread
+from quiesce.util import portable
 
 CLOSE_TIMEOUT_S = 5.0
 PRIVATE = 0o600  # the same mode as the snapshots beside the file

@@ -6,8 +6,8 @@ import os
 import re
 from pathlib import Path
 
-from quiesce.fsm.ports.logs import logger
-from quiesce.fsm.ports.secrets import redacted_url
+from quiesce.util.logs import logger
+from quiesce.util.secrets import redacted_url
 
 log = logger("quiesce.storage")
 

@@ -15,8 +15,8 @@ from functools import partial
 from pathlib import Path
 from typing import TypeVar
 
-from quiesce.fsm.ports.daemons import DAEMONS
 from quiesce.storage.disk import durable
+from quiesce.util.daemons import DAEMONS
 
 T = TypeVar("T")
 

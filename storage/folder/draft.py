@@ -14,8 +14,6 @@ from typing import Any, Self
 
 from attrs import frozen
 
-from quiesce.fsm.ports.daemons import DAEMONS, to_daemon
-from quiesce.fsm.ports.logs import logger
 from quiesce.fsm.ports.store import Fence, FileEntry, Publication, RestoredRecords
 from quiesce.storage.base.store import BaseDraft
 from quiesce.storage.disk import durable, tree
@@ -24,9 +22,11 @@ from quiesce.storage.folder.reader import manifest_bytes
 from quiesce.storage.folder.root import Root
 from quiesce.storage.folder.spare import Spare
 from quiesce.storage.format import names
-from quiesce.storage.format.jsontext import line
 from quiesce.storage.parts.log import SMALL_BYTES, RecordBatch, RecordLog
 from quiesce.storage.parts.part import BUFFER_BYTES, PartFolder
+from quiesce.util.daemons import DAEMONS, to_daemon
+from quiesce.util.jsontext import line
+from quiesce.util.logs import logger
 
 log = logger("quiesce.storage")
 

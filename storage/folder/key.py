@@ -12,11 +12,11 @@ import re
 import stat
 from pathlib import Path
 
-from quiesce.fsm.ports.logs import logger
-from quiesce.fsm.ports.secrets import KEY, environment
 from quiesce.storage.disk import durable
 from quiesce.storage.disk.paths import resolve_user_path
 from quiesce.storage.format.manifest import is_blank, normalized
+from quiesce.util.logs import logger
+from quiesce.util.secrets import KEY, environment
 
 log = logger("quiesce.storage")
 

@@ -8,11 +8,11 @@ from collections.abc import Callable
 from itertools import islice
 from pathlib import Path
 
-from quiesce.fsm.ports.logs import logger
 from quiesce.storage.disk import durable
 from quiesce.storage.disk.paths import is_root, resolve_user_path
 from quiesce.storage.format import names
 from quiesce.storage.format.manifest import FIRST_BYTES
+from quiesce.util.logs import logger
 
 log = logger("quiesce.storage")
 

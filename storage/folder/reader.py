@@ -11,7 +11,6 @@ from pathlib import Path
 
 from attrs import field, frozen
 
-from quiesce.fsm.ports.logs import logger
 from quiesce.fsm.ports.outcome import Anchor, SnapshotRejected
 from quiesce.fsm.ports.store import FileEntry, SavedSnapshot
 from quiesce.storage.disk import durable, tree
@@ -19,6 +18,7 @@ from quiesce.storage.format import names
 from quiesce.storage.format.manifest import LIMIT_BYTES, BadManifest, Manifest, decode
 from quiesce.storage.format.names import MANIFEST
 from quiesce.storage.parts.part import SavedFolder, check_bytes, reject
+from quiesce.util.logs import logger
 
 log = logger("quiesce.storage")
 

@@ -25,10 +25,8 @@ from pathlib import Path
 
 from attrs import frozen
 
-from quiesce.fsm.ports.logs import logger
 from quiesce.fsm.ports.outcome import SnapshotRejected
 from quiesce.fsm.ports.store import Fence, SavedSnapshot
-from quiesce.fsm.ports.strict import read
 from quiesce.storage.base.root import BaseRoot
 from quiesce.storage.disk import durable, tree
 from quiesce.storage.folder.access import (
@@ -49,9 +47,11 @@ from quiesce.storage.folder.reader import (
     read_manifest,
 )
 from quiesce.storage.format import names
-from quiesce.storage.format.jsontext import strict_loads
 from quiesce.storage.format.lineage import LineageRecord
 from quiesce.storage.format.manifest import SIGN_COMMAND, Manifest, claims_to_be
+from quiesce.util.jsontext import strict_loads
+from quiesce.util.logs import logger
+from quiesce.util.strict import read
 
 log = logger("quiesce.storage")
 

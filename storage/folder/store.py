@@ -19,9 +19,6 @@ from collections.abc import Callable, Iterable, Mapping
 from pathlib import Path
 from typing import Any, TypeVar
 
-from quiesce.fsm.ports.daemons import to_daemon
-from quiesce.fsm.ports.logs import logger
-from quiesce.fsm.ports.shielding import shield
 from quiesce.fsm.ports.store import Fence, LogAccess, Publication
 from quiesce.storage.base.store import BaseStore
 from quiesce.storage.disk import durable, tree
@@ -35,6 +32,9 @@ from quiesce.storage.format import names
 from quiesce.storage.format.manifest import normalized
 from quiesce.storage.parts.log import SMALL_BYTES, RecordLog
 from quiesce.storage.parts.part import PartFolder
+from quiesce.util.daemons import to_daemon
+from quiesce.util.logs import logger
+from quiesce.util.shielding import shield
 
 log = logger("quiesce.storage")
 T = TypeVar("T")

@@ -17,7 +17,7 @@ from typing import Any
 import msgspec
 from attrs import frozen
 
-from quiesce.fsm.ports.outcome import DAMAGED, OTHER_RELEASE, Anchor, BadValue, SnapshotRejected
+from quiesce.fsm.ports.outcome import DAMAGED, OTHER_RELEASE, Anchor, SnapshotRejected
 from quiesce.fsm.ports.store import (
     MANIFEST_BYTES,
     TOO_LONG,
@@ -26,10 +26,11 @@ from quiesce.fsm.ports.store import (
     SavedPart,
     SavedSnapshot,
 )
-from quiesce.fsm.ports.strict import read, write
 from quiesce.storage.format import names
-from quiesce.storage.format.jsontext import canonical, round_trip, strict_loads
 from quiesce.storage.format.names import MANIFEST
+from quiesce.util.errors import BadValue
+from quiesce.util.jsontext import canonical, round_trip, strict_loads
+from quiesce.util.strict import read, write
 
 _MAX_DIFFERENCES = 5  # differences to list; the rest are only counted
 

@@ -9,8 +9,8 @@ import re
 from collections.abc import Iterable, Iterator, Mapping
 from urllib.parse import quote, quote_plus, unquote
 
-from quiesce.fsm.ports.secrets import KEY_NAME, MIN_KEY_CHARS, replace_url_keys
-from quiesce.storage.journal.scanning import match_starts
+from quiesce.util.scanning import match_starts
+from quiesce.util.secrets import KEY_NAME, MIN_KEY_CHARS, replace_url_keys
 
 _CREDENTIAL = re.compile(
     "(api|app|application|access|auth|functions|security|subscription)[-_]?(key|token)"

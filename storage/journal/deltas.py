@@ -15,7 +15,7 @@ from typing import Any, Generic, NamedTuple, TypeVar
 from attrs import frozen
 from msgspec import Struct
 
-from quiesce.storage.journal.reply import Reply
+from quiesce.util.reply import Reply
 
 T = TypeVar("T")
 

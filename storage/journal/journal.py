@@ -20,6 +20,7 @@ from urllib.parse import unquote
 from attrs import evolve, field, frozen
 from msgspec import Struct
 
+from quiesce.models.trained_models import OTHER_MODEL
 from quiesce.storage.journal.credentials import recorded_route
 from quiesce.storage.journal.deltas import (
     Patch,
@@ -29,11 +30,10 @@ from quiesce.storage.journal.deltas import (
     with_excerpts,
 )
 from quiesce.storage.journal.readings import readings_before
-from quiesce.storage.journal.reply import Reply, call_id, call_number
 from quiesce.storage.journal.seeds import new_seed
-from quiesce.storage.journal.trained_models import OTHER_MODEL
 from quiesce.storage.journal.unrecorded import Unrecorded
 from quiesce.storage.journal.url_keys import UrlKeys, converted, spells_out
+from quiesce.util.reply import Reply, call_id, call_number
 
 T = TypeVar("T")
 

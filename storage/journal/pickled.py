@@ -17,7 +17,7 @@ from attrs import frozen
 
 from quiesce.storage.journal import binary_deltas
 from quiesce.storage.journal.journal import Entry, Record
-from quiesce.storage.journal.reply import Reply
+from quiesce.util.reply import Reply
 
 BASE = "x-quiesce-base"  # the header that names a reply's base
 RAISED = 500  # the status of a reply that is an exception

@@ -9,14 +9,14 @@ from typing import Any
 
 from attrs import asdict, evolve, field, frozen, validators
 
-from quiesce.fsm.ports import strict
-from quiesce.storage.journal.journal import Entry, Journal, Record
-from quiesce.storage.journal.model_apis.requests import (
+from quiesce.models.apis.requests import (
     Request,
     prefixes_of,
     without_cache_marks,
 )
-from quiesce.storage.journal.reply import call_number
+from quiesce.storage.journal.journal import Entry, Journal, Record
+from quiesce.util import strict
+from quiesce.util.reply import call_number
 
 SHELL = "shell"  # the `server` of entries that are shell commands
 _REPLY_FORMAT = ("model", "stream", "stream_options")

@@ -28,8 +28,8 @@ from quiesce.storage.journal.journal import (
     Record,
     Resumption,
 )
-from quiesce.storage.journal.reply import Reply
 from quiesce.storage.journal.unrecorded import Unrecorded
+from quiesce.util.reply import Reply
 
 VERSION = 3
 # Version 1 did not record the order of replies. Version 2 is version 3 without excerpts.

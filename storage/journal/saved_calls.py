@@ -22,7 +22,7 @@ from quiesce.storage.journal.journal import (
     ReplayMismatch,
     as_unused,
 )
-from quiesce.storage.journal.reply import Reply
+from quiesce.util.reply import Reply
 
 FUTURE = "concurrent.futures.Future"  # names the job, and the step, of a future that a run awaits
 # These begin the names of the steps that are calls of checkpointed objects (H50, H51).

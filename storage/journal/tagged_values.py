@@ -19,7 +19,7 @@ from types import NoneType
 from typing import Any
 from uuid import UUID
 
-from quiesce.fsm.ports.outcome import BadValue
+from quiesce.util.errors import BadValue
 
 TAG = "__quiesce__"
 _PLAIN = frozenset({str, int, bool, NoneType})

@@ -23,7 +23,6 @@ from collections.abc import Callable, Iterable, Mapping
 from typing import Any, NamedTuple
 from urllib.parse import unquote
 
-from quiesce.fsm.ports.secrets import redacted_urls
 from quiesce.storage.journal.credentials import (
     LONG_KEY_CHARS,
     key_arguments,
@@ -32,8 +31,9 @@ from quiesce.storage.journal.credentials import (
     looks_like_key,
     url_forms,
 )
-from quiesce.storage.journal.reply import Reply
-from quiesce.storage.journal.scanning import match_starts
+from quiesce.util.reply import Reply
+from quiesce.util.scanning import match_starts
+from quiesce.util.secrets import redacted_urls
 
 MAX_KEYS = 16  # a loop that signs its URLs has a new one for every call
 _QUERY_START = re.compile(r"\?[\w.-]")

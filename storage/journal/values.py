@@ -20,11 +20,8 @@ from types import NoneType
 from typing import Any
 from uuid import UUID
 
-from quiesce.fsm.ports.outcome import BadValue
-from quiesce.storage.format.jsontext import digest_of
 from quiesce.storage.journal import pickling
 from quiesce.storage.journal.inert_pickle import json_of_pickle
-from quiesce.storage.journal.json_values import as_json, is_json, json_key, to_builtins
 from quiesce.storage.journal.tagged_values import (
     TAG,
     is_tagged,
@@ -33,6 +30,9 @@ from quiesce.storage.journal.tagged_values import (
     tag_scalar,
     untagged,
 )
+from quiesce.util.errors import BadValue
+from quiesce.util.json_values import as_json, is_json, json_key, to_builtins
+from quiesce.util.jsontext import digest_of
 
 MAX_DEPTH = 200  # The plain form leaves out what lies deeper.
 MAX_INT_BITS = 14_000  # Python refuses to write a longer number in decimal.

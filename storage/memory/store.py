@@ -22,10 +22,10 @@ from quiesce.fsm.ports.store import Fence, FileEntry, Publication, RestoredRecor
 from quiesce.storage.base.root import BaseRoot
 from quiesce.storage.base.store import BaseDraft, BaseStore
 from quiesce.storage.format import names
-from quiesce.storage.format.jsontext import appender, line
 from quiesce.storage.format.lineage import LineageRecord
 from quiesce.storage.format.manifest import BadManifest, Manifest, decode
 from quiesce.storage.parts.part import SavedFolder
+from quiesce.util.jsontext import appender, line
 
 T = TypeVar("T")
 

@@ -18,13 +18,13 @@ from attrs import evolve, frozen
 
 from quiesce.fsm.ports.outcome import SnapshotRejected
 from quiesce.fsm.ports.store import FileEntry, Location, SavedPart
-from quiesce.fsm.ports.strict import BadInput, read
 from quiesce.storage.disk import durable, tree
 from quiesce.storage.disk.durable import CancellableLock, begin_writeback
 from quiesce.storage.disk.tree import run_all, run_parallel
 from quiesce.storage.format import names
-from quiesce.storage.format.jsontext import appender, line, loads, strict_loads
 from quiesce.storage.parts import log_index
+from quiesce.util.jsontext import appender, line, loads, strict_loads
+from quiesce.util.strict import BadInput, read
 
 _TRIAL_LINK = ".trial"
 Data = bytes | bytearray | memoryview

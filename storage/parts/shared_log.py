@@ -29,13 +29,13 @@ from typing import Annotated, Any
 import msgspec
 from attrs import define, evolve
 
-from quiesce.fsm.ports.logs import logger
 from quiesce.fsm.ports.store import FileEntry
 from quiesce.storage.disk import durable
 from quiesce.storage.disk.appender import append_durably
 from quiesce.storage.disk.tree import remove_tree
 from quiesce.storage.format.manifest import normalized
 from quiesce.storage.parts.part import PartFolder, SavedFolder
+from quiesce.util.logs import logger
 
 _log = logger("quiesce.storage")
 

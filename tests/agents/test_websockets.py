@@ -16,7 +16,7 @@ from quiesce.jobs.tools import app_of
 from quiesce.testing import check_loop
 from tests.jobs.model import served
 from tests.recovery.room import Room
-from tests.unit.quiesce._servers.resource.websocket_app import app, turn
+from tests.unit.quiesce.servers.resource.websocket_app import app, turn
 
 pytestmark = [pytest.mark.frameworks, pytest.mark.filterwarnings("ignore")]
 
@@ -220,7 +220,7 @@ def test_a_running_server_that_is_lost_while_needed_gives_no_reward(
                     await (connection.recv() if action == "recv" else connection.send(action))
         await turn(http)
 
-    monkeypatch.setattr("quiesce._replay.patches.websocket_clients.FIRST_POLL_S", 0.01)
+    monkeypatch.setattr("quiesce.replay.patches.websocket_clients.FIRST_POLL_S", 0.01)
     with served(reply_and_vanish) as url, pytest.raises(AssertionError, match="tool server failed"):
         check(loop, app_of(Tool(url=url)))
 

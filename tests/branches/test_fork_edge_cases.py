@@ -12,9 +12,9 @@ import pytest
 from starlette.responses import JSONResponse
 
 from quiesce import Refused
-from quiesce._query import inspection
 from quiesce.controller import StepRollouts
 from quiesce.participants.gym.protocol import wire
+from quiesce.query import inspection
 from tests.branches.job import PARENT, ForkableJob
 from tests.branches.support import REPLAYED, TASK, Drawing, members
 from tests.harness.job import MODEL_S, ask

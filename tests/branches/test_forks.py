@@ -10,9 +10,9 @@ import pytest
 from attrs import evolve
 
 from quiesce import Refused, rollouts
-from quiesce._query import inspection
 from quiesce.participants.data_plane.plane import CAPTURE
 from quiesce.participants.gym.protocol import wire
+from quiesce.query import inspection
 from tests.branches.job import PARENT, ForkableJob, consistent
 from tests.branches.support import REPLAYED, TASK, Drawing, Stamping, members
 from tests.harness.job import MODEL_S

@@ -7,9 +7,9 @@ import itertools
 
 import pytest
 
-from quiesce._query import inspection
 from quiesce.gym import step
 from quiesce.participants.gym.protocol import wire
+from quiesce.query import inspection
 from tests.branches.job import SAVED_TURNS, ForkableJob
 from tests.branches.support import REPLAYED, Drawing, Stamping
 from tests.harness.job import MODEL_S

@@ -9,12 +9,12 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from quiesce import rollouts
+from quiesce.models.apis import APIS, sse
+from quiesce.models.apis.scripted import response_to
 from quiesce.participants.gym.protocol import wire
 from quiesce.participants.histories.history import requests_of
 from quiesce.storage.journal.credentials import recorded_body
 from quiesce.storage.journal.deltas import Patcher
-from quiesce.storage.journal.model_apis import APIS, sse
-from quiesce.storage.journal.model_apis.scripted import response_to
 from tests.branches.job import PARENT, ForkableJob
 from tests.recovery.job import simulated
 

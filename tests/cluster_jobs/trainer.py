@@ -18,9 +18,9 @@ import ray
 import workload
 
 import quiesce
-from quiesce.fsm.ports.daemons import to_daemon
 from quiesce.gym import step
 from quiesce.jobs.cluster import appender
+from quiesce.util.daemons import to_daemon
 
 MODEL = sys.argv[1]
 UNPICKLABLE = threading.Lock()  # This forces workers to import this script.

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from quiesce._testing.memory import MemoryParticipant
+from quiesce.checks.memory import MemoryParticipant
 from quiesce.testing import Conformance
 
 

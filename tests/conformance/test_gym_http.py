@@ -10,10 +10,7 @@ from typing import Any
 import httpx
 import pytest
 
-from quiesce._servers.agent.server import AgentServer
-from quiesce._servers.policy.server import PolicyServer
-from quiesce._servers.resource.server import ResourceServer
-from quiesce._testing.conformance.plugin import ConformanceBase
+from quiesce.checks.conformance.plugin import ConformanceBase
 from quiesce.fsm.ports.participant import Attempt, Restore
 from quiesce.participants.data_plane.memory import MemoryDataPlane
 from quiesce.participants.gym.client.actor import GymCoordinator
@@ -21,6 +18,9 @@ from quiesce.participants.gym.client.client import GymServer
 from quiesce.participants.gym.participant import Gym
 from quiesce.participants.gym.protocol import wire
 from quiesce.participants.gym.saved.agents import RetainedResult
+from quiesce.servers.agent.server import AgentServer
+from quiesce.servers.policy.server import PolicyServer
+from quiesce.servers.resource.server import ResourceServer
 from quiesce.testing import Conformance
 from tests.gym_world import TOKEN, Counter, play, run_request
 from tests.harness.model import MockModel

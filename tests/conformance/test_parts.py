@@ -9,9 +9,9 @@ from typing import Any
 
 import pytest
 
-from quiesce._testing.conformance.barrier import BarrierConformance
-from quiesce._testing.conformance.data_plane import CaptureSinkConformance
-from quiesce._testing.conformance.rl_state import RlStateConformance
+from quiesce.checks.conformance.barrier import BarrierConformance
+from quiesce.checks.conformance.data_plane import CaptureSinkConformance
+from quiesce.checks.conformance.rl_state import RlStateConformance
 from quiesce.participants.controller.controller import RlController
 from quiesce.participants.data_plane.barrier import AsyncBarrier
 from quiesce.participants.data_plane.memory import MemoryDataPlane

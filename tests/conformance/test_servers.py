@@ -12,13 +12,13 @@ from typing import Any
 import httpx
 import pytest
 
-from quiesce._servers.agent.server import AgentServer
-from quiesce._servers.policy.server import PolicyServer
-from quiesce._servers.resource.server import ResourceServer
-from quiesce._testing.conformance import servers
-from quiesce._testing.conformance.rules import ConformanceFailure
+from quiesce.checks.conformance import servers
+from quiesce.checks.conformance.rules import ConformanceFailure
 from quiesce.gym import ProgramServer
 from quiesce.participants.gym.protocol import wire
+from quiesce.servers.agent.server import AgentServer
+from quiesce.servers.policy.server import PolicyServer
+from quiesce.servers.resource.server import ResourceServer
 from quiesce.testing import ServerConformance
 from tests.gym_world import Counter, Rows
 from tests.integration.http_support import serving

@@ -14,8 +14,8 @@ from typing import Any
 import pytest
 
 from quiesce import Attempt, MemoryParticipant, Participant, Refused, Restore, Unavailable
-from quiesce._testing.conformance import rules
-from quiesce._testing.conformance.rules import ConformanceRule
+from quiesce.checks.conformance import rules
+from quiesce.checks.conformance.rules import ConformanceRule
 from quiesce.fsm.ports.store import FileEntry, SavedPart
 from quiesce.testing import Conformance
 from tests.conformance.memory import MemorySuite

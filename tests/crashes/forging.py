@@ -8,10 +8,10 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
 
-from quiesce._servers.hold.part import trusted_json_line
-from quiesce.storage.format.jsontext import canonical
+from quiesce.servers.hold.part import trusted_json_line
 from quiesce.storage.format.manifest import _digest
 from quiesce.storage.format.names import MANIFEST
+from quiesce.util.jsontext import canonical
 
 Place = tuple[str, int, tuple[str | int, ...]]  # file, line, keys
 

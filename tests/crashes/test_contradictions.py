@@ -14,8 +14,8 @@ from typing import Any
 import pytest
 
 from quiesce import Restored
-from quiesce._query import inspection
 from quiesce.fsm.ports.outcome import SnapshotRejected
+from quiesce.query import inspection
 from quiesce.storage.format.names import MANIFEST
 from tests.crashes.forging import places, put, rewrite
 from tests.crashes.saved_job import SavedJob, ThreeSpeeds, with_saved_job

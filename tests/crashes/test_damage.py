@@ -13,8 +13,8 @@ from pathlib import Path
 
 import pytest
 
-from quiesce._query import inspection
 from quiesce.fsm.ports.outcome import SnapshotRejected
+from quiesce.query import inspection
 from quiesce.storage.format.names import MANIFEST
 from tests.crashes.saved_job import SavedJob, ThreeSpeeds, calls_of, run_cli, with_saved_job
 from tests.harness.job import InProcessTrainer

@@ -22,7 +22,6 @@ from types import SimpleNamespace
 
 from attrs import frozen
 
-from quiesce._monitoring import watch
 from quiesce.fsm.ports.outcome import (
     Aborted,
     Restored,
@@ -31,6 +30,7 @@ from quiesce.fsm.ports.outcome import (
     Skipped,
     SnapshotRejected,
 )
+from quiesce.monitoring import watch
 from quiesce.storage.disk import durable, tree
 from tests.cluster import JobAttempt
 from tests.crashes.trainer import SERVERS

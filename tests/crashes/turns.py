@@ -11,7 +11,7 @@ from typing import Any
 
 import pytest
 
-from quiesce._monitoring import watch
+from quiesce.monitoring import watch
 from quiesce.storage.disk import durable
 from quiesce.storage.folder import store
 from tests.harness.processes import DISK_S, ProcessLoop

@@ -8,11 +8,11 @@ from pathlib import Path
 import pytest
 
 from quiesce import Preempted
-from quiesce._query.locations import INTERRUPTED, OK, REFUSED, USAGE
 from quiesce.cli import COMMANDS, command
 from quiesce.cli.command import parsers
 from quiesce.cli.run import REPEATS_EFFECTS, SOME_FAILED
 from quiesce.jobs.shared_settings import SHARED
+from quiesce.query.locations import INTERRUPTED, OK, REFUSED, USAGE
 from tests.docs import nights
 from tests.fresh import REPOSITORY
 

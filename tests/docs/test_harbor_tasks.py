@@ -3,7 +3,7 @@
 import re
 import typing
 
-from quiesce._servers.terminal.harbor_keys import KEYS, Treatment
+from quiesce.sandboxes.terminal.harbor_keys import KEYS, Treatment
 from tests.fresh import REPOSITORY
 
 

@@ -4,22 +4,22 @@ from __future__ import annotations
 
 import pytest
 
-from quiesce._monitoring import history
-from quiesce._replay import event_loop
-from quiesce._sandbox import workspace
-from quiesce._sandbox.inside import shell
-from quiesce._servers.hold import gate, writing
-from quiesce._servers.http import limits
-from quiesce._servers.program import attempt, commands, gateway, saver
-from quiesce._servers.resource import sessions
 from quiesce.cli import command, list_snapshots
-from quiesce.fsm.ports import store, strict
+from quiesce.fsm.ports import store
+from quiesce.monitoring import history
 from quiesce.participants.controller import recovery_steps
 from quiesce.participants.data_plane import plane as data_plane
 from quiesce.participants.gym.client import retire_queue
+from quiesce.replay import event_loop
+from quiesce.sandboxes.backends import workspace
+from quiesce.sandboxes.backends.inside import shell
+from quiesce.sandboxes.program import attempt, commands, gateway, saver
+from quiesce.servers.hold import gate, writing
+from quiesce.servers.http import limits
+from quiesce.servers.resource import sessions
 from quiesce.storage.disk import tree
-from quiesce.storage.journal import reply
 from quiesce.storage.parts import part
+from quiesce.util import reply, strict
 from tests.fresh import REPOSITORY
 
 KIB, MIB = 1 << 10, 1 << 20

@@ -19,8 +19,8 @@ import pytest
 from attrs import evolve, frozen
 
 from quiesce import Saved, Skipped, SkipReason
-from quiesce._monitoring import watch
 from quiesce.cli import main as cli
+from quiesce.monitoring import watch
 from quiesce.storage.disk import durable, tree
 from tests.docs.snippets import prints_as_said
 from tests.faults.disk import NoThreads

@@ -16,7 +16,7 @@ from starlette.responses import JSONResponse, Response
 from starlette.routing import Route
 
 import quiesce
-from quiesce.storage.journal.model_apis.scripted import response_to
+from quiesce.models.apis.scripted import response_to
 from tests.fresh import REPOSITORY
 from tests.jobs.model import served, wait_until
 from tests.jobs.support import descendants, finish, python, saved_turns, wait_until_gone

@@ -17,9 +17,9 @@ from typing import Any
 
 from starlette.responses import JSONResponse
 
-from quiesce._testing.in_process import InProcess
-from quiesce._testing.loop_check.model import ScriptedModel, numbered
-from quiesce._testing.one_rollout import TOKEN
+from quiesce.checks.in_process import InProcess
+from quiesce.checks.loop_check.model import ScriptedModel, numbered
+from quiesce.checks.one_rollout import TOKEN
 from quiesce.gym import AgentServer, PolicyServer, serve
 from quiesce.participants.data_plane.memory import MemoryDataPlane
 

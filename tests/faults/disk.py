@@ -13,7 +13,7 @@ from typing import Any
 import pytest
 from attrs import frozen
 
-from quiesce._monitoring import watch
+from quiesce.monitoring import watch
 from quiesce.storage.disk import durable, tree
 
 # fmt: off

@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from quiesce._testing.virtual_time import run
+from quiesce.checks.virtual_time import run
 from quiesce.fsm.ports.config import EngineConfig
 from quiesce.fsm.ports.outcome import Aborted, Restored, RestoreFailed, Saved
 from quiesce.fsm.running.engine import SnapshotEngine

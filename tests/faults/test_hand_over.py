@@ -9,7 +9,7 @@ import httpx
 import pytest
 from attrs import define, field
 
-from quiesce._testing.virtual_time import run
+from quiesce.checks.virtual_time import run
 from quiesce.fsm.ports.config import EngineConfig
 from quiesce.fsm.ports.outcome import Anchor, Restored, RestoreFailed, Saved
 from quiesce.fsm.ports.participant import Elsewhere, Participant

@@ -6,9 +6,9 @@ from typing import Any
 
 import pytest
 
-from quiesce._servers.http.asgi import is_control, segments
-from quiesce.fsm.ports.secrets import redacted, redacted_url
+from quiesce.servers.http.asgi import is_control, segments
 from quiesce.storage.journal.credentials import is_credential, recorded_route
+from quiesce.util.secrets import redacted, redacted_url
 from tests.growth.cpu_time import assert_linear
 
 

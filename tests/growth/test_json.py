@@ -10,11 +10,12 @@ from typing import Any
 
 import pytest
 
-from quiesce._servers.http.asgi import parse_message
-from quiesce.fsm.ports.outcome import BadValue, Refused
-from quiesce.fsm.ports.strict import encoded
+from quiesce.fsm.ports.outcome import Refused
 from quiesce.participants.gym.protocol import wire
-from quiesce.storage.format.jsontext import strict_loads
+from quiesce.servers.http.asgi import parse_message
+from quiesce.util.errors import BadValue
+from quiesce.util.jsontext import strict_loads
+from quiesce.util.strict import encoded
 from tests.growth.cpu_time import assert_linear
 
 

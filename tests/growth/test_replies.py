@@ -14,12 +14,12 @@ import aiohttp
 import httpx
 import pytest
 
-from quiesce._replay.context import current_run
-from quiesce._replay.event_loop import YIELD_EVERY_BYTES
-from quiesce._servers.agent.calls import response_of
-from quiesce._servers.policy import capture
-from quiesce.storage.journal.model_apis import sse
-from quiesce.storage.journal.reply import Reply
+from quiesce.models.apis import sse
+from quiesce.replay.context import current_run
+from quiesce.replay.event_loop import YIELD_EVERY_BYTES
+from quiesce.servers.agent.calls import response_of
+from quiesce.servers.policy import capture
+from quiesce.util.reply import Reply
 from tests.growth.cpu_time import assert_linear
 from tests.gym_world import GymHarness
 from tests.streaming import BODY, DONE, Model, chunk, stripped

@@ -12,7 +12,7 @@ from typing import Any
 
 import pytest
 
-from quiesce._monitoring import history
+from quiesce.monitoring import history
 from quiesce.storage.folder.root import Root
 from quiesce.storage.folder.store import FolderStore
 from quiesce.storage.format.lineage import LineageRecord, abandoned_snapshots

@@ -6,7 +6,7 @@ import asyncio
 import asyncio.runners
 import functools
 
-from quiesce._testing.virtual_time import VirtualTimeLoop
+from quiesce.checks.virtual_time import VirtualTimeLoop
 
 
 @functools.cache

@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from typing import Any
 
 from quiesce import Anchor
-from quiesce._testing.memory import MemoryParticipant
+from quiesce.checks.memory import MemoryParticipant
 from quiesce.fsm.ports.config import EngineConfig
 from quiesce.fsm.ports.outcome import Saved
 from quiesce.fsm.running.engine import SnapshotEngine

@@ -15,9 +15,6 @@ import httpx
 from attrs import evolve
 
 from quiesce import Anchor, Config, Engine, FolderStore, Restored, Saved, SaveOutcome
-from quiesce._servers.agent.server import AgentServerCore, AgentSettings
-from quiesce._servers.policy.server import PolicyServer
-from quiesce._servers.resource.server import ResourceServer
 from quiesce.fsm.ports.participant import Participant
 from quiesce.fsm.tables import hold
 from quiesce.participants.controller.controller import RlController
@@ -34,6 +31,9 @@ from quiesce.participants.gym.participant import Gym
 from quiesce.participants.gym.protocol import wire
 from quiesce.participants.gym.protocol.placement import service_of
 from quiesce.rollouts import Runner
+from quiesce.servers.agent.server import AgentServerCore, AgentSettings
+from quiesce.servers.policy.server import PolicyServer
+from quiesce.servers.resource.server import ResourceServer
 from tests.gym_world import TOKEN, Counter
 from tests.harness.model import MockModel
 from tests.harness.network import Host, Network, url_of

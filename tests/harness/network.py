@@ -9,8 +9,8 @@ from typing import Any
 import httpx
 from attrs import define, field, frozen
 
-from quiesce._servers.http.asgi import call_buffered
-from quiesce._testing.in_process import build_scope
+from quiesce.checks.in_process import build_scope
+from quiesce.servers.http.asgi import call_buffered
 from tests.harness.processes import OWN, Process, this_loop
 
 

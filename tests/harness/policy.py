@@ -7,10 +7,10 @@ from typing import Any
 
 import httpx
 
-from quiesce._servers.policy.tokens.routes import CHAT
-from quiesce._testing.in_process import InProcess
+from quiesce.checks.in_process import InProcess
 from quiesce.gym import PolicyServer
 from quiesce.participants.gym.protocol import wire
+from quiesce.servers.policy.tokens.routes import CHAT
 from tests.gym_world import TOKEN, Rows, control
 from tests.harness.model import MockModel
 

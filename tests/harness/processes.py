@@ -23,7 +23,7 @@ from typing import Any, Literal
 from attrs import define, field
 from starlette.middleware.exceptions import ExceptionMiddleware
 
-from quiesce._testing.virtual_time import VirtualTimeLoop
+from quiesce.checks.virtual_time import VirtualTimeLoop
 
 DISK_S = 0.0005  # The duration of any work that is handed to a thread.
 LATENCY_S = (0.0005, 0.002)  # The range of a message's one-way latency.

@@ -12,10 +12,10 @@ import pytest
 from attrs import evolve
 
 from quiesce import Aborted, AbortReason, Attempt, Config, Refused, Saved
-from quiesce._query.inspection import verify
-from quiesce._servers.hold import writing
 from quiesce.participants.data_plane.participant import DataPlanePart
 from quiesce.participants.gym.protocol import wire
+from quiesce.query.inspection import verify
+from quiesce.servers.hold import writing
 from quiesce.storage.folder.draft import FolderPart
 from tests.harness.job import MODEL_S, InProcessJob
 from tests.harness.processes import OWN, run

@@ -11,10 +11,10 @@ from typing import Any
 import httpx
 import pytest
 
-from quiesce._query.inspection import show, verify
 from quiesce.fsm.ports.outcome import RestoreFailed, Saved
 from quiesce.fsm.tables import hold
 from quiesce.participants.data_plane.plane import CAPTURE
+from quiesce.query.inspection import show, verify
 from tests.harness.job import MODEL_S, TURNS, TWO_ACTORS, InProcessJob, ask
 from tests.harness.network import Call
 from tests.harness.processes import run

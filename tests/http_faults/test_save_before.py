@@ -10,7 +10,7 @@ import pytest
 from starlette.requests import Request
 
 from quiesce import Aborted, Config, Saved, SaveOutcome
-from quiesce._monitoring.watch import outcome_to_json
+from quiesce.monitoring.watch import outcome_to_json
 from quiesce.participants.gym.protocol import wire
 from quiesce.storage.folder.maintenance import read_catalog
 from tests.gym_world import Counter

@@ -10,10 +10,10 @@ from typing import Any
 import pytest
 
 from quiesce import Config, Saved
-from quiesce._query.inspection import verify
-from quiesce._replay.scheduler import Scheduler
 from quiesce.fsm.running.timing import now_s
 from quiesce.participants.gym.saved import chunked_records
+from quiesce.query.inspection import verify
+from quiesce.replay.scheduler import Scheduler
 from quiesce.storage.parts import log
 from tests.branches.support import REPLAYED
 from tests.harness.job import MODEL_S, InProcessJob

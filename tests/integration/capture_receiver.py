@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import argparse
 
-from quiesce._servers.policy.sink import receiver
-from quiesce._servers.serve import serve
 from quiesce.participants.data_plane.memory import MemoryDataPlane
+from quiesce.servers.policy.sink import receiver
+from quiesce.servers.serve import serve
 
 if __name__ == "__main__":
     parser = argparse.ArgumentParser()

@@ -11,7 +11,7 @@ from typing import Any
 
 import uvicorn
 
-from quiesce._servers.http import header_limits
+from quiesce.servers.http import header_limits
 
 PARSERS = {
     "auto": header_limits.PROTOCOL,

@@ -5,9 +5,9 @@ import sys
 
 from starlette.responses import JSONResponse
 
-from quiesce._servers.hold.shutdown import _SCOPE_KEY
 from quiesce.gym import AgentServer, HttpSink, PolicyServer, serve
 from quiesce.participants.gym.protocol import shutdown
+from quiesce.servers.hold.shutdown import _SCOPE_KEY
 
 TOKEN = "secret"
 

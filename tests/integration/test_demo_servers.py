@@ -20,8 +20,8 @@ from quiesce.demo.options import Options
 from quiesce.demo.processes import free_ports
 from quiesce.demo.servers import TOKEN
 from quiesce.demo.spec import Spec
-from quiesce.fsm.ports.strict import read, write
 from quiesce.participants.gym.protocol import wire
+from quiesce.util.strict import read, write
 
 pytestmark = pytest.mark.slow
 SECRET = {"Authorization": "Bearer secret"}

@@ -19,10 +19,6 @@ from starlette.requests import Request
 from starlette.responses import JSONResponse
 from starlette.routing import Route
 
-from quiesce._servers.agent.server import AgentServer
-from quiesce._servers.hold import gate
-from quiesce._servers.policy.server import PolicyServer
-from quiesce._servers.resource.server import ResourceServer
 from quiesce.fsm.ports.config import EngineConfig
 from quiesce.fsm.ports.outcome import Aborted, AbortReason, Refused, RestoreFailed, Saved
 from quiesce.fsm.ports.participant import Attempt, Facts, Participant, Restore
@@ -32,6 +28,10 @@ from quiesce.participants.gym.client.actor import GymCoordinator
 from quiesce.participants.gym.client.client import GymServer
 from quiesce.participants.gym.participant import Gym
 from quiesce.participants.gym.protocol import wire
+from quiesce.servers.agent.server import AgentServer
+from quiesce.servers.hold import gate
+from quiesce.servers.policy.server import PolicyServer
+from quiesce.servers.resource.server import ResourceServer
 from quiesce.storage.folder.store import FolderStore
 from tests.gym_support import run, until
 from tests.harness.model import MockModel

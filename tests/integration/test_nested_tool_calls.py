@@ -21,9 +21,6 @@ from starlette.requests import Request
 from starlette.responses import JSONResponse
 from starlette.routing import Route
 
-from quiesce._servers.agent.server import AgentServer
-from quiesce._servers.policy.server import PolicyServer
-from quiesce._servers.resource.server import ResourceServer
 from quiesce.fsm.ports.config import EngineConfig
 from quiesce.fsm.ports.outcome import Saved
 from quiesce.fsm.ports.participant import Attempt, Facts, Participant
@@ -32,6 +29,9 @@ from quiesce.participants.data_plane.memory import MemoryDataPlane
 from quiesce.participants.gym.client.actor import GymCoordinator
 from quiesce.participants.gym.client.client import GymServer
 from quiesce.participants.gym.participant import Gym
+from quiesce.servers.agent.server import AgentServer
+from quiesce.servers.policy.server import PolicyServer
+from quiesce.servers.resource.server import ResourceServer
 from quiesce.storage.folder.store import FolderStore
 from tests.gym_support import run
 from tests.gym_world import TOKEN, run_request

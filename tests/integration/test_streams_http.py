@@ -11,10 +11,10 @@ import httpx
 from starlette.requests import Request
 from starlette.responses import Response
 
-from quiesce._servers.agent.server import AgentServer
-from quiesce._servers.policy.server import PolicyServer
-from quiesce.fsm.ports import strict
 from quiesce.participants.gym.protocol import wire
+from quiesce.servers.agent.server import AgentServer
+from quiesce.servers.policy.server import PolicyServer
+from quiesce.util import strict
 from tests.gym_world import TOKEN, Rows, run_request, until
 from tests.integration.http_support import Ports, served
 from tests.streaming import BODY, DONE, MARKS, Model, chunk, stripped, words_of

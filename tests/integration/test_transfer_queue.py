@@ -27,7 +27,7 @@ tq = pytest.importorskip("transfer_queue")
 from tensordict import TensorDict  # noqa: E402
 
 from quiesce import Config, Engine, Saved  # noqa: E402
-from quiesce._testing.conformance.data_plane import ROW, DataPlaneConformance  # noqa: E402
+from quiesce.checks.conformance.data_plane import ROW, DataPlaneConformance  # noqa: E402
 from quiesce.fsm.ports.outcome import Refused, SnapshotRejected, Unavailable  # noqa: E402
 from quiesce.participants.data_plane.plane import CAPTURE, TRAIN  # noqa: E402
 from quiesce.participants.transfer_queue.participant import TransferQueue  # noqa: E402

@@ -167,7 +167,7 @@ async def _rank(request):
     """Answer a member once a file with its number exists."""
     folder, member = Path(request.query_params["folder"]), request.query_params["member"]
     quiet_s = float(request.query_params["quiet_s"])
-    sys.modules["quiesce._servers.resource.group_answers"].QUIET_S = quiet_s
+    sys.modules["quiesce.servers.resource.group_answers"].QUIET_S = quiet_s
     (folder / f"call-{uuid.uuid4().hex}").write_text(str(os.getpid()))
     while not (folder / member).exists():  # noqa: ASYNC110
         await asyncio.sleep(0.01)

@@ -9,8 +9,8 @@ import time
 from collections import defaultdict
 from concurrent.futures import ThreadPoolExecutor, wait
 
-from quiesce._servers.agent import followers
 from quiesce.gym import step
+from quiesce.servers.agent import followers
 from tests.jobs.sharing_agents import chat, chat_blocking
 
 SHORT_S = 0.02

@@ -27,8 +27,8 @@ REPOSITORY = str(Path(__file__).parents[2])
 SUPERVISOR = "quiesce.jobs.supervisor"
 PRELOADED = (
     SUPERVISOR,
-    "quiesce._query.search",
-    "quiesce.batch.run",
+    "quiesce.query.search",
+    "quiesce.run.run",
     "quiesce.cli.check_tasks",
     "quiesce.jobs.blocking",
     "anyio._backends._asyncio",
@@ -173,9 +173,9 @@ def _renumber(descriptors, numbers):
 
 
 def _preload():
-    from quiesce.fsm.ports import strict
     from quiesce.fsm.running import gc_control
     from quiesce.participants.gym.protocol import wire
+    from quiesce.util import strict
 
     gc.disable()
     for module in PRELOADED:

@@ -11,7 +11,7 @@ from starlette.responses import JSONResponse, Response
 from starlette.routing import Route
 
 import quiesce
-from quiesce._replay import environments
+from quiesce.replay import environments
 
 sessions = set()
 failed = set()

@@ -3,8 +3,8 @@
 import asyncio
 import contextlib
 
-from quiesce._replay.context import current_run
-from quiesce._replay.executing import current_watch
+from quiesce.replay.context import current_run
+from quiesce.replay.executing import current_watch
 from tests.jobs import agents
 
 

@@ -13,8 +13,8 @@ from starlette.requests import Request
 from starlette.responses import JSONResponse, Response
 from starlette.routing import Route
 
-from quiesce._servers.agent import withholding
 from quiesce.gym import step
+from quiesce.servers.agent import withholding
 
 client = httpx.AsyncClient(timeout=None, verify=False)
 TOTALS = {}

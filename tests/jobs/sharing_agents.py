@@ -12,8 +12,8 @@ from pathlib import Path
 
 import httpx
 
-from quiesce._servers.agent import memory_waits
 from quiesce.gym import step
+from quiesce.servers.agent import memory_waits
 
 SIZE = 3
 

@@ -6,8 +6,8 @@ import os
 
 import httpx
 
-from quiesce._sandbox.failures import HostUnusable
 from quiesce.sandbox import OverlaySandbox
+from quiesce.sandboxes.backends.failures import HostUnusable
 
 CHAT = "http://policy/v1/chat/completions"
 

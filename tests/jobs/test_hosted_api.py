@@ -7,9 +7,9 @@ from email.utils import format_datetime
 import httpx
 import pytest
 
-from quiesce._servers.runs.retries import SEND_ONCE, retry_after_s
 from quiesce.jobs.workers import hosted_api
 from quiesce.jobs.workers.hosted_api import HostedApi
+from quiesce.servers.runs.retries import SEND_ONCE, retry_after_s
 
 KEY = "sk-0123456789"
 

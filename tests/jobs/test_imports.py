@@ -39,29 +39,29 @@ if __name__ == "__main__":
     asyncio.run(main(sys.argv[1]))
 """
 UNUSED = (
-    "_query.saved",
-    "_sandbox.port",
-    "_servers.policy.tokens.sglang",
-    "_servers.policy.tokens.vllm",
-    "_servers.program.server",
-    "_servers.terminal.commands",
+    "query.saved",
+    "sandboxes.backends.port",
+    "servers.policy.tokens.sglang",
+    "servers.policy.tokens.vllm",
+    "sandboxes.program.server",
+    "sandboxes.terminal.commands",
     "participants.histories.conversation",
     "participants.local.run",
     "participants.local.sessions",
 )
 UNUSED_LIBRARIES = ("httpx._main", "importlib.metadata", "pygments", "rich")
 ONLY_IN_SERVERS = (
-    "_replay.scheduler",
-    "_servers.hold",
-    "_servers.policy.server",
-    "_servers.resource.sessions",
-    "_servers.runs.server",
+    "replay.scheduler",
+    "servers.hold",
+    "servers.policy.server",
+    "servers.resource.sessions",
+    "servers.runs.server",
     "participants.gym.saved",
 )
 ONLY_IN_TRAINER = (
-    "_engine",
-    "_monitoring",
-    "_query",
+    "engine",
+    "monitoring",
+    "query",
     "participants.controller",
     "participants.gym.participant",
     "participants.histories",

@@ -5,7 +5,7 @@ import json
 
 import pytest
 
-from quiesce._servers.http.listening import serving
+from quiesce.servers.http.listening import serving
 from tests.jobs import outside_agents as outside
 from tests.jobs.model import wait_until
 from tests.jobs.support import descendants, finish, python, wait_until_gone

@@ -9,7 +9,7 @@ import pytest
 from starlette.responses import JSONResponse
 
 from quiesce import Refused
-from quiesce._servers.http.listening import serving
+from quiesce.servers.http.listening import serving
 from tests.jobs import parallel_shell as shell
 from tests.jobs.model import until, wait_until
 from tests.jobs.parallel_shell import AFTER, AMID, BEFORE, HISTORY, ONE_OPEN

@@ -5,7 +5,7 @@ import pkgutil
 import pytest
 
 from quiesce import Job
-from quiesce._replay.patches.table import PATCHES
+from quiesce.replay.patches.table import PATCHES
 from tests.jobs import patch_scan
 
 pytestmark = pytest.mark.new_interpreters

@@ -5,7 +5,7 @@ import sys
 
 import pytest
 
-from quiesce._sandbox import bubblewrap, private
+from quiesce.sandboxes.backends import bubblewrap, private
 from tests.jobs.run_folder import PROGRAM, Folder
 from tests.jobs.support import finish, python
 from tests.sandboxes import needs_bubblewrap

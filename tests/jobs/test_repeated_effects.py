@@ -5,11 +5,11 @@ import json
 from functools import partial
 
 from quiesce import Job, Tool
-from quiesce.batch.results_file import ResultsFile
-from quiesce.batch.rollout_result import RolloutResult
-from quiesce.batch.summary import BatchSummary
 from quiesce.cli import main
 from quiesce.participants.controller.training_rows import with_all_resumptions
+from quiesce.run.results_file import ResultsFile
+from quiesce.run.rollout_result import RolloutResult
+from quiesce.run.summary import BatchSummary
 from tests.jobs import drilled_agents, stateful_agents
 from tests.jobs.agents import TOOL
 from tests.jobs.model import served, until, wait_until

@@ -7,9 +7,9 @@ from starlette.requests import Request
 from starlette.responses import JSONResponse
 
 from quiesce import Job, JobError, cli
-from quiesce._servers.http.listening import serving
 from quiesce.demo.processes import free_ports
 from quiesce.jobs.checks.replica_check import check_replicas
+from quiesce.servers.http.listening import serving
 from tests.jobs.model import served
 
 KEY = "key-of-this-test"

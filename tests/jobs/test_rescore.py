@@ -6,8 +6,8 @@ import textwrap
 import pytest
 from starlette.responses import JSONResponse
 
-from quiesce.batch.results_file import ResultsFile
-from quiesce.batch.summary import BatchSummary
+from quiesce.run.results_file import ResultsFile
+from quiesce.run.summary import BatchSummary
 from tests.jobs.model import Model, reply_to, wait_until
 from tests.jobs.run_folder import PROGRAM, Folder
 from tests.jobs.support import finish

@@ -10,12 +10,12 @@ from unittest import mock
 import pytest
 
 from quiesce import Job, TooManyFailures
-from quiesce._query import saved
 from quiesce.controller import DataPlanePart, MemoryDataPlane
 from quiesce.jobs.lifecycle import runtime
 from quiesce.jobs.reporting.step_log import StepLog, read_steps
 from quiesce.participants.data_plane import log_plane
 from quiesce.participants.gym.client.actor import GymCoordinator
+from quiesce.query import saved
 from quiesce.rollouts import read
 from quiesce.storage.parts.shared_log import LogWriter
 from tests.jobs.model import until, wait_until

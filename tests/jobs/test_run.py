@@ -14,8 +14,8 @@ import pytest
 from attrs import evolve
 from starlette.responses import JSONResponse
 
-from quiesce.batch.settings import BatchSettings
 from quiesce.cli import main
+from quiesce.run.settings import BatchSettings
 from tests.jobs import agents
 from tests.jobs.model import wait_until
 from tests.jobs.run_folder import AGENT, PROGRAM, Folder

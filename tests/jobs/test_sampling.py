@@ -10,10 +10,10 @@ from starlette.requests import Request
 from starlette.responses import JSONResponse, Response
 
 from quiesce import Job, cli
+from quiesce.models.sampling import checked_sampling
 from quiesce.participants.controller.training_rows import assemble
 from quiesce.participants.data_plane.joining import with_current_columns
 from quiesce.participants.gym.protocol import wire
-from quiesce.storage.journal.sampling import checked_sampling
 from tests.gym_world import GymHarness
 from tests.harness.model import ANY_PATH, MockModel
 

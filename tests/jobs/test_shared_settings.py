@@ -11,12 +11,12 @@ import pytest
 from attrs import asdict
 
 from quiesce import Job
-from quiesce.batch.settings import BatchSettings
 from quiesce.cli import COMMANDS, main
 from quiesce.cli.command import parsers
 from quiesce.jobs.lifecycle.runtime import BACKEND
 from quiesce.jobs.shared_settings import REQUIRED, SHARED
 from quiesce.object_store import BucketStore
+from quiesce.run.settings import BatchSettings
 from tests.jobs.limited_agents import (
     catches_everything,
     judged_at_each_turn,

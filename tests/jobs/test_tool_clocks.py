@@ -12,8 +12,8 @@ from starlette.requests import Request
 from starlette.responses import JSONResponse, Response, StreamingResponse
 
 from quiesce import Job, Tool
-from quiesce._servers.agent import hidden_progress
 from quiesce.participants.gym.protocol import work
+from quiesce.servers.agent import hidden_progress
 from tests.jobs.agents import client
 from tests.jobs.drilled_agents import _request
 from tests.jobs.model import served, until

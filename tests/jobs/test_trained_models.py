@@ -8,9 +8,9 @@ import pytest
 
 from quiesce import Job, JobError, cli
 from quiesce.jobs.checks.model_check import ModelCheck
+from quiesce.models.trained_models import TrainedModels
 from quiesce.participants.controller.training_rows import assemble
 from quiesce.participants.data_plane.joining import with_current_columns
-from quiesce.storage.journal.trained_models import TrainedModels
 from tests.gym_world import GymHarness
 from tests.program_world import DictSandbox, ProgramServerHarness, saved_at
 

@@ -9,13 +9,13 @@ import pytest
 
 import quiesce.verl
 from quiesce import JobError
-from quiesce._verl.failures import FailureStreak
-from quiesce._verl.job import BlockingSubmittingJob, SubmittingJob
-from quiesce._verl.rows import UNCUT, outputs_of
-from quiesce._verl.settings import MODEL, ROLLOUT, VLLM, Settings, warn_if_untested
-from quiesce._verl.updates import FixedUpdates
+from quiesce.integrations.verl.failures import FailureStreak
+from quiesce.integrations.verl.job import BlockingSubmittingJob, SubmittingJob
+from quiesce.integrations.verl.rows import UNCUT, outputs_of
+from quiesce.integrations.verl.settings import MODEL, ROLLOUT, VLLM, Settings, warn_if_untested
+from quiesce.integrations.verl.updates import FixedUpdates
 from quiesce.jobs.results import FailedReward, Rollout
-from quiesce.storage.journal.sampling import NEUTRAL
+from quiesce.models.sampling import NEUTRAL
 from tests.fresh import REPOSITORY
 from tests.jobs.support import expected, options
 

@@ -19,7 +19,7 @@ from starlette.routing import Route
 
 import quiesce
 from quiesce import FolderStore
-from quiesce._testing import virtual_time
+from quiesce.checks import virtual_time
 from quiesce.fsm.ports.outcome import Skipped, SkipReason
 from quiesce.fsm.running.timing import now_s
 from quiesce.jobs.lifecycle.engine import JobEngine

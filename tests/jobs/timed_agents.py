@@ -21,8 +21,8 @@ import anyio.to_thread
 import httpx
 
 from quiesce import checkpointed
-from quiesce._replay.context import current_run
 from quiesce.gym import step
+from quiesce.replay.context import current_run
 from tests.jobs.agents import blocking_client, client
 from tests.jobs.drilled_agents import _request
 from tests.jobs.model import wait_until

@@ -13,10 +13,10 @@ from typing import Any
 
 import httpx
 
-from quiesce._monitoring.history import HISTORY
 from quiesce.demo.events import LogTail
 from quiesce.demo.processes import ProcessGroup, free_ports
 from quiesce.demo.trainer import Anchors
+from quiesce.monitoring.history import HISTORY
 from quiesce.participants.gym.protocol import wire
 from quiesce.storage.folder.maintenance import read_catalog
 from quiesce.storage.folder.reader import verify_snapshot

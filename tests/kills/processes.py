@@ -17,11 +17,6 @@ from typing import Any
 from attrs import frozen
 
 from quiesce import Anchor, Config, Engine, FolderStore, Participant
-from quiesce._servers.agent.server import AgentServer
-from quiesce._servers.policy.server import PolicyServer
-from quiesce._servers.policy.sink import HttpSink, receiving
-from quiesce._servers.resource.server import ResourceServer
-from quiesce._servers.serve import serve
 from quiesce.demo.spec import write_atomically
 from quiesce.demo.trainer import BOOTSTRAP, Anchors, TrainPump, log_to_stderr
 from quiesce.participants.controller.controller import RlController
@@ -37,6 +32,11 @@ from quiesce.participants.gym.client.client import GymServer
 from quiesce.participants.gym.client.ray_handle import as_local_actor
 from quiesce.participants.gym.participant import Gym
 from quiesce.participants.gym.protocol import wire
+from quiesce.servers.agent.server import AgentServer
+from quiesce.servers.policy.server import PolicyServer
+from quiesce.servers.policy.sink import HttpSink, receiving
+from quiesce.servers.resource.server import ResourceServer
+from quiesce.servers.serve import serve
 from tests.gym_world import Counter
 from tests.harness.job import play
 from tests.harness.model import MockModel

@@ -13,7 +13,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from quiesce.batch.task_files import TaskFile, TaskFileError
+from quiesce.run.task_files import TaskFile, TaskFileError
 from tests.sampling import EXAMPLES
 
 pytestmark = pytest.mark.frameworks

@@ -17,7 +17,7 @@ from typing import Any
 import pytest
 import pytest_timeout
 
-from quiesce._testing.virtual_time import VirtualTimeLoop
+from quiesce.checks.virtual_time import VirtualTimeLoop
 
 HERE = Path(__file__).parent
 LIMIT_S = 420.0  # Hypothesis may shrink a failing example for up to 300 s, which is not a hang.

@@ -10,8 +10,8 @@ from attrs import define, evolve
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, precondition, rule
 
-from quiesce._testing.memory import Fault
-from quiesce._testing.virtual_time import VirtualTimeLoop
+from quiesce.checks.memory import Fault
+from quiesce.checks.virtual_time import VirtualTimeLoop
 from quiesce.fsm.ports.outcome import (
     Aborted,
     InvariantError,

@@ -9,7 +9,7 @@ from typing import Literal
 import pytest
 from attrs import evolve
 
-from quiesce._testing.memory import Fault, MemoryParticipant, _Call
+from quiesce.checks.memory import Fault, MemoryParticipant, _Call
 from quiesce.fsm.ports.config import EngineConfig
 from quiesce.fsm.ports.outcome import (
     Aborted,

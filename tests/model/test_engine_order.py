@@ -9,8 +9,8 @@ from typing import Any
 import pytest
 from attrs import evolve
 
-from quiesce._testing.memory import Fault, MemoryParticipant
-from quiesce._testing.virtual_time import run
+from quiesce.checks.memory import Fault, MemoryParticipant
+from quiesce.checks.virtual_time import run
 from quiesce.fsm.ports.config import EngineConfig
 from quiesce.fsm.ports.outcome import Aborted, AbortReason, RestoreFailed, Saved
 from quiesce.fsm.ports.participant import Attempt, Restore

@@ -20,8 +20,8 @@ from hypothesis.stateful import (
     run_state_machine_as_test,
 )
 
-from quiesce._testing.memory import Fault
-from quiesce._testing.virtual_time import VirtualTimeLoop
+from quiesce.checks.memory import Fault
+from quiesce.checks.virtual_time import VirtualTimeLoop
 from quiesce.fsm.ports.outcome import RestoreFailed, Saved, SnapshotRejected
 from quiesce.storage.format.lineage import abandoned_snapshots
 from tests.world import CONFIG, NAMES, FaultyEngineHarness

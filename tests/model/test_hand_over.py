@@ -8,14 +8,14 @@ import pickle
 
 import pytest
 
-from quiesce._testing.memory import Fault, MemoryParticipant
+from quiesce.checks.memory import Fault, MemoryParticipant
 from quiesce.fsm.ports.outcome import InvariantError, RestoreFailed, Saved
 from quiesce.fsm.ports.participant import Elsewhere, Participant
 from quiesce.fsm.ports.store import Fence, SavedSnapshot
-from quiesce.fsm.ports.strict import BadInput
 from quiesce.fsm.ports.token import RestoreToken
 from quiesce.fsm.running.engine import SnapshotEngine
 from quiesce.storage.memory.store import MemoryDisk, MemoryStore
+from quiesce.util.strict import BadInput
 from tests.harness.engine import CONFIG
 from tests.world import FaultyEngineHarness
 

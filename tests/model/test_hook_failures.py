@@ -8,7 +8,7 @@ import threading
 
 import pytest
 
-from quiesce._testing.memory import MemoryParticipant
+from quiesce.checks.memory import MemoryParticipant
 from quiesce.fsm.ports.outcome import (
     Aborted,
     AbortReason,

@@ -13,8 +13,8 @@ from typing import Any
 import pytest
 from attrs import evolve
 
-from quiesce._testing.memory import Fault
-from quiesce._testing.virtual_time import run
+from quiesce.checks.memory import Fault
+from quiesce.checks.virtual_time import run
 from quiesce.fsm.ports.outcome import RestoreFailed, Saved, Skipped, SkipReason
 from quiesce.fsm.tables.restore import RESTORE
 from quiesce.fsm.tables.save import SAVE, SAVE_RELEASE_AT_CUT

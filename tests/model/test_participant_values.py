@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from quiesce._testing.memory import MemoryParticipant
+from quiesce.checks.memory import MemoryParticipant
 from quiesce.fsm.ports.outcome import Aborted, AbortReason, RestoreFailed, Saved
 from quiesce.fsm.ports.participant import Attempt, Restore
 from quiesce.fsm.ports.store import Store

@@ -21,7 +21,7 @@ from quiesce import (
     Skipped,
     SkipReason,
 )
-from quiesce._testing.memory import Fault
+from quiesce.checks.memory import Fault
 from tests.harness.engine import CONFIG, LONG_S, EngineHarness, held
 
 

@@ -11,8 +11,8 @@ from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
 from quiesce import PauseFailed, Saved
-from quiesce._testing.memory import Fault
-from quiesce._testing.virtual_time import VirtualTimeLoop
+from quiesce.checks.memory import Fault
+from quiesce.checks.virtual_time import VirtualTimeLoop
 from tests.harness.engine import CONFIG, EngineHarness, held
 
 FOR_EVER_S = 100_000

@@ -16,8 +16,8 @@ from attrs import evolve
 from hypothesis import Phase, seed, settings
 from hypothesis.stateful import run_state_machine_as_test
 
-from quiesce._testing.memory import Fault, MemoryParticipant
-from quiesce._testing.virtual_time import run
+from quiesce.checks.memory import Fault, MemoryParticipant
+from quiesce.checks.virtual_time import run
 from quiesce.fsm.ports.outcome import Aborted, AbortReason, RestoreFailed, Saved
 from quiesce.fsm.ports.participant import overridden_hook
 from quiesce.fsm.ports.store import Fence, Publication

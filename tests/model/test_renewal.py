@@ -9,7 +9,7 @@ import gc
 import pytest
 from attrs import evolve
 
-from quiesce._testing.memory import Fault, MemoryParticipant
+from quiesce.checks.memory import Fault, MemoryParticipant
 from quiesce.fsm.ports.outcome import (
     Aborted,
     AbortReason,

@@ -8,7 +8,7 @@ from collections.abc import Mapping
 import pytest
 
 from quiesce import Engine
-from quiesce._testing.memory import Fault
+from quiesce.checks.memory import Fault
 from quiesce.fsm.ports.outcome import Aborted, InvariantError, Saved, Skipped, SkipReason
 from tests.harness.engine import CONFIG, LONG_S, EngineHarness, held
 

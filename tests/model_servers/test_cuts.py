@@ -7,8 +7,8 @@ import json
 import httpx
 import pytest
 
+from quiesce.models.apis import chat, sse
 from quiesce.participants.gym.client.connections import ConnectionPool
-from quiesce.storage.journal.model_apis import chat, sse
 from tests.model_servers.servers import chosen
 from tests.sampling import some
 from tests.vllm.support import LIMIT_S, assert_same_tokens, direct, job

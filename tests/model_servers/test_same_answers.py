@@ -12,8 +12,8 @@ from contextlib import AsyncExitStack, aclosing
 import pytest
 from attrs import evolve
 
-from quiesce._servers.http.listening import serving
 from quiesce.gym import AgentServer, GymCoordinator, GymServer, RunRequest
+from quiesce.servers.http.listening import serving
 from tests.gym_world import TOKEN
 from tests.model_servers.calls import CALLS
 from tests.model_servers.expected import NO_PROMPT, NO_ROW, expected

@@ -9,15 +9,15 @@ import re
 import httpx
 import pytest
 
-from quiesce._servers.policy.loop_request import read_request
-from quiesce._servers.policy.prompt_ids import PromptParser
-from quiesce._servers.policy.tokens import generation
-from quiesce._servers.policy.tokens.detection import detect
-from quiesce._servers.policy.tokens.interface import TokenChunk
-from quiesce._servers.policy.tokens.proof import proven
+from quiesce.models.apis import api_of, sse
+from quiesce.models.apis.api import DONE
 from quiesce.participants.gym.saved.token_progress import PreviousTurn
-from quiesce.storage.journal.model_apis import api_of, sse
-from quiesce.storage.journal.model_apis.api import DONE
+from quiesce.servers.policy.loop_request import read_request
+from quiesce.servers.policy.prompt_ids import PromptParser
+from quiesce.servers.policy.tokens import generation
+from quiesce.servers.policy.tokens.detection import detect
+from quiesce.servers.policy.tokens.interface import TokenChunk
+from quiesce.servers.policy.tokens.proof import proven
 from tests.model_servers.calls import COMMON
 from tests.model_servers.expected import ALL
 from tests.model_servers.servers import chosen

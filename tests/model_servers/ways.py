@@ -7,9 +7,9 @@ from contextlib import aclosing, asynccontextmanager
 
 from attrs import frozen
 
-from quiesce._servers.http.listening import serving
 from quiesce.gym import PolicyServer
 from quiesce.participants.gym.protocol import wire
+from quiesce.servers.http.listening import serving
 from tests.gym_world import TOKEN, Rows
 from tests.model_servers.expected import MARKED, NO_ROW
 

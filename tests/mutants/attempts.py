@@ -7,11 +7,11 @@ from tests.mutants.safeguard import Safeguard
 ENGINE = "fsm/running/engine.py"
 OPERATION = "fsm/running/operation.py"
 HEAP = "fsm/running/gc_control.py"
-STRICT = "fsm/ports/strict.py"
+STRICT = "quiesce/util/strict.py"
 OF_ENGINE = "tests/model/test_engine.py"
-OF_EMBEDDING = "tests/unit/quiesce/_engine/test_engine.py"
+OF_EMBEDDING = "tests/unit/quiesce/engine/test_engine.py"
 OF_HEAP = "tests/unit/fsm/running/test_gc_control.py"
-OF_STRICT = "tests/unit/fsm/ports/test_strict.py"
+OF_STRICT = "tests/unit/quiesce/util/test_strict.py"
 
 # fmt: off
 ROWS = (

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from tests.mutants.safeguard import Safeguard
 
-SERVERS = "quiesce/_servers"
+SERVERS = "quiesce/servers"
 FORKING = "participants/histories/forking.py"
 FORKS = "tests/branches/test_forks.py"
 BACK = "tests/branches/test_going_back.py"

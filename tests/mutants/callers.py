@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from tests.mutants.safeguard import Safeguard
 
-SERVERS = "quiesce/_servers"
+SERVERS = "quiesce/servers"
 ADMISSION, ROUTES = f"{SERVERS}/http/admission.py", f"{SERVERS}/hold/routes.py"
 OF_ROUTES = "tests/security/test_control_routes.py"
 OF_RUN_TOKEN = "tests/security/test_run_token.py"
@@ -37,13 +37,13 @@ ROWS = (
     Safeguard(ROUTES, "self._guarded = SameOrigin(self._serve)", "self._guarded = self._serve",
               "W27: a cross-origin page cannot call a model or a tool",
               f"{OF_PAGES}::test_cross_origin_requests_are_refused"),
-    Safeguard("quiesce/_servers/http/admission.py", "elif site is not None and site not in _OWN:", "elif False:",
+    Safeguard("quiesce/servers/http/admission.py", "elif site is not None and site not in _OWN:", "elif False:",
               "W27: a cross-origin page's links and images are refused",
               f"{OF_PAGES}::test_cross_origin_requests_are_refused"),
-    Safeguard("quiesce/_servers/http/admission.py", "own = site in _OWN", "own = True",
+    Safeguard("quiesce/servers/http/admission.py", "own = site in _OWN", "own = True",
               "W27: the browser's headers decide whether a request is cross-origin",
               f"{OF_PAGES}::test_cross_origin_requests_are_refused"),
-    Safeguard("quiesce/_servers/http/admission.py", "not _is_local(host)", "False",
+    Safeguard("quiesce/servers/http/admission.py", "not _is_local(host)", "False",
               "W27: on loopback a name that others can own is refused",
               f"{OF_PAGES}::test_on_loopback_only_host_names_that_an_attacker_cannot_own_are_accepted"),
     Safeguard(f"{SERVERS}/http/listening.py", "app = SameOrigin(app)", "pass",
@@ -82,7 +82,7 @@ ROWS = (
               "path",
               "W29: errors name paths below the root",
               f"{OF_REQUESTS}::test_errors_and_logs_do_not_leak_tokens_prompts_or_paths"),
-    Safeguard("fsm/ports/strict.py", "<= MAX_SHOWN", "<= 10_000",
+    Safeguard("quiesce/util/strict.py", "<= MAX_SHOWN", "<= 10_000",
               "W29: an error does not quote a prompt",
               f"{OF_REQUESTS}::test_errors_and_logs_do_not_leak_tokens_prompts_or_paths"),
 )

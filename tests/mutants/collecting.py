@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from tests.mutants.safeguard import Safeguard
 
-COLLECTOR = "quiesce/_replay/collector.py"
-OF_COLLECTOR = "tests/unit/quiesce/_replay/test_collector.py"
+COLLECTOR = "quiesce/replay/collector.py"
+OF_COLLECTOR = "tests/unit/quiesce/replay/test_collector.py"
 FREED = f"{OF_COLLECTOR}::test_a_finished_run_is_freed_without_the_collector"
 NEVER_END = f"{OF_COLLECTOR}::test_cycles_of_runs_that_never_end_do_not_pile_up"
 
@@ -26,9 +26,9 @@ ROWS = (
     Safeguard(COLLECTOR, " and not gc_control.deferred_by_others(self)", "",
               "H12: a collection that is due waits for the save",
               f"{OF_COLLECTOR}::test_a_due_collection_is_deferred_during_a_save_or_while_gc_is_disabled"),
-    Safeguard("quiesce/_servers/agent/runs.py", "self.scheduler.release()", "pass",
+    Safeguard("quiesce/servers/agent/runs.py", "self.scheduler.release()", "pass",
               "H20: a finished run is freed without the collector", FREED),
-    Safeguard("quiesce/_replay/patches/httpx_clients.py",
+    Safeguard("quiesce/replay/patches/httpx_clients.py",
               "stream._response = SimpleNamespace()", "pass",
               "H20: a response is freed without the collector", FREED),
     Safeguard("storage/journal/journal.py", "untrack(entry, entry.outcome)", "pass",

@@ -8,7 +8,7 @@ from tests.mutants.sandboxes import SANDBOX, UNIT
 OF_PROCESSES, OF_SETUP = f"{UNIT}/test_processes.py", f"{UNIT}/test_setup.py"
 OF_MOUNTS, OF_IMAGE = f"{UNIT}/test_mounts.py", f"{UNIT}/test_image.py"
 OF_FILE_SYSTEM = f"{UNIT}/test_file_system.py"
-COMMANDS = "quiesce/_servers/program/commands.py"
+COMMANDS = "quiesce/sandboxes/program/commands.py"
 
 # fmt: off
 ROWS = (
@@ -51,7 +51,7 @@ ROWS = (
     Safeguard(f"{SANDBOX}/overlay.py", ".copy if copy_image else None", ".copy if False else None",
               "P25: the image's folders can be renamed",
               f"{OF_FILE_SYSTEM}::test_renaming_and_restoring_work_for_an_unprivileged_user"),
-    Safeguard("quiesce/_sandbox/overlay.py", "    _check_scratch(existing)\n", "",
+    Safeguard("quiesce/sandboxes/backends/overlay.py", "    _check_scratch(existing)\n", "",
               "P25: a scratch folder without user attributes is refused",
               f"{OF_FILE_SYSTEM}::test_an_unsupported_host_is_refused_with_the_cause[ramfs]"),
 )

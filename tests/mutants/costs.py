@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from tests.mutants.safeguard import Safeguard
 
-SERVERS = "quiesce/_servers"
+SERVERS = "quiesce/servers"
 HEADS, ASGI, SINK = (
     f"{SERVERS}/http/header_limits.py",
     f"{SERVERS}/http/asgi.py",
@@ -45,7 +45,7 @@ ROWS = (
     Safeguard(ASGI, "if strict.is_too_deep(data, body):", "if False:",
               "W34: a message that no snapshot could hold is refused when it comes in",
               f"{OF_BODIES}::test_message_parsing_refuses_values_that_no_snapshot_could_hold"),
-    Safeguard("storage/journal/json_values.py",
+    Safeguard("quiesce/util/json_values.py",
               "return None if is_too_deep(value, body)", "return None if False",
               "W34: JSON that is nested too deeply is not inspected",
               f"{OF_BODIES}::test_json_that_is_nested_too_deeply_is_treated_as_unreadable"),
@@ -58,16 +58,16 @@ ROWS = (
     Safeguard(SINK, "except ValueError as error:", "except ZeroDivisionError as error:",
               "W34: an invalid row fails only its sender's request",
               f"{OF_BODIES}::test_a_malformed_token_capture_row_is_refused_as_a_bad_request"),
-    Safeguard("fsm/ports/strict.py", "if len(errors) == MAX_PROBLEMS:", "if False:",
+    Safeguard("quiesce/util/strict.py", "if len(errors) == MAX_PROBLEMS:", "if False:",
               "W34: a message full of errors is parsed as fast as a valid one",
               f"{OF_JSON}::test_a_message_full_of_errors_is_rejected_with_little_work_per_item"),
-    Safeguard("storage/format/jsontext.py", "if math.isinf(number):", "if False:",
+    Safeguard("quiesce/util/jsontext.py", "if math.isinf(number):", "if False:",
               "W34: a number that cannot be written back as JSON is refused on arrival",
               f"{OF_BODIES}::test_message_parsing_refuses_values_that_no_snapshot_could_hold"),
-    Safeguard("storage/journal/reply.py", "and len(text) <= MAX_DIGITS", "",
+    Safeguard("quiesce/util/reply.py", "and len(text) <= MAX_DIGITS", "",
               "W34: an oversized number in a response header is not parsed",
               f"{OF_BODIES}::test_unusual_response_headers_reach_the_loop_unchanged"),
-    Safeguard("quiesce/_servers/agent/calls.py", "encoded(reply.headers)", "list(reply.headers)",
+    Safeguard("quiesce/servers/agent/calls.py", "encoded(reply.headers)", "list(reply.headers)",
               "W34: a loop receives every byte of a header",
               f"{OF_BODIES}::test_unusual_response_headers_reach_the_loop_unchanged"),
 )

@@ -5,12 +5,12 @@ from __future__ import annotations
 from tests.mutants.safeguard import Safeguard
 
 ENGINE = "fsm/running/engine.py"
-OF_SAVE = "tests/unit/quiesce/_engine/test_save_before.py"
+OF_SAVE = "tests/unit/quiesce/engine/test_save_before.py"
 OF_JOB = "tests/http_faults/test_save_before.py"
 IN_TIME = f"{OF_SAVE}::test_save_before_meets_its_deadline_whichever_hook_hangs"
 RESERVE = f"{OF_SAVE}::test_waiting_for_stragglers_leaves_enough_time_to_write"
 OF_SIGTERM = "tests/integration/test_sigterm.py"
-OF_SHUTDOWNS = "tests/unit/quiesce/_engine/test_server_shutdowns.py"
+OF_SHUTDOWNS = "tests/unit/quiesce/engine/test_server_shutdowns.py"
 
 # fmt: off
 ROWS = (
@@ -43,7 +43,7 @@ ROWS = (
     Safeguard(ENGINE, "budget.response_timeout_s if wait else 0.0", "0.0",
               "S16: an unresponsive replica's rollouts move before their snapshot is replaced",
               f"{OF_SAVE}::test_silent_servers_are_left_out_and_named"),
-    Safeguard("quiesce/_servers/serve.py", "if number == signal.SIGTERM:", "if False:",
+    Safeguard("quiesce/servers/serve.py", "if number == signal.SIGTERM:", "if False:",
               "S21: a server that gets SIGTERM waits for a save",
               f"{OF_SIGTERM}::test_restarting_each_server_in_turn_saves_and_the_job_continues"),
     Safeguard("participants/gym/shutdowns.py", "not state.others and ", "",
@@ -52,7 +52,7 @@ ROWS = (
     Safeguard("participants/gym/shutdowns.py", "(all_stop or noticed())", "all_stop",
               "S21: after a notice, no server is released before the last save",
               f"{OF_SHUTDOWNS}::test_a_server_with_less_time_than_the_trainer_sets_the_deadline"),
-    Safeguard("quiesce/_servers/http/listening.py", "connection.transport.abort()", "pass",
+    Safeguard("quiesce/servers/http/listening.py", "connection.transport.abort()", "pass",
               "S21: a call that a server's exit interrupts is repeated, and does not fail",
               f"{OF_SIGTERM}::test_restarting_each_server_in_turn_saves_and_the_job_continues"),
 )

@@ -5,10 +5,10 @@ from __future__ import annotations
 from tests.mutants.safeguard import Safeguard
 
 CONTROLLER = "participants/controller"
-SERVERS = "quiesce/_servers"
+SERVERS = "quiesce/servers"
 OF_ENDS = f"tests/unit/{SERVERS}/agent/test_ends.py"
 OF_RETRIES = f"tests/unit/{SERVERS}/agent/test_retries.py"
-OF_COSTS = "tests/unit/quiesce/_monitoring/test_costs.py"
+OF_COSTS = "tests/unit/quiesce/monitoring/test_costs.py"
 OF_OUTAGES = f"tests/unit/{CONTROLLER}/test_outages.py"
 
 # fmt: off
@@ -77,7 +77,7 @@ ROWS = (
     Safeguard(f"{CONTROLLER}/controller.py", "async with self._masking:", "if True:",
               "W51: siblings that fail together do not all get masked",
               f"{OF_OUTAGES}::test_a_group_masks_up_to_max_masked_rollouts_and_reruns_the_rest"),
-    Safeguard("quiesce/_monitoring/watch.py", "self._take_over_costs(self._root)", "pass",
+    Safeguard("quiesce/monitoring/watch.py", "self._take_over_costs(self._root)", "pass",
               "W52: turns that no snapshot has are counted after a crash",
               f"{OF_COSTS}::test_each_crash_costs_the_turns_since_the_snapshot"),
     Safeguard(f"{CONTROLLER}/costs.py", "max(count, self._counts.get(key, 0))", "count",

@@ -36,7 +36,7 @@ ROWS = (
     Safeguard("participants/controller/controller.py", "self.recoveries.holds.interrupt_all()", "pass",
               "O3: a held failure stays in the snapshots after its worker is lost",
               "tests/simulation/test_blame.py::test_a_held_failure_survives_the_loss_of_its_worker_and_then_a_crash"),
-    Safeguard("quiesce/_servers/runs/resume.py", "if request.after_repair and", "if False and",
+    Safeguard("quiesce/servers/runs/resume.py", "if request.after_repair and", "if False and",
               "O4: a rollout continues after the repair",
               f"{OF_JOBS}::test_rollouts_keep_their_turns_and_sessions_over_a_repair"),
     Safeguard("quiesce/jobs/playing/side_rollouts.py", "batch.newest_version > step", "False",

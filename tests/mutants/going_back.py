@@ -9,19 +9,19 @@ STORE = "storage/base/store.py"
 ROOT = "storage/base/root.py"
 PLANE = "participants/data_plane/participant.py"
 CONTROLLER = "participants/controller/controller.py"
-AGENT = "quiesce/_servers/runs/server.py"
+AGENT = "quiesce/servers/runs/server.py"
 STORY = "tests/scenarios/test_scenarios.py::test_story"
-TESTS = "tests/unit/quiesce/_engine/test_going_back.py"
+TESTS = "tests/unit/quiesce/engine/test_going_back.py"
 OF_ORDER = "tests/model/test_engine_order.py"
-OF_GYM = "tests/unit/quiesce/_servers/test_going_back.py"
+OF_GYM = "tests/unit/quiesce/servers/test_going_back.py"
 OF_CONTROLLER = "tests/unit/participants/controller/test_controller.py"
 ASKED_BEFORE = "test_an_operation_requested_before_a_restore_has_no_effect_after_it"
 
 # fmt: off
 ROWS = (
-    Safeguard("quiesce/_replay/callers.py", "(run.cancelled or not run.over)", "not run.over",
+    Safeguard("quiesce/replay/callers.py", "(run.cancelled or not run.over)", "not run.over",
               "R4: a cancelled loop cannot change a restored session",
-              "tests/unit/quiesce/_replay/patches/test_cancelled_runs.py"
+              "tests/unit/quiesce/replay/patches/test_cancelled_runs.py"
               "::test_a_cancelled_run_reaches_no_server"),
     Safeguard(RESTORE, "chosen = self.snapshot if self.options.wanted.chosen else None",
               "chosen = None",

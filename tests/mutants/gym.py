@@ -4,45 +4,45 @@ from __future__ import annotations
 
 from tests.mutants.safeguard import Safeguard
 
-GATE = "quiesce/_servers/hold/gate.py"
+GATE = "quiesce/servers/hold/gate.py"
 HOLD_RULES = "fsm/tables/hold.py"
-AGENT = "quiesce/_servers/runs/server.py"
-ROLLOUTS = "quiesce/_servers/agent/server.py"
-TRANSPORT = "quiesce/_servers/agent/transport.py"
-CALLS = "quiesce/_servers/agent/calls.py"
-POLICY = "quiesce/_servers/policy/server.py"
-RESOURCE = "quiesce/_servers/resource/server.py"
-SESSIONS = "quiesce/_servers/resource/sessions.py"
-OF_BOUNDARIES = "tests/unit/quiesce/_servers/resource/test_boundaries.py"
-UNORDERED = "quiesce/_replay/unordered.py"
-OF_UNORDERED = "tests/unit/quiesce/_replay/test_unordered.py"
-WRITING = "quiesce/_servers/hold/writing.py"
+AGENT = "quiesce/servers/runs/server.py"
+ROLLOUTS = "quiesce/servers/agent/server.py"
+TRANSPORT = "quiesce/servers/agent/transport.py"
+CALLS = "quiesce/servers/agent/calls.py"
+POLICY = "quiesce/servers/policy/server.py"
+RESOURCE = "quiesce/servers/resource/server.py"
+SESSIONS = "quiesce/servers/resource/sessions.py"
+OF_BOUNDARIES = "tests/unit/quiesce/servers/resource/test_boundaries.py"
+UNORDERED = "quiesce/replay/unordered.py"
+OF_UNORDERED = "tests/unit/quiesce/replay/test_unordered.py"
+WRITING = "quiesce/servers/hold/writing.py"
 GROWING = "participants/gym/saved/chunked_records.py"
 OF_GROWING = "tests/unit/participants/gym/saved/test_chunked_records.py"
-OF_LEFT_OUT = "tests/unit/quiesce/_servers/hold/test_left_out.py"
+OF_LEFT_OUT = "tests/unit/quiesce/servers/hold/test_left_out.py"
 DELTAS = "participants/gym/protocol/deltas.py"
-LEDGER = "quiesce/_servers/policy/ledger.py"
-CAPTURE = "quiesce/_servers/policy/capture.py"
-REQUEST_LOG = "quiesce/_servers/resource/request_log.py"
-TOOL_CALLS = "quiesce/_servers/resource/calls.py"
-OF_TOOL_CALLS = "tests/unit/quiesce/_servers/resource/test_calls.py"
-OF_REQUEST_LOG = "tests/unit/quiesce/_servers/resource/test_request_log.py"
-OF_SUBSCRIPTIONS = "tests/unit/quiesce/_servers/resource/test_subscriptions.py"
+LEDGER = "quiesce/servers/policy/ledger.py"
+CAPTURE = "quiesce/servers/policy/capture.py"
+REQUEST_LOG = "quiesce/servers/resource/request_log.py"
+TOOL_CALLS = "quiesce/servers/resource/calls.py"
+OF_TOOL_CALLS = "tests/unit/quiesce/servers/resource/test_calls.py"
+OF_REQUEST_LOG = "tests/unit/quiesce/servers/resource/test_request_log.py"
+OF_SUBSCRIPTIONS = "tests/unit/quiesce/servers/resource/test_subscriptions.py"
 PARTICIPANT = "participants/gym/participant.py"
 OF_PARTICIPANT = "tests/unit/participants/gym/test_participant.py"
-OF_GATE = "tests/unit/quiesce/_servers/hold/test_gate.py"
-OF_OVERTAKEN = "tests/unit/quiesce/_servers/hold/test_gate_overtaken.py"
-MODEL_CALLS = "quiesce/_servers/runs/calls.py"
-KNOWN = "quiesce/_servers/runs/rollout_states.py"
-OF_SEEN = "tests/unit/quiesce/_servers/hold/test_export_cache.py"
-OF_DRAIN_CHECKS = "tests/unit/quiesce/_servers/agent/test_drain_checks.py"
-OF_AGENT = "tests/unit/quiesce/_servers/agent/test_server.py"
-OF_CALLS = "tests/unit/quiesce/_servers/agent/test_calls.py"
-OF_POLICY = "tests/unit/quiesce/_servers/policy/test_server.py"
-OF_RESOURCE = "tests/unit/quiesce/_servers/resource/test_server.py"
-OF_CAPTURE = "tests/unit/quiesce/_servers/policy/test_capture.py"
-OF_STREAMS = "tests/unit/quiesce/_servers/policy/test_streams.py"
-OF_PARTS = "tests/unit/quiesce/_servers/hold/test_part.py"
+OF_GATE = "tests/unit/quiesce/servers/hold/test_gate.py"
+OF_OVERTAKEN = "tests/unit/quiesce/servers/hold/test_gate_overtaken.py"
+MODEL_CALLS = "quiesce/servers/runs/calls.py"
+KNOWN = "quiesce/servers/runs/rollout_states.py"
+OF_SEEN = "tests/unit/quiesce/servers/hold/test_export_cache.py"
+OF_DRAIN_CHECKS = "tests/unit/quiesce/servers/agent/test_drain_checks.py"
+OF_AGENT = "tests/unit/quiesce/servers/agent/test_server.py"
+OF_CALLS = "tests/unit/quiesce/servers/agent/test_calls.py"
+OF_POLICY = "tests/unit/quiesce/servers/policy/test_server.py"
+OF_RESOURCE = "tests/unit/quiesce/servers/resource/test_server.py"
+OF_CAPTURE = "tests/unit/quiesce/servers/policy/test_capture.py"
+OF_STREAMS = "tests/unit/quiesce/servers/policy/test_streams.py"
+OF_PARTS = "tests/unit/quiesce/servers/hold/test_part.py"
 OF_DELTAS = "tests/unit/participants/gym/protocol/test_deltas.py"
 
 # fmt: off
@@ -135,31 +135,31 @@ ROWS = (
               f"{OF_CALLS}::test_a_newer_run_begins_when_the_older_loop_has_ended"),
     Safeguard(TRANSPORT, "raise kind(str(error)) from None", "raise",
               "H31: a cancelled run's thread does not retry its call",
-              "tests/unit/quiesce/_servers/agent/test_overlap.py"
+              "tests/unit/quiesce/servers/agent/test_overlap.py"
               "::test_a_thread_unwinds_without_retries_before_the_next_run"),
-    Safeguard("quiesce/_replay/temporary_files.py", "not left.is_replaceable or ", "",
+    Safeguard("quiesce/replay/temporary_files.py", "not left.is_replaceable or ", "",
               "H30: the files of a finished run stay where they are",
-              "tests/unit/quiesce/_replay/test_temporary_files.py"
+              "tests/unit/quiesce/replay/test_temporary_files.py"
               "::test_a_folder_that_may_be_needed_stays"),
-    Safeguard("quiesce/_replay/thread_clock.py", "else _place_of(reader)", 'else "a.b.c"',
+    Safeguard("quiesce/replay/thread_clock.py", "else _place_of(reader)", 'else "a.b.c"',
               "H39: a reading is repeated only at its own place",
-              "tests/unit/quiesce/_replay/test_thread_clock.py::test_a_replay_that_fills_a_cache_measures_only_that_anew"),
-    Safeguard("quiesce/_replay/patches/plain_threads.py", "_noting_times(CURRENT.get(), items)", "items",
+              "tests/unit/quiesce/replay/test_thread_clock.py::test_a_replay_that_fills_a_cache_measures_only_that_anew"),
+    Safeguard("quiesce/replay/patches/plain_threads.py", "_noting_times(CURRENT.get(), items)", "items",
               "H39: a deadline that reaches another process after a pause marks its row",
               "tests/jobs/test_clocks.py::test_a_deadline_that_reaches_another_process_after_a_pause_is_marked"),
-    Safeguard("quiesce/_replay/scheduler.py", "if self.readings.is_over_limit:", "if False:",
+    Safeguard("quiesce/replay/scheduler.py", "if self.readings.is_over_limit:", "if False:",
               "H39: a run whose readings are not recorded runs again",
-              "tests/unit/quiesce/_replay/test_thread_clock.py::test_a_rollout_with_too_many_readings_runs_again_on_its_replies"),
+              "tests/unit/quiesce/replay/test_thread_clock.py::test_a_rollout_with_too_many_readings_runs_again_on_its_replies"),
     Safeguard(AGENT, "await gate.until_open()  # no result", "pass  # no result",
               "H6: a closed agent records no finish",
               f"{OF_AGENT}::test_a_tool_timeout_is_raised_in_the_loop_and_the_call_is_settled"),
     Safeguard(AGENT, "state.reply.result_digest == result.result_digest", "True",
               "H2: a result is kept until this result is acknowledged",
               f"{OF_AGENT}::test_results_are_retained_until_acknowledged"),
-    Safeguard("quiesce/_servers/runs/resume.py", "(request.expect_call, request.lineage) == (call, state.lineage)", "True",
+    Safeguard("quiesce/servers/runs/resume.py", "(request.expect_call, request.lineage) == (call, state.lineage)", "True",
               "R7: only a caller that knows a continuation's position can claim it",
               f"{OF_AGENT}::test_only_a_matching_request_can_claim_a_continuation"),
-    Safeguard("quiesce/_servers/runs/resume.py", "task_digest(request.task) != state.task_digest", "False",
+    Safeguard("quiesce/servers/runs/resume.py", "task_digest(request.task) != state.task_digest", "False",
               "W9: a continuation resumes only with its own task",
               f"{OF_AGENT}::test_only_a_matching_request_can_claim_a_continuation"),
     Safeguard(AGENT, 'run.cancel(wire.STALE_ATTEMPT, "a snapshot was restored")', "pass",
@@ -323,7 +323,7 @@ ROWS = (
     Safeguard(REQUEST_LOG, "if name not in _LIVE_HEADERS", "if True",
               "W23: the call that triggers a session's rebuild supplies its own headers",
               f"{OF_REQUEST_LOG}::test_authorization_and_rollout_headers_are_not_logged"),
-    Safeguard("quiesce/_servers/resource/sessions.py", 'if self.isolation != "per_session":\n                raise Refused(',
+    Safeguard("quiesce/servers/resource/sessions.py", 'if self.isolation != "per_session":\n                raise Refused(',
               "if True:\n                raise Refused(",
               "W23: one session that its codec refuses costs one rollout",
               f"{OF_REQUEST_LOG}::test_a_failed_session_import_affects_only_its_own_rollout"),
@@ -343,7 +343,7 @@ ROWS = (
     Safeguard(RESOURCE, "if rollout_id not in queue.errors:", "if True:",
               "H44: no call reaches a session whose import has failed",
               "tests/recovery/test_async_codecs.py::test_a_failing_codec_changes_no_result"),
-    Safeguard("quiesce/_servers/hold/codec_stalls.py", "if self._current_s >= MIN_STALL_S:", "if False:",
+    Safeguard("quiesce/servers/hold/codec_stalls.py", "if self._current_s >= MIN_STALL_S:", "if False:",
               "H45: a blocking codec uses up no time limit",
               "tests/unit/participants/gym/test_time_limits.py::test_a_codecs_time_does_not_count"),
     Safeguard(RESOURCE, "self._saved_response(rollout_id, session, identity)", "None",
@@ -359,55 +359,55 @@ ROWS = (
     Safeguard(UNORDERED, "if not timers:", "if True:",
               "H25: a timer that the saved run lacked fires",
               f"{OF_UNORDERED}::test_rollouts_that_share_slots_continue_after_each_crash[per_call-polling]"),
-    Safeguard("quiesce/_servers/agent/runs.py", "if not self.may_leave_replay or", "if True or",
+    Safeguard("quiesce/servers/agent/runs.py", "if not self.may_leave_replay or", "if True or",
               "H40: a replay that differs keeps serving other runs",
               "tests/jobs/test_shared_memory.py::test_a_shared_batcher_survives_batches_that_differ"),
-    Safeguard("quiesce/_servers/agent/server.py", "self._waits.review(run, error)", "pass",
+    Safeguard("quiesce/servers/agent/server.py", "self._waits.review(run, error)", "pass",
               "H42: a wait that a crash has caused is not scored",
               "tests/jobs/test_shared_memory.py::test_a_time_limit_that_expires_for_lack_of_a_member_is_not_scored"),
-    Safeguard("quiesce/_servers/agent/memory_waits.py", "self._on_stuck()", "pass",
+    Safeguard("quiesce/servers/agent/memory_waits.py", "self._on_stuck()", "pass",
               "H42: a group starts over in new memory",
               "tests/jobs/test_shared_memory.py::test_a_group_that_cannot_be_replayed_starts_over_in_new_memory[effects]"),
-    Safeguard("quiesce/_servers/agent/memory_waits.py", "return run.scheduler.shares_memory or", "return True or",
+    Safeguard("quiesce/servers/agent/memory_waits.py", "return run.scheduler.shares_memory or", "return True or",
               "H42: an agent's own short wait costs no finished result",
               "tests/jobs/test_shared_memory.py::test_a_group_that_shares_nothing_keeps_its_results"),
-    Safeguard("quiesce/_servers/agent/server.py", "if run.cancel_leftover_tasks():", "if False:",
+    Safeguard("quiesce/servers/agent/server.py", "if run.cancel_leftover_tasks():", "if False:",
               "H41: a finished member's leftover task repeats no effect",
               "tests/jobs/test_shared_memory.py::test_a_task_that_a_replayed_member_leaves_has_no_effect"),
-    Safeguard("quiesce/_servers/agent/partners.py", "run.scheduler.enqueue_outcome(entry.number, saved.outcome)", "break",
+    Safeguard("quiesce/servers/agent/partners.py", "run.scheduler.enqueue_outcome(entry.number, saved.outcome)", "break",
               "H41: a finished member gets the outcome of its group's equal call",
               "tests/jobs/test_shared_memory.py::test_a_call_for_the_group_may_fall_to_a_finished_member"),
-    Safeguard("quiesce/_servers/agent/memory_waits.py", "return bool(run.during_pause) and", "return False and",
+    Safeguard("quiesce/servers/agent/memory_waits.py", "return bool(run.during_pause) and", "return False and",
               "H43: an evaluation that waits for a paused rollout is not scored",
               "tests/jobs/test_shared_memory.py::test_an_evaluation_that_needs_a_paused_rollout_is_refused[task-None]"),
-    Safeguard("quiesce/_servers/agent/memory_waits.py", "if not run.over and self._may_be_out_of_order(run):", "if False:",
+    Safeguard("quiesce/servers/agent/memory_waits.py", "if not run.over and self._may_be_out_of_order(run):", "if False:",
               "H42: members that meet in memory after a crash are marked",
               "tests/jobs/test_shared_memory.py::test_members_that_may_arrive_in_another_order_are_marked[1-False]"),
-    Safeguard("quiesce/_replay/scheduler.py", "self.meetings.slept_after == self.journal.issued", "False",
+    Safeguard("quiesce/replay/scheduler.py", "self.meetings.slept_after == self.journal.issued", "False",
               "H42: a replay that polls less than the saved run is marked",
               "tests/jobs/test_shared_memory.py::test_members_that_may_arrive_in_another_order_are_marked[3-False]"),
-    Safeguard("quiesce/_servers/agent/server.py", "self._waits.note_successor(run, successor)", "pass",
+    Safeguard("quiesce/servers/agent/server.py", "self._waits.note_successor(run, successor)", "pass",
               "H42: a group that writes to shared memory twice is marked",
               "tests/jobs/test_shared_memory.py::test_a_group_that_starts_twice_in_one_memory_is_marked_if_it_has_met"),
-    Safeguard("quiesce/_replay/meetings.py", 'if hasattr(future, "quiesce_is_permit"):', "if False:",
+    Safeguard("quiesce/replay/meetings.py", 'if hasattr(future, "quiesce_is_permit"):', "if False:",
               "H42: a shared permit costs no mark",
               "tests/jobs/test_shared_memory.py::test_rollouts_that_share_only_a_permit_are_not_marked[3]"),
-    Safeguard("quiesce/_replay/meetings.py", "note_meeting(waiter, *peers)", "note_meeting(waiter)",
+    Safeguard("quiesce/replay/meetings.py", "note_meeting(waiter, *peers)", "note_meeting(waiter)",
               "H42: the journal of a run that wakes another remembers it",
               "tests/jobs/test_shared_memory.py::test_a_meeting_before_the_crash_marks_a_replay_that_needs_no_wait"),
-    Safeguard("quiesce/_replay/meetings.py", "note_meeting(run, *wakers)", "pass",
+    Safeguard("quiesce/replay/meetings.py", "note_meeting(run, *wakers)", "pass",
               "H42: a background task's wake-up counts once it calls or is awaited",
               "tests/jobs/test_shared_memory.py::test_a_meeting_before_the_crash_marks_a_replay_that_needs_no_wait"),
-    Safeguard("quiesce/_replay/meetings.py", "if woken is None or not _is_detached(woken):", "if True:",
+    Safeguard("quiesce/replay/meetings.py", "if woken is None or not _is_detached(woken):", "if True:",
               "H42: a logging worker costs no mark",
               "tests/jobs/test_shared_memory.py::test_a_background_worker_that_answers_no_rollout_costs_no_mark"),
-    Safeguard("quiesce/_replay/patches/thread_loops.py", "subtask.parent.add_inbox(users)", "pass",
+    Safeguard("quiesce/replay/patches/thread_loops.py", "subtask.parent.add_inbox(users)", "pass",
               "W77: a task passes another run's item on to its parent",
-              "tests/unit/quiesce/_replay/test_subtasks.py::test_an_item_of_another_rollout_counts_if_a_task_passes_it_on[returns]"),
-    Safeguard("quiesce/_servers/agent/memory_waits.py", "if _connects(run) and (has_slept or run.is_behind):", "if False:",
+              "tests/unit/quiesce/replay/test_subtasks.py::test_an_item_of_another_rollout_counts_if_a_task_passes_it_on[returns]"),
+    Safeguard("quiesce/servers/agent/memory_waits.py", "if _connects(run) and (has_slept or run.is_behind):", "if False:",
               "H42: polling beside a connection is not the agent's timeout",
               "tests/jobs/test_shared_memory.py::test_a_member_that_polls_beside_a_connection_does_not_time_out"),
-    Safeguard("quiesce/_servers/agent/memory_waits.py", "(may_work and not needs_permit)", "may_work",
+    Safeguard("quiesce/servers/agent/memory_waits.py", "(may_work and not needs_permit)", "may_work",
               "H43: a sleeping task hides no wait for a permit",
               "tests/jobs/test_shared_memory.py::test_an_evaluation_that_needs_a_paused_rollout_is_refused[watchdog-deadlock_s]"),
 )

@@ -6,7 +6,7 @@ from tests.mutants.safeguard import Safeguard
 
 # fmt: off
 ROWS = (
-    Safeguard("fsm/ports/importing.py", "redacted_url(anonymous) == anonymous", "True",
+    Safeguard("quiesce/util/importing.py", "redacted_url(anonymous) == anonymous", "True",
               "W29: an install command shows no password",
-              "tests/unit/fsm/ports/test_extras.py::test_an_unusable_source_falls_back_to_installing_the_dependencies"),
+              "tests/unit/quiesce/util/test_extras.py::test_an_unusable_source_falls_back_to_installing_the_dependencies"),
 )

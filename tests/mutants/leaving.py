@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from tests.mutants.safeguard import Safeguard
 
-SERVERS, PATCHES = "quiesce/_servers", "quiesce/_replay/patches"
+SERVERS, PATCHES = "quiesce/servers", "quiesce/replay/patches"
 RETIRING = "participants/gym/client/retire_queue.py"
 OF_RETIRING = "tests/unit/participants/gym/client/test_retire_queue.py"
 OLDER_BOOKS = f"{OF_RETIRING}::test_a_retire_from_an_older_incarnation_does_not_end_a_newer_run"
@@ -26,7 +26,7 @@ ROWS = (
               f"{OF_RETIRING}::test_the_queue_of_an_unresponsive_server_keeps_the_newest_rollouts"),
     Safeguard(f"{SERVERS}/runs/server.py", "and rollout_id not in self._rollouts.entries", "",
               "W3: a rollout with a newer active run is not reported as finished",
-              "tests/unit/quiesce/_servers/agent/test_server.py::test_a_newer_run_of_an_acknowledged_rollout_is_not_reported_as_finished"),
+              "tests/unit/quiesce/servers/agent/test_server.py::test_a_newer_run_of_an_acknowledged_rollout_is_not_reported_as_finished"),
     Safeguard(f"{SERVERS}/runs/server.py", "entries[name].run.incarnation <= message.incarnation",
               "True",
               "R4: a message from an older trainer ends no newer run",
@@ -55,13 +55,13 @@ ROWS = (
     Safeguard(f"{SERVERS}/agent/control_messages.py", "_is_run_request(request.content)", "False",
               "W32: a loop starts no rollouts",
               f"{OUTBOUND}::test_a_loop_cannot_start_rollouts"),
-    Safeguard("quiesce/_servers/http/asgi.py", 'if path and ".." in segments(route):', "if False:",
+    Safeguard("quiesce/servers/http/asgi.py", 'if path and ".." in segments(route):', "if False:",
               "W28: a request cannot escape the upstream's base path",
               f"{OUTBOUND}::test_a_policy_server_refuses_paths_that_escape_its_upstream_prefix"),
-    Safeguard("quiesce/_servers/http/asgi.py", "range(MAX_DECODED)", "range(1)",
+    Safeguard("quiesce/servers/http/asgi.py", "range(MAX_DECODED)", "range(1)",
               "W28: double encoding does not hide a path traversal",
               f"{OUTBOUND}::test_a_policy_server_refuses_paths_that_escape_its_upstream_prefix"),
-    Safeguard("quiesce/_servers/http/asgi.py", '_PASSED_OVER.sub("", segment)', "segment",
+    Safeguard("quiesce/servers/http/asgi.py", '_PASSED_OVER.sub("", segment)', "segment",
               "W28: characters that some parsers ignore do not hide a path traversal",
               f"{OUTBOUND}::test_a_policy_server_refuses_paths_that_escape_its_upstream_prefix"),
 )

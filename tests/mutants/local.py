@@ -112,7 +112,7 @@ ROWS = (
     Safeguard("participants/local/playing.py", "self.run.drop_unused()", "pass",
               "E21: a finished history has only its own turns",
               f"{OF_JOURNAL}::test_going_back_keeps_the_matching_calls_and_their_random_state"),
-    Safeguard("quiesce/_testing/replay_check/local_rollouts.py", "raise asyncio.CancelledError", "pass",
+    Safeguard("quiesce/checks/replay_check/local_rollouts.py", "raise asyncio.CancelledError", "pass",
               "E21: the replay check makes no call",
               f"{OF_JOURNAL}::test_the_replay_check_finds_a_change_without_making_a_call"),
     Safeguard("participants/local/exchange.py", "saved.up_to(calls[name])", "saved",

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from tests.mutants.safeguard import Safeguard
 
-NEMO = "quiesce/_servers/nemo"
+NEMO = "quiesce/integrations/nemo_gym"
 OF_SESSIONS = f"tests/unit/{NEMO}/test_sessions.py"
 
 # fmt: off
@@ -15,7 +15,7 @@ ROWS = (
     Safeguard(f"{NEMO}/sessions.py", "scope[_REPORT] = report", "pass",
               "W40: a session is seen behind middleware that copies the scope",
               f"{OF_SESSIONS}::test_a_set_of_session_ids_is_saved"),
-    Safeguard("quiesce/_servers/nemo/inventory.py", "and reads_sessions(stock)", "and False",
+    Safeguard("quiesce/integrations/nemo_gym/inventory.py", "and reads_sessions(stock)", "and False",
               "W40: a server's name does not prove that it is stateless",
               f"{OF_SESSIONS}::test_a_stateless_server_that_was_given_sessions_saves_them"),
     Safeguard(f"{NEMO}/inventory.py", "if not self._stale:", "if self._at_start is not None:",

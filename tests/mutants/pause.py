@@ -6,7 +6,7 @@ from tests.mutants.safeguard import Safeguard
 
 STEPS = "fsm/running/pause_steps.py"
 ENGINE, GYM = "fsm/running/engine.py", "participants/gym/participant.py"
-POLICY = "quiesce/_servers/policy/server.py"
+POLICY = "quiesce/servers/policy/server.py"
 OF_PAUSED = "tests/model/test_paused.py"
 OF_WEIGHTS = "tests/unit/participants/gym/test_weights.py"
 
@@ -49,17 +49,17 @@ ROWS = (
     Safeguard(GYM, '{"straggler": "abort", ', "{",
               "U6: a pause never leaves out an unfinished generation",
               f"{OF_WEIGHTS}::test_the_pause_fails_if_a_generation_does_not_finish_in_time"),
-    Safeguard("quiesce/_servers/policy/updates.py", "await self._enqueue(partial(self._adjust, freeze))", "pass",
+    Safeguard("quiesce/servers/policy/updates.py", "await self._enqueue(partial(self._adjust, freeze))", "pass",
               "U6: the model server resumes when the lease expires",
               f"{OF_WEIGHTS}::test_the_model_server_resumes_when_the_trainers_lease_expires"),
-    Safeguard("quiesce/_servers/policy/updates.py", "await wait_before_timeout(\n                message, self._freeze.resuming, self._timeout_error(\"resumed\")\n            )",
+    Safeguard("quiesce/servers/policy/updates.py", "await wait_before_timeout(\n                message, self._freeze.resuming, self._timeout_error(\"resumed\")\n            )",
               "pass",
               "U6: a release is confirmed only after the model server resumes",
               f"{OF_WEIGHTS}::test_a_failed_resume_of_the_model_server_is_reported_and_retried"),
-    Safeguard("quiesce/_servers/policy/updates.py", "self._on_frozen(True)", "pass",
+    Safeguard("quiesce/servers/policy/updates.py", "self._on_frozen(True)", "pass",
               "U7: a loop's clock is paused while it waits for a frozen model",
               f"{OF_WEIGHTS}::test_no_loop_times_out_while_the_model_is_frozen"),
-    Safeguard("quiesce/_servers/agent/calls.py", '"read": None, ', "",
+    Safeguard("quiesce/servers/agent/calls.py", '"read": None, ', "",
               "U7: a loop's HTTP timeout is paused while the model is frozen",
               f"{OF_WEIGHTS}::test_no_loop_times_out_while_the_model_is_frozen"),
     Safeguard(POLICY, "current.root != fence.root or current > fence", "False",

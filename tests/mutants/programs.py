@@ -2,7 +2,7 @@
 
 from tests.mutants.safeguard import Safeguard
 
-PROGRAM = "quiesce/_servers/program"
+PROGRAM = "quiesce/sandboxes/program"
 RESTORING = "tests/sandbox/test_restoring_programs.py"
 MEMORY = "tests/sandbox/test_history_guard.py"
 SAVING, SAVED, SERVER = (
@@ -81,7 +81,7 @@ ROWS = (
               "if name != \"host\" and ",
               "P10: a program cannot impersonate another rollout",
               f"{OF_GATEWAY}::test_a_program_cannot_impersonate_another_rollout"),
-    Safeguard("quiesce/_servers/program/saver.py", " if seen_lengths else 0", " * 0 if seen_lengths else 0",
+    Safeguard("quiesce/sandboxes/program/saver.py", " if seen_lengths else 0", " * 0 if seen_lengths else 0",
               "P13: replies from another model are reported",
               f"{SAVING}::test_a_reply_from_another_model_causes_a_warning"),
     Safeguard(f"{PROGRAM}/state_gc.py", "noted -= named | ", "noted -= ",
@@ -93,10 +93,10 @@ ROWS = (
     Safeguard(f"{PROGRAM}/gateway.py", "without_random_names(arguments)",
               "is_helper and arguments", "P5: random names in commands do not prevent a replay",
               f"{RESTORING}::test_random_names_and_helper_commands_do_not_prevent_a_replay"),
-    Safeguard("quiesce/_servers/program/recorded_history.py", "and not replies.calls_tools(reply):",
+    Safeguard("quiesce/sandboxes/program/recorded_history.py", "and not replies.calls_tools(reply):",
               "and False:", "P7: a later phase is not handed off to a restarted program",
               f"{FALLBACK}::test_a_handoff_does_not_give_a_later_phases_conversation_to_the_first_phase"),
-    Safeguard("quiesce/_servers/program/recorded_history.py", "return not adds_an_instruction(items)",
+    Safeguard("quiesce/sandboxes/program/recorded_history.py", "return not adds_an_instruction(items)",
               "return True", "P7: the reply to the program's own instruction is not handed off",
               f"{FALLBACK}::test_a_handoff_does_not_skip_what_the_program_did_at_its_next_turn"),
     Safeguard(f"{PROGRAM}/attempt.py", "if not self.budget.reached:",
@@ -112,7 +112,7 @@ ROWS = (
     Safeguard(f"{PROGRAM}/attempt.py", "else self._point.active_s",
               "else 0.0", "P16: time counts across restores",
               f"{BUDGET}::test_a_limit_ends_a_rollout_after_the_same_tools"),
-    Safeguard("quiesce/_servers/hold/gate.py", "self.on_change()",
+    Safeguard("quiesce/servers/hold/gate.py", "self.on_change()",
               "pass", "P16: a pause takes no time from a rollout",
               f"{BUDGET}::"
               "test_time_stops_during_a_pause_and_while_the_policy_server_is_unreachable"),

@@ -21,7 +21,7 @@ ROWS = (
     Safeguard(KEY, "if mode & 0o077:", "if False:",
               "F3.2: a key file that other users can read is refused",
               f"{OF_PICKLES}::test_a_key_comes_from_a_private_file_or_the_environment"),
-    Safeguard("quiesce/_query/inspection.py", "if not (verified or inspect is transfer_queue_part):", "if False:",
+    Safeguard("quiesce/query/inspection.py", "if not (verified or inspect is transfer_queue_part):", "if False:",
               "F3.2: an inspect plugin loads only verified files",
               f"{OF_PICKLES}::test_an_inspect_plugin_reads_only_verified_files"),
 
@@ -44,7 +44,7 @@ ROWS = (
     Safeguard(ACTOR, "if refusal.code != wire.UNKNOWN_DELTA:", "if True:",
               "W20: a restarted server is sent the full state at once",
               "tests/http_faults/test_jobs.py::test_a_save_succeeds_when_a_server_dies_before_it_is_held"),
-    Safeguard("quiesce/_engine/failures.py", "in TRAINER_REASONS and not refused", "in TRAINER_REASONS",
+    Safeguard("quiesce/engine/failures.py", "in TRAINER_REASONS and not refused", "in TRAINER_REASONS",
               "S9: a server's disk never ends the trainer",
-              "tests/unit/quiesce/_engine/test_engine.py::test_a_servers_full_disk_never_ends_the_trainer"),
+              "tests/unit/quiesce/engine/test_engine.py::test_a_servers_full_disk_never_ends_the_trainer"),
 )

@@ -7,7 +7,7 @@ from tests.mutants.safeguard import Safeguard
 RECOVERING = "participants/controller/recovery_steps.py"
 MERGE = "participants/gym/protocol/merge.py"
 CLIENT = "participants/gym/client"
-SERVERS = "quiesce/_servers"
+SERVERS = "quiesce/servers"
 CALLS = f"{SERVERS}/runs/calls.py"
 LOST = "tests/recovery/test_lost_servers.py"
 REPLACED = f"{LOST}::test_replacing_a_server_redoes_only_the_work_that_it_alone_held"
@@ -62,7 +62,7 @@ ROWS = (
               f"{LOST}::test_a_loop_that_diverges_has_its_session_rewound"),
     Safeguard(f"{SERVERS}/resource/sessions.py", ' or chain not in ("", self.chain)', "",
               "L5: the same revision of another history is not the same session",
-              "tests/unit/quiesce/_servers/resource/test_server.py::test_a_request_that_expects_another_history_at_the_same_revision_is_refused"),
+              "tests/unit/quiesce/servers/resource/test_server.py::test_a_request_that_expects_another_history_at_the_same_revision_is_refused"),
     Safeguard(f"{SERVERS}/agent/rebuilding.py", "raise SessionDiverged(entry)", "pass",
               "L5: the loop receives a response that differs from the recorded one",
               f"{LOST}::test_a_different_tool_response_rewinds_the_rollout_to_that_call"),
@@ -113,7 +113,7 @@ ROWS = (
     Safeguard(f"{SERVERS}/runs/resume.py", "(own, logged, in_snapshot)", "(own, in_snapshot)",
               "L12: a recovered run continues from its write-ahead log",
               f"{LOST}::test_nothing_is_redone_with_a_write_ahead_journal"),
-    Safeguard("quiesce/_servers/runs/write_ahead.py", r'.split(b"\n")[:-1]', ".splitlines()",
+    Safeguard("quiesce/servers/runs/write_ahead.py", r'.split(b"\n")[:-1]', ".splitlines()",
               "L12: a torn last line is ignored", f"{LOST}::test_nothing_is_redone_with_a_write_ahead_journal"),
     Safeguard("participants/controller/participant.py", "if may_wait and", "if False and",
               "L13: a save waits for runs that no agent server has",
@@ -155,7 +155,7 @@ ROWS = (
     Safeguard("quiesce/jobs/workers/worker_monitor.py", "if is_repeat or ", "if ",
               "L23: a call that keeps killing its tool ends its own rollout",
               f"{MONITORED}::test_a_call_that_kills_a_tool_twice_is_convicted"),
-    Safeguard("quiesce/_replay/executing.py", "            _contain_exit(handle, error)",
+    Safeguard("quiesce/replay/executing.py", "            _contain_exit(handle, error)",
               "            raise",
               "L24: an exit in a rollout's task does not end the worker",
               "tests/jobs/test_bad_rollouts.py::test_any_exception_ends_only_its_own_rollout"),

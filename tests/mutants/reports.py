@@ -8,7 +8,7 @@ CONTROLLER = "participants/controller"
 ANCHORS = f"tests/unit/{CONTROLLER}/test_anchors.py"
 LOCAL = "tests/unit/participants/local/test_accounting.py"
 REPORTS = "tests/recovery/test_reports.py"
-COSTS = "tests/unit/quiesce/_monitoring/test_costs.py"
+COSTS = "tests/unit/quiesce/monitoring/test_costs.py"
 INTERVAL = "tests/unit/fsm/running/test_timing.py"
 WAITS = "tests/http_faults/test_waits.py"
 SLOW_DISK = "tests/http_faults/test_after_release.py::test_a_slow_disk_holds_no_rollout[capture]"
@@ -33,7 +33,7 @@ ROWS = (
     Safeguard("participants/controller/restoring.py", "    if entry.starts_fresh:", "    if False:",
               "R13: a rollout that had not started does not start over",
               f"{REPORTS}::test_tasks_that_never_began_do_not_start_over"),
-    Safeguard("quiesce/_monitoring/costs.py", "self.costs.redone(RESTORE, note.unsaved_calls, 0)", "pass",
+    Safeguard("quiesce/monitoring/costs.py", "self.costs.redone(RESTORE, note.unsaved_calls, 0)", "pass",
               "R13: the calls that local rollouts lose are counted",
               f"{LOCAL}::test_calls_lost_in_a_crash_are_counted_once"),
     Safeguard(f"{CONTROLLER}/recoveries.py", "if capture_key(rollout_id, run) in continued:",
@@ -42,7 +42,7 @@ ROWS = (
     Safeguard("fsm/running/execution.py", "if name not in self.not_held", "if True",
               "S17: local rollouts are not reported as held by a save",
               f"{LOCAL}::test_a_save_counts_as_held_only_the_rollouts_that_it_holds[False-0]"),
-    Safeguard("quiesce/_monitoring/costs.py", "self._staying = staying, 0.0", "pass",
+    Safeguard("quiesce/monitoring/costs.py", "self._staying = staying, 0.0", "pass",
               "S17: a save that stays paused counts as holding until its release",
               f"{COSTS}::test_a_save_that_stays_paused_counts_as_held_until_let_go"),
     Safeguard("fsm/running/timing.py", "self._costs.limit(lost_s(outcome)) / self._share", "0",
@@ -51,12 +51,12 @@ ROWS = (
     Safeguard("fsm/running/timing.py", "GROWTH * self._longest_recent_s(now_s)", "self._max_s",
               "S18: a few slow saves do not put off saving",
               f"{INTERVAL}::test_the_interval_grows_only_while_saves_stay_slow"),
-    Safeguard("quiesce/_servers/hold/gate.py", "self._waiting_since_s.append(now_s())",
+    Safeguard("quiesce/servers/hold/gate.py", "self._waiting_since_s.append(now_s())",
               "pass", "H22: a call that waits for the release is counted",
               f"{WAITS}::test_a_rollout_waits_from_its_reply_until_the_release[none-1-3]"),
     Safeguard("fsm/running/save_steps.py", "await self.operation.exit_deferred()", "pass",
               "S19: nothing is sealed before all parts are synced", SLOW_DISK),
-    Safeguard("quiesce/_servers/hold/writing.py", "stop, threading.Event())", "stop, stop)",
+    Safeguard("quiesce/servers/hold/writing.py", "stop, threading.Event())", "stop, stop)",
               "H23: a release does not stop the writing of a captured part", SLOW_DISK),
     Safeguard(f"{CONTROLLER}/participant.py", "unchanged and not attempt.independent", "unchanged",
               "S7: an idle controller does not skip the save of independent participants",
@@ -64,16 +64,16 @@ ROWS = (
     Safeguard("participants/gym/client/job_coordinator.py", "if not report.is_unchanged:", "if False:",
               "S7: a job saves as soon as a waiting rollout has moved",
               "tests/jobs/test_idle.py::test_periodic_saves_are_skipped_only_while_all_rollouts_wait"),
-    Safeguard("quiesce/_servers/runs/saved.py", "counts |= self._unrecorded.counts()", "pass",
+    Safeguard("quiesce/servers/runs/saved.py", "counts |= self._unrecorded.counts()", "pass",
               "W80: the forecast counts the rollouts that would run again",
               "tests/jobs/test_repeated_effects.py::test_the_forecast_comes_true"),
-    Safeguard("quiesce/_servers/resource/sessions.py", "if self.forecast_key and self._revisions.entries:", "if False:",
+    Safeguard("quiesce/servers/resource/sessions.py", "if self.forecast_key and self._revisions.entries:", "if False:",
               "W80: the forecast counts the sessions that may be replaced",
               "tests/jobs/test_repeated_effects.py::test_the_forecast_names_what_it_cannot_know"),
-    Safeguard("quiesce/_testing/drill/report.py", "return self.lost_reply is not None and", "return False and",
+    Safeguard("quiesce/checks/drill/report.py", "return self.lost_reply is not None and", "return False and",
               "W98: the drill fails a task whose replay has another result",
               "tests/jobs/test_drill.py::test_each_unsafe_agent_is_caught"),
-    Safeguard("quiesce/_testing/drill/servers.py", "original(self, replacements.get(seed) or seed)", "original(self, seed)",
+    Safeguard("quiesce/checks/drill/servers.py", "original(self, replacements.get(seed) or seed)", "original(self, seed)",
               "W98: the rollouts of a drilled task draw the same random numbers",
               "tests/jobs/test_drill.py::test_no_safe_agent_is_accused"),
     Safeguard("quiesce/jobs/playing/sent_mark.py", "return position <= self._inherited", "return False",

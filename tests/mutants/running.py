@@ -13,7 +13,7 @@ OPENING = "fsm/running/store_handle.py"
 OF_ENGINE = "tests/model/test_engine.py"
 OF_OUTSIDE = "tests/model/test_outside_control.py"
 OF_STAYING = "tests/model/test_stay_paused.py"
-OF_EMBEDDING = "tests/unit/quiesce/_engine/test_engine.py"
+OF_EMBEDDING = "tests/unit/quiesce/engine/test_engine.py"
 OF_ORDER = "tests/model/test_engine_order.py"
 
 # fmt: off

@@ -5,21 +5,21 @@ from __future__ import annotations
 from tests.mutants.safeguard import Safeguard
 
 CONTROLLER, GYM = "participants/controller", "participants/gym"
-POLICY, RUNS, AGENT = (f"quiesce/_servers/{folder}" for folder in ("policy", "runs", "agent"))
+POLICY, RUNS, AGENT = (f"quiesce/servers/{folder}" for folder in ("policy", "runs", "agent"))
 OF_FAILURES = f"tests/unit/{POLICY}/test_failures.py"
 OF_SEQUENCES = f"tests/unit/{CONTROLLER}/test_trajectory.py"
 OF_UPDATES, OF_VERSIONS = "tests/samples/test_updates.py", "tests/samples/test_versions.py"
-DIGESTS = "quiesce/_replay/digests.py"
-OF_DIGESTS = "tests/unit/quiesce/_replay/test_digests.py"
+DIGESTS = "quiesce/replay/digests.py"
+OF_DIGESTS = "tests/unit/quiesce/replay/test_digests.py"
 
 # fmt: off
 ROWS = (
     Safeguard(f"{RUNS}/outages.py", " or (obstacle.error if obstacle else None)", "",
               "T1: a rollout that a failed model call has changed gets no reward",
               f"{OF_FAILURES}::test_a_failure_is_an_outage_unless_a_retry_of_the_request_succeeds"),
-    Safeguard("quiesce/_servers/resource/sessions.py", "next(_REWINDS)", "self.rewind + 1",
+    Safeguard("quiesce/servers/resource/sessions.py", "next(_REWINDS)", "self.rewind + 1",
               "T1: no tool call is applied to what a dropped session left in its app",
-              "tests/unit/quiesce/_servers/resource/test_request_identity.py"
+              "tests/unit/quiesce/servers/resource/test_request_identity.py"
               "::test_a_rewound_session_never_has_the_name_of_one_that_was_dropped"),
     Safeguard(f"{CONTROLLER}/trajectory.py", "key=lambda generation: len(generation.prompt_ids)",
               "key=lambda generation: -len(generation.prompt_ids)",
@@ -66,7 +66,7 @@ ROWS = (
     Safeguard(f"{POLICY}/model_servers.py", "verify and False in await", "None in await",
               "U6: a pause that reached one worker of two fails",
               f"{OF_UPDATES}::test_a_router_alone_cannot_be_frozen"),
-    Safeguard("quiesce/_servers/policy/updates.py", "if await to_daemon(durable.exists, self._marker):",
+    Safeguard("quiesce/servers/policy/updates.py", "if await to_daemon(durable.exists, self._marker):",
               "if True:",
               "U6: a new policy server does not end the trainer's pause",
               f"{OF_UPDATES}::test_a_new_policy_server_leaves_the_trainers_pause_alone"),
@@ -76,7 +76,7 @@ ROWS = (
     Safeguard(f"{GYM}/participant.py", "if not any(outlook.lost for outlook in outlooks):", "if True:",
               "U6: the trainer remembers the freeze of a lost policy server",
               f"{OF_UPDATES}::test_a_successor_that_starts_after_the_update_ends_the_freeze"),
-    Safeguard("quiesce/_servers/policy/updates.py", "self._enqueue(self._resume_if_marked)", "pass",
+    Safeguard("quiesce/servers/policy/updates.py", "self._enqueue(self._resume_if_marked)", "pass",
               "U6: a policy server that died leaves nothing paused",
               f"{OF_UPDATES}::test_a_new_policy_server_ends_its_predecessors_freeze_after_the_update"),
     Safeguard(f"{POLICY}/server.py", "CallVersions(version, last)",
@@ -95,7 +95,7 @@ ROWS = (
     Safeguard(f"{GYM}/participant.py", "if self._updating == pause.fence:", "if False:",
               "U11: no rollout continues on the old weights' cache",
               f"{OF_UPDATES}::test_an_update_resets_the_prefix_cache"),
-    Safeguard("quiesce/_servers/hold/gate.py", "return pause_id(state.fence) == pause",
+    Safeguard("quiesce/servers/hold/gate.py", "return pause_id(state.fence) == pause",
               "return True",
               "U12: an evaluation is exempt from its own pause only",
               f"{OF_UPDATES}::test_an_evaluation_that_outlives_its_pause_is_held_by_the_next"),
@@ -105,25 +105,25 @@ ROWS = (
     Safeguard(f"{CONTROLLER}/controller.py", "with_rolled_back(row, self.rollbacks)", "row",
               "U13: a row that was finished before the crash is marked too",
               f"{OF_VERSIONS}::test_a_row_that_was_finished_before_the_crash_is_marked_too"),
-    Safeguard("storage/journal/trained_models.py", "not (self.names and model)", "True",
+    Safeguard("quiesce/models/trained_models.py", "not (self.names and model)", "True",
               "W78: a call to a model that the job does not name is no turn",
               "tests/jobs/test_trained_models.py"
               "::test_a_call_to_another_model_is_unchanged_and_is_no_turn"),
-    Safeguard("storage/journal/model_apis/api.py", "(sampling_in(own, renamed) | known)",
+    Safeguard("quiesce/models/apis/api.py", "(sampling_in(own, renamed) | known)",
               "(known | sampling_in(own, renamed))",
               "W90: a row has the parameters that were sent, and not the agent's",
               "tests/jobs/test_sampling.py::test_each_api_gets_the_parameters_that_it_has"),
-    Safeguard("quiesce/_servers/policy/logprobs_probe.py",
+    Safeguard("quiesce/servers/policy/logprobs_probe.py",
               'owner not in ("vllm", "sglang")', "False",
               "W91: the probe generates nothing on a hosted API",
-              "tests/unit/quiesce/_servers/policy/test_logprobs_probe.py"
+              "tests/unit/quiesce/servers/policy/test_logprobs_probe.py"
               "::test_nothing_is_generated_on_a_hosted_api_or_unasked"),
     Safeguard("quiesce/jobs/checks/replica_check.py", "one.names.isdisjoint(other.names)", "False",
               "W92: servers with different models are refused",
               "tests/jobs/test_replica_check.py::test_a_run_refuses_different_models"),
     Safeguard(f"{RUNS}/outages.py", "if entry.is_other_host and not verdict_on(outcome):", "if False:",
               "W79: the failure of a model on another host is no outage",
-              "tests/unit/quiesce/_replay/test_other_hosts.py"
+              "tests/unit/quiesce/replay/test_other_hosts.py"
               "::test_an_overloaded_judge_gets_the_clients_request_once"),
     Safeguard(DIGESTS, " and body.startswith(last[known.start : known.end], start)", "",
               "W9: a slice's hash is reused only for the same bytes",
@@ -137,10 +137,10 @@ ROWS = (
     Safeguard(DIGESTS, "format_of(seed) >= SeedFormat.SLICED_DIGESTS", "True",
               "W9: a released journal keeps its digests",
               f"{OF_DIGESTS}::test_a_request_with_a_long_string_is_replayed"),
-    Safeguard("quiesce/_replay/patches/late_imports.py",
+    Safeguard("quiesce/replay/patches/late_imports.py",
               "Context().run(self._loader.exec_module, module)", "self._loader.exec_module(module)",
               "W9: the first import of numpy uses up no entropy of a run",
-              "tests/unit/quiesce/_replay/patches/test_late_imports.py"
+              "tests/unit/quiesce/replay/patches/test_late_imports.py"
               "::test_a_first_import_of_numpy_changes_no_random_number"),
 )
 # fmt: on

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from tests.mutants.safeguard import Safeguard
 
-SANDBOX, UNIT = "quiesce/_sandbox", "tests/sandbox"
+SANDBOX, UNIT = "quiesce/sandboxes/backends", "tests/sandbox"
 OF_FILES, OF_PUT = f"{UNIT}/test_files.py", f"{UNIT}/test_put.py"
 OF_CLEANUP, SECURITY = f"{UNIT}/test_cleanup.py", "tests/security/test_sandboxes.py"
 
@@ -26,7 +26,7 @@ ROWS = (
     Safeguard(f"{SANDBOX}/workspace.py", "if size_bytes > self._max_bytes:", "if False:",
               "P8: no program fills the snapshots",
               f"{OF_FILES}::test_saves_fail_and_name_an_unsavable_file_until_it_is_removed[overlay]"),
-    Safeguard("quiesce/_sandbox/restore_plan.py", "elif _overwrote_needed_image(node, saved_node):", "elif False:",
+    Safeguard("quiesce/sandboxes/backends/restore_plan.py", "elif _overwrote_needed_image(node, saved_node):", "elif False:",
               "P9: no program continues with a mix of two runs' files",
               f"{OF_PUT}::test_changing_an_image_file_that_the_saved_run_left_alone_is_a_mismatch[overlay]"),
     Safeguard(f"{SANDBOX}/workspace.py", "if differing or (value.image != self._sizes and not has_build):", "if False:",
@@ -44,9 +44,9 @@ ROWS = (
     Safeguard("quiesce/jobs/programs.py", " and is_environment(path)", "",
               "P48: a program does not bring its project",
               "tests/jobs/test_private_paths.py::test_a_program_sees_nothing_of_its_project[project]"),
-    Safeguard("quiesce/_servers/program/command_line.py", "filled_script if index in scripts else filled", "filled",
+    Safeguard("quiesce/sandboxes/program/command_line.py", "filled_script if index in scripts else filled", "filled",
               "P47: a task's text is not run by the shell of a command",
-              "tests/unit/quiesce/_servers/program/test_shell_fields.py::test_a_field_is_data_in_a_programs_command"),
+              "tests/unit/quiesce/sandboxes/program/test_shell_fields.py::test_a_field_is_data_in_a_programs_command"),
     Safeguard(f"{SANDBOX}/scratch.py", "fcntl.flock(self._fd, fcntl.LOCK_EX | fcntl.LOCK_NB)",
               "pass",
               "P12: cleanup never removes a running server's sandboxes",

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from tests.mutants.safeguard import Safeguard
 
-SECRETS = "fsm/ports/secrets.py"
-REQUEST_LOG = "quiesce/_servers/resource/request_log.py"
+SECRETS = "quiesce/util/secrets.py"
+REQUEST_LOG = "quiesce/servers/resource/request_log.py"
 OF_SECRETS = "tests/security/test_secrets.py"
 OF_CREDENTIALS = "tests/security/test_credentials.py"
 OF_TOKENS = (
@@ -14,9 +14,9 @@ OF_TOKENS = (
 
 # fmt: off
 ROWS = (
-    Safeguard("fsm/ports/secrets.py", "text != text.strip(_BLANK)", "False",
+    Safeguard("quiesce/util/secrets.py", "text != text.strip(_BLANK)", "False",
               "W29: a token with a line break is refused where it is given", OF_TOKENS),
-    Safeguard("fsm/ports/secrets.py", "_INVALID_IN_HEADER.search(text)", "None",
+    Safeguard("quiesce/util/secrets.py", "_INVALID_IN_HEADER.search(text)", "None",
               "W29: a token that no header can carry is refused where it is given", OF_TOKENS),
     Safeguard("participants/gym/client/actor.py", "bearer(value, name)",
               "pass",
@@ -35,7 +35,7 @@ ROWS = (
     Safeguard("storage/bucket/requests.py", "redacted_url(place) if", "place if",
               "W29: errors name a bucket without the secret of its URL",
               f"{OF_SECRETS}::test_errors_redact_the_secret_in_a_bucket_url"),
-    Safeguard("quiesce/_query/locations.py", "redacted_url(str(argument))", "argument",
+    Safeguard("quiesce/query/locations.py", "redacted_url(str(argument))", "argument",
               "W29: a command quotes no secret of a URL",
               f"{OF_SECRETS}::test_errors_redact_the_secret_in_a_bucket_url"),
     Safeguard("quiesce/demo/spec.py", "opener=partial(os.open, mode=0o600)", "opener=None",
@@ -44,18 +44,18 @@ ROWS = (
     Safeguard("quiesce/demo/supervisor.py", 'self.spec.servers[name] != "policy"', "False",
               "W29: a demo's tools do not get its Ray cluster's token",
               f"{OF_SECRETS}::test_a_demos_tools_cannot_join_its_cluster"),
-    Safeguard("quiesce/_servers/serve.py", "with listener, hidden_from_children(), ",
+    Safeguard("quiesce/servers/serve.py", "with listener, hidden_from_children(), ",
               "with listener, ",
               "W29: a tool's subprocesses do not inherit our secrets",
               f"{OF_SECRETS}::test_subprocesses_of_a_served_tool_do_not_inherit_quiesce_secrets"),
-    Safeguard("quiesce/_servers/nemo/wrapping.py", "with hidden_from_children():",
+    Safeguard("quiesce/integrations/nemo_gym/wrapping.py", "with hidden_from_children():",
               "if True:",
               "W29: a stock server's subprocesses do not inherit our secrets",
               f"{OF_SECRETS}::test_subprocesses_of_a_stock_nemo_server_do_not_inherit_quiesce_secrets"),
     Safeguard(SECRETS, "threading.current_thread() is threading.main_thread()", "True",
               "W29: a server in a thread leaves the process's environment unchanged",
               f"{OF_SECRETS}::test_serving_in_a_thread_leaves_the_environment_unchanged"),
-    Safeguard("quiesce/_servers/nemo/wrapping.py", "token: str = field(repr=False)\n",
+    Safeguard("quiesce/integrations/nemo_gym/wrapping.py", "token: str = field(repr=False)\n",
               "token: str\n",
               "W29: printing the settings reveals no token",
               f"{OF_SECRETS}::test_reprs_do_not_contain_secrets"),

@@ -5,7 +5,7 @@ from __future__ import annotations
 from tests.mutants.safeguard import Safeguard
 
 OF_TEXT = "tests/security/test_text.py"
-LOGS, OUTCOME, COMMAND = "fsm/ports/logs.py", "fsm/ports/outcome.py", "quiesce/cli/command.py"
+LOGS, OUTCOME, COMMAND = "quiesce/util/logs.py", "fsm/ports/outcome.py", "quiesce/cli/command.py"
 
 # fmt: off
 ROWS = (
@@ -15,7 +15,7 @@ ROWS = (
     Safeguard(LOGS, "(shown := plain(redacted_urls(raised), lines=True)) != raised", "False",
               "W29: a traceback contains no terminal control characters",
               f"{OF_TEXT}::test_a_logged_traceback_keeps_newlines_but_no_other_control_characters"),
-    Safeguard("quiesce/_servers/serve.py", '("uvicorn.error", "asyncio")', "()",
+    Safeguard("quiesce/servers/serve.py", '("uvicorn.error", "asyncio")', "()",
               "W29: an app's exception is escaped in the server's log, by every logger",
               f"{OF_TEXT}::test_an_exception_from_an_app_is_escaped_in_the_server_log"),
     Safeguard(OUTCOME, "return plain(redacted_urls(super().__str__()))", "return super().__str__()",
@@ -27,10 +27,10 @@ ROWS = (
     Safeguard(COMMAND, "if len(line) <= MAX_CHARS:", "if True:",
               "W29: a very long name does not fill the screen",
               f"{OF_TEXT}::test_a_long_name_is_truncated_and_its_length_is_shown"),
-    Safeguard("quiesce/_monitoring/status.py", "msgspec.convert(data, _Status)", "pass",
+    Safeguard("quiesce/monitoring/status.py", "msgspec.convert(data, _Status)", "pass",
               "W29: a malformed status file gives at most a one-sentence error",
               f"{OF_TEXT}::test_malformed_values_cause_at_most_one_line_of_error_output"),
-    Safeguard("quiesce/_monitoring/timeline.py",
+    Safeguard("quiesce/monitoring/timeline.py",
               "if not (0 <= span.at_s < math.inf and 0 <= span.took_s < math.inf):", "if False:",
               "W29: a malformed trace cannot draw an endless bar",
               f"{OF_TEXT}::test_malformed_values_cause_at_most_one_line_of_error_output"),

@@ -17,6 +17,6 @@ ROWS = (
               "tests/http_faults/test_jobs.py::test_a_second_controller_on_a_copy_of_the_root_is_refused"),
     Safeguard("fsm/running/restore_steps.py", 'check_choice("if_none", self.if_none, IfNone)',
               "pass", "R2: a misspelt choice does not start from nothing",
-              "tests/unit/quiesce/_engine/test_start.py"
+              "tests/unit/quiesce/engine/test_start.py"
               "::test_a_misspelt_restore_option_is_rejected_and_writes_nothing"),
 )

@@ -58,13 +58,13 @@ ROWS = (
               "F6.1: a start that failed does not keep the root locked",
               "tests/unit/storage/folder/test_lock.py::"
               "test_a_failed_open_does_not_block_the_next_one"),
-    Safeguard("fsm/ports/daemons.py", "daemon=True", "daemon=False",
+    Safeguard("quiesce/util/daemons.py", "daemon=True", "daemon=False",
               "F6.10: a hung disk does not prevent a process from exiting",
               "tests/unit/storage/folder/test_close.py::"
               "test_a_hanging_disk_does_not_keep_the_process_from_exiting"),
-    Safeguard("quiesce/_monitoring/watch.py", "self._last.join(HANGS_S)", "self._last.join()",
+    Safeguard("quiesce/monitoring/watch.py", "self._last.join(HANGS_S)", "self._last.join()",
               "S6: the event loop never waits for a disk that hangs",
-              "tests/unit/quiesce/_monitoring/test_watch.py::"
+              "tests/unit/quiesce/monitoring/test_watch.py::"
               "test_a_disk_that_hangs_stops_neither_saves_nor_the_event_loop"),
     Safeguard(PART, "[*files, *folders]", "files",
               "F1.1: a part's writer fsyncs its own directories",
@@ -72,9 +72,9 @@ ROWS = (
     Safeguard(PART, "self.drop()  # a caller", "pass  # a caller",
               "F1.4: no part is finished after a failed fsync",
               f"{OF_PART}::test_a_part_is_not_finished_after_an_fsync_that_failed_meanwhile"),
-    Safeguard("quiesce/_monitoring/watch.py", 'b"\\n" + line if torn else line', "line",
+    Safeguard("quiesce/monitoring/watch.py", 'b"\\n" + line if torn else line', "line",
               "S9: a torn line in the history does not affect other lines",
-              "tests/unit/quiesce/_monitoring/test_watch.py::test_a_history_line_truncated_by_a_power_cut_does_not_damage_other_lines"),
+              "tests/unit/quiesce/monitoring/test_watch.py::test_a_history_line_truncated_by_a_power_cut_does_not_damage_other_lines"),
     Safeguard(LOG, "map(ne, known, map(versions.get, dirty_keys, repeat(_GONE)))",
               "(one is _UNKNOWN for one in known)",
               "F8.1: records that changed since the last snapshot are rewritten",
@@ -134,13 +134,13 @@ ROWS = (
               "F13.3: a job's rollout waits for its archive line",
               "tests/unit/participants/histories/test_archive.py::"
               "test_a_waiting_archive_has_each_line_once_after_failed_syncs"),
-    Safeguard("quiesce/batch/results_file.py", "return damaged or failed", "return failed",
+    Safeguard("quiesce/run/results_file.py", "return damaged or failed", "return failed",
               "F13.4: only the samples that lack a line are played again",
-              "tests/unit/quiesce/batch/test_damaged_results.py::"
+              "tests/unit/quiesce/run/test_damaged_results.py::"
               "test_only_the_lines_that_a_hole_has_hit_are_played_again"),
-    Safeguard("quiesce/batch/results_file.py", "[] if _fails_checksum(line) else [line]", "[line]",
+    Safeguard("quiesce/run/results_file.py", "[] if _fails_checksum(line) else [line]", "[line]",
               "F13.4: a result that fails its checksum is played again",
-              "tests/unit/quiesce/batch/test_damaged_results.py::"
+              "tests/unit/quiesce/run/test_damaged_results.py::"
               "test_a_changed_digit_is_reported_and_played_again"),
     Safeguard("storage/disk/appender.py", "os.fsync(fd)", "pass",
               "F13.1: a line is stored only once it is synced",
@@ -214,11 +214,11 @@ ROWS = (
               "F6.1: a failed open releases its lock",
               f"{OF_STORE}::test_take_over_is_refused_if_another_controller_has_started_since"),
 
-    Safeguard("quiesce/_servers/hold/gate.py",
+    Safeguard("quiesce/servers/hold/gate.py",
               "if not names.is_draft_of(message.fence, message.folder):", "if False:",
               "F5.4: a server writes into the folder of its own attempt",
               f"{OF_ROOTS}::test_a_server_only_writes_into_the_folder_of_the_current_save"),
-    Safeguard("quiesce/_servers/hold/writing.py", "if target.sealed:", "if False:",
+    Safeguard("quiesce/servers/hold/writing.py", "if target.sealed:", "if False:",
               "F5.4: a server never writes into a sealed snapshot",
               f"{OF_ROOTS}::test_a_server_only_writes_into_the_folder_of_the_current_save"),
     Safeguard("storage/base/store.py", "if self._closed:", "if False:",
@@ -246,7 +246,7 @@ ROWS = (
     Safeguard(ROOT, "if not _UUID.fullmatch(identity.root):", "if False:",
               "F3.2: a root's id is validated before it can reach a terminal",
               f"{OF_ROOTS}::test_escape_sequences_in_the_lock_and_root_files_do_not_reach_error_messages"),
-    Safeguard("quiesce/_monitoring/history.py", "first_byte = max(0, end - 2 * LIMIT_BYTES)", "first_byte = 0",
+    Safeguard("quiesce/monitoring/history.py", "first_byte = max(0, end - 2 * LIMIT_BYTES)", "first_byte = 0",
               "S9: the history's read limit matches its write limit",
               f"{OF_ROOTS}::test_only_the_tail_of_an_oversized_history_file_is_read"),
     Safeguard("storage/bucket/requests.py", "if len(data) > limit_bytes:", "if False:",

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from tests.mutants.safeguard import Safeguard
 
-POLICY = "quiesce/_servers/policy"
+POLICY = "quiesce/servers/policy"
 GENERATION = f"{POLICY}/tokens/generation.py"
 OF_JOBS = "tests/token_mode/test_continuing.py"
 OF_CALLS = "tests/token_mode/test_calls.py"

@@ -7,9 +7,9 @@ from tests.mutants.safeguard import Safeguard
 PLACES = "participants/gym/protocol/placement.py"
 TOPOLOGY = "participants/gym/client/topology.py"
 PARTICIPANT = "participants/gym/participant.py"
-PARTS = "quiesce/_servers/hold/part.py"
-NEIGHBOURS = "quiesce/_servers/runs/service_router.py"
-LEDGER = "quiesce/_servers/policy/ledger.py"
+PARTS = "quiesce/servers/hold/part.py"
+NEIGHBOURS = "quiesce/servers/runs/service_router.py"
+LEDGER = "quiesce/servers/policy/ledger.py"
 RESTORING = "participants/controller/restoring.py"
 TESTS = "tests/unit/participants/gym/client/test_topology.py"
 GOES_ON = f"{TESTS}::test_every_rollout_continues_from_where_it_was_saved"
@@ -33,7 +33,7 @@ ROWS = (
               GOES_ON),
     Safeguard(LEDGER, "(ledger is None and line.last_committed_model_call_id is None)", "False",
               "R10: a rollout that has not called a policy server yet is not lost",
-              "tests/unit/quiesce/_servers/policy/test_server.py::test_only_the_turns_that_the_index_names_are_saved"),
+              "tests/unit/quiesce/servers/policy/test_server.py::test_only_the_turns_that_the_index_names_are_saved"),
     Safeguard(RESTORING, "if part is not None and part[\"server\"] in replicas:", "if False:",
               "R10: a rollout continues on the agent server that staged it",
               GOES_ON),

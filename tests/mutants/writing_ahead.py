@@ -14,56 +14,56 @@ STAYS = f"{JOBS}::test_the_log_stays_if_the_last_save_fails_and_has_no_cleanup_c
 COMPARED_AGAIN = f"{JOBS}::test_a_session_whose_rebuild_a_crash_has_interrupted_is_compared_again"
 BLOCKING_WORK = f"{JOBS}::test_blocking_work_on_the_event_loop_is_logged_although_no_call_follows"
 LIMIT_AFTER_WORK = f"{JOBS}::test_a_restored_limit_does_not_count_the_blocking_work_before_it"
-TOOL = "quiesce/_servers/resource/server.py"
-OF_TOOL = "tests/unit/quiesce/_servers/resource/test_session_log.py"
+TOOL = "quiesce/servers/resource/server.py"
+OF_TOOL = "tests/unit/quiesce/servers/resource/test_session_log.py"
 VOIDS = f"{OF_TOOL}::test_a_later_run_voids_an_abandoned_copy_although_its_codec_lags"
 WITHOUT_ROLLOUT = f"{JOBS}::test_a_change_by_a_call_without_a_rollout_survives[True-codec]"
 
 ROWS = (
     Safeguard(
-        file="quiesce/_servers/agent/calls.py",
+        file="quiesce/servers/agent/calls.py",
         line="await self._log_outcome(entry)",
         without="pass",
         protects="F14.1: an agent gets no reply that the log lacks",
         test=f"{JOBS}::test_a_reply_is_logged_before_the_agent_acts_on_it",
     ),
     Safeguard(
-        file="quiesce/_servers/agent/calls.py",
+        file="quiesce/servers/agent/calls.py",
         line="if saved and is_next and adds_only_model_call(saved, run.record()):",
         without="if False:",
         protects="F14.1: a model call that the log implies is marked as interrupted",
         test=CATCHES_UP,
     ),
     Safeguard(
-        file="quiesce/_servers/runs/journal_log.py",
+        file="quiesce/servers/runs/journal_log.py",
         line="has_new_step or ",
         without="",
         protects="F14.1: a blocking step on the event loop is logged although no call follows",
         test=BLOCKING_WORK,
     ),
     Safeguard(
-        file="quiesce/_replay/scheduler.py",
+        file="quiesce/replay/scheduler.py",
         line='self.keep_time(f"timer{self.clock.next_timer}")',
         without="pass",
         protects="H39: a restored timer begins after the blocking work before it",
         test=LIMIT_AFTER_WORK,
     ),
     Safeguard(
-        file="quiesce/_replay/run_clock.py",
+        file="quiesce/replay/run_clock.py",
         line="is_early = self.calls and",
         without="is_early = False and",
         protects="H39: a timer that counts blocking work beside a held call is marked",
         test="tests/jobs/test_clocks.py::test_a_limit_that_counts_work_beside_a_held_call_is_marked",
     ),
     Safeguard(
-        file="quiesce/_servers/runs/journal_log.py",
+        file="quiesce/servers/runs/journal_log.py",
         line="self._lifetime.cancelling() > 0",
         without="False",
         protects="F14.1: a process that shuts down logs nothing",
         test=STAYS,
     ),
     Safeguard(
-        file="quiesce/_replay/scheduler.py",
+        file="quiesce/replay/scheduler.py",
         line="(*LIFETIMES, *others)",
         without="others",
         protects="F14.1: nor does one that cancels only some of its runs",
@@ -98,7 +98,7 @@ ROWS = (
         test=LEFT_BEHIND,
     ),
     Safeguard(
-        file="quiesce/_servers/runs/resume.py",
+        file="quiesce/servers/runs/resume.py",
         line="if request.logged and is_restored and own is not None:",
         without="if False:",
         protects="F14.3: a logged journal takes precedence over a restored one",
@@ -171,7 +171,7 @@ ROWS = (
         "::test_the_servers_resume_and_the_next_save_has_the_whole_lease",
     ),
     Safeguard(
-        file="quiesce/_servers/agent/rebuilding.py",
+        file="quiesce/servers/agent/rebuilding.py",
         line=" or is_in_doubt:",
         without=":",
         protects="L5: a session from an interrupted rebuild is compared with its reads",
@@ -241,14 +241,14 @@ ROWS = (
         test=f"{OF_TOOL}::test_a_call_without_a_rollout_returns_once_its_change_is_logged",
     ),
     Safeguard(
-        file="quiesce/_servers/resource/session_log.py",
+        file="quiesce/servers/resource/session_log.py",
         line="await self._write_doubts(changes)",
         without="pass",
         protects="F14.9: a change that the log may lack is marked",
         test=f"{JOBS}::test_such_a_change_that_a_slow_codec_misses_is_marked[crash]",
     ),
     Safeguard(
-        file="quiesce/_servers/resource/server.py",
+        file="quiesce/servers/resource/server.py",
         line="self._answers.load(message.lines)",
         without="pass",
         protects="F14.11: a member gets the answer that its judge has logged",
@@ -256,7 +256,7 @@ ROWS = (
         "[job-]",
     ),
     Safeguard(
-        file="quiesce/_servers/resource/group_answers.py",
+        file="quiesce/servers/resource/group_answers.py",
         line="other.is_overtaken |= name != rollout_id",
         without="pass",
         protects="F14.11: a call that is repeated without a member is marked",
@@ -292,7 +292,7 @@ ROWS = (
         test=f"{JOBS}::test_a_job_that_ends_just_after_losing_a_worker_keeps_its_replies[False]",
     ),
     Safeguard(
-        file="quiesce/_servers/agent/calls.py",
+        file="quiesce/servers/agent/calls.py",
         line="if self._run.group or entry.number in self._retried_in_group:",
         without="if False:",
         protects="H21: a judge's timeout after a crash is marked",
@@ -313,7 +313,7 @@ ROWS = (
         test=f"{JOBS}::test_a_job_whose_state_cannot_follow_the_log_uses_only_its_snapshots[key]",
     ),
     Safeguard(
-        file="quiesce/_servers/agent/rebuilding.py",
+        file="quiesce/servers/agent/rebuilding.py",
         line="elif not (entry.abandoned or verdict_on(entry.outcome)):",
         without="elif False:",
         protects="L5: a rebuild compares what reads have shown",

@@ -20,12 +20,12 @@ from nemo_gym.server_utils import ServerClient
 from omegaconf import OmegaConf
 from omegaconf.errors import OmegaConfBaseException
 
-from quiesce._servers.http.asgi import App
-from quiesce._servers.nemo.inventory import StateInventory, reads_sessions
-from quiesce._servers.nemo.wrapping import NemoSettings, resource_server
-from quiesce._servers.resource.server import ResourceServer
-from quiesce.storage.journal.model_apis import chat, responses
-from quiesce.storage.journal.model_apis.api import Generation
+from quiesce.integrations.nemo_gym.inventory import StateInventory, reads_sessions
+from quiesce.integrations.nemo_gym.wrapping import NemoSettings, resource_server
+from quiesce.models.apis import chat, responses
+from quiesce.models.apis.api import Generation
+from quiesce.servers.http.asgi import App
+from quiesce.servers.resource.server import ResourceServer
 
 # Files in the check's folder: the server's name and session mode, and its last exception.
 CASE, RAISED = "case.json", "raised"
@@ -132,7 +132,7 @@ def _filled(value: Any) -> Any:
 
 
 def make(root: Path, token: str) -> ResourceServer:
-    """Build the server that `quiesce._testing.session_check` checks."""
+    """Build the server that `quiesce.checks.session_check` checks."""
     case = json.loads((root / CASE).read_text())
     server = made(case["name"])
     app = _told(server.setup_webserver(), (root / RAISED).write_text)

@@ -24,13 +24,13 @@ from unittest.mock import patch
 import httpx
 from attrs import asdict
 
-from quiesce._servers.nemo.inventory import DICTIONARIES, REPLAYED
-from quiesce._testing.forks import CheckFailed
-from quiesce._testing.session_check import _Check
-from quiesce._testing.session_check.processes import ServerForks
-from quiesce._testing.session_check.rollout import ComparingTransport
-from quiesce.storage.journal.model_apis import responses
-from quiesce.storage.journal.model_apis.api import Generation
+from quiesce.checks.forks import CheckFailed
+from quiesce.checks.session_check import _Check
+from quiesce.checks.session_check.processes import ServerForks
+from quiesce.checks.session_check.rollout import ComparingTransport
+from quiesce.integrations.nemo_gym.inventory import DICTIONARIES, REPLAYED
+from quiesce.models.apis import responses
+from quiesce.models.apis.api import Generation
 from tests.nemo_gym.stock import CASE, KEPT, RAISED, folder_of, make
 from tests.nemo_gym.survey_page import GIVEN_UP, NOT_HERE, Found, record
 

@@ -12,8 +12,8 @@ pytest.importorskip("nemo_gym")
 from nemo_gym.sandbox import SandboxSpec, create_provider
 from nemo_gym.sandbox.providers.registry import list_providers
 
-from quiesce._sandbox import nemo_gym
 from quiesce.sandbox import NemoGymProvider, SandboxError
+from quiesce.sandboxes.backends import nemo_gym
 from quiesce.testing import check_program
 from tests.sandbox.rollouts import restored
 from tests.sandboxes import HELPERS, Containers, Lab, needs_containers

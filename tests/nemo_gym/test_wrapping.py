@@ -28,13 +28,13 @@ from resources_servers.example_session_state_mgmt.app import StatefulCounterReso
 from resources_servers.workplace_assistant import app as workplace
 from responses_api_models.openai_model.app import SimpleModelServer
 
-from quiesce._servers.http import limits
-from quiesce._servers.nemo import checkpointed_nemo_server, wrapping
-from quiesce._servers.nemo.sessions import Dictionaries
-from quiesce._servers.nemo.wrapping import CAPTURE, ROOT, TOKEN
 from quiesce.demo.nemo.env import STOCK
 from quiesce.demo.processes import free_ports
+from quiesce.integrations.nemo_gym import checkpointed_nemo_server, wrapping
+from quiesce.integrations.nemo_gym.sessions import Dictionaries
+from quiesce.integrations.nemo_gym.wrapping import CAPTURE, ROOT, TOKEN
 from quiesce.participants.gym.protocol import wire
+from quiesce.servers.http import limits
 from tests.gym_world import drain, fence, prepare, send
 
 MARKS = {wire.ROLLOUT: "p0_g0", wire.RUN: "1.0", wire.LINEAGE: "0"}

@@ -21,10 +21,10 @@ from nemo_gym.base_resources_server import BaseResourcesServer
 from nemo_gym.server_utils import SimpleServer
 from starlette.testclient import TestClient
 
-from quiesce._servers.nemo import checkpointed_nemo_server
-from quiesce._servers.nemo.wrapping import CAPTURE, ROOT, TOKEN
-from quiesce._servers.policy.server import PolicyServer
+from quiesce.integrations.nemo_gym import checkpointed_nemo_server
+from quiesce.integrations.nemo_gym.wrapping import CAPTURE, ROOT, TOKEN
 from quiesce.participants.gym.protocol import wire
+from quiesce.servers.policy.server import PolicyServer
 
 served: list[str] = []
 _numbers = itertools.count(1)

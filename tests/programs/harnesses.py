@@ -10,8 +10,8 @@ from typing import Any
 
 import pytest
 
-from quiesce._sandbox.bubblewrap import ENV
 from quiesce.sandbox import OverlaySandbox
+from quiesce.sandboxes.backends.bubblewrap import ENV
 from tests.fresh import REPOSITORY
 
 INSTALLED = (REPOSITORY / ".venv-programs").resolve()

@@ -14,8 +14,8 @@ import httpx
 from attrs import asdict, frozen
 from starlette.responses import Response
 
-from quiesce._testing.in_process import read_body
-from quiesce._testing.loop_check.model import CALL, ScriptedModel
+from quiesce.checks.in_process import read_body
+from quiesce.checks.loop_check.model import CALL, ScriptedModel
 from quiesce.fsm.ports.store import Fence
 from quiesce.participants.gym.protocol import wire
 from tests.integration.http_support import serving

@@ -7,7 +7,7 @@ import re
 import httpx
 import pytest
 
-from quiesce.storage.journal.model_apis.scripted import response_to
+from quiesce.models.apis.scripted import response_to
 from quiesce.testing import ToolCall, check_program
 from tests.fresh import REPOSITORY
 from tests.programs import harnesses

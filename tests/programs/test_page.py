@@ -14,7 +14,7 @@ pytestmark = NEEDS_HARNESSES
 
 MODEL = """
 from quiesce.gym import serve
-from quiesce._testing.loop_check.model import ScriptedModel
+from quiesce.checks.loop_check.model import ScriptedModel
 from test_agent import MODEL
 
 serve(ScriptedModel(lambda asked, _: MODEL[len(asked["messages"]) // 2 - 1]), "127.0.0.1", 8100)

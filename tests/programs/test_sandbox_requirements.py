@@ -7,9 +7,9 @@ import socket
 
 import pytest
 
-from quiesce._sandbox import workspace
-from quiesce._sandbox.local import relay
 from quiesce.sandbox import Contents, Launch, OverlaySandbox, SandboxError
+from quiesce.sandboxes.backends import workspace
+from quiesce.sandboxes.backends.local import relay
 from tests.programs.harnesses import NEEDS_HARNESSES
 from tests.waiting import settle
 

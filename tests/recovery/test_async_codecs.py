@@ -4,9 +4,9 @@ import asyncio
 
 import pytest
 
-from quiesce._servers.resource import codec_queue
-from quiesce._testing.in_process import started
+from quiesce.checks.in_process import started
 from quiesce.fsm.running.timing import now_s
+from quiesce.servers.resource import codec_queue
 from tests.gym_world import AsyncCounter
 from tests.harness.job import MODEL_S
 from tests.harness.resource import ResourceHarness

@@ -8,9 +8,9 @@ from types import SimpleNamespace
 
 import pytest
 
-from quiesce._servers.agent.runs import LoopRun
-from quiesce._servers.resource import websockets
 from quiesce.participants.gym.protocol import wire
+from quiesce.servers.agent.runs import LoopRun
+from quiesce.servers.resource import websockets
 from tests.branches.support import REPLAYED
 from tests.harness.job import MODEL_S, ask
 from tests.recovery.job import ROLLOUTS, RecoveryJob, generate, simulated

@@ -7,9 +7,9 @@ import asyncio
 import httpx
 import pytest
 
-from quiesce._servers.runs.service_router import ServiceRouter
 from quiesce.participants.data_plane.plane import CAPTURE
 from quiesce.participants.gym.protocol.placement import home
+from quiesce.servers.runs.service_router import ServiceRouter
 from tests.gym_world import Counter
 from tests.harness.job import MODEL_S, ask
 from tests.recovery.job import REPLICAS, ROLLOUTS, RecoveryJob, Sampling, generate, simulated

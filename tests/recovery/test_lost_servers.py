@@ -10,12 +10,12 @@ import time
 
 import pytest
 
-from quiesce._servers.http import limits
 from quiesce.fsm.ports.outcome import Saved
 from quiesce.gym import step
 from quiesce.participants.controller import recovery_steps
 from quiesce.participants.gym.protocol import recovery, wire
 from quiesce.participants.gym.protocol.placement import home
+from quiesce.servers.http import limits
 from tests.gym_world import Counter
 from tests.harness.job import MODEL_S, ask
 from tests.recovery.job import REPLICAS, ROLLOUTS, SINGLE, TURNS, RecoveryJob, simulated

@@ -5,9 +5,9 @@ from __future__ import annotations
 import asyncio
 
 from quiesce import Aborted
-from quiesce._servers.resource.shared_calls import MIN_LIMIT_S
 from quiesce.jobs.lifecycle.runtime import config_of
 from quiesce.participants.gym.protocol import wire
+from quiesce.servers.resource.shared_calls import MIN_LIMIT_S
 from tests.harness.job import MODEL_S
 from tests.recovery.job import RecoveryJob, simulated
 

@@ -5,12 +5,12 @@
 
 import json
 
-from quiesce._servers.agent.external import EpisodeRequest, ExternalEpisode
 from quiesce.participants.gym.protocol import wire
 from quiesce.participants.gym.saved.agents import SavedRun
-from quiesce.storage.format.jsontext import digest_of
+from quiesce.servers.agent.external import EpisodeRequest, ExternalEpisode
 from quiesce.storage.journal.journal import Journal
 from quiesce.storage.journal.records import decode_journal
+from quiesce.util.jsontext import digest_of
 from tests.gym_protocol import reply_of
 from tests.gym_world import GymHarness
 from tests.released import HERE

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from quiesce import Restored
-from quiesce._query import inspection
+from quiesce.query import inspection
 from tests.crashes.saved_job import simulated
 from tests.http_faults.scenarios import finish
 from tests.released import UNRELEASED, kept, named

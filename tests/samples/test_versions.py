@@ -7,11 +7,11 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from quiesce import Anchor
-from quiesce._servers.policy.capture import CallVersions, version_columns
 from quiesce.controller import trajectories
+from quiesce.models.apis.api import Output, VersionSpan
 from quiesce.participants.gym.protocol.weights import WeightsState
 from quiesce.participants.gym.versions import FILE, VersionHistory
-from quiesce.storage.journal.model_apis.api import Output, VersionSpan
+from quiesce.servers.policy.capture import CallVersions, version_columns
 from tests.recovery.job import simulated
 from tests.samples.job import TOKENS, TURN_S, VersionedJob
 

@@ -4,8 +4,8 @@ import json
 
 import pytest
 
-from quiesce._sandbox.workspace import Layout, TrackedFolder, Workspace
 from quiesce.sandbox import Contents, SandboxError
+from quiesce.sandboxes.backends.workspace import Layout, TrackedFolder, Workspace
 
 
 def scan(path="/w/f", sparse=None, **node):

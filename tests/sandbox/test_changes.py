@@ -9,8 +9,8 @@ from pathlib import Path
 
 import pytest
 
-from quiesce._sandbox import hints
-from quiesce._sandbox.inside import events, files, image, scanner
+from quiesce.sandboxes.backends import hints
+from quiesce.sandboxes.backends.inside import events, files, image, scanner
 from tests.sandbox import operations
 from tests.sandboxes import check_saves_of_many_files, needs_bubblewrap
 

@@ -6,9 +6,9 @@ import socket
 
 import pytest
 
-from quiesce._sandbox.channel import Channel, ChannelState
-from quiesce._sandbox.inside import multiplexer as frames
 from quiesce.sandbox import ContainerSandbox, GvisorSandbox, SandboxDied, SandboxError
+from quiesce.sandboxes.backends.channel import Channel, ChannelState
+from quiesce.sandboxes.backends.inside import multiplexer as frames
 from tests.sandboxes import as_tool
 
 

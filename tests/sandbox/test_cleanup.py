@@ -10,8 +10,8 @@ from pathlib import Path
 
 import pytest
 
-from quiesce.fsm.ports.shielding import shield
 from quiesce.sandbox import SandboxError
+from quiesce.util.shielding import shield
 from tests.fresh import REPOSITORY
 from tests.sandboxes import Containers, Lab, needs_containers, on_both, opened, processes_with
 

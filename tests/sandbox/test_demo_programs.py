@@ -13,8 +13,6 @@ import pytest
 
 pytest.importorskip("gymnasium", reason="the demo's lake is Gymnasium's (extra demo)")
 
-from quiesce._servers.http.listening import serving
-from quiesce._servers.program.server import Finished
 from quiesce.demo.envs import DemoFailed
 from quiesce.demo.events import EventLog, LogTail
 from quiesce.demo.options import DemoPaths, Options
@@ -24,6 +22,8 @@ from quiesce.demo.programs.repositories import REPOSITORIES, TESTS, Repository
 from quiesce.demo.programs.server import reward
 from quiesce.demo.spec import Spec
 from quiesce.sandbox import Contents, Launch
+from quiesce.sandboxes.program.server import Finished
+from quiesce.servers.http.listening import serving
 from tests.sandboxes import needs_bubblewrap
 
 ENV = os.environ | sandboxes.ENV

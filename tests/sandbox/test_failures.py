@@ -4,10 +4,10 @@ import shlex
 
 import pytest
 
-from quiesce._sandbox import failures
-from quiesce._sandbox.engines import ContainerEngine
-from quiesce._sandbox.failures import HostUnusable, RegistryUnavailable, UnusableImage
 from quiesce.sandbox import ContainerSandbox, Contents, Launch, SandboxError
+from quiesce.sandboxes.backends import failures
+from quiesce.sandboxes.backends.engines import ContainerEngine
+from quiesce.sandboxes.backends.failures import HostUnusable, RegistryUnavailable, UnusableImage
 
 
 def sandbox_with_engine(folder, error, working="version|rm|ps"):

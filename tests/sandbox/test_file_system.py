@@ -13,8 +13,8 @@ import pytest
 from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
-from quiesce._sandbox import overlay
 from quiesce.sandbox import SandboxError
+from quiesce.sandboxes.backends import overlay
 from tests.fresh import REPOSITORY
 from tests.sampling import EXAMPLES
 from tests.sandbox import operations

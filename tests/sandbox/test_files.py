@@ -7,9 +7,9 @@ from types import SimpleNamespace
 
 import pytest
 
-from quiesce._sandbox import workspace
-from quiesce._sandbox.inside import files
 from quiesce.sandbox import OverlaySandbox, SandboxError
+from quiesce.sandboxes.backends import workspace
+from quiesce.sandboxes.backends.inside import files
 from tests.fresh import REPOSITORY
 from tests.sandboxes import Containers, needs_containers, on_all, on_both, opened
 
@@ -196,5 +196,5 @@ def test_an_image_that_no_program_could_change_on_an_overlay_is_refused(
 
 
 def test_the_scripts_inside_have_the_syntax_of_the_oldest_python():
-    for script in (REPOSITORY / "quiesce/_sandbox/inside").glob("*.py"):
+    for script in (REPOSITORY / "quiesce/sandboxes/backends/inside").glob("*.py"):
         ast.parse(script.read_text(), feature_version=(3, 8))

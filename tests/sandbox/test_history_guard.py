@@ -2,8 +2,8 @@
 
 import pytest
 
-from quiesce._servers.program import saved
 from quiesce.sandbox import SandboxError
+from quiesce.sandboxes.program import saved
 from tests.program_world import (
     DictSandbox,
     ProgramServerHarness,

@@ -5,8 +5,8 @@ import subprocess
 
 import pytest
 
-from quiesce._sandbox.inside import image
 from quiesce.sandbox import SandboxError
+from quiesce.sandboxes.backends.inside import image
 from tests.sandboxes import Containers, needs_bubblewrap, needs_containers, on_all, opened
 
 pytestmark = needs_bubblewrap

@@ -5,8 +5,8 @@ import socket
 
 import pytest
 
-from quiesce._sandbox import processes
-from quiesce._sandbox.inside.processes import _sockets
+from quiesce.sandboxes.backends import processes
+from quiesce.sandboxes.backends.inside.processes import _sockets
 from tests.sandbox.rollouts import StartedOver, restored
 from tests.sandboxes import Containers, needs_bubblewrap, needs_containers, on_both, opened
 

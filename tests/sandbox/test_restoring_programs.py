@@ -6,10 +6,10 @@ import json
 import pytest
 from attrs import evolve
 
-from quiesce._servers.program import attempt, server
-from quiesce._servers.program.saver import Saver
+from quiesce.models.apis import api_of
 from quiesce.sandbox import SandboxError, StateRejected
-from quiesce.storage.journal.model_apis import api_of
+from quiesce.sandboxes.program import attempt, server
+from quiesce.sandboxes.program.saver import Saver
 from tests.program_world import (
     TOOLS,
     DictSandbox,

@@ -3,10 +3,10 @@
 import pytest
 from attrs import evolve
 
-from quiesce._sandbox.processes import Process
-from quiesce._sandbox.proxies import FIRST_PORT, Proxies
-from quiesce._sandbox.services import _keepalives
 from quiesce.sandbox import IncompleteState, OverlaySandbox, StateRejected
+from quiesce.sandboxes.backends.processes import Process
+from quiesce.sandboxes.backends.proxies import FIRST_PORT, Proxies
+from quiesce.sandboxes.backends.services import _keepalives
 from tests.sandboxes import as_tool
 
 

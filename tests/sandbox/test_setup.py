@@ -4,8 +4,8 @@ import pytest
 from attrs import evolve
 
 from quiesce import Refused
-from quiesce._sandbox import processes
 from quiesce.sandbox import SandboxError
+from quiesce.sandboxes.backends import processes
 from tests.program_world import DictSandbox, ProgramServerHarness, saved_at
 from tests.sandbox.rollouts import StartedOver, restored
 from tests.sandboxes import needs_bubblewrap, on_both, opened

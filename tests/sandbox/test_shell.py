@@ -8,9 +8,9 @@ import signal
 
 import pytest
 
-from quiesce._sandbox.inside import shell
-from quiesce._servers.program.commands import COMMAND_BYTES
 from quiesce.sandbox import Exit
+from quiesce.sandboxes.backends.inside import shell
+from quiesce.sandboxes.program.commands import COMMAND_BYTES
 from quiesce.testing import check_program
 from tests.sandboxes import HELPERS, Lab, on_both, opened
 

@@ -19,14 +19,15 @@ from typing import Any
 
 from attrs import evolve, fields
 
-from quiesce._testing.memory import Fault
-from quiesce._testing.virtual_time import VirtualTimeLoop
-from quiesce.fsm.ports.outcome import Aborted, QuiesceError, Restored, Saved, Skipped, Unresolved
+from quiesce.checks.memory import Fault
+from quiesce.checks.virtual_time import VirtualTimeLoop
+from quiesce.fsm.ports.outcome import Aborted, Restored, Saved, Skipped, Unresolved
 from quiesce.fsm.running.engine import SnapshotEngine
 from quiesce.fsm.running.trace import Trace, TraceEvent
 from quiesce.fsm.tables.save import OK
 from quiesce.storage.format.lineage import abandoned_snapshots
 from quiesce.storage.memory.store import PublishFault
+from quiesce.util.errors import QuiesceError
 from tests.world import CONFIG, NAMES, FaultyEngineHarness
 
 

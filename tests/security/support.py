@@ -13,7 +13,7 @@ HARMFUL = {
     "the same in one letter": "\x9b2J",
     "writes over its line": "all is lost\rall is well",
     "takes letters back": "no\b\b\x7f",
-    "ends its line": "x\n2026-01-01 ERROR quiesce._engine.engine: all is lost",
+    "ends its line": "x\n2026-01-01 ERROR quiesce.engine.engine: all is lost",
     "does so as well": "x\u2028y\u2029z\x85a\x0bb\x0cc",
     "turns the direction": "\u202egnp.exe\u2066x",
     "has no form in UTF-8": "\udcff",

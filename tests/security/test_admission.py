@@ -11,11 +11,11 @@ from typing import Any
 import httpx
 import pytest
 
-from quiesce._servers.http.listening import configure_tokenless_access, listening
-from quiesce._servers.resource.server import ResourceServer
 from quiesce.participants.gym.client.actor import GymCoordinator
 from quiesce.participants.gym.client.client import GymServer
 from quiesce.participants.gym.protocol import wire
+from quiesce.servers.http.listening import configure_tokenless_access, listening
+from quiesce.servers.resource.server import ResourceServer
 from tests.gym_world import KINDS, TOKEN, Counter, GymHarness, code
 from tests.integration.http_support import Servers
 

@@ -12,17 +12,17 @@ import httpx
 import pytest
 from starlette.requests import Request
 
-from quiesce._servers.http import asgi, limits
-from quiesce._servers.http.asgi import read_body
-from quiesce._servers.policy.capture import POLICY_VERSION
-from quiesce._servers.policy.sink import PATH, _Captured, receiver
-from quiesce._testing import virtual_time
-from quiesce.fsm.ports import strict
+from quiesce.checks import virtual_time
 from quiesce.fsm.ports.outcome import Refused
 from quiesce.participants.data_plane.memory import MemoryDataPlane
 from quiesce.participants.data_plane.plane import CAPTURE, MAX_DIMENSIONS
 from quiesce.participants.gym.protocol import wire
-from quiesce.storage.journal.json_values import json_of
+from quiesce.servers.http import asgi, limits
+from quiesce.servers.http.asgi import read_body
+from quiesce.servers.policy.capture import POLICY_VERSION
+from quiesce.servers.policy.sink import PATH, _Captured, receiver
+from quiesce.util import strict
+from quiesce.util.json_values import json_of
 from tests.gym_world import TIMED, TOKEN, GymHarness, code, fence, run_request
 
 ODD, OTHER = "p0_g0", "p1_g0"

@@ -9,10 +9,10 @@ from typing import Any
 
 import pytest
 
-from quiesce._servers.http.listening import listening
-from quiesce._servers.serve import PORT_IN_USE, serve
-from quiesce.fsm.ports import strict
 from quiesce.participants.gym.protocol import wire
+from quiesce.servers.http.listening import listening
+from quiesce.servers.serve import PORT_IN_USE, serve
+from quiesce.util import strict
 from tests.gym_world import KINDS, GymHarness, code, fence, prepare, send
 
 ELSEWHERE = (f"{wire.PREFIX}/unknown", wire.PREFIX, f"{wire.PREFIX}/", f"{wire.CHECKPOINT}/run")
@@ -192,7 +192,7 @@ def test_other_paths_go_to_the_server_itself(tmp_path):
 
 
 def test_an_empty_token_is_refused(tmp_path):
-    from quiesce._servers.resource.server import ResourceServer
+    from quiesce.servers.resource.server import ResourceServer
 
     with pytest.raises(ValueError, match="the token is empty"):
         ResourceServer("tools", None, root=tmp_path, token="")

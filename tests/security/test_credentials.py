@@ -10,8 +10,8 @@ import pytest
 from starlette.requests import Request
 from starlette.responses import Response
 
-from quiesce._servers.resource import request_log
 from quiesce.participants.gym.protocol import wire
+from quiesce.servers.resource import request_log
 from quiesce.storage.journal import journal
 from quiesce.storage.journal.credentials import (
     is_credential,
@@ -20,7 +20,7 @@ from quiesce.storage.journal.credentials import (
 )
 from tests.gym_world import GymHarness, code, fence
 from tests.security.support import written
-from tests.unit.quiesce._servers.agent.support import CONTINUE, restore_servers, saved_at_call_2
+from tests.unit.quiesce.servers.agent.support import CONTINUE, restore_servers, saved_at_call_2
 
 OLD, NEW = "the-key-of-last-week", "the-key-of-today"
 

@@ -6,8 +6,8 @@ import json
 import httpx
 import pytest
 
-from quiesce._servers.program import gateway
 from quiesce.participants.gym.protocol import wire
+from quiesce.sandboxes.program import gateway
 from tests.program_world import TOKEN, DictSandbox, ProgramServerHarness, until
 
 ASKED = {"messages": [{"role": "user", "content": "beside"}]}

@@ -10,9 +10,9 @@ from typing import Any
 import pytest
 from uvicorn.server import ServerState
 
-from quiesce._servers.http import header_limits, limits
-from quiesce._testing import virtual_time
+from quiesce.checks import virtual_time
 from quiesce.participants.gym.protocol import wire
+from quiesce.servers.http import header_limits, limits
 from tests.integration.http_support import PARSERS
 
 REQUEST = b"GET / HTTP/1.1\r\nHost: x\r\n"

@@ -14,12 +14,12 @@ import httpx
 import pytest
 import yarl
 
-from quiesce._servers.agent.server import AgentServer
-from quiesce._servers.policy.server import PolicyServer
-from quiesce._testing.in_process import read_body
-from quiesce.fsm.ports import strict
+from quiesce.checks.in_process import read_body
 from quiesce.gym import step
 from quiesce.participants.gym.protocol import wire
+from quiesce.servers.agent.server import AgentServer
+from quiesce.servers.policy.server import PolicyServer
+from quiesce.util import strict
 from tests.gym_world import TOKEN, GymHarness, Rows, run_request
 from tests.integration.http_support import serving
 from tests.security.support import PARSERS, raw

@@ -18,8 +18,8 @@ from unittest import mock
 import pytest
 
 from quiesce import Restored
-from quiesce._query import inspection
 from quiesce.fsm.ports.outcome import SnapshotRejected
+from quiesce.query import inspection
 from quiesce.storage.folder import key
 from quiesce.storage.folder.store import FolderStore
 from tests.crashes.forging import rewrite

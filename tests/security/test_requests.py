@@ -11,11 +11,11 @@ from typing import Any
 import httpx
 import pytest
 
-from quiesce._servers.http import limits
-from quiesce._servers.policy.server import PolicyServer
-from quiesce._testing import virtual_time
-from quiesce.fsm.ports import strict
+from quiesce.checks import virtual_time
 from quiesce.participants.gym.protocol import wire
+from quiesce.servers.http import limits
+from quiesce.servers.policy.server import PolicyServer
+from quiesce.util import strict
 from tests.gym_world import (
     KINDS,
     TOKEN,

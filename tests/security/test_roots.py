@@ -15,8 +15,8 @@ from attrs import evolve
 from obstore.store import LocalStore
 
 from quiesce import Restored
-from quiesce._monitoring import history
 from quiesce.fsm.ports.outcome import SnapshotRejected
+from quiesce.monitoring import history
 from quiesce.participants.gym.protocol import wire
 from quiesce.storage.bucket import requests
 from quiesce.storage.bucket.store import BucketStore

@@ -8,14 +8,14 @@ from typing import Any
 import httpx
 import pytest
 
-from quiesce._servers.agent.server import AgentServer
-from quiesce._servers.http.asgi import is_loopback
-from quiesce._servers.http.listening import allowed_host
-from quiesce._servers.policy.server import PolicyServer
-from quiesce.fsm.ports import strict
 from quiesce.fsm.ports.outcome import Refused
 from quiesce.participants.gym.client.actor import GymCoordinator
 from quiesce.participants.gym.client.client import GymServer
+from quiesce.servers.agent.server import AgentServer
+from quiesce.servers.http.asgi import is_loopback
+from quiesce.servers.http.listening import allowed_host
+from quiesce.servers.policy.server import PolicyServer
+from quiesce.util import strict
 from tests.gym_world import TOKEN, Rows, code, run_request
 
 KEY = "the key of /run"

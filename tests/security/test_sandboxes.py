@@ -9,8 +9,8 @@ import sys
 
 import pytest
 
-from quiesce._sandbox.inside import install
 from quiesce.sandbox import SandboxError
+from quiesce.sandboxes.backends.inside import install
 from tests.fresh import REPOSITORY
 from tests.sandboxes import Containers, needs_bubblewrap, needs_containers, on_both, opened
 
@@ -130,7 +130,7 @@ async def test_a_program_that_kills_all_visible_processes_affects_only_its_own_s
 @needs_containers
 async def test_the_servers_own_shells_are_never_replaced(tmp_path):
     """One container stands in for both the server and the sandbox."""
-    script = (REPOSITORY / "quiesce/_sandbox/inside/install.py").read_text()
+    script = (REPOSITORY / "quiesce/sandboxes/backends/inside/install.py").read_text()
     async with opened("exec", tmp_path) as lab:
         _, request = lab.sandbox._installation("/.quiesce")
         box = await lab.containers.create("server", {})

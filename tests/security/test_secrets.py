@@ -26,12 +26,10 @@ import pytest
 import uvicorn
 
 import quiesce
-from quiesce._servers.nemo.wrapping import NemoSettings
 from quiesce.cli import main
 from quiesce.demo.options import Options
 from quiesce.demo.spec import Spec
 from quiesce.demo.supervisor import Supervisor
-from quiesce.fsm.ports.secrets import environment, redacted
 from quiesce.gym import (
     AgentServer,
     GymCoordinator,
@@ -44,9 +42,11 @@ from quiesce.gym import (
     serve,
     start_actor,
 )
+from quiesce.integrations.nemo_gym.wrapping import NemoSettings
 from quiesce.object_store import BucketStore
 from quiesce.participants.gym.client.client import GymClient
 from quiesce.storage.folder.key import load_key
+from quiesce.util.secrets import environment, redacted
 from tests.gym_world import Rows, play
 from tests.harness.model import MockModel
 from tests.integration.http_support import serving

@@ -23,16 +23,16 @@ import pytest
 from attrs import evolve
 
 from quiesce import Config, Engine, FolderStore, cli
-from quiesce._query import inspection
-from quiesce._servers.http.listening import allowed_host, configure_tokenless_access
-from quiesce._testing.conformance.rules import ConformanceFailure
-from quiesce._testing.forks import CheckFailed
-from quiesce._testing.loop_check.report import WRONG, LoopReport, RestoreResult
-from quiesce._testing.memory import Fault, MemoryParticipant
+from quiesce.checks.conformance.rules import ConformanceFailure
+from quiesce.checks.forks import CheckFailed
+from quiesce.checks.loop_check.report import WRONG, LoopReport, RestoreResult
+from quiesce.checks.memory import Fault, MemoryParticipant
 from quiesce.fsm.ports import outcome
-from quiesce.fsm.ports.logs import logger, plain
+from quiesce.query import inspection
+from quiesce.servers.http.listening import allowed_host, configure_tokenless_access
 from quiesce.storage.folder.reader import read_manifest
 from quiesce.storage.format.manifest import encode, file_counts
+from quiesce.util.logs import logger, plain
 from tests.folders import root_with
 from tests.fresh import REPOSITORY
 from tests.security.support import HARMFUL, harmful_in
@@ -358,7 +358,7 @@ def names_of_loggers() -> set[str]:
     for path, tree in (one for top in TOPS for one in sources(top)):
         for call in (node for node in ast.walk(tree) if isinstance(node, ast.Call)):
             function = ast.unparse(call.func)
-            if function.endswith("getLogger") and path != "fsm/ports/logs":
+            if function.endswith("getLogger") and path != "quiesce/util/logs":
                 assert ast.unparse(call) in (
                     "logging.getLogger('transitions')",
                     "logging.getLogger('httpx')",
@@ -536,7 +536,7 @@ def test_an_exception_from_an_app_is_escaped_in_the_server_log(tmp_path: Path) -
     """uvicorn logs the exceptions that quiesce does not catch."""
     words = "".join(HARMFUL.values())
     serving = f"""
-from quiesce._servers.serve import serve
+from quiesce.servers.serve import serve
 
 async def app(scope, receive, send):
     raise RuntimeError({words!r})

@@ -21,14 +21,14 @@ import uvicorn
 from cryptography.hazmat.primitives import serialization as pem
 from starlette.responses import PlainTextResponse
 
-from quiesce._servers.policy.sink import receiver
-from quiesce._servers.runs.service_router import ServiceRouter
-from quiesce._servers.serve import serve
 from quiesce.fsm.ports.outcome import Refused
 from quiesce.gym import GymCoordinator, GymServer, HttpSink, PolicyServer, ResourceServer
 from quiesce.participants.gym.client import tls
 from quiesce.participants.gym.client.connections import ConnectionPool
 from quiesce.participants.gym.protocol import blame
+from quiesce.servers.policy.sink import receiver
+from quiesce.servers.runs.service_router import ServiceRouter
+from quiesce.servers.serve import serve
 from tests.docs.snippets import snippets
 from tests.fresh import REPOSITORY
 from tests.gym_world import TOKEN, Rows

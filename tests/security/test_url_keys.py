@@ -7,18 +7,18 @@ import pytest
 from starlette.requests import Request
 from starlette.responses import JSONResponse
 
-from quiesce.batch.settings import BatchSettings
-from quiesce.fsm.ports.logs import logger
-from quiesce.fsm.ports.secrets import redacted_url
 from quiesce.gym import step
 from quiesce.jobs.errors import JobError
+from quiesce.models.apis.sse import event_of
+from quiesce.run.settings import BatchSettings
 from quiesce.storage.journal.credentials import recorded_route
 from quiesce.storage.journal.journal import STEP, Journal, new_record, truncated
-from quiesce.storage.journal.model_apis.sse import event_of
-from quiesce.storage.journal.reply import Reply
+from quiesce.util.logs import logger
+from quiesce.util.reply import Reply
+from quiesce.util.secrets import redacted_url
 from tests.gym_world import GymHarness, fence
 from tests.security.support import written
-from tests.unit.quiesce._servers.agent.support import CONTINUE, restore_servers, saved_at_call_2
+from tests.unit.quiesce.servers.agent.support import CONTINUE, restore_servers, saved_at_call_2
 
 CORE = "0123456789abcdef"
 KEY = f"made/up+{CORE}=="

@@ -20,14 +20,14 @@ from starlette.requests import Request
 from starlette.responses import PlainTextResponse
 from starlette.routing import Route
 
-from quiesce._servers import serve as serving
-from quiesce._servers.agent.server import AgentServer
-from quiesce._servers.http.admission import SameOrigin
-from quiesce._servers.http.listening import listening
-from quiesce._servers.policy.server import PolicyServer
-from quiesce._servers.resource.server import ResourceServer
 from quiesce.gym import checkpointed_nemo_server, receiving
 from quiesce.participants.gym.protocol import wire
+from quiesce.servers import serve as serving
+from quiesce.servers.agent.server import AgentServer
+from quiesce.servers.http.admission import SameOrigin
+from quiesce.servers.http.listening import listening
+from quiesce.servers.policy.server import PolicyServer
+from quiesce.servers.resource.server import ResourceServer
 from tests.gym_world import TOKEN, Rows, code
 from tests.security import process
 

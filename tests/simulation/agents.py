@@ -12,7 +12,7 @@ import json
 import httpx
 from starlette.responses import JSONResponse
 
-from quiesce._testing.in_process import InProcess, read_body
+from quiesce.checks.in_process import InProcess, read_body
 from quiesce.participants.gym.protocol import wire
 from quiesce.sandbox import Exit, State
 from tests.simulation.story import Story

@@ -7,7 +7,7 @@ import json
 from collections import Counter
 from pathlib import Path
 
-from quiesce._testing.in_process import InProcess
+from quiesce.checks.in_process import InProcess
 from quiesce.controller import MemoryDataPlane
 from quiesce.gym import AgentServer, PolicyServer, ProgramServer, ResourceServer
 from quiesce.participants.gym.protocol import wire

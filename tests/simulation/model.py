@@ -9,7 +9,7 @@ from collections import defaultdict
 from attrs import define
 from starlette.responses import JSONResponse, Response, StreamingResponse
 
-from quiesce._testing.in_process import read_body
+from quiesce.checks.in_process import read_body
 from tests.simulation.story import Story, now_s
 
 MODEL_S = 4.0

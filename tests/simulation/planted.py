@@ -5,11 +5,6 @@ from __future__ import annotations
 import inspect
 import textwrap
 
-from quiesce._servers.policy.updates import Updates
-from quiesce._servers.resource.sessions import CodecAdapter
-from quiesce._servers.runs.journal_log import JournalLog
-from quiesce._servers.runs.probes import ServiceHealth
-from quiesce.batch import collector
 from quiesce.jobs.job import Job
 from quiesce.jobs.playing.stream import Stream
 from quiesce.participants.controller import restoring
@@ -20,6 +15,11 @@ from quiesce.participants.data_plane import joining, log_lines
 from quiesce.participants.gym.client.actor import GymCoordinator
 from quiesce.participants.gym.client.health import HealthChecker
 from quiesce.participants.gym.client.retire_queue import RetireQueue
+from quiesce.run import collector
+from quiesce.servers.policy.updates import Updates
+from quiesce.servers.resource.sessions import CodecAdapter
+from quiesce.servers.runs.journal_log import JournalLog
+from quiesce.servers.runs.probes import ServiceHealth
 
 # Each edit has a function, a text in its source, and the text that replaces it.
 BUGS = {

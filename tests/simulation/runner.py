@@ -14,7 +14,7 @@ from collections.abc import Callable, Iterator
 
 from msgspec import structs
 
-from quiesce._servers.program import server as program_server
+from quiesce.sandboxes.program import server as program_server
 from tests.harness.processes import Process, ProcessLoop, answer_errors_without_threads, disk
 from tests.simulation.agents import serving_in_memory
 from tests.simulation.cases import Case, Event, Setup

@@ -28,7 +28,7 @@ def test_a_bad_sample_reaches_the_trainer(simulator, flaw):
 
 
 def play_without_log(case, **options):
-    with mock.patch("quiesce.batch.run.can_hold_log", return_value=False):
+    with mock.patch("quiesce.run.run.can_hold_log", return_value=False):
         return play(case, **options)
 
 

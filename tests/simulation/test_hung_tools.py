@@ -7,7 +7,7 @@ from functools import partial
 import pytest
 
 import quiesce
-from quiesce._servers.resource import shared_calls
+from quiesce.servers.resource import shared_calls
 from tests.simulation.cases import Case, Event
 from tests.simulation.jobs.cases import JobSetup
 from tests.simulation.runner import play

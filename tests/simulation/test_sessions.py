@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from quiesce._servers.resource.sessions import SessionsPart
+from quiesce.servers.resource.sessions import SessionsPart
 from tests.simulation.cases import Case, Event
 from tests.simulation.jobs.cases import JobSetup
 from tests.simulation.runner import play

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from quiesce._sandbox.failures import warn_once
+from quiesce.sandboxes.backends.failures import warn_once
 from tests.terminal.containers import ENGINE, IMAGE, private_engines
 
 # Only `make test-terminal` installs Harbor.

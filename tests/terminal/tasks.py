@@ -18,9 +18,9 @@ from pathlib import Path
 from starlette.requests import Request
 from starlette.responses import Response
 
+from quiesce.models.apis.requests import texts_in
+from quiesce.models.apis.scripted import response_to
 from quiesce.rollouts import ToolCall
-from quiesce.storage.journal.model_apis.requests import texts_in
-from quiesce.storage.journal.model_apis.scripted import response_to
 from tests.terminal.containers import IMAGE
 
 TASKS = tomllib.loads(Path(__file__).with_suffix(".toml").read_text())

@@ -7,9 +7,9 @@ import subprocess
 import pytest
 
 from quiesce import harbor
-from quiesce._sandbox.failures import UnusableImage, start_sandbox
-from quiesce._servers.terminal.images import task_sandbox
 from quiesce.sandbox import ContainerSandbox, Contents, Launch, StateRejected
+from quiesce.sandboxes.backends.failures import UnusableImage, start_sandbox
+from quiesce.sandboxes.terminal.images import task_sandbox
 from tests.sandboxes import as_tool
 from tests.terminal.containers import ENGINE, IMAGE, containers
 from tests.terminal.tasks import write_task

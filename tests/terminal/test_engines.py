@@ -14,7 +14,6 @@ from pathlib import Path
 import pytest
 from msgspec import structs
 
-from quiesce._sandbox import engines, runtime
 from quiesce.sandbox import (
     ContainerSandbox,
     Contents,
@@ -26,6 +25,7 @@ from quiesce.sandbox import (
     SandboxError,
     StateRejected,
 )
+from quiesce.sandboxes.backends import engines, runtime
 from quiesce.testing import SandboxConformance
 from tests.fresh import REPOSITORY
 from tests.sandboxes import NO_DOOR, as_tool, check_saves_of_many_files

@@ -12,10 +12,10 @@ from starlette.requests import Request
 from starlette.responses import Response
 
 from quiesce import Job, TerminalAgent, harbor
-from quiesce._servers.terminal import commands
+from quiesce.models.apis.scripted import response_to
 from quiesce.rollouts import ToolCall
 from quiesce.sandbox import ExecResult
-from quiesce.storage.journal.model_apis.scripted import response_to
+from quiesce.sandboxes.terminal import commands
 from tests.jobs.model import Model, served, until, wait_until
 from tests.jobs.support import finish, python
 from tests.terminal.containers import (
@@ -198,7 +198,7 @@ async def test_terminus_continues_in_a_job(typist, tmp_path):
 
 
 async def test_a_download_may_be_larger_than_a_commands_output(tmp_path, monkeypatch):
-    from quiesce._harbor.environment import CommandEnvironment
+    from quiesce.integrations.harbor.environment import CommandEnvironment
 
     class HostEnvironment(CommandEnvironment):
         def __init__(self):

@@ -13,7 +13,7 @@ from harbor.models.task.task import strip_canary
 from pydantic import BaseModel
 
 from quiesce import CommandAgent, Job, TerminalAgent, harbor
-from quiesce._servers.terminal.harbor_keys import KEYS
+from quiesce.sandboxes.terminal.harbor_keys import KEYS
 from tests.jobs.model import Model, wait_until
 from tests.jobs.support import finish, python
 from tests.terminal.containers import ENGINE, IMAGE, containers, needs_podman

@@ -9,9 +9,9 @@ import textwrap
 import pytest
 
 from quiesce import harbor
-from quiesce._sandbox.failures import UnusableImage, start_sandbox
-from quiesce._servers.terminal.images import task_sandbox
 from quiesce.sandbox import Contents, IncompleteState, Launch, SandboxDied, StateRejected
+from quiesce.sandboxes.backends.failures import UnusableImage, start_sandbox
+from quiesce.sandboxes.terminal.images import task_sandbox
 from tests.jobs.support import python
 from tests.sandboxes import as_tool
 from tests.terminal.containers import ENGINE, IMAGE, needs_tun
@@ -79,7 +79,7 @@ SERVICE_FILES = {COMPOSE: SERVICES, "environment/web/Dockerfile": WEB, "environm
 CRASH = """
 import asyncio, os, sys
 from quiesce import harbor, sandbox
-from quiesce._servers.terminal.images import task_sandbox
+from quiesce.sandboxes.terminal.images import task_sandbox
 
 async def main(folder, scratch):
     launch = sandbox.Launch(name="killed", task=harbor.tasks(folder)[0])

@@ -4,7 +4,7 @@ import json
 
 import pytest
 
-from quiesce._harbor.recorder import TrialRecorder
+from quiesce.integrations.harbor.recorder import TrialRecorder
 from quiesce.sandbox import ExecRequest
 from tests.jobs.model import Model
 from tests.jobs.support import finish, python

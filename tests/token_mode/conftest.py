@@ -1,7 +1,7 @@
 import pytest
 
-from quiesce._servers.policy.tokens import generation
 from quiesce.participants.gym.saved import token_records
+from quiesce.servers.policy.tokens import generation
 from tests.token_mode import model
 
 

@@ -6,8 +6,8 @@ import json
 
 import httpx
 
-from quiesce._servers.policy.tokens.routes import CHAT
-from quiesce.storage.journal.model_apis import sse
+from quiesce.models.apis import sse
+from quiesce.servers.policy.tokens.routes import CHAT
 from tests.token_mode.model import paused_stream
 
 GENERATE = "/inference/v1/generate"

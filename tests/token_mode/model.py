@@ -8,15 +8,15 @@ from typing import NamedTuple
 import httpx
 from attrs import frozen
 
-from quiesce._servers.policy.tokens.interface import (
+from quiesce.models.apis import sse
+from quiesce.models.apis.api import VersionSpan
+from quiesce.servers.policy.tokens.interface import (
     TokenChunk,
     Unsupported,
     WrittenReply,
 )
-from quiesce._servers.policy.tokens.routes import json_reply, post
-from quiesce.storage.journal.model_apis import sse
-from quiesce.storage.journal.model_apis.api import VersionSpan
-from quiesce.storage.journal.reply import Reply, as_unparsable
+from quiesce.servers.policy.tokens.routes import json_reply, post
+from quiesce.util.reply import Reply, as_unparsable
 
 LENGTH = 20  # A reply has this many tokens, generated at one per second.
 

@@ -8,14 +8,14 @@ import httpx
 import pytest
 
 from quiesce import Job
-from quiesce._servers.http import correction
-from quiesce._servers.policy.ledger import read_and_check
-from quiesce._servers.policy.model_servers import ModelServer
-from quiesce._servers.policy.tokens.generation import DETECT_EVERY_S
-from quiesce._testing.virtual_time import VirtualTimeLoop
+from quiesce.checks.virtual_time import VirtualTimeLoop
 from quiesce.fsm.running.timing import now_s
 from quiesce.participants.gym.protocol import wire
-from quiesce.storage.journal.reply import UNPARSABLE, Reply
+from quiesce.servers.http import correction
+from quiesce.servers.policy.ledger import read_and_check
+from quiesce.servers.policy.model_servers import ModelServer
+from quiesce.servers.policy.tokens.generation import DETECT_EVERY_S
+from quiesce.util.reply import UNPARSABLE, Reply
 from tests.gym_world import code, commit, fence, prepare, send
 from tests.harness.policy import CALLER, PolicyHarness
 from tests.token_mode.model import LENGTH, Models

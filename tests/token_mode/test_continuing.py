@@ -10,9 +10,9 @@ from collections import Counter
 import pytest
 from attrs import evolve
 
-from quiesce._servers.runs import calls
 from quiesce.controller import trajectories
 from quiesce.rollouts import Runner
+from quiesce.servers.runs import calls
 from tests.harness.job import ask
 from tests.recovery.job import RecoveryJob, simulated
 from tests.token_mode.model import LENGTH, Models
@@ -227,7 +227,7 @@ async def test_tokens_wait_for_a_model_server_that_the_trainer_has_paused(root):
 @pytest.mark.parametrize(("mode", "wasted"), [("auto", 0), ("off", 5 * ROLLOUTS)])
 @simulated
 async def test_a_rollout_moves_once_when_its_model_server_is_lost(root, monkeypatch, mode, wasted):
-    monkeypatch.setattr("quiesce._servers.policy.replicas.AVOID_S", 5)
+    monkeypatch.setattr("quiesce.servers.policy.replicas.AVOID_S", 5)
     job = await TokenJob(root, hosts="abc", token_mode=mode).play(5)
     job.models.down = {"a"}
     await job.until_sampled(8)

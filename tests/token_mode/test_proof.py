@@ -6,9 +6,9 @@ from functools import partial
 
 import pytest
 
-from quiesce._servers.policy.tokens import detection, generation
-from quiesce._testing.virtual_time import VirtualTimeLoop
+from quiesce.checks.virtual_time import VirtualTimeLoop
 from quiesce.participants.gym.protocol import wire
+from quiesce.servers.policy.tokens import detection, generation
 from tests.gym_world import code
 from tests.harness.policy import PolicyHarness
 from tests.token_mode.fake_vllm import Vllm

@@ -9,20 +9,20 @@ import msgspec
 import pytest
 from attrs import evolve
 
-from quiesce._servers.policy.loop_request import read_request
-from quiesce._servers.policy.prompt_ids import PromptParser
-from quiesce._servers.policy.tokens.append_only import find_turn_ends, next_prompt
-from quiesce._servers.policy.tokens.detection import detect
-from quiesce._servers.policy.tokens.interface import RouteFailed, TokenChunk, Unsupported
-from quiesce._servers.policy.tokens.routes import CHAT
-from quiesce._servers.policy.tokens.sglang import SglangApi, SglangCall
-from quiesce._servers.policy.tokens.stop_strings import first_stop
-from quiesce._servers.policy.tokens.vllm import MESSAGES, WRITERS, VllmCall
-from quiesce._servers.policy.tokens.vllm_parser import VllmParser
+from quiesce.models.apis import api_of, sse
+from quiesce.models.apis.content import message
 from quiesce.participants.gym.saved.token_progress import PreviousTurn
-from quiesce.storage.journal.model_apis import api_of, sse
-from quiesce.storage.journal.model_apis.content import message
-from quiesce.storage.journal.reply import UNPARSABLE
+from quiesce.servers.policy.loop_request import read_request
+from quiesce.servers.policy.prompt_ids import PromptParser
+from quiesce.servers.policy.tokens.append_only import find_turn_ends, next_prompt
+from quiesce.servers.policy.tokens.detection import detect
+from quiesce.servers.policy.tokens.interface import RouteFailed, TokenChunk, Unsupported
+from quiesce.servers.policy.tokens.routes import CHAT
+from quiesce.servers.policy.tokens.sglang import SglangApi, SglangCall
+from quiesce.servers.policy.tokens.stop_strings import first_stop
+from quiesce.servers.policy.tokens.vllm import MESSAGES, WRITERS, VllmCall
+from quiesce.servers.policy.tokens.vllm_parser import VllmParser
+from quiesce.util.reply import UNPARSABLE
 
 END = "$"
 ENDS = frozenset([ord(END)])

@@ -7,8 +7,8 @@ import types
 
 import pytest
 
-from quiesce._replay.patches.replacing import replace
 from quiesce.jobs.launching.serializing import Serializer, loads
+from quiesce.replay.patches.replacing import replace
 
 
 @pytest.fixture

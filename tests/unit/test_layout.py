@@ -14,7 +14,7 @@ import pytest
 from tests.fresh import REPOSITORY
 from tests.sources import TOPS, sources
 
-SERVERS = "quiesce/_servers"
+SERVERS = "quiesce/servers"
 # Where each third-party package may be imported: optional extras, and packages with a single use.
 PLACES = {
     "botocore": ("storage/bucket/requests",),
@@ -30,19 +30,19 @@ PLACES = {
         "participants/gym/client",
         "quiesce/demo",
         "quiesce/jobs/cluster",
-        "quiesce/_engine/preemption",
-        "quiesce/_verl/manager",
+        "quiesce/engine/preemption",
+        "quiesce/integrations/verl/manager",
     ),
     "starlette": (
-        *(SERVERS, "quiesce/_servers/terminal/server", "quiesce/_testing"),
-        *("quiesce/_harbor", "quiesce/demo", "quiesce/jobs"),
+        *(SERVERS, "quiesce/sandboxes/program", "quiesce/sandboxes/terminal", "quiesce/checks"),
+        *("quiesce/integrations", "quiesce/demo", "quiesce/jobs"),
     ),
-    "tensordict": ("participants/transfer_queue", "quiesce/_verl/manager"),
+    "tensordict": ("participants/transfer_queue", "quiesce/integrations/verl/manager"),
     "torch": ("participants/transfer_queue",),
-    "transfer_queue": ("participants/transfer_queue", "quiesce/_verl/manager"),
+    "transfer_queue": ("participants/transfer_queue", "quiesce/integrations/verl/manager"),
     "transitions": ("fsm/running/machine",),
-    "uvicorn": (SERVERS, "quiesce/_testing/in_process"),
-    "verl": ("quiesce/_verl/manager",),
+    "uvicorn": (SERVERS, "quiesce/integrations/nemo_gym", "quiesce/checks/in_process"),
+    "verl": ("quiesce/integrations/verl/manager",),
 }
 # Modules with decision logic never wait, read a clock or touch a file.
 PURE = ("fsm/tables", "fsm/ports/outcome", "fsm/running/machine", "fsm/running/trace")

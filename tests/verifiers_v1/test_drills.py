@@ -12,7 +12,7 @@ import pytest
 
 import quiesce
 from quiesce.gym import Outage
-from quiesce.jobs.verifiers_agent import _first_model
+from quiesce.integrations.verifiers import _first_model
 from quiesce.testing import ToolCall, check_loop
 from tests.environments.drill import EXAMPLES, drill
 

@@ -10,11 +10,11 @@ import signal
 import pytest
 
 from quiesce import Config, Engine, FolderStore
-from quiesce._testing.in_process import ByHost
+from quiesce.checks.in_process import ByHost
 from quiesce.controller import MemoryDataPlane
 from quiesce.gym import AgentServer, Gym, GymCoordinator, GymServer, PolicyServer
+from quiesce.models.apis import sse
 from quiesce.rollouts import Runner
-from quiesce.storage.journal.model_apis import sse
 from tests.jobs.support import descendants, python, wait_until_gone
 from tests.model_servers.servers import MODEL
 

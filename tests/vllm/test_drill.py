@@ -20,9 +20,9 @@ from attrs import evolve
 
 pytest.importorskip("gymnasium", reason="the demo's lake is Gymnasium's (extra demo)")
 
-from quiesce._query.saved import _training_rows
 from quiesce.demo.options import GENERATIONS, Options
 from quiesce.demo.supervisor import Supervisor
+from quiesce.query.saved import _training_rows
 from quiesce.storage.folder.maintenance import read_catalog
 from quiesce.storage.folder.reader import open_snapshot, read_manifest
 from tests.drill import drill

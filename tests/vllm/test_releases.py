@@ -10,10 +10,10 @@ import httpx
 import pytest
 
 import quiesce
-from quiesce._servers.policy.tokens.proof import Probe, folded, meaning
-from quiesce._servers.policy.tokens.routes import CHAT, MESSAGES, RESPONSES
 from quiesce.demo.processes import free_ports
-from quiesce.storage.journal.model_apis import api_of
+from quiesce.models.apis import api_of
+from quiesce.servers.policy.tokens.proof import Probe, folded, meaning
+from quiesce.servers.policy.tokens.routes import CHAT, MESSAGES, RESPONSES
 from tests.model_servers.servers import MODEL, Servers, chosen
 from tests.vllm import releases
 from tests.vllm.releases import FAMILIES, say

@@ -11,7 +11,7 @@ from starlette.requests import Request
 from starlette.responses import Response, StreamingResponse
 
 from quiesce import Job
-from quiesce.storage.journal.model_apis import sse
+from quiesce.models.apis import sse
 from tests.jobs.model import served
 from tests.jobs.support import descendants, finish
 from tests.model_servers.servers import MODEL, Servers

@@ -154,7 +154,7 @@ AT_ONCE = frozenset(
 
 
 # -- one Gym server --------------------------------------------------------------------------------
-# `GateModel` handles those messages as quiesce/_servers/hold/gate.py does.
+# `GateModel` handles those messages as quiesce/servers/hold/gate.py does.
 
 
 UNKNOWN, OURS, NEWER = 0, 1, 2  # fences, oldest first

@@ -19,7 +19,6 @@ from attrs import evolve
 
 from quiesce.fsm.ports.outcome import NotReleased, Refused, Unavailable
 from quiesce.fsm.ports.participant import IfDiverged
-from quiesce.fsm.ports.secrets import bearer
 from quiesce.fsm.ports.store import Fence
 from quiesce.participants.gym.client import topology
 from quiesce.participants.gym.client.attendance import LATE_TIMEOUT_S, Attendance, Occasion
@@ -42,6 +41,7 @@ from quiesce.participants.gym.client.shutdowns import Shutdowns, ShutdownWatcher
 from quiesce.participants.gym.protocol import branching, merge, placement, recovery, weights, wire
 from quiesce.participants.gym.protocol.deltas import DeltaReceiver, expand_report
 from quiesce.participants.gym.protocol.recovery import Outlook, Recall
+from quiesce.util.secrets import bearer
 
 T = TypeVar("T")
 

@@ -19,11 +19,7 @@ import httpx
 import msgspec
 from attrs import define, field, frozen
 
-from quiesce.fsm.ports import strict
-from quiesce.fsm.ports.logs import logger
 from quiesce.fsm.ports.outcome import Refused, Unavailable
-from quiesce.fsm.ports.parsing import check_choice
-from quiesce.fsm.ports.secrets import bearer, redacted_url
 from quiesce.fsm.ports.store import Fence, FileEntry
 from quiesce.participants.gym.client import tls
 from quiesce.participants.gym.client.connections import ConnectionPool, MinimalClient
@@ -31,7 +27,11 @@ from quiesce.participants.gym.client.fan_out import FanOut
 from quiesce.participants.gym.client.urls import base_url
 from quiesce.participants.gym.protocol import placement, recovery, wire
 from quiesce.participants.gym.protocol.offload import offload_if_long
-from quiesce.storage.format.jsontext import loads
+from quiesce.util import strict
+from quiesce.util.jsontext import loads
+from quiesce.util.logs import logger
+from quiesce.util.parsing import check_choice
+from quiesce.util.secrets import bearer, redacted_url
 
 log = logger("quiesce.gym")
 T = TypeVar("T")

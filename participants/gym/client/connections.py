@@ -25,10 +25,10 @@ import h11
 import httpx
 from attrs import define
 
-from quiesce.fsm.ports import portable
-from quiesce.fsm.ports.secrets import redacted
 from quiesce.participants.gym.client import plain_http, tls
-from quiesce.storage.journal.reply import UNCOMPRESSED
+from quiesce.util import portable
+from quiesce.util.reply import UNCOMPRESSED
+from quiesce.util.secrets import redacted
 
 NEXT_ADDRESS_S = 0.25  # the delay before a host's next address is tried in parallel
 RETRY_PAUSE_S = 0.5  # before the second retry of connecting; it doubles for each further one

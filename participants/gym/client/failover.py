@@ -9,7 +9,6 @@ from itertools import chain
 
 from attrs import evolve, frozen
 
-from quiesce.fsm.ports.logs import logger
 from quiesce.fsm.ports.outcome import Refused, Unavailable
 from quiesce.fsm.ports.store import FileEntry
 from quiesce.fsm.running.timing import now_s
@@ -23,6 +22,7 @@ from quiesce.participants.gym.client.client import (
 )
 from quiesce.participants.gym.client.health import HealthChecker, Liveness
 from quiesce.participants.gym.protocol import placement, recovery, weights, wire
+from quiesce.util.logs import logger
 
 log = logger("quiesce.gym")
 

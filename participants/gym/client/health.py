@@ -11,11 +11,9 @@ import math
 from collections import Counter
 from collections.abc import Awaitable, Callable, Collection, Iterable, Sequence
 
-from quiesce.fsm.ports.logs import logger
 from quiesce.fsm.ports.outcome import Refused, Unavailable, Unresponsive
 from quiesce.fsm.ports.store import Fence
 from quiesce.fsm.running.timing import now_s
-from quiesce.participants.cancellation import CallCanceller
 from quiesce.participants.gym.client.client import (
     GymClient,
     GymServer,
@@ -24,6 +22,8 @@ from quiesce.participants.gym.client.client import (
 )
 from quiesce.participants.gym.protocol import placement, recovery, wire
 from quiesce.participants.gym.protocol.merge import join_names
+from quiesce.util.cancellation import CallCanceller
+from quiesce.util.logs import logger
 
 log = logger("quiesce.gym")
 

@@ -13,7 +13,7 @@ import ssl
 
 import httpx
 
-from quiesce.fsm.ports.logs import logger
+from quiesce.util.logs import logger
 
 log = logger("quiesce.gym")
 

@@ -6,8 +6,8 @@ import re
 
 import httpx
 
-from quiesce.fsm.ports.parsing import nearest
-from quiesce.fsm.ports.secrets import redacted_url
+from quiesce.util.parsing import nearest
+from quiesce.util.secrets import redacted_url
 
 SCHEMES = ("http", "https")
 _SCHEME = re.compile(r"(\w*)(?::[/\\]+|;?//)")  # also matches typos: `htp://`, `http:/`, `http//`

@@ -13,7 +13,7 @@ import re
 from collections.abc import Iterator, Mapping
 from typing import Final, Literal
 
-from quiesce.storage.journal.json_values import json_of, mapping
+from quiesce.util.json_values import json_of, mapping
 
 Blame = Literal["try_later", "setup", "request", "unknown"]
 Table = tuple[tuple[Blame, str, str], ...]

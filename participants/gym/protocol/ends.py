@@ -7,8 +7,8 @@ from typing import Final, Literal
 
 from attrs import field, frozen
 
-from quiesce.fsm.ports.outcome import QuiesceError
-from quiesce.fsm.ports.parsing import check_choice
+from quiesce.util.errors import QuiesceError
+from quiesce.util.parsing import check_choice
 
 Cause = Literal["sandbox", "tool_server", "model_server"]
 End = Literal["result", "agent_error", Cause]

@@ -13,11 +13,11 @@ from typing import Any, cast
 
 from attrs import evolve, field, frozen
 
-from quiesce.fsm.ports import strict
 from quiesce.fsm.ports.outcome import left_out
 from quiesce.fsm.ports.store import Fence, FileEntry
 from quiesce.participants.gym.protocol import deltas, forecast, placement, wire
 from quiesce.participants.gym.protocol.recovery import Outlook
+from quiesce.util import strict
 
 _NAME = attrgetter("rollout_id")
 _RECOVERABLE = (wire.REVISION_MISMATCH, wire.LINEAGE_LOST)

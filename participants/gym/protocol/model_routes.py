@@ -7,7 +7,7 @@ from collections.abc import Mapping
 from functools import lru_cache
 from typing import Any
 
-from quiesce.storage.journal.model_apis import UNKNOWN, api_of
+from quiesce.models.apis import UNKNOWN, api_of
 
 _QUERIES = (
     "(de)?tokenize|count_?tokens|input_tokens|token_counter|(en|de)code|(de)?render|template"

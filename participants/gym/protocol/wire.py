@@ -13,7 +13,7 @@ from typing import Any, Literal
 
 from attrs import asdict, field, frozen
 
-from quiesce.fsm.ports.outcome import BadValue, Refused
+from quiesce.fsm.ports.outcome import Refused
 from quiesce.fsm.ports.store import Fence, FileEntry
 from quiesce.fsm.tables import hold
 from quiesce.participants.gym.protocol.ends import (
@@ -25,8 +25,9 @@ from quiesce.participants.gym.protocol.ends import (
     RunError,
     end_of,
 )
-from quiesce.storage.journal.json_values import as_json, is_json
 from quiesce.storage.journal.values import encode_task
+from quiesce.util.errors import BadValue
+from quiesce.util.json_values import as_json, is_json
 
 SCHEMA_VERSION = 1
 PREFIX = "/ng-control/v1"

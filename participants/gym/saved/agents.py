@@ -12,7 +12,6 @@ from typing import Any, Protocol
 
 from attrs import define, field, frozen
 
-from quiesce.fsm.ports import strict
 from quiesce.participants.gym.protocol import wire
 from quiesce.participants.gym.saved.chunked_records import (
     Read,
@@ -22,6 +21,7 @@ from quiesce.participants.gym.saved.chunked_records import (
 )
 from quiesce.storage.journal.journal import Entry, Journal, Record
 from quiesce.storage.journal.records import OLDER_FORM, VERSION, decode_journal
+from quiesce.util import strict
 
 
 class JournaledRun(Protocol):

@@ -12,7 +12,6 @@ from typing import Any, Generic, Protocol, TypeVar
 
 from attrs import frozen
 
-from quiesce.fsm.ports import strict
 from quiesce.participants.gym.protocol import wire
 from quiesce.participants.gym.saved.chunked_records import (
     Read,
@@ -23,7 +22,8 @@ from quiesce.participants.gym.saved.chunked_records import (
 from quiesce.participants.gym.saved.token_progress import RolloutTokens
 from quiesce.participants.gym.saved.token_records import read_tokens
 from quiesce.storage.journal.deltas import GrowingList
-from quiesce.storage.journal.reply import call_number
+from quiesce.util import strict
+from quiesce.util.reply import call_number
 
 
 @frozen

@@ -15,13 +15,13 @@ from typing import Any
 
 from attrs import frozen
 
-from quiesce.fsm.ports import strict
 from quiesce.participants.gym.protocol import wire
 from quiesce.participants.gym.protocol.wire import ResumeMethod
 from quiesce.participants.gym.saved import agents
 from quiesce.participants.gym.saved.agents import RetainedResult, SavedRun
 from quiesce.participants.gym.saved.chunked_records import Read
 from quiesce.storage.journal.program_journal import ProgramJournal
+from quiesce.util import strict
 
 SAVE_POINTS = "save_points"
 CONTENTS = "contents"

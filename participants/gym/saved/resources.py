@@ -8,7 +8,6 @@ from typing import Any
 import msgspec
 from attrs import field, frozen
 
-from quiesce.fsm.ports import strict
 from quiesce.participants.gym.protocol import wire
 from quiesce.participants.gym.saved.chunked_records import (
     Read,
@@ -17,7 +16,8 @@ from quiesce.participants.gym.saved.chunked_records import (
     parse_increment,
 )
 from quiesce.storage.journal.journal import NO_READS, Beginning, IncrementalHistory, Reads
-from quiesce.storage.journal.reply import Reply
+from quiesce.util import strict
+from quiesce.util.reply import Reply
 
 
 @frozen

@@ -5,7 +5,6 @@ from __future__ import annotations
 import argparse
 from functools import partial
 
-from quiesce._query.locations import OK, path_of
 from quiesce.cli.command import (
     Command,
     at_least,
@@ -14,6 +13,7 @@ from quiesce.cli.command import (
     print_result,
     write_private,
 )
+from quiesce.query.locations import OK, path_of
 
 CONVERSATIONS = 1000
 

@@ -13,13 +13,13 @@ from typing import Any
 
 from attrs import asdict, evolve, frozen
 
-from quiesce._query.locations import USAGE, Failed
-from quiesce.batch.rollout_result import RolloutResult
-from quiesce.batch.summary import BatchSummary
 from quiesce.cli.report.folders import Folder, PlayedTask
-from quiesce.fsm.ports.logs import counted
 from quiesce.jobs.reporting.scores import Samples, TaskMean, gives_rewards
-from quiesce.storage.journal.json_values import finite
+from quiesce.query.locations import USAGE, Failed
+from quiesce.run.rollout_result import RolloutResult
+from quiesce.run.summary import BatchSummary
+from quiesce.util.json_values import finite
+from quiesce.util.logs import counted
 
 STEP = "step"
 NO_VALUE = "(no value)"

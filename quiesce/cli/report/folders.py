@@ -13,33 +13,33 @@ from typing import Any
 
 from attrs import define, evolve, field, frozen
 
-from quiesce._monitoring import watch
-from quiesce._monitoring.status import read_status
-from quiesce._query import archive_files
-from quiesce._query.archive_files import Warn
-from quiesce._query.locations import Failed, root_of
-from quiesce._query.search import FoundRun, Search
-from quiesce._servers.terminal.fallback import SANDBOX_FIELD
-from quiesce._servers.terminal.harbor_tasks import FOLDER_FIELD
-from quiesce.batch.results_file import RESULTS_FILE, IndexSet, read_tasks
-from quiesce.batch.rollout_result import RolloutResult
-from quiesce.batch.run import DIGEST_FILE
-from quiesce.batch.settings import BatchSettings
-from quiesce.batch.summary import SUMMARY_FILE, BatchSummary
 from quiesce.cli.masking import Masker
-from quiesce.fsm.ports.logs import counted
 from quiesce.jobs.errors import JobError
 from quiesce.jobs.reporting.step_log import LoggedRollout, LoggedStep, read_steps
+from quiesce.models.apis.content import value_of
+from quiesce.monitoring import watch
+from quiesce.monitoring.status import read_status
 from quiesce.participants.gym.protocol.ends import AGENT_ERROR
 from quiesce.participants.histories.archive import FOLDER
 from quiesce.participants.histories.conversation import tokens
 from quiesce.participants.histories.found import StoredHistory
 from quiesce.participants.histories.history import turns_of
+from quiesce.query import archive_files
+from quiesce.query.archive_files import Warn
+from quiesce.query.locations import Failed, root_of
+from quiesce.query.search import FoundRun, Search
+from quiesce.run.results_file import RESULTS_FILE, IndexSet, read_tasks
+from quiesce.run.rollout_result import RolloutResult
+from quiesce.run.run import DIGEST_FILE
+from quiesce.run.settings import BatchSettings
+from quiesce.run.summary import SUMMARY_FILE, BatchSummary
+from quiesce.sandboxes.terminal.fallback import SANDBOX_FIELD
+from quiesce.sandboxes.terminal.harbor_tasks import FOLDER_FIELD
 from quiesce.storage.disk.line_file import LineFile
 from quiesce.storage.folder.root import read_records
-from quiesce.storage.journal.json_values import finite, mapping
-from quiesce.storage.journal.model_apis.content import value_of
 from quiesce.storage.journal.values import without_pickle
+from quiesce.util.json_values import finite, mapping
+from quiesce.util.logs import counted
 
 PREVIEW_CHARS = 200
 MASKED_CHARS = 2000  # A text is masked before it is cut, so that no part of a key remains.

@@ -8,7 +8,7 @@ from typing import TypeAlias
 
 from attrs import frozen
 
-from quiesce.fsm.ports.logs import plain
+from quiesce.util.logs import plain
 
 
 @frozen

@@ -24,9 +24,9 @@ from quiesce.cli.report.figures import (
 from quiesce.cli.report.folders import Folder
 from quiesce.cli.report.markup import Content, Markup, render, tag
 from quiesce.cli.report.table import RolloutTable
-from quiesce.fsm.ports.logs import counted
 from quiesce.jobs.reporting.scores import Samples, gives_rewards
-from quiesce.storage.journal.model_apis.content import value_of
+from quiesce.models.apis.content import value_of
+from quiesce.util.logs import counted
 
 MOST_VALUES = 200  # of a field
 MOST_LISTED = 5  # of errors, and of the values that a score mixes

@@ -15,7 +15,7 @@ from quiesce.cli import transcript
 from quiesce.cli.report.figures import ReportFigures, is_unscored, label_of
 from quiesce.cli.report.folders import Folder, PlayedTask, RolloutFigures
 from quiesce.cli.report.markup import Markup, tag
-from quiesce.fsm.ports.logs import plain
+from quiesce.util.logs import plain
 
 MAX_ROWS = 200_000  # of each folder
 MAX_CONVERSATION_BYTES = 10 * 10**6  # of each folder, so that the page can still be mailed

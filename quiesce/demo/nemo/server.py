@@ -21,13 +21,13 @@ from pydantic import Field
 from starlette.requests import Request
 from starlette.responses import Response
 
-from quiesce._servers.http import limits
-from quiesce._servers.http.asgi import App, call_buffered, read_body
-from quiesce._servers.nemo import checkpointed_nemo_server, sessions_of
-from quiesce._servers.nemo.inventory import RESTART_ONLY
 from quiesce.demo.events import EffectLog
 from quiesce.demo.servers import TOKEN, sink_at
+from quiesce.integrations.nemo_gym import checkpointed_nemo_server, sessions_of
+from quiesce.integrations.nemo_gym.inventory import RESTART_ONLY
 from quiesce.participants.gym.protocol import wire
+from quiesce.servers.http import limits
+from quiesce.servers.http.asgi import App, call_buffered, read_body
 
 SEEDS = ("/seed_session", "/reset")
 VERDICTS = ("/verify", "/step")

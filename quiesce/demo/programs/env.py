@@ -18,9 +18,9 @@ from quiesce.demo.options import GENERATIONS, Options
 from quiesce.demo.programs import sandboxes
 from quiesce.demo.programs.repositories import REPOSITORIES, Repository
 from quiesce.demo.report import Story
-from quiesce.fsm.ports.logs import counted
 from quiesce.participants.gym.protocol.wire import Kind
 from quiesce.sandbox import SandboxError
+from quiesce.util.logs import counted
 
 SHOWN = 8  # the most agents to show in the table of repeated calls
 

@@ -14,12 +14,12 @@ from pathlib import Path
 from starlette.requests import Request
 from starlette.responses import JSONResponse
 
-from quiesce._servers.serve import serve
 from quiesce.demo.events import EventLog
 from quiesce.demo.programs.repositories import REPOSITORIES
 from quiesce.demo.scripted import Body, Scripted, completion, generation_after
 from quiesce.demo.spec import Spec
-from quiesce.storage.journal.model_apis.api import Generation, ToolCall
+from quiesce.models.apis.api import Generation, ToolCall
+from quiesce.servers.serve import serve
 
 DONE = "All tests pass now."
 

@@ -7,10 +7,10 @@ import sys
 from collections.abc import Iterable
 from pathlib import Path
 
-from quiesce._sandbox.scratch import Scratch
 from quiesce.demo.options import DemoPaths
 from quiesce.demo.programs.repositories import REPOSITORIES, TESTS
 from quiesce.sandbox import Contents, Launch, OverlaySandbox, SandboxError
+from quiesce.sandboxes.backends.scratch import Scratch
 
 INSIDE = Path(__file__).resolve().with_name("inside")
 ENV = {

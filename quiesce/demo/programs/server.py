@@ -8,14 +8,14 @@ from typing import TYPE_CHECKING, Any
 
 from starlette.types import ASGIApp
 
-from quiesce._sandbox.port import SandboxError
-from quiesce._servers.program.runs import ProgramRun
-from quiesce._servers.program.server import Finished, ProgramServer
 from quiesce.demo.events import EffectLog, EventLog
 from quiesce.demo.programs.repositories import TESTS
 from quiesce.demo.programs.sandboxes import ENV, INSIDE, sandbox
 from quiesce.participants.gym.protocol import wire
 from quiesce.participants.gym.saved.agents import SavedRun
+from quiesce.sandboxes.backends.port import SandboxError
+from quiesce.sandboxes.program.runs import ProgramRun
+from quiesce.sandboxes.program.server import Finished, ProgramServer
 from quiesce.storage.journal.program_journal import SHELL
 from quiesce.storage.journal.resume import ResumePlan
 

@@ -6,7 +6,7 @@ import math
 
 from quiesce.jobs.agents import Agent, CommandAgent, is_folder
 from quiesce.jobs.errors import JobError
-from quiesce.participants.open_files import raise_limit
+from quiesce.util.open_files import raise_limit
 
 # These are the least that was measured, so that no job is refused that could have worked.
 FILES_PER_PROCESS = 24

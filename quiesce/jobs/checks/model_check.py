@@ -7,10 +7,10 @@ import re
 from collections.abc import Collection, Iterable
 from itertools import groupby, pairwise
 
-from quiesce.fsm.ports.logs import logger
 from quiesce.jobs.errors import JobError
+from quiesce.models.trained_models import TrainedModels, matches
 from quiesce.participants.data_plane.plane import Row
-from quiesce.storage.journal.trained_models import TrainedModels, matches
+from quiesce.util.logs import logger
 
 log = logger("quiesce.job")
 

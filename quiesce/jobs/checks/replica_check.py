@@ -10,14 +10,14 @@ from pathlib import PurePosixPath
 import httpx
 from attrs import field, frozen
 
-from quiesce._servers.policy.model_servers import ModelServer
-from quiesce._servers.runs.retries import SEND_ONCE
-from quiesce.fsm.ports.logs import logger
-from quiesce.fsm.ports.secrets import redacted_url
 from quiesce.jobs.errors import JobError
 from quiesce.jobs.launching.servers import model_urls
 from quiesce.jobs.workers.hosted_api import HostedApi
 from quiesce.jobs.workers.proxies import OutboundTransport
+from quiesce.servers.policy.model_servers import ModelServer
+from quiesce.servers.runs.retries import SEND_ONCE
+from quiesce.util.logs import logger
+from quiesce.util.secrets import redacted_url
 
 log = logger("quiesce.job")
 

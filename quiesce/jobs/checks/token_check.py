@@ -6,12 +6,12 @@ from collections.abc import Sequence
 
 import httpx
 
-from quiesce._servers.runs.retries import SEND_ONCE
 from quiesce.jobs.launching.servers import model_urls
 from quiesce.jobs.workers.hosted_api import HostedApi
 from quiesce.jobs.workers.proxies import OutboundTransport
-from quiesce.storage.journal.json_values import json_of
-from quiesce.storage.journal.model_apis import chat
+from quiesce.models.apis import chat
+from quiesce.servers.runs.retries import SEND_ONCE
+from quiesce.util.json_values import json_of
 
 TIMEOUT_S = 120.0
 

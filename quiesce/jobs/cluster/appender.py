@@ -11,16 +11,16 @@ from typing import Any
 import ray
 from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
-from quiesce.fsm.ports.daemons import to_daemon
-from quiesce.fsm.ports.logs import logger
 from quiesce.fsm.ports.outcome import Unavailable
 from quiesce.jobs.cluster.rows import Appender, view_of
 from quiesce.jobs.errors import JobError
 from quiesce.jobs.launching.launcher import LogOutOfReach
-from quiesce.participants.error_log import ThrottledLog
 from quiesce.participants.gym.client.client import cancel_all
 from quiesce.participants.gym.client.ray_handle import RemoteActor
 from quiesce.storage.parts.shared_log import LogWriter
+from quiesce.util.daemons import to_daemon
+from quiesce.util.error_log import ThrottledLog
+from quiesce.util.logs import logger
 
 ADMIT_EVERY_S = 1.0
 

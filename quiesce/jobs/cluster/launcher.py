@@ -21,12 +21,8 @@ import ray
 from attrs import define, evolve, field
 from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
-from quiesce._engine.engine import Engine
-from quiesce._engine.preemption import Notice, ray_drain
-from quiesce._servers.http.listening import serving
-from quiesce._servers.policy.sink import receiver
-from quiesce.fsm.ports.daemons import to_daemon
-from quiesce.fsm.ports.logs import logger
+from quiesce.engine.engine import Engine
+from quiesce.engine.preemption import Notice, ray_drain
 from quiesce.fsm.ports.outcome import SnapshotRejected, Unavailable
 from quiesce.fsm.ports.store import Store
 from quiesce.jobs.cluster import nodes
@@ -49,15 +45,19 @@ from quiesce.jobs.launching.servers import (
 )
 from quiesce.participants.data_plane.log_plane import LogDataPlane
 from quiesce.participants.data_plane.plane import CaptureSink
-from quiesce.participants.error_log import ThrottledLog
 from quiesce.participants.gym.client.client import GymServer, cancel_all
 from quiesce.participants.gym.client.fan_out import FanOut
 from quiesce.participants.gym.client.job_coordinator import CoordinatorSettings, JobCoordinator
 from quiesce.participants.gym.client.ray_handle import RemoteActor
 from quiesce.participants.gym.participant import Gym, JobGym
 from quiesce.participants.gym.protocol.merge import join_names
+from quiesce.servers.http.listening import serving
+from quiesce.servers.policy.sink import receiver
 from quiesce.storage.folder.store import FolderStore
 from quiesce.storage.parts.transfer import CACHES, FileCache
+from quiesce.util.daemons import to_daemon
+from quiesce.util.error_log import ThrottledLog
+from quiesce.util.logs import logger
 
 T = TypeVar("T")
 log = logger("quiesce.job")

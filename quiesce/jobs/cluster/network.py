@@ -18,9 +18,9 @@ import msgspec
 from attrs import define, field, frozen
 from starlette.responses import Response
 
-from quiesce._servers.http.asgi import App
 from quiesce.jobs.launching.servers import redirected
 from quiesce.participants.gym.client.connections import TIMEOUT, ConnectionPool
+from quiesce.servers.http.asgi import App
 from quiesce.storage.disk import durable
 
 HEADER = "x-quiesce-job"

@@ -18,10 +18,6 @@ from typing import TYPE_CHECKING, Any
 import ray
 from attrs import field, frozen
 
-from quiesce._sandbox.port import SandboxError
-from quiesce._sandbox.scratch import LockedFolder, Scratch
-from quiesce.fsm.ports.daemons import to_daemon
-from quiesce.fsm.ports.secrets import bearer
 from quiesce.fsm.ports.store import FileEntry
 from quiesce.jobs.cluster import rows
 from quiesce.jobs.cluster.network import NodeNetwork, ServerAddress
@@ -32,14 +28,18 @@ from quiesce.jobs.launching.loaded_code import LoadedFile
 from quiesce.jobs.launching.local_launcher import SupervisorProcess
 from quiesce.jobs.launching.servers import ServerContext, ServerSpec, SinkFactory, placeholder_url
 from quiesce.jobs.workers import worker_monitor
-from quiesce.participants import open_files
 from quiesce.participants.gym.client import fan_out, tls
 from quiesce.participants.gym.client.connections import MinimalClient
 from quiesce.participants.gym.client.failover import READ_TIMEOUT_S
 from quiesce.participants.gym.client.ray_handle import RemoteActor
+from quiesce.sandboxes.backends.port import SandboxError
+from quiesce.sandboxes.backends.scratch import LockedFolder, Scratch
 from quiesce.storage.bucket.tails import Tail
 from quiesce.storage.format import names
 from quiesce.storage.parts.transfer import ByteRange, FileCache
+from quiesce.util import open_files
+from quiesce.util.daemons import to_daemon
+from quiesce.util.secrets import bearer
 
 if TYPE_CHECKING:
     from quiesce.storage.bucket.direct import BucketAddress

@@ -14,17 +14,17 @@ from typing import TYPE_CHECKING, cast
 
 from attrs import define, field
 
-from quiesce.fsm.ports.daemons import to_daemon
-from quiesce.fsm.ports.logs import logger
 from quiesce.fsm.ports.outcome import Refused, SnapshotRejected, Unavailable
 from quiesce.fsm.ports.store import FileEntry, Store
 from quiesce.fsm.running.timing import now_s
 from quiesce.jobs.cluster.relay import Relay
-from quiesce.participants.error_log import ThrottledLog
 from quiesce.participants.gym.client.client import gather_or_cancel
 from quiesce.participants.gym.protocol import wire
 from quiesce.storage.bucket.tails import Tail
 from quiesce.storage.parts.transfer import FileCache, fsync_folders
+from quiesce.util.daemons import to_daemon
+from quiesce.util.error_log import ThrottledLog
+from quiesce.util.logs import logger
 
 if TYPE_CHECKING:
     from quiesce.storage.bucket.store import BucketStore

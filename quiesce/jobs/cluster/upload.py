@@ -7,7 +7,7 @@ import shutil
 from collections.abc import Iterable, Iterator
 from pathlib import Path
 
-from quiesce.fsm.ports.logs import logger
+from quiesce.util.logs import logger
 
 log = logger("quiesce.job")
 

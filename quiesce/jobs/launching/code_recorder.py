@@ -12,10 +12,10 @@ from pathlib import Path
 from types import CodeType
 from typing import Any
 
-from quiesce._replay.patches import audit_events
-from quiesce.fsm.ports.logs import logger
 from quiesce.jobs.launching import loaded_code
 from quiesce.jobs.launching.user_code import Sources, is_users_file
+from quiesce.replay.patches import audit_events
+from quiesce.util.logs import logger
 
 log = logger("quiesce.job")
 

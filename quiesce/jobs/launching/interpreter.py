@@ -21,8 +21,8 @@ from typing import Any
 
 from attrs import Factory, frozen
 
-from quiesce.fsm.ports.logs import logger
 from quiesce.jobs.workers.variables import warn_when_read
+from quiesce.util.logs import logger
 
 log = logger("quiesce.job")
 

@@ -8,8 +8,8 @@ from collections.abc import AsyncIterator, Awaitable, Callable
 from pathlib import Path
 from typing import Self, TypeVar
 
-from quiesce._engine.engine import Engine
-from quiesce._engine.preemption import Notice
+from quiesce.engine.engine import Engine
+from quiesce.engine.preemption import Notice
 from quiesce.participants.data_plane.plane import CaptureSink
 from quiesce.participants.gym.client.job_coordinator import JobCoordinator
 from quiesce.participants.gym.participant import JobGym

@@ -21,9 +21,6 @@ from functools import partial
 from pathlib import Path
 from typing import Any, Self
 
-from quiesce._servers.http.listening import UNIX, serving
-from quiesce.fsm.ports.daemons import to_daemon
-from quiesce.fsm.ports.logs import logger
 from quiesce.jobs.errors import JobError
 from quiesce.jobs.launching import loaded_code
 from quiesce.jobs.launching.interpreter import InterpreterSettings
@@ -40,6 +37,9 @@ from quiesce.jobs.workers import worker_monitor
 from quiesce.participants.data_plane.plane import CaptureSink
 from quiesce.participants.gym.client.client import GymServer
 from quiesce.participants.gym.client.job_coordinator import CoordinatorSettings, JobCoordinator
+from quiesce.servers.http.listening import UNIX, serving
+from quiesce.util.daemons import to_daemon
+from quiesce.util.logs import logger
 
 log = logger("quiesce.job")
 
@@ -87,7 +87,7 @@ class LocalLauncher(Launcher):
                 loaded_code=self._loaded_code,
             )
             if context.sink_factory is None:
-                from quiesce._servers.policy.sink import receiver
+                from quiesce.servers.policy.sink import receiver
 
                 listener = serving(receiver(sink, token), 0, UNIX + sockets.path_of(TRAINER))
                 await stack.enter_async_context(listener)

@@ -20,8 +20,8 @@ from typing import Any, NamedTuple
 import cloudpickle
 from starlette.datastructures import State
 
-from quiesce.fsm.ports.syntax import statements_of
 from quiesce.jobs.launching.rebuilding import reduce_as_new
+from quiesce.util.syntax import statements_of
 
 MAIN = "__main__"
 # A copy of one of these is as good as the original, or cloudpickle refers to it by name itself.

@@ -18,15 +18,6 @@ from typing import TYPE_CHECKING, Any, Protocol
 import httpx
 from attrs import evolve, field, frozen
 
-from quiesce._replay.thread_clock import ClockKind
-from quiesce._sandbox.private import keep_private
-from quiesce._servers.agent.activity import ActivityRecord, Findings
-from quiesce._servers.http.asgi import App
-from quiesce._servers.policy.options import TokenMode
-from quiesce._servers.runs.options import Attach
-from quiesce.fsm.ports.logs import logger
-from quiesce.fsm.ports.parsing import check_choice
-from quiesce.fsm.ports.secrets import bearer, redacted_url
 from quiesce.jobs.agents import Agent, CommandAgent, TerminalAgent, loop_of
 from quiesce.jobs.launching.serializing import Serializer, loads
 from quiesce.jobs.options import check_keys
@@ -41,10 +32,19 @@ from quiesce.participants.gym.client.urls import base_url
 from quiesce.participants.gym.protocol import wire
 from quiesce.participants.gym.protocol.placement import service_of
 from quiesce.participants.gym.protocol.wire import TERMINAL
+from quiesce.replay.thread_clock import ClockKind
+from quiesce.sandboxes.backends.private import keep_private
+from quiesce.servers.agent.activity import ActivityRecord, Findings
+from quiesce.servers.http.asgi import App
+from quiesce.servers.policy.options import TokenMode
+from quiesce.servers.runs.options import Attach
 from quiesce.storage.journal.credentials import add_known_keys
+from quiesce.util.logs import logger
+from quiesce.util.parsing import check_choice
+from quiesce.util.secrets import bearer, redacted_url
 
 if TYPE_CHECKING:
-    from quiesce._servers.hold.routes import ControlPlane
+    from quiesce.servers.hold.routes import ControlPlane
 
 log = logger("quiesce.job")
 
@@ -116,7 +116,7 @@ class ServerContext:
         """Return the sink for the tokens that this policy server captures."""
         if self.sink_factory is not None:
             return self.sink_factory(server)
-        from quiesce._servers.policy.sink import HttpSink
+        from quiesce.servers.policy.sink import HttpSink
 
         inner = self.network.transport_to(TRAINER)
         return HttpSink(f"http://{TRAINER}", self.token, timeout_s=SINK_TIMEOUT_S, inner=inner)
@@ -409,8 +409,8 @@ class _Policy:
 
     def __call__(self, name: str, context: ServerContext) -> ControlPlane:
         """Build the ASGI app of the named policy server."""
-        from quiesce._servers.policy.server import PolicyServerCore, PolicySettings
-        from quiesce._servers.policy.tokens import generation
+        from quiesce.servers.policy.server import PolicyServerCore, PolicySettings
+        from quiesce.servers.policy.tokens import generation
 
         sink = context.open_sink(name)
         if not generation.log.hasHandlers():  # Without one, a worker prints only warnings.
@@ -443,8 +443,8 @@ class _Resource:
 
     def __call__(self, name: str, context: ServerContext) -> ControlPlane:
         """Build the ASGI app of the named resource server, which hosts the tool."""
-        from quiesce._servers.resource.server import ResourceServerCore, ResourceSettings
         from quiesce.jobs.workers.watched_tool import WatchedTool
+        from quiesce.servers.resource.server import ResourceServerCore, ResourceSettings
 
         tool = self.tool
         watch = None
@@ -483,8 +483,8 @@ class _Terminals:
     agent: TerminalAgent
 
     def __call__(self, name: str, context: ServerContext) -> ControlPlane:
-        from quiesce._servers.terminal.server import TerminalServer, TerminalSettings
         from quiesce.jobs.sandboxes import SAVE_POINTS, sandbox_for
+        from quiesce.sandboxes.terminal.server import TerminalServer, TerminalSettings
 
         agent, sandbox = self.agent, self.agent.sandbox
         if sandbox is None or isinstance(sandbox, str):
@@ -553,15 +553,15 @@ class _Agent:
             **self.options,
         }
         if isinstance(self.agent, CommandAgent):
-            from quiesce._servers.program.server import ProgramServerCore, ProgramSettings
             from quiesce.jobs.programs import program_options
+            from quiesce.sandboxes.program.server import ProgramServerCore, ProgramSettings
 
             timeout_s = None if "max_active_s" in self.options else self.timeout_s
             options = program_options(self.agent, context.root, timeout_s)
             app = ProgramServerCore(ProgramSettings(name=name, **common, **options)).app
         else:
-            from quiesce._servers.agent.server import AgentServerCore, AgentSettings
-            from quiesce._servers.hold.codec_stalls import MAX_STALL_S
+            from quiesce.servers.agent.server import AgentServerCore, AgentSettings
+            from quiesce.servers.hold.codec_stalls import MAX_STALL_S
 
             common.setdefault("keep_replies", True)
             common.setdefault("allow_uncaptured", not self.needs_tokens)

@@ -12,10 +12,10 @@ from pathlib import Path
 import httpx
 from attrs import frozen
 
-from quiesce._servers.http.asgi import App
-from quiesce._servers.http.listening import UNIX
 from quiesce.jobs.launching.servers import redirected
 from quiesce.participants.gym.client.connections import ConnectionPool
+from quiesce.servers.http.asgi import App
+from quiesce.servers.http.listening import UNIX
 
 _ORIGIN = "http://server"
 

@@ -16,18 +16,18 @@ from typing import TYPE_CHECKING, Any
 
 from attrs import field, frozen
 
-from quiesce._query.archive_files import MOVED, files_in
-from quiesce._query.bucket_archive import BucketArchive
-from quiesce.fsm.ports import parsing
 from quiesce.fsm.ports.config import Duration
-from quiesce.fsm.ports.daemons import to_daemon
-from quiesce.fsm.ports.logs import logger
 from quiesce.fsm.ports.store import Store
 from quiesce.fsm.running.timing import now_s
-from quiesce.participants.error_log import ThrottledLog
 from quiesce.participants.histories.archive import SEGMENT, SEGMENT_BYTES, RolloutArchive
+from quiesce.query.archive_files import MOVED, files_in
+from quiesce.query.bucket_archive import BucketArchive
 from quiesce.storage.disk import durable
 from quiesce.storage.disk.line_file import write_atomically
+from quiesce.util import parsing
+from quiesce.util.daemons import to_daemon
+from quiesce.util.error_log import ThrottledLog
+from quiesce.util.logs import logger
 
 if TYPE_CHECKING:
     from quiesce.storage.bucket.requests import Place

@@ -13,8 +13,6 @@ from typing import Any, Self, TypeVar, cast
 
 from attrs import evolve, frozen
 
-from quiesce.fsm.ports.daemons import to_daemon
-from quiesce.fsm.ports.logs import logger
 from quiesce.fsm.ports.outcome import Anchor
 from quiesce.fsm.ports.participant import (
     Attempt,
@@ -29,8 +27,10 @@ from quiesce.fsm.ports.participant import (
 from quiesce.fsm.ports.store import Draft, FileEntry, PartWriter, RestoredRecords, SavedSnapshot
 from quiesce.jobs.playing.stream_tasks import MAX_LATE_STEPS
 from quiesce.storage.format import names
-from quiesce.storage.format.jsontext import appender, line
 from quiesce.storage.parts.part import SavedFolder
+from quiesce.util.daemons import to_daemon
+from quiesce.util.jsontext import appender, line
+from quiesce.util.logs import logger
 
 log = logger("quiesce.job")
 

@@ -7,8 +7,8 @@ import contextlib
 from collections.abc import AsyncIterator, Awaitable, Callable
 from typing import Any
 
-from quiesce._engine.engine import Engine
-from quiesce._engine.failures import TRAINER_SKIPS
+from quiesce.engine.engine import Engine
+from quiesce.engine.failures import TRAINER_SKIPS
 from quiesce.fsm.ports.config import EngineConfig
 from quiesce.fsm.ports.outcome import Saved, SaveOutcome, Skipped, SkipReason
 from quiesce.fsm.running.locks import OperationLock

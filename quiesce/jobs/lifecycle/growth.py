@@ -10,12 +10,12 @@ from collections import deque
 from collections.abc import AsyncIterator
 from pathlib import Path
 
-from quiesce.fsm.ports.daemons import to_daemon
-from quiesce.fsm.ports.logs import logger
 from quiesce.fsm.ports.outcome import Saved
-from quiesce.fsm.ports.parsing import format_size
 from quiesce.fsm.ports.participant import Outcome
 from quiesce.fsm.running.timing import now_s
+from quiesce.util.daemons import to_daemon
+from quiesce.util.logs import logger
+from quiesce.util.parsing import format_size
 
 log = logger("quiesce.job")
 

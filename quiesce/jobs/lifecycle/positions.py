@@ -15,8 +15,6 @@ from typing import TYPE_CHECKING
 
 import msgspec
 
-from quiesce.fsm.ports.daemons import to_daemon
-from quiesce.fsm.ports.logs import logger
 from quiesce.fsm.ports.store import Store
 from quiesce.jobs.lifecycle.checkpoint_state import CheckpointState, StateCopy
 from quiesce.jobs.playing.controllers import JobController
@@ -24,8 +22,10 @@ from quiesce.participants.controller.state import Records
 from quiesce.storage.disk import durable
 from quiesce.storage.disk.line_file import write_atomically
 from quiesce.storage.folder.store import FolderStore, root_key_of
-from quiesce.storage.format import jsontext
 from quiesce.storage.format.manifest import normalized
+from quiesce.util import jsontext
+from quiesce.util.daemons import to_daemon
+from quiesce.util.logs import logger
 
 if TYPE_CHECKING:
     from quiesce.storage.bucket.requests import Bucket

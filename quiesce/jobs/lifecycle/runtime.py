@@ -12,11 +12,9 @@ from typing import Any, Self
 
 from attrs import asdict
 
-from quiesce._engine.engine import Engine
-from quiesce._engine.preemption import Notice, Signal
+from quiesce.engine.engine import Engine
+from quiesce.engine.preemption import Notice, Signal
 from quiesce.fsm.ports.config import EngineConfig
-from quiesce.fsm.ports.importing import missing_extra
-from quiesce.fsm.ports.logs import logger
 from quiesce.fsm.ports.outcome import (
     Aborted,
     Anchor,
@@ -45,6 +43,8 @@ from quiesce.participants.data_plane.memory import MemoryDataPlane
 from quiesce.participants.data_plane.participant import DataPlanePart
 from quiesce.storage.folder.access import modes_for
 from quiesce.storage.folder.store import FolderStore, root_key_of
+from quiesce.util.importing import missing_extra
+from quiesce.util.logs import logger
 
 log = logger("quiesce.job")
 

@@ -6,7 +6,7 @@ import asyncio
 import contextlib
 from collections.abc import AsyncIterator
 
-from quiesce._engine.engine import Engine
+from quiesce.engine.engine import Engine
 from quiesce.fsm.ports.config import Duration, seconds
 from quiesce.fsm.ports.outcome import Cause, PauseFailed, Unavailable
 from quiesce.fsm.ports.participant import Generations

@@ -23,9 +23,6 @@ from typing import Any, final
 
 from attrs import evolve, field, frozen
 
-from quiesce.fsm.ports import strict
-from quiesce.fsm.ports.daemons import to_daemon
-from quiesce.fsm.ports.logs import logger
 from quiesce.fsm.ports.outcome import Anchor, Refused
 from quiesce.fsm.ports.participant import Attempt, Facts
 from quiesce.fsm.ports.store import Fence
@@ -43,6 +40,8 @@ from quiesce.jobs.reporting.discards import Discards
 from quiesce.jobs.reporting.step_log import DISCARDED_REASONS, LoggedRollout
 from quiesce.jobs.reporting.step_metrics import Durations
 from quiesce.jobs.results import FailedReward, Rollout, assemble
+from quiesce.models.sampling import Parameters, checked_sampling
+from quiesce.models.trained_models import TrainedModels, model_of
 from quiesce.participants.controller.bookkeeping import LazyRecords
 from quiesce.participants.controller.controller import NewGroup, RlController
 from quiesce.participants.controller.costs import capture_keys, count_tokens
@@ -72,9 +71,10 @@ from quiesce.participants.gym.protocol.merge import join_names
 from quiesce.participants.gym.protocol.wire import RunReply, RunRequest, describe_reason, error_in
 from quiesce.participants.histories.archive import RolloutArchive
 from quiesce.participants.histories.forking import ForkPoint
-from quiesce.storage.journal.sampling import Parameters, checked_sampling
-from quiesce.storage.journal.trained_models import TrainedModels, model_of
 from quiesce.storage.journal.values import encode_task
+from quiesce.util import strict
+from quiesce.util.daemons import to_daemon
+from quiesce.util.logs import logger
 
 log = logger("quiesce.job")
 

@@ -9,14 +9,14 @@ from collections.abc import Container, Iterator, Sequence
 from pathlib import Path
 from typing import Any
 
-from quiesce._query import archive_files
-from quiesce._query.archive_files import ArchivedLine
-from quiesce._servers.http.limits import CALL_BYTES
 from quiesce.participants.controller.ledger import LedgerEntry
 from quiesce.participants.histories.archive_format import Depth, decode_line
 from quiesce.participants.histories.history import NO_JOURNAL, History
-from quiesce.storage.format.jsontext import digest_of
+from quiesce.query import archive_files
+from quiesce.query.archive_files import ArchivedLine
+from quiesce.servers.http.limits import CALL_BYTES
 from quiesce.storage.journal.records import encode_journal
+from quiesce.util.jsontext import digest_of
 
 MAX_BYTES = CALL_BYTES // 2  # They travel in one request.
 

@@ -5,13 +5,13 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Sequence
 
-from quiesce.fsm.ports.logs import logger
 from quiesce.jobs.playing.controllers import JobController
 from quiesce.jobs.playing.row_check import RowCheck
 from quiesce.jobs.playing.stream_tasks import StreamTasks
 from quiesce.jobs.playing.verdicts import Keep
 from quiesce.jobs.reporting.discards import FILTERED
 from quiesce.jobs.reporting.step_log import LoggedRollout
+from quiesce.util.logs import logger
 
 log = logger("quiesce.job")
 

@@ -19,10 +19,6 @@ from typing import Any
 
 from attrs import define, field, frozen
 
-from quiesce.fsm.ports import strict
-from quiesce.fsm.ports.logs import logger
-from quiesce.fsm.ports.outcome import BadValue
-from quiesce.fsm.ports.parsing import check_choice
 from quiesce.jobs.playing.controllers import JobController, SourceKind
 from quiesce.jobs.playing.stream_tasks import MAX_LATE_STEPS, TASK_COLUMN, DrawVersions, StreamTasks
 from quiesce.jobs.playing.task_reader import END, SamplerState, TaskReader
@@ -37,6 +33,10 @@ from quiesce.participants.controller.steps import Task
 from quiesce.participants.controller.training_rows import digest
 from quiesce.participants.data_plane.plane import Row
 from quiesce.storage.journal.values import EncodedTask, encode_task, plain_task
+from quiesce.util import strict
+from quiesce.util.errors import BadValue
+from quiesce.util.logs import logger
+from quiesce.util.parsing import check_choice
 
 log = logger("quiesce.job")
 

@@ -8,8 +8,6 @@ from collections.abc import AsyncIterator, Sequence
 
 import msgspec
 
-from quiesce.fsm.ports import strict
-from quiesce.fsm.ports.daemons import to_daemon
 from quiesce.fsm.ports.outcome import (
     Aborted,
     InvariantError,
@@ -26,6 +24,8 @@ from quiesce.participants.data_plane.log_plane import LogDataPlane
 from quiesce.participants.data_plane.log_tail import LedgerChange, LiveTail
 from quiesce.participants.gym.client.client import cancel_all
 from quiesce.storage.disk.appender import GroupCommit
+from quiesce.util import strict
+from quiesce.util.daemons import to_daemon
 
 # Nobody waits for most changes, so they are collected for this long. A kill can then cost a
 # rollout its result, which a replay of its journal gives again.

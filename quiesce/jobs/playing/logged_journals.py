@@ -8,7 +8,6 @@ from typing import Any
 
 from attrs import evolve
 
-from quiesce._servers.http.limits import CALL_BYTES
 from quiesce.participants.controller.ledger import LedgerEntry, RolloutLedger
 from quiesce.participants.controller.restoring import GymPart
 from quiesce.participants.controller.state import Found
@@ -24,6 +23,7 @@ from quiesce.participants.gym.protocol.log_keys import (
     unlogged_change_key,
 )
 from quiesce.participants.gym.protocol.wire import UNCERTAIN_SESSION, RunReply, RunRequest
+from quiesce.servers.http.limits import CALL_BYTES
 
 MAX_JOURNAL_CHARS = CALL_BYTES // 2  # Its request also has the task, and escapes its quotes.
 BATCH_CHARS = 1 << 20  # of the sessions that are sent to a tool together

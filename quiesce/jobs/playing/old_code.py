@@ -7,7 +7,6 @@ from collections.abc import Collection, Iterable
 
 from attrs import evolve, field, frozen
 
-from quiesce.fsm.ports import strict
 from quiesce.jobs.launching.loaded_code import CodeVersion
 from quiesce.participants.controller.bookkeeping import LazyRecords
 from quiesce.participants.controller.ledger import MASKED, LedgerEntry, RolloutLedger
@@ -17,6 +16,7 @@ from quiesce.participants.data_plane.packed import PackedRow
 from quiesce.participants.gym.protocol.wire import RunReply
 from quiesce.participants.histories.history import History
 from quiesce.storage.journal.saved_calls import has_tool_results
+from quiesce.util import strict
 
 COLUMN = "old_code"
 SEVERAL = "several"  # in place of a digest

@@ -15,8 +15,6 @@ from typing import Any
 
 from attrs import evolve
 
-from quiesce.fsm.ports.daemons import to_daemon
-from quiesce.fsm.ports.logs import counted, logger
 from quiesce.fsm.ports.outcome import Refused
 from quiesce.jobs.agents import Agent, CommandAgent, TerminalAgent
 from quiesce.jobs.launching.launcher import START_TIMEOUT_S
@@ -26,6 +24,7 @@ from quiesce.jobs.playing.controllers import JobController
 from quiesce.jobs.playing.finished_journals import result_digest_of
 from quiesce.jobs.results import assemble
 from quiesce.jobs.sandboxes import SAVE_POINTS
+from quiesce.models.trained_models import TrainedModels
 from quiesce.participants.controller.ledger import LedgerEntry
 from quiesce.participants.controller.results import end_columns
 from quiesce.participants.controller.training_rows import PICKLE
@@ -38,7 +37,8 @@ from quiesce.participants.histories.history import History
 from quiesce.participants.histories.live import TIMEOUT_S
 from quiesce.participants.histories.rescoring import repeats_every_turn, until_last_reply
 from quiesce.storage.journal.journal import Entry
-from quiesce.storage.journal.trained_models import TrainedModels
+from quiesce.util.daemons import to_daemon
+from quiesce.util.logs import counted, logger
 
 log = logger("quiesce.job")
 

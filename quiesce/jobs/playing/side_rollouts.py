@@ -25,9 +25,6 @@ from pathlib import Path
 
 from attrs import evolve
 
-from quiesce._query.bucket_archive import BucketArchive
-from quiesce.fsm.ports.daemons import to_daemon
-from quiesce.fsm.ports.logs import logger
 from quiesce.fsm.ports.outcome import Refused
 from quiesce.fsm.ports.pause_block import enclosing_pause
 from quiesce.fsm.tables.rollout import POLICIES, ErrorPolicy
@@ -41,6 +38,8 @@ from quiesce.jobs.playing.controllers import (
 )
 from quiesce.jobs.playing.row_check import RowCheck
 from quiesce.jobs.results import Group, Rollout, as_played
+from quiesce.models.apis.api import Action
+from quiesce.models.sampling import Parameters
 from quiesce.participants.controller.cleanup import SEND_TIMEOUT_S
 from quiesce.participants.controller.controller import RETIRE_TIMEOUT_S
 from quiesce.participants.controller.costs import capture_keys
@@ -59,10 +58,11 @@ from quiesce.participants.gym.protocol.wire import NEEDS_PAUSED, STUCK
 from quiesce.participants.histories.forking import ForkPoint, actions_for
 from quiesce.participants.histories.history import History, turns_of
 from quiesce.participants.histories.runner import new_rollout_id
-from quiesce.storage.journal.model_apis.api import Action
-from quiesce.storage.journal.reply import Reply
-from quiesce.storage.journal.sampling import Parameters
+from quiesce.query.bucket_archive import BucketArchive
 from quiesce.storage.journal.values import decode_task, encode_task, without_pickle
+from quiesce.util.daemons import to_daemon
+from quiesce.util.logs import logger
+from quiesce.util.reply import Reply
 
 log = logger("quiesce.job")
 # A call that is cancelled because the job ends must keep its rollouts for the last snapshot.
@@ -523,7 +523,7 @@ async def saved_history(
     root: Path, rollout_id: str, bucket: BucketArchive | None = None
 ) -> History:
     """Return the history of an archived or saved rollout. Raises ValueError if there is none."""
-    from quiesce._query.search import read_parent  # It loads the readers of every participant.
+    from quiesce.query.search import read_parent  # It loads the readers of every participant.
 
     found = await to_daemon(read_parent, root, rollout_id, bucket)
     if found is None:

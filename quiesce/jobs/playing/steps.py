@@ -5,7 +5,6 @@ from __future__ import annotations
 import contextlib
 from collections.abc import Sequence
 
-from quiesce.fsm.ports.logs import logger
 from quiesce.jobs.playing.controllers import REDRAWN, JobController, JobPump
 from quiesce.jobs.playing.row_check import RowCheck
 from quiesce.jobs.reporting.step_log import DroppedGroups
@@ -13,6 +12,7 @@ from quiesce.jobs.results import Group, as_played, groups_of
 from quiesce.participants.controller.loader import StepLoader
 from quiesce.participants.controller.steps import StepPlayer, Task
 from quiesce.participants.data_plane.row_index import RowsDamaged
+from quiesce.util.logs import logger
 
 log = logger("quiesce.job")
 

@@ -7,7 +7,6 @@ from collections.abc import Collection, Iterator, Sequence
 from functools import partial
 from typing import NoReturn
 
-from quiesce.fsm.ports.logs import logger
 from quiesce.jobs.errors import JobError, SetupError
 from quiesce.jobs.playing.controllers import JobController, JobPump
 from quiesce.jobs.playing.group_filter import GroupFilter
@@ -17,6 +16,7 @@ from quiesce.jobs.playing.verdicts import Keep
 from quiesce.jobs.reporting.step_log import DroppedGroups
 from quiesce.jobs.results import Group
 from quiesce.participants.data_plane.row_index import RowsDamaged
+from quiesce.util.logs import logger
 
 log = logger("quiesce.job")
 

@@ -10,7 +10,6 @@ from typing import Any, Protocol
 
 from attrs import frozen
 
-from quiesce.fsm.ports import strict
 from quiesce.jobs.playing.controllers import (
     REDRAWN,
     JobController,
@@ -30,6 +29,7 @@ from quiesce.participants.controller.state import Found, Records
 from quiesce.participants.controller.steps import Task
 from quiesce.participants.data_plane.plane import TRAIN, Row
 from quiesce.storage.journal.values import EncodedTask, encode_task
+from quiesce.util import strict
 
 MAX_FAILED_GROUPS = 16  # this many failures in a row point to the agent, not to a task
 MAX_LATE_STEPS = 16  # by which a checkpoint may follow its step

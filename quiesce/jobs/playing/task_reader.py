@@ -9,9 +9,9 @@ from typing import Any
 
 from attrs import field, frozen
 
-from quiesce.fsm.ports.logs import logger
 from quiesce.participants.controller.steps import Task
 from quiesce.storage.journal.tagged_values import state_as_json, untagged
+from quiesce.util.logs import logger
 
 log = logger("quiesce.job")
 END: Any = object()

@@ -16,8 +16,6 @@ from typing import Any
 
 from attrs import evolve, field, frozen
 
-from quiesce.fsm.ports import strict
-from quiesce.fsm.ports.logs import logger
 from quiesce.jobs.playing.controllers import JobController
 from quiesce.jobs.results import Group, groups_of
 from quiesce.participants.controller.bookkeeping import LazyRecords
@@ -25,6 +23,8 @@ from quiesce.participants.controller.training_rows import digest
 from quiesce.participants.data_plane.packed import get_packed, put_packed
 from quiesce.participants.data_plane.plane import TRAIN, Row
 from quiesce.storage.journal.values import decode_task
+from quiesce.util import strict
+from quiesce.util.logs import logger
 
 log = logger("quiesce.job")
 

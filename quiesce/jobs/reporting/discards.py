@@ -8,7 +8,6 @@ from collections.abc import Sequence
 import msgspec
 from attrs import evolve, frozen
 
-from quiesce.fsm.ports import strict
 from quiesce.jobs.reporting.step_log import DroppedGroups, LoggedRollout
 from quiesce.participants.controller.bookkeeping import LazyRecords
 from quiesce.participants.controller.ledger import LedgerEntry, RolloutLedger
@@ -16,6 +15,7 @@ from quiesce.participants.controller.marks import count_replies
 from quiesce.participants.controller.state import Records
 from quiesce.participants.controller.training_queue import TrainingQueue
 from quiesce.participants.gym.protocol.ends import AGENT_ERROR
+from quiesce.util import strict
 
 FILTERED = "filtered"  # the drop reason of a group that the trainer has rejected
 

@@ -9,8 +9,8 @@ import re
 from collections.abc import Iterable
 from pathlib import Path
 
-from quiesce.fsm.ports.secrets import MIN_KEY_CHARS
 from quiesce.storage.disk.line_file import open_inheriting
+from quiesce.util.secrets import MIN_KEY_CHARS
 
 FILE = ".key_digests"
 _LINE = re.compile(r"(?m)^([0-9]{1,4}) ([0-9a-f]{32}) ([0-9a-f]{16})$")

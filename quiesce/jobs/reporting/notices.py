@@ -7,8 +7,8 @@ import sys
 from pathlib import Path
 from types import TracebackType
 
-from quiesce.fsm.ports.logs import counted, logger, plain
 from quiesce.participants.controller.ledger import RolloutLedger
+from quiesce.util.logs import counted, logger, plain
 
 log = logger("quiesce.job")
 

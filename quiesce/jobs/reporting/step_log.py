@@ -16,11 +16,11 @@ from pathlib import Path
 
 import msgspec
 
-from quiesce.fsm.ports.daemons import to_daemon
-from quiesce.fsm.ports.logs import logger
 from quiesce.jobs.results import Group, Rollout
 from quiesce.participants.controller.marks import count_replies, marks_of
 from quiesce.storage.disk.line_file import LineFile, open_inheriting
+from quiesce.util.daemons import to_daemon
+from quiesce.util.logs import logger
 
 FILE = "steps.jsonl"
 DISCARDED_REASONS = "discarded_finish_reason"  # a column of a rollout that was sampled again

@@ -19,7 +19,7 @@ from quiesce.jobs.reporting.step_log import DroppedGroups, LoggedRollout
 from quiesce.jobs.results import Group
 from quiesce.participants.controller.marks import MARKS
 from quiesce.participants.gym.protocol.weights import UNKNOWN_VERSION
-from quiesce.storage.journal.json_values import finite
+from quiesce.util.json_values import finite
 
 _ENDS = ("result", *sorted(OWN_FAILURES), "lost")
 # A result may be a table keyed by something of its task, which no dashboard could show.

@@ -7,13 +7,13 @@ from collections.abc import Sequence
 
 import httpx
 
-from quiesce._servers.http.asgi import encoded
-from quiesce._servers.policy.model_time import TIMER
-from quiesce._servers.runs import call_errors, retries
-from quiesce.fsm.ports.logs import logger
-from quiesce.fsm.ports.secrets import MIN_KEY_CHARS
 from quiesce.participants.gym.protocol.blame import TRY_LATER, blame_for
-from quiesce.storage.journal.reply import reply_headers
+from quiesce.servers.http.asgi import encoded
+from quiesce.servers.policy.model_time import TIMER
+from quiesce.servers.runs import call_errors, retries
+from quiesce.util.logs import logger
+from quiesce.util.reply import reply_headers
+from quiesce.util.secrets import MIN_KEY_CHARS
 
 log = logger("quiesce.job")
 

@@ -11,12 +11,12 @@ import httpx
 from starlette.datastructures import MutableHeaders
 from starlette.responses import Response
 
-from quiesce._replay.callers import unrecorded_step
-from quiesce._servers.http.asgi import LOOPBACK, segments
-from quiesce._servers.http.listening import serve_in_thread
 from quiesce.jobs.workers.hosted_api import HostedApi
 from quiesce.jobs.workers.proxies import OutboundTransport, Proxy
 from quiesce.jobs.workers.request_hooks import Hook, is_below
+from quiesce.replay.callers import unrecorded_step
+from quiesce.servers.http.asgi import LOOPBACK, segments
+from quiesce.servers.http.listening import serve_in_thread
 
 
 class KeyGateway:

@@ -16,15 +16,15 @@ from starlette.datastructures import Headers
 from starlette.requests import Request
 from starlette.responses import Response, StreamingResponse
 
-from quiesce._replay.context import SESSION, calling_run
-from quiesce._servers.http.asgi import encoded, is_loopback, serve_non_http
-from quiesce.fsm.ports.logs import logger
 from quiesce.jobs.workers.request_hooks import add_hook, is_below
 from quiesce.participants.gym.client import tls
 from quiesce.participants.gym.client.connections import KEEP_ALIVE, ConnectionPool
 from quiesce.participants.gym.protocol import wire
-from quiesce.storage.journal.reply import UNCOMPRESSED, reply_headers
+from quiesce.replay.context import SESSION, calling_run
+from quiesce.servers.http.asgi import encoded, is_loopback, serve_non_http
 from quiesce.storage.journal.unrecorded import CONNECTION
+from quiesce.util.logs import logger
+from quiesce.util.reply import UNCOMPRESSED, reply_headers
 
 log = logger("quiesce.job")
 

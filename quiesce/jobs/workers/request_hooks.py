@@ -19,8 +19,8 @@ Hook = Callable[[str, MutableMapping[str, str], bool | None], None]
 def add_hook(hook: Hook) -> None:
     """Call `hook` before each request of httpx, httpx2, aiohttp, requests, urllib or a rollout."""
     # The trainer imports this module too, and has no use for the agent server.
-    from quiesce._replay.patches.httpx_clients import LIBRARIES
-    from quiesce._servers.agent.transport import JournalTransport
+    from quiesce.replay.patches.httpx_clients import LIBRARIES
+    from quiesce.servers.agent.transport import JournalTransport
 
     def of_httpx(client: Any, request: Any) -> None:
         mounts = (to for pattern, to in client._mounts.items() if pattern.matches(request.url))

@@ -17,11 +17,11 @@ from typing import TYPE_CHECKING, Any
 import httpx
 from attrs import field, frozen
 
-from quiesce._replay.patches.replacing import replace
-from quiesce._servers.http.asgi import LOOPBACK
-from quiesce.fsm.ports.logs import logger
 from quiesce.jobs.workers.hosted_api import NO_KEY
 from quiesce.jobs.workers.request_hooks import Hook, add_hook, call_before, is_below
+from quiesce.replay.patches.replacing import replace
+from quiesce.servers.http.asgi import LOOPBACK
+from quiesce.util.logs import logger
 
 if TYPE_CHECKING:
     from quiesce.jobs.workers.key_gateway import KeyGateway

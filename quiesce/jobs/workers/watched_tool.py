@@ -10,13 +10,13 @@ from urllib.parse import quote
 
 from starlette.responses import Response
 
-from quiesce._replay import executing
-from quiesce._servers.agent.activity import ActivityRecord, Findings, HistoryId
-from quiesce._servers.agent.watchdog import RunWatch, Watchdog
-from quiesce._servers.http.asgi import App, encoded, parse_caller
-from quiesce._servers.resource.calls import headers_in
 from quiesce.fsm.ports.outcome import Refused
 from quiesce.participants.gym.protocol import ends, recovery, wire
+from quiesce.replay import executing
+from quiesce.servers.agent.activity import ActivityRecord, Findings, HistoryId
+from quiesce.servers.agent.watchdog import RunWatch, Watchdog
+from quiesce.servers.http.asgi import App, encoded, parse_caller
+from quiesce.servers.resource.calls import headers_in
 
 
 class WatchedTool:

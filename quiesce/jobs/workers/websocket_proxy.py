@@ -11,9 +11,9 @@ import httpx
 from websockets.asyncio.client import ClientConnection, connect
 from websockets.exceptions import ConnectionClosed, InvalidHandshake, InvalidStatus
 
-from quiesce.fsm.ports.logs import logger
 from quiesce.participants.gym.protocol.blame import is_tool_unavailable
 from quiesce.storage.journal import websocket_calls as calls
+from quiesce.util.logs import logger
 
 log = logger("quiesce.job")
 

@@ -15,8 +15,9 @@ from pathlib import Path
 
 from attrs import define
 
-from quiesce._servers.agent import activity
-from quiesce._servers.agent.activity import (
+from quiesce.participants.gym.protocol.ends import CRASH, TIMEOUT, RunError, describe_timeout
+from quiesce.servers.agent import activity
+from quiesce.servers.agent.activity import (
     ActivityRecord,
     Culprit,
     Findings,
@@ -25,8 +26,7 @@ from quiesce._servers.agent.activity import (
     ThreadActivity,
     thread_state,
 )
-from quiesce.fsm.ports.logs import logger
-from quiesce.participants.gym.protocol.ends import CRASH, TIMEOUT, RunError, describe_timeout
+from quiesce.util.logs import logger
 
 log = logger("quiesce.job")
 

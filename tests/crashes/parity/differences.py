@@ -6,7 +6,7 @@ from collections.abc import Iterable, Iterator, Mapping
 from itertools import pairwise
 from typing import Any
 
-from quiesce._testing.differences import difference
+from quiesce.checks.differences import difference
 from quiesce.demo import audit
 from tests.crashes.parity.done import Done, Restart
 from tests.crashes.parity.played import Call

@@ -10,11 +10,11 @@ from typing import Any, Literal
 
 from attrs import frozen
 
-from quiesce._query.inspection import verify
 from quiesce.demo import trainer as evidence
 from quiesce.participants.controller import bookkeeping
 from quiesce.participants.controller.training_rows import digest
 from quiesce.participants.data_plane.plane import CAPTURE
+from quiesce.query.inspection import verify
 from quiesce.storage.folder.reader import read_manifest, verify_snapshot
 from quiesce.storage.parts.part import SavedFolder
 from tests.crashes.parity.job import LearningJob, Plan

@@ -17,13 +17,13 @@ from starlette.responses import JSONResponse
 from starlette.routing import Route
 
 from quiesce import Anchor
-from quiesce._servers.policy.capture import POLICY_VERSION
-from quiesce._servers.resource.server import ResourceServer
 from quiesce.demo.scripted import Scripted, completion, generation_after
 from quiesce.demo.trainer import BOOTSTRAP
 from quiesce.participants.controller.dispatch import ChangeNotifier
 from quiesce.participants.gym.protocol import wire
 from quiesce.participants.gym.protocol.placement import service_of
+from quiesce.servers.policy.capture import POLICY_VERSION
+from quiesce.servers.resource.server import ResourceServer
 from tests.gym_world import Counter
 
 MAX_TURNS = 5

@@ -9,7 +9,7 @@ from collections.abc import Iterator
 from typing import Any
 
 from quiesce.demo.trainer import Anchors
-from quiesce.storage.journal.model_apis.api import Generation
+from quiesce.models.apis.api import Generation
 from tests.kills.lost.processes import GROUP, PROMPTS, TURNS, Folder
 
 ROLLOUTS = [f"p{prompt}_g{number}" for prompt in range(PROMPTS) for number in range(GROUP)]

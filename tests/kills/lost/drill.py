@@ -44,7 +44,7 @@ STUCK_S = 120.0
 IMPORTED = (
     "anyio._backends._asyncio",
     "httpcore",
-    "quiesce._servers.http.header_limits",
+    "quiesce.servers.http.header_limits",
     "uvicorn.lifespan.on",
 )
 

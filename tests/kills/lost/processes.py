@@ -43,6 +43,7 @@ from quiesce.gym import (
     receiving,
     serve,
 )
+from quiesce.models.apis.api import Generation
 from quiesce.participants.controller.controller import RlController
 from quiesce.participants.controller.loader import ListLoader
 from quiesce.participants.controller.participant import Controller
@@ -51,7 +52,6 @@ from quiesce.participants.data_plane.barrier import AsyncBarrier
 from quiesce.participants.data_plane.plane import CAPTURE, TRAIN
 from quiesce.participants.gym.protocol import wire
 from quiesce.participants.gym.protocol.placement import service_of
-from quiesce.storage.journal.model_apis.api import Generation
 from tests.gym_world import Counter
 from tests.harness.job import ask
 from tests.kills.places import Places

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 
-from quiesce._servers.runs import retries
+from quiesce.servers.runs import retries
 from tests.simulation.jobs import faults
 from tests.simulation.jobs.cases import FORKED, MODEL_FLAWS
 from tests.simulation.jobs.execution import Execution

@@ -15,7 +15,6 @@ from unittest import mock
 
 import httpx
 
-from quiesce._replay import step_marks
 from quiesce.gym import GymServer
 from quiesce.jobs.launching.launcher import START_TIMEOUT_S, Launcher
 from quiesce.jobs.launching.servers import (
@@ -30,6 +29,7 @@ from quiesce.participants.data_plane.log_participant import LogPart
 from quiesce.participants.data_plane.log_plane import LogDataPlane
 from quiesce.participants.gym.client.connections import ConnectionPool
 from quiesce.participants.gym.client.job_coordinator import CoordinatorSettings, JobCoordinator
+from quiesce.replay import step_marks
 from tests.harness.network import Host, url_of
 from tests.harness.processes import OWN, Process, ProcessLoop
 from tests.simulation.cases import Case

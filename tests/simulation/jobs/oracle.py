@@ -9,9 +9,9 @@ from itertools import zip_longest
 
 from attrs import evolve
 
-from quiesce._replay.work_time import LONG_HOLD_S
-from quiesce._servers.agent import withholding
-from quiesce._servers.runs import retries
+from quiesce.replay.work_time import LONG_HOLD_S
+from quiesce.servers.agent import withholding
+from quiesce.servers.runs import retries
 from tests.simulation.jobs import faults, sessions
 from tests.simulation.jobs.cases import FORKED
 from tests.simulation.jobs.execution import RESTART_S, Execution

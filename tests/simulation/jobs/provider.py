@@ -17,7 +17,7 @@ from starlette.applications import Starlette
 from starlette.responses import JSONResponse, Response
 from starlette.routing import Route
 
-from quiesce.storage.journal.model_apis.sse import event_of
+from quiesce.models.apis.sse import event_of
 from tests.simulation.jobs.cases import FORKED, JUDGE_FLAWS, JobSetup
 from tests.simulation.jobs.outages import SERVERS, caller_of, error_of
 from tests.simulation.jobs.user_code import MODEL_LIMIT_S, OVERRUN_S, THOUSANDS, flaw_of

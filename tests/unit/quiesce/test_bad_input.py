@@ -9,7 +9,7 @@ import pytest
 from attrs import evolve
 
 from quiesce import Anchor, Config, Engine, FolderStore
-from quiesce._testing.memory import MemoryParticipant
+from quiesce.checks.memory import MemoryParticipant
 from quiesce.fsm.ports.outcome import Aborted, SnapshotRejected
 from quiesce.storage.folder.reader import read_manifest
 from quiesce.storage.format.manifest import encode
@@ -118,7 +118,7 @@ def test_an_anchor_needs_a_step_and_a_digest(step: object, digest: str) -> None:
 
 
 def test_a_full_disk_in_a_part_aborts_and_names_the_participant(tmp_path: Path) -> None:
-    from quiesce._testing.memory import Fault
+    from quiesce.checks.memory import Fault
 
     async def main() -> None:
         participant = MemoryParticipant("sandboxes")

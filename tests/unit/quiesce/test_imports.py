@@ -49,7 +49,7 @@ def test_the_supervisor_does_not_import_the_trainers_side() -> None:
     code = (
         "import gc, sys, quiesce.jobs.supervisor\n"
         "assert gc.isenabled() and 'Engine' in dir(quiesce)\n"
-        "assert 'quiesce._engine.engine' not in sys.modules\n"
+        "assert 'quiesce.engine.engine' not in sys.modules\n"
         "assert 'quiesce.participants.controller.controller' not in sys.modules"
     )
     subprocess.run([sys.executable, "-c", code], check=True)

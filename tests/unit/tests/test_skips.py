@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from quiesce._testing.conformance import participant
+from quiesce.checks.conformance import participant
 from tests.skips import expected
 
 TORCH = ("tests/unit/test_x.py", 9, "Skipped: could not import 'torch'")

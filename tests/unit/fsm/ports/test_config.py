@@ -11,7 +11,7 @@ import numpy as np
 import pytest
 
 from quiesce import Config
-from quiesce.fsm.ports.strict import BadInput
+from quiesce.util.strict import BadInput
 
 KEYS = attrs.fields_dict(Config)
 DURATIONS = [name for name in KEYS if name.endswith("_s")]

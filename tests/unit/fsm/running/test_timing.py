@@ -20,10 +20,10 @@ from quiesce import (
     Restore,
     Saved,
 )
-from quiesce._monitoring.status import status_lines
-from quiesce._testing.virtual_time import run
+from quiesce.checks.virtual_time import run
 from quiesce.fsm.running.timing import AutoInterval, now_s
 from quiesce.metrics import Metrics
+from quiesce.monitoring.status import status_lines
 
 HOUR_S = 3600
 

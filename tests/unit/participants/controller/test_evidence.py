@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 
-from quiesce._testing.virtual_time import VirtualTimeLoop
+from quiesce.checks.virtual_time import VirtualTimeLoop
 from quiesce.participants.controller.evidence import MAX_HOLD_S, FailureEvidence, Suspect
 
 

@@ -6,10 +6,10 @@ import json
 
 import pytest
 
-from quiesce.fsm.ports import strict
 from quiesce.fsm.ports.outcome import InvariantError
 from quiesce.participants.controller.ledger import MutationPermit, RolloutLedger
 from quiesce.participants.gym.protocol.wire import ResultRef
+from quiesce.util import strict
 
 
 def reserved(*groups: str, size: int = 2) -> RolloutLedger:

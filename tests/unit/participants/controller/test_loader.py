@@ -6,10 +6,10 @@ import json
 
 import pytest
 
-from quiesce.fsm.ports import strict
 from quiesce.fsm.ports.outcome import InvariantError
 from quiesce.participants.controller.loader import ListLoader
 from quiesce.participants.controller.training_queue import TrainingQueue
+from quiesce.util import strict
 
 TASKS = [{"seed": number} for number in range(3)]
 

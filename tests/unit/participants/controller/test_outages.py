@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 from attrs import evolve
 
-from quiesce._testing.virtual_time import run
+from quiesce.checks.virtual_time import run
 from quiesce.fsm.ports.outcome import Refused
 from quiesce.gym import Outage, RunReply, RunRequest
 from quiesce.participants.data_plane.memory import MemoryDataPlane

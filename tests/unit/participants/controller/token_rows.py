@@ -8,13 +8,13 @@ import math
 from attrs import frozen
 from hypothesis import strategies as st
 
-from quiesce._servers.policy.capture import CallVersions, build_row
-from quiesce._servers.policy.loop_request import read_request
-from quiesce._servers.policy.prompt_ids import PromptParser
 from quiesce.controller import check_row
 from quiesce.participants.controller.training_rows import assemble
 from quiesce.participants.data_plane.packed import unpack_row
 from quiesce.participants.gym.protocol.wire import RunReply
+from quiesce.servers.policy.capture import CallVersions, build_row
+from quiesce.servers.policy.loop_request import read_request
+from quiesce.servers.policy.prompt_ids import PromptParser
 from tests.harness.model import spans_of
 
 GROWING = ([1, 2], [8]), ([1, 2, 8, 3], [8, 16]), ([1, 2, 8, 3, 8, 16], [24])

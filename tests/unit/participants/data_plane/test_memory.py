@@ -7,7 +7,7 @@ from collections.abc import Awaitable, Callable
 
 import pytest
 
-from quiesce._testing.conformance.data_plane import DataPlaneConformance
+from quiesce.checks.conformance.data_plane import DataPlaneConformance
 from quiesce.participants.data_plane.memory import MemoryDataPlane
 from quiesce.participants.data_plane.plane import CAPTURE, TRAIN
 

@@ -11,7 +11,6 @@ import httpx
 import pytest
 
 from quiesce import Config, Engine, FolderStore, MemoryStore, RestoreFailed, Saved
-from quiesce._servers.hold import part
 from quiesce.gym import (
     AgentServer,
     Gym,
@@ -23,6 +22,7 @@ from quiesce.gym import (
 )
 from quiesce.object_store import BucketStore
 from quiesce.participants.gym.protocol import wire
+from quiesce.servers.hold import part
 from tests.gym_world import TOKEN, Rows
 from tests.harness.model import MockModel
 

@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from quiesce._testing.virtual_time import VirtualTimeLoop
+from quiesce.checks.virtual_time import VirtualTimeLoop
 from quiesce.fsm.ports.outcome import NotReleased, Refused, SnapshotRejected
 from quiesce.fsm.ports.store import Fence, FileEntry
 from quiesce.fsm.tables import hold

@@ -20,20 +20,20 @@ from starlette.requests import Request
 from starlette.responses import Response
 
 from quiesce import FolderStore
-from quiesce._harbor.recorder import TrialRecorder
-from quiesce._replay import run_clock
-from quiesce._replay.context import CURRENT, TOOL_WORK
-from quiesce._servers.agent.calls import MAX_QUEUED_S
-from quiesce._servers.hold.model_users import ModelUsers, tool_work
-from quiesce._servers.terminal.client import Terminal, TerminalConnection
-from quiesce._servers.terminal.server import TerminalServer, TerminalSettings
-from quiesce._testing.in_process import InProcess
-from quiesce._testing.virtual_time import VirtualTimeLoop
+from quiesce.checks.in_process import InProcess
+from quiesce.checks.virtual_time import VirtualTimeLoop
 from quiesce.fsm.running.engine import SnapshotEngine
 from quiesce.fsm.running.timing import now_s
 from quiesce.gym import Gym, step
+from quiesce.integrations.harbor.recorder import TrialRecorder
 from quiesce.participants.gym.protocol import weights
+from quiesce.replay import run_clock
+from quiesce.replay.context import CURRENT, TOOL_WORK
 from quiesce.sandbox import ExecResult
+from quiesce.sandboxes.terminal.client import Terminal, TerminalConnection
+from quiesce.sandboxes.terminal.server import TerminalServer, TerminalSettings
+from quiesce.servers.agent.calls import MAX_QUEUED_S
+from quiesce.servers.hold.model_users import ModelUsers, tool_work
 from quiesce.storage.journal.websocket_calls import PIPELINED
 from tests.gym_protocol import reply_of
 from tests.gym_world import TOKEN, AsyncCounter, Counter, fence
@@ -407,8 +407,8 @@ async def test_only_a_terminal_commands_own_time_counts(tmp_path, monkeypatch, t
         async with asyncio.timeout(11):
             await Terminal(TerminalConnection(http, {})).exec("make")
 
-    monkeypatch.setattr("quiesce._servers.terminal.session.monotonic", now_s)
-    monkeypatch.setattr("quiesce._servers.terminal.client.TERMINAL", "tools")
+    monkeypatch.setattr("quiesce.sandboxes.terminal.session.monotonic", now_s)
+    monkeypatch.setattr("quiesce.sandboxes.terminal.client.TERMINAL", "tools")
     sandbox = mock.AsyncMock(start=taking(30), exec=taking(takes_s, ExecResult(0)))
     server = TerminalServer(
         TerminalSettings(name="tools", sandbox=sandbox, root=tmp_path, token=TOKEN)
@@ -663,7 +663,7 @@ async def test_the_steps_of_blocking_agents_run_side_by_side(tmp_path, anyio_bac
 async def test_a_tool_may_block_its_loop_for_a_thread_that_calls_the_model(
     tmp_path, monkeypatch, is_updating
 ) -> None:
-    monkeypatch.setattr("quiesce._servers.hold.model_users.BLOCKED_S", 0.01)
+    monkeypatch.setattr("quiesce.servers.hold.model_users.BLOCKED_S", 0.01)
     users = ModelUsers(WeightUpdateHarness(tmp_path).resource.gate, [httpx.URL(MODEL)])
     users.is_updating = lambda _: is_updating
     model = httpx.MockTransport(lambda _: httpx.Response(200, json=len(tool.model_calls)))

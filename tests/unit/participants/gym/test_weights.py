@@ -9,11 +9,11 @@ import httpx
 import pytest
 
 from quiesce import PauseFailed, Refused, Saved
-from quiesce._servers.policy.model_servers import PauseRoutes
-from quiesce._testing.in_process import InProcess
-from quiesce._testing.virtual_time import VirtualTimeLoop
+from quiesce.checks.in_process import InProcess
+from quiesce.checks.virtual_time import VirtualTimeLoop
 from quiesce.gym import PolicyServer
 from quiesce.participants.gym.protocol import weights, wire
+from quiesce.servers.policy.model_servers import PauseRoutes
 from tests.gym_protocol import reply_of, status
 from tests.gym_world import TIMED, TOKEN, GymHarness, code, fence, send
 from tests.harness.model import TOKENS

@@ -10,7 +10,7 @@ from typing import Any
 import httpx
 
 from quiesce import Config, FolderStore
-from quiesce._testing.in_process import InProcess
+from quiesce.checks.in_process import InProcess
 from quiesce.fsm.running.engine import SnapshotEngine
 from quiesce.gym import Gym
 from tests.gym_world import GymHarness, play

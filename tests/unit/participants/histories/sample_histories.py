@@ -8,15 +8,15 @@ from collections.abc import Iterable
 from pathlib import Path
 from typing import Any
 
-from quiesce._servers.runs.options import Loop
-from quiesce._testing.loop_check.model import Model, ScriptedModel
-from quiesce._testing.loop_check.servers import InProcessServers
-from quiesce._testing.steady_requests import MakeResource
+from quiesce.checks.loop_check.model import Model, ScriptedModel
+from quiesce.checks.loop_check.servers import InProcessServers
+from quiesce.checks.steady_requests import MakeResource
 from quiesce.participants.data_plane.memory import MemoryDataPlane
 from quiesce.participants.gym.protocol import wire
 from quiesce.participants.histories.history import History
+from quiesce.servers.runs.options import Loop
 from quiesce.storage.journal.journal import Beginning, Entry, Record
-from quiesce.storage.journal.reply import Reply, body_digest
+from quiesce.util.reply import Reply, body_digest
 
 CHAT = "/v1/chat/completions"
 

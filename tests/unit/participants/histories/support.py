@@ -7,8 +7,8 @@ from typing import Any
 
 from attrs import evolve
 
-from quiesce._query.search import read
 from quiesce.participants.histories.history import History
+from quiesce.query.search import read
 from tests.unit.participants.histories.sample_histories import history_of, model_call, says
 
 

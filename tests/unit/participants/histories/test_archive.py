@@ -17,11 +17,11 @@ import pytest
 from attrs import evolve
 
 from quiesce import FolderStore
-from quiesce._query.archive_files import files_in
-from quiesce._query.search import read
 from quiesce.participants.histories.archive import RolloutArchive
 from quiesce.participants.histories.archive_format import decode_line, encode_line
 from quiesce.participants.histories.history import History
+from quiesce.query.archive_files import files_in
+from quiesce.query.search import read
 from quiesce.storage.disk import appender, line_file
 from tests.crashes.saved_job import run_cli
 from tests.folders import save

@@ -15,7 +15,14 @@ from attrs import evolve
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from quiesce._replay.steps import step
+from quiesce.models.apis import APIS
+from quiesce.models.apis.api import (
+    Generation,
+    ModelApi,
+    ToolCall,
+)
+from quiesce.models.apis.requests import Request
+from quiesce.models.apis.sse import event_of
 from quiesce.participants.histories.conversation import (
     NO_JOURNAL,
     NO_REQUESTS,
@@ -24,17 +31,10 @@ from quiesce.participants.histories.conversation import (
     tokens,
 )
 from quiesce.participants.histories.history import History
+from quiesce.replay.steps import step
 from quiesce.storage.journal.journal import REPLY, SUPPLIED, Beginning, Event, Failure, Fork
-from quiesce.storage.journal.model_apis import APIS
-from quiesce.storage.journal.model_apis.api import (
-    Generation,
-    ModelApi,
-    ToolCall,
-)
-from quiesce.storage.journal.model_apis.requests import Request
-from quiesce.storage.journal.model_apis.sse import event_of
 from quiesce.storage.journal.program_journal import SHELL, ProgramJournal
-from quiesce.storage.journal.reply import Reply
+from quiesce.util.reply import Reply
 from tests.fresh import REPOSITORY
 from tests.unit.participants.histories.sample_histories import (
     CHAT,

@@ -2,12 +2,12 @@
 
 from attrs import evolve
 
+from quiesce.models.trained_models import TrainedModels
 from quiesce.participants.histories.history import History
 from quiesce.participants.histories.rescoring import repeats_every_turn, until_last_reply
 from quiesce.storage.journal.journal import STEP, Entry, as_unused, new_record
 from quiesce.storage.journal.records import decode_journal
-from quiesce.storage.journal.reply import Reply
-from quiesce.storage.journal.trained_models import TrainedModels
+from quiesce.util.reply import Reply
 
 JUDGE = "http://judge"
 

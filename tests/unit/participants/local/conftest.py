@@ -1,7 +1,7 @@
 import pytest
 
 from quiesce import MemoryStore
-from quiesce._testing.virtual_time import VirtualTimeLoop
+from quiesce.checks.virtual_time import VirtualTimeLoop
 from quiesce.participants.local import run
 from tests.unit.participants.local import environments
 

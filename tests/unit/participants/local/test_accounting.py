@@ -8,9 +8,9 @@ import pytest
 from prometheus_client import CollectorRegistry
 
 from quiesce import Anchor, Config, Engine, FolderStore, MemoryParticipant, Participant, Refused
-from quiesce._monitoring.watch import outcome_to_json
 from quiesce.local import LocalJob, LocalRollouts, play, recorded
 from quiesce.metrics import Metrics
+from quiesce.monitoring.watch import outcome_to_json
 from tests.crashes.saved_job import run_cli
 from tests.unit.participants.local.job import job_attempt
 

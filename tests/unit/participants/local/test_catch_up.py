@@ -7,7 +7,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from quiesce import MemoryStore
-from quiesce._testing import virtual_time
+from quiesce.checks import virtual_time
 from tests.unit.participants.local.job import job_attempt
 from tests.unit.participants.local.support import BATCH, STEPS, AsynchronousTrainer, begun
 

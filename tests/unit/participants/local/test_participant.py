@@ -15,8 +15,8 @@ from quiesce import (
     RestoreFailed,
     SnapshotRejected,
 )
-from quiesce._query.inspection import show
 from quiesce.local import LocalRollouts, play, recorded
+from quiesce.query.inspection import show
 from quiesce.rollouts import conversation, read
 from quiesce.testing import IN_PROCESS, Conformance
 from tests.unit.participants.local.environments import PARTIAL, Tally, own

@@ -15,7 +15,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from quiesce import FolderStore, Saved
-from quiesce._testing import virtual_time
+from quiesce.checks import virtual_time
 from quiesce.local import LocalJob, LocalRollouts, play, recorded
 from quiesce.participants.local import write_ahead
 from quiesce.participants.local.catch_up import Schedule

@@ -14,15 +14,15 @@ pytest.importorskip("tensordict")
 from tensordict import TensorDict  # noqa: E402
 from tensordict.tensorclass import NonTensorStack  # noqa: E402
 
-from quiesce._servers.policy.capture import CallVersions, build_row  # noqa: E402
-from quiesce._servers.policy.loop_request import read_request  # noqa: E402
-from quiesce._servers.policy.prompt_ids import PromptParser  # noqa: E402
 from quiesce.participants.data_plane.packed import unpack_row, with_packed_lists  # noqa: E402
 from quiesce.participants.data_plane.plane import BATCH_ROWS  # noqa: E402
 from quiesce.participants.data_plane.records import RowRecord  # noqa: E402
 from quiesce.participants.data_plane.tokens import PrefixTree, TokenSpans  # noqa: E402
 from quiesce.participants.transfer_queue import columns  # noqa: E402
-from quiesce.storage.journal.json_values import json_of  # noqa: E402
+from quiesce.servers.policy.capture import CallVersions, build_row  # noqa: E402
+from quiesce.servers.policy.loop_request import read_request  # noqa: E402
+from quiesce.servers.policy.prompt_ids import PromptParser  # noqa: E402
+from quiesce.util.json_values import json_of  # noqa: E402
 from tests.replies import PLAIN  # noqa: E402
 
 

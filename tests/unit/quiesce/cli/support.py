@@ -16,16 +16,16 @@ from typing import Any
 
 from attrs import evolve
 
-from quiesce._testing.memory import MemoryParticipant
-from quiesce.batch.results_file import ResultsFile
-from quiesce.batch.rollout_result import RolloutResult
-from quiesce.batch.settings import BatchSettings
-from quiesce.batch.summary import BatchSummary
+from quiesce.checks.memory import MemoryParticipant
 from quiesce.cli import main
 from quiesce.fsm.ports.config import EngineConfig
 from quiesce.fsm.ports.outcome import Saved
 from quiesce.fsm.running.engine import SnapshotEngine
 from quiesce.participants.histories.history import History
+from quiesce.run.results_file import ResultsFile
+from quiesce.run.rollout_result import RolloutResult
+from quiesce.run.settings import BatchSettings
+from quiesce.run.summary import BatchSummary
 from quiesce.storage.folder.store import FolderStore
 from quiesce.storage.journal.journal import Fork
 from tests.unit.participants.histories.sample_histories import (

@@ -13,14 +13,14 @@ from typing import Any
 import pytest
 
 from quiesce import Engine
-from quiesce._query import inspection
-from quiesce._testing.memory import MemoryParticipant
+from quiesce.checks.memory import MemoryParticipant
 from quiesce.cli import main
 from quiesce.fsm.checking.explore import Check, ExplorationResult
 from quiesce.fsm.ports.config import EngineConfig
 from quiesce.fsm.ports.outcome import Saved
 from quiesce.fsm.running.engine import SnapshotEngine
 from quiesce.fsm.tables.save import SAVE
+from quiesce.query import inspection
 from quiesce.storage.folder.store import FolderStore
 from tests.unit.quiesce.cli.support import saved
 

@@ -8,9 +8,9 @@ from pathlib import Path
 import pytest
 from attrs import fields
 
-from quiesce._sandbox import bubblewrap
 from quiesce.cli import demo, main
 from quiesce.demo.options import Options
+from quiesce.sandboxes.backends import bubblewrap
 from tests.fresh import REPOSITORY
 
 Output = pytest.CaptureFixture[str]

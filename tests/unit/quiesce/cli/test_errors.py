@@ -14,12 +14,12 @@ from typing import Any
 import pytest
 
 from quiesce import cli
-from quiesce._query.locations import explain_os_error
 from quiesce.cli import demo, main
 from quiesce.cli.command import age_s
 from quiesce.fsm.checking.explore import Check
-from quiesce.fsm.ports.logs import counted
-from quiesce.fsm.ports.parsing import format_size
+from quiesce.query.locations import explain_os_error
+from quiesce.util.logs import counted
+from quiesce.util.parsing import format_size
 from tests.folders import root_with
 
 ON_ROOTS = ("list", "ls", "show", "verify", "status", "prune")
@@ -217,7 +217,7 @@ def test_an_exception_in_a_plugins_inspect_is_reported(
     def inspect(_: object) -> dict[str, Any]:
         raise KeyError("rows")
 
-    monkeypatch.setattr("quiesce._query.inspection.inspector", lambda *_: inspect)
+    monkeypatch.setattr("quiesce.query.inspection.inspector", lambda *_: inspect)
     for command in ("show", "verify"):
         message = told([command, str(root / ID)])
         assert "participant 'tq': its plugin's inspect ended with KeyError('rows')" in message

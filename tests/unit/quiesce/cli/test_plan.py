@@ -14,8 +14,10 @@ import pytest
 from attrs import evolve
 
 from quiesce import Config, Engine, MemoryStore
-from quiesce._engine import planning
-from quiesce._engine.planning import (
+from quiesce.checks import virtual_time
+from quiesce.cli import main
+from quiesce.engine import planning
+from quiesce.engine.planning import (
     Workload,
     best_interval_s,
     mean_pause_delay_s,
@@ -23,8 +25,6 @@ from quiesce._engine.planning import (
     siblings_are_kept,
     turns_are_kept,
 )
-from quiesce._testing import virtual_time
-from quiesce.cli import main
 from quiesce.local import LocalRollouts, play, recorded
 
 JOB = Workload(turn_s=30, turns=40, mtbf_s=8 * 3600)

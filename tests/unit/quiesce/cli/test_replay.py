@@ -14,14 +14,14 @@ from typing import Any
 import pytest
 from attrs import evolve
 
-from quiesce._testing.replay_check.verdict import Act
+from quiesce.checks.replay_check.verdict import Act
 from quiesce.cli import main
 from quiesce.cli.replay import side_by_side
 from quiesce.participants.histories.archive import RolloutArchive
 from tests.branches.job import PARENT, ForkableJob
 from tests.harness.processes import disk, run
 from tests.recovery.job import ROLLOUTS, RecoveryJob
-from tests.unit.quiesce._testing.replay_check import loops
+from tests.unit.quiesce.checks.replay_check import loops
 
 SAME = "tests.recovery.job:play"
 CHANGED = """

@@ -15,7 +15,6 @@ from typing import Any
 import pytest
 from attrs import evolve
 
-from quiesce.batch.settings import BatchSettings
 from quiesce.cli import main
 from quiesce.cli.masking import Masker
 from quiesce.cli.report import table
@@ -23,6 +22,7 @@ from quiesce.jobs.reporting.step_log import StepLog
 from quiesce.jobs.results import Rollout
 from quiesce.participants.histories.archive import RolloutArchive
 from quiesce.rollouts import read
+from quiesce.run.settings import BatchSettings
 from tests.released import kept, named, unpack
 from tests.security.support import HARMFUL, harmful_in
 from tests.unit.participants.histories.sample_histories import history_of, model_call, says

@@ -19,7 +19,7 @@ from quiesce.cli import main
 from quiesce.participants.histories.archive import RolloutArchive
 from quiesce.participants.histories.history import History
 from quiesce.storage.journal.journal import SUPPLIED, Fork
-from quiesce.storage.journal.reply import Reply
+from quiesce.util.reply import Reply
 from tests.security.support import HARMFUL, harmful_in
 from tests.unit.participants.histories.sample_histories import (
     history_of,

@@ -10,10 +10,10 @@ from typing import Any
 import pytest
 from attrs import evolve
 
-from quiesce._query import archive_files
 from quiesce.cli import main
 from quiesce.participants.histories.archive import RolloutArchive
 from quiesce.participants.histories.history import History
+from quiesce.query import archive_files
 from quiesce.storage.journal.journal import Fork
 from tests.crashes.saved_job import run_cli
 from tests.recovery.job import RecoveryJob, simulated

@@ -2,9 +2,9 @@
 
 import pytest
 
-from quiesce.batch.settings import BatchSettings
 from quiesce.cli import COMMANDS
 from quiesce.cli.command import parse
+from quiesce.run.settings import BatchSettings
 
 
 @pytest.mark.parametrize(

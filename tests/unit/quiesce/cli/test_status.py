@@ -13,10 +13,10 @@ from typing import Any
 import pytest
 
 from quiesce import Config, Engine, Fault, FolderStore, MemoryParticipant, SnapshotRejected
-from quiesce._testing.virtual_time import run
+from quiesce.checks.virtual_time import run
 from tests.docs import nights
-from tests.unit.quiesce._monitoring.support import engine, written
 from tests.unit.quiesce.cli.support import IDLE, rewrite, status
+from tests.unit.quiesce.monitoring.support import engine, written
 
 
 async def cancel_a_save(root: Path) -> Any:

@@ -9,9 +9,9 @@ from typing import Any
 import pytest
 
 from quiesce import Fault
-from quiesce._testing.virtual_time import run
-from tests.unit.quiesce._monitoring.support import engine, written
+from quiesce.checks.virtual_time import run
 from tests.unit.quiesce.cli.support import IDLE, rewrite, status
+from tests.unit.quiesce.monitoring.support import engine, written
 
 
 @pytest.mark.parametrize("then", ["resume", "stay_paused"])

@@ -22,8 +22,8 @@ from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanE
 from prometheus_client import CollectorRegistry
 
 from quiesce import Attempt, Config, Engine, FolderStore, Restored, Saved, Skipped, SkipReason
-from quiesce._testing import virtual_time
-from quiesce._testing.memory import Fault, MemoryParticipant
+from quiesce.checks import virtual_time
+from quiesce.checks.memory import Fault, MemoryParticipant
 from quiesce.cli import main
 from quiesce.metrics import Metrics
 from quiesce.participants.gym.client.client import SHOWN, Timing, Timings

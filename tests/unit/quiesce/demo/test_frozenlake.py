@@ -15,8 +15,8 @@ pytest.importorskip("gymnasium", reason="the demo's lake is Gymnasium's (extra d
 
 from quiesce.demo.events import Effect, EffectLog, read_effects
 from quiesce.demo.frozenlake import ACTIONS, MAX_TURNS, MIN_TURNS, Lake, turns_of
-from quiesce.fsm.ports.strict import BadInput, write
 from quiesce.participants.gym.protocol import wire
+from quiesce.util.strict import BadInput, write
 
 Post = Callable[..., Awaitable[httpx.Response]]
 

@@ -17,8 +17,8 @@ from quiesce.demo.options import GENERATIONS, Options
 from quiesce.demo.scripted import Scripted, answer
 from quiesce.demo.servers import FALLBACK, MOVES, play
 from quiesce.demo.spec import Spec
+from quiesce.models.apis.api import ToolCall
 from quiesce.participants.gym.protocol import wire
-from quiesce.storage.journal.model_apis.api import ToolCall
 
 
 def run(model: Any, lake: Lake, task: dict[str, Any]) -> dict[str, Any]:

@@ -6,7 +6,7 @@ import httpx
 import pytest
 
 from quiesce.demo.scripted import Scripted
-from quiesce.storage.journal.model_apis import chat
+from quiesce.models.apis import chat
 
 
 @pytest.fixture

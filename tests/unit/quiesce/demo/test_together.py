@@ -11,19 +11,19 @@ import pytest
 
 pytest.importorskip("gymnasium", reason="the demo's lake is Gymnasium's (extra demo)")
 
-from quiesce._servers.agent.server import AgentServer
-from quiesce._servers.policy.server import PolicyServer
-from quiesce._servers.resource.server import ResourceServer
 from quiesce.demo.audit import Finish, tool_calls
 from quiesce.demo.events import read_effects
 from quiesce.demo.frozenlake import Lake, turns_of
 from quiesce.demo.sabotage import double_effect
 from quiesce.demo.scripted import Scripted
 from quiesce.demo.servers import play
-from quiesce.fsm.ports.strict import read, write
 from quiesce.participants.data_plane.memory import MemoryDataPlane
 from quiesce.participants.data_plane.plane import CAPTURE
 from quiesce.participants.gym.protocol import wire
+from quiesce.servers.agent.server import AgentServer
+from quiesce.servers.policy.server import PolicyServer
+from quiesce.servers.resource.server import ResourceServer
+from quiesce.util.strict import read, write
 
 TOKEN, SEED = "secret", 5
 

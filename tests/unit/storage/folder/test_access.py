@@ -19,7 +19,7 @@ from typing import get_args
 import pytest
 
 from quiesce import Config, Engine
-from quiesce._testing.memory import MemoryParticipant
+from quiesce.checks.memory import MemoryParticipant
 from quiesce.fsm.ports.outcome import Saved
 from quiesce.storage.disk import durable
 from quiesce.storage.folder import access as access_module

@@ -16,7 +16,7 @@ from typing import Any
 import pytest
 
 from quiesce import Attempt, Config, Engine
-from quiesce._testing.memory import MemoryParticipant
+from quiesce.checks.memory import MemoryParticipant
 from quiesce.fsm.running import locks
 from quiesce.storage.disk import durable
 from quiesce.storage.folder import store

@@ -10,7 +10,7 @@ from unittest import mock
 import pytest
 
 from quiesce import FolderStore, SnapshotRejected
-from quiesce._query import inspection
+from quiesce.query import inspection
 from tests.crashes.saved_job import run_cli
 from tests.folders import fill, newest_id, root_with
 

@@ -10,7 +10,6 @@ from attrs import evolve
 
 from quiesce.fsm.ports.outcome import Anchor
 from quiesce.fsm.ports.store import Fence, FileEntry
-from quiesce.fsm.ports.strict import BadInput
 from quiesce.storage.format import manifest as manifest_module
 from quiesce.storage.format.manifest import (
     _DIGEST,
@@ -25,6 +24,7 @@ from quiesce.storage.format.manifest import (
     fingerprint,
     parse_body,
 )
+from quiesce.util.strict import BadInput
 from tests.folders import body
 
 MANIFEST = Manifest(

@@ -11,8 +11,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from quiesce.fsm.ports.outcome import BadValue
 from quiesce.storage.journal.tagged_values import state_as_json, untagged
+from quiesce.util.errors import BadValue
 
 SCALARS = st.one_of(
     *(st.none(), st.booleans(), st.integers(), st.floats(), st.text(), st.binary(), st.uuids()),

@@ -20,10 +20,9 @@ from hypothesis import given, seed
 from hypothesis import strategies as st
 from hypothesis.extra import numpy as arrays
 
-from quiesce._replay import step_values
-from quiesce._replay.step_values import Ending
-from quiesce._servers.program.command_line import filled
-from quiesce.fsm.ports.outcome import BadValue
+from quiesce.replay import step_values
+from quiesce.replay.step_values import Ending
+from quiesce.sandboxes.program.command_line import filled
 from quiesce.storage.journal.tagged_values import TAG, untagged
 from quiesce.storage.journal.values import (
     decode_result,
@@ -35,6 +34,7 @@ from quiesce.storage.journal.values import (
     task_digest,
     without_pickle,
 )
+from quiesce.util.errors import BadValue
 
 Point = namedtuple("Point", "x y")
 

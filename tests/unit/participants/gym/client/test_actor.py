@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 from attrs import evolve
 
-from quiesce._testing.virtual_time import VirtualTimeLoop
+from quiesce.checks.virtual_time import VirtualTimeLoop
 from quiesce.fsm.ports.outcome import NotReleased, Refused, Unavailable
 from quiesce.fsm.ports.store import Fence
 from quiesce.fsm.tables import hold

@@ -9,7 +9,6 @@ from typing import Any
 import httpx
 import pytest
 
-from quiesce.fsm.ports import strict
 from quiesce.fsm.ports.outcome import NotReleased, Refused, SnapshotRejected, Unavailable
 from quiesce.participants.gym.client.client import (
     GymClient,
@@ -18,6 +17,7 @@ from quiesce.participants.gym.client.client import (
     gather_refusals,
 )
 from quiesce.participants.gym.protocol import wire
+from quiesce.util import strict
 from tests.gym_support import SNAPSHOT, control, prepare, release
 from tests.scripted_gym import RUN_TOKEN, TOKEN, Fault, ScriptedGym
 

@@ -12,7 +12,7 @@ from typing import Any
 import httpx
 import pytest
 
-from quiesce._testing.virtual_time import VirtualTimeLoop
+from quiesce.checks.virtual_time import VirtualTimeLoop
 from quiesce.fsm.ports.outcome import Refused
 from quiesce.participants.gym.client import retire_queue
 from quiesce.participants.gym.client.client import GymClient, GymServer

@@ -8,8 +8,8 @@ import pytest
 from starlette.requests import ClientDisconnect, Request
 from starlette.responses import JSONResponse
 
-from quiesce._servers.http.listening import serving
 from quiesce.jobs.cluster.network import HEADER, NodeNetwork, ServerAddress
+from quiesce.servers.http.listening import serving
 
 TOKEN = "secret"
 

@@ -7,15 +7,15 @@ from unittest import mock
 import pytest
 
 from quiesce import Archive, FolderStore, MemoryStore
-from quiesce._query.archive_files import MOVED, files_in
-from quiesce._query.bucket_archive import BucketArchive
-from quiesce._query.search import Search, read
-from quiesce.fsm.ports.parsing import size_bytes
 from quiesce.jobs.lifecycle import archiving
 from quiesce.jobs.lifecycle.archiving import ArchiveRetention
 from quiesce.object_store import BucketStore
 from quiesce.participants.histories.archive import RolloutArchive
+from quiesce.query.archive_files import MOVED, files_in
+from quiesce.query.bucket_archive import BucketArchive
+from quiesce.query.search import Search, read
 from quiesce.storage.bucket.requests import Bucket
+from quiesce.util.parsing import size_bytes
 from tests.jobs.model import until
 from tests.unit.participants.histories.support import ended, ids_in
 

@@ -7,7 +7,7 @@ import asyncio
 import pytest
 
 from quiesce import Engine, Fault, MemoryParticipant, MemoryStore, Preempted, Saved
-from quiesce._testing.virtual_time import run
+from quiesce.checks.virtual_time import run
 from quiesce.fsm.running.timing import now_s
 from quiesce.jobs.lifecycle.runtime import _saving, config_of
 from quiesce.jobs.lifecycle.weights import paused_for_weights

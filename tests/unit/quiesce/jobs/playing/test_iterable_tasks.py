@@ -8,10 +8,10 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from quiesce.fsm.ports.outcome import BadValue
 from quiesce.jobs.playing.iterable_tasks import IterableLoader
 from quiesce.jobs.playing.task_reader import task_list
 from quiesce.participants.controller.loader import OtherDataSet
+from quiesce.util.errors import BadValue
 
 
 class Epochs:

@@ -5,10 +5,10 @@ import signal
 
 import pytest
 
-from quiesce._servers.agent import activity
-from quiesce._servers.agent.activity import HistoryId, RunProgress
 from quiesce.jobs.workers import worker_monitor
 from quiesce.jobs.workers.worker_monitor import CHECK_S, WorkerMonitor, is_busy
+from quiesce.servers.agent import activity
+from quiesce.servers.agent.activity import HistoryId, RunProgress
 
 PID = 0  # No process has it.
 

@@ -1,0 +1,1 @@
+"""The code behind each integration with another framework, which it imports."""

@@ -1,0 +1,1 @@
+"""The APIs of model servers: their requests, replies and sampling parameters."""

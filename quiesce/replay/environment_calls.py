@@ -1,0 +1,486 @@
+"""Makes and replays the calls of checkpointed objects. `checkpointed` calls the first functions.
+
+A method runs as a step does, but in its caller's thread, on its run's clock and with its run's
+temporary folder.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import functools
+import hashlib
+import inspect
+import os
+from collections.abc import Callable, Coroutine, Iterator
+from contextvars import Context
+from time import monotonic, monotonic_ns  # the real ones: patches leave this package alone
+from typing import Any
+
+from quiesce.participants.local import sharing
+from quiesce.participants.local.fingerprints import Given
+from quiesce.participants.local.libraries import has_own_setstate
+from quiesce.participants.local.playing import digest
+from quiesce.participants.local.run import warn_once
+from quiesce.participants.local.sessions import Arguments, Declaration, Function, Method
+from quiesce.participants.local.states import StateExporter, Untrusted
+from quiesce.replay import call_inputs, step_values
+from quiesce.replay.context import (
+    CURRENT,
+    STEP_OF,
+    TOOL_WORK,
+    current_run,
+)
+from quiesce.replay.environments import (
+    BY_ID,
+    Environment,
+    Environments,
+    InThread,
+    Origin,
+    SavedState,
+)
+from quiesce.replay.file_changes import Listing, listing_before
+from quiesce.replay.mailbox import Mailbox
+from quiesce.replay.step_values import Ending
+from quiesce.replay.steps import StepCall, release_generators
+from quiesce.storage.journal.journal import Failure
+from quiesce.storage.journal.saved_calls import NEW_IDS
+from quiesce.storage.journal.unrecorded import STEP_FILES
+from quiesce.util.reply import Reply
+
+SLOW_EXPORT_S = 0.01  # The next export of an async class then leaves the event loop.
+LOAD_ADVICE = "Have its methods return copies of what it keeps, and test that with `--drill`."
+NOT_SEEN = (
+    "the rollout has not called a constructor that `checkpointed` knows. Create the object inside "
+    "the agent. If it is of a dataclass that inherits the declaration, declare that class too"
+)
+_CONSTRUCTING: set[int] = set()
+
+
+# -- what `checkpointed` calls -------------------------------------------------------------------
+
+
+def construct(method: Method, init: Function, args: Any, kwargs: Any) -> None:
+    """Run a constructor, and let the current run record the new object's calls."""
+    instance, options = args[0], method.options
+    run = current_run()
+    if run is None or id(instance) in _CONSTRUCTING:
+        init(*args, **kwargs)
+        return
+    kind: Any = type(instance)
+    arguments = method.arguments(args, kwargs, instance)
+    outside = Context().run(options.watch, instance)
+
+    def add(make: Callable[[], object]) -> None:
+        shares = None in arguments.as_json.values()
+        has_hooks = options.complete and has_own_setstate(kind)
+        origin = Origin(
+            digest(arguments.as_json, "arguments"),
+            make if options.mode == "attach" else None,  # It makes the arguments look shared (E12).
+            shares,
+            arguments.values if has_hooks else {},
+        )
+        _add(run, options, options.exporter(instance, instance, outside), origin)
+
+    if options.mode == "attach" and "__init__" in options.methods:
+        add(functools.partial(object.__new__, kind))
+        call_method(method, init, args, kwargs)
+        return
+    _CONSTRUCTING.add(id(instance))
+    try:
+        init(*args, **kwargs)
+    finally:
+        _CONSTRUCTING.discard(id(instance))
+    add(functools.partial(kind, *args[1:], **kwargs))
+
+
+def call_method(method: Method, function: Function, args: Any, kwargs: Any) -> Any:
+    """Return the saved result of a blocking method, or call it and record the result."""
+    if (call := _call_for(method, function, args, kwargs)) is None:
+        return function(*args, **kwargs)
+    with contextlib.closing(call):
+        on_loop = call.run.loop.is_this_thread()
+        return call.result(call.record_now() if on_loop else call.record_from_thread())
+
+
+async def await_method(method: Method, function: Function, args: Any, kwargs: Any) -> Any:
+    """Return the saved result of an async method, or await it and record the result."""
+    if (call := _call_for(method, function, args, kwargs)) is None:
+        return await function(*args, **kwargs)
+    with contextlib.closing(call):
+        try:
+            outcome = await call.record_on_loop()
+        except asyncio.CancelledError:
+            await call.cancel()
+            raise
+        return call.result(outcome)
+
+
+def _add(run: Any, options: Declaration, state: StateExporter, origin: Origin) -> Environment:
+    if run.environments is None:
+        run.environments = Environments(run)
+    environments: Environments = run.environments
+    state.is_saved_path = lambda path: run.temporary_files.owns(os.path.realpath(path))
+    return environments.add(options, state, origin)
+
+
+def _call_for(method: Method, function: Function, args: Any, kwargs: Any) -> EnvironmentCall | None:
+    """Return the call to record, or None if the method is simply to be called."""
+    options, run = method.options, CURRENT.get()
+    if options.session is not None and (run or STEP_OF.get()) is None:
+        return None
+    holder = args[0] if options.session is None else options.session(*args, **kwargs)
+    environment = BY_ID.get(id(holder))
+    if environment is None and options.session is not None and current_run() is not None:
+        outside = Context().run(options.watch, args[0])
+        environment = _add(run, options, options.exporter(args[0], holder, outside), Origin())
+    if environment is None:
+        if current_run() is not None and id(holder) not in _CONSTRUCTING:
+            Context().run(warn_once, f"This {type(holder).__qualname__} is not saved", NOT_SEEN)
+        return None
+    if environment.is_plain or (run is None and environment.is_executing):
+        environment.is_closed |= method.name == options.close
+        return None
+    owner = environment.run
+    if owner.over:
+        if (owner.leaves_sessions and environment.attaches) or environment.phase != "ready":
+            raise asyncio.CancelledError  # Its clean-up must not end what the next run needs.
+        environment.is_closed |= method.name == options.close
+        return None
+    is_on_other_loop = inspect.iscoroutinefunction(function) and not owner.loop.is_this_thread()
+    is_foreign = run is not owner or is_on_other_loop
+    if not environment.calls and (is_foreign or not Context().run(environment.can_be_recorded)):
+        environment.is_plain = True
+        environment.is_closed = method.name == options.close
+        return None
+    if is_foreign:
+        reason = "it is called from a step, another rollout, or a thread's own event loop"
+        if environment.replayed_calls:
+            environment.run_again(reason)
+        environment.stop_saving(reason)
+        return None
+    bound = functools.partial(function, *args, **kwargs)
+    return EnvironmentCall(environment, method, bound, method.arguments(args, kwargs, holder))
+
+
+# -- one call ------------------------------------------------------------------------------------
+
+
+class _CallClock:
+    """Continues from the caller's time, so that a state's times leave out pauses and downtime."""
+
+    def __init__(self, caller: Any) -> None:
+        self._began_ns: int = caller.peek_ns()
+        self._epoch_ns: int = caller.epoch_ns
+        self._offset_ns = 0
+        self.was_read = False
+
+    def start(self) -> None:
+        self._offset_ns = self._began_ns - monotonic_ns()
+
+    def read_ns(self, _reader: object) -> int:
+        self.was_read = True
+        return monotonic_ns() + self._offset_ns
+
+    def read_wall_ns(self, reader: object) -> int:
+        return self.read_ns(reader) + self._epoch_ns
+
+
+class EnvironmentCall(StepCall):
+    """One call of a checkpointed method. No time limit counts `prepare` and `finish`.
+
+    Attributes:
+        overlaps_own: Whether another call of its object was open at some time during it.
+        overlaps_any: The same for any checkpointed object of its run.
+        has_drawn_ids: Whether it has drawn a value that would be another if it ran again.
+    """
+
+    is_environment = True
+    has_drawn_ids = False
+
+    def __init__(
+        self, environment: Environment, method: Method, bound: Any, arguments: Arguments
+    ) -> None:
+        run = environment.run
+        # A hook that loads a snapshot discards whatever an interrupted call has done.
+        is_repeatable = environment.has_hooks and not environment.attaches
+        super().__init__(environment.name, run, is_repeatable=is_repeatable)
+        self.environment = environment
+        self.closes = method.name == environment.options.close
+        self._needs_result = method.name in environment.options.methods
+        self._bound = bound
+        self._arguments = arguments
+        compared = [environment.chain, method.name, arguments.as_json, arguments.digests]
+        self._digest = digest(compared, "call")
+        self._inputs = call_inputs.of_step(functools.partial(print, *arguments.values.values()))
+        self.identity = self._digest + self._inputs
+        has_own_clock = run.seeded is not None and not run.has_real_clock
+        self._clock = _CallClock(run.jobs.current_clock()) if has_own_clock else None
+        self._in_thread: InThread = _here
+        self._files_before: Listing = {}
+        self._has_session = True
+        self._given = Given({})
+        self.was_closed = False
+        self._task: asyncio.Task[Any] | None = None
+        self._is_cancelled = False
+        environment.calls += 1
+        self.overlaps_own = self.overlaps_any = False
+        for other in list(run.environments.open_calls):
+            other.overlaps_any = self.overlaps_any = True
+            if other.environment is environment:
+                other.overlaps_own = self.overlaps_own = True
+        run.environments.open_calls.add(self)
+
+    def close(self) -> None:
+        self.run.environments.open_calls.discard(self)
+        self.own = self._bound = None  # They may refer to parts of the state (E12).
+
+    @property
+    def has_read_clock(self) -> bool:
+        return self._clock is not None and self._clock.was_read
+
+    # -- the three kinds of caller ---------------------------------------------------------------
+
+    async def record_on_loop(self) -> Reply | Failure:
+        outcome: Reply | Failure = await self.run.transport.step(
+            self.name, self._digest, self._work, self._inputs, self
+        )
+        return outcome
+
+    def record_now(self) -> Reply | Failure:
+        """Record a blocking call on the event loop's thread, where nothing can be awaited."""
+
+        async def whole() -> Reply | Failure:
+            await self.prepare()
+            await self._work()
+            return await self.finish()
+
+        outcome: Reply | Failure = self.run.transport.step_now(
+            self.name, self._digest, lambda: self._without_waiting(whole()), self._inputs
+        )
+        return outcome
+
+    def _without_waiting(self, work: Coroutine[Any, Any, Reply | Failure]) -> Reply | Failure:
+        with contextlib.closing(work):
+            try:
+                work.send(None)
+                self.environment.run_again("a blocking method cannot wait for an async hook")
+            except StopIteration as end:
+                outcome: Reply | Failure = end.value
+                return outcome
+
+    def record_from_thread(self) -> Reply | Failure:
+        """Record a call on the event loop, and meanwhile do its blocking work in this thread."""
+        mailbox = Mailbox()
+        self._in_thread = mailbox.submit
+        try:
+            return mailbox.call(self.record_on_loop(), self.run.loop)
+        except BaseException as error:
+            if not isinstance(error, asyncio.CancelledError):  # That one ends the run.
+                self.environment.stop_saving("a call was interrupted")
+            raise
+
+    async def cancel(self) -> None:
+        """Pass the caller's cancellation on to the method, and wait until that has reacted."""
+        self._is_cancelled = True
+        self.environment.stop_saving("a call was cancelled")
+        if (task := self._task) is not None and not self.run.over:
+            Context().run(task.cancel)
+            await asyncio.wait([task])
+
+    # -- the live call, in its step's context ----------------------------------------------------
+
+    async def prepare(self) -> None:
+        """Restore what the call needs, and note on disk that it begins (H51)."""
+        environment = self.environment
+        must_mark = self._begin() or environment.attaches
+        may_lack_session = self.closes and not self._needs_result
+        if environment.attaches and not may_lack_session and (doubt := self._doubt()):
+            environment.run_again(doubt)
+        if not environment.origin.shares_arguments:  # Otherwise that waits for the end.
+            await environment.close_predecessor(self._in_thread)
+        is_rerun = self.run.transport.calls.fast_forward is not None
+        if environment.attaches and is_rerun and not environment.replayed_calls:
+            # Its new session may have the old one's name, as after its task or a random number.
+            self.run.has_unchecked_session |= not environment.has_ended_predecessor
+        try:
+            await environment.revive(self._in_thread)
+        except Exception as error:  # noqa: BLE001  # the hooks are user code
+            if not may_lack_session:
+                environment.run_again(f"its session is lost ({_described(error)})")
+            self._has_session = False
+            self.run.has_lost_session = True
+            environment.is_closed = True
+        if must_mark:
+            await self._off_loop(self._mark)
+        if not environment.is_unsaved:
+            await self._outside_run(self._note_state_before)
+
+    def _doubt(self) -> str:
+        """Return why the surviving session may not be where the journal has left it, or ""."""
+        run, environment = self.run, self.environment
+        if self._is_unsafe:
+            return "a crash may have interrupted a call that has no key"
+        if environment.phase == "ready" or run.transport.calls.fast_forward is None:
+            return ""
+        finished = sum(not e.unused and e.outcome is not None for e in environment.saved_calls)
+        return "its session has had later calls" if finished > environment.replayed_calls else ""
+
+    def _note_state_before(self) -> None:
+        try:
+            self._files_before = listing_before(self.run.temporary_files.roots())
+            self._given = Given(
+                self._passed_in(), self.environment.target, self._arguments.max_objects
+            )
+            self.environment.state.begin_calls()
+        except Exception as error:  # noqa: BLE001  # user classes may raise anything
+            self.environment.stop_saving(f"it cannot be read ({_described(error)})")
+
+    def _passed_in(self) -> dict[str, object]:
+        return {**self.environment.origin.arguments, **self._arguments.values}
+
+    async def _work(self) -> Reply | Failure:
+        """Call the method. Its outcome is encoded later, in `finish`."""
+        if self._is_cancelled or not self._has_session:
+            self.own = Ending()
+        elif inspect.iscoroutinefunction(self._bound):
+            self._task = asyncio.current_task()
+            with self._executing():
+                self.own = Ending(await self._bound())
+        else:
+            await self._in_thread(self._call_blocking)
+        return step_values.UNSAVED
+
+    def _call_blocking(self) -> None:
+        with self._executing():
+            self.own = Ending(self._bound())
+
+    @contextlib.contextmanager
+    def _executing(self) -> Iterator[None]:
+        if (work := TOOL_WORK.get()) is not None:
+            work.users = None  # Its calls to the job's model are its run's, and are held as those.
+        if self._clock is not None:
+            self._clock.start()
+        self.clock = self._clock
+        self.was_closed, self.environment.is_closed = self.environment.is_closed, self.closes
+        try:
+            with self.environment.executing():
+                yield
+        except BaseException as error:
+            if step_values.is_own_error(error, self.run):
+                self.own = Ending(error=error)
+            elif not (self._is_cancelled and isinstance(error, asyncio.CancelledError)):
+                raise
+        finally:
+            self._task = self.clock = None
+            release_generators()
+
+    async def finish(self) -> Reply | Failure:
+        """Return the outcome to record, with the state that the call has left."""
+        environment, ending = self.environment, self.own
+        if ending is None or self._is_cancelled:
+            return step_values.UNSAVED
+        if not (environment.attaches or self.is_repeatable):
+            self._check_session(has_failed=ending.error is not None)
+        began_s = monotonic()
+        outcome: Reply | Failure = await self._outside_run(lambda: self._outcome_of(ending))
+        environment.is_slow_to_export = monotonic() - began_s > SLOW_EXPORT_S
+        return outcome
+
+    def _outcome_of(self, ending: Ending) -> Reply | Failure:
+        environment = self.environment
+        # `outcome_of` loads a copy, whose hooks or finalizer could end the session.
+        try:
+            has_object = id(environment.target) in sharing.mutable_ids(ending.value)
+        except Exception:  # noqa: BLE001  # The export fails likewise, and reports it.
+            has_object = True
+        outcome = step_values.UNSAVED if has_object else step_values.outcome_of(ending)
+        if step_values.may_have_key(ending, outcome):
+            outcome = step_values.UNSAVED
+        if environment.is_unsaved or isinstance(outcome, Failure):
+            environment.is_unsaved = True
+            return outcome
+        try:
+            if name := self._given.find_changed(self._passed_in()):
+                raise Untrusted(f"a method changes its argument {name!r}")
+            if (name := self._given.unread) and not environment.options.complete:
+                raise Untrusted(f"the argument {name!r} is too large or opaque to compare")
+            saved = environment.export(self, ending, self._files_before)
+            if outcome is step_values.UNSAVED and not (saved.has_reply or saved.reply):
+                raise Untrusted("a call's outcome has a key, or pickle does not copy all of it")
+        except Exception as error:  # noqa: BLE001  # user classes may raise anything
+            environment.stop_saving(self.run.journal.keys.mask_error(_described(error)))
+            return outcome
+        headers = (*outcome.headers, saved.as_header(), *[NEW_IDS] * self.has_drawn_ids)
+        return Reply(outcome.status, headers, outcome.body)
+
+    async def _off_loop(self, work: Callable[[], Any]) -> Any:
+        if inspect.iscoroutinefunction(self._bound):
+            return await asyncio.to_thread(work)
+        return await self._in_thread(work)
+
+    async def _outside_run(self, work: Callable[[], Any]) -> Any:
+        run_work = self._off_loop if self.environment.is_slow_to_export else self._in_thread
+        with self.environment.executing():
+            return await run_work(functools.partial(Context().run, work))
+
+    # -- what the patches report -----------------------------------------------------------------
+
+    def note_connection(self, what: str) -> None:
+        self.note_effect(f"connects to {what}")
+        if self.environment.attaches:
+            self.has_connected = True
+        else:
+            super().note_connection(what)
+
+    def note_effect(self, what: str) -> None:
+        """Note a process or a connection, where the object may have state that its pickle lacks."""
+        environment = self.environment
+        if not environment.state.is_declared_complete:
+            environment.stop_saving(f"it {what}")
+
+    def note_recorded_call(self) -> None:
+        """Note a call to a server of the job, which a replay that skips this one would lack."""
+        self.environment.stop_saving("it calls the job's model or tools")
+        if (work := TOOL_WORK.get()) is not None:
+            work.has_waited_for_run = True
+
+    # -- the result, in the caller's context -----------------------------------------------------
+
+    def result(self, outcome: Reply | Failure) -> Any:
+        """Return or raise what the method has. For a saved call, restore its state first."""
+        environment = self.environment
+        ending = self.own or Context().run(self._restored, outcome)
+        if not self.overlaps_own:
+            saved = dict(outcome.headers) if isinstance(outcome, Reply) else {}
+            past = f"{self._digest} {sorted(saved.items())}"
+            environment.chain = hashlib.sha256(past.encode()).hexdigest()
+        return ending.result()
+
+    def _restored(self, outcome: Reply | Failure) -> Ending:
+        environment, run = self.environment, self.run
+        saved = SavedState.of(outcome)
+        if saved is None or isinstance(outcome, Failure) or run.has_noted(STEP_FILES):
+            environment.run_again("its state was not saved")
+        try:
+            with environment.executing():
+                ending = environment.restore(saved) or step_values.ending_of(outcome)
+        except Exception as error:  # noqa: BLE001  # user classes may raise anything
+            what = f"A saved {environment.state.holder.kind} does not load, so its calls repeat"
+            Context().run(warn_once, what, f"{_described(error)}. {LOAD_ADVICE}")
+            environment.run_again(_described(error))
+        if ending is None:
+            environment.run_again("a saved result no longer loads")
+        # A rerun's clock begins at another time, which the state may be compared with.
+        is_rerun = run.transport.calls.fast_forward is not None
+        run.clock.is_uncertain |= is_rerun and saved.has_read_clock and not environment.attaches
+        return ending
+
+
+def _described(error: Exception) -> str:
+    """Describe an error for the journal, which must not get the text of a user's exception."""
+    return str(error) if isinstance(error, Untrusted) else type(error).__name__
+
+
+async def _here(work: Callable[[], Any]) -> Any:
+    return work()

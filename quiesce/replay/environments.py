@@ -1,0 +1,445 @@
+"""Saves and restores the objects of `checkpointed` classes in an agent server's runs (H50, H51).
+
+Each call of such an object is a step, whose outcome also has the state that the call has left.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import base64
+import contextlib
+import functools
+import inspect
+import tempfile
+from collections import Counter
+from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
+from contextvars import Context
+from typing import Any, Literal, NoReturn
+
+import msgspec
+
+from quiesce.participants.local import libraries, pickles, sharing
+from quiesce.participants.local.pickles import Holder
+from quiesce.participants.local.run import warn_once
+from quiesce.participants.local.sessions import Declaration
+from quiesce.participants.local.states import Export, StateExporter, Untrusted
+from quiesce.replay.file_changes import Change, FileHistory, Listing
+from quiesce.replay.step_values import Ending
+from quiesce.storage.journal import binary_deltas
+from quiesce.storage.journal.credentials import known_keys
+from quiesce.storage.journal.journal import STEP, Entry, Failure
+from quiesce.storage.journal.saved_calls import ATTACHED_OBJECT, PICKLED_OBJECT
+from quiesce.storage.journal.unrecorded import EVENT, STEP_FILES, Unrecorded
+from quiesce.util.logs import logger
+from quiesce.util.reply import Reply
+
+log = logger("quiesce.gym.agent")
+
+STATE_HEADER = "x-quiesce-state"
+HOOK_TIMEOUT_S = 60.0
+ADVICE = (
+    "Name what holds no state in `leave_out`, or define __getstate__ and __setstate__ and pass "
+    'complete=True. For a session on a server, pass mode="attach".'
+)
+# Calls a blocking function in the thread that the object belongs to.
+InThread = Callable[[Callable[[], Any]], Awaitable[Any]]
+# What an object needs before its next live call: nothing, its saved state, or its connection.
+Phase = Literal["ready", "unloaded", "detached"]
+BY_ID: dict[int, Environment] = {}  # those of live runs, by the id of their holder
+
+
+class SavedState(msgspec.Struct, frozen=True, omit_defaults=True):
+    """What a call has left. `Export` explains the fields that it has too.
+
+    Attributes:
+        delta: The pickle as a delta to the one before, or None if there is nothing to load.
+        is_gone: The call has closed the session, which then had no state to export.
+        connections: The attributes in `leave_out` that only `attach` brings back.
+        reply: The pickled result, if it refers to the object itself.
+        folder: The run's temporary folder, if the state has files in it or names it.
+    """
+
+    delta: bytes | None = None
+    fingerprint: str | None = None
+    has_reply: bool = False
+    untouched: tuple[str, ...] = ()
+    replaced: tuple[str, ...] = ()
+    is_gone: bool = False
+    is_closed: bool = False
+    connections: tuple[str, ...] = ()
+    reply: bytes | None = None
+    folder: str = ""
+    files: Sequence[Change] = ()
+    has_read_clock: bool = False
+
+    def as_header(self) -> tuple[str, str]:
+        return STATE_HEADER, base64.b64encode(msgspec.msgpack.encode(self)).decode()
+
+    @classmethod
+    def of(cls, outcome: Reply | Failure | None) -> SavedState | None:
+        text = dict(outcome.headers).get(STATE_HEADER) if isinstance(outcome, Reply) else None
+        return None if text is None else msgspec.msgpack.decode(base64.b64decode(text), type=cls)
+
+
+class Environments:
+    """The checkpointed objects of one run."""
+
+    def __init__(self, run: Any) -> None:
+        self.run = run
+        self.all: list[Environment] = []
+        self.open_calls: set[Any] = set()
+        self._counts = Counter[str]()
+
+    def add(self, options: Declaration, state: StateExporter, origin: Origin) -> Environment:
+        kind = state.holder.kind
+        self._counts[kind] += 1
+        prefix = ATTACHED_OBJECT if options.mode == "attach" else PICKLED_OBJECT
+        name = f"{prefix}{kind}/{self._counts[kind]}"
+        self.all.append(environment := Environment(self.run, name, options, state, origin))
+        BY_ID[id(environment.target)] = environment
+        return environment
+
+    @property
+    def have_sessions(self) -> bool:
+        """Whether a restore would attach to a session of theirs."""
+        return any(each.attaches and each.calls and not each.is_unsaved for each in self.all)
+
+    async def close(self) -> None:
+        """End the sessions that the agent has left open, and those that it has replaced."""
+        for environment in self.all:
+            await environment.close_predecessor(asyncio.to_thread)
+            await environment.close(asyncio.to_thread)
+
+    def release(self) -> None:
+        for environment in self.all:
+            if BY_ID.get(id(environment.target)) is environment:
+                del BY_ID[id(environment.target)]
+        self.all = []
+
+
+class Origin(msgspec.Struct, frozen=True):
+    """How an object was made.
+
+    Attributes:
+        digest: That of its constructor's arguments.
+        make: Makes another one like it.
+        shares_arguments: Whether that one would refer to objects that this one uses too.
+        arguments: Those of the constructor, if a load would not keep them shared with the agent.
+    """
+
+    digest: str = ""
+    make: Callable[[], object] | None = None
+    shares_arguments: bool = False
+    arguments: Mapping[str, Any] = {}
+
+
+class Environment:
+    """One checkpointed object. Its calls are made by `EnvironmentCall`.
+
+    Attributes:
+        name: The route of its calls in the journal.
+        chain: A digest of its finished calls, so that a saved call answers only the same past.
+        calls: How many calls the agent has begun.
+        has_hooks: Whether the user's own hooks save all of it. They may call a service, so a load
+            waits until the state is needed.
+        is_plain: Whether its calls are not recorded, and so run again in a replay as any code does.
+        is_unsaved: Whether a state is missing, so that a restore has to make all calls again.
+        has_ended_predecessor: Whether it has closed the session of the run that its own replaces.
+    """
+
+    def __init__(
+        self, run: Any, name: str, options: Declaration, state: StateExporter, origin: Origin
+    ) -> None:
+        self.run = run
+        self.name = name
+        self.options = options
+        self.state = state
+        self.target = state.holder.target
+        self.attaches = options.mode == "attach"
+        self.has_hooks = options.complete and libraries.has_own_setstate(type(self.target))
+        state.reconnects = not self.has_hooks
+        self.phase: Phase = "ready"
+        self.chain = origin.digest
+        self.calls = 0
+        self.replayed_calls = 0
+        self.is_plain = False
+        self.is_unsaved = False
+        self.is_closed = False
+        self.is_slow_to_export = False
+        self.has_ended_predecessor = False
+        self.origin = origin
+        self._pickle = b""
+        self._saved = SavedState()
+        self._files = FileHistory()
+        self._first_left_out = state.holder.left_out()
+        self._temporary_folders: dict[int, Any] = {}
+        self._executing: list[None] = []
+        self._reviving = asyncio.Lock()
+        self._abandoned = [
+            entry for entry in run.abandoned_steps if entry.route == name and self.attaches
+        ]
+
+    @property
+    def saved_calls(self) -> list[Entry]:
+        entries = self.run.journal.record().entries
+        return [entry for entry in entries if (entry.server, entry.route) == (STEP, self.name)]
+
+    @property
+    def is_executing(self) -> bool:
+        """Whether one of its methods or hooks is running, whose own calls are part of it."""
+        return bool(self._executing)
+
+    @property
+    def _is_in_copied_job(self) -> bool:
+        """Whether the saved session is that of another folder, whose job may still be using it."""
+        return self.run.step_marks is not None and self.run.step_marks.is_copy
+
+    @contextlib.contextmanager
+    def executing(self) -> Iterator[None]:
+        self._executing.append(None)  # Unlike `+=`, this is safe in threads.
+        try:
+            yield
+        finally:
+            self._executing.pop()
+
+    def can_be_recorded(self) -> bool:
+        """Decide before the first call whether to record the calls, or treat them as any code."""
+        journal = self.run.journal
+        if self.saved_calls:
+            return True
+        if journal.unreplayed or journal.next_event():  # The saved run did not record them.
+            return False
+        # A hook may have nothing to export yet.
+        if self.state.is_declared_complete or libraries.has_own_setstate(type(self.target)):
+            return True
+        try:
+            self.state.export(None)
+        except Untrusted as reason:
+            what = (
+                f"The state of {self.state.holder.kind} is not saved, so a restore makes its calls"
+            )
+            warn_once(f"{what} again", f"{reason}. {ADVICE}")
+            return False
+        return True
+
+    def stop_saving(self, reason: str) -> None:
+        self.is_unsaved = True
+        what = f"uses a {self.state.holder.kind} whose state is not saved, because {reason}"
+        self.run.note_unrecorded(STEP_FILES, what, f"Its calls are repeated too. {ADVICE}")
+
+    def run_again(self, reason: str) -> NoReturn:
+        """Replace the run with one that makes all calls again, and unwind the caller."""
+        run = self.run
+        what = f"uses a {self.state.holder.kind} that cannot be restored, because {reason}"
+        if run.on_rerun is not None:
+            run.run_again(Unrecorded(EVENT, what), with_steps=True)
+        if run.loop.is_this_thread():
+            Context().run(run.diverge, f"it {what}")
+        else:
+            Context().run(run.loop.call_soon_threadsafe, run.diverge, f"it {what}")
+        raise asyncio.CancelledError
+
+    # -- saving ----------------------------------------------------------------------------------
+
+    def export(self, call: Any, ending: Ending, files_before: Listing) -> SavedState:
+        """Return what a call has left. Any exception means that this cannot be saved."""
+        in_reply = sharing.mutable_ids(ending.value)
+        if self.has_hooks and not in_reply.isdisjoint(map(id, self.state.holder.parts().values())):
+            raise Untrusted("a method returns one of its attributes, which a load would replace")
+        try:
+            export = self.state.export(None if self.has_hooks else ending.value)
+        except Untrusted:
+            if call.closes and self.state.is_declared_complete:
+                return SavedState(is_gone=True, is_closed=True)
+            raise
+        keys = [key.encode(errors="surrogateescape") for key in known_keys(only_sure=True)]
+        reply = None
+        if id(self.target) in in_reply and not export.has_reply:
+            reply = pickles.dumps(ending.value, self.state.holder.outside())
+        if any(key in export.data or key in (reply or b"") for key in keys):
+            raise Untrusted("its state contains a key")
+        files = self.run.temporary_files
+        changes = self._files.changes(files_before, files.roots(), files.path, keys)
+        if call.overlaps_any and changes:
+            raise Untrusted("a call changes files while another one is running")
+        if call.overlaps_own:
+            if export.data != self._pickle or reply is not None:
+                raise Untrusted("a call changes it while another one is running")
+            return SavedState(is_closed=self.is_closed, has_read_clock=call.has_read_clock)
+        # A call after `close` has opened no new session unless it has changed the state.
+        self.is_closed |= call.was_closed and export.data == self._pickle
+        delta = binary_deltas.encode(export.data, self._pickle)
+        self._pickle = export.data
+        left_out = self.state.holder.left_out() if self.attaches else {}
+        first = self._first_left_out
+        return SavedState(
+            delta=delta,
+            fingerprint=export.fingerprint,
+            has_reply=export.has_reply,
+            untouched=export.untouched,
+            replaced=export.replaced,
+            is_closed=self.is_closed,
+            connections=tuple(name for name in left_out if left_out[name] is not first.get(name)),
+            reply=reply,
+            folder=files.path if changes or files.are_named_in([export.data]) else "",
+            files=changes,
+            has_read_clock=call.has_read_clock,
+        )
+
+    # -- restoring -------------------------------------------------------------------------------
+
+    def restore(self, saved: SavedState) -> Ending | None:
+        """Take the state that a saved call has left, and return its ending if the state has it."""
+        self.replayed_calls += 1
+        self.is_closed = saved.is_closed
+        self.run.unconfirmed_sessions.discard(self.name)
+        if self.attaches and not self.is_closed:
+            self.run.unconfirmed_sessions.add(self.name)
+        if saved.folder:
+            if not self.run.temporary_files.reclaim(saved.folder):
+                raise Untrusted("its temporary folder is in use, or has another path here")
+            self._files.apply(list(saved.files))
+        if saved.delta is None and not saved.is_gone:
+            return None
+        self._saved = saved
+        if saved.delta is not None:
+            self._pickle = binary_deltas.decode(saved.delta, self._pickle)
+        reply = None
+        if self.has_hooks or saved.is_gone:
+            self.phase = "unloaded"
+        else:
+            reply = self._load()
+        if self.phase != "ready":
+            _watch_attributes(self.target.__class__)
+        if saved.reply is not None:
+            return Ending(pickles.loads(saved.reply, self.state.holder.outside()))
+        return Ending(reply) if saved.has_reply else None
+
+    def _load(self) -> Any:
+        saved = self._saved
+        self.phase = "ready"  # Its own hooks must be able to use its attributes.
+        if saved.is_gone:
+            raise Untrusted("it is used after it was closed")
+        if self.run.temporary_files.path:
+            self._retain_temporary_folders()
+        reply = self.state.restore(
+            Export(
+                self._pickle, saved.fingerprint, saved.has_reply, saved.untouched, saved.replaced
+            )
+        )
+        if self.attaches:
+            self.phase = "detached"
+        return reply
+
+    def _retain_temporary_folders(self) -> None:
+        """Keep each `TemporaryDirectory` from deleting its folder when a copy replaces it."""
+        seen = list(sharing.objects_by_place(self.state.holder).values())
+        with contextlib.suppress(ValueError):
+            if not self.has_hooks:
+                self.state.holder.export(seen)
+        found = (each for each in seen if isinstance(each, tempfile.TemporaryDirectory))
+        self._temporary_folders.update((id(each), each) for each in found)
+
+    def before_access(self, name: str) -> None:
+        """Load the state if the agent needs it in the middle of a replay."""
+        if name == "__class__" or name in self.options.recorded or self.run.over:
+            return
+        if self.phase == "unloaded":
+            try:
+                with self.executing():
+                    Context().run(self._load)
+            except Exception as error:  # noqa: BLE001  # the hook is user code
+                self.run_again(f"its state could not be loaded ({type(error).__name__})")
+        if self.phase == "detached" and name in self._saved.connections and not self.has_hooks:
+            self.run_again(f"the agent uses its {name!r} before it is attached")
+
+    async def revive(self, in_thread: InThread) -> None:
+        """Get the object ready for a live call. Any exception means that its session is lost."""
+        async with self._reviving:
+            if self.attaches and self.phase != "ready" and self.run.on_rerun is None:
+                raise Untrusted("it belongs to the rollout that this one was forked from")
+            if self.attaches and self.phase != "ready" and self._is_in_copied_job:
+                raise Untrusted("it belongs to the job that this one was copied from")
+            with self.executing():
+                if self.phase == "unloaded":
+                    await in_thread(functools.partial(Context().run, self._load))
+                if self.phase == "detached":
+                    self.phase = "ready"
+                    if not self.is_closed:
+                        await _call_hook(self.target, "attach", in_thread)
+                        self.run.unconfirmed_sessions.discard(self.name)
+
+    # -- closing ---------------------------------------------------------------------------------
+
+    async def close(self, in_thread: InThread) -> None:
+        """Call the `close` hook, unless the agent has."""
+        # Loading a snapshot would create a session only to close it.
+        has_session = (self.calls or self.is_plain) and (self.attaches or self.phase == "ready")
+        if self.options.close is None or self.is_closed or not has_session:
+            return
+        try:
+            async with asyncio.timeout(HOOK_TIMEOUT_S):
+                await self.revive(in_thread)
+                self.is_closed = True
+                with self.executing():
+                    await _call_hook(self.target, self.options.close, in_thread)
+        except Exception as error:  # noqa: BLE001  # the hooks are user code
+            self._report_unclosed(error, was_attached=self.is_closed)
+        self.is_closed = True
+
+    async def close_predecessor(self, in_thread: InThread) -> None:
+        """Close the session of the run that this one replaces, through an object of its own."""
+        entries, self._abandoned = self._abandoned, []
+        state = b""
+        is_closed = True
+        for saved in filter(None, (SavedState.of(entry.outcome) for entry in entries)):
+            if saved.delta is not None:
+                state = binary_deltas.decode(saved.delta, state)
+            is_closed = saved.is_closed
+        if is_closed or self.options.close is None or self.origin.make is None:
+            return
+        if self._is_in_copied_job:
+            return
+        was_attached = False
+        try:
+            old = await in_thread(self.origin.make)
+            await in_thread(lambda: Holder(old, self.options.leave_out).put_back(state))
+            await _call_hook(old, "attach", in_thread)
+            was_attached = True
+            await _call_hook(old, self.options.close, in_thread)
+            self.has_ended_predecessor = True
+        except Exception as error:  # noqa: BLE001  # the hooks are user code
+            self._report_unclosed(error, was_attached=was_attached)
+
+    def _report_unclosed(self, error: Exception, *, was_attached: bool) -> None:
+        """Warn of a failed `close`. A session that cannot be attached has usually ended."""
+        report = log.warning if was_attached else log.debug
+        kind = self.state.holder.kind
+        report("Could not close a session of %s (%s).", kind, type(error).__name__)
+
+
+async def _call_hook(target: object, name: str, in_thread: InThread) -> None:
+    """Call one of the object's methods, if it has it, without recording the call."""
+    if (method := getattr(type(target), name, None)) is None:
+        return
+    if inspect.iscoroutinefunction(method):
+        async with asyncio.timeout(HOOK_TIMEOUT_S):  # No time limit of the run counts it.
+            await method(target)
+    else:
+        await in_thread(functools.partial(method, target))
+
+
+@functools.cache
+def _watch_attributes(kind: Any) -> None:
+    """Patch a class, so that no code sees an object of it before its saved state is loaded."""
+
+    def watched(real: Callable[..., Any]) -> Callable[..., Any]:
+        def method(self: object, name: str, *value: Any) -> Any:
+            if (environment := BY_ID.get(id(self))) is not None and environment.phase != "ready":
+                environment.before_access(name)
+            return real(self, name, *value)
+
+        return method
+
+    kind.__getattribute__ = watched(kind.__getattribute__)
+    kind.__setattr__ = watched(kind.__setattr__)

@@ -1,0 +1,190 @@
+"""Routes the aiohttp sessions that a loop or its framework creates through the run's transport.
+
+Requests are intercepted at `connector.connect()`. aiohttp still builds the request and processes
+the response itself, including cookies, redirects, timeouts and encodings.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable
+from typing import Any, TypeVar
+
+import httpx
+from aiohttp import BaseConnector, ClientOSError, SocketTimeoutError, StreamReader
+from aiohttp.client_proto import ResponseHandler
+from aiohttp.connector import Connection
+
+from quiesce.replay import callers, other_hosts
+from quiesce.replay.context import GUARD, calling_run
+from quiesce.replay.event_loop import YIELD_EVERY_BYTES, let_others_run
+from quiesce.replay.patches.aiohttp_sender import AiohttpSender
+from quiesce.replay.patches.http_bytes import serialize_response
+from quiesce.replay.patches.replacing import (
+    replace,
+    report_unknown_address,
+    report_websocket,
+)
+from quiesce.replay.stream_progress import StreamProgress, progress_of
+
+T = TypeVar("T")
+
+
+def install() -> None:
+    """Patch aiohttp's connector. Safe to repeat."""
+    replace((BaseConnector, "connect", _connect))
+
+
+def _connect(real: Any) -> Any:
+    """Wrap `BaseConnector.connect` so that a run's requests to the job's servers are recorded."""
+
+    async def connect(self: BaseConnector, req: Any, *args: Any, **kwargs: Any) -> Connection:
+        """Return a fake connection holding the run's response, or else a real connection."""
+        scheduler, guard, url = calling_run(), GUARD.get(), httpx.URL(str(req.url))
+        try:
+            is_websocket = req.headers.get("upgrade", "").lower() == "websocket"
+            if scheduler is not None and is_websocket and not scheduler.cancelled:
+                report_websocket(scheduler, url.host, url.port)
+            elif (scheduler or not is_websocket) and (run := callers.run_for(url)) is not None:
+                if run.cancelled:  # NeMo Gym retries forever after any other error
+                    await asyncio.sleep(0)
+                    raise asyncio.CancelledError
+                request = await _to_httpx_request(req, url)
+                timeout = kwargs.get("timeout") or args[-1]
+                request.extensions["timeout"] = {"read": timeout.sock_read or None}
+                if run.transport.is_other_host(url):
+                    request.extensions[other_hosts.SENDER] = AiohttpSender(
+                        self, req, request.content, timeout, asyncio.get_running_loop()
+                    )
+                with callers.acting_for(run, url):
+                    response = await run.transport.handle_async_request(request)
+                content = await response.aread()
+                protocol = _Protocol(len(content), progress_of(response))
+                return _PreloadedConnection(
+                    self, req, protocol, serialize_response(response, content)
+                )
+            if guard is not None and guard.may_be_control(url):
+                guard.check(await _to_httpx_request(req, url))
+        except SocketTimeoutError as error:  # Raised here, it would become a connection timeout.
+            return _PreloadedConnection(self, req, _Protocol(), error)
+        except httpx.ReadTimeout:
+            expired = SocketTimeoutError("Timeout on reading data from socket")
+            return _PreloadedConnection(self, req, _Protocol(), expired)
+        except httpx.TransportError as error:
+            raise ClientOSError(None, str(error)) from error
+        if scheduler is not None:
+            report_unknown_address(scheduler, url.scheme, url.host, url.port)
+        connection: Connection = await real(self, req, *args, **kwargs)
+        return connection
+
+    return connect
+
+
+async def _to_httpx_request(req: Any, url: httpx.URL) -> httpx.Request:
+    """Convert an aiohttp request to an `httpx.Request`, reading its whole body."""
+    body = await req.body.as_bytes() if req.body else b""
+    return httpx.Request(req.method, url, headers=list(req.headers.items()), content=body)
+
+
+class _PreloadedConnection(Connection):
+    """A fake connection that is preloaded with one response. It is never pooled."""
+
+    def __init__(
+        self, connector: BaseConnector, req: Any, protocol: _Protocol, response: bytes | Exception
+    ) -> None:
+        loop = asyncio.get_running_loop()
+        protocol.connection_made(_NullTransport())
+        super().__init__(connector, req.connection_key, protocol, loop)
+        if isinstance(response, Exception):
+            protocol.set_exception(response)
+        else:
+            protocol.data_received(response)  # buffered until aiohttp is ready to read it
+
+    def close(self) -> None:
+        self._notify_release()
+        if self._protocol is not None:
+            self._protocol.close()
+            self._protocol = None
+
+    release = close
+
+
+class _Protocol(ResponseHandler):
+    """aiohttp's response parser, adapted so that reading a long body lets other runs proceed."""
+
+    def __init__(self, body_bytes: int = 0, progress: StreamProgress | None = None) -> None:
+        super().__init__(asyncio.get_running_loop())
+        self.body_bytes = body_bytes
+        self.progress = progress
+
+    async def read(self) -> Any:
+        """Read the response head, and make its body reader yield to other runs at intervals."""
+        message, content = await super().read()
+        if type(content) is StreamReader:
+            content.__class__ = _YieldingReader
+        return message, content
+
+
+class _YieldingReader(StreamReader):
+    """A reader for a buffered response that lets other runs proceed at intervals.
+
+    Its reads never have to wait, so a long response would otherwise block the event loop.
+    """
+
+    __slots__ = ()
+    _protocol: _Protocol
+
+    @property
+    def _left_bytes(self) -> int:
+        return self._protocol.body_bytes - (self.total_bytes - self._size)
+
+    async def _read(self, reading: Awaitable[T]) -> T:
+        """Await a read, then yield to other runs if it crossed an `YIELD_EVERY_BYTES` boundary."""
+        begin = self.total_bytes - self._size
+        data = await reading
+        if (progress := self._protocol.progress) is not None:
+            progress.note_left(self._left_bytes)
+        if begin // YIELD_EVERY_BYTES != (self.total_bytes - self._size) // YIELD_EVERY_BYTES:
+            await let_others_run()
+        return data
+
+    async def read(self, n: int = -1) -> bytes:
+        if n > 0 and (progress := self._protocol.progress) is not None:
+            n = min(n, progress.limit(self._left_bytes)) or n
+        return await self._read(super().read(n))
+
+    async def readany(self) -> bytes:
+        if self._protocol.progress is not None and self._left_bytes:
+            return await self.read(self._left_bytes)
+        return await self._read(super().readany())
+
+    async def readchunk(self) -> tuple[bytes, bool]:
+        if self._protocol.progress is not None and self._left_bytes:
+            return await self.readany(), False
+        return await self._read(super().readchunk())
+
+    async def readuntil(self, *args: Any, **options: Any) -> bytes:
+        return await self._read(super().readuntil(*args, **options))
+
+
+class _NullTransport(asyncio.Transport):
+    """A transport that discards writes, because the run's transport has handled the request."""
+
+    _closing = False
+
+    def write(self, data: Any) -> None:
+        pass
+
+    def is_closing(self) -> bool:
+        return self._closing
+
+    def close(self) -> None:
+        self._closing = True
+
+    abort = close
+
+    def pause_reading(self) -> None:
+        pass
+
+    def resume_reading(self) -> None:
+        pass

@@ -1,0 +1,128 @@
+"""Attributes the work that a run submits to thread pools to that run.
+
+This covers anyio's pool (pydantic-ai's tools) and frameworks' own pools (langgraph's blocking
+`invoke`). In a resource server it also tracks the work that each call submits, because that work
+continues when the call is cancelled.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from concurrent.futures import Future, ThreadPoolExecutor
+from contextvars import ContextVar, copy_context
+from functools import partial
+from typing import Any
+
+import anyio.to_thread
+
+from quiesce.replay.alarms import in_callers_scope
+from quiesce.replay.context import (
+    CURRENT,
+    GUARD,
+    IN_POOLS,
+    SESSION_IN_POOLS,
+    STEP_CALL,
+    STEP_GENERATORS,
+    STEP_OF,
+    THIS_THREAD,
+    TOOL_WORK,
+    calling_run,
+    current_run,
+)
+from quiesce.replay.patches import anyio_pool
+from quiesce.replay.patches.plain_threads import as_helper, subtask_of
+from quiesce.replay.patches.replacing import replace
+
+
+def install() -> None:
+    """Patch `ThreadPoolExecutor`, anyio's thread pool and `wrap_future`. Safe to repeat."""
+    replace((ThreadPoolExecutor, "submit", _submit), (anyio.to_thread, "run_sync", _run_sync))
+    replace((asyncio, "wrap_future", _wrap_future), (asyncio.futures, "wrap_future", _wrap_future))
+
+
+def _wrap_future(real: Any) -> Any:
+    """Wrap `asyncio.wrap_future`, through which a run also waits for a process pool."""
+
+    def wrap_future(future: Any, *, loop: Any = None) -> Any:
+        run = current_run()
+        if run is None or not (isinstance(future, Future) and run.loop.is_this_thread()):
+            return _in_threads_own_loop(future, real(future, loop=loop))
+        return run.jobs.follow(future, partial(real, loop=loop), subtask_of(future))
+
+    return wrap_future
+
+
+def _in_threads_own_loop(future: Any, wrapped: asyncio.Future[Any]) -> asyncio.Future[Any]:
+    """Set a job's clock when the call or the other job that it awaits has ended (H39)."""
+    if (job := THIS_THREAD.job) is not None:
+        if (awaited := subtask_of(future)) is None:
+            wrapped.add_done_callback(lambda _: job.time.end_call())
+        elif awaited.root is job.subtask.root:
+            wrapped.add_done_callback(lambda _: job.time.resume(awaited.ended_ns))
+    return wrapped
+
+
+def _submit(real: Any) -> Any:
+    """Wrap `ThreadPoolExecutor.submit` so that the work is attributed to its caller."""
+
+    def submit(self: ThreadPoolExecutor, fn: Any, /, *args: Any, **kwargs: Any) -> Any:
+        if SESSION_IN_POOLS.get():
+            fn = partial(copy_context().run, fn)
+        else:
+            for variable in (STEP_CALL, STEP_GENERATORS, STEP_OF, TOOL_WORK):
+                if (value := variable.get()) is not None:
+                    fn = partial(_with_value, variable, value, fn)
+        job = _as_job_of_run(fn)
+        if (subtask := subtask_of(job)) is not None:
+            subtask.needs_taker = True
+        work = real(self, in_callers_scope(job), *args, **kwargs)
+        work.quiesce_subtask = subtask
+        if (run := STEP_OF.get()) is not None:
+            run.jobs.add_work_of_step(work)
+        if (in_pools := IN_POOLS.get()) is not None:
+            in_pools.add(work)
+            work.add_done_callback(in_pools.discard)
+        return work
+
+    return submit
+
+
+def _with_value(
+    variable: ContextVar[Any], value: Any, work: Any, /, *args: Any, **kwargs: Any
+) -> Any:
+    """Call `work` with one of the caller's variables, but in the context of the pool's thread."""
+    before = variable.set(value)
+    try:
+        return work(*args, **kwargs)
+    finally:
+        variable.reset(before)
+
+
+def _run_sync(real: Any) -> Any:
+    """Wrap `anyio.to_thread.run_sync` so that the work is attributed to the calling run."""
+
+    async def run_sync(func: Any, *args: Any, **options: Any) -> Any:
+        anyio_pool.install()
+        return await real(in_callers_scope(_as_job_of_run(func)), *args, **options)
+
+    return run_sync
+
+
+def _as_job_of_run(work: Any) -> Any:
+    """Wrap `work` as a job of the calling run, even if its thread does not inherit the context."""
+    scheduler = calling_run()
+    if scheduler is None:
+        return as_helper(work)
+    job, guard = scheduler.jobs.adopt(work), GUARD.get()
+
+    def in_run_context(*args: Any, **kwargs: Any) -> Any:
+        """Call the job with the submitting run set as this thread's current run."""
+        before, unguarded = CURRENT.set(scheduler), GUARD.set(guard)
+        try:
+            return job(*args, **kwargs)
+        finally:
+            CURRENT.reset(before)
+            GUARD.reset(unguarded)
+
+    in_run_context.quiesce_subtask = subtask_of(job)  # type: ignore[attr-defined]
+    return in_run_context

@@ -1,0 +1,216 @@
+"""Patches the waits of threads, so that alarms end them (H27) and the server outlasts them (H28).
+
+Futures, events, queues and semaphores all wait on a lock that `threading.Condition` allocates.
+That lock also shows when a time limit expires, after which a model's reply is late (W77).
+"""
+
+from __future__ import annotations
+
+import asyncio
+import math
+import selectors
+import subprocess
+import sys
+import threading
+import time
+import weakref
+from collections.abc import Callable
+from time import monotonic  # the real one: patches leave this package alone
+from typing import Any
+
+from quiesce.replay import meetings, subtasks, thread_time
+from quiesce.replay.alarms import TICK_S, has_thread_alarm
+from quiesce.replay.blocking import scope_on_loop, serve_threads
+from quiesce.replay.context import CURRENT, STEP_OF, THIS_THREAD
+from quiesce.replay.patches.attribution import acting_run
+from quiesce.replay.patches.plain_threads import note_join, subtask_of
+from quiesce.replay.patches.replacing import replace
+from quiesce.replay.thread_jobs import ThreadJob
+from quiesce.replay.thread_probe import waiting_frame
+
+POLLING_TIMEOUT_S = 2e6  # about the longest that `poll` accepts
+
+
+def install() -> None:
+    """Patch `threading.Condition`, `Thread.join`, `time.sleep` and `select`. Safe to repeat."""
+    vars(threading)["_allocate_lock"] = _allocate_lock
+    replace((threading.Thread, "join", _join))
+    replace((time, "sleep", _sleep), mark="waits_in_slices")
+    replace((selectors.DefaultSelector, "select", _select_of_loop), mark="notes_idling")
+
+
+def install_for_alarms() -> None:
+    """Patch the waits that matter only once a thread sets an alarm. Safe to repeat."""
+    replace(
+        (selectors.PollSelector, "select", _select),
+        (subprocess.Popen, "wait", _wait_for_process),
+        (subprocess.Popen, "communicate", _communicate),
+        mark="waits_in_slices",
+    )
+
+
+def _allocate_lock() -> Any:
+    is_sliced = bool(has_thread_alarm() or scope_on_loop())
+    is_watched = is_sliced or THIS_THREAD.job is not None or STEP_OF.get() is not None
+    if is_watched and sys._getframe(1).f_code is threading.Condition.wait.__code__:
+        # A thread starts without the event loop, and a pool holds a global lock meanwhile.
+        caller = sys._getframe(2).f_back
+        if caller is None or caller.f_code.co_qualname != "Thread.start":
+            is_permit = sys._getframe(2).f_code in subtasks.ACQUIRE_CODES
+            return _WaitersLock(is_sliced=is_sliced, is_permit=is_permit)
+    return threading.Lock()
+
+
+class _WaitersLock:
+    def __init__(self, *, is_sliced: bool, is_permit: bool) -> None:
+        subtasks.note_receiver(self)
+        self._run = None if is_permit else CURRENT.get() or STEP_OF.get()
+        self._is_sliced = is_sliced
+        self._lock = threading.Lock()
+        self._is_released = False
+        self._waker: thread_time.WorkEnd | None = None
+        if is_permit and (run := CURRENT.get()) is not None:
+            run.subtasks.last_permit = weakref.ref(self)
+
+    def release(self) -> None:
+        self._waker = thread_time.as_waker()
+        subtasks.note_waking()
+        meetings.note_wake_up(self._run)
+        self._is_released = True
+        self._lock.release()
+
+    def acquire(self, blocking: bool = True, timeout: float = math.inf) -> bool:
+        limit_s = timeout if blocking else 0.0
+        if limit_s == math.inf and self._lock.locked():
+            subtasks.note_wait_of_step(sys._getframe(1), lambda: not self._is_released)
+        if (job := THIS_THREAD.job) is not None:
+            _begin_wait(job, limit_s or math.inf)
+        if self._is_sliced:
+            is_acquired = _wait(self._lock.acquire, limit_s)
+        else:
+            is_acquired = self._lock.acquire(timeout=-1 if limit_s == math.inf else limit_s)
+        if job is not None:
+            job.time.end_wait(self._waker)
+            if is_acquired and not job.subtask.is_background:
+                job.time.note_success(limit_s)
+        if not is_acquired and limit_s > 0:  # A pool checks for an idle thread without waiting.
+            _note_timeout(limit_s)
+        return is_acquired
+
+
+def _begin_wait(job: ThreadJob, limit_s: float) -> None:
+    is_timer = isinstance(threading.current_thread(), threading.Timer)
+    is_heartbeat = job.subtask.is_background and not is_timer
+    job.time.begin_wait(math.inf if is_heartbeat else limit_s)
+
+
+def _note_timeout(limit_s: float) -> None:
+    subtasks.note_timeout()
+    job = THIS_THREAD.job
+    if job is not None and not job.subtask.is_background:  # A heartbeat's wait always expires.
+        job.time.note_timeout(limit_s)
+
+
+def _join(real: Any) -> Any:
+    def join(self: threading.Thread, timeout: float | None = None) -> None:
+        def attempt(timeout: float | None) -> bool:
+            real(self, timeout)
+            return not self.is_alive()  # This also notes how the wait has ended.
+
+        note_join(self)
+        if (job := THIS_THREAD.job) is not None:
+            _begin_wait(job, timeout or math.inf)
+        if has_thread_alarm() or scope_on_loop():
+            has_ended = _wait(attempt, math.inf if timeout is None else timeout)
+        else:
+            has_ended = attempt(timeout)
+        if job is not None:
+            job.time.end_wait(None)
+            if has_ended and not job.subtask.is_background:
+                job.time.note_success(timeout or 0.0)
+            if has_ended and (joined := subtask_of(self)) and joined.root is job.subtask.root:
+                job.time.resume(joined.ended_ns)
+                job.time.follow(joined.last_work)
+            elif has_ended and job.children:  # It may be the thread of their pool.
+                job.time.resume(max(child.subtask.ended_ns for child in job.children))
+                for child in job.children:
+                    job.time.follow(child.subtask.last_work)
+        if not has_ended:
+            _note_timeout(timeout or 0.0)
+            if (subtask := subtask_of(self)) is not None:
+                subtask.is_cut_off = True
+
+    return join
+
+
+def _sleep(real: Any) -> Any:
+    def sleep(seconds: float, /) -> None:
+        job = THIS_THREAD.job
+        if job is not None and job.subtask.timer_at:  # Only its first sleep is taken to be work.
+            job.time.begin_idling()
+        try:
+            if has_thread_alarm() and seconds > TICK_S:
+                _wait(lambda timeout: real(timeout), seconds)  # noqa: PLW0108
+            else:
+                real(seconds)
+        finally:
+            if job is not None:
+                job.time.end_idling()
+        # `subprocess` polls only for its process.
+        if waiting_frame(sys._getframe()).f_globals is not vars(subprocess):
+            subtasks.note_sleep()
+
+    return sleep
+
+
+def _select_of_loop(real: Any) -> Any:
+    """Count a thread's event loop as idle if it waits for a call, or only for other threads."""
+
+    def select(self: Any, timeout: float | None = None) -> Any:
+        job = THIS_THREAD.job
+        if job is None or asyncio._get_running_loop() is None:
+            return real(self, timeout)
+        is_empty = timeout is None and len(self.get_map()) == 1  # its own wake-up socket
+        if is_empty or ((run := acting_run()) and run.subtasks.is_calling(job.subtask)):
+            job.time.begin_idling()
+        try:
+            return real(self, timeout)
+        finally:
+            job.time.end_idling()
+
+    return select
+
+
+def _select(real: Any) -> Any:
+    def select(self: Any, timeout: float | None = None) -> Any:
+        if not has_thread_alarm():
+            return real(self, timeout)
+        _wait(lambda timeout: bool(real(self, timeout)), math.inf if timeout is None else timeout)
+        return real(self, 0)
+
+    return select
+
+
+def _polling(timeout: float | None) -> float | None:
+    """Return a timeout under which `subprocess` polls, if an alarm has to interrupt it."""
+    return POLLING_TIMEOUT_S if timeout is None and has_thread_alarm() else timeout
+
+
+def _wait_for_process(real: Any) -> Any:
+    return lambda self, timeout=None: real(self, _polling(timeout))
+
+
+def _communicate(real: Any) -> Any:
+    return lambda self, input=None, timeout=None: real(self, input, _polling(timeout))  # noqa: A006
+
+
+def _wait(attempt: Callable[..., bool], limit_s: float) -> bool:
+    """Repeat short attempts until one succeeds or the time is up, and return the last result."""
+    end_s = monotonic() + limit_s
+    scope = scope_on_loop()
+    while not attempt(timeout=max(0.0, min(TICK_S, end_s - monotonic()))):
+        if monotonic() >= end_s:
+            return False
+        if scope is not None and scope.run.jobs.waits_for_loop:
+            return serve_threads(scope, lambda: attempt(timeout=0.0), end_s)
+    return True

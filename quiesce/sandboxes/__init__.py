@@ -1,0 +1,1 @@
+"""Rollouts that work in sandboxes: the backends, and the servers of programs and terminals."""

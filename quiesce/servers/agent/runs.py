@@ -1,0 +1,514 @@
+"""One run of an agent loop, with its scheduler and the rules for when it is parked."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from contextvars import Context
+from functools import cache, partial
+from pathlib import Path
+
+import httpx
+from attrs import evolve
+
+from quiesce.fsm.ports.outcome import Refused
+from quiesce.fsm.tables.run import CANCEL, FINISH
+from quiesce.participants.gym.protocol import branching, wire
+from quiesce.replay.blocking import is_held
+from quiesce.replay.callers import Caller
+from quiesce.replay.clock_and_random import wall_us
+from quiesce.replay.event_loop import make_run_aware
+from quiesce.replay.fast_forward import FastForward
+from quiesce.replay.scheduler import Scheduler
+from quiesce.replay.step_marks import StepMarks
+from quiesce.replay.thread_clock import ClockKind
+from quiesce.replay.work_time import HoldTimes
+from quiesce.servers.hold.gate import GateView
+from quiesce.servers.runs.rollout_states import (
+    GATE,
+    RESOURCE,
+    STATELESS,
+    STEP,
+    ServerRun,
+)
+from quiesce.servers.runs.write_ahead import WriteAhead
+from quiesce.storage.journal.credentials import recorded_route
+from quiesce.storage.journal.journal import Entry, Journal, Record, ReplayMismatch
+from quiesce.storage.journal.resume import ResumePlan
+from quiesce.storage.journal.saved_calls import (
+    ATTACHED_OBJECT,
+    PICKLED_OBJECT,
+    SavedCalls,
+    for_rerun,
+    has_replayed_step,
+    has_tool_results,
+    is_user_step,
+)
+from quiesce.storage.journal.unrecorded import (
+    CONNECTION,
+    DIVERGED,
+    MEETING,
+    STEP_CHANGE,
+    STEP_CONNECTION,
+    side_effect,
+)
+from quiesce.util import open_files
+from quiesce.util.logs import logger
+
+log = logger("quiesce.gym.agent")
+
+MIN_LAG_S = 0.25  # A busy machine delays a thread by as much.
+LONG_LAG_S = 60
+ALIGNING = -1  # a pseudo call number, in flight until a branch's sessions match its journal
+_AFTER_A_CRASH = ("restored", "recovered")
+PARKED_AT = (GATE, STATELESS)
+STEP_POLL_PAUSES_S = (0.0, *[0.01] * 100, *[1.0] * 30)
+
+
+class LoopRun(ServerRun):
+    """A run of an agent loop.
+
+    Attributes:
+        replace: If set, it is called when the run diverges, and may replace it with another.
+        saved_calls: In a rerun, the calls that it may repeat.
+        messages: The `messages_key` of each call to any model, from the first that failed (W88).
+        has_recorded_key: Whether a key that was refused has come from a step or a session.
+        unreached: By such a key, why a call failed before it could be recorded.
+        followers: Once its loop has ended, the runs that may have used its turns (W77).
+        judging: The tasks that find out whether its cancelled calls have met an outage (W94).
+        may_leave_replay: Whether a replay that differs may continue as a rerun (H40).
+        root: Where it marks the steps that use connections, unless it executes none (H47).
+        group: The name of its group, if that may have shared the memory of an earlier process.
+    """
+
+    scheduler_class = Scheduler
+    is_isolated = False
+    may_leave_replay = False
+    root: Path | None = None
+    judging: tuple[asyncio.Task[str], ...] = ()
+
+    def __init__(
+        self,
+        request: wire.RunRequest,
+        plan: ResumePlan,
+        gate: GateView,
+        mark_dirty: Callable[[str], None],
+        *,
+        sources: bool = True,
+        clock: ClockKind = "active",
+        write_ahead: WriteAhead | None = None,
+        holds: HoldTimes | None = None,
+        unsaved_tools: frozenset[str] = frozenset(),
+    ) -> None:
+        loop = make_run_aware(asyncio.get_running_loop())
+        record = plan.journal or Record(loop.beginning())
+        salt = ""
+        if plan.way != "replay":
+            now = loop.beginning()
+            record = for_rerun(record, now, unsaved_tools, keeps_steps=plan.way == "rerun")
+            salt = now.seed
+        super().__init__(request, plan, Journal(record), mark_dirty)
+        self.saved_calls = None
+        self.has_recorded_key = False
+        self.unreached: dict[int, str] = {}
+        self.followers: tuple[Caller, ...] = ()
+        self.messages: dict[int, int] = {}
+        if salt:
+            self.saved_calls = SavedCalls(
+                self.journal,
+                partial(_log_difference, self.rollout_id),
+                is_rescored=plan.cause == "rescored",
+            )
+            self.journal.note_resumption("ran_again")
+        self._gate, self.write_ahead = gate, write_ahead
+        self._since_s: dict[int, float] = {}  # when each call in flight left the gate
+        self.has_cut_stream = False  # whether it gave up a reply whose beginning it would have had
+        self.lacked_files = False  # whether its loop ran while descriptors were used up
+        self.replace: Callable[[LoopRun, str], object] | None = None
+        if not self.aligned:
+            self.in_flight[ALIGNING] = RESOURCE
+        self.scheduler = self.scheduler_class(
+            self.journal,
+            loop,
+            gate,
+            on_active=self._mark_dirty,
+            on_idle=self._on_idle,
+            on_mismatch=self.diverge,
+            sources=sources,
+            clock=clock,
+            holds=holds,
+            salt=salt,
+        )
+        self.clock = self.scheduler.clock
+        if plan.journal is not None and plan.way == "rerun_with_steps" and self.follows_lost_run:
+            self.scheduler.abandoned_steps = list(filter(is_user_step, plan.journal.entries))
+        self.group = request.sharing.group if request.sharing else ""
+        self.sharing = request.sharing
+        self.scheduler.has_absent_peers = bool(self.group)
+        if plan.lacks_step_files:  # With other names, a call that names the files differs.
+            self.scheduler.temporary_files.close(has_result=False)
+        self._mark_dirty()
+
+    def finish(self, reply: wire.RunReply) -> None:
+        """End the run with this result, and shut down its scheduler."""
+        super().finish(reply)
+        if reply.error is not None and self.scheduler.jobs.are_executing:
+            self._stop()  # A time limit leaves the agent's thread running, and a retry may follow.
+        else:
+            self.scheduler.end(FINISH)
+            if self.scheduler.transport is not None:
+                self.scheduler.transport.repeat_shared_calls()
+            if self.scheduler.jobs.waits_for_loop:  # An abandoned thread may hold a shared lock.
+                self.scheduler.fail_open_calls(httpx.TransportError(self.why_over))
+            self.scheduler.release()
+
+    @property
+    def has_effects(self) -> bool:
+        return super().has_effects or self.scheduler.has_attached_sessions
+
+    @property
+    def is_reproduction(self) -> bool:
+        """Whether it only repeats a sample's actions, and so can have no result (W93)."""
+        return self.saved_calls is not None and self.saved_calls.has_stood_in
+
+    @property
+    def awaits_verdict(self) -> bool:
+        return not all(task.done() for task in self.judging)
+
+    async def until_judged(self) -> None:
+        """Wait until the journal has the verdicts on all calls that the loop has cancelled."""
+        if self.judging:
+            await asyncio.wait(self.judging)
+
+    @property
+    def stateless_tools(self) -> frozenset[str]:
+        return self._gate.stateless
+
+    @property
+    def why_over(self) -> str:
+        """The error text for a call that is made after the run has been stopped."""
+        return str(self.refusal or f"{self.rollout_id}: the run that made this call is over")
+
+    async def unwind(self) -> None:
+        """Wait for the threads of a run that was stopped, and give up its temporary folder."""
+        scheduler = self.scheduler
+        if scheduler.cancelled and scheduler.transport is not None:
+            scheduler.transport.calls.close()
+            scheduler.fail_open_calls(httpx.TransportError(self.why_over))
+        pause_s = 0.001
+        while scheduler.cancelled and scheduler.jobs.are_executing:
+            await asyncio.sleep(pause_s)
+            pause_s = min(2 * pause_s, 1.0)
+        # The clean-up of a checkpointed object was skipped, but not that of any other step.
+        is_intact = scheduler.leaves_sessions and scheduler.has_attached_sessions
+        if scheduler.step_marks is not None and (
+            not is_intact or scheduler.has_noted(STEP_CONNECTION)
+        ):
+            scheduler.step_marks.close()
+        if scheduler.environments is not None:
+            if not scheduler.leaves_sessions:
+                await scheduler.environments.close()
+            scheduler.environments.release()
+        scheduler.temporary_files.close(has_result=not (self.refusal or scheduler.superseded))
+
+    @property
+    def divergence_code(self) -> str:
+        """The error code for a run whose replay differs, or whose sessions cannot be rebuilt."""
+        return branching.NOT_FORKABLE if self.plan.is_fork else wire.REPLAY_MISMATCH
+
+    def diverge(self, detail: str) -> Refused:
+        """Cancel the run because its replay differs from the journal, and return the error.
+
+        If configured, a new run first takes over.
+        """
+        if self.replace is not None and not self.over:
+            self.replace(self, detail)
+        return self.cancel(self.divergence_code, detail)
+
+    def number_for(
+        self, server: str, method: str, route: str, digest: str, inputs: str
+    ) -> int | None:
+        """Return a call's number, or None if it is the next one. Raises ReplayMismatch."""
+        if self.over or (self.saved_calls is None and self.scheduler.replayed.is_set()):
+            return None
+        if self.saved_calls is None:
+            number = self.scheduler.number_for(server, method, route, digest)
+            kind = server, method, recorded_route(route), digest
+            if self._suits_replay(number, kind) or not self.leave_replay():
+                return number
+        assert self.saved_calls is not None
+        return self.saved_calls.take(server, method, recorded_route(route), digest, inputs)
+
+    def _suits_replay(self, number: int | None, kind: tuple[str, ...]) -> bool:
+        """Return whether the replay can still come to its end after this call."""
+        journal = self.journal
+        if number is None:
+            event = journal.next_event()
+            is_next = not journal.unreplayed or journal.entry(journal.issued + 1).is_kind(*kind)
+            return is_next and (event is None or event.issued > journal.issued)
+        # With a new call, one task may only be ahead of another that still has turns to repeat.
+        is_new = number > journal.issued + journal.unreplayed
+        left = journal.unclaimed() if is_new else []
+        return not left or any(entry.call or entry.revision is not None for entry in left)
+
+    def leave_replay(self) -> bool:
+        """Let a replay continue as a rerun from where it is, and return whether it can (H40).
+
+        A new run would do twice what this one has done to shared memory, and would end the tasks
+        with which this one serves others.
+        """
+        scheduler = self.scheduler
+        journal = self.journal
+        if not self.may_leave_replay or self.over or not scheduler.may_share_memory:
+            return False
+        # A skipped step or a repeated effect explains a difference too, and needs a new run.
+        has_effect = any(action.kind != MEETING for action in journal.unrecorded)
+        has_other_cause = has_replayed_step(journal) or has_effect
+        if scheduler.awaits_abandoned_call or (has_other_cause and not scheduler.shares_memory):
+            return False
+        keeps_steps = scheduler.shares_memory
+        timed = for_rerun(journal.record(), journal.beginning, (), keeps_steps=True)
+        journal.forget_order(timed.entries)
+        for step in () if keeps_steps else filter(is_user_step, journal.unclaimed()):
+            journal.discard(step)
+        journal.note_unrecorded(DIVERGED)
+        journal.note_resumption("ran_again")
+        self.saved_calls = SavedCalls(
+            journal,
+            partial(_log_difference, self.rollout_id),
+            is_rescored=False,
+            was_replay=True,
+        )
+        scheduler.transport.calls.fast_forward = FastForward(scheduler)
+        scheduler.abandon_replay()
+        return True
+
+    @property
+    def is_behind(self) -> bool:
+        """Whether the saved run had come further."""
+        if self.saved_calls is None:
+            return not self.scheduler.replayed.is_set()
+        return self.saved_calls.has_model_calls
+
+    @property
+    def is_calling(self) -> bool:
+        """Whether it has a call or a step that will end without the help of another run."""
+        scheduler = self.scheduler
+        if scheduler.replayed.is_set():
+            return bool(self.in_flight or scheduler.clock.calls)
+        return any(number > 0 for number in self.in_flight)
+
+    @property
+    def is_paused(self) -> bool:
+        return self._gate.closed and not self.over
+
+    @property
+    def follows_lost_run(self) -> bool:
+        """Whether an earlier run may have got further than the journal that this one continues."""
+        return self.plan.cause in _AFTER_A_CRASH and not self.journal.forks
+
+    def note_step(self, entry: Entry) -> None:
+        """Note that the loop calls one of the user's steps."""
+        scheduler = self.scheduler
+        is_skipped = entry.outcome is not None
+        if not entry.route.startswith((PICKLED_OBJECT, ATTACHED_OBJECT)):
+            self.has_steps = True
+            scheduler.has_unchecked_session |= is_skipped and scheduler.has_noted(STEP_CHANGE)
+        scheduler.has_skipped_step |= is_skipped
+        self.open_step_marks()
+
+    def note_attached_tool(self, server: str) -> None:
+        """Note that the loop calls a tool whose session outlives a crash (H54)."""
+        scheduler = self.scheduler
+        scheduler.has_attached_tool = True
+        # A rerun may give its session the old one's name, as after its task or a random number.
+        scheduler.has_unchecked_session |= self.plan.way != "replay"
+        scheduler.has_skipped_step |= server in self.journal.revisions and self.is_behind
+        self.open_step_marks()
+
+    def open_step_marks(self) -> StepMarks | None:
+        """Return the record of the rollout's calls that have begun, unless the run needs none."""
+        scheduler = self.scheduler
+        if scheduler.step_marks is None and self.root is not None and not self.over:
+            scheduler.step_marks = StepMarks(
+                self.root,
+                self.rollout_id,
+                self.journal.beginning,
+                self.plan.journal,
+                skips_steps=self.follows_lost_run and self.plan.way != "rerun_with_steps",
+            )
+        return scheduler.step_marks
+
+    def note_unsaved_tool(self, server: str) -> None:
+        """Note a call to a tool whose session is not saved. Raises ReplayMismatch in a replay."""
+        what = f"calls the tool {server}, whose state is not saved"
+        if self.plan.way == "replay" and self.plan.cause in (*_AFTER_A_CRASH, "rescored"):
+            # The lost run may have got further than its journal, and used the same ids there.
+            raise ReplayMismatch(f"it {what}")
+        self.scheduler.mark_unreplayable(what, kind=CONNECTION)
+
+    def note_repeated_effects(self) -> None:
+        """Mark the sample if an earlier run may have done the same outside its journal.
+
+        That includes actions after the last snapshot, so it is known only at the end.
+        """
+        journal = self.journal
+        for kind, turns in journal.resumptions if side_effect(journal.unrecorded) else ():
+            is_marked = ("repeated_effects", turns) in journal.resumptions
+            if kind in (*_AFTER_A_CRASH, "forked") and not is_marked:
+                journal.note_resumption("repeated_effects", turns)
+
+    def note_unconfirmed_sessions(self) -> None:
+        """Mark the sample if a step or tool may have used a session that has since ended (H51)."""
+        if sessions := self.scheduler.unconfirmed_sessions:
+            record = self.journal.record()
+            first_run = min((e.attempt_index for e in record.entries if e.outcome), default=0)
+            later = (e for e in record.entries if e.attempt_index > first_run)
+            others = tuple(entry for entry in later if entry.route not in sessions)
+            if has_tool_results(evolve(record, entries=others)):
+                self.note_doubt(wire.UNCERTAIN_SESSION)
+
+    def note_doubt(self, mark: str) -> None:
+        """Give the sample a mark such as `uncertain_turns`, unless it has that (W77, H39)."""
+        if all(kind != mark for kind, _ in self.journal.resumptions):
+            self.journal.note_resumption(mark)
+
+    def note_shared_turn(self) -> None:
+        """Mark the sample now, because a replay may lack the other run of that turn (W77)."""
+        self.note_doubt(wire.UNCERTAIN_TURNS)
+        self._mark_dirty()
+
+    def note_clock(self) -> None:
+        """Note how far the loop's date lags, and whether it may have timed something wrongly."""
+        scheduler = self.scheduler
+        skips_calls = self.saved_calls is not None or not scheduler.replayed.is_set()
+        scheduler.clock.is_uncertain |= skips_calls and scheduler.has_read_real_clock
+        self._note_uncertain_times()
+        self._note_uncertain_session()
+        sources = scheduler.current_clock_and_random()
+        if sources is not None and not scheduler.has_real_clock:
+            date_ns = sources.clock.peek_ns() + sources.clock.epoch_ns
+            self.clock_lag_s = max(0, (wall_us() - date_ns // 1000) // 1_000_000)
+            if self.clock_lag_s >= LONG_LAG_S and self.plan.cause not in ("forked", "rescored"):
+                _warn_of_lag()
+
+    def _note_uncertain_times(self) -> None:
+        scheduler = self.scheduler
+        clock = scheduler.clock
+        readings = scheduler.readings
+        clock.check_background_work()
+        scheduler.jobs.check_limits()
+        # Code that has read two clocks may have compared them, as for a deadline.
+        if readings.by_user and readings.has_true_time and not scheduler.has_real_clock:
+            lag_us = wall_us() - (clock.shown_ns() + clock.main.epoch_ns) // 1000
+            clock.is_uncertain |= lag_us >= MIN_LAG_S * 1e6
+        if clock.is_uncertain:
+            self.note_doubt(wire.UNCERTAIN_TIMES)
+
+    def _note_uncertain_session(self) -> None:
+        if self.scheduler.has_lost_session:  # The next replay would take it for properly closed.
+            self.note_unconfirmed_sessions()
+        if self.scheduler.has_unchecked_session:
+            self.note_doubt(wire.UNCERTAIN_SESSION)
+
+    def _stop(self) -> None:
+        """End the scheduler and cancel the loop's task."""
+        if not self.scheduler.over:
+            self.scheduler.jobs.withdraw_queued()
+            is_lost = self.refusal is not None and self.refusal.code == wire.SERVER_LOST
+            has_successor = self.scheduler.superseded or self.suspended_state is not None
+            self.scheduler.leaves_sessions = is_lost or has_successor
+        self.scheduler.end(CANCEL)
+        for task in self.judging:
+            task.cancel()
+        super()._stop()
+
+    def move(self, number: int, place: str) -> None:
+        """Record what call `number` is waiting for, and start timing it when it is sent."""
+        if self.in_flight.get(number, GATE) == GATE and number != ALIGNING:
+            self._since_s[number] = self.scheduler.loop.real_time()
+        super().move(number, place)
+
+    def leave(self, number: int) -> None:
+        """Record that call `number` is no longer in flight."""
+        self._since_s.pop(number, None)
+        super().leave(number)
+
+    async def _wait_until_savable(self) -> bool:
+        """Wait a limited time for the run's steps, which the next run would repeat beside them."""
+        for pause_s in STEP_POLL_PAUSES_S if self.aligned else ():
+            if self.over or STEP not in self.in_flight.values():
+                break
+            await asyncio.sleep(pause_s)
+        return self.aligned
+
+    def record(self) -> Record:
+        """Return the journal's contents, with the loop's latest clock and random reads."""
+        self.scheduler.save_reads()
+        self._note_uncertain_times()  # A replay would not find that out again.
+        if self.has_cut_stream:
+            self.note_doubt(wire.UNCERTAIN_TURNS)
+        self._note_uncertain_session()
+        return super().record()
+
+    def is_draining(self, since_s: float) -> bool:
+        """Return whether a call that was sent after this time is in flight, or is being handled."""
+        for number, place in self.in_flight.items():  # no generator: there are thousands of runs
+            if place not in PARKED_AT and self._since_s.get(number, since_s) > since_s:
+                return not self.over
+        is_busy = self.scheduler.has_ready_callbacks and self.scheduler.unrepeatable is None
+        return is_busy and not is_held(self.scheduler)
+
+    def longest_call(self) -> tuple[Entry, str, float] | None:
+        """Return the oldest call that a drain waits for, its place, and its age in seconds."""
+        unparked = [
+            (since_s, number)
+            for number, since_s in self._since_s.items()
+            if self.in_flight[number] not in PARKED_AT
+        ]
+        if not unparked:
+            return None
+        since_s, number = min(unparked)
+        took_s = self.scheduler.loop.real_time() - since_s
+        return self.journal.entry(number), self.in_flight[number], took_s
+
+    def _on_idle(self) -> None:
+        """React to the loop going idle: queue its journal for disk, and wake a waiting save."""
+        self.lacked_files = self.lacked_files or open_files.are_used_up()
+        if (
+            self.write_ahead is not None
+            and self.aligned
+            and not self.over
+            and self.scheduler.is_idle
+        ):
+            self.write_ahead.enqueue(self)
+        self._gate.wake_drain()
+
+
+@cache
+def _warn_of_lag() -> None:
+    log.warning(
+        "A rollout's date is more than a minute behind, because its clocks leave out pauses and "
+        "downtime. If the agent signs requests, holds leases or shares a rate limiter, pass "
+        'Job(clock="real") or --clock real.'
+    )
+
+
+def _log_difference(rollout_id: str, detail: str) -> None:
+    Context().run(
+        log.warning,
+        "%s runs again, and continues live from where it differs from its saved run: %s. "
+        "`quiesce run --drill` shows the difference.",
+        rollout_id,
+        detail,
+    )
+
+
+def rebuild_transport_error(
+    kind: str, message: str, request: httpx.Request
+) -> httpx.TransportError:
+    """Rebuild the httpx error that a journal recorded, so that the loop can receive it."""
+    found = getattr(httpx, kind, httpx.TransportError)
+    if not (isinstance(found, type) and issubclass(found, httpx.TransportError)):
+        found = httpx.TransportError
+    return found(message, request=request)

@@ -1,0 +1,34 @@
+"""Corrections, which end a stream and replace all of it with another response (W15).
+
+A stream's status and headers are sent before its outcome is known, and neither uvicorn nor httpx
+supports HTTP trailers. A caller that forwards only complete replies loses nothing by a correction.
+"""
+
+from __future__ import annotations
+
+import json
+
+import msgspec
+
+from quiesce.util.reply import Reply
+
+HEADER = "x-quiesce-correction"  # marks a request whose sender accepts corrections
+_MARK = f"\n\n: {HEADER} ".encode()
+_HEAD = msgspec.json.Decoder(tuple[int, tuple[tuple[str, str], ...]])
+
+
+def encode(reply: Reply) -> bytes:
+    """Return a trailer that tells a stream's reader to use `reply` instead of the stream.
+
+    It is sent when the final reply differs from what was already streamed, as after a retry.
+    """
+    return _MARK + json.dumps([reply.status, reply.headers]).encode() + b"\n" + reply.body
+
+
+def apply(stream: Reply) -> Reply:
+    """Return the replacement reply in a streamed reply's trailer, or `stream` if it has none."""
+    head, _, body = stream.body.partition(_MARK)[2].partition(b"\n")
+    try:
+        return Reply(*_HEAD.decode(head), body)
+    except msgspec.DecodeError:
+        return stream

@@ -1,0 +1,99 @@
+"""Buffers a streamed reply for one writer and many readers, each of which reads from the start."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator
+
+from quiesce.servers.http import correction
+from quiesce.servers.policy.model_time import end_silence
+from quiesce.util.reply import Reply
+
+
+class ReplyStream:
+    """A reply that may still be streaming.
+
+    Attributes:
+        head: The status and headers, or None until the first piece arrives.
+        correctable: Whether its readers accept a correction, which replaces the reply (W15).
+        ended: Whether the stream has ended.
+        broken: Whether it ended before the reply was complete.
+    """
+
+    def __init__(self, *, correctable: bool = False) -> None:
+        self.head: Reply | None = None
+        self.correctable = correctable
+        self.ended = self.broken = False
+        self._pieces: list[bytes] = []
+        self._grown: asyncio.Event | None = None  # Created lazily, since every call has a stream.
+
+    def add(self, head: Reply, piece: bytes) -> None:
+        """Append bytes of a streamed model reply, and wake the readers.
+
+        `head` has the status and headers, and is ignored after the first piece. If the model call
+        is retried, the new bytes are appended too, which keeps readers from timing out.
+        """
+        if piece:
+            end_silence()
+            self.head = self.head or head
+            self._pieces.append(piece)
+            self._notify_readers()
+
+    def is_replaceable(self) -> bool:
+        """Return whether the model call may be retried without corrupting what readers receive.
+
+        That holds if nothing was streamed yet, or if readers accept a replacement at the end.
+        """
+        return self.head is None or self.correctable
+
+    def finish(self, reply: Reply, row_header: tuple[str, str]) -> None:
+        """Send the part of `reply` that has not been streamed yet, and end the stream.
+
+        If `reply` contradicts what was streamed, as after a retry, append it as a replacement, or
+        break the stream if readers accept none. `row_header` names the call's token row, and has
+        already been sent with the other headers.
+        """
+        if self.head is not None:
+            sent = b"".join(self._pieces)
+            continues = reply.status == self.head.status and reply.body.startswith(sent)
+            as_promised = continues and reply.headers == (*self.head.headers, row_header)
+            if self.correctable and not as_promised:
+                self._pieces.append(correction.encode(reply))
+            elif continues:
+                self._pieces.append(reply.body[len(sent) :])
+            else:
+                self.end(broken=True)
+        self.end()
+
+    def end(self, *, broken: bool = False) -> None:
+        """End the stream. Only the first call has an effect."""
+        if not self.ended:
+            self.ended, self.broken = True, broken
+            self._notify_readers()
+
+    async def opened(self) -> None:
+        """Wait until the head arrives, or the stream ends without one."""
+        while self.head is None and not self.ended:
+            await self._wait_for_change()
+
+    async def read(self) -> AsyncIterator[bytes]:
+        """Yield the buffered bytes and then new ones, until the stream ends or breaks."""
+        position = 0
+        while True:
+            if pieces := self._pieces[position:]:
+                position += len(pieces)
+                yield b"".join(pieces)
+            elif self.ended:
+                return
+            else:
+                await self._wait_for_change()
+
+    async def _wait_for_change(self) -> None:
+        self._grown = self._grown or asyncio.Event()
+        await self._grown.wait()
+
+    def _notify_readers(self) -> None:
+        """Wake the readers that wait for more of the stream."""
+        if self._grown is not None:
+            self._grown.set()
+            self._grown = None

@@ -1,0 +1,133 @@
+"""Appends the journals of a job's runs to its row log, before anyone acts on them (F14)."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Sequence
+from contextvars import Context
+from weakref import WeakKeyDictionary, WeakSet
+
+from attrs import frozen
+
+from quiesce.participants.data_plane.log_lines import JOURNAL, json_line
+from quiesce.participants.data_plane.log_sink import LogSink
+from quiesce.participants.gym.protocol.log_keys import journal_key
+from quiesce.replay.context import LIFETIMES
+from quiesce.servers.runs.rollout_states import ServerRun
+from quiesce.servers.runs.saved import journal_line
+from quiesce.storage.disk.appender import GroupCommit
+from quiesce.storage.journal.journal import REPLY, STEP, Record
+from quiesce.storage.parts.shared_log import id_of
+
+EVENT_DELAY_S = 1.0  # A call usually follows sooner than this, and then one line has both.
+
+
+@frozen
+class _Logged:
+    """What the log has of a run: this journal, in so many lines, the last of which has this id."""
+
+    record: Record
+    version: int
+    lines: int
+    line_id: str
+
+
+def adds_only_model_call(before: Record, now: Record) -> bool:
+    """Return whether the agent has only received recorded replies since, and called the model.
+
+    A replay of `before` then makes that call at once, so the log does not need it (F14.1).
+    """
+    return (
+        len(now.entries) == len(before.entries) + 1
+        and now.entries[-1].call is not None
+        and now.entries[:-1] == before.entries
+        and all(event.kind == REPLY for event in now.events[len(before.events) :])
+        and now.unrecorded == before.unrecorded
+        and now.handovers == before.handovers
+        and now.suspects == before.suspects
+    )
+
+
+def _ended_steps(record: Record) -> int:
+    return sum(entry.server == STEP and entry.outcome is not None for entry in record.entries)
+
+
+class JournalLog:
+    """Writes what is new in each journal as one line. Runs that wait together share a write."""
+
+    def __init__(self, sink: LogSink) -> None:
+        self._sink = sink
+        self._commit = GroupCommit(self._write)
+        self._logged = WeakKeyDictionary[ServerRun, _Logged]()
+        self._lifetime: asyncio.Task[object] | None = None
+        self._due = WeakSet[ServerRun]()
+        self._writing_due: asyncio.Task[None] | None = None
+
+    @property
+    def _is_ending(self) -> bool:
+        # A process that ends cancels all tasks. What agents do then is no part of their rollouts.
+        return self._lifetime is not None and self._lifetime.cancelling() > 0
+
+    def is_behind(self, run: ServerRun) -> bool:
+        """Return whether the log lacks something that a snapshot would save of this run."""
+        if run.over and run.suspended_state is None:
+            return False
+        logged = self._logged.get(run)
+        return logged is None or logged.version != run.state_to_save().journal.version
+
+    def lacks_only_model_call(self, run: ServerRun) -> bool:
+        logged = self._logged.get(run)
+        return logged is not None and adds_only_model_call(logged.record, run.record())
+
+    def lacks_own_work(self, run: ServerRun) -> bool:
+        """Return whether the log lacks a step's outcome, or an event such as a limit's expiry."""
+        logged, record = self._logged.get(run), run.record()
+        events = record.events[len(logged.record.events) if logged else 0 :]
+        has_new_step = _ended_steps(record) > (_ended_steps(logged.record) if logged else 0)
+        return has_new_step or any(event.kind != REPLY for event in events)
+
+    def write_soon(self, run: ServerRun) -> None:
+        """Log a run's own work in the background, unless one of its calls does so first."""
+        if run.over or self._is_ending:
+            return
+        self._due.add(run)
+        if self._writing_due is None or self._writing_due.done():
+            self._writing_due = asyncio.create_task(self._write_due(), context=Context())
+
+    async def _write_due(self) -> None:
+        while self._due:
+            await asyncio.sleep(EVENT_DELAY_S)
+            if runs := self._take_due():
+                await self.write(*runs)
+
+    def _take_due(self) -> list[ServerRun]:
+        # Until its verdict, a journal says that the cancelled call has met an outage (W94).
+        runs = [run for run in self._due if not run.awaits_verdict]
+        self._due.difference_update(runs)
+        return [run for run in runs if not run.over and self.lacks_own_work(run)]
+
+    async def write(self, *runs: ServerRun) -> None:
+        """Return once the journals of these runs are durable."""
+        if self._lifetime is None:
+            self._lifetime = asyncio.create_task(asyncio.Event().wait(), context=Context())
+            LIFETIMES.add(self._lifetime)
+        await self._commit(runs)
+
+    async def _write(self, runs: Sequence[ServerRun]) -> None:
+        if self._is_ending:
+            return
+        pieces = {run: self._next_line(run) for run in dict.fromkeys(runs) if self.is_behind(run)}
+        if pieces:
+            await self._sink.append_alone([line for line, _ in pieces.values()])
+        self._logged.update({run: logged for run, (_, logged) in pieces.items()})
+
+    def _next_line(self, run: ServerRun) -> tuple[bytes, _Logged]:
+        state = run.state_to_save()
+        record = state.record()
+        before = self._logged.get(run)
+        part = record.since(before.record) if before else None
+        number, bases = (before.lines, [before.line_id]) if before and part else (0, [])
+        piece = journal_line(state, part or record, number).rstrip(b"\n")
+        key = journal_key(run.rollout_id, run.run.attempt_index)
+        line = json_line(JOURNAL, key, piece, bases)
+        return line, _Logged(record, state.journal.version, number + 1, id_of(line))
