@@ -99,4 +99,4 @@ def test_the_participant_of_the_manual_is_right_after_a_kill(tmp_path):
         assert (code, judged.split()[-1], "verdicts" in log) == (-9, "12", False), log
         with python("train.py", url, cwd=tmp_path) as process:
             code, out, log = finish(process)
-    assert (code, out.split(), "verdicts" in log) == (0, ["13", "13"], True), log
+    assert (code, out.split(), "verdicts" in log) == (0, ["13", "13"], False), log

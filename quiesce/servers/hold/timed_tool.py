@@ -175,7 +175,7 @@ class _TimedCall:
         is_evaluation = tool in server.users.evaluating
         self._unheld_time = Stopwatch(now_s if is_evaluation else server.open_time_s)
         self._unheld_time.run_if(True)
-        self._is_finished = False
+        self.is_finished = False
         self._doubtful_s = 0.0  # the time until a sibling called that a hold may have delayed
         self._late_siblings: list[_TimedCall] = []  # the calls of such siblings
         self._may_have_waited = False  # for a call of its own rollout that a hold has delayed
@@ -197,7 +197,7 @@ class _TimedCall:
         return max(0.0, self._worked_s() - self._unheld_time.read_s())
 
     def note_sibling(self, sibling: _TimedCall) -> None:
-        if not self._is_finished and self._held_s() >= LONG_HOLD_S:
+        if not self.is_finished and self._held_s() >= LONG_HOLD_S:
             self._doubtful_s = self._worked_s()
             self._late_siblings.append(sibling)
 
@@ -239,7 +239,7 @@ class _TimedCall:
 
     async def finish(self) -> str:
         """End the call's time, and return the report for its repeats."""
-        self._is_finished = True
+        self.is_finished = True
         self._unheld_time.run_if(False)
         await self._tool.finish()
         server = self._server
@@ -256,16 +256,16 @@ class _TimedCall:
 
     async def send(self, message: Any) -> None:
         headers = dict(pairs := _headers_of(message))
-        if not self._is_finished and _RECORDED in headers:
-            self._is_finished = True
+        if not self.is_finished and _RECORDED in headers:
+            self.is_finished = True
             self._exact_report = headers[_RECORDED].decode()
-        elif not self._is_finished and (b"content-length" in headers or _has_no_body(message)):
+        elif not self.is_finished and (b"content-length" in headers or _has_no_body(message)):
             await self.finish()
-        elif not self._is_finished:
+        elif not self.is_finished:
             self._takes_trailer &= b"content-encoding" not in headers
             message = await self._piece_of_stream(message)
         if "headers" in message:
-            report = (self._exact_report or self.unheld_report()) if self._is_finished else ""
+            report = (self._exact_report or self.unheld_report()) if self.is_finished else ""
             pairs = [pair for pair in pairs if pair[0] not in (_RECORDED, _REPORT)]
             pairs += [(_REPORT, report.encode())] if report else []
             message = {**message, "headers": pairs}
@@ -310,6 +310,12 @@ def with_timed_pieces(app: App) -> App:
         await app(scope, receive, note_and_send)
 
     return timed_app
+
+
+def note_deferral() -> None:
+    """Leave the current call untimed. Its refusal could otherwise pass for a group's answer."""
+    if (call := _CALL.get()) is not None:
+        call.is_finished = True
 
 
 async def duration_headers() -> tuple[tuple[str, str], ...]:

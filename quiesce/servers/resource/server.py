@@ -47,7 +47,12 @@ from quiesce.servers.hold.part import Part, PartExport
 from quiesce.servers.hold.recovery_cache import RecoveryCache
 from quiesce.servers.hold.routes import ControlPlane, Route, inventory_route
 from quiesce.servers.hold.settings import ServerSettings
-from quiesce.servers.hold.timed_tool import TimedTool, duration_headers, with_timed_pieces
+from quiesce.servers.hold.timed_tool import (
+    TimedTool,
+    duration_headers,
+    note_deferral,
+    with_timed_pieces,
+)
 from quiesce.servers.http import limits
 from quiesce.servers.http.asgi import (
     App,
@@ -1344,6 +1349,7 @@ def _is_model_error(path: str, body: bytes, reply: Reply) -> bool:
 
 
 def _deferred() -> Refused:
+    note_deferral()
     return Refused(wire.PARKED, "The call had to wait, and was not applied. Send it again.")
 
 

@@ -29,6 +29,7 @@ EXEMPT = {
     "steps, checkpoints, pauses and training rows": (
         "quiesce/engine/failures.py:_WITH_CHECKPOINTS",
         "quiesce/jobs/job.py:Job.__init__",
+        "quiesce/jobs/job.py:Job._checkpointing",
         "quiesce/jobs/job.py:Job._restore",
         "quiesce/jobs/lifecycle/checkpoint_state.py:*",
         "quiesce/jobs/playing/controllers.py:SourceKind.OTHER",

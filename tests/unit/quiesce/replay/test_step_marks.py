@@ -49,7 +49,12 @@ def test_a_backup_is_no_evidence(tmp_path, marks, back_up, put_back):
     shell(back_up, tmp_path)
     marks.add(2)
     shell(put_back, tmp_path)
-    copy = restored(tmp_path / "job", journal(1))
+    assert restored(tmp_path / "job", journal(1)).forbids_new_step
+
+
+def test_a_copy_does_not_own_the_sessions_of_its_original(tmp_path, marks):
+    shell("cp -a job copy", tmp_path)
+    copy = restored(tmp_path / "copy", journal(1))
     assert copy.forbids_new_step
     assert copy.is_copy
 
